@@ -85,7 +85,7 @@ def unsupported_reason(config: Any, cache_config: Any, vllm_version: str) -> str
 
 
 def unknown_release(vllm_version: str, error: Exception) -> str:
-    """The reason if vLLM lacks something that kvmesh needs."""
+    """The reason for not sharing, if this vLLM release lacks something that kvmesh needs."""
     return f"kvmesh does not support vLLM {vllm_version} ({type(error).__name__}: {error})"
 
 
@@ -97,7 +97,9 @@ def _unsupported_reason(config: Any, cache_config: Any) -> str | None:
         )
     if not config.model_config.is_prefix_caching_supported:
         return "vLLM does not support prefix caching for this model or pooling type"
-    if (size := getattr(config.parallel_config, "prefill_context_parallel_size", 1)) > 1:
+
+    size = getattr(config.parallel_config, "prefill_context_parallel_size", 1)
+    if size > 1:
         return f"prefill_context_parallel_size is {size}: kvmesh supports only decode context parallelism"
     return kinds.unsupported_reason(cache_config)
 
@@ -131,15 +133,23 @@ def worker_cache_spec(
     `backend`: the attention backend. `replicas`: how many workers hold the same heads of all layers, as vLLM counts.
     `fp8_dtype`: what fp8 is on this platform. `is_alone`: the kind has no other form. Raises `UnsupportedModelError`.
     """
-    parallel, spec = config.parallel_config, kind.spec
+    parallel = config.parallel_config
+    spec = kind.spec
     # With DCP, ranks with the same heads hold different tokens. So each stores its own chunks, for equal ranks only.
     has_all_tokens = kinds.dcp_size(config) == 1
-    replicas = max(replicas, _replicas(config, kind, is_alone=is_alone)) if has_all_tokens else 1
+    if has_all_tokens:
+        replicas = max(replicas, _replicas(config, kind, is_alone=is_alone))
+        shards_max = getattr(spec, "max_tp_shards", None)
+    else:
+        replicas = 1
+        shards_max = None
+
     has_heads = cache.heads == getattr(spec, "num_kv_heads", None)  # a recurrent state has none
     stage, tensor_rank = divmod(parallel.rank, parallel.tensor_parallel_size)
     dtype = str(getattr(spec, "dtype", "")).removeprefix("torch.")
     if spec.block_size <= 0 or cache.heads * cache.head_bytes > getattr(spec, "page_size_bytes", 1 << 62):
         raise UnsupportedModelError("its KV cache blocks are larger than vLLM reports")
+
     return WorkerCacheSpec(
         rank=parallel.rank,
         shard=(tensor_rank // replicas, parallel.tensor_parallel_size // replicas),
@@ -157,7 +167,7 @@ def worker_cache_spec(
         reach=kind.reach,
         is_state=kind.is_state,
         restarts=kind.restarts,
-        shards_max=getattr(spec, "max_tp_shards", None) if has_all_tokens else None,
+        shards_max=shards_max,
     )
 
 
@@ -178,29 +188,36 @@ def _replicas(config: Any, kind: LayerKind, *, is_alone: bool) -> int:
     size: int = config.parallel_config.tensor_parallel_size
     if size == 1 or kind.is_state:
         return 1
-    if shards := getattr(kind.spec, "max_tp_shards", None):
+
+    shards = getattr(kind.spec, "max_tp_shards", None)
+    if shards:
         return max(1, size // int(shards))
+
     is_indexer = not is_alone and not getattr(kind.spec, "head_size_v", 0)  # its heads are not the model's KV heads
     if getattr(kind.spec, "num_kv_heads", None) != 1 or is_indexer:
         return 1
+
     draft = getattr(getattr(config, "speculative_config", None), "draft_model_config", None)
     heads: list[Any] = []
     for model in filter(None, (config.model_config, draft)):
         text = getattr(model, "hf_text_config", None)
-        heads += [model.get_total_num_kv_heads(), *_kv_head_fields(text.to_dict() if text else {})]
-    if not all(isinstance(one, int) and one > 0 and size % one == 0 for one in heads):
+        heads.append(model.get_total_num_kv_heads())
+        if text:
+            heads += _kv_head_fields(text.to_dict())
+
+    if not all(isinstance(count, int) and count > 0 and size % count == 0 for count in heads):
         return 1
-    return math.gcd(*(size // one for one in heads))
+    return math.gcd(*(size // count for count in heads))
 
 
 def _kv_head_fields(value: Any, name: str = "") -> Iterator[Any]:
     """The values of all config fields that count KV heads. 0 for a field that gives the count only indirectly."""
     if isinstance(value, dict):
-        for key, one in value.items():
-            yield from _kv_head_fields(one, str(key))
+        for key, child in value.items():
+            yield from _kv_head_fields(child, str(key))
     elif isinstance(value, list):
-        for one in value:
-            yield from _kv_head_fields(one, name)
+        for child in value:
+            yield from _kv_head_fields(child, name)
     elif value is not None and _KV_HEADS.search(name):
         yield value
     elif value is not None and "heads_in_group" in name:
@@ -220,8 +237,10 @@ def _layout(config: Any, kind: LayerKind, cache: CacheShape, vllm_version: str, 
     """Engine, backend and block format. Includes vLLM's release, which may change the format without notice."""
     release = ".".join(vllm_version.split("+")[0].split(".")[:2])
     machine = platform.machine() if cache.device.type == "cpu" else cache.device.type
-    cache_dtype, spec = config.cache_config.cache_dtype, kind.spec
+    cache_dtype = config.cache_config.cache_dtype
+    spec = kind.spec
     layout = f"vllm {release} {backend} {machine} {type(spec).__name__} block {spec.block_size} cache {cache_dtype}"
+
     is_fp8 = "fp8" in cache_dtype or "float8" in str(getattr(spec, "dtype", ""))
     if machine == "cuda" and torch.version.hip:
         # torch calls ROCm "cuda", too. Its backends have NVIDIA's names and other formats, also in caches that are
@@ -229,11 +248,15 @@ def _layout(config: Any, kind: LayerKind, cache: CacheShape, vllm_version: str, 
         layout += f" rocm {fp8_dtype}"
     elif machine == "cuda" and is_fp8 and not kind.is_state:
         layout += f" {fp8_dtype}"
+
     if _has_slots_like_heads(spec):
         layout += f" slots {spec.num_head_slots}"
-    if (size := kinds.dcp_size(config)) > 1:
+
+    size = kinds.dcp_size(config)
+    if size > 1:
         # Read in a worker: beside NixlConnector, vLLM changes the interleave size after the configuration was made.
         layout += f" dcp {size} interleave {config.parallel_config.cp_kv_cache_interleave_size}"
+
     if kind.reach is not None:
         layout += f" {'restart' if kind.restarts else 'reach'} {kind.reach + kind.restarts}"
     if hasattr(spec, "shapes"):  # of the tensors that a recurrent state has
@@ -245,7 +268,8 @@ def _layout(config: Any, kind: LayerKind, cache: CacheShape, vllm_version: str, 
 def model_name(config: Any) -> str:
     """A readable name, e.g. ``llama 30x576``. It does not contain the path, which differs between machines."""
     text = config.model_config.hf_text_config
-    layers, width = getattr(text, "num_hidden_layers", "?"), getattr(text, "hidden_size", "?")
+    layers = getattr(text, "num_hidden_layers", "?")
+    width = getattr(text, "hidden_size", "?")
     return f"{getattr(text, 'model_type', 'model')} {layers}x{width}"
 
 
@@ -262,8 +286,33 @@ def model_revision(config: Any, revision: str | None = None) -> str:
     `revision`: the user's name for the weights, those of a draft model included, and for code that is not vLLM's.
     Without one, the files are read, which may take seconds. Raises `OSError` if they are not found.
     """
-    model, load = config.model_config, config.load_config
-    how: dict[str, Any] = {
+    model = config.model_config
+    load = config.load_config
+    inputs = _model_inputs(config)
+
+    load_format = getattr(load, "load_format", "auto")
+    if revision is None and load_format not in _FROM_FILES:
+        raise FileNotFoundError(f"load_format is {load_format}: the weights do not come from the model's files")
+
+    speculative = getattr(config, "speculative_config", None)
+    if speculative is not None and speculative.method not in _NO_DRAFT_LAYERS:  # the draft's layers are cached, too
+        inputs["draft"] = [speculative.method, _draft(config, speculative, revision)]
+
+    media = getattr(model, "multimodal_config", None)
+    if media is not None:
+        inputs |= _media_inputs(config, media)
+
+    if revision is None:
+        code = code_fingerprint(_foreign_code(model, _path(config, model)))
+        if code:
+            inputs["code"] = code
+    return f"{revision or weights_fingerprint(_path(config, model))}-{config_fingerprint(inputs)}"
+
+
+def _model_inputs(config: Any) -> dict[str, Any]:
+    """The model's configuration, and the engine's settings that change its keys and values."""
+    model = config.model_config
+    inputs: dict[str, Any] = {
         "config": model.hf_config.to_dict(),
         "computed in": str(model.dtype),
         "quantization": getattr(model, "quantization", None),
@@ -271,35 +320,41 @@ def model_revision(config: Any, revision: str | None = None) -> str:
     for section, name in _RARE_SETTINGS:
         chosen = getattr(getattr(config, section, None), name, None)
         if chosen and chosen != "auto":
-            how[name] = str(chosen)
+            inputs[name] = str(chosen)
+
     if model.using_transformers_backend():  # its KV cache may differ from that of vLLM's own implementation
-        how["implementation"] = model.architecture
-    if '"longrope"' in json.dumps(how["config"], default=str):
-        how["max_model_len"] = model.max_model_len  # selects LongRoPE's short or long factors
-    if revision is None and (load_format := getattr(load, "load_format", "auto")) not in _FROM_FILES:
-        raise FileNotFoundError(f"load_format is {load_format}: the weights do not come from the model's files")
-    speculative = getattr(config, "speculative_config", None)
-    if speculative is not None and speculative.method not in _NO_DRAFT_LAYERS:  # the draft's layers are cached, too
-        how["draft"] = [speculative.method, _draft(config, speculative, revision)]
-    if (media := getattr(model, "multimodal_config", None)) is not None:
-        how["media"] = [getattr(media, name, None) for name in ("mm_processor_kwargs", "media_io_kwargs")]
-        if getattr(media, "video_pruning_rate", None):
-            how["video"] = [media.video_pruning_rate, getattr(media, "video_pruning_method", None)]
-        if encoder_dtype := getattr(media, "mm_encoder_attn_dtype", None):
-            scales = getattr(media, "mm_encoder_fp8_scale_path", None)
-            how["encoder"] = [encoder_dtype, scales and Path(scales).read_text()]
-        with contextlib.suppress(OSError):
-            how["processor"] = processor_fingerprint(_path(config, model))
-    if revision is None and (code := code_fingerprint(_foreign_code(model, _path(config, model)))):
-        how["code"] = code
-    return f"{revision or weights_fingerprint(_path(config, model))}-{config_fingerprint(how)}"
+        inputs["implementation"] = model.architecture
+    if '"longrope"' in json.dumps(inputs["config"], default=str):
+        inputs["max_model_len"] = model.max_model_len  # selects LongRoPE's short or long factors
+    return inputs
+
+
+def _media_inputs(config: Any, media: Any) -> dict[str, Any]:
+    """The settings and files that change how multimodal inputs are preprocessed and encoded."""
+    inputs: dict[str, Any] = {
+        "media": [getattr(media, name, None) for name in ("mm_processor_kwargs", "media_io_kwargs")]
+    }
+    if getattr(media, "video_pruning_rate", None):
+        inputs["video"] = [media.video_pruning_rate, getattr(media, "video_pruning_method", None)]
+
+    encoder_dtype = getattr(media, "mm_encoder_attn_dtype", None)
+    if encoder_dtype:
+        scales = getattr(media, "mm_encoder_fp8_scale_path", None)
+        if scales:
+            scales = Path(scales).read_text()
+        inputs["encoder"] = [encoder_dtype, scales]
+
+    with contextlib.suppress(OSError):
+        inputs["processor"] = processor_fingerprint(_path(config, config.model_config))
+    return inputs
 
 
 def _foreign_code(model: Any, folder: Path) -> set[Path]:
     """The model's source files outside vLLM: its remote code, and a plugin package that has registered the model."""
     files = model_code(folder, model.code_revision) if model.trust_remote_code else set()
-    if (added := model.registry.models.get(model.architecture)) is not None:
-        module = added.module_name if hasattr(added, "module_name") else added.model_cls.__module__
+    entry = model.registry.models.get(model.architecture)
+    if entry is not None:
+        module = entry.module_name if hasattr(entry, "module_name") else entry.model_cls.__module__
         files |= package_code(module, "vllm")
     return files
 
@@ -309,7 +364,9 @@ def _draft(config: Any, speculative: Any, revision: str | None) -> Any:
     draft = getattr(speculative, "draft_model_config", None)
     if draft is None or draft.model == config.model_config.model:
         return "in the model"
-    return [draft.hf_config.to_dict(), None if revision else weights_fingerprint(_path(config, draft))]
+    if revision:
+        return [draft.hf_config.to_dict(), None]
+    return [draft.hf_config.to_dict(), weights_fingerprint(_path(config, draft))]
 
 
 def _path(config: Any, model: Any) -> Path:
@@ -331,7 +388,7 @@ def media_marks(features: Any) -> list[tuple[int, int, bytes]]:
 def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
     """The connector's own settings, from ``kv_connector_extra_config``. Raises `ValueError`."""
     where = "kv_connector_extra_config"
-    own = {
+    types = {
         "chunk_tokens": int,
         "checkpoint_tokens": int,
         "fixed_weights": bool,
@@ -341,15 +398,18 @@ def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
         "tails": bool,
         "role": str,
     }
-    found = check_settings(extra, COMMON | own, where)
-    if found.get("fixed_weights") and found.get("training_run"):
+    checked = check_settings(extra, COMMON | types, where)
+
+    if checked.get("fixed_weights") and checked.get("training_run"):
         raise ValueError(f"{where}: 'training_run' is for weights that change: remove it or 'fixed_weights'")
-    if found.get("checkpoint_tokens", 1) < 1:
+    if checked.get("checkpoint_tokens", 1) < 1:
         raise ValueError(f"{where}: 'checkpoint_tokens' must be 1 or more; without it, the model's sizes decide")
-    if found.get("role", "both") not in ROLES:
-        raise ValueError(f"{where}: 'role' cannot be {found['role']!r}; valid: {', '.join(ROLES)}")
-    if url := found.get("engine_url"):
-        found["engine_url"] = parse_url(url, flag=f"engine_url in {where}")
-    if "engine_ports" in found and not urlsplit(found.get("engine_url", "")).port:
+    if checked.get("role", "both") not in ROLES:
+        raise ValueError(f"{where}: 'role' cannot be {checked['role']!r}; valid: {', '.join(ROLES)}")
+
+    url = checked.get("engine_url")
+    if url:
+        checked["engine_url"] = parse_url(url, flag=f"engine_url in {where}")
+    if "engine_ports" in checked and not urlsplit(checked.get("engine_url", "")).port:
         raise ValueError(f"{where}: 'engine_ports' needs 'engine_url' with the port of the host's first rank")
-    return found
+    return checked

@@ -32,64 +32,86 @@ def calling_engine() -> Any:
 
 
 def shutdown_watch() -> Callable[[], bool]:
-    """Returns whether the calling engine has had SIGTERM (``EngineCoreProc.is_running``)."""
-    if not hasattr(engine := calling_engine(), "is_running"):
-        return bool
-    alive = weakref.ref(engine)
-    return lambda: (core := alive()) is None or not core.is_running()
+    """A function that returns whether the calling engine has had SIGTERM (``EngineCoreProc.is_running``)."""
+    engine = calling_engine()
+    if not hasattr(engine, "is_running"):
+        return lambda: False
+
+    engine_ref = weakref.ref(engine)
+
+    def is_leaving() -> bool:
+        core = engine_ref()
+        return core is None or not core.is_running()
+
+    return is_leaving
 
 
 def linger_watch(config: Any, is_leaving: Callable[[], bool]) -> Callable[[], bool]:
-    """Returns whether an engine that has had SIGTERM must stay in its loop, because routers may not know yet.
+    """A function that returns whether an engine that has had SIGTERM must stay in its loop, because routers may not
+    know yet.
 
     In its loop the core refuses new requests, and routers retry them. A request or a call of ``/is_sleeping`` that
     comes after the loop may never be answered, and the API server then waits for it for ever
     (``vllm/v1/engine/core.py``). The delay follows the last request, and is at most half of ``--shutdown-timeout``.
     """
-    linger_s, until = min(LINGER_S, getattr(config, "shutdown_timeout", 0) / 2), math.inf
+    linger_s = min(LINGER_S, getattr(config, "shutdown_timeout", 0) / 2)
+    until = math.inf
 
     def lingers() -> bool:
         nonlocal until
         if not is_leaving():
             return False
-        until = min(until, (now := time.monotonic()) + linger_s)
+        now = time.monotonic()
+        until = min(until, now + linger_s)
         return now < until
 
     return lingers
 
 
 def idle_blocks_watch(config: Any, cache_config: Any) -> Callable[[], bool]:
-    """Returns whether no step in flight can write to a block that the calling engine allocates.
+    """A function that returns whether no step in flight can write to a block that the calling engine allocates.
 
     With ``defer_block_free``, a request's blocks are freed only after the output of its last step, which follows all of
     that step's writes (``vllm/v1/core/sched/scheduler.py``). A drafter writes after that output, and zeroing and
     HiSparse touch blocks outside a request's steps.
     """
     is_special = getattr(cache_config, "needs_kv_cache_zeroing", True) or config.speculative_config is not None
-    if is_special or getattr(cache_config, "hisparse_host_num_blocks", None) or (engine := calling_engine()) is None:
-        return bool
-    alive = weakref.ref(engine)
-    return lambda: getattr(getattr(alive(), "scheduler", None), "defer_block_free", False)
+    if is_special or getattr(cache_config, "hisparse_host_num_blocks", None):
+        return lambda: False
+
+    engine = calling_engine()
+    if engine is None:
+        return lambda: False
+
+    engine_ref = weakref.ref(engine)
+    return lambda: getattr(getattr(engine_ref(), "scheduler", None), "defer_block_free", False)
 
 
 def watch_arrivals(on_arrival: Callable[[Any], None]) -> None:
-    """Pass on each request, with its wave, from the calling engine's input thread. The scheduler gets it a step
-    later."""
-    if (preprocess := getattr(engine := calling_engine(), "preprocess_add_request", None)) is not None:
+    """Call `on_arrival` with each (request, data-parallel wave) in the calling engine's input thread. The scheduler
+    gets the request a step later."""
+    engine = calling_engine()
+    preprocess = getattr(engine, "preprocess_add_request", None)
+    if preprocess is None:
+        return
 
-        def preprocess_add_request(*args: Any, **kwargs: Any) -> Any:
-            on_arrival(result := preprocess(*args, **kwargs))
-            return result
+    def preprocess_add_request(*args: Any, **kwargs: Any) -> Any:
+        arrived = preprocess(*args, **kwargs)
+        on_arrival(arrived)
+        return arrived
 
-        engine.preprocess_add_request = preprocess_add_request
+    engine.preprocess_add_request = preprocess_add_request
 
 
 def watch_weights(on_version: Callable[[str], None], on_worker_call: Callable[[Any], None]) -> bool:
     """Pass on the calling engine's new weight versions, and the methods that it calls on its workers. False if no
     engine core is on the call stack."""
-    if (engine := calling_engine()) is None:
+    engine = calling_engine()
+    if engine is None:
         return False
-    set_version, call_workers = engine.set_weight_version, engine.collective_rpc
+
+    set_version = engine.set_weight_version
+    call_workers = engine.collective_rpc
 
     @functools.wraps(set_version)
     def set_weight_version(weight_version: str) -> None:
@@ -108,7 +130,8 @@ def watch_weights(on_version: Callable[[str], None], on_worker_call: Callable[[A
 
 # --- settings, which the scheduler reads right after it has constructed its connector ---------------------------------
 def recompute_failed_loads(transfer_config: Any) -> Any:
-    """By default vLLM fails a request whose load failed. Call this in the connector's constructor.
+    """Make vLLM recompute after a failed load; by default it fails the request. Call this in the connector's
+    constructor.
 
     A MultiConnector passes on a copy of the configuration, while the scheduler reads the original. So that is changed
     too, in the frame of the constructor's caller. Returns the outermost transfer configuration.
@@ -161,7 +184,7 @@ def add_finished_loads(connector_output: Any, request_ids: Iterable[str]) -> Non
 
 # --- the block pool ---------------------------------------------------------------------------------------------------
 def is_empty(pool: Any) -> bool:
-    """No request has a block, and none could find one in the prefix cache. The null block is never free."""
+    """Whether no request has a block, and the prefix cache is empty. The null block is never free."""
     return bool(pool.get_num_free_blocks() == pool.num_gpu_blocks - 1 and not len(pool.cached_block_hash_to_block))
 
 
@@ -178,7 +201,9 @@ class BlockPoolAdapter:
         self._pool = pool
         self._may_evict = may_evict
         self._blocks = pool.blocks
-        self._touch, self._unpin, self._free_blocks = pool.touch, pool.unpin_blocks, pool.free_blocks
+        self._touch = pool.touch
+        self._unpin = pool.unpin_blocks
+        self._free_blocks = pool.free_blocks
         self._reused: Callable[[int], None] = lambda _: None
         self._protected: set[int] = set()
         self._moved: set[int] = set()
@@ -192,9 +217,9 @@ class BlockPoolAdapter:
 
     def is_cached(self, block: int, request: Any, tokens: int) -> bool:
         """See `BlockPool`."""
-        found = self._blocks[block]
+        cached = self._blocks[block]
         # vLLM appends the KV cache group, in 4 bytes, to the request's hash (``kv_cache_utils.get_block_hash``).
-        return found.block_hash_num_tokens == tokens and found.block_hash[:-4] in reversed(request.block_hashes)
+        return cached.block_hash_num_tokens == tokens and cached.block_hash[:-4] in reversed(request.block_hashes)
 
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
         """See `BlockPool`. Only ``unpin_blocks`` registers a callback. It drops a reference, and moves a block that has
@@ -233,8 +258,10 @@ class BlockPoolAdapter:
     def _free_protected_last(self, ordered_blocks: Iterable[Any], *args: Any, **kwargs: Any) -> None:
         """Replaces ``free_blocks``, which puts the blocks without a hash at the front of the free queue."""
         blocks = list(ordered_blocks)
-        protected = [block for block in blocks if block.block_id in self._protected] if self._protected else []
-        last = [block for block in protected if block.ref_cnt == 1 and block.block_hash is None]
+        last = []
+        if self._protected:
+            protected = [block for block in blocks if block.block_id in self._protected]
+            last = [block for block in protected if block.ref_cnt == 1 and block.block_hash is None]
 
         for block in last:
             block.ref_cnt += 1
@@ -267,7 +294,9 @@ def wrap_media_hashes(model_name: Callable[[str], str], client_prefix: str) -> N
     def get_mm_hashes(self: Any, model_id: str, *args: Any, **kwargs: Any) -> Any:
         hashes = original(self, model_name(model_id), *args, **kwargs)
         for modality, names in (getattr(self, "mm_uuid_items", None) or {}).items():
-            for index, name in enumerate(names if modality in hashes else ()):
+            if modality not in hashes:
+                continue
+            for index, name in enumerate(names):
                 if name is not None and not hashes[modality][index].startswith(client_prefix):
                     hashes[modality][index] = f"{client_prefix}{hashes[modality][index]}"
         return hashes

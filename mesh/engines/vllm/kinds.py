@@ -70,19 +70,23 @@ class LayerKind:
 
 def kinds_of(cache_config: Any) -> list[LayerKind]:
     """The kinds of layers that are shared, the same in all stages of a pipeline. Full attention comes first."""
-    found: dict[int, tuple[Any, LayerKind]] = {}
+    by_first_group: dict[int, tuple[Any, LayerKind]] = {}
     for number, group in _shared_groups(cache_config):
-        specs, manager = _specs(group), _manager(group)
+        specs = _specs(group)
+        manager = _manager(group)
         # Up to vLLM 0.34, a stage knows only its own layers of a mixed group. So these groups are not compared.
         is_mixed = hasattr(getattr(group, "kv_cache_spec", None), "kv_cache_specs")
         rules = number if is_mixed else (specs, getattr(group, "manager_config", None))
-        first = next((first for first, (other, _) in found.items() if other == rules), None)
+
+        first = next((first for first, (other, _) in by_first_group.items() if other == rules), None)
         if first is None:
-            found[number] = rules, LayerKind((number,), specs[0], _reach(group), manager == _STATE, manager == _CHUNKED)
+            kind = LayerKind((number,), specs[0], _reach(group), manager == _STATE, manager == _CHUNKED)
+            by_first_group[number] = rules, kind
         else:
-            kind = found[first][1]
-            found[first] = rules, replace(kind, groups=(*kind.groups, number))
-    return sorted((kind for _, kind in found.values()), key=lambda kind: kind.reach is not None)
+            kind = by_first_group[first][1]
+            by_first_group[first] = rules, replace(kind, groups=(*kind.groups, number))
+
+    return sorted((kind for _, kind in by_first_group.values()), key=lambda kind: kind.reach is not None)
 
 
 def has_states(cache_config: Any) -> bool:
@@ -104,7 +108,9 @@ def block_tokens(config: Any, spec: Any) -> int:
     """The tokens that one block id stands for. With DCP each rank has a block of that id, with its share of the tokens
     (vLLM's ``resolve_dcp_kv_block_size``)."""
     size = dcp_size(config)
-    return int(spec.block_size) * (size if size > 1 and spec.dcp_sharded else 1)
+    if size > 1 and spec.dcp_sharded:
+        return int(spec.block_size) * size
+    return int(spec.block_size)
 
 
 def replay_tokens(cache_config: Any) -> int:
@@ -121,20 +127,24 @@ def layer_specs(group: Any) -> Mapping[str, Any]:
 def unsupported_reason(cache_config: Any) -> str | None:
     """Why the cache of this model's layers cannot be shared; None if it can."""
     groups = cache_config.kv_cache_groups
-    if any(getattr(one, "host_resident", False) or not getattr(one, "enable_kv_transfer", True) for one in groups):
+    if any(
+        getattr(group, "host_resident", False) or not getattr(group, "enable_kv_transfer", True) for group in groups
+    ):
         return "vLLM keeps a part of the KV cache in host memory: start it without HiSparse"
+
     shared = [group for _, group in _shared_groups(cache_config)]
     if not shared:
         return "vLLM's prefix cache reuses none of this model's layers"
+
     for group in shared:
         manager = _manager(group)
         if manager not in (_FULL, _WINDOW, _CHUNKED, _STATE):
             return f"kvmesh does not support the KV cache type {manager}"
         if manager == _STATE:
-            how = _parameters(group)
-            if getattr(how, "mamba_cache_mode", "align") != "align":
-                return f"mamba_cache_mode is {how.mamba_cache_mode!r}: start vLLM with --mamba-cache-mode align"
-            if not getattr(how, "enable_prefix_caching", True):
+            params = _parameters(group)
+            if getattr(params, "mamba_cache_mode", "align") != "align":
+                return f"mamba_cache_mode is {params.mamba_cache_mode!r}: start vLLM with --mamba-cache-mode align"
+            if not getattr(params, "enable_prefix_caching", True):
                 return "vLLM's prefix cache does not keep this model's recurrent states"
     return None
 
@@ -162,7 +172,8 @@ def _specs(group: Any) -> list[Any]:
 
 
 def _manager(group: Any) -> str:
-    if (config := getattr(group, "manager_config", None)) is not None:
+    config = getattr(group, "manager_config", None)
+    if config is not None:
         return str(config.manager_cls.__name__)
     names = {type(spec).__name__ for spec in _specs(group)}
     return ", ".join(sorted({_MANAGER_OF_SPEC.get(name, name) for name in names}))
@@ -173,12 +184,16 @@ def _parameters(group: Any) -> Any:
 
 
 def _reach(group: Any) -> int | None:
-    manager, how = _manager(group), _parameters(group)
+    manager = _manager(group)
+    params = _parameters(group)
     if manager == _FULL:
         return None
     if manager == _STATE:
         return 1
     if manager == _CHUNKED:
-        return int(how.attention_chunk_size) - 1
+        return int(params.attention_chunk_size) - 1
+
     reach = getattr(group, "sliding_window_reach", None)  # vLLM 0.35
-    return max(1, int(how.sliding_window - 1 + how.extra_retained_tokens if reach is None else reach))
+    if reach is None:
+        reach = params.sliding_window - 1 + params.extra_retained_tokens
+    return max(1, int(reach))

@@ -30,7 +30,7 @@ NULL_BLOCK_ID = 0
 
 
 def saved_blocks(chunk_tokens: int, block_tokens: int, reach: int | None) -> int:
-    """How many blocks at the end of a chunk are saved: those that a hit needs which ends with this chunk."""
+    """How many blocks at the end of a chunk are saved: those that are needed by a hit that ends with this chunk."""
     whole = chunk_tokens // block_tokens
     return whole if reach is None else min(whole, -(-reach // block_tokens))
 
@@ -40,7 +40,7 @@ class WorkerCacheSpec:
     """The paged cache of one worker for layers of one form: all that the bytes of a chunk depend on."""
 
     rank: int
-    """The worker's, counted over the whole engine."""
+    """The worker's rank, counted over the whole engine."""
     shard: tuple[int, int]
     """(rank, size) of tensor parallelism. Workers with the same heads count as one."""
     stage: tuple[int, int]
@@ -113,7 +113,7 @@ class HeadSlice:
         if first >= len(self.keys):
             return replace(self, keys=())
 
-        parent = self.keys[first - 1] if first else self.parent or parent_of(self.keys[0], b"")
+        parent = self.keys[first - 1] if first else (self.parent or parent_of(self.keys[0], b""))
         return replace(self, keys=self.keys[first:end], parent=bytes(parent))
 
 
@@ -177,7 +177,7 @@ class SaveJob:
     ttl_s: float | None = None
     label: str = ""
     beside: Sequence[bytes] = ()
-    """See `Mesh.put`. It ends at the position of the last chunk."""
+    """The keys of the prompt's first chain, up to the position of the last chunk: see `Mesh.put`."""
 
 
 @dataclass(frozen=True, slots=True)

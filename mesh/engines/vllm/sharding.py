@@ -29,6 +29,10 @@ def space_of(
 ) -> Namespace:
     """The namespace of the chunks that this worker stores."""
     stage, stages = cache.stage
+    layout = cache.layout
+    if stages != 1:
+        layout += f" stage {stage}/{stages}"
+
     return Namespace(
         model=model,
         revision=revision,
@@ -36,7 +40,7 @@ def space_of(
         layers=cache.layers,
         kv_heads=cache.heads * cache.shard[1],
         head_dim=cache.head_dim,
-        layout=cache.layout if stages == 1 else f"{cache.layout} stage {stage}/{stages}",
+        layout=layout,
         chunk_tokens=chunk_tokens,
         shard=cache.shard,
         tenant=tenant,
@@ -57,18 +61,23 @@ def source_shards(
     tp_size = min(tp_size, cache.shards_max or tp_size)
     if tp_size == own_size:
         return [(space, (0, cache.heads), (0, cache.heads))]
+
     total = cache.heads * own_size
     if not cache.sliceable or total % tp_size:
         return []
+
     width = total // tp_size
-    first, end = rank * cache.heads, (rank + 1) * cache.heads
-    found = []
+    first = rank * cache.heads
+    end = first + cache.heads
+    shards = []
     for writer in range(first // width, -(-end // width)):
-        left, right = max(first, writer * width), min(end, (writer + 1) * width)
+        writer_first = writer * width
+        left = max(first, writer_first)
+        right = min(end, writer_first + width)
         pages = {PAGES: pages_of(width, cache, space.chunk_tokens)}
-        theirs = replace(space, shard=(writer, tp_size), tensors=pages)
-        found.append((theirs, (left - writer * width, right - writer * width), (left - first, right - first)))
-    return found
+        writer_space = replace(space, shard=(writer, tp_size), tensors=pages)
+        shards.append((writer_space, (left - writer_first, right - writer_first), (left - first, right - first)))
+    return shards
 
 
 def head_slice(space: Namespace, keys: Sequence[bytes], theirs: tuple[int, int], ours: tuple[int, int]) -> HeadSlice:

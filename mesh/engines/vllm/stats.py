@@ -63,7 +63,7 @@ class PromCounts:
     _counter_cls: Any
 
     def __init__(self, vllm_config: Any, metric_types: Any, labelnames: list[str], per_engine_labelvalues: Any) -> None:
-        """Made by vLLM."""
+        """Called by vLLM."""
         super().__init__(vllm_config, metric_types, labelnames, per_engine_labelvalues)  # type: ignore[call-arg]
         self._counters = {
             name: self._counter_cls(f"vllm:kvmesh_{name}", text, labelnames=labelnames)

@@ -67,7 +67,9 @@ class WeightUpdates:
         elif self._run:
             self._versions.add(version)
             name = json.dumps([self._run, version])
-            self._new_name = f"run {name if len(name) <= NAME_CHARS_MAX else _digest(name)}"
+            if len(name) > NAME_CHARS_MAX:
+                name = _digest(name)
+            self._new_name = f"run {name}"
             self.check_cache()
 
     def cache_reset(self) -> None:

@@ -38,6 +38,7 @@ from kvmesh.transport.errors import KVMeshError
 
 SAVES_MAX: Final = 64
 """The limit on outputs that wait to be saved. Further ones are dropped."""
+_EXTRA_CONFIG: Final = "ec_connector_extra_config"
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -93,11 +94,11 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         """Called by vLLM. Raises `ValueError` for a wrong setting."""
         super().__init__(vllm_config, role)
         self._config = vllm_config
-        where = "ec_connector_extra_config"
         extra = vllm_config.ec_transfer_config.ec_connector_extra_config
-        settings = check_settings(extra, COMMON | {"fixed_weights": bool}, where)
+        settings = check_settings(extra, COMMON | {"fixed_weights": bool}, _EXTRA_CONFIG)
         self._has_fixed_weights = bool(settings.get("fixed_weights"))
         deadline_s = settings.get("deadline_s", OUTPUT_DEADLINE_S)
+
         self._link = AgentLink(connect_to(settings.get("socket")), log=log)
         self._outputs = EncoderOutputs(
             self._link,
@@ -107,28 +108,36 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             deadline_s=deadline_s,
             width=_expected_width(vllm_config),
         )
+
         self.counts: Counter[str] = Counter()
         """How many outputs were loaded, encoded, saved and dropped. Only vLLM's thread changes it."""
         self._plan = EncoderPlan()
         self._lookups: OutputLookups | None = None
         self._savers: ThreadPoolExecutor | None = None
         self._saves: deque[Future[bool]] = deque()
-        if role is not base.ECConnectorRole.WORKER:
-            warn_if_untested("vLLM", vllm.__version__, log)
+
         if role is base.ECConnectorRole.WORKER:
             self._savers = ThreadPoolExecutor(1, "kvmesh-encoder")
-        elif reason := _unsupported_reason(vllm_config):
-            log.warning("kvmesh does not share this engine's multimodal encoder outputs: %s", reason)
         else:
-            revision = settings.get("revision")
-            self._revision = RevisionReader(
-                read=lambda: f"{identity.model_revision(vllm_config, revision)} vllm {vllm.__version__.split('+')[0]}",
-                unnamed=str,
-                log=log,
-                config=where,
-            )
-            repeats_max = LOOKUP_REPEATS_MAX if self.is_consumer else 0
-            self._lookups = OutputLookups(self._load, deadline_s=deadline_s, repeats_max=repeats_max)
+            self._start_lookups(settings.get("revision"), deadline_s)
+
+    def _start_lookups(self, revision: str | None, deadline_s: float) -> None:
+        """Start the scheduler side, unless this engine's outputs cannot be shared."""
+        config = self._config
+        warn_if_untested("vLLM", vllm.__version__, log)
+        reason = _unsupported_reason(config)
+        if reason:
+            log.warning("kvmesh does not share this engine's multimodal encoder outputs: %s", reason)
+            return
+
+        self._revision = RevisionReader(
+            read=lambda: f"{identity.model_revision(config, revision)} vllm {vllm.__version__.split('+')[0]}",
+            unnamed=str,
+            log=log,
+            config=_EXTRA_CONFIG,
+        )
+        repeats_max = LOOKUP_REPEATS_MAX if self.is_consumer else 0
+        self._lookups = OutputLookups(self._load, deadline_s=deadline_s, repeats_max=repeats_max)
 
     def _load(self, name: str, rows: int, salt: str, decides: bool) -> torch.Tensor | None:
         revision = self._revision.value
@@ -155,13 +164,15 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         """vLLM has allocated encoder cache for an input: plan the load or the save of its output."""
         if self._lookups is None:
             return
+
         medium = medium_of(request.mm_features[index])
         name = self._lookups.name_of(medium)
         output = self._lookups.take(medium.identifier)
         if output is not None:
             self._plan.loads[medium.identifier] = output
         elif name is not None:
-            self._plan.saves[medium.identifier] = name, request.cache_salt or "", (hint_of(request) or Hint()).label
+            hint = hint_of(request) or Hint()
+            self._plan.saves[medium.identifier] = name, request.cache_salt or "", hint.label
         elif self.is_producer and medium.is_shared:
             self.counts["encoder_dropped"] += 1
         self.counts["encoder_encoded" if output is None else "encoder_loaded"] += 1
@@ -177,7 +188,8 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     @safe(lambda: None)
     def update_connector_output(self, connector_output: Any) -> None:
         """Add the workers' counts to the scheduler's."""
-        if isinstance(report := connector_output.ec_connector_worker_meta, EncoderReport):
+        report = connector_output.ec_connector_worker_meta
+        if isinstance(report, EncoderReport):
             self.counts += report.counts
 
     @safe(lambda: (False, None))
@@ -193,6 +205,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         """vLLM has emptied its encoder cache, since the weights may have changed. Called from vLLM 0.35 on."""
         if self._lookups is None:
             return
+
         self._plan = EncoderPlan()
         self._lookups.reset()
         if not self._has_fixed_weights:
@@ -221,7 +234,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
     # --- the worker side -------------------------------------------------------------------------------------------
     def start_load_caches(self, encoder_cache: dict[str, torch.Tensor], **kwargs: Any) -> None:
-        """Called before the encoder runs."""
+        """Put the loaded outputs into vLLM's encoder cache. Called before the encoder runs."""
         if isinstance(self._connector_metadata, EncoderPlan):
             device = self._config.device_config.device
             for identifier, output in self._connector_metadata.loads.items():
@@ -229,16 +242,19 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
     @safe(lambda: None)
     def save_caches(self, encoder_cache: dict[str, torch.Tensor], mm_hash: str, **kwargs: Any) -> None:
-        """Called for each output that was encoded."""
-        plan, parallel = self._connector_metadata, self._config.parallel_config
+        """Start to save an output, if the plan says so. Called for each output that was encoded."""
+        plan = self._connector_metadata
+        parallel = self._config.parallel_config
         if not isinstance(plan, EncoderPlan) or plan.revision is None or mm_hash not in plan.saves:
             return
         if self._savers is None or not self.is_producer or parallel.rank % parallel.tensor_parallel_size:
             return  # the other tensor-parallel ranks have the same output
+
         self._count_finished_saves()
         if len(self._saves) >= SAVES_MAX:
             self.counts["encoder_dropped"] += 1
             return
+
         output = encoder_cache[mm_hash].detach()
         written = torch.cuda.current_stream(output.device).record_event() if output.is_cuda else None
         name, salt, label = plan.saves[mm_hash]
@@ -254,7 +270,10 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     def _count_finished_saves(self) -> None:
         while self._saves and self._saves[0].done():
             save = self._saves.popleft()
-            self.counts["encoder_saved" if not save.cancelled() and save.result() else "encoder_dropped"] += 1
+            if not save.cancelled() and save.result():
+                self.counts["encoder_saved"] += 1
+            else:
+                self.counts["encoder_dropped"] += 1
 
     def _save(self, revision: str, name: str, output: torch.Tensor, salt: str, label: str, written: Any) -> bool:
         try:

@@ -40,7 +40,8 @@ OUTPUT_THREADS: Final = 2
 HELD_BYTES_MAX: Final = GIB
 """The limit on loaded outputs that wait in the scheduler's process for their requests. Further ones are encoded."""
 PIECE_ROWS: Final = ((1024, 64), (1 << 40, 256))
-"""(Most rows of an output, rows per piece). Smaller pieces make a get slower; larger ones need more padding."""
+"""Pairs of (most rows of an output, rows per piece). Smaller pieces make a get slower; larger ones need more
+padding."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -87,10 +88,13 @@ class EncoderOutputs:
         """An output, or None if the mesh does not have all of it in time. `decides`: the agent counts a miss."""
         ends_s = time.monotonic() + self._deadline_s
         output = self._get(*self._chain(revision, name, rows, self._width, salt), ends_s, decides=False)
-        if output is None and (width := self._get(*self._width_chain(revision, name, salt), ends_s, decides)):
-            output = self._get(*self._chain(revision, name, rows, int(width), salt), ends_s, decides)
+        if output is None:
+            width = self._get(*self._width_chain(revision, name, salt), ends_s, decides)
+            if width:
+                output = self._get(*self._chain(revision, name, rows, int(width), salt), ends_s, decides)
         if output is None:
             return None
+
         self._width = output.shape[-1]
         return output[:rows]
 
@@ -102,6 +106,7 @@ class EncoderOutputs:
         pieces = [output[first : first + size] for first in range(0, rows, size)]
         missing = size - len(pieces[-1])
         pieces[-1] = torch.cat([pieces[-1], output.new_zeros(missing, width)])
+
         widths, [key] = self._width_chain(revision, name, salt)
         with self._link.use() as mesh:
             if mesh.put(space, dict(zip(chain, pieces, strict=True)), label=label).refused:
@@ -172,12 +177,12 @@ class OutputLookups:
         self._deadline_s = deadline_s
         self._clock = clock
         self._threads = ThreadPoolExecutor(OUTPUT_THREADS, "kvmesh-encoder")
-        self._asked: dict[str, _Lookup] = {}
+        self._lookups: dict[str, _Lookup] = {}
         self._resident: set[str] = set()
         """The identifiers in the engine's own encoder cache."""
         self._promised: dict[str, torch.Tensor] = {}
         """The outputs promised to vLLM in this step."""
-        self._hangs: Future[None] | None = None
+        self._hung_job: Future[None] | None = None
         """A lookup that took too long. Until it is done, no other request waits for the agent."""
 
     def are_known(self, media: Iterable[Medium], computed: int, salt: str) -> bool:
@@ -187,24 +192,27 @@ class OutputLookups:
         for medium in media:
             if medium.end <= computed or medium.identifier in self._resident or not medium.is_shared:
                 continue
-            lookup = self._asked.get(medium.identifier)
+
+            lookup = self._lookups.get(medium.identifier)
             if lookup is None:
-                lookup = self._asked[medium.identifier] = _Lookup(medium, self._clock())
-                lookup.job = self._threads.submit(self._look, lookup, salt)
+                lookup = self._lookups[medium.identifier] = _Lookup(medium, self._clock())
+                lookup.job = self._threads.submit(self._look_up, lookup, salt)
             elif self._is_stale(lookup):
-                lookup.began_s, lookup.repeats = self._clock(), lookup.repeats + 1
-                lookup.job = self._threads.submit(self._look, lookup, salt)
-            hangs = self._hangs is not None and not self._hangs.done()
+                lookup.began_s = self._clock()
+                lookup.repeats = lookup.repeats + 1
+                lookup.job = self._threads.submit(self._look_up, lookup, salt)
+
+            hangs = self._hung_job is not None and not self._hung_job.done()
             if not lookup.job.done() and not hangs and lookup.repeats <= 1:
                 if self._clock() < lookup.began_s + self._deadline_s + OUTPUT_GRACE_S:
                     known = False
                 else:
-                    self._hangs = lookup.job
+                    self._hung_job = lookup.job
         return known
 
     def promise(self, identifier: str) -> bool:
         """Whether the workers get this output with the step that is being planned."""
-        lookup = self._asked.get(identifier)
+        lookup = self._lookups.get(identifier)
         output = None if lookup is None else lookup.output
         if output is not None:
             self._promised[identifier] = output
@@ -213,7 +221,7 @@ class OutputLookups:
     def name_of(self, medium: Medium) -> str | None:
         """The name under which a medium's output is stored; call before `take`. None if it is not known yet, or if the
         lookup was another request's, which may have other pixels under this identifier."""
-        lookup = self._asked.get(medium.identifier)
+        lookup = self._lookups.get(medium.identifier)
         return lookup.name if lookup is not None and lookup.medium.inputs is medium.inputs else None
 
     def take(self, identifier: str) -> torch.Tensor | None:
@@ -230,13 +238,15 @@ class OutputLookups:
     def forget(self, identifiers: Iterable[str]) -> None:
         """Drop the lookups of these outputs, which no request waits for."""
         for identifier in identifiers:
-            lookup = self._asked.pop(identifier, None)
-            if lookup is not None and lookup.job is not self._hangs:
+            lookup = self._lookups.pop(identifier, None)
+            if lookup is not None and lookup.job is not self._hung_job:
                 lookup.job.cancel()
 
     def reset(self) -> None:
         """The engine's own cache was emptied."""
-        self._asked, self._promised, self._resident = {}, {}, set()
+        self._lookups = {}
+        self._promised = {}
+        self._resident = set()
 
     def close(self) -> None:
         """Cancel queued lookups, and stop the threads."""
@@ -248,9 +258,9 @@ class OutputLookups:
         return may_repeat and self._clock() >= lookup.began_s + LOOKUP_REPEAT_S * 2.0**lookup.repeats
 
     def _held_bytes(self) -> int:
-        return sum(lookup.output.nbytes for lookup in list(self._asked.values()) if lookup.output is not None)
+        return sum(lookup.output.nbytes for lookup in list(self._lookups.values()) if lookup.output is not None)
 
-    def _look(self, lookup: _Lookup, salt: str) -> None:
+    def _look_up(self, lookup: _Lookup, salt: str) -> None:
         try:
             lookup.name = lookup.name or lookup.medium.digest()
             if self._held_bytes() <= HELD_BYTES_MAX:
@@ -271,8 +281,8 @@ def _parts(value: Any) -> Iterator[bytes | memoryview]:
     """Nested tensors and plain values as bytes. Values that differ give other bytes."""
     if isinstance(value, (list, tuple)):
         yield f"list {len(value)}\n".encode()
-        for one in value:
-            yield from _parts(one)
+        for item in value:
+            yield from _parts(item)
     elif value is None or isinstance(value, (int, float, str)):
         yield f"{value!r}\n".encode()
     else:

@@ -67,7 +67,7 @@ class ActiveSave:
 
     @property
     def blocks(self) -> list[int]:
-        """Of all groups."""
+        """The save's blocks in all KV cache groups."""
         return [block for row in self.block_ids for block in row]
 
 
@@ -81,7 +81,7 @@ class ActiveSaves:
         self._active: dict[int, ActiveSave] = {}
         """By `job_id`."""
         self._readers: dict[int, list[int]] = {}
-        """For each block the saves that read it. Those of full attention may have ended."""
+        """For each block the saves that read it. Saves of full attention stay listed after their end."""
         self._new: dict[int, SaveJob] = {}
         self._cancelled: list[int] = []
         self._completed: Counter[int] = Counter()
@@ -124,7 +124,8 @@ class ActiveSaves:
         while self._unreleased:
             self._release(self._unreleased.pop())
 
-        new, self._new = list(self._new.values()), {}
+        new = list(self._new.values())
+        self._new = {}
         cancelled, self._cancelled = self._cancelled, []
         return new, cancelled
 
@@ -149,7 +150,8 @@ class ActiveSaves:
 
     def _count_dropped(self, save: ActiveSave) -> None:
         chunks = len(save.chunks) * len(self._savers[save.kind])
-        self._counts["computed_chunks"] += 0 if save.keys else chunks
+        if not save.keys:  # else `start` has counted them
+            self._counts["computed_chunks"] += chunks
         self._counts["dropped_chunks"] += chunks
 
     def _release(self, save: ActiveSave) -> None:

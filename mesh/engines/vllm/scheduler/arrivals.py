@@ -8,31 +8,31 @@ arrival. The input thread adds lookups, and the scheduler's thread takes them.
 from __future__ import annotations
 
 import threading
-from collections import OrderedDict
 from typing import Any, Final
 
 from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces, PrefixLookup
+from kvmesh.transport.bounded import BoundedDict
 
 ARRIVALS_MAX: Final = 256
 """Beyond this the oldest are dropped, since vLLM may have rejected their requests. A dropped lookup is made again."""
 
 
 class Arrivals:
-    """By request."""
+    """The lookups that started on arrival, by request."""
 
     def __init__(self) -> None:
-        self._lookups: OrderedDict[str, tuple[Any, PrefixLookup]] = OrderedDict()
+        self._lookups: BoundedDict[str, tuple[Any, PrefixLookup]] = BoundedDict(ARRIVALS_MAX)
         self._lock = threading.Lock()
 
     def add(self, request: Any, lookup: PrefixLookup) -> None:
-        """A request has arrived."""
+        """Keep the lookup of a request that has arrived."""
         with self._lock:
-            self._lookups[request.request_id] = request, lookup
-            if len(self._lookups) > ARRIVALS_MAX:
-                self._lookups.popitem(last=False)
+            self._lookups.put(request.request_id, (request, lookup))
 
     def take(self, request: Any, spaces: FindSpaces) -> PrefixLookup | None:
         """The lookup of a request. None if it has none for these namespaces: the weights may have changed since."""
         with self._lock:
             arrived, lookup = self._lookups.pop(request.request_id, (None, None))
-        return lookup if lookup is not None and arrived is request and lookup.spaces == spaces else None
+        if lookup is not None and arrived is request and lookup.spaces == spaces:
+            return lookup
+        return None

@@ -50,13 +50,16 @@ def chain_of(
     """
     if not media:
         return space.extend(parent, tokens)
-    step, ahead = space.chunk_tokens, space.lookahead_tokens
+
+    step = space.chunk_tokens
+    ahead = space.lookahead_tokens
     if ahead and not first:
         parent = lookahead_root(tokens[:ahead])
+
     keys: list[bytes] = []
     for start in range(0, len(tokens) - ahead - step + 1, step):
         at = first + start
-        marks = [(begin - at, what) for begin, end, what in media if begin < at + step + ahead and end > at]
+        marks = [(begin - at, name) for begin, end, name in media if begin < at + step + ahead and end > at]
         if marks:
             parent = hashlib.blake2b(parent + repr(marks).encode(), digest_size=32, person=b"kvmesh-media").digest()
         keys += space.extend(parent, tokens[start : start + step + ahead])
@@ -71,14 +74,17 @@ def tail_of(
 
     `tokens`: those of the prompt after these chunks. `tail_tokens`: the length of each short chunk.
     """
-    space, size = _tail_space(whole.space, cache, tail_tokens), whole.space.chunk_tokens
-    first, parent = chunks * size, whole.keys[chunks - 1] if chunks else ROOT_KEY
-    own = tokens[: size - tail_tokens + space.lookahead_tokens]
+    space = _tail_space(whole.space, cache, tail_tokens)
+    size = whole.space.chunk_tokens
+    first = chunks * size
+    parent = whole.keys[chunks - 1] if chunks else ROOT_KEY
+    covered = tokens[: size - tail_tokens + space.lookahead_tokens]
+
     byte_range = None
     if whole.byte_range is not None:
         start, end = (at * space.chunk_bytes // whole.space.chunk_bytes for at in whole.byte_range)
         byte_range = start, end
-    return HeadSlice(space, chain_of(space, own, media, parent=parent, first=first), byte_range, whole.heads)
+    return HeadSlice(space, chain_of(space, covered, media, parent=parent, first=first), byte_range, whole.heads)
 
 
 @functools.lru_cache(SPACES_MAX)

@@ -78,7 +78,7 @@ class Checkpoints:
         self._computed_again = max(lookahead_tokens, 1)
         """The tokens at the end of a prompt that no hit covers."""
         self._vllm_stops_at_prompt_end = block_tokens == chunk_tokens and not lookahead_tokens
-        """With a draft model it stops a block earlier."""
+        """vLLM ends a step at the prompt's last chunk by itself. With a draft model it stops a block earlier."""
         self._has_full_attention = any(cache.reach is None for cache in savers)
 
         self.has_states = any(cache.is_state for cache in savers)
@@ -94,7 +94,7 @@ class Checkpoints:
         return {(prompt_tokens - margin) // self._chunk_tokens for margin in margins} | tracker.junctions
 
     def wanted_chunks(self, tracker: RequestTracker, cache: WorkerCacheSpec, chunks: range) -> set[int]:
-        """Those of `chunks` that some checkpoint needs, other than the one at the end of the response."""
+        """Which of `chunks` some checkpoint needs, other than the checkpoint at the end of the response."""
         if not self._has_full_attention:
             return set(chunks)
 
@@ -109,21 +109,28 @@ class Checkpoints:
         }
 
     def begin(self, tracker: RequestTracker, hit_tokens: int, *, is_loaded: bool) -> None:
-        """vLLM is about to schedule a request behind a hit of `hit_tokens`. Note its junctions."""
-        request, lookup = tracker.request, tracker.lookup
+        """vLLM is about to schedule a request after a hit of `hit_tokens`. Record its junctions."""
+        request = tracker.request
+        lookup = tracker.lookup
         tracker.vllm_junction_tokens = internals.retained_position(request)
         tracker.junctions = {tracker.vllm_junction_tokens // self._chunk_tokens}
 
-        is_known = lookup is not None and lookup.done.is_set()
-        loadable = lookup.loadable_chunks if lookup is not None and is_known else 0
-        if lookup is not None and is_known and lookup.attention_chunks > loadable:
-            tracker.junctions.add(lookup.attention_chunks)
+        loadable = 0
+        if lookup is not None and lookup.done.is_set():
+            loadable = lookup.loadable_chunks
+            if lookup.attention_chunks > loadable:
+                tracker.junctions.add(lookup.attention_chunks)
         if not is_loaded and (tracker.is_kept or hit_tokens // self._chunk_tokens > loadable):
             tracker.junctions.add(hit_tokens // self._chunk_tokens)  # only vLLM's own cache has this hit
 
-        stop = self._next_stop(tracker, hit_tokens) if self.has_states else tracker.vllm_junction_tokens
-        is_in_first_step = hit_tokens < stop < hit_tokens + self._step_tokens
-        if is_loaded and not (is_in_first_step if self.has_states else stop > hit_tokens):
+        if self.has_states:
+            stop = self._next_stop(tracker, hit_tokens)
+            is_stop_needed = hit_tokens < stop < hit_tokens + self._step_tokens  # later steps set their own
+        else:
+            stop = tracker.vllm_junction_tokens
+            is_stop_needed = stop > hit_tokens
+
+        if is_loaded and not is_stop_needed:
             stop = hit_tokens  # vLLM then caches what is loaded, for the requests that wait for the same prefix
         internals.retain_position(request, stop)
 
@@ -140,7 +147,8 @@ class Checkpoints:
 
     def _next_stop(self, tracker: RequestTracker, computed_tokens: int) -> int:
         """The next position at which vLLM has to keep a state, in tokens; 0 if there is none in this prefill."""
-        request, size = tracker.request, self._chunk_tokens
+        request = tracker.request
+        size = self._chunk_tokens
         if computed_tokens >= request.num_tokens - 1:
             return self._decode_stop(computed_tokens)
 

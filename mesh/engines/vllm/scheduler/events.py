@@ -90,40 +90,47 @@ class BlockEvents:
     def _run(self) -> None:
         while True:
             try:
-                new = self._new.get(timeout=EVENT_POLL_S if self._candidates or self._announced else None)
+                needs_polls = self._candidates or self._announced
+                new = self._new.get(timeout=EVENT_POLL_S if needs_polls else None)
                 if new is None:
                     return
-                if new[0] == _ALL:
+
+                key, events = new
+                if key == _ALL:
                     for packed in self._announced.values():
                         self._emit(self._decoder.decode(packed))
                 else:
-                    self._candidates[new[0]] = (time.monotonic() + EVENT_NAMED_S, new[1])
+                    self._candidates[key] = (time.monotonic() + EVENT_NAMED_S, events)
                 if not self._new.empty():
                     continue
             except queue.Empty:
                 pass
+
             try:
                 self._ask()
             except KVMeshError:
                 self._withdraw(list(self._announced))
 
     def _ask(self) -> None:
+        """Poll the agent, and announce the candidates that it holds and the chunks that it has evicted."""
         now = time.monotonic()
-        late = [key for key, (until, _) in self._candidates.items() if until < now]
-        for key in {*late, *list(self._candidates)[:-EVENT_KEYS_MAX]}:
+        expired = [key for key, (until, _) in self._candidates.items() if until < now]
+        for key in {*expired, *list(self._candidates)[:-EVENT_KEYS_MAX]}:
             del self._candidates[key]
+
         keys = list(self._candidates)
         with self._link.use() as mesh:
-            found = mesh.changes(keys, self._since)
-            if found["evicted"] is None:  # too much has changed, or the agent was restarted
+            changes = mesh.changes(keys, self._since)
+            if changes["evicted"] is None:  # too much has changed, or the agent was restarted
                 announced = list(self._announced)
                 for first in range(0, len(announced), EVENT_KEYS_MAX):
-                    some = announced[first : first + EVENT_KEYS_MAX]
-                    held = set(mesh.changes(some, self._since)["held"])
-                    self._withdraw([key for index, key in enumerate(some) if index not in held])
-        self._since = found["epoch"], found["seq"]
-        self._withdraw([bytes.fromhex(key) for key in found["evicted"] or ()])
-        for index in found["held"]:
+                    batch = announced[first : first + EVENT_KEYS_MAX]
+                    held = set(mesh.changes(batch, self._since)["held"])
+                    self._withdraw([key for index, key in enumerate(batch) if index not in held])
+
+        self._since = changes["epoch"], changes["seq"]
+        self._withdraw([bytes.fromhex(key) for key in changes["evicted"] or ()])
+        for index in changes["held"]:
             _, events = self._candidates.pop(keys[index])
             self._announced[keys[index]] = msgspec.msgpack.encode(events)
             self._emit(events)
@@ -135,7 +142,8 @@ class BlockEvents:
     def _withdraw(self, keys: Sequence[bytes]) -> None:
         """Announce these chunks as removed, if they were announced."""
         for key in keys:
-            if (packed := self._announced.pop(key, None)) is not None:
+            packed = self._announced.pop(key, None)
+            if packed is not None:
                 self._emit([self._remove(event.block_hashes[0]) for event in reversed(self._decoder.decode(packed))])
 
     def _emit(self, events: Sequence[Any]) -> None:

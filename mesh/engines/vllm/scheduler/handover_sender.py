@@ -32,7 +32,10 @@ class _Saving(NamedTuple):
 
 
 class HandoverSender:
-    """`nodes`: the agent of each worker, by rank. `signal` reports the end of a prefill to these agents."""
+    """The handovers of one prefill engine.
+
+    `nodes`: the agent of each worker, by rank. `signal` reports the end of a prefill to these agents.
+    """
 
     def __init__(
         self,
@@ -42,10 +45,13 @@ class HandoverSender:
         num_blocks: int,
         clock: Callable[[], float],
     ) -> None:
-        self._saves, self._nodes, self._signal, self._clock = saves, nodes, signal, clock
-        self._room = num_blocks // HANDOVER_HOLD_SHARE
+        self._saves = saves
+        self._nodes = nodes
+        self._signal = signal
+        self._clock = clock
+        self._held_blocks_max = num_blocks // HANDOVER_HOLD_SHARE
         self._saving: dict[str, _Saving] = {}
-        """By request."""
+        """The handovers whose saves have not ended, by request."""
         self._released: list[str] = []
 
     @property
@@ -58,40 +64,47 @@ class HandoverSender:
     ) -> tuple[bool, dict[str, Any] | None]:
         """A request has ended. Returns whether its blocks are held, and the parameters for its decode engine. One
         request may always hold its blocks, however long it is."""
-        lookup, handover_id = tracker.lookup, _id_of(tracker.request)
+        lookup = tracker.lookup
+        handover_id = _id_of(tracker.request)
         if not is_prefilled or lookup is None or not lookup.done.is_set() or not lookup.by_cache:
             self._end(handover_id, "failed")
             return False, None
-        savers, saving = self._saves.savers, self._saves.saving_upto(tracker)
+
+        savers = self._saves.savers
+        saving = self._saves.saving_upto(tracker)
         chains = [
             Chain(
-                space=tag_of(lookup.by_cache[one.id]),
-                node=self._nodes.get(one.rank, ""),
-                saving=saving.get((one.kind, False), 0),
-                tail=saving.get((one.kind, True), 0),
+                space=tag_of(lookup.by_cache[cache.id]),
+                node=self._nodes.get(cache.rank, ""),
+                saving=saving.get((cache.kind, False), 0),
+                tail=saving.get((cache.kind, True), 0),
             )
-            for one in savers
+            for cache in savers
         ]
         tp_size = max(cache.shard[1] for cache in savers)
         params = Handover(tp_size, chains, has_media=bool(tracker.media), id=handover_id).params()
         if not saving:
             self._end(handover_id, "saved")
             return False, params
+
         blocks = sum(block != NULL_BLOCK_ID for row in block_ids for block in row)
-        held = sum(one.held_blocks or 0 for one in self._saving.values())
-        is_held = not held or held + blocks <= self._room
+        held = sum(other.held_blocks or 0 for other in self._saving.values())
+        is_held = not held or held + blocks <= self._held_blocks_max
         until_s = self._clock() + max(HANDOVER_HOLD_S, HANDOVER_HOLD_S_PER_CHUNK * sum(saving.values()))
         self._saving[tracker.request.request_id] = _Saving(handover_id, tracker, blocks if is_held else None, until_s)
         return is_held, params
 
     def update(self) -> None:
         """Signal the handovers that are saved or have timed out, and release their blocks."""
-        for request_id, one in list(self._saving.items()):
-            if not (is_saving := self._saves.saving_upto(one.tracker)) or self._clock() >= one.until_s:
-                del self._saving[request_id]
-                self._end(one.id, "failed" if is_saving else "saved")
-                if one.held_blocks is not None:
-                    self._released.append(request_id)
+        for request_id, handover in list(self._saving.items()):
+            is_saving = bool(self._saves.saving_upto(handover.tracker))
+            if is_saving and self._clock() < handover.until_s:
+                continue
+
+            del self._saving[request_id]
+            self._end(handover.id, "failed" if is_saving else "saved")
+            if handover.held_blocks is not None:
+                self._released.append(request_id)
 
     def take_released(self) -> list[str]:
         """The requests whose blocks vLLM may reuse."""
@@ -104,6 +117,7 @@ class HandoverSender:
 
 
 def _id_of(request: Any) -> str:
+    """The handover id that the router has given a request, or a new one."""
     given = request.kv_transfer_params.get(ID_FIELD)
     is_valid = isinstance(given, str) and given.isascii() and 0 < len(given) <= ID_CHARS_MAX
     return str(given) if is_valid else new_handover_id()

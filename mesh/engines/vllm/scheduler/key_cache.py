@@ -22,7 +22,7 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 SEGMENT_CHUNKS: Final = 32
 SEGMENTS_MAX: Final = 32_768
-"""Over all namespaces: 32 million tokens at TP 8, in 45 MB. The least recently used ones are hashed again."""
+"""The limit over all namespaces: 32 million tokens at TP 8, in 45 MB. The least recently used ones are hashed again."""
 
 
 class Segment(NamedTuple):
@@ -33,25 +33,26 @@ class Segment(NamedTuple):
     media: Media
     """The multimodal inputs that overlap it."""
     digest: bytes
-    """Of all of the above. Empty for the last segment, if it is not full."""
+    """A hash of the other fields. Empty for the last segment, if it is not full."""
 
 
 def segments_of(tokens: Sequence[int], media: Media, space: Namespace) -> list[Segment]:
     """The segments of a prompt's first `CHAIN_CHUNKS_MAX` chunks, for all namespaces of this chunk size."""
-    size, ahead = SEGMENT_CHUNKS * space.chunk_tokens, space.lookahead_tokens
+    size = SEGMENT_CHUNKS * space.chunk_tokens
+    ahead = space.lookahead_tokens
     packed = np.frombuffer(token_bytes(tokens), "<u4")
 
     segments = []
     for first in range(0, min(len(packed), CHAIN_CHUNKS_MAX * space.chunk_tokens), size):
-        own = packed[first : first + size + ahead]
-        own_media = [one for one in media if one[0] < first + size + ahead and one[1] > first]
+        covered = packed[first : first + size + ahead]
+        overlapping = [item for item in media if item[0] < first + size + ahead and item[1] > first]
 
         digest = b""
-        if len(own) == size + ahead:
-            state = hashlib.blake2b(own.data, digest_size=32)
-            state.update(repr((first, ahead, own_media)).encode())
+        if len(covered) == size + ahead:
+            state = hashlib.blake2b(covered.data, digest_size=32)
+            state.update(repr((first, ahead, overlapping)).encode())
             digest = state.digest()
-        segments.append(Segment(first, own, own_media, digest))
+        segments.append(Segment(first, covered, overlapping, digest))
     return segments
 
 
@@ -63,16 +64,18 @@ class KeyCache:
         self._lock = threading.Lock()
 
     def chain(self, space: Namespace, segments: Sequence[Segment]) -> list[bytes]:
-        """`chain_of` the prompt, as plain bytes."""
+        """The prompt's chunk keys as `chain_of` computes them, as plain bytes."""
         chain: list[bytes] = []
         for segment in segments:
-            chain += unpack_keys(self._keys(space, segment, chain[-1] if chain else ROOT_KEY))
+            parent = chain[-1] if chain else ROOT_KEY
+            chain += unpack_keys(self._keys(space, segment, parent))
         return chain
 
     def _keys(self, space: Namespace, segment: Segment, parent: bytes) -> bytes:
         name = space.digest + parent + segment.digest
         with self._lock:
-            if (packed := self._packed.get(name)) is not None:
+            packed = self._packed.get(name)
+            if packed is not None:
                 self._packed.move_to_end(name)
                 return packed
 

@@ -1,4 +1,4 @@
-"""How long vLLM's scheduler waits for lookups: between two steps, and for one request in all.
+"""How long vLLM's scheduler waits for lookups: between two steps, and for one request in total.
 
 Blocking the scheduler delays all requests. But a lookup that outlasts the wait costs its request a whole step, or its
 cache hit. Runs in the scheduler's thread.
@@ -40,26 +40,31 @@ class LookupWait:
         self._clock = clock
         self._late: PrefixLookup | None = None
         """A lookup that took too long. Until it is done, no other request waits for the agent."""
-        self._progress, self._progress_at = 0, -math.inf
+        self._progress = 0
+        self._progress_at = -math.inf
         self.step_planned()
 
     def step_planned(self) -> None:
         """Reset the time budget for the next step."""
-        self._planned_at, self._waited_s, self._cpu_s = time.monotonic(), 0.0, time.thread_time()
+        self._planned_at = time.monotonic()
+        self._waited_s = 0.0
+        self._cpu_s = time.thread_time()
 
     def pause(self, answered: threading.Event, requests: Collection[RequestTracker]) -> None:
         """Sleep if all `requests` of an idle engine wait for handovers. vLLM would take an empty step every
         millisecond, each over all of them. The pause ends when a lookup is `answered`."""
         answered.clear()
-        if requests and all(one.awaits_handover and not one.bypass for one in requests):
+        if requests and all(tracker.awaits_handover and not tracker.bypass for tracker in requests):
             answered.wait(min(PAUSE_FACTOR * (time.thread_time() - self._cpu_s), PAUSE_S_MAX))
 
     def wait_for(self, lookup: PrefixLookup, running: int) -> bool:
         """Wait for a lookup within this step's budget, with `running` requests. Returns whether the lookup is done."""
-        start, share = time.monotonic(), ENGINE_STEP_SHARE
+        start = time.monotonic()
+        share = ENGINE_STEP_SHARE
         is_new = self._clock() - lookup.asked_at < ENGINE_LOOKUP_WAIT_S_MAX
         if is_new and lookup.wait is None and not self._is_agent_hung:
             share = max(share, ENGINE_NEW_LOOKUP_SHARE / max(running, 1))
+
         share_s = min(share * (start - self._planned_at - self._waited_s), ENGINE_LOOKUP_WAIT_S_MAX)
         is_done = lookup.done.wait(max(0.0, max(ENGINE_LOOKUP_WAIT_S, share_s) - self._waited_s))
         self._waited_s += time.monotonic() - start
@@ -70,9 +75,11 @@ class LookupWait:
         if self._is_agent_hung:
             return True
 
-        now, tokens = self._clock(), len(lookup.tokens)
+        now = self._clock()
+        tokens = len(lookup.tokens)
         if progress != self._progress:
-            self._progress, self._progress_at = progress, now
+            self._progress = progress
+            self._progress_at = now
 
         is_stalled = now - max(lookup.asked_at, self._progress_at) >= _share_of(lookup.rate.stall_s(tokens))
         if not is_stalled and now - lookup.asked_at < _share_of(lookup.rate.deadline_s(tokens)):

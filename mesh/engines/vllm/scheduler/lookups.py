@@ -26,7 +26,7 @@ from kvmesh.engines.vllm.scheduler.handover.params import chains_of, expected_ch
 from kvmesh.engines.vllm.scheduler.handover.wait import HandoverWait
 from kvmesh.engines.vllm.scheduler.handover.waiter import HandoverWaiter
 from kvmesh.engines.vllm.scheduler.key_cache import KeyCache, segments_of
-from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup, tail_slice
+from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixHit, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import PrefillCost, chunks_worth_loading, prefix_costs_s
 from kvmesh.keys.namespace import Namespace
@@ -39,11 +39,11 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.transport.supervisor import supervised_thread
 
 ENGINE_LOOKUP_THREADS: Final = 4
-"""Prompts that are looked up at the same time."""
+"""How many prompts are looked up at the same time."""
 PREFETCH_SHARE: Final = 1 / 2
 """The prefetches of all waiting requests take at most this share of the agent's memory: loads need the rest."""
 QUEUE_HEAD_REQUESTS: Final = 8
-"""The waiting requests that are prefetched for."""
+"""For how many waiting requests chunks are prefetched."""
 ENGINE_SHARDINGS_S: Final = 10.0
 """How long the list of the cluster's tensor-parallel sizes is cached."""
 
@@ -64,12 +64,14 @@ class LookupClient:
         self._queue: queue.SimpleQueue[PrefixLookup | None] = queue.SimpleQueue()
         self._tp_sizes: dict[tuple[Any, ...], tuple[float, set[int]]] = {}
         """By `_common_fields`: until when the sizes are valid, and the sizes."""
+
         self._outage = Outage(log, "kvmesh's lookups fail, so prompts are prefilled", "kvmesh's lookups succeed again")
         self._sizes_outage = Outage(
             log,
             "kvmesh cannot look for KV cache of other tensor-parallel sizes",
             "kvmesh finds other tensor-parallel sizes again",
         )
+
         self._keys = KeyCache()
         self.progress = 0
         """Changes whenever some lookup has hashed a chain, or got a reply."""
@@ -100,12 +102,14 @@ class LookupClient:
                 self._outage.failed(error)
             except Exception:
                 log.exception("internal error in kvmesh: a lookup failed; the engine continues without it")
+
             lookup.done.set()
             self.answered.set()
 
     def _answer(self, lookup: PrefixLookup) -> bool:
         """Fill in a lookup's result. False if the lookup waits for a handover, and will be submitted again."""
-        is_new, spaces = not lookup.by_cache, lookup.by_cache or lookup.spaces()
+        is_new = not lookup.by_cache
+        spaces = lookup.by_cache or lookup.spaces()
         length = min((len(self._chain(lookup, space)) for space in spaces.values()), default=0)
         lookup.by_cache = spaces  # set last: the scheduler takes it to mean that all keys are known
         on_keys, lookup.on_keys = lookup.on_keys, None
@@ -116,6 +120,7 @@ class LookupClient:
             return True
         if lookup.wait is not None and is_new and self._park(lookup, lookup.wait):
             return False
+
         with self.link.use() as mesh:
             if lookup.wait is not None:
                 self._finish_handover(mesh, lookup, lookup.wait)
@@ -131,12 +136,18 @@ class LookupClient:
 
     def _try_other_sizes(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Take a longer hit that engines of another tensor-parallel size have stored."""
-        split = [space for which, space in lookup.by_cache.items() if self._caches[which].shards_max != 1]
+        split = [space for cache_id, space in lookup.by_cache.items() if self._caches[cache_id].shards_max != 1]
         try:
-            sizes: list[int | None] = [*self._other_tp_sizes(mesh, split[0])] if split else []
-            for size in sizes if lookup.writer_tp_size is None else [*sizes, None]:
-                if (found := self._count_loadable(mesh, lookup, size))[0] > lookup.loadable_chunks:
-                    lookup.set_hit(found)
+            sizes: list[int | None] = []
+            if split:
+                sizes += self._other_tp_sizes(mesh, split[0])
+            if lookup.writer_tp_size is not None:
+                sizes.append(None)  # our own size was not the first try
+
+            for size in sizes:
+                hit = self._count_loadable(mesh, lookup, size)
+                if hit.loadable_chunks > lookup.loadable_chunks:
+                    lookup.set_hit(hit)
         except AgentUnavailableError:
             raise
         except KVMeshError as error:
@@ -146,13 +157,16 @@ class LookupClient:
         """Begin to wait for the saves of a prefill engine. False if there is nothing to wait for."""
         for tp_size in (None, wait.handover.tp):
             sources = self._sources(lookup, tp_size)
-            if chains := chains_of(wait.handover, [source for _, source, _ in sources], CHAIN_CHUNKS_MAX):
+            chains = chains_of(wait.handover, [source for _, source, _ in sources], CHAIN_CHUNKS_MAX)
+            if chains:
                 break
         else:
             why = "it has other weights, settings or cache layout, or a tensor-parallel size that cannot be read here"
             self.handovers.update(wait, functools.partial(wait.fail, why))
             return False
-        lookup.writer_tp_size, expected = tp_size, []
+
+        lookup.writer_tp_size = tp_size
+        expected = []
         for chain, (cache, source, _) in zip(chains, sources, strict=True):
             tail = tail_slice(lookup, cache, source, len(source.keys)) if lookup.tail_tokens else None
             expected.append(expected_chain(chain, source, tail))
@@ -162,7 +176,11 @@ class LookupClient:
             chunks = _prefetched_chunks(mesh, lookup, sources)
             for cache, source, node in sources:
                 is_whole = cache.reach is None and source.byte_range is None
-                if is_whole and node in ("", mesh.node) and not new.isdisjoint(keys := source.keys[:chunks]):
+                if not is_whole or node not in ("", mesh.node):
+                    continue
+
+                keys = source.keys[:chunks]
+                if not new.isdisjoint(keys):
                     _prefetch(mesh, lookup, source.space, keys)
 
         return self.handovers.park(wait, prefetch, functools.partial(self.submit, lookup))
@@ -186,38 +204,36 @@ class LookupClient:
                 needed = cache.window.needed_chunks(lookup.loadable_chunks, source.space.chunk_tokens)[:chunks]
                 _prefetch(mesh, lookup, source.space, source.keys[needed.start : needed.stop])
 
-    def _count_loadable(
-        self, mesh: Mesh, lookup: PrefixLookup, tp_size: int | None
-    ) -> tuple[int, int, int | None, str]:
-        """How many chunks are worth loading for every worker, if engines of this tensor-parallel size stored them.
-
-        Returns `loadable_chunks`, `local_chunks`, `writer_tp_size` and `reason` of a `PrefixLookup`.
-        """
+    def _count_loadable(self, mesh: Mesh, lookup: PrefixLookup, tp_size: int | None) -> PrefixHit:
+        """How many chunks are worth loading for every worker, if engines of this tensor-parallel size stored them."""
         sources = self._sources(lookup, tp_size)
         chunk_tokens = next(iter(lookup.by_cache.values())).chunk_tokens
         chunks = local = len(sources[0][1].keys) if sources else 0
         deadline_s = lookup.rate.load_deadline_s(chunks * chunk_tokens)
-        prefill, told_rate = _prices(lookup.rate, chunks * chunk_tokens)
+        prefill, agent_rate = _prices(lookup.rate, chunks * chunk_tokens)
+
         times: list[tuple[AttentionWindow, Sequence[float]]] = []
         offered: list[int] = []
         shards = len({cache.rank for cache, _, _ in sources})
         for cache, source, node in sources:
             needs_end = cache.reach is not None
-            found = mesh.lookup(
+            reply = mesh.lookup(
                 source.space,
                 source.keys[:chunks],
                 deadline_s=deadline_s,
                 part=source.part,
-                prefill_tokens_per_s=told_rate,
+                prefill_tokens_per_s=agent_rate,
                 each=True,
                 node=node,
                 shards=shards,
             )
             self.progress += 1
-            times.append((cache.window, found.fetch_s))
-            chunks = chunks if needs_end else min(chunks, found.chunks)
+
+            times.append((cache.window, reply.fetch_s))
+            if not needs_end:
+                chunks = min(chunks, reply.chunks)
             if not needs_end or cache.kind == 0:  # all layers of a model may have a window
-                local = min(local, found.local)
+                local = min(local, reply.local)
             offered.append(chunks)
             if not chunks:
                 break
@@ -227,39 +243,49 @@ class LookupClient:
 
         costs_s = prefix_costs_s(times, chunks, chunk_tokens)
         chunks = chunks_worth_loading(costs_s, chunk_tokens, prefill, deadline_s)
+
         reason = ""  # the agent itself knows the miss reason of the first source
         if min(costs_s[chunks:], default=math.inf) < math.inf:
             reason = Reason.DEADLINE if prefill is None else Reason.SLOWER_THAN_COMPUTING
         elif offered and chunks < offered[0]:
             reason = Reason.ABSENT
-        return chunks, min(local, chunks), tp_size, reason
+        return PrefixHit(chunks, min(local, chunks), tp_size, reason)
 
     def _count_tail(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Set how many short chunks after the loadable chunks are worth loading for every worker."""
-        size, (prefill, told) = lookup.tail_tokens, _prices(lookup.rate, len(lookup.tokens))
+        size = lookup.tail_tokens
+        prefill, agent_rate = _prices(lookup.rate, len(lookup.tokens))
         times: list[tuple[AttentionWindow, Sequence[float]]] = []
-        chunks, first, deadline_s = CHAIN_CHUNKS_MAX, 0, 0.0
+        chunks = CHAIN_CHUNKS_MAX
+        first = 0
+        deadline_s = 0.0
         sources = self._sources(lookup, lookup.writer_tp_size)
         shards = len({cache.rank for cache, _, _ in sources})
+
         for cache, whole, node in sources:
             tail = tail_slice(lookup, cache, whole, lookup.loadable_chunks)
-            if not (keys := tail.keys[:chunks]):
+            keys = tail.keys[:chunks]
+            if not keys:
                 return
+
             first = lookup.loadable_chunks * whole.space.chunk_tokens // size
             deadline_s = lookup.rate.load_deadline_s((first + len(keys)) * size)
-            found = mesh.lookup(
+            reply = mesh.lookup(
                 tail.space,
                 keys,
                 deadline_s=deadline_s,
                 part=tail.part,
-                prefill_tokens_per_s=told,
+                prefill_tokens_per_s=agent_rate,
                 each=True,
                 node=node,
                 shards=shards,
             )
-            lookup.is_tail_local = lookup.is_tail_local if times else found.local > 0
-            times.append((cache.window, found.fetch_s))
-            chunks = found.chunks if cache.reach is None else len(keys)
+
+            if not times:  # the first source decides
+                lookup.is_tail_local = reply.local > 0
+            times.append((cache.window, reply.fetch_s))
+            chunks = reply.chunks if cache.reach is None else len(keys)
+
         if times:
             costs_s = prefix_costs_s(times, chunks, size, first)
             lookup.tail_chunks = chunks_worth_loading(costs_s, size, prefill, deadline_s, first * size)
@@ -267,22 +293,25 @@ class LookupClient:
     def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[Source]:
         """The slices that a load needs, each once per node: workers with equal heads share a slice. Empty if some
         worker's heads cannot be taken from this tensor-parallel size."""
-        found: dict[Any, Source] = {}
+        sources: dict[Any, Source] = {}
         for cache_id in lookup.by_cache:
-            cache, slices = self._caches[cache_id], self.head_slices(lookup, cache_id, tp_size)
+            cache = self._caches[cache_id]
+            slices = self.head_slices(lookup, cache_id, tp_size)
             if not slices:
                 return []
             node = self.nodes.get(cache.rank, "")
-            found |= {(one.space.digest, one.byte_range, node): (cache, one, node) for one in slices}
-        return list(found.values())
+            sources |= {(heads.space.digest, heads.byte_range, node): (cache, heads, node) for heads in slices}
+        return list(sources.values())
 
     def all_slices(self, lookup: PrefixLookup) -> list[HeadSlice]:
         """The slices of all workers, each chain once, as the lookup has found them."""
-        return list({one.space.digest: one for _, one, _ in self._sources(lookup, lookup.writer_tp_size)}.values())
+        sources = self._sources(lookup, lookup.writer_tp_size)
+        return list({heads.space.digest: heads for _, heads, _ in sources}.values())
 
     def head_slices(self, lookup: PrefixLookup, cache_id: CacheId, tp_size: int | None) -> tuple[HeadSlice, ...]:
         """Where the heads of a worker come from, if engines of this tensor-parallel size stored them."""
-        cache, space = self._caches[cache_id], lookup.by_cache[cache_id]
+        cache = self._caches[cache_id]
+        space = lookup.by_cache[cache_id]
         shards = source_shards(cache, space, cache.shard[1] if tp_size is None else tp_size)
         return tuple(head_slice(theirs, self._chain(lookup, theirs), taken, filled) for theirs, taken, filled in shards)
 
@@ -299,39 +328,46 @@ class LookupClient:
 
     def _other_tp_sizes(self, mesh: Mesh, space: Namespace) -> list[int]:
         """The other tensor-parallel sizes of which the cluster has chunks of this model."""
-        now, own = time.monotonic(), _common_fields(lambda name: getattr(space, name))
-        until, sizes = self._tp_sizes.get(own, (now, set()))
+        now = time.monotonic()
+        common = _common_fields(lambda name: getattr(space, name))
+        until, sizes = self._tp_sizes.get(common, (now, set()))
         if now >= until:
             try:
                 spaces = mesh._model_spaces(space.model, space.revision)  # noqa: SLF001 - no public API
-                shards = [known.get("shard") for known in spaces if _common_fields(known.get) == own]
+                shards = [known.get("shard") for known in spaces if _common_fields(known.get) == common]
                 sizes = {shard[1] for shard in shards if isinstance(shard, list) and len(shard) == 2}
                 self._sizes_outage.succeeded()
             finally:  # after a failure, too, the next query waits
-                valid = {fields: one for fields, one in self._tp_sizes.items() if one[0] > now}
-                self._tp_sizes = valid | {own: (now + ENGINE_SHARDINGS_S, sizes)}
+                valid = {fields: entry for fields, entry in self._tp_sizes.items() if entry[0] > now}
+                self._tp_sizes = valid | {common: (now + ENGINE_SHARDINGS_S, sizes)}
         return sorted(sizes - {space.shard[1]})
 
 
 def _prices(rate: PrefillRate, tokens: int) -> tuple[PrefillCost | None, float | None]:
-    """The prefill that a load has to beat, and the throughput by which the agent cuts its estimate: the lowest in the
-    prompt. Older agents pass the latter on to routers as the engine's, so it is None if `load_weight` has scaled it."""
-    own, weight = rate.break_even, rate.load_weight
-    if own is None:
+    """The prefill cost that a load has to beat, and the prefill throughput to pass to the agent.
+
+    The agent ends its estimate of a fetch by that throughput, the lowest in the prompt. Older agents pass it on to
+    routers as the engine's, so it is None if `load_weight` has scaled the cost.
+    """
+    cost = rate.break_even
+    weight = rate.load_weight
+    if cost is None:
         return None, None
-    return own._replace(tokens_per_s=own.tokens_per_s / weight), own.tokens_per_s_at(tokens) if weight == 1 else None
+
+    agent_rate = cost.tokens_per_s_at(tokens) if weight == 1 else None
+    return cost._replace(tokens_per_s=cost.tokens_per_s / weight), agent_rate
 
 
 def _prefetched_chunks(mesh: Mesh, lookup: PrefixLookup, sources: Sequence[Source]) -> int:
     """How many chunks of each source to prefetch at most, so that the first shards do not take all of the memory."""
-    own = [(cache, source) for cache, source, node in sources if node in ("", mesh.node)]
-    position_bytes = sum(page_aligned(source.space.chunk_bytes) for cache, source in own if cache.reach is None)
+    local = [(cache, source) for cache, source, node in sources if node in ("", mesh.node)]
+    position_bytes = sum(page_aligned(source.space.chunk_bytes) for cache, source in local if cache.reach is None)
     requests = min(max(lookup.rate.waiting_requests, 1), QUEUE_HEAD_REQUESTS)
     return max(int(PREFETCH_SHARE * mesh.arena_bytes / requests / max(position_bytes, 1)), 1)
 
 
 def _prefetch(mesh: Mesh, lookup: PrefixLookup, space: Namespace, keys: Sequence[bytes]) -> None:
-    """A prefetch may take as long as the load that it is for, as long as it makes progress."""
+    """Start a prefetch. While it makes progress, it may take as long as the load that it is for."""
     deadline_s = max(lookup.rate.load_deadline_s(len(lookup.tokens)), PREFETCH_DEADLINE_DEFAULT_S)
     mesh.prefetch(space, keys, deadline_s=deadline_s, stall_s=PREFETCH_DEADLINE_DEFAULT_S)
 

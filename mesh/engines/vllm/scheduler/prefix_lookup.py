@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
@@ -19,6 +19,15 @@ FRESH_S_PER_KEY: Final = 250e-6
 
 FindSpaces = Callable[[], dict[CacheId, Namespace]]
 """Finds the namespaces of the workers' caches for a request. May be slow, and raise `KVMeshError` or `OSError`."""
+
+
+class PrefixHit(NamedTuple):
+    """The whole chunks that engines of one tensor-parallel size have stored. See `PrefixLookup` for the fields."""
+
+    loadable_chunks: int
+    local_chunks: int
+    writer_tp_size: int | None
+    reason: str
 
 
 @dataclass(eq=False)
@@ -67,9 +76,9 @@ class PrefixLookup:
         """How long the result counts as current. Call it only when the lookup is done."""
         return max(least_s, FRESH_S_PER_KEY * sum(map(len, [*self.chains.values()])))
 
-    def set_hit(self, found: tuple[int, int, int | None, str]) -> None:
+    def set_hit(self, hit: PrefixHit) -> None:
         """Record the whole chunks that were found for one tensor-parallel size."""
-        self.loadable_chunks, self.local_chunks, self.writer_tp_size, self.reason = found
+        self.loadable_chunks, self.local_chunks, self.writer_tp_size, self.reason = hit
 
     def again(self, now: float, *, prefetches: bool) -> PrefixLookup:
         """A repeat of this lookup, which reuses its namespaces and chunk keys."""
@@ -90,7 +99,7 @@ class PrefixLookup:
 
 
 def tail_slice(lookup: PrefixLookup, cache: WorkerCacheSpec, whole: HeadSlice, chunks: int) -> HeadSlice:
-    """The tail of a lookup's tokens behind the first `chunks` chunks of `whole`."""
+    """The tail of a lookup's tokens after the first `chunks` chunks of `whole`."""
     space = whole.space
     tokens = lookup.tokens[chunks * space.chunk_tokens : (chunks + 1) * space.chunk_tokens + space.lookahead_tokens]
     return tail_of(whole, cache, tokens, lookup.media, chunks=chunks, tail_tokens=lookup.tail_tokens)

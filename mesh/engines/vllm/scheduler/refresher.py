@@ -46,20 +46,27 @@ class LookupRefresher:
         for tracker in itertools.islice(waiting, QUEUE_HEAD_REQUESTS):
             tracker.adopt_newer()
             lookup = tracker.lookup
-            has_more = lookup is not None and not lookup.prefetches and lookup.local_chunks < lookup.loadable_chunks
-            self._refresh(tracker, now, 0.0 if has_more else QUEUE_HEAD_INTERVAL_S, REFRESH_BURST / 2, prefetches=True)
+            needs_prefetch = (
+                lookup is not None and not lookup.prefetches and lookup.local_chunks < lookup.loadable_chunks
+            )
+            age_s = 0.0 if needs_prefetch else QUEUE_HEAD_INTERVAL_S
+            self._refresh(tracker, now, age_s, REFRESH_BURST / 2, prefetches=True)
 
-    def _refresh(self, tracker: RequestTracker, now: float, age_s: float, spared: float, *, prefetches: bool) -> None:
+    def _refresh(self, tracker: RequestTracker, now: float, age_s: float, reserve: float, *, prefetches: bool) -> None:
+        """Repeat a lookup that is older than `age_s`, if that leaves `reserve` lookups of the rate limit's burst."""
         tracker.adopt_newer()
         lookup = tracker.lookup
         if lookup is None or tracker.newer is not None or tracker.bypass or not lookup.done.is_set():
             return
-        age_s = lookup.fresh_s(age_s) if age_s else 0.0
+
+        if age_s:
+            age_s = lookup.fresh_s(age_s)
         if now - lookup.asked_at < age_s or (lookup.by_cache and not any(lookup.chains.values())):
             return
+
         self._allowance = min(REFRESH_BURST, self._allowance + (now - self._counted_at) * self._lookups_per_s)
         self._counted_at = now
-        if self._allowance >= spared + 1:
+        if self._allowance >= reserve + 1:
             self._allowance -= 1
             tracker.newer = lookup.again(now, prefetches=prefetches)
             self._submit(tracker.newer)

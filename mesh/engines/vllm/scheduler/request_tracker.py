@@ -22,7 +22,8 @@ log = logging.getLogger("vllm.kvmesh")
 
 
 def take_tag(request: Any) -> PromptTag | None:
-    """A router's tag in a new request. The request gets its client's session id back, which KV events carry."""
+    """Take a router's tag out of a new request. The request gets its client's session id back, which KV events
+    carry."""
     if not getattr(request, "session_id", None):
         return None
     request.session_id, tag = split_tag(request.session_id)
@@ -52,7 +53,7 @@ class RequestTracker:
     newer: PrefixLookup | None = None
     """A repeated lookup that has not replaced `lookup` yet (`refresher`)."""
     tag: PromptTag | None = None
-    """A router's, until the prompt's keys have been reported under it."""
+    """A router's tag, until the prompt's keys have been reported under it."""
     arrived_at: float = 0.0
     considered_at: float = 0.0
     """When vLLM last called `get_num_new_matched_tokens` for the request."""
@@ -113,4 +114,5 @@ class RequestTracker:
     def adopt_newer(self) -> None:
         """Use the repeated lookup, if it is done."""
         if self.newer is not None and self.newer.done.is_set():
-            self.lookup, self.newer = self.newer, None
+            self.lookup = self.newer
+            self.newer = None

@@ -25,10 +25,11 @@ Runs in the scheduler's thread, and never waits.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
+from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, NULL_BLOCK_ID, BlockIds, HeadSlice, SaveJob, WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.active_saves import ActiveSave, ActiveSaves, BlockPool
@@ -37,6 +38,7 @@ from kvmesh.engines.vllm.scheduler.checkpoints import Checkpoints, chunks_of
 from kvmesh.engines.vllm.scheduler.refresher import LOOKUP_FRESH_S
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, hint_of
 from kvmesh.keys.namespace import ROOT_KEY
+from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 BoundaryStates = Sequence[tuple[int, int, int]]
@@ -69,7 +71,7 @@ class SavePlanner:
         self._rate = rate
         self._chunk_tokens = chunk_tokens
         self._lookahead_tokens = lookahead_tokens
-        self._hit_ends: OrderedDict[bytes, None] = OrderedDict()
+        self._hit_ends: BoundedDict[bytes, None] = BoundedDict(HIT_ENDS_MAX)
         self.active = ActiveSaves(pool, self._savers, counts)
 
     def saving_upto(self, tracker: RequestTracker) -> dict[tuple[int, bool], int]:
@@ -96,15 +98,21 @@ class SavePlanner:
             elif not cache.is_state and cache.reach is not None:
                 self._add_windows(tracker, cache, range(first, first + tokens), block_ids_of)
 
-        if tracker.hands_over and first <= (end := self._handed_tokens(tracker)) < first + tokens:
+        if not tracker.hands_over:
+            return
+
+        end = self._handed_tokens(tracker)
+        if first <= end < first + tokens:
             tails = self._tail_saves(tracker, end, block_ids_of())  # this step still has the blocks to hand over
             tracker.pending_saves += map(self.active.add, tails)
 
     def _add_windows(
         self, tracker: RequestTracker, cache: WorkerCacheSpec, tokens: range, block_ids_of: Callable[[], BlockIds]
     ) -> None:
-        size, request = self._chunk_tokens, tracker.request
-        first, end = tokens.start // size, min(tokens.stop // size, CHAIN_CHUNKS_MAX)
+        size = self._chunk_tokens
+        request = tracker.request
+        first = tokens.start // size
+        end = min(tokens.stop // size, CHAIN_CHUNKS_MAX)
         if tokens.start == tracker.cached_tokens and tracker.loaded_from is None:
             first = chunks_of(cache, first, size).start  # the window of a hit in vLLM's own cache
         if first >= end:
@@ -119,10 +127,10 @@ class SavePlanner:
 
         block_ids = block_ids_of()
         for index in sorted(for_end):
-            if (blocks := self._chunk_block_ids(cache, range(index, index + 1), block_ids)) is not None:
-                tracker.end_saves.append(
-                    self.active.add(ActiveSave(tracker, cache.kind, range(index, index + 1), blocks))
-                )
+            chunk = range(index, index + 1)
+            blocks = self._chunk_block_ids(cache, chunk, block_ids)
+            if blocks is not None:
+                tracker.end_saves.append(self.active.add(ActiveSave(tracker, cache.kind, chunk, blocks)))
 
         # Chunks whose lookahead tokens are not known get a separate save, so that the others need not wait.
         known = (request.num_tokens - self._lookahead_tokens) // size
@@ -156,7 +164,8 @@ class SavePlanner:
             self.active.drop(save)
         for save in filter(self.active.__contains__, tracker.end_saves):
             self.active.remove(save)
-        tracker.pending_saves, tracker.end_saves = [], []
+        tracker.pending_saves = []
+        tracker.end_saves = []
 
     # --- after a step's output ---------------------------------------------------------------------------------------
     def save(self, tracker: RequestTracker, block_ids_of: Callable[[], BlockIds], *, is_end: bool = False) -> None:
@@ -164,7 +173,8 @@ class SavePlanner:
 
         The request's lookup must be done, and it must have no active load.
         """
-        if not (final := self._final_tokens(tracker)):
+        final = self._final_tokens(tracker)
+        if not final:
             return
 
         chunks = min(final // self._chunk_tokens, CHAIN_CHUNKS_MAX)
@@ -196,7 +206,10 @@ class SavePlanner:
         tracker.saved_chunks = chunks
         new = range(first, chunks)
         for cache, *_ in self._savers.values():
-            if cache.reach is None and (block_ids := self._chunk_block_ids(cache, new, block_ids_of())) is not None:
+            if cache.reach is not None:
+                continue
+            block_ids = self._chunk_block_ids(cache, new, block_ids_of())
+            if block_ids is not None:
                 self._start(ActiveSave(tracker, cache.kind, new, block_ids))
 
     def _start_pending_saves(self, tracker: RequestTracker, chunks: int) -> None:
@@ -222,7 +235,8 @@ class SavePlanner:
         tracker.end_saves = []
         for save in saves:
             cache = self._savers[save.kind][0]
-            needed = chunks_of(cache, latest_state if cache.is_state else chunks, self._chunk_tokens)
+            checkpoint = latest_state if cache.is_state else chunks
+            needed = chunks_of(cache, checkpoint, self._chunk_tokens)
             if save.chunks.stop <= needed.start:
                 self.active.remove(save)
             else:
@@ -240,18 +254,24 @@ class SavePlanner:
     def next_save_at(self, tracker: RequestTracker, *, saves: bool) -> int:
         """How many tokens a decoding request must have computed before `save` or `add_pending_saves` can have work
         again; 0 if that may be in any step. `saves`: this engine saves at all."""
-        lookup, size = tracker.lookup, self._chunk_tokens
+        lookup = tracker.lookup
+        size = self._chunk_tokens
         chunks: int = tracker.request.num_computed_tokens // size
+
         if lookup is None:
             return 0 if tracker.pending_saves else (chunks + 1) * size
         if tracker.newer is not None or not lookup.done.is_set() or not lookup.by_cache or tracker.pending_saves:
             return 0
+
         if not saves:
             return (chunks + 1) * size
         if tracker.hands_over or not tracker.has_passed_prompt or not self._final_tokens(tracker):
             return 0
+
         end = (min(tracker.saved_chunks, chunks) + 1) * size
-        return end if tracker.has_saved_hit_end else min(end, tracker.cached_tokens + size - lookup.tail_tokens)
+        if tracker.has_saved_hit_end:
+            return end
+        return min(end, tracker.cached_tokens + size - lookup.tail_tokens)
 
     def _final_tokens(self, tracker: RequestTracker) -> int:
         """How many leading tokens of a request have final KV cache, which may be saved."""
@@ -264,23 +284,29 @@ class SavePlanner:
     def _save_hit_end(self, tracker: RequestTracker, final: int, block_ids_of: Callable[[], BlockIds]) -> None:
         """Save the tail where the cache hit ended. A hit that ends within a chunk shows where a shared prefix ends. One
         on a chunk boundary does not: then the longest tail is saved, and later requests load as much as they share."""
-        lookup, end, size = tracker.lookup, tracker.cached_tokens, self._chunk_tokens
+        lookup = tracker.lookup
+        end = tracker.cached_tokens
+        size = self._chunk_tokens
         assert lookup is not None
-        found = lookup.loadable_chunks * size + lookup.tail_chunks * lookup.tail_tokens
-        is_guess, last = end % size == 0, end + size - lookup.tail_tokens
-        if is_guess and end and final < last:
-            return  # if the request ends before `last`, `save_end` saves these blocks
+        is_guess = end % size == 0
+        tail_end = end + size - lookup.tail_tokens if is_guess else end
+        if is_guess and end and final < tail_end:
+            return  # if the request ends before `tail_end`, `save_end` saves these blocks
+
         tracker.has_saved_hit_end = True
-        if not lookup.tail_tokens or not size <= end < CHAIN_CHUNKS_MAX * size or found >= end + is_guess:
+        loadable = lookup.loadable_chunks * size + lookup.tail_chunks * lookup.tail_tokens
+        mesh_has_tail = loadable > end if is_guess else loadable >= end
+        if not lookup.tail_tokens or not size <= end < CHAIN_CHUNKS_MAX * size or mesh_has_tail:
             return
+
         if is_guess:
             self._extend_keys(tracker, end // size)
-            if (key := tracker.keys[self.savers[0].id][end // size - 1]) in self._hit_ends:
+            key = tracker.keys[self.savers[0].id][end // size - 1]
+            if key in self._hit_ends:
                 return
-            self._hit_ends[key] = None
-            if len(self._hit_ends) > HIT_ENDS_MAX:
-                self._hit_ends.popitem(last=False)
-        self._save_tail(tracker, min(last if is_guess else end, final), block_ids_of())
+            self._hit_ends.put(key, None)
+
+        self._save_tail(tracker, min(tail_end, final), block_ids_of())
 
     def save_end(self, tracker: RequestTracker, block_ids: BlockIds) -> None:
         """Save the tail of a request that has finished, after `save`."""
@@ -288,17 +314,20 @@ class SavePlanner:
         if not tracker.hands_over:
             if final >= self._chunk_tokens:  # shorter prompts are not looked up
                 self._save_tail(tracker, final, block_ids)
-        elif final >= (end := self._handed_tokens(tracker)):
-            for save in [one for one in tracker.pending_saves if one.is_tail and one in self.active]:
+            return
+
+        end = self._handed_tokens(tracker)
+        if final >= end:
+            tails = [save for save in tracker.pending_saves if save.is_tail and save in self.active]
+            for save in tails:
                 self._start_tail(save, end)
                 tracker.pending_saves.remove(save)
 
     def _handed_tokens(self, tracker: RequestTracker) -> int:
         """How many tokens of the prompt a decode engine loads."""
-        request, size = tracker.request, (tracker.lookup and tracker.lookup.tail_tokens) or self._chunk_tokens
-        return (
-            max(0, int(request.num_tokens - request.num_output_tokens) - max(self._lookahead_tokens, 1)) // size * size
-        )
+        size = _tail_tokens(tracker) or self._chunk_tokens
+        prompt_tokens = int(tracker.request.num_tokens - tracker.request.num_output_tokens)
+        return max(0, prompt_tokens - max(self._lookahead_tokens, 1)) // size * size
 
     def _save_tail(self, tracker: RequestTracker, end: int, block_ids: BlockIds) -> None:
         for save in self._tail_saves(tracker, end, block_ids):
@@ -307,27 +336,30 @@ class SavePlanner:
     def _tail_saves(self, tracker: RequestTracker, end: int, block_ids: BlockIds) -> list[ActiveSave]:
         """The saves of the whole blocks between the last whole chunk and the token `end`. Empty if vLLM has released a
         sliding window that a hit at `end` needs."""
-        size, chunks = tracker.lookup.tail_tokens if tracker.lookup else 0, end // self._chunk_tokens
+        size = _tail_tokens(tracker)
+        chunks = end // self._chunk_tokens
         if not size or end % self._chunk_tokens < size or chunks >= CHAIN_CHUNKS_MAX:
             return []
-        saves, first = [], chunks * self._chunk_tokens // size
+
+        first = chunks * self._chunk_tokens // size
+        stop = end // size
+        saves = []
         for kind, (cache, *_) in self._savers.items():
             # Where chunked attention restarts, a hit needs no block. But a decode engine waits for the last block.
-            own = range(
-                max(first, min(cache.window.needed_chunks(end // size, size).start, end // size - 1)), end // size
-            )
-            if (blocks := self._chunk_block_ids(cache, own, block_ids, size)) is not None:
-                saves.append(
-                    ActiveSave(tracker, kind, range(own.start - first, own.stop - first), blocks, is_tail=True)
-                )
-            elif cache.window.needed_tokens(own.stop * size):
+            start = max(first, min(cache.window.needed_chunks(stop, size).start, stop - 1))
+            blocks = self._chunk_block_ids(cache, range(start, stop), block_ids, size)
+            if blocks is not None:
+                saves.append(ActiveSave(tracker, kind, range(start - first, stop - first), blocks, is_tail=True))
+            elif cache.window.needed_tokens(stop * size):
                 return []
         return saves
 
     def _start_tail(self, save: ActiveSave, end: int) -> None:
-        tracker, chunks = save.tracker, end // self._chunk_tokens
+        tracker = save.tracker
+        chunks = end // self._chunk_tokens
         assert tracker.lookup is not None
         self._extend_keys(tracker, chunks)
+
         tokens = tracker.request.all_token_ids[chunks * self._chunk_tokens : end + self._lookahead_tokens]
         size = tracker.lookup.tail_tokens
         tails = {
@@ -339,28 +371,32 @@ class SavePlanner:
 
     def _start(self, save: ActiveSave, tails: dict[int, HeadSlice] | None = None) -> None:
         """Queue a save for the workers. A new one becomes active last, since after an exception it would never end."""
-        tracker, savers = save.tracker, self._savers[save.kind]
-        slices = {
-            rank: one.piece(save.chunks.start, save.chunks.stop)
-            for rank, one in (tails or {cache.rank: _slice(tracker, cache) for cache in savers}).items()
-        }
+        tracker = save.tracker
+        savers = self._savers[save.kind]
+        chains = tails or {cache.rank: _slice(tracker, cache) for cache in savers}
+        slices = {rank: chain.piece(save.chunks.start, save.chunks.stop) for rank, chain in chains.items()}
         keys = slices[savers[0].rank].keys
+
         others = [other.keys for other in self.active if keys[0] in other.keys and not other.is_cancelled]
         if not (tracker.is_kept or tracker.label) and any(keys[-1] in other for other in others):
             if save in self.active:
                 self.active.remove(save)
             return  # another request saves the same chunks
 
-        first, *more = self.savers
-        chain = _slice(tracker, first).keys
-        start = len(chain) if save.is_tail else save.chunks.start
-        before = chain[max(start - BESIDE_CHUNKS, 0) : start]
-        beside = [*before, *(map(bytes, keys) if save.is_tail else chain[start : save.chunks.stop])] if more else []
+        first_saver, *other_savers = self.savers
+        first_chain = _slice(tracker, first_saver).keys
+        start = len(first_chain) if save.is_tail else save.chunks.start
+        beside = _beside(save, keys, first_chain, start) if other_savers else []
 
-        tokens, position = len(keys) * self._chunk_tokens, start * self._chunk_tokens
+        tokens = len(keys) * self._chunk_tokens
+        position = start * self._chunk_tokens
         deadline_s = 0.0 if tracker.is_kept else self._rate.deadline_s(tokens, position)
-        rate = self._rate.break_even_at(position if save.is_tail else position + tokens / 2)
-        ttl_s = _tail_ttl_s(tracker) if save.is_tail else None
+        if save.is_tail:
+            rate = self._rate.break_even_at(position)
+            ttl_s = _tail_ttl_s(tracker)
+        else:
+            rate = self._rate.break_even_at(position + tokens / 2)
+            ttl_s = None
 
         if save not in self.active:
             self.active.add(save)
@@ -374,8 +410,9 @@ class SavePlanner:
         indexes = cache.block_indexes(chunks, tail_tokens or self._chunk_tokens)
         if any(len(block_ids[group]) <= indexes[-1] for group in cache.groups):
             return None
-        found = [[block_ids[group][index] for index in indexes] for group in cache.groups]
-        return None if any(NULL_BLOCK_ID in row for row in found) else found
+
+        rows = [[block_ids[group][index] for index in indexes] for group in cache.groups]
+        return None if any(NULL_BLOCK_ID in row for row in rows) else rows
 
     def _extend_keys(self, tracker: RequestTracker, chunks: int) -> None:
         """Compute the keys of the first `chunks` chunks for each cache that is saved, as far as they are missing."""
@@ -383,9 +420,12 @@ class SavePlanner:
         assert lookup is not None
         for cache_id in [cache.id for savers in self._savers.values() for cache in savers]:
             space = lookup.by_cache[cache_id]
-            if (keys := tracker.keys.get(cache_id)) is None:
+            keys = tracker.keys.get(cache_id)
+            if keys is None:
                 keys = tracker.keys[cache_id] = list(lookup.chains[space.digest])
-            first, last = len(keys) * self._chunk_tokens, chunks * self._chunk_tokens
+
+            first = len(keys) * self._chunk_tokens
+            last = chunks * self._chunk_tokens
             if last > first:
                 tokens = tracker.request.all_token_ids[first : last + self._lookahead_tokens]
                 parent = keys[-1] if keys else ROOT_KEY
@@ -398,9 +438,22 @@ def _slice(tracker: RequestTracker, cache: WorkerCacheSpec) -> HeadSlice:
     return HeadSlice(tracker.lookup.by_cache[cache.id], tracker.keys[cache.id], None, (0, cache.heads))
 
 
+def _beside(save: ActiveSave, keys: Sequence[bytes], first_chain: Sequence[bytes], start: int) -> list[bytes]:
+    """`SaveJob.beside` for a save of `keys`, which begins at the position `start` of the first saver's chain."""
+    before = first_chain[max(start - BESIDE_CHUNKS, 0) : start]
+    if save.is_tail:
+        return [*before, *map(bytes, keys)]
+    return [*before, *first_chain[start : save.chunks.stop]]
+
+
+def _tail_tokens(tracker: RequestTracker) -> int:
+    """The length of the short chunks of a request's tail; 0 if it has no tail."""
+    return 0 if tracker.lookup is None else tracker.lookup.tail_tokens
+
+
 def _tail_ttl_s(tracker: RequestTracker) -> float:
-    hint = hint_of(tracker.request)
-    return max(TAIL_TTL_S, (hint and hint.keep_s) or 0.0)
+    hint = hint_of(tracker.request) or Hint()
+    return max(TAIL_TTL_S, hint.keep_s or 0.0)
 
 
 def _held_chunks(tracker: RequestTracker) -> int:

@@ -15,31 +15,37 @@ from typing import Any, Final
 from kvmesh.engines.vllm import internals
 
 POSITION_DELTA: Final = "mrope_position_delta"
-"""In ``kv_transfer_params``. From vLLM 0.35 on it shifts all positions of an M-RoPE model's request without media."""
+"""A key in ``kv_transfer_params``. From vLLM 0.35 on it shifts all positions of an M-RoPE model's request without
+media."""
 READ_ONLY: Final = "diffusion_read_only"
-"""In ``extra_args``. A diffusion model ends such a request without the causal pass over its output."""
+"""A key in ``extra_args``. A diffusion model ends such a request without the causal pass over its output."""
 
 _PRIVATE_SALT: Final = secrets.token_hex(16)
-"""No client can choose it as its `cache_salt`."""
+"""A secret prefix of salts, so that no client can choose the same `cache_salt`."""
 
 
 def isolate_if_unshareable(request: Any) -> bool:
     """Whether a new request must bypass the mesh. Call it before vLLM looks the request up in its prefix cache."""
-    if difference := _difference_from_plain(request):
+    difference = _difference_from_plain(request)
+    if difference:
         internals.change_salt(request, f"{_PRIVATE_SALT} {difference} {request.cache_salt or ''}")
     return not is_shareable(request)
 
 
 def is_shareable(request: Any) -> bool:
-    """A resumable session may retract tokens, and prompt embeddings have no token ids to hash."""
+    """Whether a request may use the mesh. A resumable session may retract tokens, and prompt embeddings have no token
+    ids to hash."""
     return not (request.resumable or request.prompt_embeds is not None or _difference_from_plain(request))
 
 
 def _difference_from_plain(request: Any) -> str:
     """What makes the KV cache differ from a plain request's with the same block hashes; empty if nothing does."""
-    extra = (request.sampling_params and request.sampling_params.extra_args) or {}
-    if extra.get(READ_ONLY):
+    extra_args = request.sampling_params.extra_args if request.sampling_params else None
+    if extra_args and extra_args.get(READ_ONLY):
         return f"canvas {request.request_id}"
+
     params = getattr(request, "kv_transfer_params", None)
     delta = params.get(POSITION_DELTA) if isinstance(params, dict) else None
-    return str(delta) if isinstance(delta, (int, float)) and delta and not request.mm_features else ""
+    if isinstance(delta, (int, float)) and delta and not request.mm_features:
+        return str(delta)
+    return ""

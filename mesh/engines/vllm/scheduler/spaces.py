@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.engines.vllm.messages import CacheId, WorkerCacheSpec
@@ -32,9 +32,17 @@ ADAPTERS_TOLD_MAX: Final = 32
 log = logging.getLogger("vllm.kvmesh")
 
 
+class _Adapter(NamedTuple):
+    version: Any
+    """Changes with the adapter's files."""
+    fingerprint: str
+    name: str
+    """The adapter's name in the revision."""
+
+
 @dataclass(frozen=True, slots=True)
 class _RequestSpaces:
-    """A `FindSpaces`. Equal ones find equal namespaces."""
+    """The `FindSpaces` of a request. Equal instances find equal namespaces."""
 
     spaces: CacheSpaces
     tenant: str
@@ -67,8 +75,8 @@ class CacheSpaces:
         self._revision = RevisionReader(revision, str, log, "kv_connector_extra_config")
         self._change = ""
         self._known: dict[tuple[str, str], dict[CacheId, Namespace]] = {}
-        self._adapters: dict[str, tuple[Any, str, str]] = {}
-        """By adapter name, as in vLLM's own cache: (version of the files, their fingerprint, name in the revision)."""
+        self._adapters: dict[str, _Adapter] = {}
+        """The LoRA adapters that were read, by the name that vLLM's own cache knows them by."""
         self._seen: deque[Any] = deque(maxlen=ADAPTERS_TOLD_MAX)
 
     def of(self, salt: str | None, adapter: Any, change: str | None = None) -> FindSpaces:
@@ -79,10 +87,13 @@ class CacheSpaces:
             with contextlib.suppress(ValueError):
                 self._seen.remove(adapter)  # vLLM's `LoRARequest`s are equal if their names are
             self._seen.append(adapter)
-        return _RequestSpaces(self, tenant, adapter, self._change if change is None else change)
+
+        if change is None:
+            change = self._change
+        return _RequestSpaces(self, tenant, adapter, change)
 
     def find(self, tenant: str, adapter: Any, change: str) -> dict[CacheId, Namespace]:
-        """What the result of `of` returns."""
+        """The namespace of each cache, for this tenant, LoRA adapter and weight update. See `of`."""
         if self._revision.value is None:
             raise UnsupportedModelError("the weights are still being read")
 
@@ -93,8 +104,8 @@ class CacheSpaces:
         spaces = self._known.get((tenant, revision))
         if spaces is None:
             spaces = {
-                which: space_of(cache, self._model, revision, tenant, self._chunk_tokens, self._lookahead_tokens)
-                for which, cache in self._caches.items()
+                cache_id: space_of(cache, self._model, revision, tenant, self._chunk_tokens, self._lookahead_tokens)
+                for cache_id, cache in self._caches.items()
             }
             if len(self._known) >= SPACES_MAX:
                 self._known = {}  # bounded, as there may be a tenant per user; namespaces are rebuilt on demand
@@ -106,12 +117,15 @@ class CacheSpaces:
 
         By served model name, and by name of each recently used LoRA adapter. Empty while the weights are read.
         """
-        found = {}
-        for name, adapter in [*((name, None) for name in names), *((a.lora_name, a) for a in list(self._seen))]:
+        models = [(name, None) for name in names]
+        adapters = [(adapter.lora_name, adapter) for adapter in list(self._seen)]
+
+        by_name = {}
+        for name, adapter in [*models, *adapters]:
             # The weights are being read, or the adapter is gone or being written.
             with contextlib.suppress(KVMeshError, OSError, ValueError):
-                found[name] = self.of(None, adapter)()[min(self._caches)]
-        return found
+                by_name[name] = self.of(None, adapter)()[min(self._caches)]
+        return by_name
 
     def namespace_set(self) -> NamespaceSet:
         """The namespaces of all workers, for routers."""
@@ -130,12 +144,20 @@ class CacheSpaces:
         If the files were replaced, it is unknown when the engine reloads them, and vLLM's prefix cache may keep blocks
         of the old adapter even after that. So the name then gets a random suffix, which no other engine shares.
         """
-        key, path = adapter.lora_name, Path(adapter.lora_path)
-        version = adapter.lora_path, files_version(path) if path.exists() else ()  # files of the Hub do not change
-        known = self._adapters.get(key)
-        if known is None or known[0] != version or adapter.load_inplace:
-            name = content = adapter_fingerprint(local_model_path(adapter.lora_path))
-            if known is not None:
-                name = known[2] if known[1] == content else f"{content} replaced {uuid.uuid4().hex}"
-            known = self._adapters[key] = (version, content, name)
-        return known[2]
+        path = Path(adapter.lora_path)
+        files = files_version(path) if path.exists() else ()  # files of the Hub do not change
+        version = adapter.lora_path, files
+        known = self._adapters.get(adapter.lora_name)
+        if known is not None and known.version == version and not adapter.load_inplace:
+            return known.name
+
+        fingerprint = adapter_fingerprint(local_model_path(adapter.lora_path))
+        if known is None:
+            name = fingerprint
+        elif known.fingerprint == fingerprint:
+            name = known.name
+        else:
+            name = f"{fingerprint} replaced {uuid.uuid4().hex}"
+
+        self._adapters[adapter.lora_name] = _Adapter(version, fingerprint, name)
+        return name

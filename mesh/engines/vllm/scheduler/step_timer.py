@@ -35,7 +35,7 @@ class StepTimer:
     def __init__(self, rate: PrefillRate) -> None:
         self._rate = rate
         self._steps: deque[_Step] = deque(maxlen=8)
-        """Those without output yet."""
+        """The steps that have no output yet."""
         self._output_at = 0.0
 
     def planned(self, request: Any, tokens: int, now: float, *, decoded: int = 0, position: float = 0.0) -> None:
@@ -48,7 +48,8 @@ class StepTimer:
     def processed(self, now: float) -> None:
         """The scheduler has processed the output of a step."""
         while any(step.has_ended for step in self._steps):
-            if (step := self._steps.popleft()).has_ended:
+            step = self._steps.popleft()
+            if step.has_ended:
                 # Steps may overlap. An overlapping step is timed from the previous output to its own.
                 self._rate.observe(step.tokens, now - max(step.planned_at, self._output_at), step.position)
         self._output_at = now

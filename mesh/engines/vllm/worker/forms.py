@@ -30,8 +30,8 @@ from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.transport.errors import UnsupportedModelError
 
 FORMS_MAX: Final = 64
-"""Forms of one kind. Form f of kind k has the number ``k * FORMS_MAX + f``, so the stages of a pipeline agree on the
-rules of each number, even if they have different forms."""
+"""The most forms of one kind. Form f of kind k has the number ``k * FORMS_MAX + f``, so the stages of a pipeline agree
+on the rules of each number, even if they have different forms."""
 
 
 class _Form(NamedTuple):
@@ -48,7 +48,7 @@ def worker_caches(
     config: Any, cache_config: Any, tensors: Mapping[str, torch.Tensor], vllm_version: str, *, chunk_tokens: int
 ) -> list[tuple[WorkerCacheSpec, PagedCache]]:
     """The cache of each form in this worker. `tensors`: by layer. Raises `UnsupportedModelError`."""
-    found: list[tuple[WorkerCacheSpec, PagedCache]] = []
+    caches: list[tuple[WorkerCacheSpec, PagedCache]] = []
     spaces: set[bytes] = set()
     replay = kinds.replay_tokens(cache_config)
     forms = list(_forms(config, cache_config, tensors))
@@ -74,20 +74,23 @@ def worker_caches(
             fp8_dtype=_fp8_dtype(cache),
             is_alone=is_alone,
         )
+
         if replay:  # KV cache after a replayed window differs slightly from that of a full prefill
             spec = replace(spec, layout=f"{spec.layout} replay {replay}")
         if cache.device.type == "cpu" and kinds.has_states(cache_config):
             # Chunks that were stored without `internals.pin_block_size` may be wrong.
             spec = replace(spec, layout=f"{spec.layout} aligned")
+
         space = space_of(spec, "model", "", "", chunk_tokens).digest
         if not is_alone or space in spaces or _order_may_vary(cache_config, list(layers), spec.stage):
             names = hashlib.blake2b(" ".join(layers).encode(), digest_size=8).hexdigest()
             spec = replace(spec, layout=f"{spec.layout} layers {names}")
         spaces.add(space)
-        found.append((spec, cache))
-    if not found:
+        caches.append((spec, cache))
+
+    if not caches:
         raise UnsupportedModelError("a worker has no KV cache to share")
-    return found
+    return caches
 
 
 def _order_may_vary(cache_config: Any, layers: Sequence[str], stage: tuple[int, int]) -> bool:
@@ -96,6 +99,7 @@ def _order_may_vary(cache_config: Any, layers: Sequence[str], stage: tuple[int, 
         return True  # VLLM_PP_LAYER_PARTITION says where a middle stage begins
     if len(cache_config.kv_cache_groups) == 1:
         return False
+
     # vLLM distributes the layers of a kind over several groups, and orders them by group. If the kinds differ in their
     # heads, it groups them by other rules for some values of VLLM_KV_CACHE_LAYOUT (``_get_packed_kv_cache_groups``).
     specs = [kind.spec for kind in kinds.kinds_of(cache_config)]
@@ -105,18 +109,26 @@ def _order_may_vary(cache_config: Any, layers: Sequence[str], stage: tuple[int, 
 
 
 def _forms(config: Any, cache_config: Any, tensors: Mapping[str, torch.Tensor]) -> Iterator[_Form]:
-    groups, size = cache_config.kv_cache_groups, config.parallel_config.tensor_parallel_size
+    groups = cache_config.kv_cache_groups
+    tp_size = config.parallel_config.tensor_parallel_size
     for number, kind in enumerate(kinds.kinds_of(cache_config)):
         rows = kind.rows_of(groups, tensors)  # empty if the kind's layers are in another pipeline stage
-        place = {name: (row, tensors[name].data_ptr(), tensors[name].shape) for name, row in rows.items()}
-        told = {name: spec for group in kind.groups for name, spec in kinds.layer_specs(groups[group]).items()}
-        specs = {place[name]: told[name] for name in rows if name in told}
+        layer_specs = {name: spec for group in kind.groups for name, spec in kinds.layer_specs(groups[group]).items()}
+
+        # Layers may share a cache. Then the last of them stands for all.
+        memory_of = {name: (row, tensors[name].data_ptr(), tensors[name].shape) for name, row in rows.items()}
+        spec_by_memory = {memory_of[name]: layer_specs[name] for name in rows if name in layer_specs}
+        name_by_memory = {memory_of[name]: name for name in rows}
+
         forms: dict[Any, tuple[Any, dict[str, int]]] = {}
-        for name in {place[name]: name for name in rows}.values():  # layers may share a cache
-            tensor, spec = tensors[name], specs.get(place[name], kind.spec)
-            shards = min(size, getattr(spec, "max_tp_shards", None) or size)
+        for memory, name in name_by_memory.items():
+            tensor = tensors[name]
+            spec = spec_by_memory.get(memory, kind.spec)
+            shards = min(tp_size, getattr(spec, "max_tp_shards", None) or tp_size)
             form = (tensor.shape, tensor.stride(), tensor.dtype, shards, getattr(spec, "num_kv_heads", None))
-            forms.setdefault(form, (spec, {}))[1][name] = rows[name]
+            _, layers = forms.setdefault(form, (spec, {}))
+            layers[name] = rows[name]
+
         if len(forms) > FORMS_MAX:
             raise UnsupportedModelError(f"its layers have more than {FORMS_MAX} KV cache layouts")
         for index, (spec, layers) in enumerate(forms.values()):

@@ -26,7 +26,7 @@ from kvmesh.engines.vllm.worker.staging import StagingBuffer, StagingBuffers
 
 BlockIds = Sequence[Sequence[int]]
 Wait = Callable[[], object]
-"""Returns when a copy is done."""
+"""A function that blocks until a copy is done."""
 
 
 class _Cut(NamedTuple):
@@ -132,7 +132,8 @@ class GpuBlocks(cuda.CopyPath):
         """The pieces of a chunk with these heads and so many blocks, in their order. Each fits into a buffer."""
         layers = len(self._pages.layers)
         fitting = self.staging.buffer_bytes // (blocks * self._page_bytes)
-        head_step, layer_step = max(fitting // layers, 1), min(fitting, layers)
+        head_step = max(fitting // layers, 1)
+        layer_step = min(fitting, layers)
         return [
             _Cut(slice(head, min(head + head_step, heads[1])), slice(layer, min(layer + layer_step, layers)))
             for head in range(*heads, head_step)
@@ -158,9 +159,10 @@ class GpuBlocks(cuda.CopyPath):
         def gather(index: torch.Tensor, buffer: torch.Tensor) -> None:
             if flat is not None:
                 torch.index_select(flat, 0, index.view(-1), out=pages.shaped(buffer, (-1,)))
-            for ids, chunk in zip(index, pages.shaped(buffer, index.shape), strict=True) if flat is None else ():
-                for number, layer in enumerate(pages.layers[cut.layers]):
-                    torch.index_select(layer.transpose(0, 1)[cut.heads], 1, ids[0, number], out=chunk[:, number])
+            else:
+                for ids, chunk in zip(index, pages.shaped(buffer, index.shape), strict=True):
+                    for number, layer in enumerate(pages.layers[cut.layers]):
+                        torch.index_select(layer.transpose(0, 1)[cut.heads], 1, ids[0, number], out=chunk[:, number])
             host.download(buffer)
 
         index = pages.index(block_ids, chunks, cut, is_flat=flat is not None)
@@ -173,13 +175,21 @@ class GpuBlocks(cuda.CopyPath):
 
         def scatter(index: torch.Tensor, buffer: torch.Tensor) -> None:
             host.upload(buffer)
-            batch, (first, blocks) = pages.shaped(buffer, index.shape), divmod(skip, index.shape[3])
-            parts: list[Any] = [np.s_[first : first + 1, :, :, blocks:]] if blocks else []
-            parts += [np.s_[first + bool(blocks) :]] if first + bool(blocks) < chunks else []
+            batch = pages.shaped(buffer, index.shape)
+
+            first, skipped_blocks = divmod(skip, index.shape[3])
+            parts: list[Any] = []
+            if skipped_blocks:  # the first chunk is written in part
+                parts.append(np.s_[first : first + 1, :, :, skipped_blocks:])
+                first += 1
+            if first < chunks:
+                parts.append(np.s_[first:])
+
             for part in parts:
                 if flat is not None:
                     flat.index_put_((index[part],), batch[part])
-                for ids, chunk in zip(index[part], batch[part], strict=True) if flat is None else ():
+                    continue
+                for ids, chunk in zip(index[part], batch[part], strict=True):
                     for number, layer in enumerate(pages.layers[cut.layers]):
                         layer.transpose(0, 1)[cut.heads].index_copy_(1, ids[0, number], chunk[:, number])
 
@@ -212,27 +222,27 @@ class GpuBlocks(cuda.CopyPath):
 
 
 class _Pages:
-    """All layers as `flat`, one list of pages: a page is one head of one block. None if torch cannot make that view.
+    """All layers as one list of pages, `flat`, which is None if torch cannot make it. A page is one head of one block.
 
     From vLLM 0.34 on each layer has a storage of its own. So the view is made from the lowest address, and its rows may
     overlap or be unmapped: only those that `index` gives are ever touched. The layers keep the memory alive.
     """
 
     def __init__(self, layers: Sequence[torch.Tensor], rows: Sequence[int]) -> None:
-        self.layers, self._rows, first = layers, list(rows), min(layers, key=lambda layer: layer.data_ptr())
-        self._dtype, (self._blocks, heads, *self._page), (by_block, by_head, *inner) = (
-            first.dtype,
-            first.shape,
-            first.stride(),
-        )
+        self.layers = layers
+        self._rows = list(rows)
+        first = min(layers, key=lambda layer: layer.data_ptr())
+        self._dtype = first.dtype
+        self._blocks, heads, *self._page = first.shape
+        by_block, by_head, *inner = first.stride()
+
         starts = [(layer.data_ptr() - first.data_ptr()) // first.itemsize for layer in layers]
         by_row = math.gcd(by_block, by_head, *starts)
         self.offsets = (by_head * np.arange(heads)[:, None, None] + np.array(starts)[:, None]) // by_row
         self._by_block = by_block // by_row
-        shape, strides = (
-            (int(self.offsets.max()) + (self._blocks - 1) * self._by_block + 1, *self._page),
-            (by_row, *inner),
-        )
+
+        shape = (int(self.offsets.max()) + (self._blocks - 1) * self._by_block + 1, *self._page)
+        strides = (by_row, *inner)
         span = 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
         try:
             storage = torch._C._construct_storage_from_data_pointer(  # noqa: SLF001 - torch has no public way
@@ -247,10 +257,12 @@ class _Pages:
         if min(map(min, block_ids)) < 0 or max(map(max, block_ids)) >= self._blocks:  # `flat` would not notice
             raise IndexError(f"a block id is outside the {self._blocks} blocks of the KV cache")
 
-        rows, offsets = self._rows[cut.layers], self.offsets[cut.heads, cut.layers]
+        rows = self._rows[cut.layers]
+        offsets = self.offsets[cut.heads, cut.layers]
         blocks = np.array(block_ids)[rows].reshape(len(rows), chunks, 1, -1).transpose(1, 2, 0, 3)
-        parts = (blocks * self._by_block, offsets) if is_flat else (blocks, 0 * offsets)
-        return torch.from_numpy(np.add(*parts, order="C"))
+        if is_flat:
+            return torch.from_numpy(np.add(blocks * self._by_block, offsets, order="C"))
+        return torch.from_numpy(np.add(blocks, 0 * offsets, order="C"))  # the sum broadcasts over the heads
 
     def shaped(self, buffer: torch.Tensor, shape: Sequence[int]) -> torch.Tensor:
         """Flat bytes as an array of pages."""
@@ -258,6 +270,10 @@ class _Pages:
 
 
 def _words(layers: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
-    """The layers' bytes as words of 8, which a GPU copies faster, if all sizes allow it."""
-    sizes = (math.gcd(one.shape[-1], one.storage_offset(), one.data_ptr(), *one.stride()[:-1]) for one in layers)
-    return layers if math.gcd(*sizes) % 8 else [layer.view(torch.int64) for layer in layers]
+    """The layers' bytes as 8-byte words, which a GPU copies faster, if all sizes allow it."""
+    sizes = (
+        math.gcd(layer.shape[-1], layer.storage_offset(), layer.data_ptr(), *layer.stride()[:-1]) for layer in layers
+    )
+    if math.gcd(*sizes) % 8:
+        return layers
+    return [layer.view(torch.int64) for layer in layers]

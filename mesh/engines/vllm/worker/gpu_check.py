@@ -15,7 +15,7 @@ import torch
 
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
+from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan, StepReport
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.keys.namespace import Namespace, TensorSpec
@@ -26,7 +26,7 @@ CHUNK_BLOCKS: Final = 16
 ORDERS: Final = ("LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC")
 """How vLLM's backends order a cache: layers, blocks, heads, tokens, content."""
 BUSY_CYCLES: Final = 50_000_000
-"""GPU clock cycles: about 30 ms."""
+"""How long `_keep_busy` occupies the GPU, in clock cycles: about 30 ms."""
 JOB_TIMEOUT_S: Final = 20.0
 
 ResultT = TypeVar("ResultT")
@@ -72,11 +72,13 @@ class BareWorker:
             "N": BLOCK_TOKENS,
             "C": shape.token_bytes // dtype.itemsize,
         }
-        self.memory = (allocate or torch.empty)([sizes[one] for one in order], dtype=dtype, device="cuda")
-        layers = self.memory.permute([order.index(one) for one in "LBHNC"]).unbind()
+        self.memory = (allocate or torch.empty)([sizes[axis] for axis in order], dtype=dtype, device="cuda")
+        layers = self.memory.permute([order.index(axis) for axis in "LBHNC"]).unbind()
+
         cache = PagedCache(layers, sizes["B"], chunk_blocks=CHUNK_BLOCKS)
         assert cache.gpu is not None
         mesh.start_pinning(cache.gpu, wait=True, whole=True)
+
         pages = TensorSpec("uint8", (shape.heads, shape.layers, CHUNK_BLOCKS, cache.head_bytes))
         self._space = Namespace(
             model="gpu check",
@@ -89,7 +91,9 @@ class BareWorker:
             chunk_tokens=BLOCK_TOKENS * CHUNK_BLOCKS,
             tensors={"pages": pages},
         )
-        self._chunks, self._heads = chunks, shape.heads
+
+        self._chunks = chunks
+        self._heads = shape.heads
         self._blocks = [range(1, sizes["B"])]  # 0 is the null block
         self._worker = MeshConnectorWorker(_SharedLink(lambda: mesh, mesh=mesh), {0: cache}, 0)
         self._jobs = itertools.count()
@@ -103,7 +107,7 @@ class BareWorker:
         """Store all blocks as these chunks. Raises `KVMeshError` if that fails."""
         job = SaveJob(next(self._jobs), 0, {0: chunks}, self._blocks, JOB_TIMEOUT_S, None)
         self._step(StepPlan(saves=[job]))
-        report = _wait(lambda: one if (one := self._worker.take_report()) and one.completed_saves else None)
+        report = _wait(self._report_of_save)
         if report.counts["dropped_chunks"]:
             raise KVMeshError("chunks were not saved")
 
@@ -116,8 +120,12 @@ class BareWorker:
             raise KVMeshError("chunks were not loaded")
 
     def close(self) -> None:
-        """End its threads."""
+        """End the worker's threads."""
         self._worker.close()
+
+    def _report_of_save(self) -> StepReport | None:
+        report = self._worker.take_report()
+        return report if report is not None and report.completed_saves else None
 
     def _step(self, plan: StepPlan) -> None:
         self._worker.note_model_work()
@@ -129,7 +137,8 @@ class CopyPair:
 
     def __init__(self, mesh: Mesh, shape: Shape, chunks: int) -> None:
         self.size_bytes = chunks * shape.chunk_bytes
-        self.saver, self._loader = BareWorker(mesh, shape, chunks), BareWorker(mesh, shape, chunks)
+        self.saver = BareWorker(mesh, shape, chunks)
+        self._loader = BareWorker(mesh, shape, chunks)
         self.pinned = torch.empty(self.size_bytes, dtype=torch.uint8).pin_memory()
         self._on_gpu = self._loader.memory.view(-1)[: self.size_bytes]
         self._numbers = itertools.count(1)
@@ -141,11 +150,11 @@ class CopyPair:
         self._new = self.saver.prompt(next(self._numbers))
 
     def save(self) -> None:
-        """From the GPU's blocks into the agent's memory."""
+        """Save from the GPU's blocks into the agent's memory."""
         self.saver.save(self._new)
 
     def load(self) -> None:
-        """From the agent's memory into the GPU's blocks."""
+        """Load from the agent's memory into the GPU's blocks."""
         self._loader.load(self._old)
 
     def plain_up(self) -> None:
@@ -166,22 +175,26 @@ class CopyPair:
 
 def wrong_bytes(mesh: Mesh, shape: Shape, order: str, dtype: torch.dtype) -> int:
     """Save blocks that the GPU still has to write, load them into blocks that it still has to clear, and compare."""
-    one, other = (BareWorker(mesh, shape, 2, order, dtype) for _ in range(2))
+    saver = BareWorker(mesh, shape, 2, order, dtype)
+    loader = BareWorker(mesh, shape, 2, order, dtype)
     try:
-        source, target = one.memory.view(torch.uint8), other.memory.view(torch.uint8)
+        source = saver.memory.view(torch.uint8)
+        target = loader.memory.view(torch.uint8)
         expected = np.random.default_rng().integers(0, 256, source.shape, dtype=np.uint8)
         expected.swapaxes(0, order.index("B"))[0] = 0
         content = torch.empty(source.shape, dtype=torch.uint8, device="cuda").copy_(torch.from_numpy(expected))
+
         _keep_busy()
         source.copy_(content)
-        one.save(one.prompt(0))
+        saver.save(saver.prompt(0))
+
         _keep_busy()
         target.zero_()
-        other.load(one.prompt(0))
+        loader.load(saver.prompt(0))
         return int(np.count_nonzero(target.cpu().numpy() != expected))
     finally:
-        one.close()
-        other.close()
+        saver.close()
+        loader.close()
 
 
 def _keep_busy() -> None:
@@ -191,8 +204,8 @@ def _keep_busy() -> None:
 
 def _wait(result: Callable[[], ResultT | None]) -> ResultT:
     ends_s = time.monotonic() + JOB_TIMEOUT_S
-    while (found := result()) is None:
+    while (value := result()) is None:
         if time.monotonic() > ends_s:
             raise KVMeshError(f"a copy did not finish within {JOB_TIMEOUT_S:g} s")
         time.sleep(0)
-    return found
+    return value

@@ -17,8 +17,8 @@ log = logging.getLogger("vllm.kvmesh")
 
 
 class LoadQueue:
-    """If there are more loads than `threads`, they take turns after each piece. So all of them advance, and a short
-    load does not wait for the end of long ones. `on_end` is called once for each load."""
+    """Runs loads. If there are more loads than `threads`, they take turns after each piece. So all of them advance, and
+    a short load does not wait for the end of long ones. `on_end` is called once for each load."""
 
     def __init__(self, threads: Executor, on_end: Callable[[LoadStream], None]) -> None:
         self.threads = threads
@@ -30,11 +30,11 @@ class LoadQueue:
         """Begin a load, or queue it."""
         with self._lock:
             self._loads.add(load)
-            prefills_s = {one: one.job.pace.prefill_s for one in self._loads if one.job.pace is not None}
+            prefills_s = {other: other.job.pace.prefill_s for other in self._loads if other.job.pace is not None}
 
-        all_s = sum(prefills_s.values())
-        for one, prefill_s in prefills_s.items():
-            one.rivals = max(one.rivals, min(len(prefills_s), all_s / prefill_s, RIVALS_MAX))
+        total_s = sum(prefills_s.values())
+        for other, prefill_s in prefills_s.items():
+            other.rivals = max(other.rivals, min(len(prefills_s), total_s / prefill_s, RIVALS_MAX))
         self.threads.submit(self._run, load)
 
     def _run(self, load: LoadStream) -> None:

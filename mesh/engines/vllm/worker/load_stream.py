@@ -4,10 +4,10 @@ A long prompt's KV cache may be larger than the agent's memory. So only two piec
 being copied, and the next, which arrives meanwhile. A worker takes turns between its kinds of layers and its sources,
 and all workers get small pieces over the same link. So whenever a load ends, what it has loaded is a usable prefix.
 
-| a piece ends early, because | the load |
+| a piece ends early because | the load |
 |---|---|
-| memory has no room | tries again for a while, with smaller pieces that may evict its own prefix |
-| its deadline has passed, but more loads have begun since | goes on: see `LoadPace.due_s` |
+| the agent's memory is full | tries again for a while, with smaller pieces that may evict its own prefix |
+| its deadline has passed, but more loads have begun since | continues: see `LoadPace.due_s` |
 | of anything else | brings its other full-attention layers up to the same prefix, and ends |
 
 Runs in the worker's load threads, in one at a time.
@@ -58,12 +58,14 @@ class _Lane:
     good: int = 0
     """The leading chunks that were copied."""
     asked: int = 0
-    """Those, and the chunks of its open pieces."""
+    """The leading chunks that were copied, or are in open pieces."""
 
     @property
     def chunk_bytes(self) -> int:
         byte_range = self.source.byte_range
-        return page_aligned(self.source.space.chunk_bytes if byte_range is None else byte_range[1] - byte_range[0])
+        if byte_range is None:
+            return page_aligned(self.source.space.chunk_bytes)
+        return page_aligned(byte_range[1] - byte_range[0])
 
 
 @dataclass(slots=True)
@@ -71,13 +73,17 @@ class _Piece:
     lane: _Lane
     chunks: range
     shares: tuple[float, float]
-    """Of the load's bytes: before the piece, and with it."""
+    """The share of the load's bytes that is requested without this piece, and with it."""
     due_s: float
     load: OpenLoad
 
 
+def _no_wait() -> None:
+    """A `wait_for_model` for blocks that the GPU does not write to."""
+
+
 class LoadStream:
-    """`wait_for_model` blocks until the GPU does not write to the blocks any more."""
+    """One load in the worker `rank`. `wait_for_model` blocks until the GPU has stopped writing to the load's blocks."""
 
     def __init__(
         self,
@@ -85,7 +91,7 @@ class LoadStream:
         link: AgentLink,
         caches: Mapping[int, PagedCache],
         rank: int,
-        wait_for_model: Callable[[], object] = bool,
+        wait_for_model: Callable[[], object] = _no_wait,
     ) -> None:
         self.job = job
         self.began_at = time.monotonic()
@@ -95,7 +101,11 @@ class LoadStream:
         self.counts: Counter[str] = Counter()
         self.reason = ""
         """The miss reason, if the load is partial."""
-        self._link, self._caches, self._rank, self._wait_for_model = link, caches, rank, wait_for_model
+
+        self._link = link
+        self._caches = caches
+        self._rank = rank
+        self._wait_for_model = wait_for_model
         self._lanes: list[_Lane] = []
         self._phases: deque[list[_Lane]] | None = None
         self._open: deque[_Piece] = deque()
@@ -147,18 +157,24 @@ class LoadStream:
         return phases
 
     def _left(self, lane: _Lane) -> int:
-        """How many more chunks of a lane to ask for."""
+        """How many more chunks of a lane to request."""
         if self._end is None:
             return lane.part.chunks - lane.asked
-        return 0 if lane.part.is_all_or_nothing else max(min(self._end, lane.part.chunks) - lane.asked, 0)
+        if lane.part.is_all_or_nothing:
+            return 0
+        return max(min(self._end, lane.part.chunks) - lane.asked, 0)
 
     def _open_pieces(self, lanes: Sequence[_Lane], loads: int) -> None:
-        """Ask the agent for the next pieces, each of the lane that is furthest behind."""
+        """Request the next pieces from the agent, each of the lane that is furthest behind."""
         pieces = PIECES_OPEN if loads <= ENGINE_LOAD_THREADS else 1  # a load that waits for a thread leases nothing
-        while len(self._open) < pieces and (behind := [lane for lane in lanes if self._left(lane)]):
-            lane = min(behind, key=lambda lane: lane.asked)
+        while len(self._open) < pieces:
+            unfinished = [lane for lane in lanes if self._left(lane)]
+            if not unfinished:
+                return
+
+            lane = min(unfinished, key=lambda lane: lane.asked)
             worker_bytes = self._link.arena_bytes / len(lane.part.slices)
-            cached_chunks = CACHED_SHARE * worker_bytes / sum(one.chunk_bytes for one in lanes)
+            cached_chunks = CACHED_SHARE * worker_bytes / sum(other.chunk_bytes for other in lanes)
 
             # The pieces of a load that does not fit must leave room for the prefix that it caches.
             leased_share = LEASED_SHARE if lane.part.chunks <= cached_chunks else (1 - CACHED_SHARE) / 2
@@ -178,11 +194,13 @@ class LoadStream:
 
     def _open_piece(self, lane: _Lane, count: int, *, is_transient: bool) -> _Piece:
         chunks = range(lane.asked, lane.asked + count)
-        share_before, lane.asked = self._asked_share(), chunks.stop
+        share_before = self._asked_share()
+        lane.asked = chunks.stop
         shares = share_before, self._asked_share()
         due_s = self._due_s(shares)
 
-        source, pace = lane.source, self.job.pace
+        source = lane.source
+        pace = self.job.pace
         parent = source.keys[chunks.start - 1] if chunks.start else source.parent
         # The lookup has compared fetch and prefill time for all workers together, so only the deadline applies here.
         load = self._link.open_load(
@@ -208,14 +226,15 @@ class LoadStream:
     def _copy(self, piece: _Piece) -> None:
         """Copy the chunks of a piece as they arrive."""
         lane = piece.lane
-        cache, part = self._caches[lane.kind], lane.part
+        cache = self._caches[lane.kind]
+        part = lane.part
         size = len(part.block_ids[0]) // part.chunks
 
         def copy(first: int, chunks: Sequence[torch.Tensor]) -> Callable[[], object]:
             if self.cancelled.is_set():
                 raise KVMeshError("the request has finished")
             self._wait_for_model()
-            self._wait_for_model = bool
+            self._wait_for_model = _no_wait
 
             start = (piece.chunks.start + first) * size
             end = start + len(chunks) * size
@@ -233,8 +252,10 @@ class LoadStream:
             self._after_short(piece, loaded)
 
     def _after_short(self, piece: _Piece, loaded: LoadedChunks) -> None:
-        """A piece has ended early: see the table above."""
-        lane, pace, now = piece.lane, self.job.pace, time.monotonic()
+        """Retry or end the load after a piece has ended early: see the table at the top of this module."""
+        lane = piece.lane
+        pace = self.job.pace
+        now = time.monotonic()
         due_s = self._due_s(piece.shares)
         has_time = now < self.began_at + due_s and (pace is None or now - self._progress_at < pace.stall_s)
 
@@ -243,7 +264,8 @@ class LoadStream:
 
         may_wait = now - self._progress_at < ROOM_WAIT_SHARE * self.job.deadline_s
         if has_time and loaded.missing == Reason.NO_ROOM and (may_wait or not self._is_short_of_room):
-            self._is_short_of_room, self._piece_chunks_max = True, max(len(piece.chunks) // 2, 1)
+            self._is_short_of_room = True
+            self._piece_chunks_max = max(len(piece.chunks) // 2, 1)
             self.cancelled.wait(ROOM_WAIT_S)
             return
 

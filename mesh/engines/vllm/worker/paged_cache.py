@@ -42,8 +42,8 @@ class PagedCache:
     ) -> None:
         """`layers`: a view ``[blocks, heads, tokens, content]`` for each layer. One block of the engine may be several
         consecutive blocks of the kernel. `rows`: for each layer, which list of block ids is its own; by default the
-        first. `chunk_blocks`: the most blocks that a chunk has, for the buffers on a GPU. `staging`: those that all
-        caches of the worker share; by default it has its own.
+        first. `chunk_blocks`: the most blocks that a chunk has, for the buffers on a GPU. `staging`: the buffers that
+        all caches of the worker share; by default the cache has its own.
 
         Raises `UnsupportedModelError` if the layers' tensors differ in shape, strides, dtype or device.
         """
@@ -52,14 +52,17 @@ class PagedCache:
         forms = {(tuple(layer.shape), layer.stride(), layer.dtype, layer.device) for layer in layers}
         if len(forms) != 1:
             raise UnsupportedModelError("its layers have different KV cache layouts")
+
         first = layers[0]
         if first.ndim != 4 or first.stride(-1) != 1 or first.shape[0] % num_blocks:
             raise UnsupportedModelError(f"its KV cache has the shape {tuple(first.shape)}, for {num_blocks} blocks")
+
         self.device = first.device
         self.heads = first.shape[1]
         self.head_bytes = first[0, 0].numel() * first.element_size() * (first.shape[0] // num_blocks)
         views = [_heads_first(layer.view(torch.uint8), num_blocks) for layer in layers]
         self._rows = rows or [0] * len(layers)
+
         self.batch_chunks = 1
         self.gpu: GpuBlocks | None = None
         if self.device.type != "cpu":
@@ -124,6 +127,7 @@ class PagedCache:
             if self.gpu is not None:
                 self.gpu.read(block_ids, chunks)
                 return
+
             target = chunks[0].numpy().reshape(self.heads, self.layers, -1, self.head_bytes)
             for number, (layer, row) in enumerate(zip(self._layers, self._rows, strict=True)):
                 for index, block in enumerate(block_ids[row]):
@@ -135,10 +139,9 @@ class PagedCache:
         with self._awake():
             if self.gpu is not None:
                 return self.gpu.write(chunks, heads, skip, block_ids)
-            source, ours = (
-                chunks[0].numpy().reshape(heads[1] - heads[0], self.layers, -1, self.head_bytes),
-                slice(*heads),
-            )
+
+            source = chunks[0].numpy().reshape(heads[1] - heads[0], self.layers, -1, self.head_bytes)
+            ours = slice(*heads)
             for number, (layer, row) in enumerate(zip(self._layers, self._rows, strict=True)):
                 for index, block in enumerate(block_ids[row], skip):
                     layer[block, ours] = source[:, number, index].reshape(layer[block, ours].shape)

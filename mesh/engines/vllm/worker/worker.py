@@ -33,11 +33,12 @@ from typing import Any, Final
 
 import torch
 
+from kvmesh.client.mesh import Mesh
 from kvmesh.client.results import PutResult
 from kvmesh.client.tensors import BatchWriter
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import NO_ROOM, Outage
-from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, SaveJob, StepPlan, StepReport
+from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, HeadSlice, SaveJob, StepPlan, StepReport
 from kvmesh.engines.vllm.worker.load_queue import LoadQueue
 from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS, LoadStream
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
@@ -61,15 +62,18 @@ class MeshConnectorWorker:
         self._caches = caches
         self._rank = rank
         self._device = next(iter(caches.values())).device
+
         self._loads = LoadQueue(_threads(ENGINE_LOAD_THREADS, "kvmesh-loads", self._device), self._end_load)
         self._local_loads = LoadQueue(_threads(ENGINE_LOAD_THREADS, "kvmesh-local-loads", self._device), self._end_load)
         self._savers = _threads(1, "kvmesh-saves", self._device)
+
         self._wait_for_model: Callable[[], object] = lambda: None
         """Blocks until the GPU work that was launched before the current step is done."""
         self._cancelled_loads: dict[str, threading.Event] = {}
         """For each load, by request: set once the load is cancelled."""
         self._cancelled_saves: dict[int, threading.Event] = {}
         """For each save, by `job_id`: set once vLLM reuses its blocks."""
+
         self._lock = threading.Lock()
         self._loaded: set[str] = set()
         self._failed: set[str] = set()
@@ -85,7 +89,8 @@ class MeshConnectorWorker:
     def cancel_saves(self, saves: Iterable[int]) -> None:
         """Cancel these saves, by `job_id`: vLLM is about to overwrite their blocks."""
         for job_id in saves:
-            if (cancelled := self._cancelled_saves.get(job_id)) is not None:
+            cancelled = self._cancelled_saves.get(job_id)
+            if cancelled is not None:
                 cancelled.set()
 
     def note_model_work(self) -> None:
@@ -100,11 +105,13 @@ class MeshConnectorWorker:
         if not self._may_pin and self._device.type == "cuda":
             self._may_pin = True  # only after vLLM's CUDA graph capture, which registering host memory would break
             self._loads.threads.submit(self._connect)
+
         for load in plan.loads:
             wait_for_model = (lambda: None) if plan.are_blocks_idle else self._wait_for_model
             stream = LoadStream(load, self._link, self._caches, self._rank, wait_for_model)
             self._cancelled_loads[load.request_id] = stream.cancelled
-            (self._local_loads if load.is_local else self._loads).submit(stream)
+            queue = self._local_loads if load.is_local else self._loads
+            queue.submit(stream)
 
         for save in plan.saves:
             if self._rank in save.slices:
@@ -114,7 +121,8 @@ class MeshConnectorWorker:
     def cancel_loads(self, request_ids: Collection[str]) -> None:
         """Cancel the loads of these finished requests. Does not wait for the loads to end."""
         for request_id in request_ids:
-            if (cancelled := self._cancelled_loads.get(request_id)) is not None:
+            cancelled = self._cancelled_loads.get(request_id)
+            if cancelled is not None:
                 cancelled.set()
 
     def take_finished_loads(self) -> tuple[set[str], set[str]]:
@@ -130,7 +138,7 @@ class MeshConnectorWorker:
         return loaded, failed
 
     def take_whole_loads(self) -> dict[str, float]:
-        """Those of `take_finished_loads` that have filled all their blocks, each with the time that it took."""
+        """Like `take_finished_loads`, but only the loads that have filled all their blocks, each with its duration."""
         with self._lock:
             whole = (self._loaded & self._report.load_s.keys()) - self._report.partial_loads.keys()
             self._loaded -= whole
@@ -186,7 +194,8 @@ class MeshConnectorWorker:
 
     def _end_load(self, stream: LoadStream) -> None:
         """Record a load's result for the scheduler side: its counts, and the blocks that it did not fill."""
-        load, counts = stream.job, stream.counts
+        load = stream.job
+        counts = stream.counts
         counts["load_us"] += round((time.monotonic() - stream.began_at) * 1e6)
 
         whole, tails = (
@@ -208,8 +217,8 @@ class MeshConnectorWorker:
             if stream.reason:
                 self._report.load_reasons[load.request_id] = stream.reason
             if short:
-                front = [good for part, good in whole if not part.is_all_or_nothing]
-                self._report.partial_loads[load.request_id] = min(front, default=0)
+                prefixes = [good for part, good in whole if not part.is_all_or_nothing]
+                self._report.partial_loads[load.request_id] = min(prefixes, default=0)
                 if load.reports_invalid_blocks:
                     self._invalid_block_ids |= invalid
                 else:
@@ -230,6 +239,7 @@ class MeshConnectorWorker:
                 log.exception("internal error in kvmesh: a save failed")
             elif not isinstance(error, AgentUnavailableError):  # the link logs that
                 self._dropping.failed(error)
+
         counts["save_us"] += round((time.monotonic() - start) * 1e6)
         self._end_save(save, counts)
         self._connect()
@@ -242,14 +252,16 @@ class MeshConnectorWorker:
             self._report.completed_saves[save.job_id] += 1
 
     def _put(self, save: SaveJob, cancelled: threading.Event, counts: Counter[str]) -> None:
-        own = save.slices[self._rank]
-        space, keys = own.space, own.keys
+        """Store the chunks of a save that the mesh lacks. Raises `KVMeshError` once the save is `cancelled`."""
+        heads = save.slices[self._rank]
+        keys = heads.keys
 
-        def check() -> None:
+        def raise_if_cancelled() -> None:
             if cancelled.is_set():
                 raise KVMeshError("vLLM reused their blocks")
 
-        cache, size = self._caches[save.kind], len(save.block_ids[0]) // len(keys)
+        cache = self._caches[save.kind]
+        size = len(save.block_ids[0]) // len(keys)
         starts = {key: index * size for index, key in enumerate(keys)}
 
         def copy(views: Mapping[bytes, Any]) -> None:
@@ -257,26 +269,21 @@ class MeshConnectorWorker:
                 [block for key in views for block in row[starts[key] : starts[key] + size]] for row in save.block_ids
             ]
             cache.read(block_ids, [*views.values()])
-            check()  # after the copy: vLLM overwrites the blocks only after `cancelled` is set
+            raise_if_cancelled()  # after the copy: vLLM overwrites the blocks only after `cancelled` is set
 
-        check()
+        raise_if_cancelled()
         with self._link.use() as mesh:
-            rate = save.prefill_tokens_per_s
-            found = mesh.lookup(
-                space, keys, deadline_s=save.deadline_s, prefill_tokens_per_s=rate, each=True, shards=len(save.slices)
-            )
-            # A load would fetch the chunks of all workers that save.
-            costs_s = [len(save.slices) * one for one in itertools.accumulate(found.fetch_s[: found.chunks])]
-            prefill = None if rate is None else PrefillCost(rate)
-            known = chunks_worth_loading(costs_s, space.chunk_tokens, prefill, save.deadline_s)
+            known = _known_chunks(mesh, save, heads)
             counts["known_chunks"] += known
 
-            linked: Sequence[bytes] = with_parents(keys, own.parent)
+            linked: Sequence[bytes] = with_parents(keys, heads.parent)
             for first in range(known, len(keys), SAVE_CHUNKS_MAX):
                 chunks = dict.fromkeys(linked[first : first + SAVE_CHUNKS_MAX], BatchWriter(cache.batch_chunks, copy))
                 end = len(save.beside) - (len(keys) - first - len(chunks))
                 beside = save.beside[max(end - len(chunks) - BESIDE_CHUNKS, 0) : end] if save.beside else ()
-                result = mesh.put(space, chunks, ttl_s=save.ttl_s, label=save.label, is_whole=False, beside=beside)
+                result = mesh.put(
+                    heads.space, chunks, ttl_s=save.ttl_s, label=save.label, is_whole=False, beside=beside
+                )
                 self._count_put(result, counts)
 
     def _count_put(self, result: PutResult, counts: Counter[str]) -> None:
@@ -288,6 +295,20 @@ class MeshConnectorWorker:
             self._dropping.failed(NO_ROOM)
         else:
             self._dropping.succeeded()
+
+
+def _known_chunks(mesh: Mesh, save: SaveJob, heads: HeadSlice) -> int:
+    """How many leading chunks need no save, since a load would take them from the mesh rather than prefill them."""
+    rate = save.prefill_tokens_per_s
+    shards = len(save.slices)
+    reply = mesh.lookup(
+        heads.space, heads.keys, deadline_s=save.deadline_s, prefill_tokens_per_s=rate, each=True, shards=shards
+    )
+
+    # A load would fetch the chunks of all workers that save.
+    costs_s = [shards * fetch_s for fetch_s in itertools.accumulate(reply.fetch_s[: reply.chunks])]
+    prefill = None if rate is None else PrefillCost(rate)
+    return chunks_worth_loading(costs_s, heads.space.chunk_tokens, prefill, save.deadline_s)
 
 
 def _threads(count: int, name: str, device: torch.device) -> ThreadPoolExecutor:

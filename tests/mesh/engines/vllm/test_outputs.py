@@ -153,7 +153,7 @@ def test_an_output_that_comes_after_the_decision_is_not_given(mesh: Mesh, lookup
     lookups.are_known([medium("a")], 0, "")
     assert not lookups.promise("a")
     mesh.answers.set()
-    wait_until(lambda: lookups._asked["a"].job.done(), 10, "it comes")
+    wait_until(lambda: lookups._lookups["a"].job.done(), 10, "it comes")
     assert lookups.take("a") is None
 
 
@@ -178,7 +178,7 @@ def test_repeats_are_bounded_and_only_the_first_delays_the_request(mesh: Mesh, l
         mesh.answers.clear()
         waits.append(not lookups.are_known(media, 0, ""))
         mesh.answers.set()
-        lookups._asked["a"].job.result(10)
+        lookups._lookups["a"].job.result(10)
     assert waits == [True, True] + [False] * 18
     assert (len(mesh.asked), mesh.decisions) == (1 + outputs.LOOKUP_REPEATS_MAX, 1)
 

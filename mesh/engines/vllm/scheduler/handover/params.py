@@ -58,6 +58,7 @@ def log_unusable_handover(request: Any) -> None:
     except msgspec.ValidationError:
         warn_of_recompute(f"its {FIELD} is invalid; the proxy must pass on the prefill engine's kv_transfer_params")
         return
+
     if handover is not None and handover.has_media and not request.mm_features:
         log.error(
             "request %r was prefilled with images, audio or video, and has reached this decode engine without them. "
@@ -81,14 +82,21 @@ def chains_of(handover: Handover, sources: Sequence[HeadSlice], tail_chunks: int
     """The chain of each source; empty if any is missing. From an unfinished prefill the whole prompt is expected."""
     if handover.node:
         return [Chain("", handover.node, len(source.keys), tail_chunks) for source in sources]
+
     by_space = {chain.space: chain for chain in handover.chains}
-    found = [by_space.get(tag_of(source.space)) for source in sources]
-    return [chain for chain in found if chain is not None] if all(found) else []
+    chains = [by_space.get(tag_of(source.space)) for source in sources]
+    if not all(chains):
+        return []
+    return [chain for chain in chains if chain is not None]
 
 
 def expected_chain(chain: Chain, whole: HeadSlice, tail: HeadSlice | None) -> ExpectedChain:
     """The keys that `chain` stands for in this request."""
-    keys, last = [*whole.keys, *(tail.keys if tail else ())], min(chain.saving, len(whole.keys))
+    keys = list(whole.keys)
+    if tail is not None:
+        keys += tail.keys
+
+    last = min(chain.saving, len(whole.keys))
     if chain.tail and len(keys) > len(whole.keys):
         last = min(len(whole.keys) + chain.tail, len(keys))
     return ExpectedChain(chain.node, keys, keys[last - 1] if last else None)

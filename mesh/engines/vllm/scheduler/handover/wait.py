@@ -111,6 +111,7 @@ class HandoverWait:
             if node not in batches or len(batches[node].unseen) + len(keys) > CHAIN_CHUNKS_MAX:
                 batches[node] = _Batch(node)
                 self._batches.append(batches[node])
+
             batches[node].unseen.update(dict.fromkeys(keys[-CHAIN_CHUNKS_MAX:]))
             if last in batches[node].unseen:
                 batches[node].awaited.add(last)
@@ -120,30 +121,36 @@ class HandoverWait:
         """The next poll to make; None if the wait has ended."""
         if self.end is not None:
             return None
-        index, batch = next((index, one) for index, one in enumerate(self._batches) if not one.is_settled)
-        waits = self._signal is None and bool(batch.awaited)
-        wait_s = min(max(self._left_s(now), 0.0), HANDOVER_WAIT_S) if waits else 0.0
+
+        index, batch = next((index, batch) for index, batch in enumerate(self._batches) if not batch.is_settled)
+        wait_s = 0.0
+        if self._signal is None and batch.awaited:
+            wait_s = min(max(self._left_s(now), 0.0), HANDOVER_WAIT_S)
+
         pause_s = min(max(self._poll_at - now, 0.0), wait_s)
         self._poll_at = now + pause_s + POLL_INTERVAL_S
         return Poll(batch.node, list(batch.unseen), wait_s - pause_s, pause_s, index, self._signal is not None)
 
     def polled(self, poll: Poll, held: Sequence[int] | None, now: float) -> set[bytes]:
-        """The response to a poll: indexes of its keys, or None if the node gave none. Returns the new chunks."""
+        """Record the response to a poll, and return the new chunks. `held`: indexes of its keys; None: no response."""
         batch = self._batches[poll.batch]
         if self.end is not None or batch.is_settled:
             return set()
         if held is None:
             self.node_lost(now)
             return set()
+
         new = {poll.keys[index] for index in held if index < len(poll.keys)} & batch.unseen.keys()
         for key in new:
             del batch.unseen[key]
         batch.awaited -= new
         batch.is_settled = poll.is_final or not batch.awaited
+
         if new:
             self._progress_at = self._poll_at = now
         if batch.is_settled:
             self._prefill_s = 0.0  # all workers and layers compute a prompt in the same steps
+
         self._settle(now)
         if self._signal is None and self._left_s(now) <= 0:
             self.time_out(now)
@@ -152,7 +159,9 @@ class HandoverWait:
     def prefill_ended(self, signal: PrefillEnd, now: float) -> None:
         """The prefill engine, its agent or the router has signalled that no more chunks will come."""
         if self.end is None and self._signal is None:
-            self._signal, self._progress_at, self._prefill_s = signal, now, 0.0
+            self._signal = signal
+            self._progress_at = now
+            self._prefill_s = 0.0
 
     def node_lost(self, now: float) -> None:
         """A prefill node is no live member, or does not respond."""
@@ -187,4 +196,7 @@ class HandoverWait:
 
     def _finish(self, end: End, why: str, now: float) -> None:
         if self.end is None:
-            self.end, self.why, self._progress_at, self._prefill_s = end, why, now, 0.0
+            self.end = end
+            self.why = why
+            self._progress_at = now
+            self._prefill_s = 0.0

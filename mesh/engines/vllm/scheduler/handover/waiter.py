@@ -59,15 +59,19 @@ class HandoverWaiter:
     def park(self, wait: HandoverWait, prefetch: Prefetch, resume: Callable[[], None]) -> bool:
         """Call `resume`, in another thread, once `wait` needs only `finish`. False, and no call, if it already does."""
         with self._lock:
-            if (signal := self._signals.get(wait.handover.id)) is not None:
+            signal = self._signals.get(wait.handover.id)
+            if signal is not None:
                 wait.prefill_ended(signal, time.monotonic())
             if not wait.must_wait:
                 return False
-            self._parked[wait], self._unpolled[wait] = _Parked(prefetch, resume), None
+
+            self._parked[wait] = _Parked(prefetch, resume)
+            self._unpolled[wait] = None
             self._start("poller", POLLERS_MAX, self._run_poller)
             for node in wait.nodes:
                 if node not in self._by_node:
-                    self._by_node[node], self._unheard[node] = set(), None
+                    self._by_node[node] = set()
+                    self._unheard[node] = None
                     self._start("listener", LISTENERS_MAX, self._run_listener)
                 self._by_node[node].add(wait)
             return True
@@ -88,13 +92,14 @@ class HandoverWaiter:
         for wait in list(self._parked):
             self.update(wait, wait.cancel)
 
-    def _start(self, kind: str, most: int, run: Callable[[], None]) -> None:
-        if self._threads[kind] < most:
+    def _start(self, kind: str, threads_max: int, run: Callable[[], None]) -> None:
+        if self._threads[kind] < threads_max:
             supervised_thread("kvmesh-handovers", run).start()
             self._threads[kind] += 1
 
     def _resume_if_over(self, wait: HandoverWait) -> None:
-        if not wait.must_wait and (parked := self._parked.pop(wait, None)) is not None:
+        if not wait.must_wait and wait in self._parked:
+            parked = self._parked.pop(wait)
             self._unpolled.pop(wait, None)
             for node in wait.nodes:
                 self._by_node[node].discard(wait)
@@ -106,8 +111,10 @@ class HandoverWaiter:
                 if not self._unpolled:
                     self._threads["poller"] -= 1
                     return
-                del self._unpolled[wait := next(iter(self._unpolled))]
+                wait = next(iter(self._unpolled))
+                del self._unpolled[wait]
                 prefetch = self._parked[wait].prefetch
+
             try:
                 with self._link.use() as mesh:
                     while wait.must_wait:
@@ -121,11 +128,13 @@ class HandoverWaiter:
             poll = wait.next_poll(time.monotonic())
         if poll is None:
             return
+
         time.sleep(poll.pause_s)
         held = mesh.await_chunks(poll.node, poll.keys, wait_s=poll.wait_s)
         with self._lock:
             new = wait.polled(poll, held, time.monotonic())
             self._resume_if_over(wait)
+
         if new and prefetch is not None and wait.must_wait:
             prefetch(mesh, new)
 
@@ -135,13 +144,16 @@ class HandoverWaiter:
                 if not self._unheard:
                     self._threads["listener"] -= 1
                     return
-                del self._unheard[node := next(iter(self._unheard))]
+                node = next(iter(self._unheard))
+                del self._unheard[node]
+
             try:
                 with self._link.use() as mesh:
                     signals = mesh._handover_signals(node, self._cursors.get(node, 0), HANDOVER_WAIT_S)  # noqa: SLF001
             except Exception as error:  # noqa: BLE001 - the wait must end
                 _log_failure(error)
                 signals = Signals("lost")
+
             if signals.state == "unsupported":  # this node sends no signals: its waits rely on polls and timeouts
                 time.sleep(HANDOVER_WAIT_S)
             with self._lock:
@@ -153,14 +165,16 @@ class HandoverWaiter:
         self._signals.update(signals.ended)
         while len(self._signals) > SIGNALS_MAX:
             self._signals.popitem(last=False)
+
         for wait in list(self._by_node[node]):
             if signals.state == "lost":
                 wait.node_lost(now)
             elif signals.state == "draining":
                 wait.prefill_ended("saved", now)
-            elif (signal := signals.ended.get(wait.handover.id)) is not None:
-                wait.prefill_ended(signal, now)
+            elif wait.handover.id in signals.ended:
+                wait.prefill_ended(signals.ended[wait.handover.id], now)
             self._resume_if_over(wait)
+
         if self._by_node[node]:
             self._unheard[node] = None
         else:
