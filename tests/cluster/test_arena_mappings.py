@@ -87,7 +87,7 @@ def test_cluster_runs_without_os_names_missing_in_conda_python(
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_no_mapping_of_an_arena_goes_into_a_core_dump(backend: str, tmp_path: Path) -> None:
+def test_arena_is_excluded_from_core_dumps(backend: str, tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         _, b = share(cluster, backend)
         agent = psutil.Process(b.pid)

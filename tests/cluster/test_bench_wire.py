@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # agents of their own
 
 
-def test_each_host_says_what_it_gets_and_nothing_large_is_left(tmp_path: Path) -> None:
+def test_bench_wire_reports_bandwidth_on_both_hosts_and_cleans_up(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         flags = ["--transports", "zmq"]
         a = cluster.agent("a", memory="300MiB", flags=flags)

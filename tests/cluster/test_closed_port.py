@@ -113,7 +113,7 @@ def test_unauthenticated_connections_are_refused_and_counted(cluster: Cluster, k
         assert mesh.nodes()["nodes"][0]["state"] == "alive"
 
 
-def test_thousands_of_silent_connections_cost_little_and_end_soon(cluster: Cluster, key_file: Path) -> None:
+def test_thousands_of_idle_connections_are_cheap_and_time_out(cluster: Cluster, key_file: Path) -> None:
     holder = agent(cluster, "a", key_file)
     reader = agent(cluster, "b", key_file, join=[holder.gossip_address])
     chain = chain_of(SPACE, 8)
@@ -134,7 +134,7 @@ def test_thousands_of_silent_connections_cost_little_and_end_soon(cluster: Clust
             )
 
 
-def test_a_key_that_is_removed_opens_nothing_any_more(cluster: Cluster, key_file: Path) -> None:
+def test_removed_cluster_key_is_rejected(cluster: Cluster, key_file: Path) -> None:
     node = agent(cluster, "a", key_file)
     old, new = Keyring.load(key_file).primary, generate_key()
 
@@ -167,7 +167,7 @@ def test_a_key_that_is_removed_opens_nothing_any_more(cluster: Cluster, key_file
     assert key_from_text(key_file.read_text().splitlines()[1]) == new
 
 
-def test_a_readers_key_looks_and_changes_nothing(cluster: Cluster, key_file: Path, tmp_path: Path) -> None:
+def test_read_only_key_allows_queries_but_no_changes(cluster: Cluster, key_file: Path, tmp_path: Path) -> None:
     node = agent(cluster, "a", key_file)
     reader = tmp_path / "reader.key"
     assert cluster.command("keygen", "--reader", str(key_file), str(reader)).returncode == 0

@@ -63,7 +63,7 @@ def test_fetch_fails_over_when_holder_is_killed(plane: Plane, passed_mib: float)
 
 
 @pytest.mark.parametrize("passed_mib", [0.1, 7.5])
-def test_without_another_holder_the_rest_is_a_miss_and_nothing_is_left_behind(plane: Plane, passed_mib: float) -> None:
+def test_killed_only_holder_gives_a_miss_and_leaks_nothing(plane: Plane, passed_mib: float) -> None:
     a, c = plane.agents("ac")
     chain = share(plane, 1, "a")
     a.proxy.down.bytes_per_s = 40 * MIB
@@ -107,7 +107,7 @@ def test_a_holder_that_is_stopped_in_mid_read_costs_no_more_than_the_deadline(pl
     wait_until(lambda: c.get(SPACE, chain, D).count == COUNT, 30, "c reads from a again")
 
 
-def test_a_holder_that_was_stopped_for_a_moment_serves_short_gets_soon_again(plane: Plane) -> None:
+def test_briefly_paused_holder_soon_serves_gets_with_short_deadlines_again(plane: Plane) -> None:
     """For a get of half a second, a peer that just took a whole one for nothing is too slow; but not for long."""
     a, c = plane.agents("ac")
     chains = [share(plane, seed, "a", count=1) for seed in (1, 2)]
@@ -202,7 +202,7 @@ def test_a_rank_finds_the_chunks_of_its_own_shard_and_no_others(plane: Plane) ->
 # --- defect 6 --------------------------------------------------------------------------------------------------------
 
 
-def test_a_holder_that_does_not_answer_delays_nobody_elses_reads(plane: Plane) -> None:
+def test_unresponsive_holder_does_not_delay_reads_from_other_peers(plane: Plane) -> None:
     dead, _, c = plane.agents("abc", memory="128MiB")
     of_dead = share(plane, 1, "a", count=8)
     chains = [share(plane, seed, "b", count=2) for seed in range(2, 22)]
@@ -240,7 +240,7 @@ def test_a_get_that_times_out_leaves_nothing_locked(plane: Plane) -> None:
 # --- defect 8 --------------------------------------------------------------------------------------------------------
 
 
-def test_a_read_that_was_given_up_never_writes_to_what_its_buffers_became(plane: Plane) -> None:
+def test_abandoned_read_never_writes_to_reused_buffers(plane: Plane) -> None:
     """The bytes stop in mid frame, the reader gives up and fills its arena anew; then the rest of the frames comes."""
     a, c = plane.agents("ac", memory="48MiB")
     chain = share(plane, 1, "a", count=40)

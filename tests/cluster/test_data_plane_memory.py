@@ -30,9 +30,7 @@ def plane(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Plane]:
         yield running
 
 
-def test_a_chunk_that_changed_in_its_holders_memory_is_not_delivered_and_taken_out(
-    plane: Plane, rng: random.Random
-) -> None:
+def test_chunk_corrupted_in_peer_memory_is_dropped_and_not_delivered(plane: Plane, rng: random.Random) -> None:
     a, c = plane.agents("ac")
     chain = a.put(SPACE, chain_of(SPACE, 1, COUNT))
     plane.wait_known(chain, {"a": COUNT})
@@ -51,7 +49,7 @@ def test_a_chunk_that_changed_in_its_holders_memory_is_not_delivered_and_taken_o
         node.wait_quiet(2 * D)
 
 
-def test_another_holder_serves_what_changed_at_the_first(plane: Plane, rng: random.Random) -> None:
+def test_second_holder_serves_chunk_that_is_corrupt_on_the_first(plane: Plane, rng: random.Random) -> None:
     a, b, c = plane.agents("abc")
     chain = a.put(SPACE, chain_of(SPACE, 1, COUNT))
     b.put(SPACE, chain)
@@ -64,9 +62,7 @@ def test_another_holder_serves_what_changed_at_the_first(plane: Plane, rng: rand
         node.wait_quiet(2 * D)
 
 
-def test_a_node_that_serves_its_own_client_a_changed_chunk_finds_it_when_a_peer_reads(
-    plane: Plane, rng: random.Random
-) -> None:
+def test_peer_reads_detect_and_count_every_corrupt_chunk(plane: Plane, rng: random.Random) -> None:
     """Many bits in many chunks: none is delivered to a peer, and every one is counted."""
     a, c = plane.agents("ac")
     chain = a.put(SPACE, chain_of(SPACE, 1, COUNT))

@@ -27,7 +27,7 @@ def plane(tmp_path: Path) -> Iterator[Plane]:
         yield running
 
 
-def test_64_readers_of_one_chunk_are_one_fetch(plane: Plane) -> None:
+def test_64_readers_of_one_chunk_share_one_fetch(plane: Plane) -> None:
     a, c = plane.agents("ac")
     chain = a.put(SPACE, chain_of(SPACE, 1, 1))
     plane.wait_known(chain, {"a": 1})
@@ -49,7 +49,7 @@ def test_64_readers_of_one_chunk_are_one_fetch(plane: Plane) -> None:
         node.wait_quiet(2 * D)
 
 
-def test_a_reader_that_never_reads_costs_others_nothing_and_is_dropped(plane: Plane) -> None:
+def test_stalled_reader_is_dropped_without_delaying_others(plane: Plane) -> None:
     a, stuck, c = plane.agents("abc", memory="192MiB")
     count = 64
     wanted = a.put(SPACE, chain_of(SPACE, 1, count))

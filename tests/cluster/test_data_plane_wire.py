@@ -80,7 +80,7 @@ def flipped_get(node: Node, space: kvmesh.Namespace, chain: list[bytes]) -> int:
 
 
 @pytest.mark.parametrize("direction", ["down", "up"])
-def test_a_connection_torn_at_any_byte_is_a_miss_and_no_more(plane: Plane, direction: str) -> None:
+def test_connection_cut_at_any_byte_only_causes_a_miss(plane: Plane, direction: str) -> None:
     """In the greeting, in the handshake, in a header, in a body, between frames."""
     a, c = plane.agents("ac")
     space, count = space_of(256 * KIB), 8
@@ -147,7 +147,7 @@ def test_an_agent_without_file_descriptors_stays_up(plane: Plane, name: str) -> 
 # --- defect 16 --------------------------------------------------------------------------------------------------------
 
 
-def test_a_connection_that_died_while_idle_is_found_out_and_replaced(plane: Plane) -> None:
+def test_dead_idle_connection_is_detected_and_replaced(plane: Plane) -> None:
     """As a firewall does it: packets are dropped, and nobody is told."""
     a, c = plane.agents("ac")
     space, count = space_of(64 * KIB), 4

@@ -40,7 +40,7 @@ def doctor(cluster: Cluster, peer: str, key: str = "", *flags: str) -> Found:
     return {one["name"]: (one["status"], one["what"], one["advice"]) for one in document["findings"]}
 
 
-def test_each_way_is_tried_and_named(cluster: Cluster) -> None:
+def test_doctor_checks_gossip_clock_version_and_mesh_port_of_peer(cluster: Cluster) -> None:
     node = agent(cluster, "--label", "blue")
     found = doctor(cluster, node.gossip_address, "cluster", "--label", "blue")
     assert list(found) == ["gossip, TCP", "gossip, UDP", "clock", "version", "mesh port"]
@@ -55,7 +55,7 @@ def test_each_way_is_tried_and_named(cluster: Cluster) -> None:
     assert "is a mesh port" in found["gossip, TCP"][1]
 
 
-def test_a_key_that_only_this_side_has(cluster: Cluster) -> None:
+def test_doctor_reports_peer_without_cluster_key(cluster: Cluster) -> None:
     node = cluster.agent("a")
     found = doctor(cluster, node.gossip_address, "cluster")
     assert found["gossip, TCP"] == ("problem", probe.NO_KEY_THERE, probe.GIVE_OR_LEAVE)
@@ -63,7 +63,7 @@ def test_a_key_that_only_this_side_has(cluster: Cluster) -> None:
     assert probe._mesh_port((host, int(port)), Keyring([generate_key()])).advice == probe.GIVE_OR_LEAVE
 
 
-def test_the_node_that_was_asked_is_named_though_all_have_the_same_port(cluster: Cluster) -> None:
+def test_doctor_names_the_probed_node_when_all_nodes_share_a_port(cluster: Cluster) -> None:
     port = str(free_port())
     one = cluster.agent("one", flags=["--bind", "127.0.0.2", "--gossip-port", port])
     flags = ["--gossip-port", port, "--join", one.gossip_address]
@@ -78,7 +78,7 @@ def test_the_node_that_was_asked_is_named_though_all_have_the_same_port(cluster:
     assert what == f"lost responds here, but advertises 127.0.0.9:{port}, where it is unreachable"
 
 
-def test_a_port_where_nobody_listens_and_a_name_that_nobody_has(cluster: Cluster) -> None:
+def test_doctor_reports_closed_port_and_unresolvable_name(cluster: Cluster) -> None:
     port = free_port()
     found = doctor(cluster, f"127.0.0.1:{port}")
     assert "connection refused" in found["gossip, TCP"][1]
@@ -86,7 +86,9 @@ def test_a_port_where_nobody_listens_and_a_name_that_nobody_has(cluster: Cluster
     assert doctor(cluster, "nobody.invalid:7951")["name"][0] == "problem"
 
 
-def test_another_label_is_told_from_another_key(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_distinguishes_label_mismatch_from_key_mismatch(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node = agent(cluster, "--label", "blue")
     monkeypatch.setattr(probe, "MESH_PORT_DEFAULT", int(node.address.rpartition(":")[2]))
     host, _, port = node.gossip_address.rpartition(":")
@@ -95,7 +97,7 @@ def test_another_label_is_told_from_another_key(cluster: Cluster, monkeypatch: p
     assert first.what == "label mismatch; the cluster key matches"
 
 
-def test_the_doctor_takes_the_agents_flags_and_file(cluster: Cluster) -> None:
+def test_doctor_accepts_agent_flags_and_config_file(cluster: Cluster) -> None:
     seed, folder = agent(cluster).gossip_address, cluster.folder
 
     def statuses(*flags: str) -> dict[str, list[str]]:
@@ -121,7 +123,7 @@ def test_doctor_warns_of_clock_skew() -> None:
     assert (ahead.status, ahead.what) == ("warning", "that host's clock is 3600 s ahead of this one")
 
 
-def test_full_packets_that_get_lost_are_the_mtu(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_mtu_problem_when_large_packets_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probe, "_echoed", lambda _family, _where, _codec, pings: pings == 1)
     found = probe._packets(socket.AF_INET, ("127.0.0.1", 1), None, "", has_answered=True)
     assert "1,400-byte packets are lost" in found.what

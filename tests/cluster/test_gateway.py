@@ -89,7 +89,7 @@ async def ask(client: openai.AsyncOpenAI, messages: list[dict[str, str]] = MESSA
     return f"{raw.headers['x-kvmesh-node']}: {raw.headers['x-kvmesh-reason']}"
 
 
-def test_a_conversation_goes_to_its_chunks_and_goes_on_without_their_node(tmp_path: Path) -> None:
+def test_gateway_routes_conversation_to_its_cache_and_fails_over(tmp_path: Path) -> None:
     chain = SPACE.chain(tokens_of({"messages": MESSAGES}))
     count = len(chain)
 
@@ -130,7 +130,7 @@ def test_a_conversation_goes_to_its_chunks_and_goes_on_without_their_node(tmp_pa
         asyncio.run(run())
 
 
-def test_requests_with_a_large_body_a_slow_one_and_none(tmp_path: Path) -> None:
+def test_gateway_handles_large_slow_and_missing_request_bodies(tmp_path: Path) -> None:
     async def slow(part: asyncio.Event) -> AsyncIterator[bytes]:
         yield b'{"model": "m", '
         await part.wait()
@@ -158,7 +158,7 @@ def test_requests_with_a_large_body_a_slow_one_and_none(tmp_path: Path) -> None:
         asyncio.run(run())
 
 
-def test_a_request_counts_until_its_answer_ends(tmp_path: Path) -> None:
+def test_request_counts_as_load_until_its_response_ends(tmp_path: Path) -> None:
     async def run() -> None:
         async with StubEngine("a", routes=()) as a:
             a.pieces, a.between = [*PIECES, "[DONE]"], asyncio.Event()
@@ -180,7 +180,7 @@ def test_a_request_counts_until_its_answer_ends(tmp_path: Path) -> None:
         asyncio.run(run())
 
 
-def test_a_gateway_with_tls_health_checks_a_subset_and_other_modes(tmp_path: Path) -> None:
+def test_gateway_supports_tls_health_checks_subsets_and_other_modes(tmp_path: Path) -> None:
     async def run() -> None:
         async with StubEngine("a", routes=()) as a, StubEngine("b", routes=()) as b:
             a.pieces = b.pieces = [*PIECES, "[DONE]"]

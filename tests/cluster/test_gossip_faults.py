@@ -69,7 +69,7 @@ def watch(agents: Sequence[Process], seconds: float) -> None:
 # --- row 2 -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_node_stopped_for_half_a_minute_declares_nobody_failed_and_is_alive_again_everywhere(tmp_path: Path) -> None:
+def test_node_paused_for_30_s_marks_no_peer_failed_and_rejoins(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         first = cluster.agent("a", memory="16MiB")
         agents = [first, *(cluster.agent(name, memory="16MiB", join=[first.gossip_address]) for name in "bcde")]
@@ -175,7 +175,7 @@ def ahead_s(process: Process) -> float:
 
 @needs_network
 @pytest.mark.timeout(240)
-def test_the_halves_of_a_mesh_go_on_alone_and_agree_after_healing(cluster: HostCluster) -> None:
+def test_partitioned_halves_keep_working_and_converge_after_healing(cluster: HostCluster) -> None:
     agents = start(cluster, "abcdef")
     left, right = agents[:3], agents[3:]
     before = {1: put(agents[0], 1, 4), 2: put(agents[5], 2, 4)}

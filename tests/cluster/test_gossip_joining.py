@@ -27,7 +27,7 @@ def cluster(tmp_path: Path) -> Iterator[HostCluster]:
         yield running
 
 
-def test_a_node_that_moved_is_not_looked_for_at_its_old_address(cluster: HostCluster) -> None:
+def test_moved_node_is_not_contacted_at_its_old_address(cluster: HostCluster) -> None:
     a = cluster.start("a", 2)
     b, c = (cluster.start(name, host, join=[cluster.seed(2)]) for name, host in (("b", 3), ("c", 4)))
     wait_alive([a, b, c])
@@ -54,7 +54,7 @@ def test_a_node_that_moved_is_not_looked_for_at_its_old_address(cluster: HostClu
     assert cluster.network.packets_to(3) == 0
 
 
-def test_nodes_find_the_mesh_again_by_the_members_of_their_last_run(cluster: HostCluster) -> None:
+def test_restarted_nodes_rejoin_through_saved_members(cluster: HostCluster) -> None:
     a = cluster.start("a", 2)
     b, c = (cluster.start(name, host, join=[cluster.seed(2)]) for name, host in (("b", 3), ("c", 4)))
     wait_alive([a, b, c])
@@ -79,7 +79,7 @@ def remembered(cluster: HostCluster, name: str) -> set[str]:
     return {line for line in lines if not line.startswith("#")}
 
 
-def test_a_node_that_starts_before_its_seed_says_so_and_joins_when_it_is_there(cluster: HostCluster) -> None:
+def test_node_started_before_its_seed_reports_that_and_joins_later(cluster: HostCluster) -> None:
     b = cluster.start("b", 3, join=[cluster.seed(2)])
     wait_until(lambda: re.search(rf"WARNING.*127\.0\.0\.2:{GOSSIP_PORT}", b.log), 10, "b says that nobody is there")
     assert states(b) == {"b": "alive"}
@@ -87,7 +87,7 @@ def test_a_node_that_starts_before_its_seed_says_so_and_joins_when_it_is_there(c
     wait_alive([a, b], JOIN_RETRY_S_MAX + 5)
 
 
-def test_a_seed_may_be_a_name_with_several_addresses_some_dead_and_is_looked_up_again(cluster: HostCluster) -> None:
+def test_seed_name_with_dead_addresses_works_and_is_resolved_again(cluster: HostCluster) -> None:
     seed = f"seed.mesh:{GOSSIP_PORT}"
     a = cluster.start("a", 4)
     cluster.network.name_hosts([("seed.mesh", 2), ("seed.mesh", 3), ("seed.mesh", 4)])

@@ -44,7 +44,7 @@ def run_as_engine(groups: list[int], code: str, *arguments: object) -> subproces
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can start processes of other users")
-def test_engines_of_a_group_use_the_agent_and_others_are_told_how(tmp_path: Path, folder: Path) -> None:
+def test_socket_group_admits_members_and_advises_other_users(tmp_path: Path, folder: Path) -> None:
     if run_as_engine([], "import kvmesh").returncode:
         pytest.skip("other users cannot run this Python")
     with Cluster(tmp_path) as cluster:
@@ -57,7 +57,7 @@ def test_engines_of_a_group_use_the_agent_and_others_are_told_how(tmp_path: Path
         assert "--socket-group GROUP" in stranger.stderr
 
 
-def test_an_agent_takes_its_memory_itself(tmp_path: Path) -> None:
+def test_agent_preallocates_its_whole_arena(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a", memory="64MiB")
 

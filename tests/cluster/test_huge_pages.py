@@ -28,7 +28,7 @@ needs_none = pytest.mark.skipif(not HERE.page_bytes or HERE.available > 64, reas
 
 
 @needs_pages
-def test_whole_pages_are_allocated_at_once() -> None:
+def test_huge_page_arena_is_allocated_at_once_in_whole_pages() -> None:
     with closing(Arena.create(3 * MIB, huge_pages=True)) as arena:
         assert arena.size_bytes == os.fstat(arena.fileno()).st_blocks * 512 == 4 * MIB
         assert not syscalls.can_shrink(arena.fileno())
@@ -76,7 +76,7 @@ def test_arena_reports_kernel_without_huge_pages(monkeypatch: pytest.MonkeyPatch
         Arena.create(MIB, huge_pages=True)
 
 
-def test_the_limit_of_ordinary_memory_does_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_huge_page_arena_ignores_the_ordinary_memory_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def create(size_bytes: int, *, huge_pages: bool) -> Arena:
         raise SettingsError(f"reached with {huge_pages}")
 

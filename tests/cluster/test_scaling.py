@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
 SPACE = space_of(256 * KIB)
 
 
-def test_a_holder_evicts_what_a_peer_has_fetched_before_its_last_copies(tmp_path):
+def test_holder_evicts_replicated_chunks_before_last_copies(tmp_path):
     with Plane(tmp_path) as plane:
         a, b = plane.agents("ab", memory="4MiB")
         old, moved = (a.put(SPACE, chain_of(SPACE, seed, 8)) for seed in (1, 2))
@@ -52,7 +52,7 @@ def test_readers_of_a_hot_prefix_relay_it(tmp_path, fault):
                 node.wait_quiet(10)
 
 
-def test_the_command_drains_and_the_agent_leaves(tmp_path):
+def test_drain_command_hands_over_chunks_and_stops_the_agent(tmp_path):
     with Plane(tmp_path) as plane:
         a, b, c = plane.agents("abc", memory="4MiB")
         a.mesh.pin(keys := a.put(SPACE, chain_of(SPACE, 1, 8)))

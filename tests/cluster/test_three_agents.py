@@ -109,7 +109,7 @@ def empty(mesh: kvmesh.Mesh) -> bool:
     return bool(store["leases"] == 0 and store["reserved_chunks"] == 0)
 
 
-def test_a_node_restarted_empty_is_believed_to_be_empty(cluster: Cluster) -> None:
+def test_peers_forget_the_chunks_of_a_node_that_restarted_empty(cluster: Cluster) -> None:
     a, b, c = start(cluster, "abc")
     chain, tensors = make(20)
     fill(a, chain, tensors)
@@ -125,7 +125,7 @@ def test_a_node_restarted_empty_is_believed_to_be_empty(cluster: Cluster) -> Non
     assert again.address != a.address
 
 
-def test_a_killed_node_is_failed_and_the_others_share_on(cluster: Cluster) -> None:
+def test_killed_node_is_marked_failed_and_others_keep_sharing(cluster: Cluster) -> None:
     a, b, c = start(cluster, "abc")
     chain, tensors = make(4)
     fill(b, chain, tensors)
@@ -137,7 +137,7 @@ def test_a_killed_node_is_failed_and_the_others_share_on(cluster: Cluster) -> No
     wait_until(lambda: alive(c) == {"b", "c"}, 20, "c has found out about a")
 
 
-def test_a_controller_has_the_whole_map_and_its_death_hurts_nobody(cluster: Cluster) -> None:
+def test_controller_has_the_whole_index_and_sharing_survives_its_death(cluster: Cluster) -> None:
     a, b = start(cluster, "ab")
     chain, tensors = make(5)
     fill(a, chain, tensors)
@@ -186,7 +186,7 @@ mesh.put(space, {chain[3]: fill})
 """
 
 
-def test_a_client_killed_in_the_middle_of_put_and_get_leaves_nothing(cluster: Cluster) -> None:
+def test_client_killed_during_put_and_get_leaks_nothing(cluster: Cluster) -> None:
     (a,) = start(cluster, "a")
     chain, tensors = make(2)
     fill(a, chain, tensors)

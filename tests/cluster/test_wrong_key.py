@@ -58,7 +58,7 @@ def test_every_view_shows_a_wrong_key(tmp_path, membership):
         assert (get(seed, "/readyz")[0], refusal(seed)) == (200, "")
 
 
-def test_the_side_with_more_seeds_is_the_cluster(tmp_path):
+def test_node_is_ready_only_if_most_seeds_accept_its_key(tmp_path):
     """A rollout with a stale Secret starts several pods at once, which find each other."""
     with Cluster(tmp_path) as cluster:
         a = start(cluster, "a", "right")

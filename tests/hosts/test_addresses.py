@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow  # two real agents each time
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0", "::"])
-def test_an_agent_tells_the_new_address_of_its_host(tmp_path: Path, bind: str) -> None:
+def test_agent_advertises_the_new_address_of_its_host(tmp_path: Path, bind: str) -> None:
     """Of the node that joined, and of the one that was joined and knows its peers only by gossip."""
     with Cables([2, 3]) as cables, HostCluster(tmp_path, cables) as cluster:
 
@@ -71,7 +71,7 @@ def test_the_first_node_learns_its_address_from_the_one_that_joins(tmp_path: Pat
         wait_until(lambda: get(b, 1, 3, 1.0) == 3, LOST_S, "they share")
 
 
-def test_pods_of_a_cluster_with_ipv6_alone(tmp_path: Path) -> None:
+def test_pods_work_in_an_ipv6_only_cluster(tmp_path: Path) -> None:
     """As in deploy/kubernetes.yaml, they listen on their own address."""
     with Cables([2, 3]) as cables, HostCluster(tmp_path, cables) as cluster:
         for host in (2, 3):

@@ -62,7 +62,7 @@ class Mesh:
         return self.cluster.start(name, host, join=[self.cluster.seed(A)] if host != A else [], flags=flags)
 
 
-def test_engines_share_whatever_happens_to_the_network(tmp_path: Path) -> None:
+def test_engines_keep_sharing_through_network_faults(tmp_path: Path) -> None:
     model = real_model()
     began = time.monotonic()
     with Children() as children, Cables([A, B, C]) as cables, HostCluster(tmp_path, cables) as cluster:

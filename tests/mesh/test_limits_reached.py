@@ -32,7 +32,7 @@ def test_the_docs_name_each_limit(limit):
     assert f"| `{limit}`" in (Path(__file__).parents[2] / "docs/sizing.md").read_text()
 
 
-def test_too_many_clients(agents, monkeypatch, caplog):
+def test_clients_beyond_the_limit_are_refused(agents, monkeypatch, caplog):
     agents.start("a")
     mesh = agents.mesh("a")
     monkeypatch.setattr(listener, "CLIENTS_MAX", 1)

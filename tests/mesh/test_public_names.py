@@ -8,7 +8,7 @@ import pytest
 import kvmesh
 
 
-def test_the_public_names() -> None:
+def test_public_names_are_pinned_and_documented() -> None:
     assert sorted(kvmesh.__all__) == [
         "AgentUnavailableError",
         "CallerError",

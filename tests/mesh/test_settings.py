@@ -77,7 +77,7 @@ def test_invalid_address_error_shows_format(text: str):
         ("fd00:0::5", ("fd00::5", None)),
     ],
 )
-def test_addresses_to_advertise(text: str, address: tuple[str, int | None]):
+def test_parse_advertise_splits_ip_and_port(text: str, address: tuple[str, int | None]):
     assert parse_advertise(text) == address
 
 
@@ -92,7 +92,7 @@ def test_invalid_advertise_address_error_shows_format(text: str):
 @pytest.mark.parametrize(
     "host", ["n1", "node1.rack1.example", "node1.rack2.example", "10.20.30.41", "ip-10-0-0-1.ec2.internal", "x" * 64]
 )
-def test_a_node_is_called_as_its_host(host: str):
+def test_default_node_name_is_the_host_name(host: str):
     assert name_of_host(host) == host
 
 
@@ -112,7 +112,7 @@ def test_loopback_hosts_are_recognized_and_accepted(host: str):
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "10.0.0.1", "128.0.0.1", "::ffff:127.0.0.1"])
-def test_other_machines_are_let_in_with_a_key_or_on_purpose(host: str):
+def test_non_loopback_bind_needs_key_file_or_insecure(host: str):
     assert not is_loopback(host)
     with pytest.raises(SettingsError, match=r"no cluster key: create one with `kvmesh keygen cluster.key`"):
         NodeSettings(bind=host)
@@ -120,7 +120,7 @@ def test_other_machines_are_let_in_with_a_key_or_on_purpose(host: str):
     assert NodeSettings(bind=host, insecure=True).bind == host
 
 
-def test_the_profiles_are_those_of_the_protocol():
+def test_profile_names_match_the_gossip_profiles():
     assert tuple(profile.PROFILES) == PROFILES
 
 
@@ -158,13 +158,13 @@ def test_invalid_port_error_shows_range(text: str):
     ],
 )
 @pytest.mark.parametrize("kind", [NodeSettings, AgentSettings, ControllerSettings])
-def test_every_process_checks_what_it_is_told(kind: type[NodeSettings], fields: dict, sentence: str):
+def test_invalid_node_settings_are_rejected(kind: type[NodeSettings], fields: dict, sentence: str):
     with pytest.raises(SettingsError) as caught:
         kind(**fields)
     assert sentence in str(caught.value)
 
 
-def test_an_agent_needs_room_and_a_socket_path_that_the_kernel_takes():
+def test_agent_rejects_tiny_memory_and_overlong_socket_path():
     with pytest.raises(SettingsError, match="--memory 100: too small"):
         AgentSettings(memory_bytes=100)
     with pytest.raises(SettingsError, match="at most 107 bytes"):
@@ -183,12 +183,12 @@ def test_an_agent_needs_room_and_a_socket_path_that_the_kernel_takes():
         ("", ("zmq",)),
     ],
 )
-def test_transports_in_order_of_preference_and_zmq_is_always_the_last(text: str, names: tuple[str, ...]):
+def test_transports_keep_their_order_with_zmq_last(text: str, names: tuple[str, ...]):
     assert parse_transports(text) == names
     assert AgentSettings(transports=names).transports == names
 
 
-def test_a_transport_that_nobody_knows_is_refused_with_those_that_are():
+def test_unknown_transport_error_lists_the_valid_ones():
     with pytest.raises(SettingsError, match="--transports 'rdma': use one of shm, nixl, zmq"):
         parse_transports("shm,rdma")
     with pytest.raises(SettingsError, match="--transports 'rdma': use one of"):
@@ -208,7 +208,7 @@ def test_engine_events_endpoints_are_parsed_and_validated():
         AgentSettings(engine_space=Path("space.json"))
 
 
-def test_the_socket_is_where_the_environment_says(monkeypatch: pytest.MonkeyPatch):
+def test_default_socket_follows_environment_variables(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("KVMESH_SOCKET", raising=False)
     monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
     monkeypatch.setattr("os.getuid", lambda: 1234)
@@ -219,7 +219,7 @@ def test_the_socket_is_where_the_environment_says(monkeypatch: pytest.MonkeyPatc
     assert socket_default() == Path("/srv/a.sock")
 
 
-def test_the_state_is_kept_where_the_environment_says(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
+def test_default_state_dir_follows_environment_variables(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     monkeypatch.setattr("os.getuid", lambda: 1234)
     monkeypatch.setenv("XDG_STATE_HOME", "/srv/state")
     assert state_dir_default() == Path("/srv/state/kvmesh")
@@ -239,6 +239,6 @@ def test_the_state_is_kept_where_the_environment_says(monkeypatch: pytest.Monkey
      ("http://[fd00::5]:8000/", "http://[fd00::5]:8000"), ("http://fd00::5:8000", "http://[fd00::5]:8000"),
      ("http://::1:8000/v1", "http://[::1]:8000")],
 )  # fmt: skip
-def test_the_url_of_an_engine_as_people_copy_it(copied: str, url: str) -> None:
+def test_parse_url_normalizes_engine_urls(copied: str, url: str) -> None:
     assert parse_url(copied, flag="--engine") == url
     assert parse_backend(f"n={copied}") == ("n", url)

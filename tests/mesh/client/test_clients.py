@@ -56,7 +56,7 @@ def test_the_asyncio_client_has_all_calls() -> None:
     assert {name for name in calls if not hasattr(aio.AsyncMesh, name)} == {"start_pinning"}, "that is for engines"
 
 
-def test_the_asyncio_client_does_the_same(agents: LocalAgents) -> None:
+def test_asyncio_client_behaves_like_the_blocking_client(agents: LocalAgents) -> None:
     a, b = pair(agents)
     chain = chain_of(SPACE, 3)
 
@@ -110,7 +110,7 @@ def test_a_cancelled_asyncio_get_keeps_no_lease(agents: LocalAgents) -> None:
     agents.wait_for(lambda: b.store.stats().leases == 0 and b.store.stats().reserved_chunks == 0)
 
 
-def test_a_cancelled_asyncio_put_reads_the_tensors_no_more(agents: LocalAgents) -> None:
+def test_cancelled_asyncio_put_stops_reading_tensors_before_it_returns(agents: LocalAgents) -> None:
     agents.start("a")
     [key] = chain_of(SPACE, 1)
     value, began, cancelled = tensor(SPACE, 1), threading.Event(), threading.Event()
@@ -146,7 +146,7 @@ def test_connect_without_agent_raises_unavailable(tmp_path: Path) -> None:
         kvmesh.connect(tmp_path / "file")
 
 
-def test_an_agent_that_goes_away_and_comes_back(agents: LocalAgents) -> None:
+def test_client_reconnects_after_agent_restart(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 1)
@@ -163,7 +163,7 @@ def test_an_agent_that_goes_away_and_comes_back(agents: LocalAgents) -> None:
 
 
 @pytest.mark.parametrize("ends", ["in order", "at once"])
-def test_an_agent_that_goes_away_under_a_waiting_hit(agents: LocalAgents, ends: str) -> None:
+def test_waiting_hit_handles_agent_exit(agents: LocalAgents, ends: str) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 1)
     put(agents.mesh("a"), SPACE, chain)
@@ -227,7 +227,7 @@ def test_a_client_that_is_too_old_is_told_to_upgrade_and_counted(agents: LocalAg
     assert any("a client was refused" in message for message in caplog.messages)
 
 
-def test_a_later_client_gets_the_agents_version_and_may_send_more_fields(agents: LocalAgents, monkeypatch) -> None:
+def test_newer_client_negotiates_agent_version_and_may_send_extra_fields(agents: LocalAgents, monkeypatch) -> None:
     class LaterHello(protocol.Hello, frozen=True, tag="hello"):
         more: str = "of a later version"
 
@@ -272,9 +272,7 @@ def test_an_agent_of_another_version_is_refused_by_the_client(tmp_path: Path) ->
         msgspec.msgpack.encode(["query", 0, b"nonsense"]),
     ],
 )
-def test_a_client_that_breaks_the_protocol_is_disconnected_and_the_others_live_on(
-    agents: LocalAgents, body: bytes
-) -> None:
+def test_protocol_violation_disconnects_only_that_client(agents: LocalAgents, body: bytes) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     with Raw(agents.directory / "a.sock") as raw:
@@ -296,7 +294,7 @@ def test_tenant_count_may_exceed_namespace_limits(agents: LocalAgents, monkeypat
         assert mesh.lookup(space, space.chain(range(space.chunk_tokens))).local == 1
 
 
-def test_an_unknown_namespace_is_an_ordinary_error(agents: LocalAgents) -> None:
+def test_unknown_namespace_is_a_recoverable_error(agents: LocalAgents) -> None:
     agents.start("a")
     with Raw(agents.directory / "a.sock") as raw:
         raw.say(hello())
@@ -314,7 +312,7 @@ def test_an_unknown_namespace_is_an_ordinary_error(agents: LocalAgents) -> None:
     assert "revision" in failed[2].message
 
 
-def test_a_client_that_goes_away_in_the_middle_leaves_no_lease_and_no_reservation(agents: LocalAgents) -> None:
+def test_disconnect_frees_leases_and_reservations(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 2)
@@ -328,7 +326,7 @@ def test_a_client_that_goes_away_in_the_middle_leaves_no_lease_and_no_reservatio
     agents.wait_for(lambda: (s := a.store.stats()).leases == 0 and s.reserved_chunks == 0)
 
 
-def test_peers_with_another_dtype_are_named(agents: LocalAgents) -> None:
+def test_dtype_mismatch_with_peers_is_reported(agents: LocalAgents) -> None:
     """A hit rate of zero must not be the only sign."""
     _, b = pair(agents)
     put(agents.mesh("a"), SPACE, chain_of(SPACE, 1))
@@ -348,7 +346,7 @@ def test_malformed_peer_namespace_description_is_ignored(description: bytes) -> 
     assert mismatch_notes(SPACE, [description]) == []
 
 
-def test_the_end_of_a_get_does_not_end_another_one_that_took_its_number(agents: LocalAgents) -> None:
+def test_ending_a_get_spares_a_newer_get_with_the_same_id(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 2)
     put(agents.mesh("a"), SPACE, chain)

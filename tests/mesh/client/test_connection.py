@@ -58,7 +58,7 @@ def stalled_peer(agents: LocalAgents, chain: list[bytes]) -> agent.Agent:
     return b
 
 
-def test_a_get_that_is_left_early_takes_no_lease_from_under_an_older_view(agents: LocalAgents) -> None:
+def test_closing_a_get_early_keeps_leases_of_older_views(agents: LocalAgents) -> None:
     near, far = chain_of(1), chain_of(2, first=500)
     stalled_peer(agents, far)
     mesh = agents.mesh("b")
@@ -74,9 +74,7 @@ def test_a_get_that_is_left_early_takes_no_lease_from_under_an_older_view(agents
     wait_until(lambda: mesh.stats()["store"]["leases"] == 0, 10, "all leases are back")
 
 
-def test_an_agent_that_does_not_answer_in_time_takes_no_lease_from_under_a_view(
-    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_agent_timeout_keeps_leases_of_live_views(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     a = agents.start("a", memory=8 * SPACE.chunk_bytes)
     chain = chain_of(1)
     with kvmesh.connect(agents.directory / "a.sock") as mesh:
@@ -119,7 +117,7 @@ def test_a_forked_child_returns_no_lease_of_its_parent(agents: LocalAgents) -> N
     wait_until(lambda: mesh.stats()["store"]["leases"] == 0, 10, "all leases are back")
 
 
-def test_a_client_without_a_free_thread_says_so(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_thread_limit_raises_a_clear_error(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     mesh.put(SPACE, {chain_of(1)[0]: tensor(1)})
@@ -145,7 +143,7 @@ def test_long_wait_uses_little_cpu(agents: LocalAgents) -> None:
 
 
 @pytest.mark.parametrize("deadline_s", [-1, 1e9, float("inf"), float("nan"), "soon", None])
-def test_a_deadline_that_is_no_bounded_time_is_refused(agents: LocalAgents, deadline_s: Any) -> None:
+def test_invalid_deadline_is_rejected(agents: LocalAgents, deadline_s: Any) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     for call in (mesh.get, mesh.lookup, mesh.prefetch):
@@ -154,7 +152,7 @@ def test_a_deadline_that_is_no_bounded_time_is_refused(agents: LocalAgents, dead
 
 
 @pytest.mark.parametrize("way", ["threads", "asyncio"])
-def test_the_deadline_counts_from_the_call_though_others_have_all_connections(
+def test_deadline_includes_the_wait_for_a_connection(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
     agents.start("a")
@@ -192,7 +190,7 @@ def test_the_deadline_counts_from_the_call_though_others_have_all_connections(
 
 
 @pytest.mark.parametrize("rate", [0, -1.0, float("nan"), "fast"])
-def test_a_rate_of_computing_that_is_none_is_refused(agents: LocalAgents, rate: Any) -> None:
+def test_invalid_prefill_throughput_is_rejected(agents: LocalAgents, rate: Any) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     for call in (mesh.get, mesh.lookup, mesh.prefetch):
@@ -200,7 +198,7 @@ def test_a_rate_of_computing_that_is_none_is_refused(agents: LocalAgents, rate: 
             call(SPACE, [], prefill_tokens_per_s=rate)
 
 
-def test_a_hit_that_is_left_early_does_not_wait_although_an_older_one_of_its_views_lives(agents: LocalAgents) -> None:
+def test_closing_a_hit_early_does_not_block_while_its_view_lives(agents: LocalAgents) -> None:
     near = chain_of(3)
     stalled_peer(agents, near[1:])
     mesh, other = agents.mesh("b"), agents.mesh("b")
@@ -226,7 +224,7 @@ def test_a_chain_that_names_a_chunk_twice_is_refused(agents: LocalAgents) -> Non
     wait_until(lambda: mesh.stats()["store"]["leases"] == 0, 10, "all leases are back")
 
 
-def test_leases_of_what_is_here_are_bounded_as_well(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_limit_also_applies_to_local_hits(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(3)
@@ -242,7 +240,7 @@ def test_leases_of_what_is_here_are_bounded_as_well(agents: LocalAgents, monkeyp
     agents.wait_for(lambda: a.store.stats().leases == 0)
 
 
-def test_a_prefetch_that_names_a_chunk_twice_is_refused_and_costs_nobody_a_fetch(agents: LocalAgents) -> None:
+def test_prefetch_with_duplicate_key_is_rejected_and_harms_no_other_fetch(agents: LocalAgents) -> None:
     chain = chain_of(1)
     b = stalled_peer(agents, chain)
     agents.do(lambda: agents.network.resume("a"))
@@ -254,7 +252,7 @@ def test_a_prefetch_that_names_a_chunk_twice_is_refused_and_costs_nobody_a_fetch
     agents.wait_for(lambda: b.fetcher.stats()["flights"] == 0 and b.store.stats().reserved_chunks == 0)
 
 
-def test_a_view_that_goes_while_its_hit_is_released_gives_its_lease_back_once() -> None:
+def test_view_freed_during_hit_close_releases_its_lease_once() -> None:
     to_agent = Mock()
     leases = HitLeases(to_agent, 1, float("inf"))
     ends = {offset: leases.look_at(offset) for offset in (0, 4096)}
@@ -274,7 +272,7 @@ def test_a_view_that_goes_while_its_hit_is_released_gives_its_lease_back_once() 
     to_agent.release.assert_called_once()
 
 
-def test_a_view_whose_end_is_said_twice_does_not_end_another_one() -> None:
+def test_finalizing_a_view_twice_does_not_release_another_view() -> None:
     """As when making it fails half-way: whoever was making it says so, and the garbage collector, later."""
     to_agent = Mock()
     leases = HitLeases(to_agent, 1, float("inf"))
@@ -318,7 +316,7 @@ def test_after_half_a_frame_nothing_more_is_sent(agents: LocalAgents, monkeypatc
     agents.wait_for(lambda: a.store.stats().leases == 0)
 
 
-def test_an_answer_that_is_too_large_is_an_ordinary_error(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_reply_is_a_recoverable_error(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     monkeypatch.setattr("kvmesh.protocol.frames.AGENT_FRAME_BYTES_MAX", 300)

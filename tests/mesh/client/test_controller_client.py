@@ -45,7 +45,7 @@ def controller(state: Path, key_file: Path | None = None, mesh_port: int = 0) ->
         loop.close()
 
 
-def test_a_controller_answers_every_question(tmp_path: Path) -> None:
+def test_controller_answers_all_cluster_queries(tmp_path: Path) -> None:
     with controller(tmp_path) as address, controller_client.open_cluster_client(controller=address) as seen:
         assert [(node["name"], node["role"]) for node in seen.nodes()["nodes"]] == [("c", "controller")]
         nothing: dict[str, list[object]] = {"labels": [], "namespaces": [], "nodes": []}
@@ -64,7 +64,7 @@ def test_a_controller_answers_every_question(tmp_path: Path) -> None:
         assert seen.stats()["node"] == "c"
 
 
-def test_a_controller_that_has_restarted_between_two_questions_is_asked_again(tmp_path: Path) -> None:
+def test_query_is_retried_after_controller_restart(tmp_path: Path) -> None:
     """Nobody runs the client's loop meanwhile, so it hears of the lost connection only with the next question."""
     with ExitStack() as stack:
         with controller(tmp_path, mesh_port=free_port()) as address:
@@ -81,7 +81,7 @@ def test_an_agent_is_found_by_its_socket(tmp_path: Path) -> None:
             assert seen.nodes()["nodes"][0]["name"] == "a"
 
 
-def test_without_a_name_the_default_agent_answers_then_the_default_controller_then_nobody(
+def test_cluster_client_tries_default_agent_then_default_controller(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("KVMESH_SOCKET", raising=False)
@@ -98,7 +98,7 @@ def test_without_a_name_the_default_agent_answers_then_the_default_controller_th
         controller_client.open_cluster_client()
 
 
-def test_a_controller_with_a_key_says_which_key_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_controller_client_explains_missing_or_wrong_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KVMESH_SOCKET", raising=False)
     monkeypatch.setattr("kvmesh.client.mesh.socket_default", lambda: tmp_path / "nobody.sock")
     key, other = tmp_path / "cluster.key", tmp_path / "other.key"
@@ -120,7 +120,7 @@ def test_a_controller_with_a_key_says_which_key_is_missing(tmp_path: Path, monke
                     seen.nodes()
 
 
-def test_a_controller_without_a_key_says_that_none_is_needed(tmp_path: Path) -> None:
+def test_controller_client_explains_unneeded_key(tmp_path: Path) -> None:
     key = tmp_path / "cluster.key"
     Keyring([generate_key()]).save(key)
     with (
@@ -131,7 +131,7 @@ def test_a_controller_without_a_key_says_that_none_is_needed(tmp_path: Path) -> 
         seen.nodes()
 
 
-def test_an_agent_that_the_environment_names_is_the_only_one_asked(
+def test_socket_environment_variable_disables_controller_fallback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KVMESH_SOCKET", str(tmp_path / "nobody.sock"))

@@ -126,7 +126,7 @@ def test_a_put_from_a_gpu_registers_the_arena_and_one_from_memory_does_not(mesh,
 
 
 @pytest.mark.parametrize("views_are_pinned", [False, True])
-def test_callers_copy_their_views_as_they_like(mesh, runtime, views_are_pinned):
+def test_caller_copies_of_views_may_span_registration_steps(mesh, runtime, views_are_pinned):
     """They do not know where registrations end."""
     round_trip(mesh)
     assert not views_are_pinned or mesh.pin_memory()
@@ -138,7 +138,7 @@ def test_callers_copy_their_views_as_they_like(mesh, runtime, views_are_pinned):
     assert runtime.pinned_copies == 2 * views_are_pinned
 
 
-def test_a_gpu_without_read_only_registrations_is_no_error_of_the_next_kernel(mesh, runtime, caplog):
+def test_refused_read_only_registration_does_not_fail_the_next_kernel(mesh, runtime, caplog):
     runtime.has_read_only = False
     assert not mesh.pin_memory()
     assert "operation not supported (801)" in caplog.text
@@ -162,7 +162,7 @@ def test_copies_are_pageable_until_the_arena_is_registered(mesh, runtime):
     wait_until(cache.gpu.has_passed, 10, "the self-test has passed")
 
 
-def test_only_what_the_agent_has_allocated_is_registered_and_all_is_copied_meanwhile(agents, runtime, monkeypatch):
+def test_only_allocated_memory_is_registered_and_copies_work_meanwhile(agents, runtime, monkeypatch):
     monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
     monkeypatch.setattr(cuda, "REGISTER_AGAIN_S", 0.0)
     arena, mesh = agents.start("a", memory=4 * MIB).arena, agents.mesh("a")
@@ -186,7 +186,7 @@ def test_only_what_the_agent_has_allocated_is_registered_and_all_is_copied_meanw
     assert (len(runtime.registered), runtime.allocated_bytes, cuda.fallback_error()) == (64, 0, "")
 
 
-def test_a_refusal_of_later_steps_falls_back_and_all_is_unregistered_with_the_arena(agents, runtime, monkeypatch):
+def test_failed_later_registration_falls_back_and_unregisters_with_the_arena(agents, runtime, monkeypatch):
     monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
     monkeypatch.setattr(cuda, "REGISTER_AGAIN_S", 0.0)
     arena, mesh = agents.start("a", memory=4 * MIB).arena, agents.mesh("a")
@@ -200,7 +200,7 @@ def test_a_refusal_of_later_steps_falls_back_and_all_is_unregistered_with_the_ar
     wait_until(lambda: gc.collect() >= 0 and not runtime.registered, 10, "the arena is unregistered")
 
 
-def test_pin_memory_does_not_allocate_what_the_agent_has_left(agents, runtime, monkeypatch, caplog):
+def test_pin_memory_does_not_allocate_pages_for_the_agent(agents, runtime, monkeypatch, caplog):
     monkeypatch.setattr(cuda, "ALLOCATION_STALL_S", 0.0)
     arena, mesh = agents.start("a", memory=MIB).arena, agents.mesh("a")
     assert not mesh.pin_memory()
@@ -239,7 +239,7 @@ def test_the_arena_of_a_restarted_agent_is_tested_again(mesh, agents, runtime):
 
 
 @pytest.mark.parametrize(("free_bytes", "steps"), [(1 << 30, 16), (256 * MIB + 1024, 8), (20 << 30, 32)])
-def test_registering_stops_within_the_margin_of_the_engine(mesh, runtime, monkeypatch, caplog, free_bytes, steps):
+def test_registration_leaves_the_engines_gpu_memory_reserve(mesh, runtime, monkeypatch, caplog, free_bytes, steps):
     _, cache = cache_of(2, 1, blocks=4)
     monkeypatch.setattr(registration, "STEPS_MEASURED", 4)
     monkeypatch.setattr(registration, "GPU_BYTES_MAX", MIB // 512)
@@ -293,7 +293,7 @@ GIB = 1 << 30
     ],
     ids=["awake", "falls asleep", "wakes up", "wakes up at once", "another allocation"],
 )
-def test_other_changes_of_free_memory_do_not_move_the_limit_of_registration(monkeypatch, free_bytes):
+def test_unrelated_gpu_memory_changes_do_not_move_the_registration_limit(monkeypatch, free_bytes):
     """Of 1 TiB, which is only counted. Its page tables take 1/512."""
     arena, registered = mock.Mock(size_bytes=1024 * GIB, registered_bytes=0, address=0), [0]
     monkeypatch.setattr(registration, "_register_steps", lambda _, offsets, *__: registered.append(offsets.stop) or "")
@@ -308,7 +308,7 @@ def test_other_changes_of_free_memory_do_not_move_the_limit_of_registration(monk
     assert 180 * GIB <= arena.registered_bytes <= 195 * GIB
 
 
-def test_what_is_registered_is_used_while_the_rest_is_not(mesh, runtime, monkeypatch):
+def test_partly_registered_arena_uses_pinned_copies_for_that_part(mesh, runtime, monkeypatch):
     (_, cache), register, in_use = cache_of(2, 1, blocks=4), runtime.cudaHostRegister, []
     monkeypatch.setattr(cuda, "FIRST_BYTES", 4 * STEP)
     monkeypatch.setattr(runtime, "cudaHostRegister", lambda *at: in_use.append(cache.gpu.has_passed()) or register(*at))
@@ -342,7 +342,7 @@ def test_a_corrupt_chunk_ends_its_batch_and_each_copy_is_waited_for(mesh, agents
 
 # --- the self-test and the fallback ----------------------------------------------------------------------------------
 @pytest.mark.parametrize("fault", COPY_FAULTS)
-def test_a_broken_gpu_costs_speed_alone_and_is_reported(mesh, agents, runtime, caplog, fault):
+def test_failed_self_test_falls_back_to_pageable_copies_and_is_reported(mesh, agents, runtime, caplog, fault):
     runtime.faults.add(fault)
     round_trip(mesh)
     round_trip(mesh, 1)
@@ -372,7 +372,7 @@ def test_the_self_test_crosses_a_registration_wherever_its_extent_is(mesh, runti
 
 
 @pytest.mark.parametrize("fault", ["", *COPY_FAULTS])
-def test_mesh_model_saves_and_loads_whatever_the_gpu_does(mesh, runtime, fault):
+def test_mesh_model_saves_and_loads_despite_gpu_copy_faults(mesh, runtime, fault):
     from transformers.cache_utils import DynamicLayer
 
     from kvmesh.engines.transformers.batch import Row
@@ -398,7 +398,7 @@ def test_mesh_model_saves_and_loads_whatever_the_gpu_does(mesh, runtime, fault):
     assert fault or runtime.pinned_copies >= 16
 
 
-def test_a_copy_that_raises_later_is_done_again(mesh, runtime, caplog):
+def test_failed_pinned_copy_is_retried_as_pageable(mesh, runtime, caplog):
     round_trip(mesh)
     runtime.faults.add("pinned copies raise")
     round_trip(mesh, 1)
@@ -408,7 +408,7 @@ def test_a_copy_that_raises_later_is_done_again(mesh, runtime, caplog):
 
 @pytest.mark.parametrize("fault", ["pinned copies raise", "kernels over all layers raise"])
 @pytest.mark.parametrize("breaks_at", ["save", "load"])
-def test_a_copy_of_blocks_that_raises_later_is_done_again(mesh, runtime, fault, breaks_at):
+def test_failed_pinned_block_copy_is_retried_as_pageable(mesh, runtime, fault, breaks_at):
     whole, cache = cache_of(4, 2, blocks=5, size=1024)
     mesh.start_pinning(cache.gpu, wait=True)
     assert cache.gpu.has_passed()
@@ -437,7 +437,7 @@ def test_a_self_test_without_room_or_during_sleep_is_tried_again(mesh, runtime, 
     assert cache.gpu.has_passed()
 
 
-def test_a_client_that_ends_in_its_self_test_returns_the_extent(mesh, agents):
+def test_disconnect_during_self_test_frees_the_scratch_extent(mesh, agents):
     with mesh._connection() as connection:
         connection.call(kvmesh.protocol.messages.ScratchRequest(5, STEP), timeout_s=5)
     other = agents.mesh("a")
@@ -446,7 +446,7 @@ def test_a_client_that_ends_in_its_self_test_returns_the_extent(mesh, agents):
     wait_until(lambda: other.stats()["store"]["used_bytes"] == 0, 10, "the extent is free")
 
 
-def test_a_thread_that_cannot_start_costs_speed_alone(mesh, runtime, monkeypatch):
+def test_copies_work_when_the_registration_thread_cannot_start(mesh, runtime, monkeypatch):
     def fail(*_):
         raise RuntimeError("can't start new thread")
 

@@ -35,7 +35,7 @@ def store_with_a_chunk() -> Store:
     return store
 
 
-def test_a_grant_that_nobody_renews_ends() -> None:
+def test_lease_expires_without_renewal() -> None:
     store = store_with_a_chunk()
     grants = ClientLeaseTable(store)
     grant = grants.open(1, 5, 10.0, now=100.0)
@@ -48,7 +48,7 @@ def test_a_grant_that_nobody_renews_ends() -> None:
     assert not grants.renew(1, 5, 119.9)
 
 
-def test_a_grant_is_not_renewed_after_its_time_even_when_nobody_has_looked_yet() -> None:
+def test_expired_lease_cannot_be_renewed_before_the_sweep() -> None:
     store = store_with_a_chunk()
     grants = ClientLeaseTable(store)
     grant = grants.open(1, 5, 10.0, now=0.0)
@@ -57,7 +57,7 @@ def test_a_grant_is_not_renewed_after_its_time_even_when_nobody_has_looked_yet()
     assert store.stats().leases == 0
 
 
-def test_a_session_that_goes_takes_its_grants_with_it_and_no_other() -> None:
+def test_ending_a_session_ends_only_its_leases() -> None:
     grants = ClientLeaseTable(store_with_a_chunk())
     for session, get in [(1, 1), (1, 2), (2, 1)]:
         grants.open(session, get, 10.0, now=0.0)
@@ -91,7 +91,7 @@ class Leased:
         self.told.append(expires_s)
 
 
-def test_leases_are_renewed_until_they_are_of_no_use_and_then_the_thread_ends() -> None:
+def test_renewal_thread_exits_after_the_last_lease() -> None:
     asked: list[list[tuple[int, int]]] = []
     ended = threading.Event()
 
@@ -142,7 +142,7 @@ def put(mesh: kvmesh.Mesh) -> None:
     mesh.put(SPACE, {key: torch.full((2, 2, 2, 16, 16), float(number)) for number, key in enumerate(CHAIN)})
 
 
-def test_a_client_that_lives_keeps_its_leases_beyond_their_time(agents: LocalAgents) -> None:
+def test_running_client_renews_its_leases(agents: LocalAgents) -> None:
     a = agents.start("a")
     with kvmesh.connect(agents.directory / "a.sock", lease_s=0.15) as mesh:
         put(mesh)
@@ -155,7 +155,7 @@ def test_a_client_that_lives_keeps_its_leases_beyond_their_time(agents: LocalAge
         assert agents.do(lambda: len(a.leases)) == 0
 
 
-def test_a_client_that_was_stopped_finds_out_before_it_uses_a_byte(
+def test_paused_client_detects_expired_leases_before_reading(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = agents.start("a")
@@ -196,12 +196,12 @@ def test_a_live_view_keeps_its_lease_after_the_mesh_was_closed(agents: LocalAgen
 
 
 @pytest.mark.parametrize("lease_s", [0.0, -1.0, float("nan"), LEASE_S_MAX * 2])
-def test_a_lease_must_last_some_time_and_not_for_ever(agents: LocalAgents, lease_s: float) -> None:
+def test_lease_time_out_of_range_is_rejected(agents: LocalAgents, lease_s: float) -> None:
     with pytest.raises(kvmesh.KVMeshError, match="lease_s"):
         kvmesh.connect(agents.directory / "a.sock", lease_s=lease_s)
 
 
-def test_a_get_that_the_agent_has_not_heard_of_yet_is_not_over(
+def test_renewal_before_the_get_arrives_does_not_expire_it(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agents.start("a")
@@ -220,7 +220,7 @@ def test_a_get_that_the_agent_has_not_heard_of_yet_is_not_over(
 
 
 @pytest.mark.parametrize("last", ["the block", "close", "a view"])
-def test_a_renewal_that_crosses_the_release_does_not_spoil_a_good_hit(
+def test_renewal_racing_with_release_does_not_invalidate_the_hit(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, last: str
 ) -> None:
     """`last`: what returns the last lease."""
@@ -248,7 +248,7 @@ def test_a_renewal_that_crosses_the_release_does_not_spoil_a_good_hit(
 
 
 @pytest.mark.parametrize("case", ["closed in time", "closed too late", "a view is left"])
-def test_time_after_the_last_release_does_not_count(
+def test_lease_expiry_after_the_last_release_is_not_an_error(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
     agents.start("a")
@@ -265,7 +265,7 @@ def test_time_after_the_last_release_does_not_count(
     views.clear()
 
 
-def test_leases_that_ran_out_are_said_beside_another_failure_of_the_mesh(
+def test_expired_leases_are_raised_even_after_another_kvmesh_error(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else an engine would use what it copied before, and some of that may be of another chunk."""
@@ -280,9 +280,7 @@ def test_leases_that_ran_out_are_said_beside_another_failure_of_the_mesh(
             raise kvmesh.AgentUnavailableError("disconnected")
 
 
-def test_a_grant_that_ends_while_its_get_still_fetches_ends_the_hit(
-    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lease_expiry_during_fetch_ends_the_hit(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     _, b = pair(agents)
     put(agents.mesh("a"))
     agents.wait(b, lambda: b.node.discovery.map.has("a", CHAIN[-1]))

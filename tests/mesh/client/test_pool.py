@@ -53,7 +53,7 @@ def test_reservation_is_freed_although_forked_child_lives(agents: LocalAgents) -
         os.waitpid(child, 0)
 
 
-def test_a_forked_child_lets_go_of_the_arena(agents: LocalAgents) -> None:
+def test_forked_child_unmaps_the_arena(agents: LocalAgents) -> None:
     agents.start("a")  # in this process, so it has the arena mapped as well
     before = Path("/proc/self/maps").read_text().count("kvmesh-arena")
     mesh = agents.mesh("a")
@@ -65,9 +65,7 @@ def test_a_forked_child_lets_go_of_the_arena(agents: LocalAgents) -> None:
     assert mesh.stats()["node"] == "a"
 
 
-def test_an_idle_client_lets_go_of_the_arena_of_an_agent_that_has_ended(
-    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_idle_client_unmaps_the_arena_after_agent_exit(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "WATCH_INTERVAL_S", 0.01)
     agents.start("a")
     mesh = agents.mesh("a")
@@ -100,7 +98,7 @@ def test_an_idle_client_unmaps_the_arena_however_many_connections_it_has(
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_a_connection_that_comes_back_after_the_end_of_its_agent_keeps_no_arena(
+def test_connection_returned_after_agent_exit_does_not_keep_the_arena_mapped(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, is_restarted: bool
 ) -> None:
     monkeypatch.setattr(watch, "WATCH_INTERVAL_S", 0.01)
@@ -120,7 +118,7 @@ def test_a_connection_that_comes_back_after_the_end_of_its_agent_keeps_no_arena(
     assert bool(connections._arenas) == is_restarted
 
 
-def test_a_hit_that_is_left_early_fetches_no_more(agents: LocalAgents) -> None:
+def test_closing_a_hit_early_stops_its_fetch(agents: LocalAgents) -> None:
     a, b = pair(agents)
     chain = chain_of(SPACE, 20)
     put(agents.mesh("a"), SPACE, chain)
@@ -138,7 +136,7 @@ def test_a_hit_that_is_left_early_fetches_no_more(agents: LocalAgents) -> None:
     assert a.store.stats().chunks == 20
 
 
-def test_a_hit_that_is_left_after_its_last_report_was_sent_keeps_no_more_than_its_views(agents: LocalAgents) -> None:
+def test_closing_a_hit_with_unread_final_report_keeps_only_leases_of_views(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 20)
     put(agents.mesh("a"), SPACE, chain)
@@ -158,7 +156,7 @@ def test_a_hit_that_is_left_after_its_last_report_was_sent_keeps_no_more_than_it
     wait_until(lambda: leases(b, agents) == 0, 10, "all leases are back")
 
 
-def test_without_a_connection_a_client_notices_the_end_of_an_agent_too(
+def test_client_without_open_connection_detects_agent_exit(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch, "WATCH_INTERVAL_S", 0.01)
@@ -174,7 +172,7 @@ def test_without_a_connection_a_client_notices_the_end_of_an_agent_too(
 
 
 @pytest.mark.parametrize("free", range(5))
-def test_a_client_without_file_descriptors_says_so(agents: LocalAgents, free: int) -> None:
+def test_file_descriptor_limit_raises_a_clear_error(agents: LocalAgents, free: int) -> None:
     agents.start("a")
     code = f"""
 import os, resource, sys
@@ -202,7 +200,7 @@ else:
     assert said.startswith(needs) or (free >= 3 and said == "connected"), ran
 
 
-def test_more_gets_than_places_are_refused_in_bounded_time(
+def test_get_fails_in_bounded_time_when_the_pool_is_exhausted(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chain = chain_of(SPACE, 1)
@@ -224,9 +222,7 @@ def test_more_gets_than_places_are_refused_in_bounded_time(
     agents.do(lambda: agents.network.resume("a"))
 
 
-def test_a_get_that_cannot_be_sent_gives_its_place_back_once(
-    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_get_returns_its_pool_slot_once(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     mesh.put(SPACE, {chain_of(SPACE, 1)[0]: tensor(SPACE, 1)})
@@ -238,7 +234,7 @@ def test_a_get_that_cannot_be_sent_gives_its_place_back_once(
     assert mesh._pool._slots.qsize() == free
 
 
-def test_a_mesh_that_is_closed_under_a_put_or_a_get_is_an_ordinary_error(agents: LocalAgents) -> None:
+def test_closing_the_mesh_during_put_or_get_leaks_nothing(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 2)
@@ -261,7 +257,7 @@ def test_a_mesh_that_is_closed_under_a_put_or_a_get_is_an_ordinary_error(agents:
     agents.wait_for(lambda: (s := a.store.stats()).leases == 0 and s.reserved_chunks == 0)
 
 
-def test_an_agent_that_starts_again_with_the_same_epoch_has_another_arena(
+def test_client_maps_the_new_arena_after_restart_with_the_same_epoch(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent, "epoch_now", lambda: 7)

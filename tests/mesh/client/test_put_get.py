@@ -56,7 +56,7 @@ def test_several_threads_verify_large_chunks(agents: LocalAgents, monkeypatch: p
                 next(views)
 
 
-def test_a_put_of_what_exists_is_a_no_op_that_says_so(agents: LocalAgents) -> None:
+def test_put_of_cached_chunks_counts_them_as_existing(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 2)
@@ -82,7 +82,7 @@ def test_a_miss_is_a_shorter_hit(agents: LocalAgents) -> None:
         assert hit.count == 0
 
 
-def test_leases_go_back_with_the_hit(agents: LocalAgents) -> None:
+def test_closing_a_hit_releases_its_leases(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 3)
@@ -93,7 +93,7 @@ def test_leases_go_back_with_the_hit(agents: LocalAgents) -> None:
     agents.wait_for(lambda: a.store.stats().leases == 0)
 
 
-def test_a_view_keeps_its_lease_and_a_released_hit_gives_no_more(agents: LocalAgents) -> None:
+def test_view_keeps_its_lease_and_closed_hit_gives_no_new_views(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 3)
@@ -133,7 +133,7 @@ def test_a_view_outlives_even_the_mesh(agents: LocalAgents) -> None:
         mesh.nodes()
 
 
-def test_a_forgotten_hit_gives_its_leases_back(agents: LocalAgents) -> None:
+def test_garbage_collected_hit_releases_its_leases(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 1)
@@ -145,7 +145,7 @@ def test_a_forgotten_hit_gives_its_leases_back(agents: LocalAgents) -> None:
     wait_until(lambda: mesh.stats()["store"]["leases"] == 0, 10, "all leases are back")
 
 
-def test_named_tensors_and_fill_functions(agents: LocalAgents) -> None:
+def test_put_accepts_named_tensors_and_fill_functions(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     space = kvmesh.Namespace(
@@ -207,7 +207,7 @@ def test_chunk_fetched_during_put_counts_as_existing(agents: LocalAgents) -> Non
     assert agents.do(a.store.stats).used_bytes == 2 * SPACE.chunk_bytes
 
 
-def test_a_full_arena_refuses_and_then_takes_again(agents: LocalAgents) -> None:
+def test_full_arena_refuses_puts_until_space_is_free(agents: LocalAgents) -> None:
     agents.start("a", memory=4 * 16384)
     mesh = agents.mesh("a")
     space = kvmesh.Namespace(
@@ -274,7 +274,7 @@ def test_a_chunk_larger_than_the_arena_is_a_clear_error(agents: LocalAgents) -> 
             call()
 
 
-def test_bad_arguments_are_named(agents: LocalAgents) -> None:
+def test_errors_name_the_invalid_argument(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     for chain in ([b"x"], ["x"], [1], "abc"):
@@ -294,7 +294,7 @@ WRONG: dict[str, Callable[[Any, list[bytes]], Any]] = {
 
 
 @pytest.mark.parametrize("field", WRONG)
-def test_an_argument_that_the_agent_would_not_take_costs_no_lease_of_others(agents: LocalAgents, field: str) -> None:
+def test_invalid_argument_is_rejected_without_losing_other_leases(agents: LocalAgents, field: str) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 1)
@@ -307,7 +307,7 @@ def test_an_argument_that_the_agent_would_not_take_costs_no_lease_of_others(agen
         assert leases(a, agents) == 1
 
 
-def test_numbers_of_numpy_are_numbers(agents: LocalAgents) -> None:
+def test_numpy_scalars_are_accepted_as_arguments(agents: LocalAgents) -> None:
     agents.start("a")
     mesh, chain = agents.mesh("a"), chain_of(SPACE, 1)
     put(mesh, SPACE, chain)

@@ -94,7 +94,7 @@ def test_a_stall_time_must_be_positive(reader, stall_s):
         reader.get(SPACE, CHAIN, stall_s=stall_s)
 
 
-def test_a_moment_of_stall_makes_a_lookup_refuse_a_short_load_but_no_long_one(reader, agents):
+def test_after_a_stall_lookup_misses_with_short_deadline_but_hits_with_long_one(reader, agents):
     rates, path = agents.entered["b"].fetcher.reads.rates, PeerPath("a", "memory")
 
     def found_after_a_stall(deadline_s):
@@ -127,7 +127,7 @@ def test_the_connection_for_renewals_waits_for_a_busy_agent(reader, agents):
         mesh._renewal_connection.close()
 
 
-def test_a_renewal_without_an_answer_is_repeated_sooner(monkeypatch):
+def test_unanswered_renewal_is_retried_sooner(monkeypatch):
     waits_s, held = [], type("Leases", (), {"session": 1, "get": 1, "begun": True})()
     renewer = leases.LeaseRenewer(30, lambda _: renewer.discard(held) if waits_s[1:] else None, bool)
     monkeypatch.setattr(renewer._wake, "wait", waits_s.append)

@@ -140,7 +140,9 @@ def test_warm_retains_and_labels_cached_documents(mesh: Mesh, engine: Engine) ->
     assert mesh.inspect(label="page")["chunks"]
 
 
-def test_an_engine_keeps_what_another_node_has(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_with_keep_sends_document_that_only_a_peer_has(
+    mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(mesh, "locate", lambda chain: {"holders": [{"node": "b", "run_chunks": len(chain)}]})
     assert mesh.warm(engine.url, texts(1)).skipped == 1
     assert not engine.requests()
@@ -199,7 +201,7 @@ def test_the_system_prompt_is_sent_as_the_file_has_it(
     assert engine.requests()[0]["messages"][0]["content"] == " You help.\r\n\n"
 
 
-def test_the_command_reports_what_is_really_retained(
+def test_warm_command_reports_actually_retained_chunks(
     agents: LocalAgents,
     engine: Engine,
     tmp_path: Path,
@@ -241,7 +243,7 @@ def test_retention_that_follows_the_response_is_counted(
     assert done.kept_chunks == done.asked_chunks > 0
 
 
-def test_requests_from_a_log_may_be_odd(mesh: Mesh, engine: Engine) -> None:
+def test_warm_handles_unusual_logged_requests(mesh: Mesh, engine: Engine) -> None:
     own = [{"role": "system", "content": "Mine."}, {"role": "user", "content": "x" * 50}]
     requests = {
         "cut": {"messages": [{"role": "user", "content": "half an emoji \ud800"}]},
@@ -258,7 +260,7 @@ def test_requests_from_a_log_may_be_odd(mesh: Mesh, engine: Engine) -> None:
     assert mesh.warm(engine.url, {"two": requests["two"]}).computed == 1, "the second of them is not there"
 
 
-def test_a_files_name_may_have_any_bytes(mesh: Mesh, engine: Engine) -> None:
+def test_warm_accepts_file_names_with_any_bytes(mesh: Mesh, engine: Engine) -> None:
     documents = {os.fsdecode(b"M\xfcnchen.txt"): "document " + "x" * 40}
     done = mesh.warm(engine.url, documents)
     assert (done.computed, done.failed) == (1, {})
@@ -368,7 +370,7 @@ def test_long_documents_are_sent_one_by_one(mesh: Mesh, engine: Engine, monkeypa
     assert most == 1
 
 
-def test_an_engine_that_is_gone_is_said(mesh: Mesh, engine: Engine, agents: LocalAgents) -> None:
+def test_warm_reports_unreachable_engine(mesh: Mesh, engine: Engine, agents: LocalAgents) -> None:
     agents.run(engine.stop())
     with pytest.raises(kvmesh.UnreachableError, match=r"the engine at http://.* does not respond"):
         mesh.warm(engine.url, texts(1))
@@ -419,7 +421,7 @@ def test_warm_rejects_url_without_usable_engine(
         mesh.warm(engine.url, texts(1))
 
 
-def test_an_engine_that_sleeps_gets_no_document(mesh: Mesh, engine: Engine) -> None:
+def test_warm_sends_nothing_to_sleeping_engine(mesh: Mesh, engine: Engine) -> None:
     engine.sleeps = "/is_paused"
     with pytest.raises(kvmesh.KVMeshError, match="sleeps or is paused"):
         mesh.warm(engine.url, {"a": "text"})

@@ -51,19 +51,19 @@ REPLIES: list[p.Message] = [
 
 
 @pytest.mark.parametrize("message", REQUESTS)
-def test_requests_arrive_as_they_were(message: p.Message) -> None:
+def test_requests_round_trip(message: p.Message) -> None:
     (body,) = FrameReader().feed(p.frame(message))
     assert p.decode_request(body) == message
 
 
 @pytest.mark.parametrize("message", REPLIES)
-def test_replies_arrive_as_they_were(message: p.Message) -> None:
+def test_replies_round_trip(message: p.Message) -> None:
     (body,) = FrameReader().feed(p.frame(message))
     assert p.decode_reply(body) == message
 
 
 @given(st.lists(st.integers(1, 40), min_size=1, max_size=30))
-def test_frames_come_whole_however_the_stream_is_cut(cuts: list[int]) -> None:
+def test_frames_are_reassembled_from_any_split_of_the_stream(cuts: list[int]) -> None:
     stream = b"".join(p.frame(message) for message in REQUESTS)
     reader, bodies, at = FrameReader(), [], 0
     for cut in [*cuts, len(stream)]:
@@ -102,7 +102,7 @@ def test_request_with_unknown_or_wrong_types_is_rejected(body: bytes) -> None:
         p.decode_request(body)
 
 
-def test_any_two_versions_can_refuse_each_other() -> None:
+def test_hello_version_is_readable_from_any_protocol_version() -> None:
     later = msgspec.msgpack.encode(["hello", 0, AGENT_PROTOCOL_VERSION + 7, "new field", {"and": "more"}])
     assert p.hello_version(later) == AGENT_PROTOCOL_VERSION + 7
     for body in (b"", b"\xff", msgspec.msgpack.encode(["get", 1, 2]), msgspec.msgpack.encode(["hello", 1])):
@@ -110,14 +110,14 @@ def test_any_two_versions_can_refuse_each_other() -> None:
             p.hello_version(body)
 
 
-def test_errors_cross_the_socket_as_what_they_are() -> None:
+def test_errors_keep_their_type_and_message_across_the_socket() -> None:
     for error in (NamespaceError("a"), ChunkTooLargeError("b"), CallerError("c"), ProtocolError("d")):
         raised = p.to_exception(p.failure(1, error))
         assert (type(raised), str(raised)) == (type(error), str(error))
     assert type(p.to_exception(p.FailureReply(1, "SystemExit", "x"))) is KVMeshError
 
 
-def test_keys_and_checksums_as_blobs() -> None:
+def test_key_and_checksum_blobs_round_trip() -> None:
     keys = tuple(bytes([n]) * 32 for n in range(3))
     assert unpack_keys(pack_keys(keys)) == keys
     assert unpack_checksums(pack_checksums([0, 2**64 - 1]), 2) == [0, 2**64 - 1]
@@ -133,7 +133,7 @@ def test_keys_and_checksums_as_blobs() -> None:
         unpack_checksums(b"x" * 8, 2)
 
 
-def test_a_namespace_crosses_as_json() -> None:
+def test_namespace_round_trips_as_json() -> None:
     space = Namespace(
         model="m", revision="r", dtype="bfloat16", layers=2, kv_heads=1, head_dim=8, layout="opaque", chunk_tokens=32,
         shard=(1, 4), tenant="t", tensors={"b": TensorSpec("uint8", (7,)), "a": TensorSpec("float32", (2, 3))},
@@ -153,7 +153,7 @@ def test_a_namespace_crosses_as_json() -> None:
         (b'{"model":"m","revision":"","dtype":"int8","layers":0,"kv_heads":1,"head_dim":1}', "layers"),
     ],
 )
-def test_a_wrong_namespace_is_refused_by_the_fields_name(document: bytes, named: str) -> None:
+def test_invalid_namespace_error_names_the_field(document: bytes, named: str) -> None:
     with pytest.raises(NamespaceError, match=named):
         spaces.namespace_from_json(document)
 

@@ -27,7 +27,7 @@ def reasons(forgotten: range) -> list[tuple[Reason, int]]:
     return [(miss.reason, miss.chunks) for miss in MissReasons(discovery).find(CHAIN, 0, Reason.ABSENT, SPACE)]
 
 
-def test_an_evicted_prompt_is_not_called_absent_for_a_chunk_that_is_forgotten() -> None:
+def test_evicted_prompt_has_reason_evicted_even_if_one_eviction_is_forgotten() -> None:
     evicted = [(Reason.EVICTED, 15), (Reason.ABSENT, 5)]
     assert reasons(range(0)) == evicted
     assert reasons(range(FORGOTTEN_MAX)) == evicted

@@ -95,7 +95,7 @@ def nodes(*members: Member) -> dict[str, dict[str, Any]]:
     return {node["name"]: node for node in found}
 
 
-def test_a_node_found_by_gossip_shows_what_gossip_knows():
+def test_nodes_lists_gossip_details_of_a_member():
     gossip = {"gossip_address": "127.0.0.1:7951", "incarnation": 3, "public_key": bytes(range(32))}
     with VirtualClock() as clock, clock.stopped():
         node = nodes(member("b", head_at=time.monotonic() - 2, **gossip))["b"]
@@ -105,32 +105,32 @@ def test_a_node_found_by_gossip_shows_what_gossip_knows():
     assert (node["epoch"], node["seq"]) == (EPOCH, 7)
 
 
-def test_a_node_of_a_static_membership_has_the_age_of_its_last_ping():
+def test_static_member_has_head_age_of_its_last_ping():
     with VirtualClock() as clock, clock.stopped():
         node = nodes(member("b"))["b"]
     assert node["head_age_s"] == pytest.approx(5)
     assert (node["gossip_address"], node["incarnation"], node["public_key"]) == (None, 0, None)
 
 
-def test_the_own_head_is_as_new_as_can_be_and_a_controller_has_none():
+def test_own_head_age_is_zero_and_a_controller_has_none():
     found = nodes(member("a"), member("c", role="controller", head=None, head_at=1.0))
     assert (found["a"]["head_age_s"], found["a"]["rtt_s"]) == (0.0, None)
     assert (found["c"]["head_age_s"], found["c"]["seq"]) == (None, 0)
 
 
-def test_names_that_two_processes_use_are_told():
+def test_nodes_reports_name_conflicts():
     conflicts = handler(FakeDiscovery()).views.nodes()["conflicts"]
     assert conflicts == [{"name": "b", "address": "127.0.0.1:2", "other_address": "127.0.0.1:3"}]
 
 
-def test_a_serf_agent_is_listed_without_what_it_cannot_know():
+def test_serf_agent_is_listed_without_kvmesh_fields():
     serf = member("s", role="serf", epoch=0, head=None, rtt_s=None, meta={"dc": "x"}, address="10.0.0.1:7946")
     node = nodes(serf)["s"]
     assert (node["role"], node["address"], node["epoch"], node["up_s"]) == ("serf", "10.0.0.1:7946", 0, None)
     assert (node["head_age_s"], node["chunks"], node["meta"]) == (None, 0, {"dc": "x"})
 
 
-def test_a_question_about_keys_takes_other_nodes():
+def test_keys_query_is_answered_asynchronously():
     discovery = FakeDiscovery()
     asked = handler(discovery)
     answer = asked.answer(queries.encode(queries.KeysQuery("install", KEY)))
@@ -141,14 +141,14 @@ def test_a_question_about_keys_takes_other_nodes():
 
 
 @pytest.mark.parametrize("question", [["keys", "burn", KEY], ["keys", "use", b"k" * 33], ["keys"], ["keys", "use", 1]])
-def test_a_malformed_question_about_keys_is_an_error(question: list[Any]):
+def test_malformed_keys_query_is_rejected(question: list[Any]):
     import msgspec
 
     with pytest.raises(ProtocolError):
         handler(FakeDiscovery()).answer(msgspec.msgpack.encode(question))
 
 
-def test_a_client_asks_about_keys_and_other_requests_go_on_meanwhile(tmp_path: Path):
+def test_keys_query_does_not_block_other_requests(tmp_path: Path):
     with LocalAgents(tmp_path) as agents:
         agent = agents.start("a")
         mesh = agents.mesh("a")

@@ -50,7 +50,7 @@ async def close(listener: Listener) -> None:
     await listener.close()
 
 
-def test_a_socket_that_a_killed_agent_left_is_replaced_and_a_living_ones_is_not(tmp_path: Path) -> None:
+def test_stale_socket_is_replaced_but_a_live_one_is_not(tmp_path: Path) -> None:
     path = tmp_path / "agent.sock"
     with socket.socket(socket.AF_UNIX) as left:
         left.bind(str(path))
@@ -91,7 +91,7 @@ def test_a_client_of_another_user_is_told_why_it_is_refused(
     ]
 
 
-def test_the_owner_of_a_connection_is_told_by_the_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_user_comes_from_peer_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
     near, far = socket.socketpair()
     with near, far:
         assert listening._other_user(near) is None
@@ -112,7 +112,7 @@ def test_a_group_may_enter_the_folder_and_use_the_socket(tmp_path: Path) -> None
     asyncio.run(use())
 
 
-def test_a_group_that_cannot_be_is_refused_and_a_closed_folder_named(
+def test_invalid_socket_group_is_rejected_and_inaccessible_folder_is_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     with pytest.raises(SettingsError, match=r"--socket-group nobodys: there is no such group"):
@@ -132,7 +132,7 @@ def test_a_group_that_cannot_be_is_refused_and_a_closed_folder_named(
     assert not (tmp_path / "agent.sock").exists()
 
 
-def test_a_socket_that_was_removed_comes_back(tmp_path: Path) -> None:
+def test_removed_socket_is_recreated(tmp_path: Path) -> None:
     path = tmp_path / "run" / "kvmesh" / "agent.sock"
     place = SocketFile(path)
     for removed in (tmp_path / "run", path, path.with_name("agent.sock.lock")):
