@@ -1,8 +1,8 @@
 """Namespaces as messages: the descriptions that nodes publish and compare, and the JSON with which a client opens one.
 
 Two nodes whose namespaces differ in a single field share nothing, and the only sign would be a hit rate of zero. So a
-node describes its namespaces in its journal, and an engine that opens one is told which field keeps it from the chunks
-of its peers. The tenant's name is a secret of the hash. So peers get only a tag of it, which shows whether two tenants
+node describes its namespaces in its journal, and an engine that opens one is told which field differs from its
+peers'. The tenant's name is the secret key of the hash. So peers get only a tag of it, which shows whether two tenants
 are equal.
 """
 
@@ -18,14 +18,16 @@ from kvmesh.keys.namespace import Namespace, TensorSpec
 from kvmesh.transport.errors import NamespaceError
 
 TAIL_LAYOUT: Final = "tail of "
-"""How the layout begins in a namespace of the short chunks behind a prompt's whole ones."""
+"""The layout prefix of namespaces for tails: the partial chunks that follow a prompt's whole ones."""
 COMPARED = ("revision", "dtype", "layers", "kv_heads", "head_dim", "layout", "chunk_tokens")
 """Fields that must be equal on all nodes that serve one model for one tenant."""
 
 
 def tag_of(secret: str) -> str:
-    """Shows whether two tenants or salts are equal, without their text. Empty for none."""
-    return hashlib.blake2b(secret.encode(), digest_size=8, person=b"kvmesh-tag").hexdigest() if secret else ""
+    """A hash that shows whether two tenants or salts are equal, without revealing them. Empty for an empty one."""
+    if not secret:
+        return ""
+    return hashlib.blake2b(secret.encode(), digest_size=8, person=b"kvmesh-tag").hexdigest()
 
 
 def describe(space: Namespace) -> dict[str, Any]:
@@ -45,10 +47,8 @@ def mismatch_notes(space: Namespace, descriptions: Iterable[bytes]) -> list[str]
     notes: dict[str, None] = {}
     for description in descriptions:
         for name, value in differing_fields(mine, description_fields(description)).items():
-            notes[
-                f"model {space.model!r}: {name} is {mine[name]!r} here and {value!r} on a peer: "
-                "these two share no chunks"
-            ] = None
+            difference = f"{name} is {mine[name]!r} here and {value!r} on a peer"
+            notes[f"model {space.model!r}: {difference}: these two share no chunks"] = None
     return list(notes)
 
 
@@ -56,9 +56,13 @@ def description_fields(description: bytes, tag: str = "") -> dict[str, Any]:
     """The fields of a namespace in a journal. Empty if they cannot be read: they come from a peer. With `tag`, those
     of a salted namespace whose base has this description."""
     try:
-        return msgspec.json.decode(description, type=dict[str, Any]) | ({"tenant": tag} if tag else {})
+        fields = msgspec.json.decode(description, type=dict[str, Any])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return {}
+
+    if tag:
+        fields["tenant"] = tag
+    return fields
 
 
 def differing_fields(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any]:
@@ -66,7 +70,7 @@ def differing_fields(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict
     another model or tenant, and for tails: they differ from whole chunks by design."""
     if any(theirs.get(name) != mine.get(name) for name in ("model", "tenant")):
         return {}
-    if any(str(one.get("layout")).startswith(TAIL_LAYOUT) for one in (mine, theirs)):
+    if any(str(fields.get("layout")).startswith(TAIL_LAYOUT) for fields in (mine, theirs)):
         return {}
     return {name: theirs.get(name) for name in COMPARED if theirs.get(name) != mine.get(name)}
 

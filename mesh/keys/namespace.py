@@ -1,4 +1,4 @@
-"""Keys: the names of chunks.
+"""Namespaces, and the chunk keys that are derived from them.
 
 A key is the keyed BLAKE2b-256 of (namespace, parent key, tokens):
 
@@ -13,7 +13,7 @@ A key is the keyed BLAKE2b-256 of (namespace, parent key, tokens):
 where n is `chunk_tokens` and tokens are little-endian uint32. With `lookahead_tokens` a > 0, each chunk hashes the
 tokens a positions later, and the parent of key[0] is BLAKE2b-256(32 zero bytes | tokens[0:a], person="kvmesh-ahead").
 
-The canonical bytes of a namespace are a row of texts in UTF-8, each with its length as a little-endian uint32 in front,
+The canonical bytes of a namespace are a list of UTF-8 strings, each with its length as a little-endian uint32 in front,
 so no two different namespaces have the same bytes:
 
     "kvmesh namespace 1"
@@ -71,14 +71,14 @@ ROOT_KEY = bytes(KEY_BYTES)
 
 
 class Key(bytes):
-    """The key of a chunk in a chain, with the key before it. So an agent can tell the front of a prompt, which is worth
-    most, from its end."""
+    """A chunk key that knows its parent key. So an agent can tell a prompt's prefix, which is the most valuable part,
+    from its end."""
 
     parent: bytes = ROOT_KEY
 
 
 def with_parents(chain: Sequence[bytes], parent: bytes = b"") -> list[Key]:
-    """`chain` as keys, each with the key before it. `parent`: that of the first, if the chain is a piece."""
+    """`chain` as keys, each with the key before it. `parent`: that of the first, if the chain continues another."""
     keys = [Key(key) for key in chain]
     if keys and parent:
         keys[0].parent = parent
@@ -119,21 +119,10 @@ class Namespace:
     cover these tokens, so a chunk is whole only if they follow it."""
 
     def __post_init__(self) -> None:
-        for name in ("model", "revision", "dtype", "layout", "tenant"):
-            _check_text(f"namespace field {name!r}", getattr(self, name))
-        for name in ("model", "dtype", "layout"):
-            if not getattr(self, name):
-                raise NamespaceError(f"namespace field {name!r} must not be empty")
-        for name in ("layers", "kv_heads", "head_dim", "chunk_tokens"):
-            value = getattr(self, name)
-            if not is_size(value):
-                raise NamespaceError(f"namespace field {name!r} must be a positive integer, not {value!r}")
-        if type(self.lookahead_tokens) is not int or self.lookahead_tokens < 0:
-            raise NamespaceError(f"namespace field 'lookahead_tokens' must be 0 or more, not {self.lookahead_tokens!r}")
-        if self.dtype not in DTYPE_BYTES:
-            raise NamespaceError(f"namespace field 'dtype' is {self.dtype!r}: use one of {', '.join(DTYPE_BYTES)}")
+        self._check_scalar_fields()
         object.__setattr__(self, "shard", _shard(self.shard))
         object.__setattr__(self, "tensors", self._tensors())
+
         if self.chunk_bytes > CHUNK_BYTES_MAX:
             raise NamespaceError(
                 f"a chunk of this namespace has {self.chunk_bytes} bytes, more than {CHUNK_BYTES_MAX}: "
@@ -142,6 +131,23 @@ class Namespace:
         if len(self.canonical) > NAMESPACE_BYTES_MAX:
             raise NamespaceError(f"the namespace takes more than {NAMESPACE_BYTES_MAX} bytes: shorten its names")
 
+    def _check_scalar_fields(self) -> None:
+        for name in ("model", "revision", "dtype", "layout", "tenant"):
+            _check_text(f"namespace field {name!r}", getattr(self, name))
+        for name in ("model", "dtype", "layout"):
+            if not getattr(self, name):
+                raise NamespaceError(f"namespace field {name!r} must not be empty")
+
+        for name in ("layers", "kv_heads", "head_dim", "chunk_tokens"):
+            value = getattr(self, name)
+            if not is_size(value):
+                raise NamespaceError(f"namespace field {name!r} must be a positive integer, not {value!r}")
+        if type(self.lookahead_tokens) is not int or self.lookahead_tokens < 0:
+            raise NamespaceError(f"namespace field 'lookahead_tokens' must be 0 or more, not {self.lookahead_tokens!r}")
+
+        if self.dtype not in DTYPE_BYTES:
+            raise NamespaceError(f"namespace field 'dtype' is {self.dtype!r}: use one of {', '.join(DTYPE_BYTES)}")
+
     def _tensors(self) -> dict[str, TensorSpec]:
         shape = (self.layers, 2, self.kv_heads, self.chunk_tokens, self.head_dim)
         kv = TensorSpec(self.dtype, shape)
@@ -149,12 +155,14 @@ class Namespace:
             if self.layout != "torch":
                 raise NamespaceError(f"namespace field 'tensors' must be given for layout {self.layout!r}")
             return {"kv": kv}
+
         if len(self.tensors) > TENSORS_PER_CHUNK_MAX:
             raise NamespaceError(f"namespace field 'tensors' has more than {TENSORS_PER_CHUNK_MAX} tensors")
         for name, spec in self.tensors.items():
             _check_text("a name in namespace field 'tensors'", name)
             if not isinstance(spec, TensorSpec):
                 raise NamespaceError(f"namespace field 'tensors' has {spec!r} for {name!r}, which is not a TensorSpec")
+
         # dataclasses.replace() copies the old spec beside a new chunk_tokens. This must not go unnoticed.
         if self.layout == "torch" and self.tensors.get("kv", kv) != kv:
             raise NamespaceError(f"namespace field 'tensors' has kv as {self.tensors['kv']}, but its fields imply {kv}")
@@ -171,12 +179,12 @@ class Namespace:
     @cached_property
     def placements(self) -> dict[str, tuple[int, TensorSpec]]:
         """The byte offset within a chunk and the spec of each tensor, by name."""
-        found: dict[str, tuple[int, TensorSpec]] = {}
-        at = 0
+        placements: dict[str, tuple[int, TensorSpec]] = {}
+        offset = 0
         for name, spec in self.tensors.items():
-            found[name] = (at, spec)
-            at = -(-(at + spec.bytes) // 64) * 64
-        return found
+            placements[name] = (offset, spec)
+            offset = -(-(offset + spec.bytes) // 64) * 64
+        return placements
 
     @cached_property
     def canonical(self) -> bytes:
@@ -188,6 +196,7 @@ class Namespace:
             value = getattr(self, item.name)
             text = "{}/{}".format(*value) if item.name == "shard" else str(value)
             parts += [item.name.encode(), text.encode()]
+
         for name, spec in self.tensors.items():
             parts += [b"tensor", name.encode(), spec.dtype.encode(), "x".join(map(str, spec.shape)).encode()]
         return b"".join(struct.pack("<I", len(part)) + part for part in parts)
@@ -224,15 +233,19 @@ class Namespace:
         Pass one of: `layers` and/or `heads` (layout "torch" only; heads count within this shard); `tensor`, the name of
         one tensor; `byte_range` within the chunk. Raises `NamespaceError`.
         """
-        if (layers is not None or heads is not None) + (tensor is not None) + (byte_range is not None) != 1:
+        selectors = [layers is not None or heads is not None, tensor is not None, byte_range is not None]
+        if selectors.count(True) != 1:
             raise NamespaceError("a part is layers and heads, or one tensor, or one byte_range: pass one of the three")
+
         if byte_range is not None:
             return part_of_bytes(byte_range, self.chunk_bytes)
+
         if tensor is not None:
             if tensor not in self.tensors:
                 raise NamespaceError(f"this namespace has no tensor {tensor!r}, only {', '.join(self.tensors)}")
             offset, spec = self.placements[tensor]
             return part_of_tensor(spec, offset)
+
         if self.layout != "torch" or list(self.tensors) != ["kv"]:
             raise NamespaceError("only layout 'torch' can be sliced by layers and heads: pass tensor or byte_range")
         return part_of_kv(self.tensors["kv"], layers, heads)
@@ -249,13 +262,18 @@ class Namespace:
         """Like `chain`, for tokens that follow the chunk with the key `parent`."""
         if len(parent) != KEY_BYTES:
             raise NamespaceError(f"a parent chunk key has {KEY_BYTES} bytes, not {len(parent)}")
+
         view = token_bytes(token_ids)
-        if ahead := self.lookahead_tokens * 4:
-            parent = lookahead_root(np.frombuffer(view[:ahead], "<u4")) if parent == ROOT_KEY else parent
+        ahead = self.lookahead_tokens * 4
+        if ahead:
+            if parent == ROOT_KEY:
+                parent = lookahead_root(np.frombuffer(view[:ahead], "<u4"))
             view = view[ahead:]
+
         step = self.chunk_tokens * 4
         if len(view) // step > CHAIN_CHUNKS_MAX:
             raise NamespaceError(f"the prompt has more than {CHAIN_CHUNKS_MAX} chunks of {self.chunk_tokens} tokens")
+
         # Make the keyed state with the namespace in it once, and copy it: that is faster than keying again.
         base = hashlib.blake2b(self.digest, digest_size=KEY_BYTES, key=self._tenant_key, person=b"kvmesh-chunk")
         keys: list[bytes] = []
@@ -265,7 +283,8 @@ class Namespace:
             state.update(view[start : start + step])
             digest = state.digest()
             key = Key(digest)
-            key.parent, parent = parent, digest
+            key.parent = parent
+            parent = digest
             keys.append(key)
         return keys
 
@@ -278,13 +297,13 @@ class Namespace:
 
 
 def lookahead_root(token_ids: Tokens) -> bytes:
-    """What the first key of a chain with `Namespace.lookahead_tokens` follows. `token_ids`: so many first tokens."""
+    """The parent of the first key in a namespace with `lookahead_tokens`. `token_ids`: that many leading tokens."""
     return hashlib.blake2b(ROOT_KEY + token_bytes(token_ids), digest_size=KEY_BYTES, person=b"kvmesh-ahead").digest()
 
 
 def salted(tenant: str, salt: str) -> str:
-    """The tenant of a request that has a salt (``cache_salt`` of vLLM's API). Any client may choose a salt. So neither
-    a salt nor a tenant alone can give the same text. An empty salt counts as none."""
+    """The tenant of a request that has a salt (``cache_salt`` of vLLM's API). Any client may choose a salt, so the
+    encoding ensures that neither a salt nor a tenant alone gives the same text. An empty salt counts as none."""
     return f"salted {json.dumps([tenant, salt])}" if salt else tenant
 
 
@@ -314,10 +333,12 @@ def token_bytes(token_ids: Tokens) -> memoryview:
         if sys.byteorder == "big":
             data.byteswap()
         return memoryview(data).cast("B")
+
     try:
         tokens = np.asarray(token_ids)
     except (TypeError, ValueError, RuntimeError) as error:  # a tensor on a GPU, of a dtype that numpy lacks, or ragged
         raise NamespaceError(f"token ids must be a 1-D array of integers in CPU memory: {error}") from None
+
     if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
         raise NamespaceError(f"token ids must be a 1-D array of integers, not {tokens.dtype} of shape {tokens.shape}")
     if tokens.size and (int(tokens.min()) < 0 or int(tokens.max()) > 0xFFFFFFFF):

@@ -1,8 +1,8 @@
 """The namespaces of one engine configuration.
 
-A hit needs one chain in each of them: one for each tensor-parallel shard, pipeline stage and kind of layers. So it is
-priced and prefetched for the whole set. A LoRA adapter changes the revision of all of them, and a ``cache_salt`` their
-tenant, so an engine describes its set once, without these two. Pure functions.
+A hit needs one chain in each of them: one for each tensor-parallel shard, pipeline stage and kind of layers. So cost
+estimates and prefetches cover the whole set. A LoRA adapter changes the revision of all of them, and a ``cache_salt``
+their tenant, so an engine describes its set once, without these two. Pure functions.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ class AttentionWindow(msgspec.Struct, frozen=True, omit_defaults=True):
         """How many of the last tokens a hit of `tokens` tokens needs."""
         if self.reach is None:
             return tokens
-        return tokens % (self.reach + 1) if self.restarts else min(tokens, self.reach)
+        if self.restarts:
+            return tokens % (self.reach + 1)
+        return min(tokens, self.reach)
 
     def needed_chunks(self, chunks: int, chunk_tokens: int) -> range:
         """The chunks that a hit of `chunks` chunks needs."""
@@ -45,13 +47,13 @@ class ShardGroup(msgspec.Struct, frozen=True):
     """Namespaces that differ only in their rank."""
 
     space: str
-    """As JSON, with rank 0, and without revision and tenant."""
+    """The namespace as JSON, with rank 0, and without revision and tenant."""
     ranks: Annotated[tuple[int, ...], msgspec.Meta(min_length=1, max_length=RANKS_MAX)]
     window: AttentionWindow
 
 
 class NamespaceSet(msgspec.Struct, frozen=True):
-    """The first group has the namespace by which the engine reports a model."""
+    """All namespaces of one engine configuration. The first group has the one by which the engine reports a model."""
 
     groups: Annotated[tuple[ShardGroup, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     is_local: bool = True
@@ -63,36 +65,43 @@ class NamespaceSet(msgspec.Struct, frozen=True):
         ranks: dict[tuple[str, AttentionWindow], dict[int, None]] = {}
         for space, window in spaces:
             ranks.setdefault((_common(space), window), {})[space.shard[0]] = None
-        return cls(tuple(ShardGroup(text, tuple(own), window) for (text, window), own in ranks.items()), is_local)
+        groups = tuple(ShardGroup(text, tuple(group_ranks), window) for (text, window), group_ranks in ranks.items())
+        return cls(groups, is_local)
 
     @classmethod
     def among(cls, reported: Iterable[Self], first: Namespace) -> Self:
         """The set that begins with `first`. If none was reported, as by older engines, it is the shards of `first`."""
-        text, ranks = _common(first), tuple(range(min(first.shard[1], RANKS_MAX)))
-        found = next((one for one in reported if one.groups[0].space == text), None)
-        return found or cls((ShardGroup(text, ranks, AttentionWindow()),))
+        text = _common(first)
+        for candidate in reported:
+            if candidate.groups[0].space == text:
+                return candidate
+
+        ranks = tuple(range(min(first.shard[1], RANKS_MAX)))
+        return cls((ShardGroup(text, ranks, AttentionWindow()),))
 
     def spaces(self, first: Namespace) -> list[tuple[Namespace, AttentionWindow]]:
         """All namespaces, with the revision and tenant of `first`. Raises `NamespaceError`."""
-        return [
-            (replace(space, revision=first.revision, tenant=first.tenant, shard=(rank, space.shard[1])), group.window)
-            for group in self.groups
-            for space in [_parsed(group.space)]
-            for rank in group.ranks
-        ]
+        members = []
+        for group in self.groups:
+            space = _parsed(group.space)
+            for rank in group.ranks:
+                member = replace(space, revision=first.revision, tenant=first.tenant, shard=(rank, space.shard[1]))
+                members.append((member, group.window))
+        return members
 
     def hit_bytes(self, chunks: int) -> tuple[int, int]:
         """What a hit of `chunks` chunks loads: the bytes of each chunk for full attention, and those of all windows
         and recurrent states. Raises `NamespaceError`."""
-        each = once = 0
+        per_chunk_bytes = per_hit_bytes = 0
         for group in self.groups:
             space = _parsed(group.space)
             size_bytes = len(group.ranks) * space.chunk_bytes
-            if (needed := len(group.window.needed_chunks(chunks, space.chunk_tokens))) == chunks:
-                each += size_bytes
+            needed = len(group.window.needed_chunks(chunks, space.chunk_tokens))
+            if needed == chunks:
+                per_chunk_bytes += size_bytes
             else:
-                once += needed * size_bytes
-        return each, once
+                per_hit_bytes += needed * size_bytes
+        return per_chunk_bytes, per_hit_bytes
 
 
 def _common(space: Namespace) -> str:

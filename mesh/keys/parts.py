@@ -1,7 +1,7 @@
 """Parts: a slice of each chunk, as an engine asks for it.
 
 An engine of another tensor-parallel degree needs some heads of a chunk, a layer-by-layer loader some layers, a tool
-some bytes. `kvmesh.transport` moves only these bytes (`kvmesh.transport.interface.Slice`: runs at a regular distance).
+some bytes. `kvmesh.transport` moves only these bytes (`kvmesh.transport.interface.Slice`: runs at a fixed stride).
 This module says what such a slice means as a tensor. A part that came from a peer is stored alone, run after run, under
 a key of its own (`kvmesh.keys.namespace.part_key`). If the whole chunk is held, a part is a view into it.
 
@@ -56,11 +56,14 @@ def part_of_kv(spec: TensorSpec, layers: Range | None, heads: Range | None) -> P
     """Layers and heads of a chunk whose only tensor is ``[layers, 2, kv_heads, chunk_tokens, head_dim]``."""
     all_layers, _, kv_heads, chunk_tokens, head_dim = spec.shape
     item_bytes = spec.bytes // math.prod(spec.shape)
+
     layer, layer_end = _range("layers", (0, all_layers) if layers is None else layers, all_layers)
     head, head_end = _range("heads", (0, kv_heads) if heads is None else heads, kv_heads)
+
     head_bytes = chunk_tokens * head_dim * item_bytes
     row_bytes = kv_heads * head_bytes  # K, or V, of one layer
     shape = (layer_end - layer, 2, head_end - head, chunk_tokens, head_dim)
+
     rows = 2 * (layer_end - layer)
     offset = 2 * layer * row_bytes + head * head_bytes
     if head_end - head == kv_heads:

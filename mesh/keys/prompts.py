@@ -5,8 +5,8 @@ Most engines use `Namespace.chain`, with a request's salt in the tenant. SGLang 
 
     name[i] = SHA-256(name[i-1] + tokens of page i as little-endian uint32)
 
-The first page follows nothing, or a hash of the salt. With an EAGLE draft model each token is hashed together with the
-next one; the engine then reports its namespace with one lookahead token.
+For the first page, name[i-1] is empty, or a hash of the salt. With an EAGLE draft model each token is hashed together
+with the next one; the engine then reports its namespace with one lookahead token.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kvmesh.keys.namespace import Tokens
 
 SGLANG_LAYOUT: Final = "sglang "
-"""The layouts of SGLang's namespaces begin so."""
+"""The layout prefix of SGLang's namespaces."""
 
 
 def prompt_chain(space: Namespace, tokens: Tokens, salt: str = "") -> tuple[Namespace, list[bytes]]:
@@ -35,14 +35,20 @@ def prompt_chain(space: Namespace, tokens: Tokens, salt: str = "") -> tuple[Name
 
 
 def salted_chain(space: Namespace, tokens: Tokens, salt: str) -> list[bytes]:
-    """The keys in a namespace from `with_salt`. Of a very long prompt they are the first `CHAIN_CHUNKS_MAX`."""
+    """The keys in a namespace from `with_salt`. A very long prompt is truncated to `CHAIN_CHUNKS_MAX` chunks."""
     tokens_max = CHAIN_CHUNKS_MAX * space.chunk_tokens + space.lookahead_tokens
-    return extend(space, start_of(space, salt), tokens if len(tokens) <= tokens_max else tokens[:tokens_max])[0]
+    if len(tokens) > tokens_max:
+        tokens = tokens[:tokens_max]
+
+    keys, _ = extend(space, start_of(space, salt), tokens)
+    return keys
 
 
 def with_salt(space: Namespace, salt: str) -> Namespace:
     """The namespace of requests with this ``cache_salt``."""
-    return replace(space, tenant=salted(space.tenant, salt)) if salt and not _is_sglang(space) else space
+    if not salt or _is_sglang(space):
+        return space
+    return replace(space, tenant=salted(space.tenant, salt))
 
 
 def start_of(space: Namespace, salt: str) -> bytes:
@@ -54,29 +60,41 @@ def extend(space: Namespace, state: bytes, tokens: Tokens) -> tuple[list[bytes],
     """The keys of the chunks that follow `state`, and the state after them."""
     if not _is_sglang(space):
         keys = space.extend(state, tokens)
-        return keys, keys[-1] if keys else state
+        if keys:
+            state = keys[-1]
+        return keys, state
+
     names = page_names(state, tokens, space.chunk_tokens, is_bigram=space.lookahead_tokens > 0)
     chain = with_parents([space.key_of(name.encode()) for name in names])
-    return list(chain), bytes.fromhex(names[-1]) if names else state
+    if names:
+        state = bytes.fromhex(names[-1])
+    return list(chain), state
 
 
 def page_seed(extra_key: str, salt: str) -> bytes:
-    """What SGLang's first page follows. `extra_key`: that of its request, which has the LoRA adapter."""
+    """The hash that precedes SGLang's first page. `extra_key`: the request's, which names its LoRA adapter."""
     if not extra_key and not salt:
         return b""
+
     digest = hashlib.sha256(b"sglang-cache-namespace-v1")
     for part in (extra_key.encode(errors="replace"), salt.encode(errors="replace")):
-        digest.update(b"\1" + len(part).to_bytes(8, "little") + part if part else b"\0")
+        if part:
+            digest.update(b"\1" + len(part).to_bytes(8, "little") + part)
+        else:
+            digest.update(b"\0")
     return digest.digest()
 
 
 def page_names(before: bytes, tokens: Tokens, page_tokens: int, *, is_bigram: bool = False) -> list[str]:
     """SGLang's names of the whole pages that follow the name `before`."""
-    view, step = token_bytes(tokens), 4 * page_tokens
+    view = token_bytes(tokens)
+    step = 4 * page_tokens
     if is_bigram:
-        view, step = np.frombuffer(view, "<u4").repeat(2)[1:-1].view("u1").data, 2 * step
+        view = np.frombuffer(view, "<u4").repeat(2)[1:-1].view("u1").data
+        step *= 2
     if len(view) // step > CHAIN_CHUNKS_MAX:
         raise NamespaceError(f"the prompt has more than {CHAIN_CHUNKS_MAX} pages of {page_tokens} tokens")
+
     names = []
     for first in range(0, len(view) - step + 1, step):
         before = hashlib.sha256(before + view[first : first + step]).digest()

@@ -1,4 +1,4 @@
-"""Parses ``--quota``: the share of each cache tier that a tenant may use when room is needed. No I/O."""
+"""Parses ``--quota``: the share of each cache tier that a tenant may use when the tier is full. No I/O."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Quotas(NamedTuple):
 
     shares: Mapping[str, float]
     other_share: float
-    """Of each one that is not in `shares`."""
+    """The share of each tenant or salt that is not in `shares`."""
     names: Mapping[str, str]
     """By tag: the names that may be shown. Salts are secrets, and have none."""
 
@@ -28,32 +28,56 @@ class Quotas(NamedTuple):
 
 
 def parse_quotas(texts: Sequence[str], *, by_salt: bool = False) -> Quotas | None:
-    """From values such as ``acme=10%``, ``tag:0123456789abcdef=10%`` and ``10%``; None without any. Raises
-    `SettingsError`, which never quotes a salt. A comma separates two only after ``%``, since a salt may have commas."""
-    texts = [one for text in texts for one in re.split(r"(?<=%)\s*,\s*", re.sub(r"(?<=%)[\s,]+$", "", text))]
+    """Parse values such as ``acme=10%``, ``tag:0123456789abcdef=10%`` and ``10%``; None if there are none. Raises
+    `SettingsError`, which never quotes a salt."""
+    texts = [quota for text in texts for quota in _split(text)]
     if len(texts) > QUOTAS_MAX:
         raise SettingsError(
             f"--quota is given {len(texts)} times: name at most {QUOTAS_MAX}, and give others a default"
         )
+
     shares: dict[str | None, float] = {}
     names: dict[str, str] = {}
     for number, text in enumerate(texts, 1):
         where = f"--quota number {number}" if by_salt else f"--quota {text!r}"
-        name, has_name, percent = map(str.strip, text.rpartition("="))
-        if re.search(r"=\s*[\d.]+\s*%", name):
-            raise SettingsError(f"{where}: put a comma between two quotas, as in chat=90%,batch=10%")
-        if not re.fullmatch(r"\s*\d+(\.\d+)?\s*%\s*", percent) or (has_name and not name) or not text.isprintable():
-            raise SettingsError(f"{where}: write NAME=PERCENT%, such as acme=10%, or 10% alone for each other tenant")
-        if (share := float(percent.strip().removesuffix("%")) / 100) > 1:
-            raise SettingsError(f"{where}: use at most 100%")
+        name, share = _parse_quota(text, where)
         given_tag = _TAG.fullmatch(name)
-        tag = given_tag[1] if given_tag else tag_of(name) or None
+        tag = given_tag[1] if given_tag else (tag_of(name) or None)
         if tag in shares:
-            raise SettingsError(f"{where}: {'this name has' if name else 'other tenants have'} a quota already")
+            owner = "this name has" if name else "other tenants have"
+            raise SettingsError(f"{where}: {owner} a quota already")
+
         shares[tag] = share
         if tag and not (by_salt or given_tag):
             names[tag] = name
+
+    return _with_default(shares, names) if shares else None
+
+
+def _with_default(shares: Mapping[str | None, float], names: Mapping[str, str]) -> Quotas:
+    """The quotas for `shares`, in which None stands for other tenants. These get the rest unless it is given."""
     named = {tag: share for tag, share in shares.items() if tag is not None}
-    if (total := round(sum(named.values()), 9)) > 1:
+    total = round(sum(named.values()), 9)
+    if total > 1:
         raise SettingsError(f"--quota: the named shares add up to {100 * total:g}%; use at most 100% in all")
-    return Quotas(named, shares.get(None, 1 - total), names) if shares else None
+    return Quotas(named, shares.get(None, 1 - total), names)
+
+
+def _split(text: str) -> list[str]:
+    """The quotas in one value. A comma separates two only after ``%``, since a salt may contain commas."""
+    trimmed = re.sub(r"(?<=%)[\s,]+$", "", text)
+    return re.split(r"(?<=%)\s*,\s*", trimmed)
+
+
+def _parse_quota(text: str, where: str) -> tuple[str, float]:
+    """The name, which is empty for the default, and the share in one quota. `where` begins each error message."""
+    name, has_name, percent = map(str.strip, text.rpartition("="))
+    if re.search(r"=\s*[\d.]+\s*%", name):
+        raise SettingsError(f"{where}: put a comma between two quotas, as in chat=90%,batch=10%")
+    if not re.fullmatch(r"\s*\d+(\.\d+)?\s*%\s*", percent) or (has_name and not name) or not text.isprintable():
+        raise SettingsError(f"{where}: write NAME=PERCENT%, such as acme=10%, or 10% alone for each other tenant")
+
+    share = float(percent.strip().removesuffix("%")) / 100
+    if share > 1:
+        raise SettingsError(f"{where}: use at most 100%")
+    return name, share

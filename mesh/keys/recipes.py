@@ -1,4 +1,4 @@
-"""Namespaces of chunks that were not computed from their tokens alone. No exact get finds them."""
+"""Namespaces of chunks that were not computed from their tokens alone. A get for exact KV cache never finds them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _DERIVED: Final = " derived: "
 
 
 def derived(space: Namespace, recipe: str) -> Namespace:
-    """The namespace of what was made of the chunks of `space` by a recipe."""
+    """The namespace of chunks that the method `recipe` derives from those of `space`."""
     return replace(space, revision=f"{space.revision}{_DERIVED}{recipe}")
 
 
