@@ -1,11 +1,11 @@
-"""Remembers the digests of weight files, so that a host reads each file once, and not in every rank at every start.
+"""Caches the digests of weight files, so that a host reads each file once, and not in every rank at every start.
 
-Each digest has a file in ``digests`` in the state folder, for this user alone. It is named by the weight file's device,
-inode, size, mtime and ctime, and holds ``kvmesh-digest 1 DIGEST CHECKSUM``. The process that computes a digest locks
-that file, and the others wait. The kernel unlocks it if the process is killed.
+Each digest has a file in ``digests`` in the state folder, private to this user. It is named by the weight file's
+device, inode, size, mtime and ctime, and holds ``kvmesh-digest 1 DIGEST CHECKSUM``. The process that computes a digest
+locks that file, and the others wait. The kernel unlocks it if the process is killed.
 
-A wrong digest would let different models share a KV cache. So in any doubt the weights are read again. Knows nothing of
-how a digest is computed. Any thread may call it.
+A wrong digest would let different models share a KV cache. So when in doubt, the weights are read again. This module
+does not know how a digest is computed. Thread-safe.
 """
 
 from __future__ import annotations
@@ -29,18 +29,20 @@ AGE_NS_MIN: Final = 3 * 10**9
 """A file that changed within the current tick of its file system's clock can change again, and keep its timestamps
 (git's "racy" files). The longest tick is 2 s."""
 ENTRIES_MAX: Final = 4096
-"""Beyond it, the least recently used digests are removed."""
+"""Beyond this many entries, the least recently used digests are evicted."""
 WAIT_S_MIN: Final = 30.0
 READ_BYTES_PER_S_MIN: Final = 50 * MIB
-"""A process waits `WAIT_S_MIN` for another one, and as long as the file takes at this rate. Then it reads it itself."""
+"""A process waits for another one's digest for `WAIT_S_MIN`, plus the time to read the file at this rate. Then it reads
+the file itself."""
 POLL_S: Final = 0.05
 _SUFFIX: Final = ".digest"
 
 
 def cached_digest(fd: int, compute: Callable[[], str]) -> str:
-    """The digest of the open file `fd`: a remembered one, or else that of `compute`. Raises only what that raises."""
+    """The digest of the open file `fd`, from the cache or else from `compute`. Raises only what `compute` raises."""
     status = os.fstat(fd)
     name = _entry_name(status)
+
     with contextlib.ExitStack() as stack:
         entry = None
         if status.st_size >= FILE_BYTES_MIN and _has_reliable_times(status):
@@ -48,9 +50,11 @@ def cached_digest(fd: int, compute: Callable[[], str]) -> str:
                 entry = _lock_entry(stack, name, WAIT_S_MIN + status.st_size / READ_BYTES_PER_S_MIN)
         if entry is None:
             return compute()
+
         digest = _read(entry)
         if digest is not None and _entry_name(os.fstat(fd)) == name:
             return digest
+
         digest = compute()
         with contextlib.suppress(OSError):
             if _entry_name(os.fstat(fd)) == name:
@@ -72,13 +76,15 @@ def _has_reliable_times(status: os.stat_result) -> bool:
 def _lock_entry(stack: contextlib.ExitStack, name: str, wait_s: float) -> int:
     """The descriptor of an entry, which is locked until `stack` ends. Raises `OSError`, also after `wait_s`."""
     path = state_dir_default() / "digests"
-    for one in (path.parent, path):
-        one.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for directory in (path.parent, path):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+
     folder = _open_private(stack, str(path), os.O_RDONLY, stat.S_IFDIR)
     entry = _open_private(stack, name, os.O_RDWR | os.O_CREAT, stat.S_IFREG, folder)
     os.utime(entry)
     with contextlib.suppress(FileNotFoundError):  # another process evicts, too
         _evict(folder)
+
     ends_s = time.monotonic() + wait_s
     while True:
         try:
@@ -93,13 +99,14 @@ def _lock_entry(stack: contextlib.ExitStack, name: str, wait_s: float) -> int:
 
 
 def _unlock(entry: int) -> None:
-    """Closing is not enough: a child that was forked meanwhile has the descriptor, too."""
+    """Unlock explicitly. Closing is not enough: a child that was forked meanwhile has the descriptor, too."""
     with contextlib.suppress(OSError):
         fcntl.flock(entry, fcntl.LOCK_UN)
 
 
 def _open_private(stack: contextlib.ExitStack, path: str, flags: int, kind: int, folder: int | None = None) -> int:
-    """Raises `OSError` unless it is of this kind, and for this user alone. Does not block on a pipe."""
+    """Open `path` until `stack` ends, without blocking on a pipe. Raises `OSError` unless it has the file type `kind`
+    and is private to this user."""
     fd = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600, dir_fd=folder)
     stack.callback(_close, fd)
     status = os.fstat(fd)
@@ -126,7 +133,7 @@ def _encode(digest: str) -> bytes:
 
 
 def _read(entry: int) -> str | None:
-    """None if the entry is new, corrupt, or of another version."""
+    """The digest in an entry. None if the entry is new, corrupt, or of another version."""
     try:
         data = os.pread(entry, KIB, 0)
         digest = data.decode().split()[2]

@@ -1,6 +1,6 @@
-"""Names code that computes keys and values and is not the engine's own, by the content of its files.
+"""Fingerprints code from outside the engine that computes the KV cache, by the content of its files.
 
-A model may bring Python files along (``--trust-remote-code``), and packages add models and attention backends to an
+A model may ship its own Python files (``--trust-remote-code``), and packages add models and attention backends to an
 engine. Such code can change while weights and configuration stay equal.
 """
 
@@ -10,16 +10,18 @@ import hashlib
 import importlib.util
 import json
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from kvmesh.engines.weights import local_model_path
 
 
 def code_fingerprint(files: Iterable[Path]) -> str:
-    """16 hex digits for the content of Python files, wherever they lie; "" if there are none. Raises `OSError`."""
+    """16 hex digits for the content of Python files, whatever their paths; "" if there are none. Raises `OSError`."""
     contents = sorted({hashlib.blake2b(file.read_bytes()).digest() for file in files})
-    return hashlib.blake2b(b"".join(contents), digest_size=8, person=b"kvmesh-code").hexdigest() if contents else ""
+    if not contents:
+        return ""
+    return hashlib.blake2b(b"".join(contents), digest_size=8, person=b"kvmesh-code").hexdigest()
 
 
 def model_code(folder: Path, code_revision: str | None = None) -> set[Path]:
@@ -30,27 +32,44 @@ def model_code(folder: Path, code_revision: str | None = None) -> set[Path]:
     # Both engines need transformers, and load such files with it.
     from transformers.dynamic_module_utils import get_relative_import_files
 
-    found: set[Path] = set()
-    configs = [folder / "config.json", *folder.glob("*processor_config.json")] if folder.is_dir() else []
+    if not folder.is_dir():
+        return set()
+
+    files: set[Path] = set()
+    configs = [folder / "config.json", *folder.glob("*processor_config.json")]
     for config in filter(Path.exists, configs):
-        for names in json.loads(config.read_bytes()).get("auto_map", {}).values():
-            for name in [names] if isinstance(names, str) else filter(None, names):
-                repository, _, module = name.rpartition("--")  # the code may be in another repository
-                place = local_model_path(repository, code_revision) if repository else folder
-                file = place / f"{module.split('.')[0]}.py"
-                if file.exists():
-                    found |= {file, *map(Path, get_relative_import_files(file))}
-    return found
+        for class_name in _auto_classes(config):
+            repository, _, module = class_name.rpartition("--")  # the code may be in another repository
+            code_folder = local_model_path(repository, code_revision) if repository else folder
+            file = code_folder / f"{module.split('.')[0]}.py"
+            if file.exists():
+                files |= {file, *map(Path, get_relative_import_files(file))}
+    return files
+
+
+def _auto_classes(config: Path) -> Iterator[str]:
+    """The class names in the ``auto_map`` of a configuration file."""
+    for names in json.loads(config.read_bytes()).get("auto_map", {}).values():
+        if isinstance(names, str):
+            yield names
+        else:
+            yield from filter(None, names)
 
 
 def package_code(module: str, known: str) -> set[Path]:
-    """All Python files of the package that has this module. None if that is the package `known`: its release counts."""
+    """All Python files of the package that has `module`. Empty for the package `known`: its release identifies it."""
     package = module.partition(".")[0]
-    spec = importlib.util.find_spec(package) if package != known else None
+    if package == known:
+        return set()
+
+    spec = importlib.util.find_spec(package)
     if spec is None:
         return set()
+
     folders = spec.submodule_search_locations
-    return {file for folder in folders for file in Path(folder).rglob("*.py")} if folders else {Path(str(spec.origin))}
+    if not folders:
+        return {Path(str(spec.origin))}
+    return {file for folder in folders for file in Path(folder).rglob("*.py")}
 
 
 def class_code(cls: type, known: str) -> set[Path]:

@@ -25,7 +25,7 @@ SGLANG_INDEXER: Final[Defaults] = {
     "SGLANG_HIP_DSV41_INDEX_K_PAGE8": "0",
     "SGLANG_HIP_FP4_INDEXER_OPUS_PREFILL": "0",
 }
-"""These concern only the pools of sparse attention's indexers."""
+"""Variables that affect only the pools of sparse attention's indexers."""
 
 SGLANG: Final[Defaults] = {
     # The order of a page's bytes, or their format.
@@ -57,10 +57,10 @@ SGLANG: Final[Defaults] = {
 }
 
 SGLANG_V4: Final[Defaults] = {"SGLANG_HACK_FLASHMLA_BACKEND": "auto"}
-"""On AMD GPUs, this decides which layouts DeepSeek V4's pools can have."""
+"""On AMD GPUs, this variable decides which layouts DeepSeek V4's pools can have."""
 
 SGLANG_AITER: Final[Defaults] = {"SGLANG_USE_AITER": "0"}
-"""On AMD GPUs, this decides whether the others take effect, and which writer an indexer has."""
+"""On AMD GPUs, this variable decides whether the others take effect, and which kernel writes an indexer's keys."""
 
 VLLM: Final[Defaults] = {
     # The unified attention backend shuffles its blocks without saying so in its cache's spec.
@@ -72,7 +72,7 @@ VLLM: Final[Defaults] = {
 }
 
 VLLM_STATES: Final[Defaults] = {"VLLM_SSM_CONV_STATE_LAYOUT": "sd"}
-"""This concerns only recurrent states. It transposes them, which a square one does not show in its shape."""
+"""This variable affects only recurrent states. It transposes them, which the shape of a square state does not show."""
 
 _SWITCHES: Final = dict.fromkeys(("true", "yes", "y"), "1") | dict.fromkeys(("false", "no", "n"), "0")
 

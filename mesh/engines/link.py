@@ -1,9 +1,8 @@
 """An engine's connection to its agent, and loading chunks through it.
 
-A `Mesh` connects again by itself, so an agent may be restarted at any time. But a request must not pay for an agent
-that is gone or hangs. After a failure the engine goes on without the mesh, and asks again after an interval. Each
-further failure doubles the interval, up to a bound. The loss of the agent and its return are each logged once. Any
-thread may use a link.
+A `Mesh` reconnects by itself, so an agent may be restarted at any time. But a request must not pay for an agent that
+is gone or hangs. After a failure the engine continues without the mesh, and retries with bounded exponential backoff.
+The loss of the agent and its return are each logged once. A link is thread-safe.
 """
 
 from __future__ import annotations
@@ -31,9 +30,10 @@ ENGINE_CONNECT_TIMEOUT_S: Final = 0.5
 ENGINE_RECONNECT_INTERVAL_MIN_S: Final = 1.0
 """How long an engine goes without the mesh after the first failure."""
 ENGINE_RECONNECT_INTERVAL_MAX_S: Final = 4.0
-"""So an engine soon uses an agent that was restarted. One that hangs costs an eighth of the time."""
+"""The longest backoff. It is short, so that a restarted agent is soon used. A hung agent costs an eighth of the
+time."""
 CACHED_SHARE: Final = 3 / 4
-"""Of a load that is larger than this share of the agent's memory, the rest is evicted as soon as it was copied."""
+"""A load may fill this share of the agent's memory. Its further chunks are evicted as soon as they were copied."""
 
 
 @dataclass(slots=True)
@@ -41,15 +41,15 @@ class LoadedChunks:
     """The result of `AgentLink.load`."""
 
     count: int = 0
-    """The chunks that are good, from the front."""
+    """How many leading chunks were loaded intact."""
     fetched: int = 0
-    """Those that came from other nodes."""
+    """How many chunks were fetched from peers."""
     bytes_moved: int = 0
-    """The bytes that came from other nodes."""
+    """The bytes fetched from peers."""
     reason: str = ""
-    """Why it ended: see `Hit.reason`."""
+    """Why the load ended: see `Hit.reason`."""
     missing: str = ""
-    """The same as in `Hit.missing`; empty after an error, and if nothing is missing."""
+    """Why the first missing chunk is missing (see `Hit.missing`). Empty after an error, and if none is missing."""
     error: KVMeshError | None = None
 
 
@@ -79,15 +79,15 @@ class AgentLink:
         forget_in_child.add(self)
 
     def forget(self) -> None:
-        """See `kvmesh.client.connection.forget_in_child`. The child connects anew."""
+        """Drop the parent's connection after a fork, so that the child reconnects. See `connection.forget_in_child`."""
         self._lock = threading.Lock()  # a thread of the parent may have held it
         self._mesh = None
 
     @contextmanager
     def use(self, *, has_reply: bool = True) -> Iterator[Mesh]:
-        """The connection, for one exchange with the agent. If that fails, the next one has to wait.
+        """The connection, for one exchange with the agent. A failure starts the backoff.
 
-        Raises `AgentUnavailableError`: at once while it is too early to try again.
+        Raises `AgentUnavailableError`, immediately during the backoff.
         """
         mesh = self._connected()
         with self.watching(has_reply=has_reply):
@@ -97,7 +97,7 @@ class AgentLink:
 
     @contextmanager
     def watching(self, *, has_reply: bool = True) -> Iterator[None]:
-        """Note whether the agent fails in this block. `has_reply`: else the block's end proves nothing."""
+        """Start the backoff if the agent fails in this block. Success resets it only if the block `has_reply`."""
         try:
             yield
         except AgentUnavailableError as error:
@@ -116,7 +116,6 @@ class AgentLink:
 
         `copy` may raise `KVMeshError` to end the load. Such errors are part of the result, and never raised here.
         """
-
         return self.open_load(space, keys, **terms).copy(copy)
 
     def open_load(self, space: Namespace, keys: Sequence[bytes], **terms: Any) -> OpenLoad:
@@ -134,11 +133,12 @@ class AgentLink:
         return ARENA_BYTES_DEFAULT if mesh is None else mesh.arena_bytes
 
     def close(self) -> None:
-        """Close the connection for good. Every later use raises `AgentUnavailableError`."""
+        """Close the connection permanently. Every later use raises `AgentUnavailableError`."""
         self._closed = True
-        # This does not take the lock: a thread holds it while it connects, which takes as long as the agent's answer.
+        # This does not take the lock: a thread holds it while it connects, which lasts until the agent responds.
         # That thread then closes its new connection itself.
-        mesh, self._mesh = self._mesh, None
+        mesh = self._mesh
+        self._mesh = None
         if mesh is not None:
             mesh.close()
 
@@ -146,6 +146,7 @@ class AgentLink:
         with self._lock:
             if self._clock() < self._retry_at:
                 raise AgentUnavailableError(self._reason)
+
             mesh = self._mesh
             if mesh is None and not self._closed:
                 try:
@@ -153,6 +154,7 @@ class AgentLink:
                 except AgentUnavailableError as error:
                     self._postpone(str(error))
                     raise
+
             if mesh is None or self._closed:
                 self._mesh = None
                 if mesh is not None:
@@ -161,7 +163,7 @@ class AgentLink:
             return mesh
 
     def _confirm_return(self, mesh: Mesh) -> None:
-        """Only a reply proves that the agent is back, and not every use waits for one."""
+        """Wait for a reply, which alone proves that the agent is back. Not every use waits for one."""
         mesh.changes(())
         with self._lock:
             if self._is_lost:
@@ -174,6 +176,7 @@ class AgentLink:
             self._log.warning(
                 "kvmesh shares nothing until its agent responds; the engine prefills as usual: %s", reason
             )
+
         self._reason = reason
         self._retry_at = self._clock() + self._interval_s
         self._interval_s = min(self._interval_s * 2, ENGINE_RECONNECT_INTERVAL_MAX_S)
@@ -183,10 +186,11 @@ class OpenLoad:
     """A get that has begun, or the error that kept it from beginning. Copy its chunks once, or `close` it."""
 
     def __init__(self, link: AgentLink, hit: Hit | KVMeshError) -> None:
-        self._link, self._hit = link, hit
+        self._link = link
+        self._hit = hit
 
     def copy(self, copy: Callable[[int, Any], None]) -> LoadedChunks:
-        """See `AgentLink.load`."""
+        """Call `copy` for each chunk as it arrives: see `AgentLink.load`."""
 
         def take(hit: Hit, loaded: LoadedChunks) -> None:
             for view in hit:
@@ -204,7 +208,8 @@ class OpenLoad:
             waits: list[Callable[[], object]] = []
 
             def finish(wait: Callable[[], object]) -> None:
-                count, loaded.count = loaded.count, 0  # if it raises, no chunk counts
+                count = loaded.count
+                loaded.count = 0  # if `wait` raises, no chunk counts
                 wait()
                 loaded.count = count
 
@@ -212,7 +217,7 @@ class OpenLoad:
                 for batch in hit._batches(chunks_max):  # noqa: SLF001 - its views have no leases of their own
                     waits.append(copy(loaded.count, batch))
                     loaded.count += len(batch)
-                    if waits[1:]:
+                    if len(waits) > 1:
                         finish(waits.pop(0))
             finally:
                 for wait in waits:
@@ -221,7 +226,7 @@ class OpenLoad:
         return self._take(take)
 
     def close(self) -> None:
-        """Give up the chunks."""
+        """Release the chunks without copying them."""
         if not isinstance(self._hit, KVMeshError):
             self._hit.close()
 
@@ -233,15 +238,17 @@ class OpenLoad:
         try:
             with self._link.watching(), self._hit as hit:
                 take(hit, loaded)
-                loaded.fetched, loaded.bytes_moved, loaded.reason = hit.fetched, hit.bytes_moved, hit.reason
+                loaded.fetched = hit.fetched
+                loaded.bytes_moved = hit.bytes_moved
+                loaded.reason = hit.reason
                 loaded.missing = next(iter(hit.missing), "")
         except LeaseError as error:
-            # This process was stopped meanwhile, so other chunks may have been copied.
+            # The leases expired while this process was suspended, so it may have copied the bytes of other chunks.
             loaded = LoadedChunks(reason=str(error), error=error.with_traceback(None))
         except KVMeshError as error:
-            # The chunks that arrived before are whole and verified.
-            # Its traceback would keep the last view, and so its lease.
-            loaded.reason, loaded.error = str(error), error.with_traceback(None)
+            # The chunks that arrived before the error are complete and verified.
+            loaded.reason = str(error)
+            loaded.error = error.with_traceback(None)  # a traceback would keep the last view, and so its lease
         return loaded
 
 

@@ -1,7 +1,7 @@
-"""When a load ends early: if it stops making progress, or can no longer beat prefill. Pure.
+"""Decides when to abort a load: if it stalls, or can no longer beat prefill. No I/O.
 
-The time that a load has taken is spent either way. So it goes on as long as the rest, at its pace so far, is faster to
-load than to prefill. The rest is the end of the prompt, whose prefill is slowest.
+The time that a load has taken is a sunk cost. So the load continues as long as the remaining tokens, at its pace so
+far, are faster to load than to prefill. These tokens are the end of the prompt, whose prefill is slowest.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ START_SHARE: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class LoadPace:
-    """The terms of one load."""
+    """The time limits of one load."""
 
     prefill_s: float
     """The time to prefill its tokens."""
     stall_s: float
-    """It ends after so long without progress."""
+    """The load is aborted after this long without progress."""
     growth: float = 1.0
     """How many times as long the prefill of its last token takes as that of its first."""
     weight: float = 1.0
     """See `PrefillRate.load_weight`."""
 
     def due_s(self, done: float, wanted: float, rivals: float = 1.0) -> float:
-        """By when, from its start, the load must have got from the share `done` of its bytes to the share `wanted`.
+        """The time since its start by which a load that has the fraction `done` of its bytes must have `wanted`.
 
         `rivals`: how many such loads share the link. Their prefills would share the GPU, too.
         """

@@ -7,7 +7,7 @@ import threading
 from typing import Final
 
 STREAK: Final = 3
-"""So many failures in a row begin an outage, and as many successes end it."""
+"""This many consecutive failures begin an outage, and as many successes end it."""
 STREAK_MAX: Final = 96
 """The streak doubles after each outage, so that a failure which comes and goes does not fill the log."""
 NO_ROOM: Final = "the agent is draining, or has no memory that it may evict: see `kvmesh top`"
@@ -15,28 +15,37 @@ NO_ROOM: Final = "the agent is draining, or has no memory that it may evict: see
 
 
 class Outage:
-    """One kind of failure, for any threads. `begun` and `ended` are its log lines; the first gets the cause."""
+    """Tracks one kind of failure. `begun` and `ended` are its log lines; the first gets the cause. Thread-safe."""
 
     def __init__(self, log: logging.Logger, begun: str, ended: str) -> None:
         self.is_active = False
-        self._log, self._begun, self._ended, self._streak = log, begun, ended, STREAK
+        self._log = log
+        self._begun = begun
+        self._ended = ended
+        self._streak = STREAK
         self._contrary = 0
+        """Consecutive results that contradict `is_active`."""
         self._lock = threading.Lock()
 
     def failed(self, cause: object) -> None:
-        """An attempt has failed."""
-        self._log.log(logging.WARNING if self._turns(True) else logging.DEBUG, "%s: %s", self._begun, str(cause))
+        """Record a failed attempt."""
+        level = logging.WARNING if self._turns(True) else logging.DEBUG
+        self._log.log(level, "%s: %s", self._begun, str(cause))
 
     def succeeded(self) -> None:
-        """An attempt has succeeded."""
+        """Record a successful attempt."""
         if self._turns(False):
             self._log.info("%s", self._ended)
 
     def _turns(self, is_failure: bool) -> bool:
+        """Count one result. Returns whether it begins or ends an outage."""
         with self._lock:
             self._contrary = 0 if is_failure == self.is_active else self._contrary + 1
             if self._contrary < self._streak:
                 return False
-            self.is_active, self._contrary = is_failure, 0
-            self._streak = self._streak if is_failure else min(2 * self._streak, STREAK_MAX)
+
+            self.is_active = is_failure
+            self._contrary = 0
+            if not is_failure:
+                self._streak = min(2 * self._streak, STREAK_MAX)
             return True

@@ -17,7 +17,7 @@ SAMPLES_PER_RANGE: Final = 8
 SAMPLES_MIN: Final = 4
 STEP_TOKENS_MIN: Final = 256
 STEP_SHARE_MIN: Final = 1 / 4
-"""In a smaller step, also relative to the largest one, the fixed cost would be mistaken for attention."""
+"""Smaller steps, in tokens or relative to the largest step, are ignored: their fixed cost would pass for attention."""
 SPAN_TOKENS_MIN: Final = 8192
 """The least distance between the positions of the samples. The fit is extrapolated to a hundred times that."""
 OUTLIER_FACTOR: Final = 2.0
@@ -35,7 +35,7 @@ class _Sample(NamedTuple):
 
 
 class SlowdownFit:
-    """The samples of one engine."""
+    """Collects one engine's prefill steps, and fits its `slowdown` to them."""
 
     def __init__(self) -> None:
         self._samples: defaultdict[int, deque[_Sample]] = defaultdict(lambda: deque(maxlen=SAMPLES_PER_RANGE))
@@ -51,7 +51,8 @@ class SlowdownFit:
             return
 
         self._samples[int(position).bit_length()].append(_Sample(position, seconds / tokens, tokens))
-        self.slowdown = _fit([one for own in self._samples.values() for one in own if one.tokens >= tokens_min])
+        samples = [sample for bucket in self._samples.values() for sample in bucket if sample.tokens >= tokens_min]
+        self.slowdown = _fit(samples)
 
 
 def _fit(samples: Sequence[_Sample]) -> float | None:
@@ -62,30 +63,37 @@ def _fit(samples: Sequence[_Sample]) -> float | None:
     if not _suffice(samples):
         return None
 
-    positions = [one.position for one in samples]
-    slope, intercept = statistics.linear_regression(positions, [one.token_s for one in samples])
-    variance = sum((one.token_s - intercept - slope * one.position) ** 2 for one in samples) / (len(samples) - 2)
+    positions = [sample.position for sample in samples]
+    slope, intercept = statistics.linear_regression(positions, [sample.token_s for sample in samples])
+    residuals = [sample.token_s - intercept - slope * sample.position for sample in samples]
+    variance = sum(residual**2 for residual in residuals) / (len(samples) - 2)
     mean = statistics.fmean(positions)
     error = math.sqrt(variance / sum((position - mean) ** 2 for position in positions))
 
     if slope <= SIGNIFICANCE * error:
         return None
-    return SLOWDOWN_MAX if intercept <= 0 else min(slope / intercept, SLOWDOWN_MAX)
+    if intercept <= 0:
+        return SLOWDOWN_MAX
+    return min(slope / intercept, SLOWDOWN_MAX)
 
 
 def _suffice(samples: Sequence[_Sample]) -> bool:
-    positions = [one.position for one in samples]
+    positions = [sample.position for sample in samples]
     return len(samples) >= SAMPLES_MIN and max(positions) - min(positions) >= SPAN_TOKENS_MIN
 
 
 def _without_outliers(samples: Sequence[_Sample]) -> list[_Sample]:
-    """Those near a trend that outliers cannot move: the median slope between the earlier and the later half."""
+    """The samples near a robust trend, whose slope is the median slope between the earlier and the later half."""
     ordered = sorted(samples)
     pairs = zip(ordered, ordered[len(ordered) // 2 :], strict=False)
-    slopes = [(late.token_s - early.token_s) / gap for early, late in pairs if (gap := late.position - early.position)]
+    slopes = [
+        (late.token_s - early.token_s) / (late.position - early.position)
+        for early, late in pairs
+        if late.position != early.position
+    ]
     slope = max(statistics.median(slopes or [0.0]), 0.0)
-    intercept = statistics.median(one.token_s - slope * one.position for one in samples)
+    intercept = statistics.median(sample.token_s - slope * sample.position for sample in samples)
 
-    trends = [intercept + slope * one.position for one in samples]
+    trends = [intercept + slope * sample.position for sample in samples]
     near = zip(samples, trends, strict=True)
-    return [one for one, trend in near if trend / OUTLIER_FACTOR <= one.token_s <= trend * OUTLIER_FACTOR]
+    return [sample for sample, trend in near if trend / OUTLIER_FACTOR <= sample.token_s <= trend * OUTLIER_FACTOR]

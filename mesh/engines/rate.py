@@ -1,7 +1,7 @@
-"""How fast an engine prefills, and so how long loading may take: at most as long as computing the same tokens.
+"""An engine's prefill throughput, and the deadlines that follow: a load may take as long as prefilling its tokens.
 
 An engine measures its own prefills: their throughput as a moving average, and how it falls with the position
-(`prefill_fit`). No I/O, but for `probe_rate`.
+(`prefill_fit`). No I/O, except in `probe_rate`.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ _PROBE_TOKENS = 32
 _RATE_SAMPLE_TOKENS_MIN = 64
 """Shorter prefills are not counted: their time is mostly fixed cost."""
 _MEASURED_TOKENS_MIN = 512
-"""Until so many tokens were timed, routers get no rate, and that of peers counts if there is one."""
+"""Until this many tokens were timed, no throughput is reported to routers, and that of peers is used if known."""
 _RATE_NEW_SHARE = 0.3
 """The weight of a new sample in the average, if no longer prefill was seen."""
 
 
 class PrefillRate:
-    """Tokens a second of prefill, as a moving average, and the deadlines that follow from it.
+    """Prefill throughput in tokens per second, as a moving average, and the deadlines that follow from it.
 
-    Long prefills count more. With the mesh, most calls compute only the end of a prompt. Their fixed cost would make
+    Long prefills count more. With the mesh, most calls prefill only the end of a prompt. Their fixed cost would make
     the engine look slow, and the deadlines too long.
     """
 
@@ -50,24 +50,29 @@ class PrefillRate:
         """`tokens_per_s`: a first estimate. `deadline_s`: the user's deadline for all loads."""
         self.tokens_per_s = tokens_per_s
         self._position = 0.0
-        """Where in a prompt `tokens_per_s` holds."""
+        """The position in a prompt at which `tokens_per_s` holds."""
         self._deadline_s = deadline_s
         self._is_handover = False
         self._tokens_longest = 0
         self._is_assumed = False
-        self._own, self._tokens, self._measured_at = tokens_per_s, 0, 0.0
+        self._own = tokens_per_s
+        """The engine's own moving average. `tokens_per_s` may be that of peers instead."""
+        self._tokens = 0
+        self._measured_at = 0.0
         self._own_position = 0.0
         self._fit = SlowdownFit()
         self._peers_slowdown = 0.0
         self._has_estimate = tokens_per_s is not None
         self.waiting_requests = 0
-        """Those whose prefill has not begun. An engine that loads beside its prefills sets it."""
+        """The requests whose prefill has not begun. An engine that overlaps loads with prefills sets it."""
 
     # --- measuring -------------------------------------------------------------------------------------------------
     @property
     def measured_tokens_per_s(self) -> float | None:
         """The engine's own rate; None until enough was measured."""
-        return self._own if self._has_estimate or self._tokens >= _MEASURED_TOKENS_MIN else None
+        if self._has_estimate or self._tokens >= _MEASURED_TOKENS_MIN:
+            return self._own
+        return None
 
     @property
     def has_own_slowdown(self) -> bool:
@@ -76,30 +81,35 @@ class PrefillRate:
 
     @property
     def cost(self) -> PrefillCost | None:
-        """None while no rate is known. Without a slowdown of its own or of a peer, all positions have one rate."""
+        """The cost model of prefill; None while no throughput is known. Without a slowdown, the engine's own or a
+        peer's, all positions cost the same."""
         if self.tokens_per_s is None:
             return None
 
         slowdown = self._fit.slowdown
-        slowdown = self._peers_slowdown if slowdown is None else slowdown
+        if slowdown is None:
+            slowdown = self._peers_slowdown
         return PrefillCost.measured_at(self._position, self.tokens_per_s, slowdown)
 
     def add_to(self, report: EngineReport) -> EngineReport:
         """`report` with the rate, and with how well that is measured."""
+        age_s = max(time.monotonic() - self._measured_at, 0.0) if self._tokens else 0.0
         return msgspec.structs.replace(
             report,
             prefill_tokens_per_s=self.measured_tokens_per_s,
             measured_tokens=self._tokens,
-            measured_age_s=max(time.monotonic() - self._measured_at, 0.0) if self._tokens else 0.0,
+            measured_age_s=age_s,
             measured_position=round(self._own_position),
             prefill_slowdown=self._fit.slowdown,
         )
 
     def assume(self, tokens_per_s: float | None, slowdown: float = 0.0) -> None:
-        """Use the figures of other engines, as in `PrefillCost`, each until the own one is measured."""
+        """Use the throughput and slowdown of peers (see `PrefillCost`), each until this engine has measured its own."""
         self._peers_slowdown = slowdown or self._peers_slowdown
         if tokens_per_s is not None and self.measured_tokens_per_s is None:
-            self._is_assumed, self.tokens_per_s, self._position = True, tokens_per_s, 0.0
+            self._is_assumed = True
+            self.tokens_per_s = tokens_per_s
+            self._position = 0.0
 
     def observe(self, tokens: int, seconds: float, position: float | None = None) -> None:
         """A prefill of `tokens` tokens took `seconds`, up to the first new token. `position`: their mean position in
@@ -107,10 +117,15 @@ class PrefillRate:
         if tokens < _RATE_SAMPLE_TOKENS_MIN or seconds <= 0:
             return
 
-        self._tokens, self._measured_at = self._tokens + tokens, time.monotonic()
+        self._tokens += tokens
+        self._measured_at = time.monotonic()
         self._tokens_longest = max(self._tokens_longest, tokens)
-        share = max(_RATE_NEW_SHARE * tokens / self._tokens_longest, 0 if self._has_estimate else tokens / self._tokens)
-        old, new = (1 - share) * (self._own or 0.0), share * tokens / seconds
+
+        share = _RATE_NEW_SHARE * tokens / self._tokens_longest
+        if not self._has_estimate:
+            share = max(share, tokens / self._tokens)
+        old = (1 - share) * (self._own or 0.0)
+        new = share * tokens / seconds
         self._own = old + new
 
         if position is not None:
@@ -119,11 +134,13 @@ class PrefillRate:
             self._fit.add(tokens, seconds, position)
 
         if not self._is_assumed or self.measured_tokens_per_s is not None:
-            self._is_assumed, self.tokens_per_s, self._position = False, self._own, self._own_position
+            self._is_assumed = False
+            self.tokens_per_s = self._own
+            self._position = self._own_position
 
     # --- deadlines -------------------------------------------------------------------------------------------------
     def for_handover(self) -> PrefillRate:
-        """The terms for loading what a prefill engine has handed over."""
+        """A copy with the longer deadlines for loading what a prefill engine has handed over."""
         rate = copy.copy(self)
         rate._is_handover = True  # noqa: SLF001 - a copy of this object
         if self._deadline_s is not None:
@@ -135,33 +152,38 @@ class PrefillRate:
         if self._deadline_s is not None:
             return self._deadline_s
 
-        if (cost := self.cost) is None:
+        cost = self.cost
+        if cost is None:
             prefill_s = max(tokens / FIRST_TOKENS_PER_S, ENGINE_FIRST_DEADLINE_S)
         else:
             prefill_s = min(max(cost.seconds(first, first + tokens), ENGINE_DEADLINE_MIN_S), DEADLINE_MAX_S)
         return _for_handover(prefill_s) if self._is_handover else prefill_s
 
     def stall_s(self, tokens: int, first: int = 0) -> float:
-        """How long such a load may go without progress. So long, a hung agent or peer can hold a request."""
+        """How long a load of these tokens may go without progress, and so how long a hung agent or peer can delay a
+        request."""
         if self._deadline_s is not None:
             return self._deadline_s
 
         stall_s_max = ENGINE_FIRST_DEADLINE_S if self.tokens_per_s is None else ENGINE_STALL_S_MAX
-        stall_s_max = _for_handover(stall_s_max) if self._is_handover else stall_s_max
+        if self._is_handover:
+            stall_s_max = _for_handover(stall_s_max)
         return min(self.load_deadline_s(tokens, first), stall_s_max)
 
     @property
     def load_weight(self) -> int:
         """How many times as long as its prefill a load may take. A prefill would hold up every request that waits,
-        while these are prefilled during a load."""
-        return 1 if self.break_even is None else min(max(self.waiting_requests, 1), WAITING_WEIGHT_MAX)
+        whereas a load lets them be prefilled meanwhile."""
+        if self.break_even is None:
+            return 1
+        return min(max(self.waiting_requests, 1), WAITING_WEIGHT_MAX)
 
     def load_deadline_s(self, tokens: int, first: int = 0) -> float:
         """`deadline_s` at the current `load_weight`."""
         return min(self.deadline_s(tokens, first) * self.load_weight, DEADLINE_MAX_S)
 
     def load_pace(self, tokens: int, first: int = 0) -> LoadPace | None:
-        """The terms of a load that is streamed. None: the user's deadline is strict."""
+        """The time limits of a streamed load. None if the user has set a deadline, which is strict."""
         if self._deadline_s is not None:
             return None
 
@@ -175,7 +197,9 @@ class PrefillRate:
 
         If the user has set a deadline, all that meets it is fetched. Only a derived deadline lets the mesh choose.
         """
-        return None if self._deadline_s is not None or self._is_handover else self.cost
+        if self._deadline_s is not None or self._is_handover:
+            return None
+        return self.cost
 
     def break_even_at(self, position: float) -> float | None:
         """The throughput of `break_even` at `position`."""
@@ -188,7 +212,7 @@ def _for_handover(deadline_s: float) -> float:
 
 
 def probe_rate(model: Any) -> float:
-    """Tokens a second of one short forward pass.
+    """The throughput of one short forward pass, in tokens per second.
 
     This is less than the real rate, so loads get more time until a prefill was measured.
     """

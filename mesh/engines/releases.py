@@ -12,8 +12,9 @@ NEWEST_TESTED: Final = {"vLLM": (0, 36, 0), "SGLang": (1, 0, 1)}
 
 @functools.cache  # once in a process, which may have several connectors
 def warn_if_untested(engine: str, version: str, log: logging.Logger) -> None:
-    """A newer release may have a setting that changes the KV cache, and that no chunk key covers."""
-    newest, numbers = NEWEST_TESTED[engine], re.match(r"\d+(\.\d+){0,2}", version)
+    """Warn about a newer release, which may have a setting that changes the KV cache but no chunk key."""
+    newest = NEWEST_TESTED[engine]
+    numbers = re.match(r"\d+(\.\d+){0,2}", version)
     if numbers and tuple(map(int, numbers[0].split("."))) > newest:
         log.warning(
             "%s %s is newer than %s, the newest release that kvmesh was tested with. Its new settings may be missing "

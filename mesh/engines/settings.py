@@ -11,12 +11,14 @@ COMMON: Kinds = {"socket": str, "model": str, "revision": str, "tenant": str, "d
 
 
 def check_settings(given: Mapping[str, Any], kinds: Kinds, config: str) -> dict[str, Any]:
-    """The settings `given`. Raises `ValueError` if one is unknown or has a wrong value. `config`: where they stand."""
+    """A copy of `given`. Raises `ValueError` for an unknown setting or an invalid value. `config`: the flag that has
+    the settings, for error messages."""
     for name, value in given.items():
         if name not in kinds:
             raise ValueError(f"{config} has the unknown setting {name!r}; valid: {', '.join(kinds)}")
         if not isinstance(value, kinds[name]) or isinstance(value, bool) != (kinds[name] is bool):
             raise ValueError(f"{config}: {name!r} cannot be {value!r}")
+
     if given.get("deadline_s", 0) < 0:
         raise ValueError(f"{config}: 'deadline_s' must be 0 or more seconds")
     return dict(given)

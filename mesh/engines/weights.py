@@ -1,8 +1,8 @@
-"""Names a model's weights by the content of their files, which is the default revision of a served model.
+"""Fingerprints a model's weights by the content of their files, which is the default revision of a served model.
 
 Two nodes may share a cache only if their weights are equal to the last byte, whatever their folders are called. So all
-bytes of the files that the engine loads count. Right after an engine has read them they come from memory, at several
-GB/s. For a large model that still takes minutes, so `RevisionReader` has a thread for it, and a host remembers the
+bytes of the files that the engine loads count. Right after an engine has read them they are in the page cache, at
+several GB/s. For a large model that still takes minutes, so `RevisionReader` has a thread for it, and a host caches the
 digest of each file (`kvmesh.engines.digest_cache`).
 """
 
@@ -41,19 +41,22 @@ _NOT_CONTENT = frozenset(
     }
 )  # fmt: skip
 """Fields of a configuration that change no key or value. A field that is not in this list counts: that may cost hits,
-but never right answers."""
+but never correctness."""
 
 
 class RevisionReader(Generic[T]):
-    """Which weights an engine has. A thread reads that; until then `value` is None."""
+    """Identifies an engine's weights in a background thread. Until that is done, `value` is None."""
 
     def __init__(
         self, read: T | Callable[[], T], unnamed: Callable[[str], T], log: logging.Logger, config: str
     ) -> None:
-        """`read`: the value itself, or a function that reads it. `unnamed` makes one from a revision that no other
+        """`read`: the value itself, or a function that reads it. `unnamed` makes a value from a revision that no other
         engine has. `config`: where a user can set a revision."""
         self.value: T | None = None
-        self._unnamed, self._log, self._config = unnamed, log, config
+        self._unnamed = unnamed
+        self._log = log
+        self._config = config
+
         if callable(read):
             threading.Thread(target=self._run, args=(read,), name="kvmesh-weights", daemon=True).start()
         else:
@@ -93,31 +96,38 @@ def weights_fingerprint(path: Path) -> str:
 def weight_files(path: Path) -> list[Path]:
     """The files in `path` that an engine loads: those in the index, if there is one.
 
-    Others have the same weights again, or those of an earlier save. Raises `OSError`, and `FileNotFoundError` if there
+    Other files hold duplicates, or an earlier checkpoint. Raises `OSError`, and `FileNotFoundError` if there
     are none.
     """
     if path.is_file():
         return [path]
+
     files = [file for file in path.iterdir() if file.suffix in WEIGHTS and file.name not in _NOT_WEIGHTS]
-    if safe := [file for file in files if file.suffix == ".safetensors"]:
+    safetensors = [file for file in files if file.suffix == ".safetensors"]
+    if safetensors:
         index = path / "model.safetensors.index.json"
-        single = [file for file in safe if file.name != "consolidated.safetensors"]  # in Mistral's own format
-        files = [path / name for name in _indexed(index)] if index.exists() else single or safe
+        if index.exists():
+            files = [path / name for name in _indexed(index)]
+        else:
+            # consolidated.safetensors is a copy in Mistral's own format, and counts only if it is alone.
+            files = [file for file in safetensors if file.name != "consolidated.safetensors"] or safetensors
+
     if not files:
         raise FileNotFoundError(f"there are no weight files in {path}")
     return files
 
 
 def processor_fingerprint(path: Path) -> str:
-    """16 hex digits for how a model prepares images and sounds, by the files in its folder. Raises `OSError`."""
+    """16 hex digits for a model's preprocessing of images and audio, by the files in its folder. Raises `OSError`."""
     digest = hashlib.blake2b(digest_size=8, person=b"kvmesh-processor")
-    for file in sorted(path.glob("*processor_config.json")) if path.is_dir() else ():
-        digest.update(f"{file.name} {_file_digest(file)}\n".encode())
+    if path.is_dir():
+        for file in sorted(path.glob("*processor_config.json")):
+            digest.update(f"{file.name} {_file_digest(file)}\n".encode())
     return digest.hexdigest()
 
 
 def adapter_fingerprint(path: Path) -> str:
-    """Names an adapter (LoRA) in the folder `path`. Its configuration counts, since it scales the weights.
+    """The fingerprint of the LoRA adapter in the folder `path`. Its configuration counts, since it scales the weights.
 
     Raises `OSError`, and `ValueError` if the configuration is not JSON.
     """
@@ -127,8 +137,8 @@ def adapter_fingerprint(path: Path) -> str:
 
 def files_version(path: Path) -> tuple[Any, ...]:
     """A value that changes when a file in the folder `path` is replaced or written. Reads no file."""
-    found = sorted((file.name, file.stat()) for file in path.iterdir())
-    return tuple((name, status.st_ino, status.st_size, status.st_mtime_ns) for name, status in found)
+    statuses = sorted((file.name, file.stat()) for file in path.iterdir())
+    return tuple((name, status.st_ino, status.st_size, status.st_mtime_ns) for name, status in statuses)
 
 
 def local_model_path(name: str, revision: str | None = None, cache: str | None = None) -> Path:
@@ -138,17 +148,21 @@ def local_model_path(name: str, revision: str | None = None, cache: str | None =
     Raises `OSError`. An engine downloads only the files that it needs. huggingface_hub 2 then calls the folder
     incomplete, but its error has the path.
     """
-    if (path := Path(name)).exists():
+    path = Path(name)
+    if path.exists():
         return path
+
     # The engine needs the same package, and has filled its cache.
     if any(os.environ.get(variable, "").lower() in ("1", "true") for variable in _USE_MODELSCOPE):
         from modelscope.hub.snapshot_download import snapshot_download
     else:
         from huggingface_hub import snapshot_download
+
     try:
         return Path(snapshot_download(name, revision=revision, cache_dir=cache, local_files_only=True))
     except Exception as error:  # noqa: BLE001 - the kind depends on what is wrong with the name
-        if (folder := getattr(error, "snapshot_path", None)) is not None:
+        folder = getattr(error, "snapshot_path", None)
+        if folder is not None:
             return Path(folder)
         raise FileNotFoundError(f"the files of {name} were not found ({error})") from None
 
@@ -177,7 +191,7 @@ def _file_digest(path: Path) -> str:
 
 
 def _read_digest(file: BinaryIO) -> str:
-    """Hosts remember the result: another hash needs a new version of the entries in `digest_cache`."""
+    """Hash a file. Hosts cache the result, so another hash function needs a new entry version in `digest_cache`."""
     digest = xxhash.xxh3_128()
     while data := file.read(_READ_BYTES):
         digest.update(data)
@@ -187,4 +201,6 @@ def _read_digest(file: BinaryIO) -> str:
 def _content(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {str(key): _content(item) for key, item in value.items() if key not in _NOT_CONTENT}
-    return [_content(item) for item in value] if isinstance(value, (list, tuple)) else value
+    if isinstance(value, (list, tuple)):
+        return [_content(item) for item in value]
+    return value
