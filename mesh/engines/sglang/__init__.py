@@ -1,13 +1,13 @@
 """The storage backend for SGLang's hierarchical KV cache (HiCache).
 
-Users switch it on with flags, and need no code:
+Users enable it with flags, and need no code:
 
     python -m sglang.launch_server --model-path MODEL --enable-hierarchical-cache --hicache-storage-backend dynamic
         --hicache-storage-backend-extra-config '{"backend_name": "kvmesh", "module_path": "kvmesh.engines.sglang",
         "class_name": "MeshStorage", "interface_v1": 1, "hicache_storage_pass_prefix_keys": true}'
 
 SGLang keeps its cache on the GPU and, behind it, in pools of host memory. A storage backend is the third level. SGLang
-asks it which pages of a prompt it has, has it copy them into a host pool, and gives it the pages that were computed.
+queries it for the pages of a prompt, has it load them into a host pool, and has it save the pages that were prefilled.
 Each process of SGLang makes one backend, and calls it from threads of its own.
 
     storage.py       the storage backend: only this module imports SGLang's classes
@@ -19,7 +19,7 @@ Each process of SGLang makes one backend, and calls it from threads of its own.
     identity.py      what a page's bytes depend on
     updates.py       notices that the engine's weights were replaced
     steps.py         watches the scheduler's queue and requests
-    reports.py       tells the agent of them, for routers and statistics
+    reports.py       reports them to the agent, for routers and statistics
 
 docs/sglang.md says how to use it and what works.
 """

@@ -2,8 +2,8 @@
 engine does not find what was cleared.
 
 The file ``sglang-clears/DIGEST.json`` in kvmesh's state folder has ``{"version": 1, "clears": N}``. DIGEST is a hash of
-the model's name, its revision and the tenant. All ranks of an engine get each clear, so a process raises the count to
-its own, and never adds to it.
+the model's name, its revision and the tenant. All ranks of an engine get each clear, so a process raises the stored
+count to its own count, and never increments it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def path_of(name: str, revision: str, tenant: str) -> Path:
 
 
 def read(path: Path) -> int:
-    """The count; 0 if there is no file. Raises `OSError`, or `ValueError` if the file is damaged."""
+    """The count; 0 if there is no file. Raises `OSError`, or `ValueError` if the file is corrupt."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=_Stored).clears
     except (FileNotFoundError, NotADirectoryError):
@@ -43,13 +43,15 @@ def read(path: Path) -> int:
 
 def raise_to(path: Path, clears: int) -> None:
     """Store this count, unless a higher one is there. Raises as `read` does."""
-    for one in (path.parent.parent, path.parent):
-        one.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for directory in (path.parent.parent, path.parent):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+
     folder = os.open(path.parent, os.O_RDONLY)
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)
         if read(path) < clears:
-            with (new := path.with_suffix(".new")).open("wb") as file:
+            new = path.with_suffix(".new")
+            with new.open("wb") as file:
                 file.write(msgspec.json.encode(_Stored(1, clears)))
                 file.flush()
                 os.fsync(file.fileno())

@@ -2,8 +2,8 @@
 
 SGLang's name of a page is a hash of its tokens, of the tokens before them and of the request's `cache_salt`. All else
 is in the namespace: weights and configuration by their content (so equal models share, whatever their folders are
-called), the way to compute, and the format of the pool. A field too many costs hits between engines that could have
-shared. A field too few would cost right answers.
+called), the settings that change the computation, and the format of the pool. A field too many costs hits between
+engines that could have shared. A missing field would give wrong outputs.
 
 This module reads SGLang's objects and never imports them, so that tests can replace them.
 """
@@ -49,11 +49,11 @@ _SGLANG_SETTINGS = frozenset(
         "file_storage_path",
     }
 )  # fmt: skip
-"""What SGLang itself writes there, or reads."""
+"""The settings in the extra config that SGLang itself writes or reads."""
 _COMPUTE_FIELDS = ("quantization", "kv_cache_dtype", "rl_quant_profile", "json_model_override_args")
 """The arguments that change how keys and values are computed."""
 _RARE_FIELDS = ("modelopt_quant", "enable_precise_embedding_interpolation")
-"""Further ones, which most engines do not have."""
+"""More arguments like `_COMPUTE_FIELDS`, which most engines do not set."""
 _FROM_ELSEWHERE = ("modelopt_checkpoint_restore_path", "kt_weight_path", "forward_hooks")
 """The arguments by which weights or code come from elsewhere than the model's files."""
 _NOT_FROM_FILES = frozenset({"dummy", "jax", "private", "rdma", "remote", "remote_instance"})
@@ -69,7 +69,7 @@ _V4_FIELDS = (
 """The arguments that choose the formats of DeepSeek V4's pools
 (``sglang/srt/mem_cache/deepseek_v4_memory_pool.py``)."""
 _PACKAGES = ("SGLANG_EXTERNAL_MODEL_PACKAGE", "SGLANG_EXTERNAL_MM_PROCESSOR_PACKAGE")
-"""The variables with the names of packages that add models to SGLang."""
+"""The environment variables that name packages which add models to SGLang."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,16 +86,18 @@ class ServedModel:
 
 
 def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
-    """Our own settings, from ``--hicache-storage-backend-extra-config``. Raises `ValueError`.
+    """kvmesh's settings, from ``--hicache-storage-backend-extra-config``. Raises `ValueError`.
 
     A newer SGLang may add settings of its own, so unknown ones do not stop its start.
     """
-    if unknown := ", ".join(sorted(extra.keys() - _SETTINGS.keys() - _SGLANG_SETTINGS)):
+    unknown = ", ".join(sorted(extra.keys() - _SETTINGS.keys() - _SGLANG_SETTINGS))
+    if unknown:
         log.warning("kvmesh ignores %s in %s; valid: %s", unknown, EXTRA_CONFIG, ", ".join(_SETTINGS))
-    found = check_settings({name: extra[name] for name in extra if name in _SETTINGS}, _SETTINGS, EXTRA_CONFIG)
-    if url := found.get("engine_url"):
-        found["engine_url"] = parse_url(url, flag=f"engine_url in {EXTRA_CONFIG}")
-    return found
+
+    checked = check_settings({name: extra[name] for name in extra if name in _SETTINGS}, _SETTINGS, EXTRA_CONFIG)
+    if checked.get("engine_url"):
+        checked["engine_url"] = parse_url(checked["engine_url"], flag=f"engine_url in {EXTRA_CONFIG}")
+    return checked
 
 
 def check_ranks(config: Any) -> None:
@@ -119,35 +121,67 @@ def model_of(args: Any, *, name: str | None = None, revision: str | None = None)
         if revision is None:
             raise
         config = {}  # the files are not on this machine, but the revision is known
-    if any(f'"{name}"' in json.dumps(config) + args.json_model_override_args for name in ("longrope", "su")):
+
+    config_text = json.dumps(config) + args.json_model_override_args
+    if any(f'"{rope_type}"' in config_text for rope_type in ("longrope", "su")):
         raise UnsupportedModelError("with RoPE type longrope, a token's KV cache depends on the other requests")
-    text = config.get("text_config", config)
-    name = name or "{} {}x{}".format(
-        *(text.get(field, "?") for field in ("model_type", "num_hidden_layers", "hidden_size"))
-    )
-    if revision is None and args.load_format in _NOT_FROM_FILES:
-        raise FileNotFoundError(f"load_format is {args.load_format}: the weights do not come from the model's files")
-    for field in _FROM_ELSEWHERE if revision is None else ():
-        if getattr(args, field, None):
-            raise FileNotFoundError(f"with --{field.replace('_', '-')}, the model's files do not identify it")
-    how: dict[str, Any] = {field: getattr(args, field, None) for field in _COMPUTE_FIELDS}
-    how |= {field: chosen for field in _RARE_FIELDS if (chosen := getattr(args, field, None))}
-    if (implementation := str(getattr(args, "model_impl", "auto")).lower()) not in ("auto", "sglang"):
-        how["implementation"] = implementation  # nothing promises that it computes what SGLang's own does
-    if (is_fused := getattr(args, "enable_dsa_fused_indexer", None)) is not None:
-        how["fused indexer"] = is_fused  # on gfx950 it decides whether the indexer's keys are rotated
-    how["config"] = config
-    how["computed in"] = args.dtype if args.dtype != "auto" else config.get("dtype", config.get("torch_dtype"))
-    if args.quantization_param_path:
-        how["scales"] = Path(args.quantization_param_path).read_text()
-    # SGLang's names of an adapter's pages contain only the name that it has on this machine.
-    adapters = _adapters(args.lora_paths).items()
-    how["adapters"] = sorted([name, adapter_fingerprint(local_model_path(path))] for name, path in adapters)
+
+    text_config = config.get("text_config", config)
+    name = name or _default_name(text_config)
+    if revision is None:
+        _check_identified_by_files(args)
+
+    computation = _computation(args, config)
     if revision is None and (code := code_fingerprint(_foreign_code(args))):
-        how["code"] = code
+        computation["code"] = code
+
     weights = revision or weights_fingerprint(local_model_path(args.model_path, args.revision, args.download_dir))
     v4_arguments = " ".join(str(getattr(args, field, None)) for field in _V4_FIELDS)
-    return ServedModel(name, f"{weights}-{config_fingerprint(how)}", _draft(args, revision), v4_arguments)
+    return ServedModel(name, f"{weights}-{config_fingerprint(computation)}", _draft(args, revision), v4_arguments)
+
+
+def _default_name(text_config: Mapping[str, Any]) -> str:
+    """A readable name, such as ``llama 32x4096``."""
+    fields = ("model_type", "num_hidden_layers", "hidden_size")
+    model_type, layers, hidden_size = (text_config.get(field, "?") for field in fields)
+    return f"{model_type} {layers}x{hidden_size}"
+
+
+def _check_identified_by_files(args: Any) -> None:
+    """Raises `FileNotFoundError` if weights or code come from elsewhere than the model's files."""
+    if args.load_format in _NOT_FROM_FILES:
+        raise FileNotFoundError(f"load_format is {args.load_format}: the weights do not come from the model's files")
+    for field in _FROM_ELSEWHERE:
+        if getattr(args, field, None):
+            raise FileNotFoundError(f"with --{field.replace('_', '-')}, the model's files do not identify it")
+
+
+def _computation(args: Any, config: Mapping[str, Any]) -> dict[str, Any]:
+    """All that changes the KV cache besides weights and code. Its keys and values are hashed into the revision."""
+    computation: dict[str, Any] = {field: getattr(args, field, None) for field in _COMPUTE_FIELDS}
+    for field in _RARE_FIELDS:
+        if value := getattr(args, field, None):
+            computation[field] = value
+
+    implementation = str(getattr(args, "model_impl", "auto")).lower()
+    if implementation not in ("auto", "sglang"):
+        computation["implementation"] = implementation  # nothing promises that it computes what SGLang's own does
+    is_fused = getattr(args, "enable_dsa_fused_indexer", None)
+    if is_fused is not None:
+        computation["fused indexer"] = is_fused  # on gfx950 it decides whether the indexer's keys are rotated
+
+    computation["config"] = config
+    if args.dtype == "auto":
+        computation["computed in"] = config.get("dtype", config.get("torch_dtype"))
+    else:
+        computation["computed in"] = args.dtype
+    if args.quantization_param_path:
+        computation["scales"] = Path(args.quantization_param_path).read_text()
+
+    # SGLang's page names cover only the name that a LoRA adapter has on this machine, not its weights.
+    adapters = _adapters(args.lora_paths).items()
+    computation["adapters"] = sorted([name, adapter_fingerprint(local_model_path(path))] for name, path in adapters)
+    return computation
 
 
 def space_of(
@@ -160,38 +194,49 @@ def space_of(
     replicated = getattr(config, "is_rank_replicated", config.is_mla_model) and pages.kind in _REPLICATED
     layers = pool.layer_num if hasattr(pool, "layer_num") else pool.num_mamba_layers
     drafted = pool_name.startswith("draft") or getattr(pool, "target_layer_num", layers) != layers
+    revision = f"{model.revision} draft {model.draft}" if drafted else model.revision
+    shard = (0, 1) if replicated else (config.tp_rank, config.tp_size)
+
     dtype = str(pool.dtype).removeprefix("torch.")
+    if dtype not in DTYPE_BYTES:
+        dtype = "uint8"
+
     layout = _layout(config, version, pages, pool_name)
     if pages.kind in DEEPSEEK_V4:
         layout += _v4_format(config, model)
 
     return Namespace(
         model=model.name,
-        revision=f"{model.revision} draft {model.draft}" if drafted else model.revision,
-        dtype=dtype if dtype in DTYPE_BYTES else "uint8",
+        revision=revision,
+        dtype=dtype,
         layers=max(layers, 1),
         kv_heads=getattr(pool, "head_num", 1),
         head_dim=getattr(pool, "head_dim", getattr(pool, "kv_cache_dim", 1)),
         layout=layout,
         chunk_tokens=key_tokens or pages.page_tokens,
-        shard=(0, 1) if replicated else (config.tp_rank, config.tp_size),
+        shard=shard,
         tenant=tenant,
         tensors={PAGE: TensorSpec("uint8", (pages.page_bytes,))},
     )
 
 
 def _layout(config: Any, version: str, pages: HostPages, pool_name: str) -> str:
-    """Engine and page format. It has SGLang's release (three numbers), which may change the format without notice."""
+    """The namespace's layout: the engine and its page format. It includes SGLang's release (three numbers), since a
+    release may change the format without notice."""
     pool = pages.pool
     release = ".".join(version.split("+")[0].split(".")[:3])
     text = f"{SGLANG_LAYOUT}{release} {pool_name} {pages.kind} {pool.layout}"
     text += f" layers {getattr(pool, 'start_layer', 0)}-{getattr(pool, 'end_layer', None)}"
-    if (states := getattr(pool, "temporal_dtype", None)) is not None:
-        text += f" states {states}"
-    if "float8" in (cached := str(getattr(getattr(pool, "device_pool", None), "dtype", ""))):
-        text += f" {cached}"  # only the pools of indexers know it
+
+    state_dtype = getattr(pool, "temporal_dtype", None)
+    if state_dtype is not None:
+        text += f" states {state_dtype}"
+    device_dtype = str(getattr(getattr(pool, "device_pool", None), "dtype", ""))
+    if "float8" in device_dtype:
+        text += f" {device_dtype}"  # only the pools of indexers know it
     if torch.version.hip and pool.dtype.itemsize == 1:
         text += f" rocm {_rocm_fp8_dtype()}"
+
     if config.pp_size > 1:
         text += f" stage {config.pp_rank}/{config.pp_size}"
     if config.attn_cp_size > 1:
@@ -200,12 +245,16 @@ def _layout(config: Any, version: str, pages: HostPages, pool_name: str) -> str:
 
 
 def _v4_format(config: Any, model: ServedModel) -> str:
-    """DeepSeek V4's pools are plain bytes. SGLang chooses their formats by its arguments, and where these are "auto" by
-    the GPU. From 1.0 on, its name of the model ends with the KV cache dtype that it has chosen."""
+    """The layout suffix for DeepSeek V4's pools, which are plain bytes.
+
+    SGLang chooses their formats by its arguments, and where these are "auto" by the GPU. From 1.0 on, its name of the
+    model ends with the KV cache dtype that it has chosen.
+    """
     _, has_dtype, dtype = (config.model_name or "").rpartition("dtype_")
     parts = [model.v4_arguments, dtype if has_dtype else ""]
     if torch.cuda.is_available():
-        parts.append(_rocm_architecture() if torch.version.hip else str(torch.cuda.get_device_capability()))
+        gpu = _rocm_architecture() if torch.version.hip else str(torch.cuda.get_device_capability())
+        parts.append(gpu)
 
     digest = hashlib.blake2b(" ".join(parts).encode(), digest_size=8).hexdigest()
     return f" format {digest}{format_variables.changed_variables(format_variables.SGLANG_V4)}"
@@ -225,13 +274,14 @@ def _environment(*, is_indexer: bool) -> str:
 
 
 def _rocm_architecture() -> str:
-    """Such as ``gfx950``, without the feature flags behind it."""
+    """The AMD GPU's architecture, such as ``gfx950``, without its feature flags."""
     properties = torch.cuda.get_device_properties(torch.cuda.current_device())
     return str(properties.gcnArchName).partition(":")[0]
 
 
 def _rocm_fp8_dtype() -> str:
-    """A host pool has fp8 as uint8. On ROCm each ``--kv-cache-dtype fp8_…`` is this format: e4m3, and fnuz on MI300."""
+    """The fp8 format on ROCm, whichever ``--kv-cache-dtype fp8_…`` is set: e4m3, and fnuz on MI300. A host pool shows
+    only uint8."""
     from sglang.kernels.ops.quantization import fp8_kernel
 
     return str(fp8_kernel.fp8_dtype)
@@ -240,8 +290,10 @@ def _rocm_fp8_dtype() -> str:
 def _config(args: Any) -> dict[str, Any]:
     """The model's config.json. Empty for a single file, which contains its configuration."""
     path = local_model_path(args.model_path, args.revision, args.download_dir)
-    found: dict[str, Any] = {} if path.is_file() else json.loads((path / "config.json").read_bytes())
-    return found
+    if path.is_file():
+        return {}
+    config: dict[str, Any] = json.loads((path / "config.json").read_bytes())
+    return config
 
 
 def _foreign_code(args: Any) -> set[Path]:
@@ -255,9 +307,10 @@ def _foreign_code(args: Any) -> set[Path]:
 
 
 def _draft(args: Any, revision: str | None) -> str:
-    """Names the draft model. `revision`: the user's name for all weights."""
+    """Identifies the draft model; empty if there is none. `revision`: the user's name for all weights."""
     if not args.speculative_algorithm:
         return ""
+
     path = args.speculative_draft_model_path
     weights = revision or "its own"
     if path and revision is None:
@@ -268,13 +321,14 @@ def _draft(args: Any, revision: str | None) -> str:
 def _adapters(given: Any) -> dict[str, str]:
     """The paths in ``--lora-paths`` by the names of the adapters. SGLang accepts and keeps them in several forms."""
     if isinstance(given, Mapping):
-        return {str(name): str(getattr(one, "lora_path", one)) for name, one in given.items()}
-    found = {}
+        return {str(name): str(getattr(adapter, "lora_path", adapter)) for name, adapter in given.items()}
+
+    paths = {}
     for item in given or ():
         if isinstance(item, str):
             name, equals, path = item.partition("=")
-            found[name] = path if equals else item
+            paths[name] = path if equals else item
         else:
             fields = item if isinstance(item, Mapping) else vars(item)
-            found[str(fields["lora_name"])] = str(fields["lora_path"])
-    return found
+            paths[str(fields["lora_name"])] = str(fields["lora_path"])
+    return paths

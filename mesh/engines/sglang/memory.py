@@ -4,10 +4,10 @@ SGLang itself says where a page is in memory (`get_page_buffer_meta`, made for z
 it is one range, or one for K and one for V, or as many for each layer. In a chunk they have the order of SGLang's
 `get_data_page`, so a page that came through the plain interface has the same bytes.
 
-DeepSeek V4's pool of keys and values has no bytes: all are in its further pools. Each of its pages is stored as a short
+DeepSeek V4's KV pool holds no bytes: all of its data is in its other pools. Each of its pages is stored as a short
 marker, so that routers, `top` and `explain` have a chain to follow.
 
-The calling thread makes one copy, without holding the interpreter's lock. This module does not use the mesh.
+The calling thread makes one copy, without holding the GIL. This module does not use the mesh.
 """
 
 from __future__ import annotations
@@ -42,9 +42,11 @@ class HostPages:
             raise UnsupportedModelError(f"its pages have the unsupported format {pool.storage_format_tag}")
         if getattr(pool, "storage_pages_per_key", 1) > 1:
             raise UnsupportedModelError(f"one key names several pages of its {self.kind}")
+
         self.pool = pool
         self.page_tokens = int(pool.page_size)
         self.marker = torch.zeros(8, dtype=torch.uint8) if self.kind == MARKER_POOL else None
+
         try:
             [first] = self.page_buffers(torch.arange(self.page_tokens))
         except Exception as error:  # noqa: BLE001 - each pool has its own error for a layout that no storage can use
@@ -68,9 +70,9 @@ class HostPages:
 
         addresses, sizes = self.pool.get_page_buffer_meta(host_indices)
         ranges = list(zip(addresses, sizes, strict=True))
-        each = len(ranges) // (len(host_indices) // self.page_tokens)
-        pages = [ranges[first : first + each] for first in range(0, len(ranges), each)]
-        if self.pool.layout == "layer_first" and each == 2 * self.pool.layer_num:
+        ranges_per_page = len(ranges) // (len(host_indices) // self.page_tokens)
+        pages = [ranges[first : first + ranges_per_page] for first in range(0, len(ranges), ranges_per_page)]
+        if self.pool.layout == "layer_first" and ranges_per_page == 2 * self.pool.layer_num:
             pages = [page[0::2] + page[1::2] for page in pages]  # SGLang returns K, V, K, V by layer
         return pages
 
@@ -80,5 +82,8 @@ def copy_page(buffers: PageBuffers, chunk: torch.Tensor, *, to_pool: bool) -> No
     assert sum(size for _, size in buffers) == chunk.nbytes
     position = chunk.data_ptr()
     for address, size in buffers:
-        ctypes.memmove(*((address, position) if to_pool else (position, address)), size)
+        if to_pool:
+            ctypes.memmove(address, position, size)
+        else:
+            ctypes.memmove(position, address, size)
         position += size

@@ -1,8 +1,8 @@
 """Where pages are in a host pool, so that they can be saved again. SGLang gives a backend each page only once.
 
-SGLang does not say when it reuses a place, and may do so at any moment. So each page is noted with a checksum, and a
-copy counts only if it has that checksum. A page is also noted with the weights that computed it: its name is the same
-for all weights. There is at most one entry for each page of the pool. Any thread may call.
+SGLang does not say when it reuses a slot, and may do so at any moment. So each page is recorded with a checksum, and a
+copy counts only if it has that checksum. A page is also recorded with the weights that computed it: its name is the
+same for all weights. There is at most one entry for each page of the pool. Thread-safe.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_page
 
 
 class PageOverwrittenError(Exception):
-    """SGLang has reused the place of a page while it was copied."""
+    """SGLang has reused the slot of a page while it was copied."""
 
 
 class Place(NamedTuple):
@@ -31,33 +31,36 @@ class Place(NamedTuple):
 
 
 class PageIndex:
-    """The pages of one pool that a load or a save has named."""
+    """The locations of the pages in one pool that were loaded or saved."""
 
     def __init__(self, pages: HostPages) -> None:
         self._pages = pages
         self._lock = threading.Lock()
         self._places: dict[str, Place] = {}
         self._names: dict[int, str] = {}
-        """By `Place.first_token`."""
+        """Page names by `Place.first_token`."""
 
     def note(
         self, names: Sequence[str], host_indices: torch.Tensor, buffers: Sequence[PageBuffers], weights: str
     ) -> None:
-        """These pages are in the pool, and SGLang does not change them during this call."""
+        """Record that these pages are in the pool. SGLang does not change them during this call."""
         firsts = host_indices[:: self._pages.page_tokens].tolist()
         places = [Place(firsts[index], _checksum(buffers[index]), weights) for index in range(len(names))]
         with self._lock:
             for name, place in zip(names, places, strict=True):
                 self._forget(name)
                 self._forget(self._names.get(place.first_token, ""))
-                self._places[name], self._names[place.first_token] = place, name
+                self._places[name] = place
+                self._names[place.first_token] = name
 
     def find(self, name: str, weights: str) -> Place | None:
         """The place of a page of these weights, if it is still there."""
         place = self._places.get(name)
         if place is None or place.weights != weights:
             return None
-        return place if _checksum(self._buffers(place)) == place.checksum else None
+        if _checksum(self._buffers(place)) != place.checksum:
+            return None
+        return place
 
     def copy(self, place: Place, chunk: torch.Tensor) -> None:
         """Copy a page into its chunk. Raises `PageOverwrittenError`."""
@@ -69,7 +72,8 @@ class PageIndex:
         return self._pages.page_buffers(torch.arange(place.first_token, place.first_token + self._pages.page_tokens))[0]
 
     def _forget(self, name: str) -> None:
-        if (place := self._places.pop(name, None)) is not None:
+        place = self._places.pop(name, None)
+        if place is not None:
             del self._names[place.first_token]
 
 

@@ -1,12 +1,11 @@
 """Finds, loads and saves the pages of one host pool in the mesh, by the names that SGLang gives them.
 
-SGLang calls from threads of its own, and each call waits until it is done: when a load returns, SGLang uses the memory
-again. So a load ends with its deadline, and reports how many pages are good, from the front. SGLang has the model
-compute the rest. This holds for every failure: an agent that is not there or goes away, a peer that dies, a checksum
-that does not match, an error of our own. No method raises.
+SGLang calls from its own threads, and each call blocks: when a load returns, SGLang uses the memory again. So a load
+ends at its deadline, and reports how many leading pages are intact. SGLang prefills the rest. This holds for every
+failure: an agent that is absent or exits, a peer that dies, a checksum mismatch, an internal error. No method raises.
 
-Without an agent or a namespace, a save succeeds as far as SGLang is told: it would log each failure, and not pass the
-pages that follow. They are saved when a request next uses them (`PoolStorage.save_again`).
+Without an agent or a namespace, a save is still reported to SGLang as a success. Otherwise SGLang would log each
+failure, and not pass the pages that follow. They are saved when a request next uses them (`PoolStorage.save_again`).
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -30,6 +30,9 @@ from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+
+if TYPE_CHECKING:
+    from kvmesh.client.mesh import Mesh
 
 log = logging.getLogger("sglang.kvmesh")
 
@@ -66,9 +69,9 @@ class Backend:
     link: AgentLink
     deadline_s: float | None = None
     """The deadline of one load; by default it ends when SGLang stops waiting."""
-    weights: Callable[[], str] = str
-    """See `spaces.PoolSpaces.weights`."""
-    is_reported: Callable[[], bool] = bool
+    weights: Callable[[], str] = lambda: ""
+    """Identifies the current weights: see `spaces.PoolSpaces.weights`."""
+    is_reported: Callable[[], bool] = lambda: False
     """Whether requests are reported, so that the agent does not count lookups and loads too."""
     stats: TransferStats = field(default_factory=TransferStats)
     last_error: str = ""
@@ -82,7 +85,7 @@ class PoolStorage:
         self.pages = pages
         self.space = space
         self.load_s_per_token = 0.0
-        """In the last load."""
+        """The seconds per token of the last load."""
         self.window = AttentionWindow()
         """The pages that a hit needs, as of the last lookup."""
         self._dropping = Outage(log, "kvmesh drops this worker's saves", "kvmesh saves this worker's KV cache again")
@@ -91,38 +94,45 @@ class PoolStorage:
         self._index = PageIndex(pages)
 
     def count_available(self, names: Sequence[str]) -> int:
-        """How many of these pages, from the front, a load would probably give."""
-        found, decides = 0, not self._backend.is_reported()
+        """How many leading pages a load would probably return."""
+        available = 0
+        decides = not self._backend.is_reported()
         with self._no_errors("a lookup"):
-            if (space := self.space()) is None:
+            space = self.space()
+            if space is None:
                 return 0
+
             with self._link.use() as mesh:
                 for first in range(0, len(names), PAGES_PER_CALL):
                     chain = _keys(space, names[first : first + PAGES_PER_CALL])
                     chunks = mesh.lookup(space, chain, deadline_s=self._deadline(len(chain)), decides=decides).chunks
-                    found += chunks
+                    available += chunks
                     if chunks < len(chain):
                         break
-        return found
+        return available
 
     def fetch_times(self, names: Sequence[str]) -> list[float]:
         """For each of these pages, the seconds that all ranks take to fetch it; infinite if no node has it."""
         times = [math.inf] * len(names)
         with self._no_errors("a lookup"):
-            if (space := self.space()) is not None:
-                with self._link.use() as mesh:
-                    for first in range(0, len(names), CHAIN_CHUNKS_MAX):
-                        chain = _keys(space, names[first : first + CHAIN_CHUNKS_MAX])
-                        found = mesh.lookup(space, chain, each=True).fetch_s
-                        times[first : first + len(found)] = [space.shard[1] * one for one in found]
+            space = self.space()
+            if space is None:
+                return times
+
+            with self._link.use() as mesh:
+                for first in range(0, len(names), CHAIN_CHUNKS_MAX):
+                    chain = _keys(space, names[first : first + CHAIN_CHUNKS_MAX])
+                    rank_times = mesh.lookup(space, chain, each=True).fetch_s
+                    times[first : first + len(rank_times)] = [space.shard[1] * fetch_s for fetch_s in rank_times]
         return times
 
     def load(self, names: Sequence[str], host_indices: torch.Tensor) -> list[bool]:
         """Copy pages into the pool. `host_indices`: the indexes of their tokens in the pool, page by page.
 
-        Returns for each page whether it is there.
+        Returns for each page whether it was loaded.
         """
-        buffers, weights = self._page_buffers(names, host_indices), self._backend.weights()
+        buffers = self._page_buffers(names, host_indices)
+        weights = self._backend.weights()
         count = self._load(names, lambda index, chunk: copy_page(buffers()[index], chunk, to_pool=True))
         if count:
             with self._no_errors("a load"):
@@ -132,8 +142,8 @@ class PoolStorage:
     def save(self, names: Sequence[str], host_indices: torch.Tensor, before: str | None = None) -> list[bool]:
         """Copy pages out of the pool. Returns for each page whether this node's agent has it, or may get it later.
 
-        `before`: the page before these, if it is known. By it, a full agent recognizes the beginning of a prompt, which
-        it keeps longest.
+        `before`: the page before these, if it is known. It lets a full agent recognize a prompt's prefix, which
+        it evicts last.
         """
         buffers = self._page_buffers(names, host_indices)
         with self._no_errors("a save"):
@@ -144,19 +154,18 @@ class PoolStorage:
     def save_again(self, names: Sequence[str], *, on_this_node: bool = False) -> None:
         """Save those pages of a prefix that no node has, if they are still in the pool."""
         with self._no_errors("a save"):
-            if not names or (space := self.space()) is None:
+            space = self.space() if names else None
+            if space is None:
                 return
+
             weights = self._backend.weights()  # after the namespace: pages of old weights must not get a new one
             chain = list[bytes](with_parents(_keys(space, names)))
             with self._link.use() as mesh:
-                if on_this_node:
-                    missing = list(range(mesh.lookup(space, chain).local, len(chain)))
-                else:
-                    missing = [index for index, has in enumerate(mesh.lookup(space, chain, each=True).there) if not has]
+                missing = _missing(mesh, space, chain, on_this_node=on_this_node)
                 for first in range(0, len(missing), PAGES_PER_CALL):
-                    some = missing[first : first + PAGES_PER_CALL]
-                    places = {chain[index]: self._index.find(names[index], weights) for index in some}
-                    copies = {key: functools.partial(self._index.copy, one) for key, one in places.items() if one}
+                    batch = missing[first : first + PAGES_PER_CALL]
+                    places = {chain[index]: self._index.find(names[index], weights) for index in batch}
+                    copies = {key: functools.partial(self._index.copy, place) for key, place in places.items() if place}
                     with suppress(PageOverwrittenError):
                         if copies and weights == self._backend.weights() and space == self.space():
                             mesh.put(space, copies)
@@ -173,6 +182,7 @@ class PoolStorage:
             if self.pages.marker is not None:
                 filled[index] = torch.empty(0, dtype=torch.uint8) if target is None else target
                 return
+
             if target is None:
                 target = torch.empty(chunk.nbytes, dtype=torch.uint8).view(self.pages.pool.dtype)
             target.view(torch.uint8).view(-1).copy_(chunk)
@@ -219,40 +229,50 @@ class PoolStorage:
             log.exception("internal error in kvmesh: %s failed", what)
 
     def _log(self, error: KVMeshError) -> None:
-        """Log an error once, not for each request. The link logs that the agent is away."""
+        """Log an error once, not for each request. The link logs that the agent is unavailable."""
         if not isinstance(error, AgentUnavailableError) and str(error) != self._backend.last_error:
             self._backend.last_error = str(error)
             log.warning("kvmesh could not look up, load or save all pages: %s", error)
 
     def _load(self, names: Sequence[str], copy: Copy) -> int:
         start = time.monotonic()
+        count = 0  # stays 0 after an error
         with self._no_errors("a load"):
-            if names and (space := self.space()) is not None:
-                terms = {"deadline_s": self._deadline(len(names)), "is_reported": self._backend.is_reported()}
-                loaded = self._link.load(space, _keys(space, names), copy, **terms)
-                if loaded.error is not None:
-                    self._log(loaded.error)
-                if loaded.count:
-                    seconds = time.monotonic() - start
-                    self.load_s_per_token = seconds / (loaded.count * self.pages.page_tokens)
-                    self._backend.stats.loads.append((loaded.count, seconds, loaded.count * self.pages.page_bytes))
-                return loaded.count
-        return 0
+            space = self.space() if names else None
+            if space is None:
+                return 0
+
+            terms = {"deadline_s": self._deadline(len(names)), "is_reported": self._backend.is_reported()}
+            loaded = self._link.load(space, _keys(space, names), copy, **terms)
+            if loaded.error is not None:
+                self._log(loaded.error)
+
+            if loaded.count:
+                seconds = time.monotonic() - start
+                self.load_s_per_token = seconds / (loaded.count * self.pages.page_tokens)
+                self._backend.stats.loads.append((loaded.count, seconds, loaded.count * self.pages.page_bytes))
+                count = loaded.count
+        return count
 
     def _save(self, names: Sequence[str], copy: Copy, before: str | None = None) -> list[bool]:
-        start, stored = time.monotonic(), 0
+        start = time.monotonic()
+        stored = 0
         with self._no_errors("a save"):
-            if not names or (space := self.space()) is None:
+            space = self.space() if names else None
+            if space is None:
                 return [True] * len(names)
+
             chain = with_parents(_keys(space, names))
             if before is not None:
                 chain[0].parent = space.key_of(before.encode())
+
             try:
                 with self._link.use() as mesh:
                     result = mesh.put(space, {key: functools.partial(copy, index) for index, key in enumerate(chain)})
                     stored = mesh.lookup(space, chain).local if result.refused else len(chain)
             except AgentUnavailableError:
                 return [True] * len(names)
+
             if result.refused:
                 self._dropping.failed(NO_ROOM)
             else:
@@ -260,9 +280,19 @@ class PoolStorage:
             if self._backend.last_error:
                 self._backend.last_error = ""
                 log.info("kvmesh saves pages again")
+
             if result.stored:
                 self._backend.stats.saves.append((result.stored, time.monotonic() - start, result.bytes_stored))
         return [index < stored for index in range(len(names))]
+
+
+def _missing(mesh: Mesh, space: Namespace, chain: list[bytes], *, on_this_node: bool) -> list[int]:
+    """The indexes of the chunks that no node has, or with `on_this_node`, of all after this node's prefix."""
+    if on_this_node:
+        return list(range(mesh.lookup(space, chain).local, len(chain)))
+
+    is_cached = mesh.lookup(space, chain, each=True).there
+    return [index for index, cached in enumerate(is_cached) if not cached]
 
 
 def _drain(transfers: deque[TransferSample]) -> list[TransferSample]:

@@ -1,7 +1,7 @@
-"""What an SGLang process does for each request beside SGLang's own calls, in a thread of ours.
+"""The background thread that does kvmesh's work for each SGLang request, outside SGLang's storage calls.
 
-Each rank saves again the pages that SGLang found in its own cache and that the mesh lacks. The first rank also tells
-the agent how busy the engine is, what it serves, where each prompt came from, and what to keep.
+Each rank saves again the pages that SGLang found in its own cache and that the mesh lacks. The first rank also reports
+to the agent the engine's load, its models, where each prompt's KV cache came from, and retention hints.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ log = logging.getLogger("sglang.kvmesh")
 TELL_INTERVAL_S: Final = 1.0
 """How often an idle engine repeats its report. Its agent forgets engines that report nothing."""
 REPORTS_QUEUED_MAX: Final = 4096
-"""Further ones are dropped, while the agent hangs."""
+"""While the agent hangs, reports beyond this many are dropped."""
 CLOSE_WAIT_S: Final = 2.0
 
 
@@ -44,11 +44,11 @@ class EngineLoad(NamedTuple):
 
     report: EngineReport = EngineReport()
     made_at: float = 0.0
-    """The scheduler reports at short intervals for as long as it takes steps."""
+    """When the report was made. The scheduler reports at short intervals for as long as it takes steps."""
     is_bigram: bool = False
-    """See `kvmesh.keys.prompts`."""
+    """Whether page names hash each token with the next one: see `kvmesh.keys.prompts`."""
     prefilled_tokens: int = 0
-    """Since the last report, in `prefilled_s`."""
+    """The tokens prefilled since the last report, which took `prefilled_s`."""
     prefilled_s: float = 0.0
 
 
@@ -61,11 +61,12 @@ class Prompt(NamedTuple):
     is_bigram: bool = False
 
     def names(self, page_tokens: int) -> list[str]:
-        """Of its whole pages, as many as a chain may have."""
+        """The names of the prompt's whole pages, at most `CHAIN_CHUNKS_MAX`."""
         if len(self.tokens) // page_tokens > CHAIN_CHUNKS_MAX:
             limits_reached.reached("prompt_chunks", CHAIN_CHUNKS_MAX, log)
 
-        tokens = self.tokens[: CHAIN_CHUNKS_MAX * page_tokens + self.is_bigram]
+        lookahead_tokens = int(self.is_bigram)
+        tokens = self.tokens[: CHAIN_CHUNKS_MAX * page_tokens + lookahead_tokens]
         return page_names(page_seed(self.extra_key, self.salt), tokens, page_tokens, is_bigram=self.is_bigram)
 
 
@@ -100,7 +101,7 @@ class Serving(NamedTuple):
     """What routers learn of an engine."""
 
     name: Callable[[], str]
-    """Of its model, in requests."""
+    """Returns the model's name in requests."""
     url: str
     stages: int
 
@@ -111,9 +112,12 @@ class Reporter:
     def __init__(
         self, link: AgentLink, pools: Callable[[], Mapping[str, PoolStorage]], serving: Serving | None
     ) -> None:
-        self._link, self._pools, self._serving = link, pools, serving
+        self._link = link
+        self._pools = pools
+        self._serving = serving
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
-        self.rate, self._load = PrefillRate(), EngineLoad()
+        self.rate = PrefillRate()
+        self._load = EngineLoad()
         self._ask_peers_at = 0.0
         self._is_closed = False
         self._thread = supervised_thread("kvmesh-reports", self._run)
@@ -133,7 +137,9 @@ class Reporter:
     def _run(self) -> None:
         while (report := self._next()) is not None and not self._is_closed:
             try:
-                if KV in (pools := self._pools()) and (space := pools[KV].space()) is not None:
+                pools = self._pools()
+                space = pools[KV].space() if KV in pools else None
+                if space is not None:
                     self._handle(report, pools, space)
             except KVMeshError as error:
                 log.debug("a report to the agent failed: %s", error)
@@ -145,6 +151,7 @@ class Reporter:
             report = self._queue.get(timeout=TELL_INTERVAL_S)
         except queue.Empty:
             return self._load
+
         if isinstance(report, EngineLoad):
             self._load = report
             self.rate.observe(report.prefilled_tokens, report.prefilled_s)
@@ -155,10 +162,12 @@ class Reporter:
             return self._tell_load(space, pools)
         if isinstance(report, TaggedRequest):
             return self._report_keys(report, pools, space)
+
         names = report.prompt.names(space.chunk_tokens)
         if isinstance(report, FinishedRequest):
             return self._keep(pools, names, report.hint)
-        if report.label:  # SGLang saves pages without their request: the agent labels them as they come
+
+        if report.label:  # SGLang saves pages without their request: the agent labels them as they arrive
             self._keep(pools, names, Hint(label=report.label))
         if self._serving is not None:
             self._report_request(report, names, space, pools[KV])
@@ -167,21 +176,23 @@ class Reporter:
         return None
 
     def _tell_load(self, space: Namespace, pools: Mapping[str, PoolStorage]) -> None:
-        if (serving := self._serving) is None:
+        serving = self._serving
+        if serving is None:
             return
+
         load = self._load
         since_step_s = time.monotonic() - load.made_at if load.report.open_requests else 0.0
-        served = {serving.name(): replace(space, lookahead_tokens=int(load.is_bigram))}
-        own = NamespaceSet.of(
-            (replace(one, shard=(rank, one.shard[1]), lookahead_tokens=int(load.is_bigram)), pool.window)
-            for pool in (pools[KV], *pools.values())
-            if (one := pool.space()) is not None
-            for rank in range(one.shard[1])
+        lookahead_tokens = int(load.is_bigram)
+        served = {serving.name(): replace(space, lookahead_tokens=lookahead_tokens)}
+        stage_spaces = NamespaceSet.of(
+            (shard, pool.window) for pool in (pools[KV], *pools.values()) for shard in _shards(pool, lookahead_tokens)
         )
+
         with self._link.use() as mesh:
             if self.rate.measured_tokens_per_s is None and time.monotonic() >= self._ask_peers_at:
                 self._ask_peers_at = time.monotonic() + TELL_INTERVAL_S
                 self.rate.assume(mesh.peers_prefill_rate(space))  # an engine that only loads measures no prefill
+
             mesh.tell_load(
                 load.report.queue_tokens,
                 self.rate.measured_tokens_per_s,
@@ -190,34 +201,32 @@ class Reporter:
                 open_requests=load.report.open_requests,
                 report=msgspec.structs.replace(self.rate.add_to(load.report), since_step_s=since_step_s),
                 serves_all=len(pools) == serving.stages == 1,
-                # This process does not know the other pipeline stages. They are priced as if they were like its own.
-                namespaces=NamespaceSet(own.groups * serving.stages, is_local=serving.stages == 1),
+                # This process does not know the other pipeline stages. The cost model treats them like this one.
+                namespaces=NamespaceSet(stage_spaces.groups * serving.stages, is_local=serving.stages == 1),
             )
 
     def _report_keys(self, request: TaggedRequest, pools: Mapping[str, PoolStorage], space: Namespace) -> None:
-        """The keys of all pools and ranks, as `_tell_load` describes them."""
+        """Report a tagged prompt's chunk keys for all pools and ranks, as `_tell_load` describes them."""
         if self._serving is None:
             return
 
         tokens = len(request.prompt.tokens)
         whole = request.prompt.names(space.chunk_tokens)[: (tokens - 1) // space.chunk_tokens]  # see `_report_request`
         names = [name.encode() for name in whole]
-        spaces = [space] + [
-            replace(one, shard=(rank, one.shard[1]))
-            for pool in pools.values()
-            if (one := pool.space()) is not None
-            for rank in range(one.shard[1])
-        ]
-        by_id = {one.id_bytes: one for one in spaces}
-        chains = {space_id: list(map(one.key_of, names)) for space_id, one in by_id.items()}
+        spaces = [space, *(shard for pool in pools.values() for shard in _shards(pool))]
+        by_id = {shard.id_bytes: shard for shard in spaces}
+        chains = {space_id: list(map(shard.key_of, names)) for space_id, shard in by_id.items()}
+
         with self._link.use() as mesh:
             mesh._report_prompt(request.tag, tokens, chains)  # noqa: SLF001 - no public API
 
     def _report_request(self, request: StartedRequest, names: list[str], space: Namespace, pool: PoolStorage) -> None:
-        tokens, (_, shards) = len(request.prompt.tokens), space.shard
+        tokens = len(request.prompt.tokens)
+        _, shards = space.shard
         # SGLang computes at least the last token, so the page that ends with it is no miss.
         whole = [name.encode() for name in names[: (tokens - 1) // space.chunk_tokens]]
         chains = [list(map(replace(space, shard=(rank, shards)).key_of, whole)) for rank in range(shards)]
+
         with self._link.use() as mesh:
             mesh.report_request(
                 space,
@@ -231,11 +240,24 @@ class Reporter:
             )
 
     def _keep(self, pools: Mapping[str, PoolStorage], names: list[str], hint: Hint) -> None:
-        """Each rank does so for its own shard. A hint counts on this node's copies."""
+        """Apply a retention hint to this rank's shard. A hint protects only this node's copies."""
         for pool in pools.values():
-            if (space := pool.space()) is not None:
-                with self._link.use() as mesh:
-                    keys = [space.key_of(name.encode()) for name in names]
-                    mesh.keep(keys, hint.keep_s, until_used=hint.until_used, label=hint.label)
-                if hint.keep_s:
-                    pool.save_again(names, on_this_node=True)
+            space = pool.space()
+            if space is None:
+                continue
+
+            with self._link.use() as mesh:
+                keys = [space.key_of(name.encode()) for name in names]
+                mesh.keep(keys, hint.keep_s, until_used=hint.until_used, label=hint.label)
+            if hint.keep_s:
+                pool.save_again(names, on_this_node=True)
+
+
+def _shards(pool: PoolStorage, lookahead_tokens: int = 0) -> list[Namespace]:
+    """A pool's namespace on each tensor-parallel rank. Empty while the pool has none."""
+    space = pool.space()
+    if space is None:
+        return []
+
+    _, size = space.shard
+    return [replace(space, shard=(rank, size), lookahead_tokens=lookahead_tokens) for rank in range(size)]

@@ -2,9 +2,10 @@
 
 Nothing is found or saved until the weights were read. If weights are replaced in the running engine, no other engine is
 known to have the same ones. From then on the engine shares only with itself, until it is started again or the backend
-is attached again with a `revision`. Clearing the storage changes the namespaces too, and that lasts (`clears`).
+is attached again with a `revision`. Clearing the storage changes the namespaces too, also across restarts
+(`clears`).
 
-Any thread may ask.
+Thread-safe.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class PoolSpaces:
 
     def __init__(self, find: Callable[[], ServedModel], tenant: str = "") -> None:
         self.weights = ""
-        """Another text each time that the weights are replaced."""
+        """A suffix of the revision, which changes with each weight update."""
         self._clears = 0
         self._clears_path: Path | None = None
         self._lock = threading.Lock()
@@ -49,19 +50,23 @@ class PoolSpaces:
         model = self._model.value
         if model is None:
             return None
-        change = self.weights + (f" cleared {self._clears}" if self._clears else "")
+
+        change = self.weights
+        if self._clears:
+            change += f" cleared {self._clears}"
+
         space = self._known.get((pool, change))
         if space is None:
             space = self._known[pool, change] = make(replace(model, revision=model.revision + change))
         return space
 
     def weights_changed(self) -> None:
-        """Other weights are in use from now on, and nothing says which."""
+        """Switch to private namespaces: the weights were replaced by unknown ones."""
         self.weights = f" changed {uuid.uuid4().hex}"
         self._known.clear()
 
     def clear(self) -> None:
-        """Find nothing that was saved before. Engines that were cleared equally often share with each other."""
+        """Hide all pages saved so far. Engines that were cleared equally often share with each other."""
         with self._lock:
             self._clears += 1
             self._store_clears()
@@ -80,8 +85,10 @@ class PoolSpaces:
                 error,
             )
             return replace(model, revision=f"unknown {uuid.uuid4().hex}")
+
         with self._lock:
-            has_new, self._clears_path = self._clears > 0, path
+            has_new = self._clears > 0
+            self._clears_path = path
             self._clears += earlier
             if has_new:
                 self._store_clears()

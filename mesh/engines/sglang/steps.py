@@ -1,4 +1,4 @@
-"""Watches SGLang's scheduler, of which storage backends see nothing: its queue, its prefill time and its requests.
+"""Watches the queue, the prefill time and the requests of SGLang's scheduler, which storage backends cannot see.
 
 Three of its methods are hooked, as in `updates`. The hooks run in the scheduler's thread. They read a few attributes,
 pass plain values to a `reports.Reporter`, and never raise.
@@ -24,10 +24,10 @@ from kvmesh.protocol.prompt_tags import RESPONSE_ID_PREFIX, SGLANG_0_HEADER, spl
 log = logging.getLogger("sglang.kvmesh")
 
 LOAD_INTERVAL_S: Final = 0.25
-"""Between reports of the load while the engine only decodes."""
+"""The interval between load reports while the engine only decodes."""
 _MODULE: Final = "sglang.srt.managers.scheduler"
 _HEALTH_CHECK: Final = "HEALTH_CHECK"
-"""The ids of SGLang's own requests for ``/health`` begin so."""
+"""The id prefix of SGLang's own requests for ``/health``."""
 
 
 class StepWatcher:
@@ -51,6 +51,7 @@ class StepWatcher:
         before the scheduling policy reads that."""
         if not self.is_active or request in self._queued:  # it enters again after a retraction
             return
+
         try:
             self._queued.add(request)
             request.routing_key, tag = split_tag(request.routing_key)
@@ -65,15 +66,22 @@ class StepWatcher:
         """`batch` is about to run. None: the scheduler has nothing to run."""
         if not self.is_active:
             return
+
         try:
             is_prefill = batch is not None and batch.forward_mode.is_extend_without_speculative()
-            for request in batch.reqs if is_prefill else ():
-                if request not in self._started and not request.rid.startswith(_HEALTH_CHECK):
-                    self._start(scheduler, request)
-            changed = is_prefill or self._was_prefill or self._is_idle != (batch is None)
-            self._was_prefill, self._is_idle = is_prefill, batch is None
+            if is_prefill:
+                for request in batch.reqs:
+                    if request not in self._started and not request.rid.startswith(_HEALTH_CHECK):
+                        self._start(scheduler, request)
+
+            is_idle = batch is None
+            changed = is_prefill or self._was_prefill or self._is_idle != is_idle
+            self._was_prefill = is_prefill
+            self._is_idle = is_idle
+
             if changed or time.monotonic() >= self._report_at:
-                self._report_load(scheduler, batch, batch.extend_num_tokens if is_prefill else 0)
+                running_tokens = batch.extend_num_tokens if is_prefill else 0
+                self._report_load(scheduler, batch, running_tokens)
                 self._report_finished(scheduler)
         except Exception as error:  # noqa: BLE001 - other releases may fail in any way
             self._give_up(error)
@@ -85,21 +93,33 @@ class StepWatcher:
 
     def _start(self, scheduler: Any, request: Any) -> None:
         self._started.add(request)
-        params, prompt = request.sampling_params.custom_params, _prompt_of(scheduler, request, request.origin_input_ids)
-        own, loaded = request.cached_tokens_device + request.cached_tokens_host, request.cached_tokens_storage
+        params = request.sampling_params.custom_params
+        prompt = _prompt_of(scheduler, request, request.origin_input_ids)
+        engine_tokens = request.cached_tokens_device + request.cached_tokens_host
+        loaded_tokens = request.cached_tokens_storage
+
         hint = hint_in(params, "custom_params", log)
-        self._reporter.send(StartedRequest(prompt, own, loaded, marks_warm_up(params), hint.label if hint else ""))
+        label = hint.label if hint else ""
+        self._reporter.send(StartedRequest(prompt, engine_tokens, loaded_tokens, marks_warm_up(params), label))
         if hint is not None:
             self._hinted.append((request, FinishedRequest(prompt, hint)))
 
     def _report_load(self, scheduler: Any, batch: Any, running_tokens: int) -> None:
         total = (scheduler.total_prefill_uncached_tokens, scheduler.total_prefill_busy_us)
         tokens, busy_us = (now - before for now, before in zip(total, self._prefilled, strict=True))
-        self._prefilled, self._report_at = total, time.monotonic() + LOAD_INTERVAL_S
+        self._prefilled = total
+        self._report_at = time.monotonic() + LOAD_INTERVAL_S
+
         queue_tokens = scheduler.load_inquirer.get_num_waiting_uncached_tokens() + running_tokens
-        running = {*map(id, scheduler.running_batch.reqs), *map(id, batch.reqs)} if batch is not None else ()
-        now, page_tokens = time.monotonic(), scheduler.page_size
-        self._waiting_since = {one.rid: self._waiting_since.get(one.rid, now) for one in scheduler.waiting_queue}
+        running: set[int] = set()
+        if batch is not None:
+            running = {*map(id, scheduler.running_batch.reqs), *map(id, batch.reqs)}
+
+        now = time.monotonic()
+        page_tokens = scheduler.page_size
+        self._waiting_since = {
+            request.rid: self._waiting_since.get(request.rid, now) for request in scheduler.waiting_queue
+        }
         report = EngineReport(
             queue_tokens=queue_tokens,
             open_requests=len(scheduler.waiting_queue) + len(running),
@@ -108,16 +128,20 @@ class StepWatcher:
             rank=_data_parallel_rank(),
             tag_header=self._tag_header,
         )
+
         with contextlib.suppress(NotImplementedError, AttributeError, TypeError):  # hybrid caches have no single size
             free = scheduler.token_to_kv_pool_allocator.available_size() + scheduler.tree_cache.evictable_size()
             blocks = {"blocks": scheduler.max_total_num_tokens // page_tokens, "free_blocks": free // page_tokens}
             report = msgspec.structs.replace(report, block_tokens=page_tokens, **blocks)
+
         load = EngineLoad(report, now, _is_bigram(scheduler))
         self._reporter.send(load._replace(prefilled_tokens=tokens, prefilled_s=busy_us / 1e6))
 
     def _report_finished(self, scheduler: Any) -> None:
-        """Hints cover the answer too. SGLang drops some aborted requests without finishing them."""
-        hinted, self._hinted = self._hinted, []
+        """Report the finished requests with hints, which cover the output too. SGLang drops some aborted requests
+        without finishing them, so all count as finished once it is idle."""
+        hinted = self._hinted
+        self._hinted = []
         for request, report in hinted:
             if request.finished() or (self._is_idle and not scheduler.waiting_queue):
                 tokens = [*request.origin_input_ids, *request.output_ids[:-1]]  # the last token has no KV cache
@@ -140,7 +164,7 @@ def _routing_key_header() -> str:
 
 
 def _data_parallel_rank() -> int:
-    """The storage's own configuration has 0 for all replicas of ``--dp-size``."""
+    """This replica's rank. The storage configuration has 0 for all replicas of ``--dp-size``."""
     from sglang.srt.runtime_context import get_parallel
 
     return int(get_parallel().dp_rank or 0)
@@ -158,6 +182,7 @@ def watch(watcher: StepWatcher) -> None:
     """Activate `watcher` for as long as it lives, if this process has a scheduler."""
     if _MODULE not in sys.modules:
         return
+
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
     hooks = {
@@ -167,7 +192,8 @@ def watch(watcher: StepWatcher) -> None:
     }
     try:
         for name in hooks.keys() - _hooked:
-            pkgutil.resolve_name(target := f"{_MODULE}.Scheduler.{name}")
+            target = f"{_MODULE}.Scheduler.{name}"
+            pkgutil.resolve_name(target)
             HookRegistry.register(target, *hooks[name])
             _hooked.add(name)
         HookRegistry.apply_hooks()

@@ -1,10 +1,10 @@
-"""What SGLang sees: its storage backend, one in each of its processes.
+"""The storage backend that SGLang creates in each of its processes.
 
 The methods convert their arguments and pass them on to `pool_storage` and `spaces`. Only `__init__` raises, for a wrong
 setting.
 
-A model may have more pools than the one with its keys and values (an indexer, a draft model, the states of a hybrid
-model). SGLang uses the "v2" methods for these. Each pool has a namespace of its own, and a prefix can be used as far as
+A model may have more pools than its KV pool (an indexer, a draft model, the states of a hybrid model).
+SGLang uses the "v2" methods for these. Each pool has a namespace of its own, and a prefix can be used as far as
 all pools have it.
 
 Written for the interface of SGLang 0.5.23 and 1.0.1 (``sglang/srt/mem_cache/hicache_storage.py``).
@@ -57,6 +57,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         del kwargs  # SGLang's factory passes none
         self._config = storage_config
         self._settings = identity.settings(storage_config.extra_config or {})
+
         self._link = AgentLink(connect_to(self._settings.get("socket")), log=log)
         self._backend = Backend(
             self._link, self._settings.get("deadline_s"), lambda: self._spaces.weights, lambda: self._steps.is_active
@@ -64,45 +65,46 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         self._pools: dict[str, PoolStorage] = {}
         pages: Any = None
         self._no_pool = PoolStorage(self._backend, pages, lambda: None)
-        """It has no namespace, so every call is a miss."""
+        """Stands in for a pool that is not shared. It has no namespace, so every call is a miss."""
         self._is_off = False
-        """After `close`, and if one of the pools cannot be shared."""
+        """True after `close`, and if one of the pools cannot be shared."""
+
         self._spaces = PoolSpaces(self._find_model, self._settings.get("tenant", ""))
         if call_after_updates(self._spaces.weights_changed) and "revision" not in self._settings:
-            self._spaces.weights_changed()  # they were replaced before, so the files have others
+            self._spaces.weights_changed()  # an earlier update left the model's files outdated
+
         is_first = storage_config.tp_rank == storage_config.pp_rank == storage_config.attn_cp_rank == 0
         if is_first:
             warn_if_untested("SGLang", __version__, log)
+
         serving = Serving(_served_name, self._settings.get("engine_url", ""), storage_config.pp_size)
-        self._reporter = Reporter(
-            self._link, lambda: {} if self._is_off else dict(self._pools), serving if is_first else None
-        )
+        self._reporter = Reporter(self._link, self._shared_pools, serving if is_first else None)
         self._steps = steps.StepWatcher(self._reporter)
         steps.watch(self._steps)
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
-        """The pool for all methods but the "v2" ones."""
+        """Register the pool for all methods but the "v2" ones."""
         super().register_mem_pool_host(mem_pool_host)
         self._add(KV, mem_pool_host)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
-        """One of several pools."""
+        """Register one of the pools for the "v2" methods."""
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
         if str(host_pool_name) != KV:
             self._add(str(host_pool_name), host_pool)
 
-    # --- the pool of keys and values -------------------------------------------------------------------------------
+    # --- the KV pool -----------------------------------------------------------------------------------------------
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
-        """How many of these pages, from the front, can be loaded in time, and faster than they are prefilled."""
-        found = self._pool(KV).count_available(keys)
-        return max(self._usable_lengths(keys[:found], ()), default=0)
+        """How many leading pages can be loaded in time, and faster than they are prefilled."""
+        available = self._pool(KV).count_available(keys)
+        return max(self._usable_lengths(keys[:available], ()), default=0)
 
     def exists(self, key: str) -> bool:
         """Whether this page can be loaded in time."""
         return self.batch_exists([key]) == 1
 
     def batch_get_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
-        """Copy pages into the pool. Returns for each whether it is there."""
+        """Copy pages into the pool. Returns for each whether it was loaded."""
         return self._pool(KV).load(keys, host_indices)
 
     def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
@@ -115,7 +117,9 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
     def batch_get(self, keys: list[str], target_locations: Any = None, target_sizes: Any = None) -> list[Any]:
         """Copy pages into tensors of their size. Returns None for each page that is not there."""
-        return self._pool(KV).load_flat(keys, [None] * len(keys) if target_locations is None else target_locations)
+        if target_locations is None:
+            target_locations = [None] * len(keys)
+        return self._pool(KV).load_flat(keys, target_locations)
 
     def get(self, key: str, target_location: Any = None, target_sizes: Any = None) -> torch.Tensor | None:
         """Copy a page into a tensor of its size, or a new one. Returns None if it is not there."""
@@ -141,9 +145,10 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
         The result has all such lengths, since another rank may not have the longest one.
         """
-        found = self._pool(KV).count_available(keys)
-        usable = self._usable_lengths(keys[:found], pool_transfers or ())
-        return interface.PoolTransferResult(max(usable, default=0), {KV: found} if found else {}, usable)
+        available = self._pool(KV).count_available(keys)
+        usable = self._usable_lengths(keys[:available], pool_transfers or ())
+        pages_by_pool = {KV: available} if available else {}
+        return interface.PoolTransferResult(max(usable, default=0), pages_by_pool, usable)
 
     def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         """As `batch_get_v1`, for several pools."""
@@ -156,8 +161,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
     # --- the rest --------------------------------------------------------------------------------------------------
     def clear(self) -> None:
-        """Find nothing that was stored before, also after a restart. Nothing is deleted: SGLang's clients may ask for
-        this. The agents evict the pages when they need the room."""
+        """Hide all pages stored so far, also after a restart. Nothing is deleted, since SGLang's clients may request a
+        clear. The agents evict the pages when they need the space."""
         self._spaces.clear()
 
     def get_stats(self) -> Any:
@@ -176,7 +181,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
     def close(self) -> None:
         """Disconnect from the agent. From now on every call is a miss. Stored pages stay."""
-        self._is_off, self._steps.is_active = True, False
+        self._is_off = True
+        self._steps.is_active = False
         self._link.close()
         self._reporter.close()
 
@@ -202,6 +208,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
                 log.warning("kvmesh does not share this engine's KV cache: %s", error)
             self._is_off = True  # the other pools are of no use without this one
             return
+
         if name == KV and pages.page_tokens < _PAGE_TOKENS_GOOD:
             log.warning(
                 "SGLang's pages have %d tokens, and each page is an entry in the cluster index: start SGLang with "
@@ -210,7 +217,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
             )
 
         def make(model: identity.ServedModel) -> Namespace:
-            tenant, key_tokens = self._settings.get("tenant", ""), self._key_tokens()
+            tenant = self._settings.get("tenant", "")
+            key_tokens = self._key_tokens()
             return identity.space_of(
                 self._config, __version__, pages, name, model, tenant=tenant, key_tokens=key_tokens
             )
@@ -219,12 +227,15 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         if pages.kind == "MambaPoolHost":
             self._pools[name].window = AttentionWindow(1)  # known before any lookup, unlike a sliding window
 
+    def _shared_pools(self) -> dict[str, PoolStorage]:
+        return {} if self._is_off else dict(self._pools)
+
     def _pool(self, name: str) -> PoolStorage:
         return self._no_pool if self._is_off else self._pools.get(name, self._no_pool)
 
     def _usable_lengths(self, keys: Sequence[str], transfers: Iterable[Any]) -> list[int]:
         """The lengths of a prefix that all pools have, up to the one that saves most time. `keys`: the pages that the
-        pool of keys and values has. SGLang takes the shortest result of all ranks."""
+        KV pool has. SGLang takes the shortest result of all ranks."""
         pools = [(self._pool(KV), AttentionWindow())]
         for transfer in transfers:
             pool = self._pool(str(transfer.name))
@@ -237,19 +248,27 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
                 pools.append((pool, AttentionWindow(reach)))
             else:
                 return []
+
         if not keys:
             return []
+        return self._lengths_worth_loading(keys, pools)
 
+    def _lengths_worth_loading(
+        self, keys: Sequence[str], pools: Sequence[tuple[PoolStorage, AttentionWindow]]
+    ) -> list[int]:
+        """The prefix lengths whose windows can be fetched, up to the one that saves most time against prefill."""
         prefill = self._reporter.rate.break_even if self._backend.deadline_s is None else None
         times = [(window, pool.fetch_times(keys)) for pool, window in pools if prefill or window.reach]
-        costs_s = [self._config.pp_size * one for one in prefix_costs_s(times, len(keys), self._key_tokens())]
+        costs_s = [self._config.pp_size * cost_s for cost_s in prefix_costs_s(times, len(keys), self._key_tokens())]
 
         available = [length for length, cost_s in enumerate(costs_s, 1) if cost_s < math.inf]
-        best = chunks_worth_loading(costs_s, self._key_tokens(), prefill, math.inf) if prefill else len(keys)
+        best = len(keys)
+        if prefill:
+            best = chunks_worth_loading(costs_s, self._key_tokens(), prefill, math.inf)
         return [length for length in available if length <= best]
 
     def _key_tokens(self) -> int:
-        """All pools have the keys of the pool of keys and values, whatever their own page size."""
+        """The tokens that one page name stands for. All pools use the KV pool's names, whatever their own page size."""
         return self._pools[KV].pages.page_tokens if KV in self._pools else 0
 
     def _each(
@@ -257,9 +276,11 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
     ) -> dict[str, list[bool]]:
         results = {}
         for transfer in transfers:
-            keys, indices = transfer.keys or [], transfer.host_indices
-            moved = move(self._pool(str(transfer.name)), keys, indices) if indices is not None else [False] * len(keys)
-            results[transfer.name] = moved
+            keys = transfer.keys or []
+            if transfer.host_indices is None:
+                results[transfer.name] = [False] * len(keys)
+            else:
+                results[transfer.name] = move(self._pool(str(transfer.name)), keys, transfer.host_indices)
         return results
 
 

@@ -1,10 +1,10 @@
-"""Notices that the weights of a running SGLang engine are replaced, of which storage backends are not told.
+"""Detects weight updates in a running SGLang engine, which does not report them to storage backends.
 
 SGLang lets plug-ins hook any of its functions (``sglang/srt/plugins``). These are hooked:
 
-- The last function of each way to replace weights. Most ways have just emptied the cache. So pages saved before belong
+- The last function of each way to replace weights. Most ways have just flushed the cache. So pages saved before belong
   to the old weights, and pages saved later to the new ones.
-- The function that empties the cache. If weights are written without SGLang (RDMA), the cache may be emptied later.
+- The function that flushes the cache. If weights are written without SGLang (RDMA), the cache may be flushed later.
   Until then pages of the old weights are still saved.
 """
 
@@ -39,10 +39,12 @@ class _Updates:
             self.emptied()
 
     def emptied(self, *_: Any, **__: Any) -> None:
-        if self.seen:
-            for reference in self.listeners:
-                if (listener := reference()) is not None:
-                    listener()
+        if not self.seen:
+            return
+        for reference in self.listeners:
+            listener = reference()
+            if listener is not None:
+                listener()
 
 
 _updates = _Updates()
@@ -57,6 +59,7 @@ def call_after_updates(listener: Callable[[], None]) -> bool:
     if not _updates.hooked:
         _updates.hooked = True
         _add_hooks()
+
     _updates.listeners = [known for known in _updates.listeners if known() is not None]
     _updates.listeners.append(weakref.WeakMethod(listener))
     return _updates.seen
