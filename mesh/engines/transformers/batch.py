@@ -8,8 +8,8 @@ A cache has *columns*, the same number for all rows. `generate` pads on the left
 
 Positions count from a row's first real token. So a row has the same chunks as its prompt alone, in other columns. A
 forward pass computes the same columns of all rows, so it can skip only columns that *every* row can fill from the left.
-One unknown prompt thus makes the chunks of all others useless. If that costs much, the prompts are first computed one
-by one (`plan_separate_prefills`), each from where its chunks end. A beginning that several share is computed once.
+One uncached prompt thus makes the chunks of all others useless. If that costs much, the prompts are first prefilled one
+by one (`plan_separate_prefills`), each from where its chunks end. A shared prefix is prefilled once.
 
 Pure arithmetic: this module uses neither the mesh nor a model.
 """
@@ -24,7 +24,7 @@ import torch
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Row:
-    """One prompt: `padding` columns without meaning, and then its `tokens`, ``[tokens]`` on the CPU."""
+    """One prompt: `padding` masked columns, and then its `tokens`, ``[tokens]`` on the CPU."""
 
     padding: int
     tokens: torch.Tensor
@@ -33,15 +33,17 @@ class Row:
 def rows_of(input_ids: torch.Tensor, attention_mask: torch.Tensor | None) -> list[Row]:
     """The prompts in `input_ids`, ``[rows, columns]``. The mask, of the same shape, is 0 in the padding, then 1."""
     tokens = input_ids.cpu()
-    paddings = [0] * len(tokens) if attention_mask is None else (attention_mask == 0).sum(dim=1).tolist()
+    if attention_mask is None:
+        return [Row(0, row) for row in tokens]
+
+    paddings = (attention_mask == 0).sum(dim=1).tolist()
     return [Row(padding, row[padding:]) for padding, row in zip(paddings, tokens, strict=True)]
 
 
 def common_columns(rows: Sequence[Row], held_tokens: Sequence[int]) -> int:
-    """How many columns, from the left, every row can fill, if row `i` has the keys of its first `held_tokens[i]`
-    tokens.
+    """How many leading columns every row can fill, if row `i` has the KV cache of its first `held_tokens[i]` tokens.
 
-    0 if that would be only padding.
+    0 if these columns would be only padding.
     """
     columns = min(row.padding + held for row, held in zip(rows, held_tokens, strict=True))
     return columns if columns > min(row.padding for row in rows) else 0
@@ -64,10 +66,10 @@ class PromptPart:
 def plan_separate_prefills(
     rows: Sequence[Row], chains: Sequence[Sequence[bytes]], keys: Set[bytes], columns: int, chunk_tokens: int
 ) -> list[PromptPart]:
-    """What to compute, in this order, to fill the first `columns` columns if the chunks `keys` are available.
+    """What to prefill, in this order, to fill the first `columns` columns if the chunks `keys` are available.
 
     The rows after a part can use the chunks that it completes. The longest prompt comes first, since it completes most
-    of the shared beginnings.
+    of the shared prefixes.
     """
     known = set(keys)
     parts = []
@@ -81,16 +83,19 @@ def plan_separate_prefills(
 
 
 def prefix_length(chain: Sequence[bytes], keys: Set[bytes]) -> int:
-    """How many chunks from the front of `chain` are in `keys`."""
+    """How many leading chunks of `chain` are in `keys`."""
     return next((index for index, key in enumerate(chain) if key not in keys), len(chain))
 
 
 def without_filling(tokens: torch.Tensor, pad_token_id: int | None) -> torch.Tensor:
-    """`tokens`, ``[tokens]``, without the padding that `generate` adds to a row whose answer has ended before others.
+    """`tokens`, ``[tokens]``, without the padding that `generate` adds to a row whose output ends before the others'.
 
-    If the end token is the pad token, too, one of them stays.
+    If the EOS token is the pad token, too, one of them stays.
     """
     if pad_token_id is None:
         return tokens
-    others = (tokens != pad_token_id).nonzero()
-    return tokens[: int(others[-1]) + 2] if len(others) else tokens[:1]
+
+    real_columns = (tokens != pad_token_id).nonzero()
+    if not len(real_columns):
+        return tokens[:1]
+    return tokens[: int(real_columns[-1]) + 2]

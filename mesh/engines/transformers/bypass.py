@@ -22,15 +22,15 @@ _FREE = frozenset(
         # arguments of generate()
         "attention_mask", "generation_config", "logits_processor", "stopping_criteria", "prefix_allowed_tokens_fn",
         "streamer", "tokenizer", "trust_remote_code",
-        # how long the answer is
+        # the output's length
         "max_length", "max_new_tokens", "min_length", "min_new_tokens", "max_time", "stop_strings",
-        # how its tokens are chosen
+        # sampling
         "do_sample", "temperature", "top_k", "top_p", "min_p", "top_h", "typical_p", "epsilon_cutoff", "eta_cutoff",
         "repetition_penalty", "encoder_repetition_penalty", "no_repeat_ngram_size", "encoder_no_repeat_ngram_size",
         "bad_words_ids", "renormalize_logits", "forced_bos_token_id", "forced_eos_token_id", "remove_invalid_values",
         "exponential_decay_length_penalty", "suppress_tokens", "begin_suppress_tokens", "sequence_bias",
         "watermarking_config", "pad_token_id", "bos_token_id", "eos_token_id",
-        # what is returned of them
+        # what is returned
         "return_dict_in_generate", "output_scores", "output_logits",
         # what only beams, assistants, other caches and encoder-decoders use
         "early_stopping", "length_penalty", "num_assistant_tokens", "num_assistant_tokens_schedule",
@@ -58,6 +58,7 @@ def bypass_reason(model: Any, input_ids: Any, kwargs: Mapping[str, Any]) -> str 
         return "the prompt is empty"
     if torch.is_autocast_enabled(model.device.type):
         return "autocast is on, so the KV cache's dtype may differ from the model's"
+
     for name in sorted(_options() | set(kwargs)):
         if reason := _option_reason(name, effective(model, kwargs, name)):
             return reason
@@ -66,8 +67,14 @@ def bypass_reason(model: Any, input_ids: Any, kwargs: Mapping[str, Any]) -> str 
 
 def _option_reason(name: str, value: Any) -> str | None:
     """Why a call with this value of the option `name` cannot use the mesh."""
-    if value is None or name in _FREE or (value == _ONE_VALUE[name] if name in _ONE_VALUE else value is False):
+    if value is None or name in _FREE:
         return None
+    if name in _ONE_VALUE:
+        if value == _ONE_VALUE[name]:
+            return None
+    elif value is False:
+        return None
+
     if name in _EVERY_POSITION:
         return f"{name} needs all positions of the prompt, so it takes a full prefill"
     if name not in _options():
@@ -85,18 +92,22 @@ def effective(model: Any, kwargs: Mapping[str, Any], name: str) -> Any:
 
 
 def pad_token_id(model: Any, kwargs: Mapping[str, Any]) -> int | None:
-    """The token that generate() pads finished rows with: the pad token, else the first end token, else None."""
-    pad, end = (effective(model, kwargs, name) for name in ("pad_token_id", "eos_token_id"))
-    first = pad if pad is not None else end[0] if isinstance(end, (list, tuple)) else end
-    return None if first is None else int(first)
+    """The token that generate() pads finished rows with: the pad token, else the first EOS token, else None."""
+    token = effective(model, kwargs, "pad_token_id")
+    if token is None:
+        eos = effective(model, kwargs, "eos_token_id")
+        token = eos[0] if isinstance(eos, (list, tuple)) else eos
+    return None if token is None else int(token)
 
 
 def _padding_reason(model: Any, input_ids: torch.Tensor, kwargs: Mapping[str, Any]) -> str | None:
     mask = kwargs.get("attention_mask")
     if mask is not None:
         return _mask_reason(model, input_ids, mask)
-    # Without a mask, generate() treats pad tokens as padding, unless the pad token is the end token, too.
-    pad, eos = (effective(model, kwargs, name) for name in ("pad_token_id", "eos_token_id"))
+
+    # Without a mask, generate() treats pad tokens as padding, unless the pad token is the EOS token, too.
+    pad = effective(model, kwargs, "pad_token_id")
+    eos = effective(model, kwargs, "eos_token_id")
     ends = set(eos) if isinstance(eos, (list, tuple)) else {eos}
     if pad is not None and pad not in ends and bool((input_ids == pad).any()):
         return "the prompt has pad tokens and no attention mask"
@@ -109,6 +120,7 @@ def _mask_reason(model: Any, input_ids: torch.Tensor, mask: Any) -> str | None:
         return "the attention mask and input_ids differ in shape"
     if bool((mask == 1).all()):
         return None
+
     if bool(((mask != 0) & (mask != 1)).any()):
         return "the attention mask has values other than 0 and 1"
     if not bool(mask.any(dim=1).all()):
@@ -124,7 +136,7 @@ def _mask_reason(model: Any, input_ids: torch.Tensor, mask: Any) -> str | None:
 
 @cache
 def _options() -> frozenset[str]:
-    """The parameters of generate() that are no inputs of the model."""
+    """The parameters of generate() that are not inputs of the model."""
     settings = vars(GenerationConfig())  # type: ignore[no-untyped-call]
     arguments = inspect.signature(GenerationMixin.generate).parameters.keys() - {"self", "inputs", "kwargs"}
     return frozenset(name for name in settings if name[0] != "_") | arguments

@@ -1,10 +1,10 @@
 """Copies chunks between the mesh and a cache of transformers, into and out of the columns where a batch has them.
 
 Each chunk is requested, copied out of the arena, computed and stored once, even if several rows have it: equal prompts,
-or prompts with the same beginning. The chunks of a batch are those of its prompts alone.
+or prompts with a common prefix. The chunks of a batch are those of its prompts alone.
 
 The columns of padding are masked, so their content does not matter. But 0 times NaN is NaN, so they are filled with 0.
-Runs in the thread that calls `generate`. Errors of the mesh are noted in the result, and never raised.
+Runs in the thread that calls `generate`. Errors of the mesh are recorded in the result, and never raised.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 log = logging.getLogger(__name__)
 
 _SEPARATE_SHARE = 0.5
-"""Prompts are computed one by one if that is at most this share of the work, since each takes a forward pass."""
+"""Prompts are prefilled one by one only if that is at most this share of the work, since each takes a forward pass."""
 
 
 @dataclass(slots=True)
 class LoadResult:
-    """What the mesh gave for a call."""
+    """What one call has loaded from the mesh."""
 
     reused: tuple[int, ...] = ()
-    """For each row, the prompt tokens that the mesh gave and `generate` need not compute."""
+    """For each row, the prompt tokens that were loaded, and that `generate` need not prefill."""
     keys: set[bytes] = field(default_factory=set)
     """The chunks that were found, and so need not be published."""
     tokens_fetched: int = 0
@@ -53,13 +53,13 @@ class LoadResult:
     states: dict[bytes, dict[str, torch.Tensor]] = field(default_factory=dict)
     """The states of recurrent layers that were computed for this call, to be published, by the chunk before them."""
     is_useless: bool = False
-    """The mesh has chunks of some prompts in the batch, and others are new."""
+    """True if some prompts of the batch are cached, but uncached ones prevent their reuse."""
     errors: list[str] = field(default_factory=list)
 
 
 class PrefixLoader:
-    """Fills a cache with the beginning of a batch before `generate`: with chunks of the mesh, and with what is better
-    computed first.
+    """Fills a cache with the prefixes of a batch before `generate`: with chunks from the mesh, and with tokens that are
+    cheaper to prefill prompt by prompt.
 
     `chains`: for each row the keys of the chunks that may be reused.
     `deadline_s`: for all rows together. `prefill_tokens_per_s`, `stall_s`: as for `Mesh.get`. `is_reported`: the rows
@@ -86,15 +86,16 @@ class PrefixLoader:
         self._chains = self._whole_chains = chains
         self._is_reported = is_reported
         self._until = time.monotonic() + deadline_s
-        self._rate, self._stall_s = prefill_tokens_per_s, stall_s or None
+        self._rate = prefill_tokens_per_s
+        self._stall_s = stall_s or None
         self._buffer: torch.Tensor | None = None
         self._columns: defaultdict[bytes, list[tuple[int, int]]] = defaultdict(list)
         """For each chunk the rows that have it, with the column where it begins."""
         self._absent: dict[bytes, str] = {}
-        """The first chunk that each get did not give, and why."""
+        """The first chunk that each get did not return, and why."""
 
     def load(self, link: AgentLink) -> None:
-        """Copy the chunks that the agent behind `link` has, or can have in time."""
+        """Copy the chunks that the agent behind `link` has, or can fetch in time."""
         if not any(self._chains):
             return
         try:
@@ -105,23 +106,27 @@ class PrefixLoader:
             self.loaded.errors.append(str(error))
 
     def fill(self, model: Any, cache: Any) -> int:
-        """Put the beginning of the batch into `cache`, which is empty.
+        """Put the prefixes of the batch into `cache`, which is empty.
 
         Returns how many tokens were computed for that or are left to `generate`, in all rows and with padding.
         """
-        size, keys = self.space.chunk_tokens, self.loaded.keys
+        size = self.space.chunk_tokens
+        keys = self.loaded.keys
         columns = self._rounded(self._plan(keys))
         if not columns:
             return len(self._rows) * self._width
+
         buffer = self._allocated()
         computed = 0
         for part in plan_separate_prefills(self._rows, self._chains, keys, columns, size):
-            row, chain = self._rows[part.row], self._chains[part.row]
+            row = self._rows[part.row]
+            chain = self._chains[part.row]
             prefill_buffer(model, buffer[:, :, part.row, :, row.padding :], row.tokens[: part.stop], part.start)
             for index in range(part.start // size, min(part.stop // size, len(chain))):
                 column = row.padding + index * size
                 self._copy(chain[index], buffer[:, :, part.row, :, column : column + size])
             computed += part.stop - part.start
+
         set_keys_and_values(cache, buffer[..., :columns, :])
         self.loaded.reused = tuple(
             max(min(prefix_length(chain, keys) * size, columns - row.padding), 0)
@@ -130,15 +135,19 @@ class PrefixLoader:
         return computed + len(self._rows) * (self._width - columns)
 
     def report(self, link: AgentLink, load_s: float) -> None:
-        """Tell the agent what each row has reused. Call it before the computed chunks are published."""
+        """Report to the agent what each row has reused. Call it before the computed chunks are published."""
         if self.loaded.errors:
             return
+
         with contextlib.suppress(KVMeshError), link.use() as mesh:
             for row, chain, reused in zip(self._rows, self._whole_chains, self.loaded.reused, strict=True):
                 used = reused // self.space.chunk_tokens
-                reason = self._absent.get(chain[used], "") if used < len(chain) else ""
-                if not reason and used < len(chain) and mesh.lookup(self.space, chain[used : used + 1]).chunks:
-                    chain = chain[:used]  # the mesh has more, and this call could not use it: that is no miss
+                reason = ""
+                if used < len(chain):
+                    reason = self._absent.get(chain[used], "")
+                    if not reason and mesh.lookup(self.space, chain[used : used + 1]).chunks:
+                        chain = chain[:used]  # the mesh has more, which this call could not use: that is not a miss
+
                 mesh.report_request(
                     self.space,
                     [chain],
@@ -155,12 +164,16 @@ class PrefixLoader:
         These are the columns that every row has. There may be more if it pays to compute the missing tokens prompt by
         prompt.
         """
-        size, rows = self.space.chunk_tokens, len(self._rows)
+        size = self.space.chunk_tokens
+        rows = len(self._rows)
         common = common_columns(self._rows, [prefix_length(chain, keys) * size for chain in self._chains])
         most = common_columns(self._rows, [len(chain) * size for chain in self._chains])
+
         parts = plan_separate_prefills(self._rows, self._chains, keys, most, size)
-        separate = sum(part.stop - part.start for part in parts) + rows * (self._width - most)
-        return most if rows > 1 and separate <= _SEPARATE_SHARE * rows * (self._width - common) else common
+        separate_tokens = sum(part.stop - part.start for part in parts) + rows * (self._width - most)
+        if rows > 1 and separate_tokens <= _SEPARATE_SHARE * rows * (self._width - common):
+            return most
+        return common
 
     def _rounded(self, columns: int) -> int:
         """How many of `columns` to fill. With a 16-bit model, `generate` has to compute some more: see `rounding`."""
@@ -170,15 +183,17 @@ class PrefixLoader:
         return columns if columns > min(row.padding for row in self._rows) else 0
 
     def _shorten(self, link: AgentLink) -> None:
-        """Drop chunks that could not be used: an unknown prompt may make the chunks of all others useless."""
+        """Drop chunks that could not be used: an uncached prompt may make the chunks of all others useless."""
         if len(self._rows) == 1:
             return
+
         expected: set[bytes] = set()
         with link.use() as mesh:
             for chain in self._chains:
                 if chain and chain[-1] not in expected:  # a key stands for all chunks before it, too
-                    found = mesh.lookup(self.space, chain, deadline_s=self._left_s, prefill_tokens_per_s=self._rate)
-                    expected.update(chain[: found.chunks])
+                    lookup = mesh.lookup(self.space, chain, deadline_s=self._left_s, prefill_tokens_per_s=self._rate)
+                    expected.update(chain[: lookup.chunks])
+
         columns = self._plan(expected)
         self.loaded.is_useless = bool(expected) and not columns
         self._chains = [
@@ -188,7 +203,7 @@ class PrefixLoader:
 
     @property
     def _left_s(self) -> float:
-        """The time until the deadline. If none is left, an agent still gives the chunks that it has itself."""
+        """The time until the deadline. If none is left, an agent still returns its local chunks."""
         return max(self._until - time.monotonic(), 0.0)
 
     def _get(self, link: AgentLink, chain: Sequence[bytes]) -> None:
@@ -208,7 +223,7 @@ class PrefixLoader:
                 break
 
     def _get_piece(self, link: AgentLink, keys: Sequence[bytes], parent: bytes, *, is_transient: bool) -> bool:
-        """Returns whether all chunks came."""
+        """Copy the chunks of one get. Returns whether all of them arrived."""
         loaded = link.load(
             self.space,
             keys,
@@ -232,7 +247,10 @@ class PrefixLoader:
     def _copy(self, key: bytes, view: torch.Tensor) -> None:
         """Copy a chunk, ``[layers, 2, kv_heads, tokens, head_dim]``, into each row that has it."""
         buffer = self._allocated()
-        source = cuda.copy_to_gpu(view, buffer.device) if buffer.is_cuda and not view.is_cuda else view
+        source = view
+        if buffer.is_cuda and not view.is_cuda:
+            source = cuda.copy_to_gpu(view, buffer.device)
+
         for row, column in self._columns[key]:
             into = buffer[:, :, row, :, column : column + self.space.chunk_tokens]
             if into.data_ptr() != view.data_ptr():  # it is there already in the row where it was computed
@@ -241,14 +259,17 @@ class PrefixLoader:
     def _allocated(self) -> torch.Tensor:
         """The buffer for all chunks, ``[layers, 2, rows, kv_heads, columns, head_dim]``.
 
-        The first call allocates it, and notes the columns of each chunk.
+        The first call allocates it, and records the columns of each chunk.
         """
         if self._buffer is not None:
             return self._buffer
-        size, geometry = self.space.chunk_tokens, self._geometry
+
+        size = self.space.chunk_tokens
+        geometry = self._geometry
         columns = common_columns(self._rows, [len(chain) * size for chain in self._chains])
         shape = (geometry.layers, 2, len(self._rows), geometry.kv_heads, columns, geometry.head_dim)
         self._buffer = buffer = torch.empty(shape, dtype=geometry.dtype, device=geometry.device)
+
         for row_index, (row, chain) in enumerate(zip(self._rows, self._chains, strict=True)):
             buffer[:, :, row_index, :, : row.padding] = 0
             for index, key in enumerate(chain):
@@ -273,31 +294,29 @@ def publish(
     *,
     space_of: Callable[[Namespace], Namespace] = lambda space: space,
 ) -> int:
-    """Store the whole chunks of `rows`, prompts with their answers, that are in `cache` and did not come from the mesh.
+    """Store the whole chunks of `rows`, prompts with their outputs, that are in `cache` and did not come from the mesh.
 
     Returns how many tokens are in chunks that the agent did not have. `began_with`: the model's namespace when the call
-    began. If the weights have changed since then, nothing is published, since nobody knows which weights computed the
+    began. If the weights have changed since then, nothing is published, since it is unknown which weights computed the
     chunks. `space_of` makes the chunks' namespace from that of the model.
     """
     space = space_of(began_with)
-    columns = int(cache.get_seq_length())  # without the last token, which no forward pass has read
-    new: dict[bytes, Callable[[torch.Tensor], None]] = {}
-    for row_index, row in enumerate(rows):
-        for index, key in enumerate(chain_of(space, row.tokens[: columns - row.padding])):
-            if key not in loaded.keys:
-                column = row.padding + index * space.chunk_tokens
-                new.setdefault(key, partial(_copy_chunk, cache, row_index, slice(column, column + space.chunk_tokens)))
+    new = _new_chunks(space, rows, cache, loaded.keys)
     if loaded.errors:
         return 0
+
     try:
         if not (new or loaded.states) or identity.update_if_weights_changed():
             return 0
         if identity.space is not began_with:  # the call of another thread has noticed the change
             return 0
+
         with link.use() as mesh:
             if identity.states is not None and loaded.states:
                 mesh.put(identity.states, loaded.states)
-            return mesh.put(space, new).stored * space.chunk_tokens if new else 0
+            if not new:
+                return 0
+            return mesh.put(space, new).stored * space.chunk_tokens
     except KVMeshError as error:
         loaded.errors.append(str(error))
         return 0
@@ -307,10 +326,24 @@ def publish(
                 mesh.start_pinning(cuda.default_path(identity.geometry.device))
 
 
+def _new_chunks(
+    space: Namespace, rows: Sequence[Row], cache: Any, loaded_keys: Set[bytes]
+) -> dict[bytes, Callable[[torch.Tensor], None]]:
+    """For each whole chunk in `cache` that was not loaded, a function that copies it into the arena."""
+    columns = int(cache.get_seq_length())  # without the last token, which no forward pass has read
+    new: dict[bytes, Callable[[torch.Tensor], None]] = {}
+    for row_index, row in enumerate(rows):
+        for index, key in enumerate(chain_of(space, row.tokens[: columns - row.padding])):
+            if key not in loaded_keys:
+                column = row.padding + index * space.chunk_tokens
+                new.setdefault(key, partial(_copy_chunk, cache, row_index, slice(column, column + space.chunk_tokens)))
+    return new
+
+
 def _copy_chunk(cache: Any, row: int, columns: slice, into: torch.Tensor) -> None:
     """Copy the chunk in these columns of `row` into the arena."""
     parts = [part[row, :, columns] for layer in attention_layers(cache) for part in (layer.keys, layer.values)]
-    if parts[0].is_cuda:  # one copy over the bus takes less than one for each part
+    if parts[0].is_cuda:  # one copy over the bus is faster than one for each part
         cuda.copy_to_chunk(torch.stack(parts).view(into.shape), into)
         return
     for part, target in zip(parts, into.flatten(0, 1), strict=True):

@@ -60,11 +60,12 @@ def new_cache(model: Any) -> Any:
 
     They compute the same, since the mask hides the tokens before the window.
     """
-    # A model that takes images remembers by how much those of its last prompt moved the positions. A cache that has
-    # tokens already would count as that prompt's.
+    # A vision-language model remembers how far the images of its last prompt shifted the positions. It would apply
+    # that shift to any cache that has tokens already.
     for owner in (model, model.base_model):
         if getattr(owner, "rope_deltas", None) is not None:
             owner.rope_deltas = None
+
     cache: Any = DynamicCache(config=model.config)
     cache.layers = [DynamicLayer() if type(layer) is DynamicSlidingWindowLayer else layer for layer in cache.layers]  # type: ignore[no-untyped-call]
     return cache
@@ -104,7 +105,8 @@ def set_keys_and_values(cache: Any, buffer: torch.Tensor) -> None:
     """
     for layer, (keys, values) in zip(attention_layers(cache), buffer, strict=True):
         layer.lazy_initialization(keys, values)
-        layer.keys, layer.values = keys, values
+        layer.keys = keys
+        layer.values = values
 
 
 def cache_in_place(model: Any, buffer: torch.Tensor, columns: torch.Tensor) -> Any:
@@ -124,7 +126,7 @@ def _write_columns(
     layer: Any, whole: torch.Tensor, columns: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, *_: Any, **__: Any
 ) -> tuple[torch.Tensor, torch.Tensor]:
     for into, new in zip(whole, (keys, values), strict=True):
-        into.index_copy_(2, columns, new.to(into.dtype))  # under autocast the pass has another one
+        into.index_copy_(2, columns, new.to(into.dtype))  # under autocast the pass has another dtype
     del layer.update
     layer.keys, layer.values = whole
     return layer.keys, layer.values
@@ -137,14 +139,17 @@ def _generate_cache() -> str:
         raise _unusable("generate() has no cache argument that kvmesh recognizes")
     if "config" not in inspect.signature(DynamicCache).parameters:
         raise _unusable("a DynamicCache cannot be built from a model config")
+
     cache = type("Cache", (), {"layers": [DynamicLayer()]})()  # type: ignore[no-untyped-call]
-    held, new = torch.zeros(1, 2, 1, 1, 2, 1), torch.ones(1, 1, 1, 1)
+    held = torch.zeros(1, 2, 1, 1, 2, 1)
+    new = torch.ones(1, 1, 1, 1)
     try:
         set_keys_and_values(cache, held)
         cache.layers[0].update(new, new)
         columns = [part[0, 0, :, 0].tolist() for part in (cache.layers[0].keys, cache.layers[0].values)]
     except Exception as error:  # noqa: BLE001 - another release may raise anything
         raise _unusable(f"a DynamicLayer does not accept existing KV tensors ({error})") from None
+
     if columns != [[0, 0, 1]] * 2 or held.any():
         raise _unusable("a DynamicLayer does not store its KV tensors in token order")
     return name

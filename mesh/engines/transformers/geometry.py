@@ -36,8 +36,9 @@ from kvmesh.transport.errors import UnsupportedModelError
 _ROPES = frozenset({"default", "linear", "llama3", "yarn", "proportional"})
 """The rope types whose angles depend only on the position. With others they depend on the length of the whole
 prompt."""
-_BEGINNING, _ENDS = (0, 1, 1, 0, 1, 0, 0, 1), ((1, 1, 0, 1, 0, 0, 0, 1), (0, 0, 1, 0, 1, 1, 1, 0))
-"""Two prompts with the same beginning. Every vocabulary has these tokens."""
+_PREFIX = (0, 1, 1, 0, 1, 0, 0, 1)
+_ENDS = ((1, 1, 0, 1, 0, 0, 0, 1), (0, 0, 1, 0, 1, 1, 1, 0))
+"""With `_PREFIX`, these make two test prompts. Every vocabulary has their tokens."""
 _ROUNDING = 0.01
 """Keys that should be equal may differ by this share of their norm. Without a causal mask they differed by 4 % and
 more, without the stored state by 7 %."""
@@ -70,7 +71,7 @@ def inspect_model(model: Any) -> CacheGeometry:
 
 @contextmanager
 def _eval_mode(model: Any) -> Iterator[None]:
-    """Switch dropout off: with it, no two runs are equal."""
+    """Disable dropout: with it, no two runs are equal."""
     was_training = [(module, module.training) for module in model.modules()]
     model.eval()
     try:
@@ -83,6 +84,16 @@ def _eval_mode(model: Any) -> Iterator[None]:
 
 
 def _inspect(model: Any) -> CacheGeometry:
+    geometry = _geometry_of(model, _one_token_cache(model))
+    if _looks_ahead(model, geometry):
+        raise _refused(model, "its attention is not causal: a token's KV cache depends on later tokens")
+    if geometry.states and not _continues(model):
+        raise _refused(model, "its recurrent layers cannot resume from a cached state")
+    return geometry
+
+
+def _one_token_cache(model: Any) -> Any:
+    """A cache after a forward pass over one token. Raises `UnsupportedModelError` for unsupported layer types."""
     cache = new_cache(model)
     _check_layers(model, cache)
     try:
@@ -90,9 +101,15 @@ def _inspect(model: Any) -> CacheGeometry:
     except ValueError as error:
         raise _refused(model, f"it does not accept a plain DynamicCache ({error})") from error
     _check_layers(model, cache)
+    return cache
+
+
+def _geometry_of(model: Any, cache: Any) -> CacheGeometry:
+    """The geometry of a cache of one token. Raises `UnsupportedModelError` unless all its layers are alike."""
     layers = attention_layers(cache)
     if not all(layer.is_initialized for layer in layers):
         raise _refused(model, "some of its layers have no KV cache of their own")
+
     parts = [part for layer in layers for part in (layer.keys, layer.values)]
     shapes, dtypes, devices = ({getattr(part, name) for part in parts} for name in ("shape", "dtype", "device"))
     if len(shapes) != 1 or len(dtypes) != 1:
@@ -100,19 +117,16 @@ def _inspect(model: Any) -> CacheGeometry:
         raise _refused(model, f"its K and V tensors differ in shape or dtype: {', '.join(forms)}")
     if len(devices) != 1:
         raise _refused(model, f"its layers are on several devices: {', '.join(sorted(map(str, devices)))}")
+
     shape = shapes.pop()
     if len(shape) != 4 or shape[0] != 1 or shape[2] != 1:
         raise _refused(model, f"one token produced a K tensor of shape {list(shape)}, not [1, kv_heads, 1, head_dim]")
+
     states = {
         name: TensorSpec(str(state.dtype).removeprefix("torch."), tuple(state.shape))
         for name, state in states_of(cache).items()
     }
-    geometry = CacheGeometry(len(layers), shape[1], shape[3], dtypes.pop(), devices.pop(), states)
-    if _looks_ahead(model, geometry):
-        raise _refused(model, "its attention is not causal: a token's KV cache depends on later tokens")
-    if states and not _continues(model):
-        raise _refused(model, "its recurrent layers cannot resume from a cached state")
-    return geometry
+    return CacheGeometry(len(layers), shape[1], shape[3], dtypes.pop(), devices.pop(), states)
 
 
 def _refused(model: Any, reason: str) -> UnsupportedModelError:
@@ -136,8 +150,11 @@ def _unsupported_reason(model: Any) -> str | None:
         return "a LoRA or other PEFT adapter is loaded and can be switched: merge it first (merge_and_unload)"
     if (getattr(model, "_tp_size", None) or 1) > 1:
         return "it uses tensor parallelism: each rank holds different heads"
-    if ropes := sorted(_ropes(config) - _ROPES):
+
+    ropes = sorted(_ropes(config) - _ROPES)
+    if ropes:
         return f"with its RoPE type {ropes[0]!r}, a token's KV cache may depend on the prompt length"
+
     implementation = getattr(model.generation_config, "cache_implementation", None)
     if implementation and implementation != CACHE_OF_OLD_FILES:
         return f"its generation config requests the cache {implementation!r}: only the dynamic cache can be shared"
@@ -154,35 +171,40 @@ def _ropes(config: Any) -> set[str]:
 
 
 def _looks_ahead(model: Any, geometry: CacheGeometry) -> bool:
-    """Whether the keys and values of a prompt's beginning depend on later tokens."""
-    tokens = len(_BEGINNING)
+    """Whether the keys and values of a prompt's prefix depend on later tokens."""
+    tokens = len(_PREFIX)
     shape = (2, geometry.layers, 2, geometry.kv_heads, 2 * tokens, geometry.head_dim)
     computed = torch.empty(shape, dtype=geometry.dtype, device=geometry.device)
     for buffer, end in zip(computed, _ENDS, strict=True):
-        prefill_buffer(model, buffer, torch.tensor(_BEGINNING + end), 0)
-    one, other = computed[..., :tokens, :].float()
-    return bool((one - other).norm() > _ROUNDING * one.norm())
+        prefill_buffer(model, buffer, torch.tensor(_PREFIX + end), 0)
+
+    first, second = computed[..., :tokens, :].float()
+    return bool((first - second).norm() > _ROUNDING * first.norm())
 
 
 def _continues(model: Any) -> bool:
     """Whether recurrent layers continue from a stored state. Some ignore it when they compute several tokens at
     once."""
-    tokens = torch.tensor([_BEGINNING + _ENDS[0]])
+    tokens = torch.tensor([_PREFIX + _ENDS[0]])
     count = tokens.shape[1] - 2
-    whole, first, second = new_cache(model), new_cache(model), new_cache(model)
+    whole = new_cache(model)
+    prefix = new_cache(model)
+    resumed = new_cache(model)
     forward_pass(model, whole, tokens)
-    forward_pass(model, first, tokens[:, :count])
-    set_keys_and_values(
-        second, torch.stack([torch.stack((layer.keys, layer.values)) for layer in attention_layers(first)])
-    )
-    restore_states(second, states_of(first), count)
-    forward_pass(model, second, tokens[:, count:])
-    pairs = zip(_first_state(whole), _first_state(second), strict=True)
-    return all((one - other).norm() <= _ROUNDING * one.norm() for one, other in pairs)
+    forward_pass(model, prefix, tokens[:, :count])
+
+    prefix_kv = torch.stack([torch.stack((layer.keys, layer.values)) for layer in attention_layers(prefix)])
+    set_keys_and_values(resumed, prefix_kv)
+    restore_states(resumed, states_of(prefix), count)
+    forward_pass(model, resumed, tokens[:, count:])
+
+    pairs = zip(_first_state(whole), _first_state(resumed), strict=True)
+    return all((expected - actual).norm() <= _ROUNDING * expected.norm() for expected, actual in pairs)
 
 
 def _first_state(cache: Any) -> list[torch.Tensor]:
-    """The first state, and the first keys after it. Later layers add up more rounding errors."""
+    """The first recurrent layer's state, and the K tensor of the next attention layer. Later layers accumulate more
+    rounding error."""
     states = states_of(cache)
     index = next(iter(states)).split()[0]
     after: list[Any] = [layer for layer in cache.layers[int(index) :] if type(layer) is DynamicLayer]

@@ -10,7 +10,7 @@ All that changes the cache must change the namespace. So only known things are s
 - *Configuration and settings* always count, also beside a `revision`.
 
 The attention implementation (eager, sdpa, flash) and the kernels that transformers loads are *not* part of the
-namespace. They change only the rounding, as the processor does. An exception are models that cap the attention's logits
+namespace. They change only the rounding, as the hardware does. An exception are models that cap the attention's logits
 (Gemma 2), since sdpa leaves that out. Runs in the caller's thread.
 """
 
@@ -35,7 +35,7 @@ from kvmesh.transport.errors import UnsupportedModelError
 log = logging.getLogger("kvmesh.engines.transformers")
 
 _NO_SETTINGS = ("_", "training", "gradient_checkpointing")
-"""The prefixes of a module's numbers that do not change what it computes in evaluation mode."""
+"""The name prefixes of a module's numeric attributes that do not affect its output in evaluation mode."""
 _SUM_WORDS = 1024
 """The width of the table whose rows and columns `_sums` adds up."""
 
@@ -64,8 +64,10 @@ class ModelIdentity:
     def unsupported_reason(self) -> str | None:
         """Why the model's cache cannot be shared in its present state; None if it can. This does not read the
         weights."""
-        if reason := unknown_part(self._model, named=self._revision is not None):
+        reason = unknown_part(self._model, named=self._revision is not None)
+        if reason:
             return reason
+
         form = form_of(self._model)
         if form != self._form:
             if self._revision is not None:
@@ -102,6 +104,7 @@ class ModelIdentity:
             revision = fingerprint(self._model)
         else:
             revision = f"{self._revision}-{settings_fingerprint(self._model)}"
+
         geometry = self.geometry
         self.space = Namespace(
             model=self._name,
@@ -113,7 +116,11 @@ class ModelIdentity:
             chunk_tokens=self._chunk_tokens,
             tenant=self._tenant,
         )
-        self.states = replace(self.space, layout="torch states", tensors=geometry.states) if geometry.states else None
+
+        if geometry.states:
+            self.states = replace(self.space, layout="torch states", tensors=geometry.states)
+        else:
+            self.states = None
 
 
 def default_name(model: Any) -> str:
@@ -131,7 +138,9 @@ def form_of(model: Any) -> Any:
 def _config_text(model: Any) -> str:
     config = model.config.get_text_config(decoder=True)
     content = config_content(model.config.to_dict())
-    return f"{content} {attention_of(model)}" if getattr(config, "attn_logit_softcapping", None) else content
+    if getattr(config, "attn_logit_softcapping", None):
+        return f"{content} {attention_of(model)}"
+    return content
 
 
 def _modules(model: Any) -> list[tuple[str, type, Any, list[tuple[str, Any]]]]:
@@ -157,6 +166,7 @@ def fingerprint(model: Any) -> str:
     digest.update(_settings_text(model).encode())
     for name, kind, _, _ in _modules(model):
         digest.update(f"{name} {kind.__module__}.{kind.__qualname__}\n".encode())
+
     weights = model.state_dict()
     computed = {name: _rounded(tensor) for name, tensor in model.named_buffers() if name not in weights}
     seen: dict[tuple[Any, ...], str] = {}
@@ -174,7 +184,8 @@ def settings_fingerprint(model: Any) -> str:
     digest = hashlib.blake2b(_settings_text(model).encode(), digest_size=8, person=b"kvmesh-settings")
     for name, module in model.named_modules():
         for buffer in sorted(vars(module)["_non_persistent_buffers_set"]):  # all other buffers are weights
-            if (tensor := getattr(module, buffer)) is not None:
+            tensor = getattr(module, buffer)
+            if tensor is not None:
                 digest.update(f"{name}.{buffer} {_digest(_rounded(tensor).cpu())}\n".encode())
     return digest.hexdigest()
 
@@ -193,13 +204,16 @@ def weights_digest(model: Any) -> tuple[Any, ...]:
     sums = [_sums(tensor) for tensor in tensors if tensor.device.type != "cpu"]  # computed while the others are read
     with ThreadPoolExecutor(torch.get_num_threads()) as threads:
         digests = tuple(threads.map(_digest, (tensor for tensor in tensors if tensor.device.type == "cpu")))
-    return digests, torch.stack([one.to(sums[0].device) for one in sums]).tolist() if sums else []
+
+    if not sums:
+        return digests, []
+    return digests, torch.stack([pair.to(sums[0].device) for pair in sums]).tolist()
 
 
 def _rounded(tensor: torch.Tensor) -> torch.Tensor:
     """Round a buffer that the model computes itself, such as the frequencies of RoPE.
 
-    Another processor may round it differently, which must not count. But a conversion to 16 bits must count.
+    Other hardware may round it differently, which must not count. But a conversion to 16 bits must count.
     """
     if not tensor.is_floating_point():
         return tensor
@@ -227,10 +241,13 @@ def _sums(tensor: torch.Tensor) -> torch.Tensor:
     Each sum is weighted by its index, so that swapped elements are noticed.
     """
     data = _bytes(tensor)
-    data = torch.nn.functional.pad(data, (0, -len(data) % 8)) if len(data) % 8 or data.storage_offset() % 8 else data
+    if len(data) % 8 or data.storage_offset() % 8:
+        data = torch.nn.functional.pad(data, (0, -len(data) % 8))
+
     words = data.view(torch.int64)
     whole = len(words) // _SUM_WORDS * _SUM_WORDS
-    rows, rest = words[:whole].view(whole // _SUM_WORDS, _SUM_WORDS), words[whole:]
+    rows = words[:whole].view(whole // _SUM_WORDS, _SUM_WORDS)
+    rest = words[whole:]
     return torch.stack([_weighted(rows.sum(1)) + _weighted(rest), _weighted(rows.sum(0)) - _weighted(rest)])
 
 

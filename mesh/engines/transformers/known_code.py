@@ -21,7 +21,7 @@ from kvmesh.engines.transformers.compat import ALL_ATTENTION_FUNCTIONS, ALL_MASK
 _KNOWN_CODE = ("torch", "transformers", "kernels")
 """The packages whose code is known, as that of Python itself is."""
 _KNOWN_KERNELS = "`kernels-community/"
-"""The prefix of the kernels that transformers itself puts into a model, if the Hub has them for the processor."""
+"""The prefix of the kernels that transformers itself puts into a model, if the Hub has them for the hardware."""
 _HARMLESS_HOOKS = (
     "transformers.utils.output_capturing",
     "kvmesh.demo.engine",
@@ -41,6 +41,7 @@ def unknown_part(model: Any, *, named: bool) -> str | None:
     """
     if any(map(_may_change, _hooks(torch.nn.modules.module, "_global"))):
         return "a global forward hook may change the KV cache"
+
     for name, module in model.named_modules():
         if module.training:
             return "the model is in training mode, where dropout makes the KV cache random: call model.eval()"
@@ -51,6 +52,7 @@ def unknown_part(model: Any, *, named: bool) -> str | None:
                 f"{name or 'the model'} ({type(module).__name__}) runs code from outside transformers: "
                 "identify it and the weights with revision=..."
             )
+
     attention = attention_of(model)
     if not named and attention and not attention.startswith(_KNOWN_ATTENTION):
         return f"the attention {attention!r} is not from transformers: identify it and the weights with revision=..."
@@ -60,13 +62,14 @@ def unknown_part(model: Any, *, named: bool) -> str | None:
 
 
 def replaced_functions(model: Any) -> list[tuple[str, Any]]:
-    """The functions that the model calls by their name, and behind which there is code of another package.
+    """The functions that the model looks up by name, and that another package has replaced.
 
     Libraries replace attention functions, the rotary embedding or methods of the cache in this way.
     """
     attention = attention_of(model)
     tables = (("attention", ALL_ATTENTION_FUNCTIONS), ("mask", ALL_MASK_ATTENTION_FUNCTIONS))
     chosen = [(f"the {kind} {attention!r}", table.get(attention)) for kind, table in tables]
+
     homes = {type(module).__module__ for module in model.modules()} | _CALLED_MODULES
     called = itertools.chain(chosen, *(_functions(sys.modules[home]) for home in sorted(homes) if home in sys.modules))
     return [(name, function) for name, function in called if function is not None and not _is_known_function(function)]
@@ -94,6 +97,7 @@ def _runs_known_code(module: Any) -> bool:
     kernels = [vars(part)["_kernel_repo"] for part in replaceable if "_kernel_repo" in vars(part)]
     if not all(str(kernel).startswith(_KNOWN_KERNELS) for kernel in kernels):
         return False
+
     replaced = {name for name in attributes if isinstance(getattr(type(module), name, None), FunctionType)}
     if "_kernel_repo" in attributes:
         replaced.discard("forward")
@@ -131,9 +135,9 @@ def _home(function: Callable[..., Any]) -> str:
 
 @cache
 def _is_known_function(function: Callable[..., Any]) -> bool:
-    """Looks behind decorators, too, such as that of `torch.no_grad`."""
+    """Whether a function is from a known package, also inside decorators such as `torch.no_grad`."""
     plain = function.func if isinstance(function, partial) else function
-    homes = {_home(one).partition(".")[0] for one in (plain, inspect.unwrap(plain))}
+    homes = {_home(candidate).partition(".")[0] for candidate in (plain, inspect.unwrap(plain))}
     return all(
         home in (*_KNOWN_CODE, "typing_extensions", "safetensors") or home in sys.stdlib_module_names for home in homes
     )

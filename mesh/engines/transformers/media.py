@@ -1,10 +1,10 @@
-"""Shares what the encoders of images and videos put out, for vision-language models.
+"""Shares the multimodal encoder outputs (images, videos) of vision-language models.
 
 `generate()` takes such outputs in place of the pixels. So a call looks for them in the mesh first, and runs the encoder
-only for what is not there. The name of an output covers all bytes of the encoder's inputs, so it never is that of
+only on a miss. The name of an output hashes all bytes of the encoder's inputs, so it never matches
 another image. The images of one call are one output.
 
-An output is a few tensors, as one file of safetensors in pieces of a fixed size. Runs in the caller's thread."""
+An output is a few tensors, stored as one safetensors file in chunks of a fixed size. Runs in the caller's thread."""
 
 from __future__ import annotations
 
@@ -54,32 +54,39 @@ class EncoderOutputs:
         self._space = replace(space, layout="torch encoder", tensors={"file": TensorSpec("uint8", (PIECE_BYTES,))})
         self._new: dict[bytes, Any] = {}
         self.reused = 0
-        """Those that came from the mesh."""
+        """How many outputs were loaded from the mesh."""
 
     @torch.no_grad()
     def encode(self, kwargs: dict[str, Any]) -> dict[str, Any]:
         """The same arguments, with encoder outputs in place of pixels."""
-        outputs, rest = {}, dict(kwargs)
+        outputs = {}
+        rest = dict(kwargs)
         for modality, inputs in _encoder_inputs(self._model, kwargs):
             name = _name(modality, inputs)
             output = None if name is None else self._load(name)
             if output is None:
                 output = getattr(self._model.base_model, f"get_{modality}_features")(**inputs, return_dict=True)
                 if name is not None:
-                    self._new[name] = copy(output)  # with beams, generate() puts more into its own
+                    self._new[name] = copy(output)  # with beams, generate() expands the original in place
             else:
                 self.reused += 1
+
             outputs[modality] = output
             for argument in inputs:
                 if _is_pixels(argument):
                     del rest[argument]
-        return rest | {_ARGUMENT: outputs} if outputs else rest
+
+        if outputs:
+            rest[_ARGUMENT] = outputs
+        return rest
 
     def publish(self) -> None:
-        """Store the outputs that were computed. This comes after the answer, so it delays no token."""
+        """Store the outputs that were computed. This comes after generation, so it delays no token."""
         for name, output in self._new.items():
-            if (file := _to_file(output)) is None or len(file) > PIECES_MAX * PIECE_BYTES:
+            file = _to_file(output)
+            if file is None or len(file) > PIECES_MAX * PIECE_BYTES:
                 continue
+
             padded = torch.zeros(-(-len(file) // PIECE_BYTES) * PIECE_BYTES, dtype=torch.uint8)
             padded[: len(file)] = torch.frombuffer(file, dtype=torch.uint8)
             pieces = torch.split(padded, PIECE_BYTES)
@@ -134,7 +141,7 @@ def _is_pixels(argument: str) -> bool:
 
 
 def _name(modality: str, inputs: Mapping[str, Any]) -> bytes | None:
-    """A digest of all inputs. None if one is no tensor and no plain value."""
+    """A digest of all inputs. None if one is neither a tensor nor a plain value."""
     digest = blake2b(modality.encode(), digest_size=32, person=b"kvmesh-encoder")
     for name, value in sorted(inputs.items()):
         if isinstance(value, torch.Tensor):
@@ -149,11 +156,12 @@ def _name(modality: str, inputs: Mapping[str, Any]) -> bytes | None:
 
 # --- an output as bytes ----------------------------------------------------------------------------------------------
 def _to_file(output: Any) -> bytearray | None:
-    """An output as a length and a file of safetensors. None if it has more than `EncoderOutput`."""
+    """An output as a length and a safetensors file. None if `EncoderOutput` cannot represent it."""
     from safetensors.torch import save
 
     if getattr(output, "pooler_output", None) is None:
         return None
+
     tensors: dict[str, torch.Tensor] = {}
     for name, value in output.items():
         if name in _UNUSED:
@@ -161,6 +169,7 @@ def _to_file(output: Any) -> bytearray | None:
         if name not in EncoderOutput.__dataclass_fields__:
             return None
         tensors |= _flat(name, value)
+
     file = save(tensors)
     return bytearray(len(file).to_bytes(_LENGTH_BYTES) + file)
 
@@ -180,17 +189,23 @@ def _flat(name: str, value: Any) -> dict[str, torch.Tensor]:
     """The tensors in nested lists, by names such as ``pooler_output.0``."""
     if isinstance(value, torch.Tensor):
         return {name: value.detach().cpu().clone(memory_format=torch.contiguous_format)}
-    return {key: part for number, one in enumerate(value) for key, part in _flat(f"{name}.{number}", one).items()}
+
+    tensors: dict[str, torch.Tensor] = {}
+    for number, item in enumerate(value):
+        tensors |= _flat(f"{name}.{number}", item)
+    return tensors
 
 
 def _nested(tensors: Mapping[str, torch.Tensor]) -> Any:
     """The opposite of `_flat`, for all fields."""
     if "" in tensors:
         return tensors[""]
+
     groups: defaultdict[str, dict[str, torch.Tensor]] = defaultdict(dict)
     for name, tensor in tensors.items():
         first, _, rest = name.partition(".")
         groups[first][rest] = tensor
+
     if next(iter(groups)).isdigit():
         return [_nested(groups[name]) for name in sorted(groups, key=int)]
     return {name: _nested(group) for name, group in groups.items()}

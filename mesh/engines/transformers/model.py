@@ -8,13 +8,13 @@ A call has three steps, all in the caller's thread:
 
 1. *Load.* The longest chain of whole chunks that the mesh has is copied into a new cache, each chunk as it arrives. At
    least one token is left to compute: otherwise generate() would append the whole prompt to the cache again. In a
-   batch, some prompts may be computed before the others, from where their chunks end (see `batch`).
+   batch, some prompts may be prefilled before the others, from where their chunks end (see `batch`).
 2. *Generate.* `model.generate` does what it always does (sampling, stopping, streaming), starting from that cache.
-3. *Publish.* The new whole chunks of the prompt and of the answer are copied from the cache into the arena: the next
+3. *Publish.* The new whole chunks of the prompt and of the output are copied from the cache into the arena: the next
    turn of a chat begins with both. This comes last, so it never delays a token. When `generate` returns, other nodes
    can load them.
 
-No failure of the mesh fails `generate`. It costs at most the deadline, which by default is the time that computing the
+No failure of the mesh fails `generate`. It costs at most the deadline, which by default is the time that prefilling the
 missing tokens would take, and `Generation.mesh_error` describes it. Only an agent that hangs costs one call 5 s more. A
 call that the mesh cannot serve runs without it, and `Generation.bypass_reason` says why.
 """
@@ -60,7 +60,7 @@ log = logging.getLogger("kvmesh.engines.transformers")
 _ASKED_TO = "asked to"
 _NEW_PROMPT = "a prompt of the batch is new, so the others gain too little: all rows are prefilled together"
 _REASONS_MAX = 64
-"""How many reasons are counted separately: some contain a value of the caller."""
+"""How many bypass reasons are counted separately. A bound is needed, since some quote a caller's argument."""
 
 
 class MeshModel:
@@ -95,6 +95,7 @@ class MeshModel:
         """The number of calls that bypassed the mesh, by reason."""
         self._identity = ModelIdentity(model, name=name, revision=revision, tenant=tenant, chunk_tokens=chunk_tokens)
         self._rate = PrefillRate(probe_rate(model), deadline_s=deadline_s)
+
         if mesh is None or isinstance(mesh, (str, os.PathLike)):
             self._link = AgentLink(connect_to(mesh))
             self._owns_mesh = True
@@ -160,29 +161,11 @@ class MeshModel:
         kwargs["stopping_criteria"] = StoppingCriteriaList([clock, *(kwargs.get("stopping_criteria") or ())])
         if reason is not None:
             return self._generate_without_mesh(input_ids, kwargs, clock, start, reason)
+
         rows = rows_of(input_ids, kwargs.get("attention_mask"))
         if near:
-            deadline_s = self._rate.stall_s(len(rows[0].tokens))
-            space, gaps, loaded, tokens_spliced = self._non_prefix.load(rows, near, sibling, deadline_s)
-            load_s = time.perf_counter() - start
-            with filled_by_generate(self.model, gaps) as cache:
-                output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
-            finished = self._finished(rows, _sequences(output), kwargs)
-            published = publish(self._link, self._identity, space, finished, cache, loaded, space_of=spliced)
-            found = _generation(output, rows, loaded, clock, start, load_s=load_s, published=published)
-            return replace(found, tokens_spliced=tokens_spliced)
-        loader = self._load(rows)
-        load_s = time.perf_counter() - start
-        cache = new_cache(self.model)
-        computed = loader.fill(self.model, cache)
-        output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
-        position = len(rows[0].tokens) - computed / 2 if len(rows) == 1 else None
-        self._rate.observe(computed, clock.at - start - load_s, position)
-        loader.report(self._link, load_s)
-        finished = self._finished(rows, _sequences(output), kwargs)
-        published = publish(self._link, self._identity, loader.space, finished, cache, loader.loaded)
-        reason = _NEW_PROMPT if loader.loaded.is_useless and not any(loader.loaded.reused) else None
-        return _generation(output, rows, loader.loaded, clock, start, load_s=load_s, published=published, reason=reason)
+            return self._generate_spliced(input_ids, kwargs, clock, start, rows=rows, near=near, sibling=sibling)
+        return self._generate_with_prefix(input_ids, kwargs, clock, start, rows)
 
     def deadline_s(self, tokens: int) -> float:
         """The time limit for loading `tokens` tokens, in seconds."""
@@ -197,6 +180,52 @@ class MeshModel:
                 return "a hybrid model's recurrent state is shared only for single prompts without padding"
         return reason
 
+    def _generate_with_prefix(
+        self, input_ids: torch.Tensor, kwargs: dict[str, Any], clock: _FirstToken, start: float, rows: Sequence[Row]
+    ) -> Generation:
+        loader = self._load(rows)
+        load_s = time.perf_counter() - start
+
+        cache = new_cache(self.model)
+        computed = loader.fill(self.model, cache)
+        output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
+
+        position = len(rows[0].tokens) - computed / 2 if len(rows) == 1 else None
+        self._rate.observe(computed, clock.at - start - load_s, position)
+        loader.report(self._link, load_s)
+
+        finished = self._finished(rows, _sequences(output), kwargs)
+        published = publish(self._link, self._identity, loader.space, finished, cache, loader.loaded)
+
+        reason = None
+        if loader.loaded.is_useless and not any(loader.loaded.reused):
+            reason = _NEW_PROMPT
+        return _generation(output, rows, loader.loaded, clock, start, load_s=load_s, published=published, reason=reason)
+
+    def _generate_spliced(
+        self,
+        input_ids: torch.Tensor,
+        kwargs: dict[str, Any],
+        clock: _FirstToken,
+        start: float,
+        *,
+        rows: Sequence[Row],
+        near: Sequence[Tokens],
+        sibling: Namespace | None,
+    ) -> Generation:
+        """Generate with non-prefix KV reuse."""
+        deadline_s = self._rate.stall_s(len(rows[0].tokens))
+        space, gaps, loaded, tokens_spliced = self._non_prefix.load(rows, near, sibling, deadline_s)
+        load_s = time.perf_counter() - start
+
+        with filled_by_generate(self.model, gaps) as cache:
+            output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
+
+        finished = self._finished(rows, _sequences(output), kwargs)
+        published = publish(self._link, self._identity, space, finished, cache, loaded, space_of=spliced)
+        generation = _generation(output, rows, loaded, clock, start, load_s=load_s, published=published)
+        return replace(generation, tokens_spliced=tokens_spliced)
+
     def _generate_without_mesh(
         self, input_ids: Any, kwargs: dict[str, Any], clock: _FirstToken, start: float, reason: str
     ) -> Generation:
@@ -204,38 +233,52 @@ class MeshModel:
         if reason != _ASKED_TO and takes_media(self.model, kwargs) and self._identity.unsupported_reason() is None:
             media = EncoderOutputs(self.model, self._link, self.space)
             kwargs = media.encode(kwargs)
-        counted = reason if reason in self.bypasses or len(self.bypasses) < _REASONS_MAX else "other reasons"
+
+        counted = reason
+        if reason not in self.bypasses and len(self.bypasses) >= _REASONS_MAX:
+            counted = "other reasons"
         if counted not in self.bypasses and reason != _ASKED_TO and media is None:
             log.warning("this call and others like it bypass the mesh: %s", reason)
         self.bypasses[counted] += 1
+
         output = self.model.generate(input_ids, **kwargs)
         if media is not None:
             media.publish()
+
         rows: list[Row] = []
         if isinstance(input_ids, torch.Tensor) and input_ids.ndim == 2:
             mask = kwargs.get("attention_mask")
-            rows = rows_of(input_ids, mask if mask is not None and mask.shape == input_ids.shape else None)
+            if mask is not None and mask.shape != input_ids.shape:
+                mask = None
+            rows = rows_of(input_ids, mask)
             if reason == _ASKED_TO:
                 self._rate.observe(input_ids.numel(), clock.at - start)
-        found = _generation(output, rows, LoadResult((0,) * len(rows)), clock, start, reason=reason)
-        return found if media is None else replace(found, encoder_outputs_reused=media.reused)
+
+        generation = _generation(output, rows, LoadResult((0,) * len(rows)), clock, start, reason=reason)
+        if media is None:
+            return generation
+        return replace(generation, encoder_outputs_reused=media.reused)
 
     def _load(self, rows: Sequence[Row]) -> PrefixLoader:
         """Load, and check meanwhile whether the weights have changed: loading mostly waits."""
         loader = self._loader(rows)
         if max(len(row.tokens) for row in rows) <= self._identity.space.chunk_tokens:
             return loader
+
         with ThreadPoolExecutor(1) as thread:
             changed = thread.submit(self._identity.update_if_weights_changed)
             loader.load(self._link)
+
         # Chunks of old weights are of no use. The call of another thread may have noticed the change.
         is_old = changed.result() or loader.space is not self._identity.space
         return self._loader(rows) if is_old else loader
 
     def _loader(self, rows: Sequence[Row], space: Namespace | None = None) -> PrefixLoader:
-        """A loader for the beginning of the prompts, without their last token."""
-        is_request, space = space is None, space or self._identity.space
+        """A loader for the prefixes of the prompts, without their last token."""
+        is_request = space is None
+        space = space or self._identity.space
         chains = [chain_of(space, row.tokens[:-1]) for row in rows]
+
         states = self._identity.states
         make = PrefixLoader if states is None else partial(StateLoader, states)
         tokens = sum(map(len, chains)) * space.chunk_tokens
@@ -251,7 +294,7 @@ class MeshModel:
         )
 
     def _finished(self, rows: Sequence[Row], sequences: torch.Tensor, kwargs: dict[str, Any]) -> list[Row]:
-        """The rows with their answers."""
+        """The rows with their outputs."""
         pad = pad_token_id(self.model, kwargs) if len(rows) > 1 else None
         return [
             Row(row.padding, without_filling(tokens[row.padding :], pad))
@@ -260,7 +303,7 @@ class MeshModel:
 
 
 class _FirstToken(StoppingCriteria):
-    """Notes when the first token was there. generate() calls it after each token; it never stops anything."""
+    """Records the time of the first token. generate() calls it after each token; it never stops generation."""
 
     def __init__(self) -> None:
         self.at = 0.0
@@ -290,11 +333,13 @@ def _generation(
     reason: str | None = None,
 ) -> Generation:
     prompt_tokens = sum(len(row.tokens) for row in rows)
+    prompt_columns = rows[0].padding + len(rows[0].tokens) if rows else 0
     end = time.perf_counter()
+
     return Generation(
         output=output,
         sequences=_sequences(output),
-        prompt_columns=rows[0].padding + len(rows[0].tokens) if rows else 0,
+        prompt_columns=prompt_columns,
         prompt_tokens=prompt_tokens,
         tokens_reused=sum(loaded.reused),
         tokens_reused_by_row=loaded.reused,

@@ -17,7 +17,7 @@ from kvmesh.engines.transformers.compat import attention_layers, cache_argument,
 def prefill_buffer(model: Any, buffer: torch.Tensor, tokens: torch.Tensor, start: int) -> None:
     """Run `model` over a prompt's `tokens`, ``[tokens]``, from `start` on, and write their keys and values to `buffer`.
 
-    The buffer has those of the earlier tokens already.
+    The buffer already has the KV cache of the tokens before `start`.
     """
     cache = new_cache(model)
     if start:

@@ -1,9 +1,8 @@
 """Loads prompts of models with recurrent layers, which keep a state in place of keys and values, such as Qwen3-Next.
 
 A state summarizes all tokens before it and cannot be shortened. So a prompt can continue only where a state was stored.
-Two are stored for each prompt. One is at the end of its last whole chunk. The other is where the mesh's keys end, if
-there is none yet: there another prompt with the same beginning went on differently, and the next such prompt will find
-the state.
+Two are stored for each prompt. One is at the end of its last whole chunk. The other is where the cached prefix ends,
+if no state is there yet: another prompt has diverged at that point, and the next one that does will find the state.
 
 Both are taken before `generate`, which computes the rest. So this is for single prompts: those of a batch would need
 their states at different columns. Runs in the caller's thread.
@@ -11,7 +10,7 @@ their states at different columns. Runs in the caller's thread.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -37,14 +36,17 @@ class StateLoader(PrefixLoader):
 
     def fill(self, model: Any, cache: Any) -> int:
         """Put the prompt, up to its last whole chunk, into `cache`. See `PrefixLoader.fill`."""
-        size, tokens = self.space.chunk_tokens, self._rows[0].tokens
+        size = self.space.chunk_tokens
+        tokens = self._rows[0].tokens
         [chain] = self._chains
+
         filled = 0
         if self._state and prefix_length(chain, self.loaded.keys) == len(chain):
             filled = len(chain) * size
             set_keys_and_values(cache, self._allocated())
             restore_states(cache, self._state, filled)
         self.loaded.reused = (filled,)
+
         for end in sorted({self._known, len(self._chain)}):
             if filled < end * size:
                 forward_pass(model, cache, tokens[None, filled : end * size])
@@ -61,13 +63,16 @@ class StateLoader(PrefixLoader):
                 self.space, self._chain, deadline_s=self._left_s, prefill_tokens_per_s=self._rate
             ).chunks
             names = [self._states.key_of(key) for key in self._chain[: self._known]]
-            there = mesh.lookup(self._states, names, deadline_s=self._left_s, each=True).there if names else ()
+            there: Sequence[bool] = ()
+            if names:
+                there = mesh.lookup(self._states, names, deadline_s=self._left_s, each=True).there
+
         ends = [end for end, is_there in enumerate(there, 1) if is_there]
         end = next((end for end in reversed(ends) if self._load_state(link, names[end - 1])), 0)
         self._chains = [self._chain[:end]]
 
     def _load_state(self, link: AgentLink, name: bytes) -> bool:
-        """Copy the state of this name. Returns whether it came."""
+        """Copy the state of this name. Returns whether it arrived."""
 
         def copy(_: int, view: Any) -> None:
             named = view if isinstance(view, Mapping) else dict.fromkeys(self._states.tensors, view)

@@ -1,9 +1,9 @@
-"""Measures what spliced state costs: the answers of a model on it, beside those on computed state.
+"""Measures a model's accuracy with non-prefix KV reuse, against a full prefill.
 
-For each question the model computes a prompt of some documents and answers it, as always. Then the same prompt is
-spliced from documents that were computed ahead of time, and both states are asked for each token of the answer: are the
-first choices equal, and how far are the distributions apart? If a choice differs, the model also answers on the spliced
-state. A right answer is lost if that reply lacks its fact. Other words for the same fact lose nothing.
+For each question the model prefills a prompt of some documents and answers it. Then the same prompt's KV cache is
+spliced from documents that were prefilled ahead of time. Both caches are compared at each token of the answer: are the
+top tokens equal, and what is the KL divergence? If a top token differs, the model also answers on the spliced cache. A
+correct answer is lost if that reply lacks its fact. Other words for the same fact lose nothing.
 
 Needs no agent.
 """
@@ -41,38 +41,40 @@ class Question(msgspec.Struct):
 
     question: str
     answer: str = ""
-    """What a right answer has in it."""
+    """The text that a correct answer contains."""
     document: str = ""
-    """The name of the file that has it. Empty: any."""
+    """The name of the file that has the answer. Empty: any."""
     other_answers: tuple[str, ...] = ()
-    """These are right too."""
+    """Further texts that count as correct."""
 
 
 class Reference(NamedTuple):
-    """A prompt that was computed as always, and the model's reply."""
+    """A prompt after a full prefill, and the model's reply."""
 
     prompt: Sequence[int]
     state: torch.Tensor
-    """Of all tokens but the last."""
+    """The KV cache of all tokens but the last."""
     computed_s: float
-    """The time of the pass that gives the first token."""
+    """The time of the prefill, which gives the first token."""
     reply: list[int]
     logits: torch.Tensor
-    """The logarithms of the distribution for each token of the reply."""
+    """The log-probabilities at each token of the reply."""
     fact: str
-    """What makes the reply right. Empty if the reply is wrong, or if nobody has said what is right."""
+    """The expected fact that the reply contains. Empty if the reply is wrong, or if no answer was given."""
 
 
 def has_fact(reply: str, fact: str) -> bool:
-    """Whether a reply has a fact, in any case of letters. A part of a longer number or Latin word does not count."""
-    reply, fact = " ".join(reply.split()), " ".join(fact.split())  # also no-break spaces
+    """Whether a reply has a fact, ignoring case. A part of a longer number or Latin word does not count."""
+    reply = " ".join(reply.split())  # this also replaces no-break spaces
+    fact = " ".join(fact.split())
+
     before = r"(?<!\d)(?<!\d[.,:])" if fact[:1].isdigit() else r"(?<![a-z](?=[a-z]))"
     after = r"(?![.,:]?\d)" if fact[-1:].isdigit() else r"(?!(?<=[a-z])[a-z])"
     return re.search(before + re.escape(fact) + after, reply, re.IGNORECASE) is not None
 
 
 class Comparison:
-    """Compares one model's answers on given states with those on computed state."""
+    """Compares one model's answers on spliced KV caches with those after a full prefill."""
 
     def __init__(self, model: Any, tokenizer: Any) -> None:
         self.model = model
@@ -88,44 +90,50 @@ class Comparison:
         return list(self.tokenizer(text, add_special_tokens=False)["input_ids"])
 
     def compute(self, tokens: Sequence[int]) -> torch.Tensor:
-        """The exact state of a prompt."""
+        """The exact KV cache of a prompt."""
         state = self.geometry.empty(len(tokens))
         prefill_buffer(self.model, state, torch.tensor(tokens), 0)
         return state
 
     def reference(self, prompt: Sequence[int], *facts: str) -> Reference:
-        """Ask one prompt on computed state. `facts`: a right answer has one of them in it."""
+        """Answer one prompt after a full prefill. `facts`: a correct answer contains one of them."""
         start = time.perf_counter()
         state = self.compute(prompt)[..., :-1, :]
         computed_s = time.perf_counter() - start
+
         reply = self._reply(prompt, state)
         logits = self._logits([prompt[-1], *reply[:-1]], state)
-        fact = next((one for one in facts if has_fact(self.tokenizer.decode(reply), one)), "")
+        fact = next((expected for expected in facts if has_fact(self.tokenizer.decode(reply), expected)), "")
         return Reference(prompt, state, computed_s, reply, logits, fact)
 
     def add(self, reference: Reference, splice: Callable[[Sequence[int]], torch.Tensor]) -> None:
-        """Ask the same prompt on another state, which `splice` makes of the tokens that it gets."""
-        prompt, ours = reference.prompt, reference.logits
+        """Compare `reference` with the KV cache that `splice` builds from the same prompt."""
+        prompt = reference.prompt
         start = time.perf_counter()
         state = splice(prompt)[..., :-1, :]
         self.spliced_s.append(time.perf_counter() - start)
         self.computed_s.append(reference.computed_s)
-        theirs = self._logits([prompt[-1], *reference.reply[:-1]], state)
-        is_equal = ours.argmax(-1) == theirs.argmax(-1)
+
+        exact = reference.logits
+        spliced = self._logits([prompt[-1], *reference.reply[:-1]], state)
+        is_equal = exact.argmax(-1) == spliced.argmax(-1)
         self.positions += len(is_equal)
         self.equal += int(is_equal.sum())
-        self.kl += float((ours.exp() * (ours - theirs)).sum())
+        self.kl += float((exact.exp() * (exact - spliced)).sum())
+
         if reference.fact:
             self.answers += 1
-            self.lost += not (is_equal.all() or has_fact(self.answer(prompt, state), reference.fact))
+            if not (is_equal.all() or has_fact(self.answer(prompt, state), reference.fact)):
+                self.lost += 1
 
     def answer(self, prompt: Sequence[int], state: torch.Tensor) -> str:
-        """What the model says to a prompt, on a state of all its tokens but the last."""
+        """The model's reply to a prompt, given the KV cache of all its tokens but the last."""
         text: str = self.tokenizer.decode(self._reply(prompt, state))
         return text
 
     def verdict(self, equal_min: float = EQUAL_MIN, lost_max: float = LOST_MAX) -> Verdict:
-        """All questions together. A pass needs answers: a reply with another document's fact differs in few tokens."""
+        """The result of all questions. Passing requires expected answers, since a reply with another document's fact
+        differs in only a few tokens."""
         equal = self.equal / max(self.positions, 1)
         passed = self.answers > 0 and equal >= equal_min and self.lost <= lost_max * self.answers
         kl = self.kl / max(self.positions, 1)
@@ -133,7 +141,7 @@ class Comparison:
 
     @property
     def time_share(self) -> float:
-        """The time to the first token of a spliced prompt, as a share of a computed one's. Nothing is loaded in it."""
+        """The TTFT of a spliced prompt as a fraction of that of a full prefill, without the time to load."""
         return median(self.spliced_s) / median(self.computed_s)
 
     # --- inside ----------------------------------------------------------------------------------------------------
@@ -141,24 +149,24 @@ class Comparison:
         cache = new_cache(self.model)
         set_keys_and_values(cache, state[:, :, None])
         ids = torch.tensor([prompt], device=self.geometry.device)
-        asked = {GENERATE_CACHE: cache, "attention_mask": torch.ones_like(ids)}
-        output = self.model.generate(ids, max_new_tokens=ANSWER_TOKENS, do_sample=False, **asked)
+        arguments = {GENERATE_CACHE: cache, "attention_mask": torch.ones_like(ids)}
+        output = self.model.generate(ids, max_new_tokens=ANSWER_TOKENS, do_sample=False, **arguments)
         reply: list[int] = output[0, len(prompt) :].tolist()
         return reply
 
     def _logits(self, tokens: Sequence[int], state: torch.Tensor) -> torch.Tensor:
-        """The logarithms of the distributions after each of `tokens`, which follow `state`."""
+        """The log-probabilities after each of `tokens`, which follow the KV cache `state`."""
         cache = new_cache(self.model)
         set_keys_and_values(cache, state[:, :, None])
         more = {cache_argument(self.model.forward) or "cache": cache}
         with torch.no_grad():
             logits = self.model(input_ids=torch.tensor([tokens], device=self.geometry.device), **more).logits
-        found: torch.Tensor = logits[0].float().log_softmax(-1)
-        return found
+        log_probabilities: torch.Tensor = logits[0].float().log_softmax(-1)
+        return log_probabilities
 
 
 class Prompts:
-    """Prompts of documents, whose parts are tokenized one by one, so that they are found again."""
+    """Builds prompts from documents. Each part is tokenized on its own, so that it has the same tokens everywhere."""
 
     def __init__(self, comparison: Comparison, documents: Mapping[str, str], system: str = SYSTEM) -> None:
         self._comparison = comparison
@@ -167,6 +175,7 @@ class Prompts:
         if getattr(tokenizer, "chat_template", None):
             messages = [{"role": "system", "content": system}, {"role": "user", "content": _PLACE}]
             text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
+
         before, _, self._after = text.partition(_PLACE)
         self.front = comparison.ids(f"{before}Documents:\n\n")
         self.documents = {name: comparison.ids(f"{text.strip()}\n\n") for name, text in documents.items()}
@@ -177,24 +186,30 @@ class Prompts:
         return [*self.front, *texts, *self._comparison.ids(f"Question: {question}{self._after}")]
 
     def prefix(self, names: Sequence[str], reference: Reference) -> torch.Tensor | None:
-        """The state of the front and the first document, which `MeshModel.warm` has exactly. None if that is the only
-        one: then nothing would be spliced."""
-        return reference.state[..., : len(self.front) + len(self.documents[names[0]]), :] if len(names) > 1 else None
+        """The KV cache of the front and the first document, which `MeshModel.warm` stores exactly. None if there is no
+        other document, since nothing would then be spliced."""
+        if len(names) <= 1:
+            return None
+        return reference.state[..., : len(self.front) + len(self.documents[names[0]]), :]
 
     def known(self, compute: Callable[[Sequence[int]], torch.Tensor]) -> list[KnownText]:
-        """The documents as `MeshModel.warm` computes them for later places."""
-        neutral, found = self._comparison.ids(NEUTRAL), []
+        """The documents as `MeshModel.warm` prefills them for positions after the first."""
+        neutral = self._comparison.ids(NEUTRAL)
+        texts = []
         for document in self.documents.values():
-            tokens, first = (piece := Piece.of(document, self.front, neutral)).tokens[:-1], piece.first
-            found.append(KnownText(tokens[first:], compute(tokens)[..., first:, :], first, PIECE_SEAM_TOKENS))
-        return found
+            piece = Piece.of(document, self.front, neutral)
+            tokens = piece.tokens[:-1]
+            state = compute(tokens)[..., piece.first :, :]
+            texts.append(KnownText(tokens[piece.first :], state, piece.first, PIECE_SEAM_TOKENS))
+        return texts
 
 
 def prompt_documents(names: Sequence[str], about: str, turn: int) -> list[str]:
-    """The names of a prompt's documents, among them `about` unless it is empty. The others and its place among them
+    """The names of a prompt's documents, among them `about` unless it is empty. The others and its position among them
     change with `turn`."""
     turned = [names[(3 * turn + place) % len(names)] for place in range(len(names))]
-    chosen = [name for name in turned if name != about][: PROMPT_DOCUMENTS - bool(about)]
+    others = PROMPT_DOCUMENTS - 1 if about else PROMPT_DOCUMENTS
+    chosen = [name for name in turned if name != about][:others]
     if about:
         chosen.insert(turn % (len(chosen) + 1), about)
     return chosen
@@ -203,20 +218,22 @@ def prompt_documents(names: Sequence[str], about: str, turn: int) -> list[str]:
 def check(
     model: Any, tokenizer: Any, documents: Mapping[str, str], questions: Sequence[Question], sibling: Any = None
 ) -> Comparison:
-    """Ask all questions, each about some documents in changing order. `sibling`: the model that computes these ahead of
+    """Ask all questions, each about some documents in changing order. `sibling`: the model that prefills them ahead of
     time, if it is another one."""
     comparison = Comparison(model, tokenizer)
     prompts = Prompts(comparison, documents)
-    known = prompts.known((comparison if sibling is None else Comparison(sibling, tokenizer)).compute)
+    source = comparison if sibling is None else Comparison(sibling, tokenizer)
+    known = prompts.known(source.compute)
     splicer = Splicer(model, comparison.geometry)
     names = list(documents)
 
     def spliced(tokens: Sequence[int], prefix: torch.Tensor | None) -> torch.Tensor:
         return splicer.splice(tokens, known, prefix)[0]
 
-    for number, one in enumerate(questions or [Question(SUMMARY)] * len(names)):
-        chosen = prompt_documents(names, one.document, number)
-        reference = comparison.reference(prompts.prompt(chosen, one.question), one.answer, *one.other_answers)
+    for number, question in enumerate(questions or [Question(SUMMARY)] * len(names)):
+        chosen = prompt_documents(names, question.document, number)
+        prompt = prompts.prompt(chosen, question.question)
+        reference = comparison.reference(prompt, question.answer, *question.other_answers)
         prefix = prompts.prefix(chosen, reference) if sibling is None else None
         comparison.add(reference, partial(spliced, prefix=prefix))
     return comparison

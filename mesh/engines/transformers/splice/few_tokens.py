@@ -35,6 +35,6 @@ class _OneDnn(TorchFunctionMode):
 
 
 def _is_plain(rows: torch.Tensor, weight: torch.Tensor) -> bool:
-    """Quantized weights are subclasses of Tensor, with products of their own. Under autocast, rows have 16 bits."""
+    """Quantized weights are subclasses of Tensor, with their own matrix products. Under autocast, rows have 16 bits."""
     is_float32 = type(weight) is torch.nn.Parameter and weight.dtype == rows.dtype == torch.float32 and weight.is_cpu
     return is_float32 and rows.shape[:-1].numel() in FEW_TOKENS

@@ -1,6 +1,6 @@
-"""Computes the tokens that a spliced state lacks, all in one forward pass.
+"""Computes the tokens that a spliced KV cache lacks, all in one forward pass.
 
-A pass reads all weights, however few tokens it has. So generate() does not get a finished state, to which it would add
+A pass reads all weights, however few tokens it has. So generate() does not get a finished cache, to which it would add
 the last token in a second pass: its own first pass gets the tokens of all gaps. Runs in the caller's thread.
 """
 
@@ -18,17 +18,17 @@ from kvmesh.engines.transformers.splice.few_tokens import few_tokens
 
 
 class Gaps(NamedTuple):
-    """The state of a prompt, ``[layers, 2, kv_heads, tokens, head_dim]``, whose `columns` are not computed yet. Its
+    """The KV cache of a prompt, ``[layers, 2, kv_heads, tokens, head_dim]``, whose `columns` are not computed yet. Its
     last column is among them."""
 
     state: torch.Tensor
     columns: torch.Tensor
     tokens: torch.Tensor
-    """Those of `columns`."""
+    """The token ids at `columns`."""
 
 
 def fill(model: Any, gaps: Gaps) -> None:
-    """Compute the gaps, into their state."""
+    """Compute the gaps, in place in `gaps.state`."""
     inputs = _inputs(gaps)
     with _fast(gaps):
         forward_pass(model, _cache(model, gaps), inputs.pop("input_ids"), **inputs)
@@ -37,7 +37,9 @@ def fill(model: Any, gaps: Gaps) -> None:
 @contextmanager
 def filled_by_generate(model: Any, gaps: Gaps) -> Iterator[Any]:
     """The cache for one call of `model.generate`, whose first pass computes the gaps. Other calls are not changed."""
-    cache, waiting, first_pass = _cache(model, gaps), [_inputs(gaps)], ExitStack()
+    cache = _cache(model, gaps)
+    waiting = [_inputs(gaps)]
+    first_pass = ExitStack()
 
     # Another thread's pass gets no `kwargs` if it meets a hook that is being added or removed.
     def before(_: Any, args: Any, kwargs: dict[str, Any] | None = None) -> Any:
@@ -68,7 +70,7 @@ def _cache(model: Any, gaps: Gaps) -> Any:
 
 
 def _inputs(gaps: Gaps) -> dict[str, torch.Tensor]:
-    """The arguments of forward(): each token stands at its column, and sees those before it."""
+    """The arguments of forward(): each token has its column as its position, and attends to the columns before it."""
     state, columns, tokens = gaps
     hidden = torch.arange(state.shape[3])[None] > columns[:, None]
     mask = torch.zeros(hidden.shape, dtype=state.dtype).masked_fill(hidden, torch.finfo(state.dtype).min)

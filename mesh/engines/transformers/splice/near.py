@@ -1,9 +1,11 @@
-"""The texts whose state a prompt may take over: documents that were warmed, and earlier prompts.
+"""Finds and loads the texts whose KV cache a prompt may reuse: warmed documents, and earlier prompts.
 
-A document is computed twice. Right behind the beginning that prompts have (their *front*), its state is exact for the
-prompts in which it comes first. Behind the front and a neutral text, its state is like that of a document that stands
-behind others. Both are stored as ordinary prompts, in chunks of 16 tokens: with longer ones, the end of each document
-would be lost. What is computed on top of spliced state has a namespace of its own, where no exact get finds it."""
+A document is prefilled twice. Directly after the common prefix of all prompts (their *front*), its KV cache is exact
+for the prompts in which it comes first. After the front and a filler text, its KV cache resembles that of a document
+that follows others. Both are stored as ordinary prompts, in chunks of 16 tokens: with longer ones, the end of each
+document would be lost. KV cache that is computed on top of a spliced one has its own namespace, where no exact get
+finds it.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +32,9 @@ if TYPE_CHECKING:
 
 PIECE_TOKENS: Final = 16
 SPLICED: Final = "spliced 2"
-"""The recipe of what is computed on top of spliced state. Another way to splice gets another number."""
+"""The recipe name for KV cache that is computed on top of a spliced one. A new splicing method gets a new number."""
 PIECE_SEAM_TOKENS: Final = 3
-"""The first tokens of a warmed document, which are computed again: they depend most on what stands before them."""
+"""How many leading tokens of a warmed document are recomputed: they depend most on the preceding text."""
 NEUTRAL: Final = (
     "The old mill stands behind the hill. Its upper room has high windows, and the floor is made of oak. People who "
     "come in the morning find a place near the stove; later it is full. The sacks stand along the wall, and a small "
@@ -41,11 +43,11 @@ NEUTRAL: Final = (
     "burn. Those who plant beans put them next to the maize, which gives them something to climb on. Weeds are pulled "
     "out by hand.\n\n"
 )
-"""Two documents about nothing in particular. A text that only says that documents follow is a third worse."""
+"""The filler text: two documents about nothing in particular. One that only announces documents is a third worse."""
 
 
 class Piece(NamedTuple):
-    """A document, in the prompt with which it is computed ahead of time."""
+    """A document, in the prompt with which it is prefilled ahead of time."""
 
     tokens: list[int]
     begin: int
@@ -53,8 +55,8 @@ class Piece(NamedTuple):
 
     @classmethod
     def of(cls, document: Tokens, front: Tokens, neutral: Sequence[int], *, is_first: bool = False) -> Piece:
-        """The end of the document would be lost if it were not at the end of a chunk. So some more text follows, of
-        which the last token is never loaded."""
+        """The prompt that warms `document`. Filler pads it to a whole chunk, since the document's end would be lost
+        otherwise. The filler's last token is never loaded."""
         before = _ids(front) if is_first else [*_ids(front), *neutral]
         whole = [*before, *_ids(document)]
         return cls([*whole, *neutral[: -len(whole) % PIECE_TOKENS + 1]], len(before))
@@ -66,7 +68,7 @@ class Piece(NamedTuple):
 
 
 class NearText(NamedTuple):
-    """A text that a prompt has parts of: an earlier prompt, or a document."""
+    """A text that overlaps with a prompt: an earlier prompt, or a document."""
 
     tokens: list[int]
     pieces: list[Piece]
@@ -82,13 +84,15 @@ class NearTexts:
         self._pieces: dict[bytes, Piece] = {}
 
     def add_document(self, document: Tokens, front: Tokens) -> list[torch.Tensor]:
-        """The prompts with which a document is computed."""
+        """Register a document, and return the two prompts with which it is prefilled."""
         if self._neutral is None:
             raise CallerError(
                 "warm() needs the model's tokenizer, which is not in its directory: MeshModel(model, tokenizer=…)"
             )
+
         piece = self._pieces[_name(document)] = Piece.of(document, front, self._neutral)
-        return [torch.tensor(one.tokens) for one in (Piece.of(document, front, self._neutral, is_first=True), piece)]
+        first_piece = Piece.of(document, front, self._neutral, is_first=True)
+        return [torch.tensor(first_piece.tokens), torch.tensor(piece.tokens)]
 
     def beginnings(self, prompt: list[int], texts: Sequence[Tokens]) -> list[list[int]]:
         """The prompts with which the first document of `prompt` may have been warmed."""
@@ -100,17 +104,18 @@ class NearTexts:
         ]
 
     def find(self, prompt: list[int], texts: Sequence[Tokens], *, behind: int) -> list[NearText]:
-        """Where to look for the state of each text that the prompt has `behind` so many tokens. A wrong guess finds
-        nothing, since keys cover the front."""
-        found = []
+        """Where to look for the KV cache of each text that occurs after the prompt's first `behind` tokens. A wrong
+        guess is a miss, since the chunk keys cover the front."""
+        near_texts = []
         fronts = _fronts(prompt, texts)
         for text in texts_with_runs(prompt[behind:], texts):
-            if (own := self._pieces.get(_name(text))) is not None:
-                candidates = [own]
+            warmed = self._pieces.get(_name(text))
+            if warmed is not None:
+                candidates = [warmed]
             else:
                 candidates = [Piece.of(text, front, self._neutral) for front in fronts if self._neutral is not None]
-            found.append(NearText(_ids(text), candidates))
-        return found
+            near_texts.append(NearText(_ids(text), candidates))
+        return near_texts
 
     @cached_property
     def _neutral(self) -> list[int] | None:
@@ -127,7 +132,7 @@ class NearTexts:
 
 
 class NearLoader:
-    """Loads state for one call, as far as the mesh gives it within `deadline_s`. `loaded` tells what that took."""
+    """Loads KV cache for one call, as much as arrives within `deadline_s`. `loaded` has the statistics."""
 
     def __init__(self, link: AgentLink, geometry: CacheGeometry, deadline_s: float) -> None:
         self._link = link
@@ -136,12 +141,14 @@ class NearLoader:
         self.loaded = LoadResult()
 
     def prefix(self, space: Namespace, prompt: list[int], beginnings: Sequence[list[int]]) -> torch.Tensor:
-        """The exact state of the beginning of `prompt`: of earlier prompts, and of `beginnings` that were warmed."""
+        """The exact KV cache of a prefix of `prompt`, from earlier prompts and from the warmed `beginnings`."""
         state = self._state(space, prompt)
         for tokens in beginnings:
-            first, common = state.shape[3] // PIECE_TOKENS * PIECE_TOKENS, common_tokens(prompt, tokens)
+            first = state.shape[3] // PIECE_TOKENS * PIECE_TOKENS
+            common = common_tokens(prompt, tokens)
             if common <= state.shape[3]:
                 continue
+
             more = self._state(pieces(space), tokens[: common + PIECE_TOKENS - 1], first)
             if first + more.shape[3] > state.shape[3]:
                 more = more[..., : common - first, :]
@@ -149,18 +156,21 @@ class NearLoader:
         return state
 
     def text(self, space: Namespace, text: NearText) -> KnownText:
-        """The state of a text. It has no tokens if there is none."""
+        """The KV cache of a text. After a miss the result has no tokens."""
         for piece in text.pieces:
             state = self._state(pieces(space), piece.tokens, piece.first)
-            if tokens := piece.tokens[piece.first : piece.first + state.shape[3]]:
+            tokens = piece.tokens[piece.first : piece.first + state.shape[3]]
+            if tokens:
                 return KnownText(tokens, state, piece.first, PIECE_SEAM_TOKENS)
-        states = [self._state(one, text.tokens) for one in (space, spliced(space))]
+
+        states = [self._state(source, text.tokens) for source in (space, spliced(space))]
         best = max(states, key=lambda state: state.shape[3])
         return KnownText(text.tokens[: best.shape[3]], best)
 
     def _state(self, space: Namespace, tokens: Tokens, first: int = 0) -> torch.Tensor:
-        """The state of `tokens` from `first` on, in whole chunks."""
-        chain, size = space.chain(tokens)[first // space.chunk_tokens :], space.chunk_tokens
+        """The KV cache of `tokens` from `first` on, in whole chunks."""
+        size = space.chunk_tokens
+        chain = space.chain(tokens)[first // size :]
         state = self._geometry.empty(len(chain) * size)
         if not chain:
             return state
@@ -168,21 +178,23 @@ class NearLoader:
         def copy(index: int, view: torch.Tensor) -> None:
             state[..., index * size : (index + 1) * size, :].copy_(view)
 
-        found = self._link.load(space, chain, copy, deadline_s=max(0.0, self._until - time.monotonic()))
-        self.loaded.tokens_fetched += found.fetched * size
-        self.loaded.bytes_moved += found.bytes_moved
-        if found.error is not None:
-            self.loaded.errors.append(str(found.error))
-        return state[..., : found.count * size, :]
+        result = self._link.load(space, chain, copy, deadline_s=max(0.0, self._until - time.monotonic()))
+        self.loaded.tokens_fetched += result.fetched * size
+        self.loaded.bytes_moved += result.bytes_moved
+        if result.error is not None:
+            self.loaded.errors.append(str(result.error))
+        return state[..., : result.count * size, :]
 
 
 def _fronts(prompt: list[int], texts: Sequence[Tokens]) -> list[list[int]]:
-    """What may stand before all documents of a prompt. A text at its very beginning is an earlier prompt, or there is
-    no front."""
+    """The candidates for the front of a prompt: the tokens before its first text. If a text starts the prompt, it is an
+    earlier prompt or the front is empty, so the tokens before the second text are a candidate too."""
     beginnings = {tuple(_ids(text[:PIECE_TOKENS])) for text in texts}
     starts = (start for start in range(len(prompt)) if tuple(prompt[start : start + PIECE_TOKENS]) in beginnings)
-    first = list(islice(starts, 2))
-    return [prompt[:start] for start in (first if first[:1] == [0] else first[:1])]
+    first_starts = list(islice(starts, 2))
+    if first_starts[:1] != [0]:
+        first_starts = first_starts[:1]
+    return [prompt[:start] for start in first_starts]
 
 
 def pieces(space: Namespace) -> Namespace:
@@ -191,7 +203,7 @@ def pieces(space: Namespace) -> Namespace:
 
 
 def spliced(space: Namespace) -> Namespace:
-    """The namespace of what is computed on top of spliced state."""
+    """The namespace of KV cache that is computed on top of a spliced one."""
     return derived(space, SPLICED)
 
 

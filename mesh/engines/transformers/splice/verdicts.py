@@ -1,4 +1,4 @@
-"""What ``kvmesh check`` has found, by model: ``checks.json`` in the state folder.
+"""Stores the results of ``kvmesh check``, by model, in ``checks.json`` in the state folder.
 
 {"format": "kvmesh checks", "version": 1, "models": {"NAME REVISION": {"passed": true, "equal": 0.98, …}}}
 """
@@ -22,17 +22,17 @@ from kvmesh.transport.errors import SettingsError, UncheckedModelError
 
 
 class Verdict(msgspec.Struct):
-    """How a model's answers on spliced state compare with those on computed state."""
+    """How a model's answers with non-prefix KV reuse compare with those after a full prefill."""
 
     passed: bool
     equal: float
     """The share of next tokens that are the same."""
     kl: float
-    """The mean difference of the distributions of the next token, in nats."""
+    """The mean KL divergence of the next token's distributions, in nats."""
     positions: int
     answers: int
     lost: int
-    """Answers that were right with computed state alone."""
+    """The answers that were correct only after a full prefill."""
 
 
 class _File(msgspec.Struct):
@@ -47,11 +47,13 @@ def verdict_file() -> Path:
 
 
 def save_verdict(space: Namespace, verdict: Verdict, sibling: Namespace | None = None) -> None:
-    """Remember a verdict for a model, or for it with the state of a sibling. Raises `SettingsError` if it cannot be
+    """Store the verdict for a model, or for its reuse of a sibling's KV cache. Raises `SettingsError` if it cannot be
     written."""
-    path, content = verdict_file(), _read()
+    path = verdict_file()
+    content = _read()
     if not (verdict.passed or verdict.answers) and _name(space, sibling) in content.models:
         return  # a check without answers shows nothing, so it does not revoke a pass
+
     content.models[_name(space, sibling)] = verdict
     new = path.with_suffix(f".{os.getpid()}")
     try:
@@ -65,17 +67,19 @@ def save_verdict(space: Namespace, verdict: Verdict, sibling: Namespace | None =
 
 
 def require_check(space: Namespace, model: Any, sibling: Namespace | None = None) -> None:
-    """Raises `UncheckedModelError` unless the model has passed, or the pair."""
+    """Raises `UncheckedModelError` unless the model, with `sibling` if one is given, has passed the check."""
     # The engine may have a name of its own. The revision says which model it is.
     verdict = _read().models.get(_name(replace(space, model=default_name(model)), sibling))
     if verdict is None or not verdict.passed:
         what = "was not checked with this model" if verdict is None else "has failed the check with this model"
         where = f"{getattr(model, 'name_or_path', '') or 'MODEL'} --dtype {space.dtype}"
-        where += " --sibling MODEL" * (sibling is not None)
+        if sibling is not None:
+            where += " --sibling MODEL"
         raise UncheckedModelError(
             f"non-prefix KV reuse (near=) is approximate, and {what}: "
             f"run `kvmesh check {where} DOCUMENT… --questions Q.jsonl`"
         )
+
     if not verdict.answers:
         _warn_of_no_answers(default_name(model))
 
@@ -92,12 +96,14 @@ def _warn_of_no_answers(name: str) -> None:
 def _read() -> _File:
     """The file, or an empty one if there is none that can be read."""
     try:
-        found = msgspec.json.decode(verdict_file().read_bytes(), type=_File)
+        content = msgspec.json.decode(verdict_file().read_bytes(), type=_File)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return _File()
-    return found if found.version == 1 else _File()
+    return content if content.version == 1 else _File()
 
 
 def _name(space: Namespace, sibling: Namespace | None = None) -> str:
     name = f"{space.model} {space.revision} {space.dtype}"
-    return name if sibling is None else f"{name} on the state of {sibling.revision} {sibling.dtype}"
+    if sibling is None:
+        return name
+    return f"{name} on the state of {sibling.revision} {sibling.dtype}"
