@@ -30,19 +30,19 @@ class UnderWay:
             BarColumn(BAR_CELLS // 2, complete_style="cyan", finished_style="cyan", pulse_style="cyan"),
             TimeElapsedColumn(),
         )
-        self._room = console.width - BAR_CELLS // 2 - 16
+        self._description_cells = console.width - BAR_CELLS // 2 - 16
         self._live = live
         self._progress = Progress(*columns, console=console)
-        self._task = self._progress.add_task(_cut(what, self._room), total=None)
+        self._task = self._progress.add_task(_cut(what, self._description_cells), total=None)
         if live is not None:
             live.update(self._progress)
 
     def step(self, done: int, of: int, what: str) -> None:
         """`done` of `of` steps are done. `what`: the current one."""
-        self._progress.update(self._task, completed=done, total=of, description=_cut(what, self._room))
+        self._progress.update(self._task, completed=done, total=of, description=_cut(what, self._description_cells))
 
     def text(self, text: str) -> None:
-        """The answer so far."""
+        """Show the answer so far."""
         if self._live is not None:
             self._live.update(_hanging("A", Text(text)))
 
@@ -88,24 +88,32 @@ class Narrator:
     def times(self, rows: Sequence[tuple[str, float]]) -> None:
         """Print times to first token as bars. The others are compared with the first."""
         table = Table(box=None, show_header=False, padding=(0, 2, 0, 0), pad_edge=False)
-        base = rows[0][1]
-        longest = max(time for _, time in rows)
-        room = max(10, min(BAR_CELLS, self.console.width - INDENT - max(len(name) for name, _ in rows) - 30))
-        for name, time in rows:
-            cells = max(1, round(room * time / longest))
-            compared = f"{base / time:.1f} x faster" if time is not base else ""
-            table.add_row(name, Text("█" * cells, "cyan"), Text(seconds(time), "bold"), Text(compared, "green"))
+        baseline_s = rows[0][1]
+        longest_s = max(ttft_s for _, ttft_s in rows)
+        free_cells = self.console.width - INDENT - max(len(name) for name, _ in rows) - 30
+        bar_cells = max(10, min(BAR_CELLS, free_cells))
+
+        for name, ttft_s in rows:
+            cells = max(1, round(bar_cells * ttft_s / longest_s))
+            compared = f"{baseline_s / ttft_s:.1f} x faster" if ttft_s is not baseline_s else ""
+            table.add_row(name, Text("█" * cells, "cyan"), Text(seconds(ttft_s), "bold"), Text(compared, "green"))
         self.console.print(Padding(table, (0, 0, 0, INDENT)))
 
     def map(self, nodes: Sequence[Mapping[str, Any]], held: Mapping[str, Mapping[str, Any]]) -> None:
         """Print the nodes, and the chunks that each holds."""
         table = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
-        for title in ("node", "role", "state", "chunks", "size"):
-            table.add_column(title, justify="right" if title in ("chunks", "size") else "left")
+        for title in ("node", "role", "state"):
+            table.add_column(title, justify="left")
+        for title in ("chunks", "size"):
+            table.add_column(title, justify="right")
+
         for node in sorted(nodes, key=lambda node: (node["role"], node["name"])):
-            mine = held.get(node["name"])
-            chunks, size = (f"{mine['chunks']:,}", size_of(mine["bytes"])) if mine else ("-", "-")
-            state = Text(node["state"], "green" if node["state"] == "alive" else "red")
+            chunks = size = "-"
+            if holdings := held.get(node["name"]):
+                chunks = f"{holdings['chunks']:,}"
+                size = size_of(holdings["bytes"])
+            color = "green" if node["state"] == "alive" else "red"
+            state = Text(node["state"], color)
             table.add_row(Text(node["name"], "bold"), node["role"], state, chunks, size)
         self.console.print(Padding(table, (0, 0, 0, INDENT)))
 
@@ -125,12 +133,12 @@ def _hanging(mark: str, text: Text) -> Padding:
 
 
 def seconds(value: float) -> str:
-    """``4.21 s`` or ``310 ms``."""
+    """Format a duration: ``4.21 s`` or ``310 ms``."""
     return f"{value:.2f} s" if value >= 1 else f"{value * 1000:.0f} ms"
 
 
 def size_of(count: float) -> str:
-    """``101.2 MiB``."""
+    """Format a size in bytes: ``101.2 MiB``."""
     for unit in ("B", "KiB", "MiB"):
         if count < 1024:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -138,6 +146,8 @@ def size_of(count: float) -> str:
     return f"{count:.1f} GiB"
 
 
-def _cut(text: str, room: int) -> str:
-    """`text`, without its end if it is longer than `room`."""
-    return text if len(text) <= room else text[: max(0, room - 1)] + "…"
+def _cut(text: str, cells: int) -> str:
+    """Truncate `text` to `cells` characters, with an ellipsis."""
+    if len(text) <= cells:
+        return text
+    return text[: max(0, cells - 1)] + "…"

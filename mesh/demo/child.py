@@ -1,8 +1,8 @@
-"""Starts a program that ends with its parent process. `kvmesh.demo.children` starts all children by this.
+"""Starts a program that exits with its parent process. `kvmesh.demo.children` starts all children through it.
 
     python -m kvmesh.demo.child PARENT_PID PROGRAM ARGUMENT…
 
-The kernel sends SIGTERM when the parent ends, even by SIGKILL. So no process stays behind.
+The kernel sends SIGTERM when the parent exits, even by SIGKILL. So no process is orphaned.
 """
 
 from __future__ import annotations
@@ -17,9 +17,11 @@ PR_SET_PDEATHSIG = 1
 
 def main() -> None:
     """Request the signal, then execute the program."""
-    parent, command = int(sys.argv[1]), sys.argv[2:]
+    parent = int(sys.argv[1])
+    command = sys.argv[2:]
+
     ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
-    if os.getppid() != parent:  # it ended before the request
+    if os.getppid() != parent:  # the parent exited before the signal was requested
         sys.exit(1)
     os.execv(command[0], command)  # noqa: S606 - no shell is wanted
 

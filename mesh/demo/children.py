@@ -1,9 +1,9 @@
-"""Starts and ends child processes, and exchanges JSON lines with them. `kvmesh bench` uses this module, too.
+"""Starts and stops child processes, and exchanges JSON lines with them. `kvmesh bench` uses this module, too.
 
-Each child is in its own process group. So Ctrl-C in the terminal reaches only the parent, which then ends the children
-in order. The stderr of each child goes to a file. If a child ends unexpectedly, the error has the last lines of this
+Each child is in its own process group. So Ctrl-C in the terminal reaches only the parent, which then stops the children
+in order. The stderr of each child goes to a file. If a child exits unexpectedly, the error has the last lines of this
 file. Each child has a reader thread. Everything else runs in the main thread. Children must be started there, too,
-because the kernel ends them with the thread that started them.
+because the kernel terminates them when the thread that started them exits.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ END_TIMEOUT_S = 5.0
 POLL_S = 0.05
 LOG_LINES_SHOWN = 12
 _ENVIRONMENT = {"OMP_WAIT_POLICY": "passive"}
-"""Variables that children get in addition. By default OpenMP's threads wait for each other in a busy loop. That is a
-little faster on an idle machine, but many times slower if another program needs a core, as on a laptop."""
+"""Additional environment variables of the children. By default OpenMP's threads wait for each other in a busy loop.
+That is a little faster on an idle machine, but many times slower if another program needs a core, as on a laptop."""
 
 
 class DemoError(KVMeshError):
@@ -45,6 +45,7 @@ class Child:
         self.name = name
         self._log = log
         self._documents: queue.Queue[dict[str, Any] | None] = queue.Queue()
+
         wrapper = [sys.executable, "-m", "kvmesh.demo.child", str(os.getpid())]
         with log.open("wb") as errors:
             self._process = subprocess.Popen(
@@ -55,6 +56,7 @@ class Child:
                 process_group=0,
                 env=_ENVIRONMENT | os.environ,
             )
+
         self._reader = threading.Thread(target=self._read, name=f"demo-{name}", daemon=True)
         self._reader.start()
 
@@ -68,7 +70,7 @@ class Child:
             raise self._ended() from None
 
     def receive(self, timeout_s: float) -> dict[str, Any] | None:
-        """The next document that it prints, or None after `timeout_s`. Raises `DemoError` if it has ended."""
+        """The next document that it prints, or None after `timeout_s`. Raises `DemoError` if it has exited."""
         try:
             document = self._documents.get(timeout=timeout_s)
         except queue.Empty:
@@ -86,17 +88,17 @@ class Child:
         return document
 
     def kill(self) -> None:
-        """End it by SIGKILL."""
+        """Kill the process with SIGKILL."""
         self._process.kill()
         self._close(END_TIMEOUT_S)
 
     def ask_to_end(self) -> None:
-        """Send SIGTERM. `end` waits for the end."""
+        """Send SIGTERM. `end` waits for the exit."""
         with contextlib.suppress(ProcessLookupError):
             self._process.send_signal(signal.SIGTERM)
 
     def end(self, timeout_s: float) -> None:
-        """Wait for its end. Kill it after `timeout_s`."""
+        """Wait for the process to exit. Kill it after `timeout_s`."""
         try:
             self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:
@@ -124,7 +126,9 @@ class Child:
 
     def _log_end(self) -> str:
         lines = self._log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:]
-        return "; the end of its log:\n" + "\n".join(f"    {line}" for line in lines) if lines else ""
+        if not lines:
+            return ""
+        return "; the end of its log:\n" + "\n".join(f"    {line}" for line in lines)
 
 
 class Children:
@@ -141,7 +145,7 @@ class Children:
         return child
 
     def kill(self, child: Child) -> None:
-        """End one child by SIGKILL."""
+        """Kill one child with SIGKILL."""
         child.kill()
         self._children.remove(child)
 
@@ -151,7 +155,7 @@ class Children:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # A second Ctrl-C must not leave processes behind. The following takes a limited time.
+        # A second Ctrl-C must not leave processes behind. Ignoring it is safe, since the shutdown is bounded.
         ends = time.monotonic() + END_TIMEOUT_S
         with handle_signals((signal.SIGINT, signal.SIGTERM), signal.SIG_IGN):
             for child in self._children:
@@ -167,6 +171,7 @@ def handle_signals(numbers: Sequence[signal.Signals], handler: Any) -> Iterator[
     if threading.current_thread() is not threading.main_thread():
         yield
         return
+
     before = {number: signal.signal(number, handler) for number in numbers}
     try:
         yield

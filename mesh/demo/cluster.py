@@ -15,10 +15,10 @@ from kvmesh.demo.children import POLL_S, Child, Children, DemoError, wait_for
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 
 CHUNK_TOKENS = 128
-"""Half of the default. So less of the document's end is computed again, which matters for so short a document."""
+"""Half of the default, so that less of the document's end is recomputed. That matters for so short a document."""
 MEMORY = "512MiB"
 DEADLINE_S = 5.0
-"""Of each load. By default an engine computes if that is faster, and a step would not show what it says."""
+"""The deadline of each load. By default an engine prefills if that is faster, and a step would not show its fetch."""
 READY_S = 60.0
 LOAD_SILENCE_S = 300.0
 ANSWER_SILENCE_S = 300.0
@@ -31,9 +31,9 @@ class Cluster:
     def __init__(self, children: Children) -> None:
         self._children = children
         self.controller_address = ""
-        """Its mesh address."""
+        """The controller's mesh address."""
         self.key_file = children.folder / "cluster.key"
-        """The mesh's key."""
+        """The file with the cluster key."""
         self.agents: dict[str, Child] = {}
         self.engines: dict[str, Child] = {}
         self._join = ""
@@ -46,9 +46,11 @@ class Cluster:
             arguments = (model, name, self.socket(node), CHUNK_TOKENS, DEADLINE_S)
             command = ("-m", "kvmesh.demo.engine", *map(str, arguments))
             self.engines[node] = self._children.start(f"engine {node}", *command)
+
         ready = controller.expect(READY_S)
         self.controller_address = str(ready["mesh_address"])
         self._join = str(ready["gossip_address"])
+
         for node in ("A", "B", "C"):
             self._start_agent(node)
         for agent in self.agents.values():
@@ -77,22 +79,23 @@ class Cluster:
                 under_way.text(event["text"])
 
     def prefetch(self, node: str, document: str, question: str, *, by: str) -> int:
-        """Let the engine of `by` ask the agent of `node` to fetch a prompt's chunks. Returns how many it fetches."""
+        """Let the engine of `by` ask the agent of `node` to fetch a prompt's chunks. Returns their number."""
         self.engines[by].send(
             {"do": "prefetch", "socket": str(self.socket(node)), "document": document, "question": question}
         )
         return int(self.engines[by].expect(ANSWER_SILENCE_S)["chunks"])
 
     def kill(self, node: str) -> None:
-        """End a node's agent and engine by SIGKILL."""
+        """Kill a node's agent and engine with SIGKILL."""
         self._children.kill(self.agents.pop(node))
         self._children.kill(self.engines.pop(node))
 
     def restart_agent(self, node: str) -> None:
-        """End the agent of a node by SIGKILL, once all it has is on disk, and start it again."""
+        """Kill a node's agent with SIGKILL once all its chunks are on disk, and start it again."""
         socket = self.socket(node)
         with kvmesh.connect(socket) as mesh:
             wait_for(lambda: not mesh.stats()["disk"]["unwritten_chunks"], READY_S)
+
         self._children.kill(self.agents.pop(node))
         self._start_agent(node)
         self.agents[node].expect(READY_S)
@@ -100,7 +103,7 @@ class Cluster:
             wait_for(lambda: mesh.stats()["disk"]["disks"][0]["loaded"], READY_S)
 
     def _start_agent(self, node: str) -> None:
-        """B also has a disk."""
+        """Start a node's agent. That of B also has a disk."""
         flags = ["--memory", MEMORY, "--socket", str(self.socket(node)), "--join", self._join]
         if node == "B":
             flags += ["--disk", f"{self._children.folder}:{MEMORY}", "--disk-write", "all"]
@@ -117,6 +120,7 @@ class Cluster:
         done = dict.fromkeys(self.engines, 0)
         steps = 1
         last_event_at = time.monotonic()
+
         while any(done[node] < steps for node in done):
             for node, engine in self.engines.items():
                 event = engine.receive(POLL_S)
@@ -126,5 +130,6 @@ class Cluster:
                 steps = event.get("of", steps)
                 done[node] = steps if event["event"] == "ready" else event["done"]
                 under_way.step(sum(done.values()), steps * len(done), f"engine {node}: {event.get('what', 'ready')}")
+
             if time.monotonic() - last_event_at > LOAD_SILENCE_S:
                 raise DemoError(f"the engines did not load their model within {LOAD_SILENCE_S:g} s")

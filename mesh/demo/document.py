@@ -1,6 +1,6 @@
 """The texts of the demo: a document and a notice about an invented town, written for this project, and questions.
 
-In a prompt, the question comes after the text. So all prompts with a text have the same beginning, which the mesh
+In a prompt, the question comes after the text. So all prompts with a text have the same prefix, which the mesh
 reuses.
 """
 

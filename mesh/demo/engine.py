@@ -5,7 +5,7 @@
 It reads commands as JSON lines from stdin and writes events as JSON lines to stdout, until stdin ends:
 
     {"do": "ask", "document", "question", "mesh": true, "new_tokens": 24}
-        → {"event": "layer", "done", "of"} …  while the prompt is computed
+        → {"event": "layer", "done", "of"} …  during the prefill
         → {"event": "text", "text"} …         the answer so far
         → {"event": "answer", "text", "tokens", "prompt_tokens", "ttft_s", …}
     {"do": "prefetch", "socket", "document", "question"}
@@ -52,9 +52,11 @@ class DemoEngine:
         from kvmesh.engines.transformers.model import MeshModel
 
         logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+
         self._loading(1)
         self._tokenizer: Any = AutoTokenizer.from_pretrained(folder)
         model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+
         self._loading(2)
         self._model = MeshModel(model.eval(), socket, name=name, chunk_tokens=chunk_tokens, deadline_s=deadline_s)
         self._prefilling = False
@@ -68,6 +70,7 @@ class DemoEngine:
         result = self._model.generate(
             tokens, use_mesh=mesh, max_new_tokens=new_tokens, do_sample=False, streamer=_Streamer(self)
         )
+
         answer = result.sequences[0, prompt_tokens:].tolist()
         self._events.emit(
             "answer",
@@ -94,7 +97,7 @@ class DemoEngine:
             self._events.emit("prefetch", chunks=mesh.prefetch(space, chain))
 
     def on_tokens(self, tokens: list[int]) -> None:
-        """There is a new token. `tokens`: the answer so far."""
+        """Emit the answer so far, `tokens`, after each new token."""
         self._prefilling = False
         self._events.emit("text", text=self._text(tokens))
 
@@ -149,6 +152,7 @@ def main() -> None:
     events = Events(out)
     folder, name, socket, chunk_tokens, *deadline_s = sys.argv[1:]
     engine = DemoEngine(folder, name, socket, int(chunk_tokens), events, *map(float, deadline_s))
+
     commands: dict[str, Callable[..., None]] = {"ask": engine.ask, "prefetch": engine.prefetch}
     events.emit("ready")
     for line in sys.stdin:

@@ -1,6 +1,6 @@
-"""Runs the demo, prints the figures, and ends all processes, also after Ctrl-C or SIGTERM.
+"""Runs the demo, prints the figures, and stops all processes, also after Ctrl-C or SIGTERM.
 
-It must run in the main thread, because the children end with the thread that started them.
+It must run in the main thread, because the children exit with the thread that started them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FIELDS = ("model", "prompt_tokens", "ttft_cold_s", "ttft_mesh_s", "ttft_local_s"
 
 
 class Stopped(BaseException):
-    """SIGTERM or SIGHUP came, so end all processes. It is not an `Exception`, so that no ``except`` hides it."""
+    """Raised on SIGTERM or SIGHUP, to stop all processes. It is not an `Exception`, so that no ``except`` hides it."""
 
     def __init__(self, number: int) -> None:
         self.exit_code = 128 + number
@@ -37,6 +37,7 @@ def run(*, json: bool, model: str | None) -> int:
     check_packages()
     given = given_model(model) if model is not None else None
     account = Narrator(_console(json))
+
     try:
         with handle_signals((signal.SIGTERM, signal.SIGHUP), _stop), Children() as children:
             figures = _show(children, account, given)
@@ -45,16 +46,20 @@ def run(*, json: bool, model: str | None) -> int:
         return 128 + signal.SIGINT
     except Stopped as stopped:
         return stopped.exit_code
+
     if json:
         _print_json(figures)
-    return 0 if figures["answers_equal"] and figures["survived_kill"] and not figures["mesh_errors"] else 1
+    succeeded = figures["answers_equal"] and figures["survived_kill"] and not figures["mesh_errors"]
+    return 0 if succeeded else 1
 
 
 def _show(children: Children, account: Narrator, given: Path | None) -> dict[str, Any]:
     account.sentence("kvmesh demo: two nodes share the KV cache of a language model", "bold")
-    if (folder := given or kept_model()) is None:
+    folder = given or kept_model()
+    if folder is None:
         account.sentence(f"Downloading {NAME} from Hugging Face, once (270 MB)")
         folder = download_model()
+
     name = NAME if given is None else folder.name
     cluster = Cluster(children)
     with account.under_way("starting the processes") as under_way:
@@ -64,12 +69,14 @@ def _show(children: Children, account: Narrator, given: Path | None) -> dict[str
     )
     if given is None:
         account.sentence("A model this small is often wrong. What matters is that both nodes give the same output.")
+
     with open_cluster_client(controller=cluster.controller_address, key_file=cluster.key_file) as client:
         story = Story(cluster, client, account, name)
         story.run()
+
     figures = {field: story.figures[field] for field in FIELDS} | story.figures
-    times = figures["ttft_cold_s"] / figures["ttft_mesh_s"]
-    account.chapter(f"Done in {seconds(figures['total_s'])}: with kvmesh, node B's TTFT was {times:.1f} times faster")
+    speedup = figures["ttft_cold_s"] / figures["ttft_mesh_s"]
+    account.chapter(f"Done in {seconds(figures['total_s'])}: with kvmesh, node B's TTFT was {speedup:.1f} times faster")
     return figures
 
 

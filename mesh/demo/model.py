@@ -23,7 +23,8 @@ FILES = (
 
 def cache_folder() -> Path:
     """The folder for downloaded models."""
-    if given := os.environ.get("KVMESH_CACHE"):
+    given = os.environ.get("KVMESH_CACHE")
+    if given:
         return Path(given).absolute()
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvmesh"
 
@@ -47,17 +48,22 @@ def kept_model() -> Path | None:
     folder = cache_folder() / NAME
     if all((folder / name).is_file() for name in FILES):
         return folder
+
     from huggingface_hub import try_to_load_from_cache
 
     cached = [try_to_load_from_cache(REPOSITORY, name) for name in FILES]
-    return Path(str(cached[0])).parent if all(isinstance(path, str) for path in cached) else None
+    if not all(isinstance(path, str) for path in cached):
+        return None
+    return Path(str(cached[0])).parent
 
 
 def download_model() -> Path:
     """Download the demo's own model (270 MB) if it is missing, and return its folder. Raises `SettingsError` if the
     download fails."""
-    if (kept := kept_model()) is not None:
+    kept = kept_model()
+    if kept is not None:
         return kept
+
     import huggingface_hub
 
     folder = cache_folder() / NAME

@@ -31,7 +31,7 @@ class Story:
         self._account = account
         self._started = time.monotonic()
         self._tokens: list[int] = []
-        """Of B's first answer with the mesh."""
+        """The tokens of B's first answer with the mesh."""
         self.figures: dict[str, Any] = {"model": model, "mesh_errors": []}
 
     def run(self) -> None:
@@ -44,19 +44,23 @@ class Story:
         self.figures["total_s"] = time.monotonic() - self._started
 
     def _share(self) -> None:
-        """A computes the prompt. B fetches the chunks from A, and then has them in its own memory."""
+        """A prefills the prompt. B fetches the chunks from A, and then has them in its own memory."""
         account = self._account
         account.chapter("1  Node A prefills the document and responds: nothing is cached yet")
         first = self._ask("A", texts.DOCUMENT, texts.QUESTION_FIRST)
+
         account.chapter("2  Node B, another question, without kvmesh: the baseline, a full prefill")
         cold = self._ask("B", texts.DOCUMENT, texts.QUESTION_OTHER_NODE, mesh=False)
+
         account.chapter("3  Node B, the same question, with kvmesh: it fetches the KV cache from A")
         fetched = self._ask("B", texts.DOCUMENT, texts.QUESTION_OTHER_NODE)
         self._tokens = fetched["tokens"]
         equal = self._tokens == cold["tokens"]
         account.verdict(equal, f"the same output as without kvmesh, token for token ({len(cold['tokens'])} tokens)")
+
         account.chapter("4  Node B, a third question: the prefix is in its local cache now")
         local = self._ask("B", texts.DOCUMENT, texts.QUESTION_AGAIN)
+
         account.chapter("Time to first token (TTFT)")
         account.times(
             [
@@ -65,6 +69,7 @@ class Story:
                 ("B, local cache hit", local["ttft_s"]),
             ]
         )
+
         self.figures |= {
             "prompt_tokens": fetched["prompt_tokens"],
             "ttft_cold_s": cold["ttft_s"],
@@ -80,13 +85,15 @@ class Story:
         }
 
     def _spread(self) -> list[int]:
-        """A reads a second text, and C, a node without an engine, gets a copy. Returns the tokens of A's answer."""
+        """A prefills a second text, and C, a node without an engine, gets a copy. Returns the tokens of A's answer."""
         account = self._account
         account.chapter("5  Node A prefills a notice; node C, which has no engine, copies its KV cache")
         answer = self._ask("A", texts.NOTICE, texts.QUESTION_NOTICE)
+
         copied = self._cluster.prefetch("C", texts.NOTICE, texts.QUESTION_NOTICE, by="A")
         seen = wait_for(lambda: self._held_by("C") >= copied > 0, SEEN_S)
-        account.note(f"node C holds {self._held_by('C')} chunks" + ("" if seen else ": the copy did not arrive"))
+        remark = "" if seen else ": the copy did not arrive"
+        account.note(f"node C holds {self._held_by('C')} chunks{remark}")
         tokens: list[int] = answer["tokens"]
         return tokens
 
@@ -101,20 +108,21 @@ class Story:
         account = self._account
         account.chapter("6  Node A is killed (kill -9, agent and engine). Node B keeps serving")
         self._cluster.kill("A")
-        own = self._ask("B", texts.DOCUMENT, texts.QUESTION_AFTER)
+        local = self._ask("B", texts.DOCUMENT, texts.QUESTION_AFTER)
         noticed = wait_for(lambda: self._state_of("A") != "alive", SEEN_S)
-        account.note(
-            f"the controller sees that A is {self._state_of('A')}"
-            if noticed is not None
-            else "A is still listed as alive"
-        )
+        if noticed is None:
+            account.note("A is still listed as alive")
+        else:
+            account.note(f"the controller sees that A is {self._state_of('A')}")
+
         account.chapter("7  Node B is asked about the notice, which only A had prefilled: C has a copy")
         notice = self._ask("B", texts.NOTICE, texts.QUESTION_NOTICE)
         same = notice["tokens"] == list(notice_of_a)
         account.verdict(same, "the same output as A gave before it died, token for token")
-        self.figures["survived_kill"] = bool(own["tokens"]) and same
+
+        self.figures["survived_kill"] = bool(local["tokens"]) and same
         self.figures["after_kill"] = {
-            "ttft_local_s": own["ttft_s"],
+            "ttft_local_s": local["ttft_s"],
             "ttft_notice_s": notice["ttft_s"],
             "notice_tokens_fetched": notice["tokens_fetched"],
         }
@@ -127,6 +135,7 @@ class Story:
         answer = self._ask("B", texts.DOCUMENT, texts.QUESTION_OTHER_NODE)
         same = answer["tokens"] == self._tokens
         account.verdict(same, "the same output as before, token for token")
+
         self.figures["after_restart"] = {
             "ttft_disk_s": answer["ttft_s"],
             "tokens_reused": answer["tokens_reused"],
@@ -144,17 +153,22 @@ class Story:
         return answer
 
     def _held_by(self, node: str) -> int:
-        return sum(int(one["chunks"]) for one in self._client.map()["nodes"] if one["name"] == node)
+        entries = self._client.map()["nodes"]
+        return sum(int(entry["chunks"]) for entry in entries if entry["name"] == node)
 
     def _state_of(self, node: str) -> str:
-        return next((str(one["state"]) for one in self._client.nodes()["nodes"] if one["name"] == node), "gone")
+        entries = self._client.nodes()["nodes"]
+        return next((str(entry["state"]) for entry in entries if entry["name"] == node), "gone")
 
 
 def facts_of(answer: dict[str, Any]) -> str:
     """The reused tokens and the moved bytes of an answer, in one line."""
-    reused, prompt, moved = answer["tokens_reused"], answer["prompt_tokens"], answer["bytes_moved"]
+    reused = answer["tokens_reused"]
+    prompt = answer["prompt_tokens"]
+    moved = answer["bytes_moved"]
     if not reused:
         return f"prefilled all {prompt:,} tokens"
+
     facts = f"reused {reused:,} of {prompt:,} tokens"
     if moved:
         facts += f", fetched {size_of(moved)} in {seconds(answer['load_s'])} ({size_of(moved / answer['load_s'])}/s)"
