@@ -178,7 +178,7 @@ def test_documented_flag_enables_sharing(start: Start, tmp_path: Path, monkeypat
     assert equal(contents(at_b.pools[PoolName.KV], 3, 4, 5), contents(at_a.pools[PoolName.KV], 0, 1, 2))
 
 
-def test_a_hybrid_models_windows_come_with_its_keys_and_values(agents: LocalAgents, start: Start) -> None:
+def test_hybrid_model_loads_sliding_windows_with_kv_cache(agents: LocalAgents, start: Start) -> None:
     agents.start("a")
     one, other = start("a"), start("a")
     tokens = list(range(6 * PAGE))
@@ -233,7 +233,7 @@ def test_a_router_computes_the_keys_of_recurrent_states(agents: LocalAgents, sta
 
 
 @pytest.mark.slow  # a lost agent is left alone for a second
-def test_a_request_goes_on_without_its_agent(agents: LocalAgents, start: Start) -> None:
+def test_request_continues_without_agent(agents: LocalAgents, start: Start) -> None:
     agents.start("a")
     engine = start("a")
     tokens = list(range(2 * PAGE))
@@ -256,18 +256,18 @@ def test_sharing_survives_injected_failures(agents: LocalAgents, start: Start, m
     assert equal(contents(engine.pools[PoolName.KV], 2, 3), contents(engine.pools[PoolName.KV], 0, 1))
 
 
-def test_sglang_has_the_arguments_that_name_a_model() -> None:
+def test_sglang_has_the_arguments_used_for_model_identity() -> None:
     from sglang.srt.server_args import ServerArgs
 
     assert vars(server_args(Path("model"))).keys() <= set(ServerArgs.__struct_fields__)
 
 
-def test_a_setting_with_a_wrong_value_ends_the_start_with_its_name(start: Start) -> None:
+def test_invalid_setting_fails_startup_and_is_named(start: Start) -> None:
     with pytest.raises(ValueError, match="'model' cannot be 7"):
         start("a", model=7)
 
 
-def test_a_backend_with_no_layout_for_its_pages_says_what_to_change(
+def test_unsupported_memory_layout_is_reported_with_a_fix(
     agents: LocalAgents, start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost

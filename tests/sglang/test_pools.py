@@ -151,7 +151,7 @@ def v4_states(layout: str) -> Any:
         *((states, layout) for layout in ("page_first", "page_first_direct")),
     ],
 )
-def test_a_page_is_read_whole_and_written_back_elsewhere(make: Callable[[str], Any], layout: str) -> None:
+def test_page_round_trips_to_another_pool_slot(make: Callable[[str], Any], layout: str) -> None:
     with memory_to_spare():
         pool = make(layout)
     pages = HostPages(pool)
@@ -207,7 +207,7 @@ def test_replicated_pools_have_one_namespace_at_all_tensor_parallel_sizes(make, 
     assert len(spaces) == namespaces
 
 
-def test_deepseek_v4s_plain_bytes_are_named_by_what_chooses_their_format(monkeypatch):
+def test_deepseek_v4_namespace_covers_settings_that_choose_its_format(monkeypatch):
     with memory_to_spare():
         pages = HostPages(v4_paged("page_first"))
 

@@ -51,7 +51,7 @@ def forget(server: Server, query: str = "") -> None:
     assert json.load(server.post(f"/reset_prefix_cache{query}")) == {"success": True}
 
 
-def test_preempted_requests_go_on_where_they_were(
+def test_preempted_requests_resume_correctly(
     engines: Engines, small: Server, prompts: Callable[[int], list[int]]
 ) -> None:
     # Repeated, so that drafts are found; each in its own way.
@@ -67,7 +67,7 @@ def test_preempted_requests_go_on_where_they_were(
     assert again.tokens == engines.plain.ask(asked[0] + right[0], max_tokens=16).tokens
 
 
-def test_an_adapter_has_chunks_of_its_own(small: Server, prompts: Callable[[int], list[int]]) -> None:
+def test_lora_adapter_has_separate_chunks(small: Server, prompts: Callable[[int], list[int]]) -> None:
     prompt = prompts(600)
     plain, tuned = small.ask(prompt), small.ask(prompt, model="tuned")
     forget(small)
@@ -78,7 +78,7 @@ def test_an_adapter_has_chunks_of_its_own(small: Server, prompts: Callable[[int]
     assert (again.tokens, tuned_again.tokens) == (plain.tokens, tuned.tokens)
 
 
-def test_after_a_reset_nothing_old_is_used(small: Server, prompts: Callable[[int], list[int]]) -> None:
+def test_external_cache_reset_hides_earlier_chunks(small: Server, prompts: Callable[[int], list[int]]) -> None:
     prompt = prompts(300)
     small.ask(prompt, max_tokens=1)
     forget(small)
@@ -89,7 +89,7 @@ def test_after_a_reset_nothing_old_is_used(small: Server, prompts: Callable[[int
     assert small.ask(prompt, max_tokens=1).cached == 256
 
 
-def test_the_cache_is_emptied_at_once(small: Server, prompts: Callable[[int], list[int]]) -> None:
+def test_prefix_cache_reset_succeeds_during_a_save(small: Server, prompts: Callable[[int], list[int]]) -> None:
     """Right after an answer, while it is being saved."""
     for query in ("", "?reset_running_requests=true", "?reset_external=true"):
         small.ask(prompts(900), max_tokens=1)

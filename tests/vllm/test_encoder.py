@@ -58,7 +58,9 @@ def test_an_image_is_encoded_once(pair: tuple[Plane, Server, Server]) -> None:
     assert a.metric("vllm:kvmesh_encoder_saved_total") == 1, "the first image, and none with a name"
 
 
-def test_a_consumer_without_the_kv_connector_loads(pair: tuple[Plane, Server, Server], tmp_path: Path) -> None:
+def test_ec_consumer_loads_encoder_output_without_kv_connector(
+    pair: tuple[Plane, Server, Server], tmp_path: Path
+) -> None:
     plane, a, _ = pair
     with Servers(tmp_path, MODEL) as servers:
         flags = encoder_flags(plane.nodes["b"].process.socket, "ec_consumer")
@@ -69,7 +71,7 @@ def test_a_consumer_without_the_kv_connector_loads(pair: tuple[Plane, Server, Se
         assert (consumer.metric("vllm:kvmesh_encoder_loaded_total"), encoded(consumer)) == (1, 0)
 
 
-def test_an_agent_that_dies_costs_the_encoding_and_no_error(pair: tuple[Plane, Server, Server]) -> None:
+def test_encoder_output_is_recomputed_when_agent_dies(pair: tuple[Plane, Server, Server]) -> None:
     plane, a, b = pair
     first, _ = ask_first(plane, a, 5)
     answers: list[str] = []

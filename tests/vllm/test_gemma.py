@@ -37,7 +37,9 @@ def window_space(mesh: kvmesh.Mesh) -> kvmesh.Namespace | None:
     return None
 
 
-def test_windows_come_from_another_engine_and_matter(tmp_path: Path, prompts: Callable[[int], list[int]]) -> None:
+def test_sliding_window_cache_loads_from_peer_and_affects_output(
+    tmp_path: Path, prompts: Callable[[int], list[int]]
+) -> None:
     with Plane(tmp_path) as plane, Servers(tmp_path, gemma(PYTHON)) as servers:
         nodes = plane.agents("ab", memory="1GiB")
         start = functools.partial(servers.start, flags=FLAGS, extra={"deadline_s": 60}, wait=False)

@@ -218,7 +218,7 @@ def test_handover_works_behind_vllm_router(pair, tmp_path):
     assert answers[::10] == [answer_of(pair.plain, prompt, 4).tokens for prompt in prompts[::10]]
 
 
-def test_a_decoder_of_another_tensor_parallel_size(pair):
+def test_handover_works_across_tensor_parallel_sizes(pair):
     if count(pair) < 100:
         pytest.skip("it runs once; recurrent states are not shared across sizes")
     flags = (*pair.flags, "--tensor-parallel-size", "2")

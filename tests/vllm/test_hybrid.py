@@ -140,7 +140,7 @@ def test_hybrid_prompt_computed_by_one_engine_loads_on_another(hybrids: Hybrids,
     assert 0 < loaded <= (1499 // chunk - 899 // chunk) * chunk
 
 
-def test_each_state_is_the_one_at_its_boundary(hybrids: Hybrids, prompt: list[int]) -> None:
+def test_each_recurrent_state_matches_its_chunk_boundary(hybrids: Hybrids, prompt: list[int]) -> None:
     """A random model soon forgets a wrong state, so each prompt ends right behind its hit."""
     if not hybrids.case.states:
         pytest.skip("it has no recurrent layers")
@@ -156,7 +156,7 @@ def test_each_state_is_the_one_at_its_boundary(hybrids: Hybrids, prompt: list[in
 
 
 @pytest.mark.parametrize("dies", ["b", "a"])
-def test_an_agent_that_dies_in_the_middle_of_a_load(hybrids: Hybrids, prompt: list[int], dies: str) -> None:
+def test_hybrid_request_survives_agent_death_during_load(hybrids: Hybrids, prompt: list[int], dies: str) -> None:
     """Of the peer that has it, or the engine's own. vLLM gives up the whole load, and the engine goes on."""
     plane = hybrids.plane
     hybrids.ask(hybrids.a, prompt)
@@ -176,7 +176,7 @@ def test_an_agent_that_dies_in_the_middle_of_a_load(hybrids: Hybrids, prompt: li
     wait_until(lambda: hybrids.uses_agent(getattr(hybrids, dies)), 60, f"{dies} uses its agent again")
 
 
-def test_a_preempted_request_goes_on_where_it_was(hybrids: Hybrids, prompt: list[int]) -> None:
+def test_preempted_hybrid_request_resumes_correctly(hybrids: Hybrids, prompt: list[int]) -> None:
     """It loses its blocks in the middle of its prompt, and loads what was saved by then."""
     a = hybrids.a
     saved, loads = a.metric("vllm:kvmesh_saved_chunks_total"), a.metric("vllm:kvmesh_loads_total")
@@ -192,7 +192,7 @@ def test_a_preempted_request_goes_on_where_it_was(hybrids: Hybrids, prompt: list
     assert a.metric("vllm:kvmesh_loads_total") == loads + 1
 
 
-def test_two_tensor_parallel_workers(hybrids: Hybrids, prompt: list[int]) -> None:
+def test_hybrid_model_loads_with_two_tensor_parallel_workers(hybrids: Hybrids, prompt: list[int]) -> None:
     """They add numbers in another order than one worker does, so they are compared with themselves."""
     agent, chunk = hybrids.plane.nodes["b"].process.socket, hybrids.case.chunk_tokens
     two = hybrids.start("two", agent, core="0|1", flags=(*hybrids.flags, "--tensor-parallel-size", "2"), wait=True)

@@ -12,7 +12,9 @@ from tests.vllm.servers import Servers
 CHUNK = 256
 
 
-def test_a_kept_conversation_outlasts_a_load(tmp_path: Path, model: str, prompts: Callable[[int], list[int]]) -> None:
+def test_retained_conversation_survives_eviction_pressure(
+    tmp_path: Path, model: str, prompts: Callable[[int], list[int]]
+) -> None:
     with Plane(tmp_path) as plane, Servers(tmp_path, model) as servers:
         a, b = plane.agents("ab", memory="150MiB")  # 13 chunks
         first = servers.start("a", a.process.socket, core=0, wait=False)

@@ -124,7 +124,7 @@ def forget(engines: Engines) -> None:
 
 
 @pytest.mark.parametrize("router", ["dynamo", "vllm_router"])
-def test_a_router_goes_by_what_the_agent_has(
+def test_router_routes_by_chunks_in_agent_cache(
     router: str, engines: Engines, prompts: Callable[[int], list[int]], request: pytest.FixtureRequest
 ) -> None:
     choose: Choose = request.getfixturevalue(router)
@@ -152,7 +152,7 @@ def test_a_router_goes_by_what_the_agent_has(
     goes_to("b", kept, "nor has the agent")
 
 
-def test_the_map_shows_what_the_engine_alone_has(engines: Engines, prompts: Callable[[int], list[int]]) -> None:
+def test_cluster_index_shows_chunks_held_only_on_gpu(engines: Engines, prompts: Callable[[int], list[int]]) -> None:
     prompt = prompts(600)
     a, b = engines.plane.nodes["a"].mesh, engines.plane.nodes["b"].mesh
     engines.a.ask(prompt, max_tokens=1)

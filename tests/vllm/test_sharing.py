@@ -41,7 +41,7 @@ def test_the_second_engine_loads_what_the_first_one_computed(engines: Engines, p
     assert engines.b.metric("vllm:kvmesh_fetched_bytes_total") >= 1536 * 46_080
 
 
-def test_an_agent_that_dies_in_the_middle_of_a_load_costs_time_alone(engines: Engines, prompts: Prompts) -> None:
+def test_agent_death_during_load_only_delays_request(engines: Engines, prompts: Prompts) -> None:
     prompt, plane = prompts(1600), engines.plane
     right = engines.plain.ask(prompt)
     engines.a.ask(prompt, max_tokens=1)
@@ -72,7 +72,7 @@ def test_an_agent_that_dies_in_the_middle_of_a_load_costs_time_alone(engines: En
     wait_until(shares_again, 60, "engine a saves to its new agent")
 
 
-def test_many_requests_at_once_get_the_answers_they_get_alone(engines: Engines, prompts: Prompts) -> None:
+def test_concurrent_requests_match_sequential_outputs(engines: Engines, prompts: Prompts) -> None:
     rng = random.Random(7)
     heads = [prompts(900) for _ in range(3)]
     asked = [heads[n % 3][: rng.choice((256, 512, 700, 900))] + prompts(rng.randrange(20, 300)) for n in range(16)]
@@ -116,7 +116,7 @@ def test_a_router_learns_over_http_which_engine_has_a_prompt(engines: Engines, p
     controller.stop()
 
 
-def test_several_answers_to_one_prompt(engines: Engines, prompts: Prompts) -> None:
+def test_parallel_samples_of_one_prompt_share_one_load(engines: Engines, prompts: Prompts) -> None:
     prompt = prompts(600)
     right = engines.plain.ask(prompt, max_tokens=8).tokens
     engines.a.ask(prompt, max_tokens=1)
@@ -128,7 +128,7 @@ def test_several_answers_to_one_prompt(engines: Engines, prompts: Prompts) -> No
     assert engines.b.metric("vllm:kvmesh_loads_total") - before == 1
 
 
-def test_requests_that_are_given_up_leave_nothing_behind(engines: Engines, prompts: Prompts) -> None:
+def test_aborted_requests_leak_nothing(engines: Engines, prompts: Prompts) -> None:
     rng = random.Random(11)
 
     def loads() -> float:

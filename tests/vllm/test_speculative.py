@@ -63,7 +63,7 @@ def test_another_engine_loads_a_prompt(hybrids):
     check(hybrids, loaded, prompt)
 
 
-def test_a_handover_has_the_last_state_despite_the_draft_model(hybrids):
+def test_handover_includes_last_recurrent_state_with_draft_model(hybrids):
     prompt = text(1200, 20)
     body = {"prompt": prompt, "max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
     with hybrids.a.post("/v1/completions", body) as response:

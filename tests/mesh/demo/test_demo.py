@@ -43,7 +43,7 @@ def nothing_left(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[No
 
 
 @pytest.mark.usefixtures("nothing_left")
-def test_the_figures_are_complete_and_say_that_it_worked(tiny: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_demo_json_is_complete_and_reports_success(tiny: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert kvmesh.demo.run(json=True, model=str(tiny)) == 0
     figures = json.loads(capsys.readouterr().out)
     compare_fields("kvmesh demo --json", record.load()["fields"]["demo"], fields_of(figures))
@@ -64,7 +64,7 @@ def command(tiny: Path, *flags: str) -> list[str]:
 
 @pytest.mark.usefixtures("nothing_left")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_ends_everything(tiny: Path, number: signal.Signals) -> None:
+def test_signal_stops_demo_and_all_children(tiny: Path, number: signal.Signals) -> None:
     def listen() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # a shell has its background jobs ignore it, with all they start
 
@@ -80,7 +80,7 @@ def test_a_signal_ends_everything(tiny: Path, number: signal.Signals) -> None:
     assert not any(process.is_running() for process in family)
 
 
-def test_the_children_of_a_killed_demo_end_by_themselves(tiny: Path, tmp_path: Path) -> None:
+def test_children_exit_when_demo_is_killed(tiny: Path, tmp_path: Path) -> None:
     # Its temporary folder stays: nobody is left to remove it. So it gets one that the test removes.
     with subprocess.Popen(
         command(tiny), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=os.environ | {"TMPDIR": str(tmp_path)}

@@ -28,7 +28,7 @@ for line in sys.stdin:
 
 # --- children ---
 @pytest.mark.slow  # starts an interpreter
-def test_a_child_is_spoken_to_in_documents_and_leaves_nothing() -> None:
+def test_child_exchanges_json_lines_and_is_cleaned_up() -> None:
     with Children() as children:
         folder = children.folder
         child = children.start("talker", "-c", TALK)
@@ -42,7 +42,7 @@ def test_a_child_is_spoken_to_in_documents_and_leaves_nothing() -> None:
 
 
 @pytest.mark.slow  # starts an interpreter
-def test_a_child_that_ends_unasked_is_told_with_the_end_of_its_log() -> None:
+def test_unexpected_child_exit_is_reported_with_log_tail() -> None:
     with Children() as children:
         child = children.start("talker", "-c", TALK)
         child.expect(10)
@@ -55,7 +55,7 @@ def test_a_child_that_ends_unasked_is_told_with_the_end_of_its_log() -> None:
 
 
 @pytest.mark.slow  # starts an interpreter
-def test_a_silent_child_is_not_waited_for_for_ever() -> None:
+def test_waiting_for_silent_child_times_out() -> None:
     with Children() as children:
         child = children.start("sleeper", "-c", "import sys; sys.stdin.read()")
         with pytest.raises(DemoError, match="sleeper did not respond within"):
@@ -63,7 +63,7 @@ def test_a_silent_child_is_not_waited_for_for_ever() -> None:
 
 
 @pytest.mark.slow  # starts an interpreter
-def test_a_killed_child_and_one_that_does_not_leave_are_gone() -> None:
+def test_killed_and_unresponsive_children_are_reaped() -> None:
     stubborn = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('{}', flush=True); input()"
     with Children() as children:
         killed, other = (children.start(name, "-c", stubborn) for name in ("killed", "other"))
@@ -76,7 +76,7 @@ def test_a_killed_child_and_one_that_does_not_leave_are_gone() -> None:
 
 
 # --- the model ---
-def test_the_cache_is_where_the_environment_says(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_model_cache_folder_follows_environment_variables(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("KVMESH_CACHE", str(tmp_path / "here"))
     assert model.cache_folder() == tmp_path / "here"
     monkeypatch.delenv("KVMESH_CACHE")
@@ -136,7 +136,7 @@ def test_the_model_is_downloaded_once_and_kept(hub: list[str], tmp_path: Path) -
 
 
 @pytest.mark.parametrize("error", [OSError("No space left on device"), ValueError("a bad setting\nand more")])
-def test_a_download_that_fails_says_what_else_to_do(
+def test_failed_model_download_suggests_an_alternative(
     hub: list[str], monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     def download(repository: str, name: str, local_dir: Path) -> None:
@@ -166,7 +166,7 @@ ANSWER = {
 
 @pytest.mark.parametrize("width", [80, 120])
 @pytest.mark.parametrize("terminal", [False, True])
-def test_the_account_fits_its_width(width: int, terminal: bool) -> None:
+def test_demo_output_fits_console_width(width: int, terminal: bool) -> None:
     account, out = account_of(width, terminal=terminal)
     account.chapter("1  A chapter")
     account.question("A question?")
@@ -193,19 +193,19 @@ def test_the_account_fits_its_width(width: int, terminal: bool) -> None:
         assert "\x1b" not in text
 
 
-def test_facts_say_where_the_tokens_came_from() -> None:
+def test_answer_summary_reports_reused_and_fetched_tokens() -> None:
     assert facts_of(ANSWER) == "reused 2,048 of 2,069 tokens, fetched 90.0 MiB in 200 ms (450.0 MiB/s)"
     assert facts_of(ANSWER | {"bytes_moved": 0}) == "reused 2,048 of 2,069 tokens"
     assert facts_of(ANSWER | {"tokens_reused": 0}) == "prefilled all 2,069 tokens"
 
 
 @pytest.mark.parametrize(("value", "text"), [(0.0451, "45 ms"), (0.9994, "999 ms"), (4.214, "4.21 s")])
-def test_times_are_written_for_people(value: float, text: str) -> None:
+def test_durations_are_human_readable(value: float, text: str) -> None:
     assert seconds(value) == text
 
 
 @pytest.mark.parametrize(("value", "text"), [(7, "7 B"), (2048, "2.0 KiB"), (3 << 20, "3.0 MiB"), (5 << 30, "5.0 GiB")])
-def test_sizes_are_written_for_people(value: int, text: str) -> None:
+def test_sizes_are_human_readable(value: int, text: str) -> None:
     assert size_of(value) == text
 
 

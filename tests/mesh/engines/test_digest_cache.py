@@ -71,14 +71,14 @@ def test_weights_are_read_once_and_keep_their_fingerprint(file: Path, folder: Pa
     assert [path.stat().st_mode & 0o777 for path in (folder.parent, folder, entry)] == [0o700, 0o700, 0o600]
 
 
-def test_a_change_that_only_the_ctime_shows_is_noticed(file: Path) -> None:
+def test_ctime_change_invalidates_cached_digest(file: Path) -> None:
     weights_fingerprint(file)
     overwrite(file)
     assert weights_fingerprint(file) != FINGERPRINT
 
 
 @pytest.mark.parametrize("field", ["st_dev", "st_ino", "st_size", "st_mtime_ns", "st_ctime_ns"])
-def test_each_field_is_in_the_key(field: str) -> None:
+def test_digest_cache_key_covers_each_stat_field(field: str) -> None:
     fields = dict.fromkeys(("st_dev", "st_ino", "st_size", "st_mtime_ns", "st_ctime_ns"), 1)
     both: list[Any] = [SimpleNamespace(**fields), SimpleNamespace(**fields | {field: 2})]
     assert len(set(map(digest_cache._entry_name, both))) == 2
@@ -101,7 +101,7 @@ def test_only_old_subsecond_timestamps_are_trusted(
 
 
 @pytest.mark.parametrize("limit", ["AGE_NS_MIN", "FILE_BYTES_MIN"])
-def test_a_recent_or_small_file_is_not_remembered(
+def test_digest_of_recent_or_small_file_is_not_cached(
     file: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(digest_cache, limit, 10**15)
@@ -109,7 +109,7 @@ def test_a_recent_or_small_file_is_not_remembered(
     assert not folder.exists()
 
 
-def test_a_file_that_changes_while_it_is_read_is_not_remembered(file: Path, folder: Path, reads: Mock) -> None:
+def test_digest_of_file_modified_during_read_is_not_cached(file: Path, folder: Path, reads: Mock) -> None:
     def read_and_change(opened: BinaryIO) -> str:
         digest = READ_DIGEST(opened)
         overwrite(file)
@@ -156,7 +156,7 @@ def pipe_instead(path: Path) -> None:
     ],
     ids=["shared", "shared folder", "link", "linked folder", "pipe", "foreign", "no folder", "no locks", "full"],
 )
-def test_without_a_private_entry_the_weights_are_read(
+def test_weights_are_read_if_cache_entry_is_not_private(
     file: Path, folder: Path, reads: Mock, monkeypatch: pytest.MonkeyPatch, spoil: Callable[[Path, Any], object]
 ) -> None:
     weights_fingerprint(file)
@@ -165,7 +165,7 @@ def test_without_a_private_entry_the_weights_are_read(
     assert reads.call_count == 2
 
 
-def test_an_error_of_the_weights_is_raised_and_leaves_no_lock(file: Path, reads: Mock) -> None:
+def test_weights_read_error_is_raised_and_releases_lock(file: Path, reads: Mock) -> None:
     reads.side_effect = OSError("a bad sector")
     with pytest.raises(OSError, match="a bad sector"):
         weights_fingerprint(file)
@@ -203,7 +203,7 @@ with open(sys.argv[1], "rb") as file:
 
 
 @pytest.mark.slow  # a process
-def test_a_reader_that_hangs_or_is_killed_holds_nobody_up(
+def test_hung_or_killed_digest_reader_does_not_block_others(
     file: Path, folder: Path, reads: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with subprocess.Popen([sys.executable, "-c", HANGS, file], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:

@@ -62,7 +62,7 @@ VLLM_CHUNKS = {
 
 
 @pytest.mark.parametrize("rows", VLLM_CHUNKS)
-def test_the_format_of_vllm(rows: int) -> None:
+def test_vllm_encoder_output_format_is_stable(rows: int) -> None:
     link: Any = Recorder()
     name = outputs.Medium("image", rows, rows, {"pixel_values": SimpleNamespace(data=ramp(3, 4))}).digest()
     shared = outputs.EncoderOutputs(link, model="m", tenant="t", dtype=torch.bfloat16, deadline_s=1)
@@ -76,7 +76,7 @@ TRANSFORMERS_CHUNKS = [
 ]
 
 
-def test_the_format_of_transformers() -> None:
+def test_transformers_encoder_output_format_is_stable() -> None:
     def encoder(pixel_values: torch.Tensor, return_dict: bool) -> media.EncoderOutput:
         return media.EncoderOutput(pooler_output=ramp(300, 256), deepstack_features=[ramp(2, 3), ramp(4)])
 

@@ -54,7 +54,7 @@ def read_with_default(engine):
 
 @pytest.mark.slow  # it parses the connectors
 @pytest.mark.parametrize("engine", READ)
-def test_the_table_has_exactly_what_is_read_with_a_default(engine):
+def test_attribute_table_lists_every_getattr_with_a_default(engine):
     listed = {name for read in READ[engine] for name in read.names.split()} | NOT_OF_A_CLASS[engine].keys()
     # "<name>": the parameter of `kinds._about`, and `REQUEST_FIELDS`, whose absence the connector reports.
     assert read_with_default(engine) - {"<name>", "<REQUEST_FIELDS>"} == listed
@@ -62,7 +62,7 @@ def test_the_table_has_exactly_what_is_read_with_a_default(engine):
 
 @pytest.mark.slow  # it reads an engine's source
 @every_release("vllm", "sglang")
-def test_a_release_has_every_name_of_the_table(release):
+def test_engine_release_has_every_listed_attribute(release):
     reads = READ[release.engine]
     wrong = [
         f"{read.owners.split()[0]}.{name} is {'missing' if expected else 'there'}"

@@ -42,6 +42,6 @@ def test_a_missing_engine_names_the_extra_to_install(
     assert caught.value.name == package
 
 
-def test_another_missing_package_is_told_as_it_is() -> None:
+def test_other_import_errors_are_raised_unchanged() -> None:
     with pytest.raises(ModuleNotFoundError, match="No module named 'nobody'"), needs("vllm"):
         importlib.import_module("nobody")

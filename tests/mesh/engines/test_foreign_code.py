@@ -38,7 +38,7 @@ def save_with_code(folder: Path, layers: str = "scale = 1", **config: Any) -> Pa
 
 
 @engines
-def test_the_code_that_a_model_brings_counts_by_its_content(revision: Callable[..., str], tmp_path: Path) -> None:
+def test_remote_code_is_fingerprinted_by_content(revision: Callable[..., str], tmp_path: Path) -> None:
     one, same = save_with_code(tmp_path / "one"), save_with_code(tmp_path / "same")
     other = save_with_code(tmp_path / "other", "scale = 2")
     assert revision(one) == revision(same) != revision(other)
@@ -46,7 +46,7 @@ def test_the_code_that_a_model_brings_counts_by_its_content(revision: Callable[.
     assert revision(one, named="v1") == revision(other, named="v1")  # the user's name stands for the code, too
 
 
-def test_code_may_stand_beside_the_processor_or_in_another_repository(tmp_path: Path) -> None:
+def test_remote_code_is_found_via_processor_config_or_other_repository(tmp_path: Path) -> None:
     code = save_with_code(tmp_path / "code")
     folder = save_model(tmp_path / "model", auto_map={"AutoModel": f"{code}--modeling_own.Own"})
     assert {file.name for file in model_code(folder)} == {"modeling_own.py", "layers_own.py"}
@@ -66,7 +66,7 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder / "own.py"
 
 
-def test_a_package_that_adds_a_model_counts_by_its_content(
+def test_model_plugin_package_is_fingerprinted_by_content(
     package: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = save_model(tmp_path / "model")
@@ -81,7 +81,7 @@ def test_a_package_that_adds_a_model_counts_by_its_content(
         assert len(set(one)) == 3
 
 
-def test_an_engines_own_package_is_known_by_its_release(package: Path) -> None:
+def test_engine_package_is_not_fingerprinted(package: Path) -> None:
     assert not package_code("added_models.models.own", "added_models")
     assert not package_code("nobody_has_this", "vllm")
     assert code_fingerprint([]) == ""
@@ -89,7 +89,7 @@ def test_an_engines_own_package_is_known_by_its_release(package: Path) -> None:
 
 
 @pytest.mark.parametrize("made_in", ["abc", "vllm.attention"])
-def test_a_class_that_the_engine_derives_counts_by_its_base(package: Path, made_in: str) -> None:
+def test_engine_derived_class_is_fingerprinted_by_its_base(package: Path, made_in: str) -> None:
     def derived(module: str) -> type:
         return type("Chunked", (type("Backend", (), {"__module__": module}),), {"__module__": made_in})
 

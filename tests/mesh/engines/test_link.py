@@ -82,7 +82,7 @@ def test_link_reuses_one_connection() -> None:
     assert agent.attempts == 1
 
 
-def test_a_failed_agent_is_left_alone_for_the_interval() -> None:
+def test_failed_agent_is_not_retried_during_backoff() -> None:
     agent = Agent()
     link = agent.link()
     first = use(link)
@@ -94,7 +94,7 @@ def test_a_failed_agent_is_left_alone_for_the_interval() -> None:
     assert use(link) is first, "a Mesh connects again by itself"
 
 
-def test_the_interval_doubles_up_to_its_bound_while_nobody_is_there() -> None:
+def test_reconnect_backoff_doubles_up_to_its_limit() -> None:
     agent = Agent()
     agent.up = False
     link = agent.link()
@@ -109,7 +109,7 @@ def test_the_interval_doubles_up_to_its_bound_while_nobody_is_there() -> None:
     use(link)
 
 
-def test_an_agent_that_answers_again_is_trusted_again() -> None:
+def test_agent_response_resets_backoff() -> None:
     agent = Agent()
     link = agent.link()
     for _ in range(10):
@@ -121,7 +121,7 @@ def test_an_agent_that_answers_again_is_trusted_again() -> None:
     use(link)
 
 
-def test_another_error_is_the_callers_and_postpones_nothing() -> None:
+def test_other_errors_propagate_without_backoff() -> None:
     link = Agent().link()
     with pytest.raises(ValueError, match="mine"), link.use():
         raise ValueError("mine")
@@ -139,9 +139,7 @@ def test_a_closed_link_stays_closed() -> None:
     assert agent.attempts == 1, "threads of the engine may still ask"
 
 
-def test_a_link_that_is_closed_while_a_thread_connects_leaves_nothing_open(
-    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_closing_link_during_connect_leaks_no_connection(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.engines.link.ENGINE_CONNECT_TIMEOUT_S", 10.0)
     agent = agents.start("a")
     link = AgentLink(connect_to(agents.directory / "a.sock"))
@@ -170,7 +168,7 @@ def test_a_forked_child_has_a_connection_of_its_own(agents: LocalAgents) -> None
     link.close()
 
 
-def test_a_load_that_is_given_up_returns_its_leases_at_once(agents: LocalAgents) -> None:
+def test_aborted_load_releases_its_leases_immediately(agents: LocalAgents) -> None:
     agent, chain = agents.start("a"), chain_of(SPACE, 3)
 
     def give_up(index: int, _: Any) -> None:

@@ -21,7 +21,7 @@ def prefill(rate, tokens, *, first=0, pace=LLAMA_70B, step=2048, disturb=lambda 
     return rate
 
 
-def test_one_prompt_of_twenty_thousand_tokens_predicts_a_million():
+def test_fit_from_20k_token_prompt_predicts_prefill_of_1m_tokens():
     rate = prefill(PrefillRate(), 20_000)
 
     assert rate.cost.seconds(0, MILLION) == pytest.approx(LLAMA_70B.seconds(0, MILLION))
@@ -62,7 +62,7 @@ def test_neither_noise_nor_the_fixed_cost_of_small_steps_counts_as_a_slowdown():
     assert rate.cost.slowdown == 0
 
 
-def test_the_slowdown_of_peers_counts_until_the_own_one_is_known():
+def test_peer_slowdown_is_used_until_engine_measures_its_own():
     rate = prefill(PrefillRate(), 4000)
     rate.assume(1.0, 2 * SLOWDOWN)
     assert rate.cost.slowdown == 2 * SLOWDOWN
@@ -117,5 +117,5 @@ def test_a_load_ends_early_only_if_it_cannot_beat_prefill():
     assert ends_at(rate.load_pace(MILLION), 1000) == 1
 
 
-def test_a_short_load_has_the_time_of_its_prefill():
+def test_short_load_may_take_as_long_as_its_prefill():
     assert LoadPace(0.4, 0.4).due_s(0, 0.25) == LoadPace(0.4, 0.4).due_s(0, 1) == 0.4

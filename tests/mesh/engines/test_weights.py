@@ -34,7 +34,7 @@ def hub_folder(cache: Path, name: str, listed: tuple[str, ...]) -> Path:
 
 @pytest.mark.parametrize("left_out", [(), ("original/consolidated.00.pth", "figures/plot.png")])
 @pytest.mark.parametrize("revision", [None, "main", COMMIT])
-def test_a_model_of_the_hub_is_found_whatever_the_engine_left_out(
+def test_partially_downloaded_hub_model_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left_out: tuple[str, ...], revision: str | None
 ) -> None:
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
@@ -47,9 +47,7 @@ def test_a_model_of_the_hub_is_found_whatever_the_engine_left_out(
 
 
 @pytest.mark.parametrize("variable", ["VLLM_USE_MODELSCOPE", "SGLANG_USE_MODELSCOPE"])
-def test_an_engine_that_uses_modelscope_has_its_files_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
-) -> None:
+def test_model_is_found_in_modelscope_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str) -> None:
     def snapshot_download(name: str, *, revision: str | None, cache_dir: str | None, local_files_only: bool) -> str:
         assert (revision, cache_dir, local_files_only) == ("main", None, True)
         return str(tmp_path / name)
@@ -63,15 +61,13 @@ def test_an_engine_that_uses_modelscope_has_its_files_there(
 
 
 @pytest.mark.parametrize("name", ["someone/other", "no name at all"])
-def test_a_model_that_is_nowhere_is_an_error_of_the_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
+def test_missing_model_raises_file_not_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
     with pytest.raises(FileNotFoundError, match=f"the files of {name} were not found"):
         local_model_path(name)
 
 
-def test_only_the_files_in_the_index_count(tmp_path: Path) -> None:
+def test_fingerprint_covers_only_files_in_safetensors_index(tmp_path: Path) -> None:
     folder, whole = tmp_path / "folder", tmp_path / "whole"
     for path in (folder, whole):
         path.mkdir()
@@ -89,7 +85,7 @@ def test_only_the_files_in_the_index_count(tmp_path: Path) -> None:
         weights_fingerprint(whole)
 
 
-def test_weights_in_mistrals_own_format_count_only_alone(tmp_path: Path) -> None:
+def test_consolidated_safetensors_is_used_only_without_other_weights(tmp_path: Path) -> None:
     save_file({"a": torch.ones(4)}, tmp_path / "model.safetensors")
     alone = weights_fingerprint(tmp_path)
     save_file({"a": torch.ones(5)}, tmp_path / "consolidated.safetensors")

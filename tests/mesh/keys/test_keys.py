@@ -113,7 +113,7 @@ def by_the_formula(
 
 
 @pytest.mark.parametrize("name", VECTORS)
-def test_the_published_vectors(name: str) -> None:
+def test_chunk_keys_match_published_vectors(name: str) -> None:
     changes, digest, keys = VECTORS[name]
     made = space(**changes)
     assert made.digest.hex() == digest
@@ -122,7 +122,7 @@ def test_the_published_vectors(name: str) -> None:
 
 
 @given(tokens=token_lists, tenant=st.text(max_size=9), chunk_tokens=st.integers(1, 9))
-def test_a_second_implementation_agrees(tokens: list[int], tenant: str, chunk_tokens: int) -> None:
+def test_chunk_keys_match_reference_implementation(tokens: list[int], tenant: str, chunk_tokens: int) -> None:
     made = space(tenant=tenant, chunk_tokens=chunk_tokens)
     fields = {**FIELDS, "tenant": tenant, "chunk_tokens": chunk_tokens}
     kv = TensorSpec("bfloat16", (30, 2, 3, chunk_tokens, 64))
@@ -152,7 +152,7 @@ def test_a_changed_token_changes_its_chunk_and_all_that_follow(tokens: list[int]
 
 
 @pytest.mark.parametrize("tenant", NAMED)
-def test_a_chunk_that_an_engine_names_itself(tenant: str) -> None:
+def test_key_of_engine_block_hash_matches_vector(tenant: str) -> None:
     made = space(tenant=tenant)
     name = hashlib.sha256(b"page").hexdigest().encode()
     tenant_key = blake2b(tenant.encode(), 64, "kvmesh-tenant")
@@ -160,7 +160,7 @@ def test_a_chunk_that_an_engine_names_itself(tenant: str) -> None:
     assert made.key_of(name) == blake2b(made.digest + name, 32, "kvmesh-named", tenant_key)
 
 
-def test_whole_chunks_only() -> None:
+def test_chain_covers_only_whole_chunks() -> None:
     assert [len(space().chain(TOKENS[:n])) for n in range(10)] == [0, 0, 0, 0, 1, 1, 1, 1, 2, 2]
     assert all(len(key) == 32 for key in space().chain(TOKENS))
 
@@ -200,7 +200,9 @@ names = st.text(min_size=1, max_size=6)
 
 
 @given(one=st.tuples(names, names, names), other=st.tuples(names, names, names))
-def test_different_names_never_have_the_same_bytes(one: tuple[str, str, str], other: tuple[str, str, str]) -> None:
+def test_different_namespaces_have_different_canonical_bytes(
+    one: tuple[str, str, str], other: tuple[str, str, str]
+) -> None:
     def named(model: str, revision: str, layout: str) -> bytes:
         return space(model=model, revision=revision, layout=layout, tensors={"kv": space().tensors["kv"]}).canonical
 
@@ -215,7 +217,7 @@ def test_tenants_never_share_a_key(tokens: list[int], tenants: list[str]) -> Non
 
 
 @pytest.mark.parametrize("dtype", ["<u4", ">u4", "u8", "i8", ">i8", "i4", "u2", "i2"])
-def test_arrays_of_any_whole_dtype_have_the_keys_of_the_list(dtype: str) -> None:
+def test_integer_arrays_give_same_keys_as_lists(dtype: str) -> None:
     array = np.array(TOKENS, dtype)
     assert space().chain(array) == space().chain(TOKENS)
     assert space().chain(np.repeat(array, 3)[::3]) == space().chain(TOKENS)
@@ -244,7 +246,7 @@ def test_every_kind_of_sequence_has_the_keys_of_the_list() -> None:
     ],
     ids=repr,
 )  # fmt: skip
-def test_tokens_that_are_none_are_refused(tokens: Any) -> None:
+def test_invalid_token_ids_are_rejected(tokens: Any) -> None:
     with pytest.raises(NamespaceError, match="token ids must"):
         space().chain(tokens)
 
@@ -296,7 +298,7 @@ def test_a_parent_that_is_not_a_key_is_refused() -> None:
         ({"revision": "x" * 65536}, "more than 65536 bytes"),
     ],
 )
-def test_a_wrong_field_is_named(changes: dict[str, Any], named: str) -> None:
+def test_namespace_error_names_invalid_field(changes: dict[str, Any], named: str) -> None:
     with pytest.raises(NamespaceError, match=named):
         space(**changes)
 
@@ -312,7 +314,7 @@ def test_a_wrong_dtype_is_refused() -> None:
         TensorSpec("half", (1,))
 
 
-def test_a_namespace_is_a_value() -> None:
+def test_namespace_has_value_semantics() -> None:
     assert space() == space()
     assert hash(space()) == hash(space())
     assert space(shard=[0, 1]) == space()  # as it comes from JSON

@@ -77,7 +77,7 @@ def test_the_runs_of_a_part_are_the_bytes_of_the_sliced_tensor(data: st.DataObje
         ({"byte_range": (0, 1 << 40)}, "byte_range"),
     ],
 )
-def test_a_part_that_no_chunk_has_is_refused(wrong: dict[str, Any], says: str) -> None:
+def test_invalid_part_selection_is_rejected(wrong: dict[str, Any], says: str) -> None:
     with pytest.raises(kvmesh.NamespaceError, match=says):
         SPACE.part(**wrong)
 
@@ -104,7 +104,7 @@ def test_a_parts_key_depends_on_every_number_but_the_stride_of_one_run() -> None
 
 
 @pytest.mark.parametrize("given_", PARTS, ids=str)
-def test_a_part_of_what_this_node_holds_is_a_view_of_it(agents: LocalAgents, given_: dict[str, Any]) -> None:
+def test_part_of_local_chunk_is_a_view(agents: LocalAgents, given_: dict[str, Any]) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     mesh.put(SPACE, {key: content(number) for number, key in enumerate(CHAIN)})
@@ -118,7 +118,7 @@ def test_a_part_of_what_this_node_holds_is_a_view_of_it(agents: LocalAgents, giv
 
 
 @pytest.mark.parametrize("given_", PARTS, ids=str)
-def test_a_part_of_what_a_peer_holds_is_all_that_moves(agents: LocalAgents, given_: dict[str, Any]) -> None:
+def test_only_requested_part_is_fetched_from_peer(agents: LocalAgents, given_: dict[str, Any]) -> None:
     agents.start("a")
     b = agents.start("b", join=("a",))
     agents.mesh("a").put(SPACE, {key: content(number) for number, key in enumerate(CHAIN)})
@@ -139,7 +139,7 @@ def test_a_part_of_what_a_peer_holds_is_all_that_moves(agents: LocalAgents, give
         assert torch.equal(hit[1], content(1))
 
 
-def test_the_stride_of_one_run_means_nothing_to_a_peer_either(agents: LocalAgents) -> None:
+def test_peer_ignores_stride_of_single_run(agents: LocalAgents) -> None:
     agents.start("a")
     b = agents.start("b", join=("a",))
     agents.wait_alive(b, "a")

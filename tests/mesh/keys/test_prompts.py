@@ -14,7 +14,7 @@ SGLANG = replace(PLAIN, layout="sglang 1.0.1 kv")
 TOKENS = list(range(14))
 
 
-def test_a_salt_is_part_of_the_tenant_but_in_sglang():
+def test_salt_is_part_of_tenant_except_in_sglang():
     space, chain = prompt_chain(PLAIN, TOKENS, "x")
     assert (space.tenant, chain) == (salted("", "x"), space.chain(TOKENS))
     space, chain = prompt_chain(SGLANG, TOKENS, "x")
@@ -22,20 +22,20 @@ def test_a_salt_is_part_of_the_tenant_but_in_sglang():
     assert not set(chain) & set(prompt_chain(SGLANG, TOKENS)[1])
 
 
-def test_sglangs_keys_are_those_of_its_names():
+def test_sglang_chunk_keys_derive_from_page_names():
     assert prompt_chain(SGLANG, TOKENS)[1] == [SGLANG.key_of(name.encode()) for name in page_names(b"", TOKENS, 4)]
 
 
 @pytest.mark.parametrize("space", [PLAIN, SGLANG], ids=["plain", "sglang"])
 @pytest.mark.parametrize("ahead", [0, 1])
-def test_a_chain_can_be_made_in_pieces(space, ahead):
+def test_chain_can_be_extended_incrementally(space, ahead):
     space, whole = prompt_chain(replace(space, lookahead_tokens=ahead), TOKENS, "x")
     first, state = extend(space, start_of(space, "x"), TOKENS[: 4 + ahead])
     assert first + extend(space, state, TOKENS[4:])[0] == whole
     assert (len(whole), prompt_chain(space, [])[1]) == (3, [])
 
 
-def test_a_prompt_with_more_chunks_than_a_chain_may_have_is_cut():
+def test_overlong_prompt_is_truncated_to_chain_limit():
     tokens = [0] * (CHAIN_CHUNKS_MAX + 9) * SGLANG.chunk_tokens
     chain = prompt_chain(SGLANG, tokens)[1]
     assert (len(chain), chain[:2]) == (CHAIN_CHUNKS_MAX, prompt_chain(SGLANG, tokens[: 2 * SGLANG.chunk_tokens])[1])

@@ -21,7 +21,7 @@ def model_of(folder: Path, **changes: Any) -> identity.ServedModel:
     return identity.model_of(server_args(folder, **changes))
 
 
-def test_equal_models_are_equal_wherever_they_lie(tmp_path: Path) -> None:
+def test_model_identity_is_independent_of_path(tmp_path: Path) -> None:
     one, other = (save_model(tmp_path / name) for name in "ab")
     assert model_of(one) == model_of(other) == model_of(one, dtype="bfloat16")
     assert model_of(one) == model_of(one, model_impl="auto") == model_of(one, model_impl="sglang")
@@ -56,7 +56,7 @@ def test_page_affecting_changes_alter_revision(tmp_path: Path, scales: str, chan
     assert CHANGES[change](tmp_path, scales).revision != before.revision
 
 
-def test_an_adapter_counts_by_its_content_in_every_form_that_sglang_takes(tmp_path: Path) -> None:
+def test_lora_adapter_is_fingerprinted_in_every_lora_paths_form(tmp_path: Path) -> None:
     model, adapter = save_model(tmp_path / "model"), save_model(tmp_path / "one")
     copy, other = save_model(tmp_path / "copy"), save_model(tmp_path / "other", weights=b"others")
     forms: list[Any] = [
@@ -75,12 +75,12 @@ def test_an_adapter_counts_by_its_content_in_every_form_that_sglang_takes(tmp_pa
     assert model_of(model, lora_paths=[f"sql={step}"]).revision == model_of(model, lora_paths=forms[0]).revision
 
 
-def test_a_single_file_is_a_model(tmp_path: Path) -> None:
+def test_single_file_model_is_fingerprinted(tmp_path: Path) -> None:
     (tmp_path / "model.gguf").write_bytes(b"weights")
     assert model_of(tmp_path / "model.gguf").revision
 
 
-def test_a_given_revision_stands_for_the_weights_alone(tmp_path: Path) -> None:
+def test_explicit_revision_replaces_only_the_weights_fingerprint(tmp_path: Path) -> None:
     folder, other = save_model(tmp_path / "model"), save_model(tmp_path / "other")
     (folder / "model.safetensors").unlink()
 
@@ -100,7 +100,7 @@ def test_a_given_revision_stands_for_the_weights_alone(tmp_path: Path) -> None:
     assert identity.model_of(server_args(tmp_path / "gone"), name="mine", revision="1").name == "mine"
 
 
-def test_weights_that_cannot_be_read_have_no_name(tmp_path: Path) -> None:
+def test_unreadable_weights_cannot_be_fingerprinted(tmp_path: Path) -> None:
     folder = save_model(tmp_path / "model")
     with pytest.raises(OSError, match="load_format is dummy"):
         model_of(folder, load_format="dummy")
@@ -112,7 +112,7 @@ def test_weights_that_cannot_be_read_have_no_name(tmp_path: Path) -> None:
         model_of(folder)
 
 
-def test_keys_that_depend_on_other_requests_are_not_shared(tmp_path: Path) -> None:
+def test_kv_cache_that_depends_on_other_requests_is_not_shared(tmp_path: Path) -> None:
     folder = save_model(tmp_path / "model", rope_scaling={"type": "longrope"})
     with pytest.raises(UnsupportedModelError, match="longrope"):
         model_of(folder)
@@ -126,7 +126,7 @@ def space(model: identity.ServedModel, pool: str = "kv", drafts: int = 0, **conf
     return identity.space_of(storage_config({}, **config), "0.5.23", pages, pool, model, tenant="")
 
 
-def test_a_draft_model_counts_where_its_layers_are(tmp_path: Path) -> None:
+def test_draft_model_changes_only_namespaces_with_its_layers(tmp_path: Path) -> None:
     folder, draft = save_model(tmp_path / "model"), save_model(tmp_path / "draft", weights=b"draft")
     plain = model_of(folder)
     own = model_of(folder, speculative_algorithm="EAGLE")
@@ -136,7 +136,7 @@ def test_a_draft_model_counts_where_its_layers_are(tmp_path: Path) -> None:
     assert len({space(model, drafts=1) for model in (plain, own, other)}) == 3, "packed into the pool of the model"
 
 
-def test_a_page_format_is_the_releases(tmp_path: Path) -> None:
+def test_layout_includes_sglang_release(tmp_path: Path) -> None:
     model = model_of(save_model(tmp_path / "model"))
     pages = HostPages(host_pool("page_first"))
     make = [
@@ -148,7 +148,7 @@ def test_a_page_format_is_the_releases(tmp_path: Path) -> None:
     assert make[0].chunk_bytes == pages.page_bytes
 
 
-def test_an_engine_whose_weights_have_no_name_shares_with_itself(caplog: pytest.LogCaptureFixture) -> None:
+def test_engine_with_unidentified_weights_gets_private_namespace(caplog: pytest.LogCaptureFixture) -> None:
     def unreadable() -> identity.ServedModel:
         raise OSError("they are on the moon")
 

@@ -60,7 +60,7 @@ def cache(mesh: Any, pool: Any, stats: TransferStats | None = None, **settings: 
     return PoolStorage(backend, pages, lambda: space)
 
 
-def test_pages_before_a_bad_one_are_used() -> None:
+def test_load_keeps_pages_before_a_failed_page() -> None:
     stats, pool = TransferStats(), host_pool("page_first")
     before = contents(pool, 2, 3)
     loading = cache(Mesh(2, CorruptChunkError("it has changed")), pool, stats)
@@ -77,7 +77,7 @@ def test_hit_with_expired_leases_loads_no_pages() -> None:
     assert stats.take() == ([], [])
 
 
-def test_an_error_of_our_own_is_a_miss_with_a_trace(caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_is_a_miss_and_logs_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
     broken = cache(Mesh(0, ZeroDivisionError("ours")), host_pool("page_first"))
     assert broken.load(page_names(1), places(0)) == [False]
     assert broken.count_available(page_names(1)) == 0
@@ -87,7 +87,7 @@ def test_an_error_of_our_own_is_a_miss_with_a_trace(caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.parametrize(("given", "expected"), [(None, 1 + 2 * 4 / 4096), (0.25, 0.25)])
-def test_a_load_lasts_no_longer_than_sglang_waits(given: float | None, expected: float) -> None:
+def test_load_deadline_matches_sglang_prefetch_timeout(given: float | None, expected: float) -> None:
     mesh = Mesh(0, CorruptChunkError("late"))
     cache(mesh, host_pool("page_first"), deadline_s=given).load(page_names(2), places(0, 1))
     assert mesh.deadlines == [expected]

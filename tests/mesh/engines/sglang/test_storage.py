@@ -58,9 +58,7 @@ def attach(agents: LocalAgents, model: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("layout", engine.LAYOUTS)
-def test_pages_put_from_one_pool_arrive_in_another_nodes_pool_at_other_places(
-    agents: LocalAgents, attach: Attach, layout: str
-) -> None:
+def test_saved_pages_load_on_a_peer_at_other_pool_indices(agents: LocalAgents, attach: Attach, layout: str) -> None:
     pair(agents)
     here, there = host_pool(layout, seed=1), host_pool(layout, seed=2)
     untouched = contents(there, 0, 1, 3, 5)
@@ -118,7 +116,7 @@ def test_batch_exists_counts_leading_pages(agents: LocalAgents, attach: Attach) 
     assert [page is not None for page in storage.batch_get(names[198:203])] == [True, True, False, False, False]
 
 
-def test_a_full_arena_says_what_it_took(agents: LocalAgents, attach: Attach) -> None:
+def test_save_to_full_arena_reports_which_pages_were_stored(agents: LocalAgents, attach: Attach) -> None:
     agent = agents.start("a", memory=1 << 16)
     pool, names = host_pool("page_first"), page_names(120)
     storage = attach("a", pool)
@@ -139,7 +137,7 @@ OTHERS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("other", OTHERS)
-def test_pages_of_others_are_not_found(agents: LocalAgents, attach: Attach, other: str) -> None:
+def test_pages_of_other_namespaces_are_not_found(agents: LocalAgents, attach: Attach, other: str) -> None:
     agents.start("a")
     names = page_names(2)
     assert all(attach("a", host_pool("page_first")).batch_set_v1(names, places(0, 1)))
@@ -148,7 +146,7 @@ def test_pages_of_others_are_not_found(agents: LocalAgents, attach: Attach, othe
     assert attach("a", host_pool("layer_first")).batch_exists(names) == 0
 
 
-def test_replicas_have_one_writer(agents: LocalAgents, attach: Attach) -> None:
+def test_only_one_rank_saves_replicated_pages(agents: LocalAgents, attach: Attach) -> None:
     agent = agents.start("a")
     second = attach("a", host_pool("page_first"), is_mla_model=True, tp_rank=1, tp_size=2)
     assert second.batch_set_v1(page_names(2), places(0, 1)) == [True, True]
@@ -157,7 +155,7 @@ def test_replicas_have_one_writer(agents: LocalAgents, attach: Attach) -> None:
 
 
 @pytest.mark.slow  # a lost agent is left alone for a second
-def test_an_agent_that_is_gone_costs_hits_and_nothing_else(
+def test_unavailable_agent_causes_only_misses(
     agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture
 ) -> None:
     agents.start("a")
@@ -177,7 +175,7 @@ def test_an_agent_that_is_gone_costs_hits_and_nothing_else(
     wait_until(lambda: storage.batch_set_v1(names, places(0, 1)) and storage.batch_exists(names) == 2, 20, "it is back")
 
 
-def test_places_that_do_not_fit_the_names_are_a_miss(
+def test_mismatched_host_indices_and_keys_are_a_miss(
     agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture
 ) -> None:
     agents.start("a")
@@ -202,7 +200,7 @@ def test_clear_hides_what_was_stored_from_engines_that_were_cleared(agents: Loca
     assert (one.batch_exists(names), other.batch_exists(names)) == (1, 1)
 
 
-def test_after_new_weights_an_engine_shares_with_itself_alone(agents: LocalAgents, attach: Attach) -> None:
+def test_weight_update_switches_to_private_namespace(agents: LocalAgents, attach: Attach) -> None:
     agents.start("a")
     names = page_names(2)
     one, other = attach("a", host_pool("page_first")), attach("a", host_pool("page_first"))
@@ -232,7 +230,7 @@ def test_weights_that_another_process_wrote_are_noticed(agents: LocalAgents, att
     assert storage.batch_exists(names) == 0
 
 
-def test_the_statistics_are_what_was_moved_since_they_were_asked_for(agents: LocalAgents, attach: Attach) -> None:
+def test_get_stats_returns_transfers_since_last_call(agents: LocalAgents, attach: Attach) -> None:
     agents.start("a")
     names = page_names(3)
     storage = attach("a", host_pool("page_first"), enable_storage_metrics=True)
@@ -267,18 +265,18 @@ def test_after_close_everything_is_a_miss(agents: LocalAgents, attach: Attach) -
         ({"tenant": 7}, "'tenant' cannot be 7"),
     ],
 )
-def test_a_setting_that_is_none_is_refused(extra: dict[str, Any], said: str) -> None:
+def test_invalid_setting_is_rejected(extra: dict[str, Any], said: str) -> None:
     with pytest.raises(ValueError, match=said):
         MeshStorage(engine.storage_config({"backend_name": "kvmesh", "prefetch_threshold": 1, **extra}), {})
 
 
-def test_a_setting_that_a_newer_sglang_hands_through_does_not_stop_its_start(caplog: pytest.LogCaptureFixture) -> None:
+def test_unknown_setting_is_ignored_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     extra = {"backend_name": "kvmesh", "file_storage_path": "/srv", "socket": "a.sock", "new": 1}
     assert identity.settings(extra) == {"socket": "a.sock"}
     assert "ignores new in the storage backend's extra config; valid: socket, model" in caplog.text
 
 
-def test_small_pages_are_shared_with_a_word_about_it(
+def test_small_pages_are_shared_with_a_warning(
     agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture
 ) -> None:
     agents.start("a")
@@ -308,7 +306,7 @@ def transfer(name: str, keys: list[str], indices: torch.Tensor | None = None, po
     return SimpleNamespace(name=name, keys=keys, host_indices=indices, hit_policy=PoolHitPolicy[policy])
 
 
-def test_several_pools_are_found_as_far_as_all_have_what_they_need(agents: LocalAgents, attach: Attach) -> None:
+def test_multi_pool_hit_is_limited_to_prefix_that_all_pools_have(agents: LocalAgents, attach: Attach) -> None:
     agents.start("a")
     keys_values, window, indexer = host_pool("page_first", 1), host_pool("page_first", 2), host_pool("page_first", 3)
     storage = attach("a", keys_values)
@@ -391,7 +389,7 @@ def test_a_prefill_server_with_an_engine_url_gets_a_warning(agents, attach, mode
     assert caplog.text.count("put SGLang's gateway in front") == 1
 
 
-def test_a_full_agent_keeps_the_front_of_a_prompt_that_was_saved_in_pieces(agents: LocalAgents, attach: Attach) -> None:
+def test_full_agent_keeps_prefix_of_prompt_saved_in_batches(agents: LocalAgents, attach: Attach) -> None:
     agent = agents.start("a", memory=1 << 16)
     storage = attach("a", host_pool("page_first"))
     names = page_names(300)

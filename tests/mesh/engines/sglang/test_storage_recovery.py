@@ -99,7 +99,7 @@ def clear_files(tmp_path):
     return list(tmp_path.glob("state/kvmesh/sglang-clears/*"))
 
 
-def test_a_clear_outlasts_the_process_and_counts_once_for_all_ranks(agents, attach, tmp_path):
+def test_clear_survives_restart_and_counts_once_for_all_ranks(agents, attach, tmp_path):
     agents.start("a")
     ranks = [attach("a", host_pool("page_first"), tp_rank=rank, tp_size=2) for rank in range(2)]
     other = attach("a", host_pool("page_first"), extra={"tenant": "other"})
@@ -121,7 +121,7 @@ def test_a_clear_before_the_weights_were_read_is_stored(agents, attach, slow_wei
 
 
 @pytest.mark.parametrize("content", ["", '{"version": 2, "clears": 1}', '{"version": 1, "clears": -1}'])
-def test_a_damaged_count_of_clears_finds_nothing(agents, attach, tmp_path, caplog, content):
+def test_corrupt_clear_count_hides_stored_pages(agents, attach, tmp_path, caplog, content):
     agents.start("a")
     storage = attach("a", host_pool("page_first"))
     assert all(storage.batch_set_v1(NAMES, places(0, 1, 2, 3)))
@@ -131,7 +131,7 @@ def test_a_damaged_count_of_clears_finds_nothing(agents, attach, tmp_path, caplo
     assert f"repair or delete {clear_files(tmp_path)[0]}" in caplog.text
 
 
-def test_a_clear_that_cannot_be_stored_holds_in_the_process(agents, attach, tmp_path, caplog):
+def test_unpersisted_clear_still_applies_in_process(agents, attach, tmp_path, caplog):
     agents.start("a")
     (tmp_path / "state").write_text("a file")
     storage = attach("a", host_pool("page_first"))

@@ -31,7 +31,7 @@ def longest_run(mesh: kvmesh.Mesh, chain: list[bytes]) -> int:
     return max((holder["run_chunks"] for holder in mesh.locate(chain)["holders"]), default=0)
 
 
-def test_a_prompt_computed_on_a_is_fetched_on_b_and_then_local(tmp_path: Path) -> None:
+def test_prompt_is_fetched_from_peer_and_then_hits_locally(tmp_path: Path) -> None:
     tokens = prompt(6 * CHUNK + 3)
     with Cluster(tmp_path) as cluster:
         a = cluster.agent("a")
@@ -61,7 +61,7 @@ def test_a_prompt_computed_on_a_is_fetched_on_b_and_then_local(tmp_path: Path) -
     assert torch.equal(followed.sequences, plain(turn))
 
 
-def test_a_batch_on_b_fetches_the_beginning_of_its_prompts_from_a_once(tmp_path: Path) -> None:
+def test_batch_fetches_shared_prefix_from_peer_once(tmp_path: Path) -> None:
     shared = prompt(5 * CHUNK)
     batch = [torch.cat([shared, prompt(length, seed=length)], dim=1) for length in (CHUNK + 2, 3, 7)]
     tokens, mask = padded(*batch)

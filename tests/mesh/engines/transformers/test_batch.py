@@ -42,7 +42,7 @@ def ask(mesh: Any, *prompts: torch.Tensor, model: Any = None, **options: Any) ->
 
 
 # --- rows and columns ---
-def test_rows_are_the_real_tokens_behind_their_padding() -> None:
+def test_rows_exclude_left_padding() -> None:
     rows = rows_of(*padded(prompt(7), prompt(3, seed=2)))
     assert [row.padding for row in rows] == [0, 4]
     assert torch.equal(rows[1].tokens, prompt(3, seed=2)[0])
@@ -60,14 +60,14 @@ def test_rows_are_the_real_tokens_behind_their_padding() -> None:
         ([4, 9], [0, 0], 0),  # filled with padding only
     ],
 )
-def test_the_columns_that_need_no_computing_are_those_that_every_row_fills(
+def test_prefill_skips_only_columns_that_every_row_has_cached(
     paddings: list[int], held: list[int], columns: int
 ) -> None:
     rows = [Row(padding, torch.zeros(0)) for padding in paddings]
     assert common_columns(rows, held) == columns
 
 
-def test_a_row_needs_the_chunks_that_touch_the_columns() -> None:
+def test_row_needs_every_chunk_that_overlaps_the_filled_columns() -> None:
     row = Row(10, torch.zeros(0))
     assert [chunks_needed(row, columns, 16) for columns in (5, 10, 11, 26, 27)] == [0, 0, 1, 1, 2]
 
@@ -92,7 +92,7 @@ def test_trailing_padding_is_stripped_from_answer() -> None:
 
 
 # --- what is reused ---
-def test_a_batch_reuses_what_its_prompts_left_one_by_one() -> None:
+def test_batch_reuses_chunks_of_single_prompts() -> None:
     """The chunks of a padded row are those of the same prompt alone."""
     mesh = MeshStandIn()
     prompts = [prompt(6 * CHUNK + 3, 1), prompt(4 * CHUNK + 5, 2), prompt(5 * CHUNK + 1, 3)]
@@ -107,7 +107,7 @@ def test_a_batch_reuses_what_its_prompts_left_one_by_one() -> None:
     assert result.bypass_reason is result.mesh_error is None
 
 
-def test_a_prompt_alone_reuses_what_a_batch_left() -> None:
+def test_single_prompt_reuses_chunks_of_a_batch() -> None:
     mesh = MeshStandIn()
     prompts = [prompt(6 * CHUNK + 3, 1), prompt(3 * CHUNK + 5, 2), prompt(CHUNK - 2, 3)]
     first = ask(mesh, *prompts)
@@ -119,7 +119,7 @@ def test_a_prompt_alone_reuses_what_a_batch_left() -> None:
     assert ask(mesh, follow_up).tokens_reused == 3 * CHUNK
 
 
-def test_keys_of_a_padded_row_are_those_of_the_prompt_alone_but_for_rounding() -> None:
+def test_kv_cache_of_padded_row_matches_unpadded_prompt() -> None:
     alone, batch = MeshStandIn(), MeshStandIn()
     short = prompt(3 * CHUNK, seed=2)
     ask(alone, short, max_new_tokens=1)
@@ -131,7 +131,7 @@ def test_keys_of_a_padded_row_are_those_of_the_prompt_alone_but_for_rounding() -
     assert not any(chunk.isnan().any() for chunk in batch.chunks.values())
 
 
-def test_equal_rows_and_equal_beginnings_are_fetched_and_stored_once() -> None:
+def test_duplicate_rows_and_shared_prefixes_are_fetched_and_stored_once() -> None:
     mesh = MeshStandIn()
     shared = prompt(3 * CHUNK)
     ends = [torch.cat([shared, prompt(CHUNK + 4, seed)], dim=1) for seed in (2, 3)]
@@ -157,7 +157,7 @@ def test_batch_fetches_only_chunks_it_can_reuse() -> None:
     assert result.tokens_reused_by_row == (5 * CHUNK + 6, 0)
 
 
-def test_a_lookup_that_promised_too_much_costs_only_the_difference() -> None:
+def test_batch_reuses_available_prefix_after_stale_lookup() -> None:
     mesh = MeshStandIn()
     prompts = [prompt(4 * CHUNK + 2, 1), prompt(4 * CHUNK + 2, 2)]
     for one in prompts:
@@ -178,7 +178,7 @@ def test_single_padded_prompt_reuses_cache() -> None:
     assert torch.equal(result.answers, ask(mesh, one).answers)
 
 
-def test_rows_that_end_early_publish_their_answers_without_the_filling() -> None:
+def test_rows_that_end_early_publish_output_without_padding() -> None:
     prompts = [prompt(2 * CHUNK, 1), prompt(2 * CHUNK, 2)]
     new = 3 * CHUNK
     answers = llama().generate(torch.cat(prompts), max_new_tokens=new, do_sample=False)[:, 2 * CHUNK :]
@@ -213,7 +213,7 @@ def test_uncached_prompt_does_not_cost_batch_its_reuse() -> None:
     assert ask(mesh, *known, new, model=model).tokens_reused_by_row == (6 * CHUNK,) * 4
 
 
-def test_a_beginning_that_nobody_has_is_computed_once_for_all_prompts() -> None:
+def test_uncached_shared_prefix_is_prefilled_once() -> None:
     model = make_llama()
     shared = prompt(6 * CHUNK)
     batch = [torch.cat([shared, prompt(tokens, seed=tokens)], dim=1) for tokens in (5, 9, 3)]
@@ -230,7 +230,7 @@ def test_prompts_that_are_all_new_are_computed_together() -> None:
 
 
 @pytest.mark.parametrize("kind", ["qwen2", "qwen3", "olmo2", "granite", "gpt2", "opt", "gpt_neox"])
-def test_models_that_count_positions_in_their_own_way(kind: str) -> None:
+def test_padded_batch_works_with_rotary_and_learned_positions(kind: str) -> None:
     """Rotary or learned positions: a padded row must start at 0 in all of them."""
     torch.manual_seed(0)
     sizes = {
@@ -263,7 +263,7 @@ def holes(mask: torch.Tensor) -> torch.Tensor:
         (lambda mask: mask * torch.tensor([[1], [0]]), "a prompt is empty"),
     ],
 )
-def test_masks_that_say_something_else_run_without_the_mesh(change: Any, reason: str) -> None:
+def test_masks_other_than_left_padding_bypass_the_mesh(change: Any, reason: str) -> None:
     mesh = MeshStandIn()
     tokens, mask = padded(prompt(3 * CHUNK), prompt(2 * CHUNK, 2))
     engine = engine_of(mesh)
@@ -301,7 +301,7 @@ def test_a_batch_survives_a_mesh_that_fails() -> None:
     assert "gone" in str(ask(mesh, *prompts).mesh_error)
 
 
-def test_leases_that_ran_out_while_a_batch_was_loaded_cost_all_that_was_copied() -> None:
+def test_lease_expiry_during_batch_load_discards_copied_chunks() -> None:
     mesh = MeshStandIn()
     shared = prompt(4 * CHUNK)
     batch = [torch.cat([shared, prompt(4, seed)], dim=1) for seed in (2, 3, 4)]
@@ -312,7 +312,7 @@ def test_leases_that_ran_out_while_a_batch_was_loaded_cost_all_that_was_copied()
     assert result.tokens_reused == 0
 
 
-def test_reasons_are_counted_up_to_a_bound() -> None:
+def test_bypass_reason_counter_is_bounded() -> None:
     engine = engine_of(MeshStandIn(), make_llama(num_hidden_layers=1))
     for value in range(2, 80):
         engine.generate(prompt(3), max_new_tokens=1, prefill_chunk_size=value)
@@ -320,7 +320,7 @@ def test_reasons_are_counted_up_to_a_bound() -> None:
     assert sum(engine.bypasses.values()) == 78
 
 
-def test_a_new_prompt_that_costs_the_others_their_reuse_is_named() -> None:
+def test_bypass_reason_names_uncached_prompt_that_prevents_reuse() -> None:
     mesh = MeshStandIn()
     known = prompt(2 * CHUNK)
     assert ask(mesh, known, prompt(2 * CHUNK, seed=2)).bypass_reason is None, "all are new"

@@ -61,12 +61,12 @@ def test_a_part_of_another_word_is_not_the_fact(reply: str, fact: str) -> None:
     assert not has_fact(reply, fact)
 
 
-def test_the_same_state_passes() -> None:
+def test_identical_kv_cache_passes_accuracy_check() -> None:
     verdict = compared("38 euros", "nothing", "38", state_of=ASKED).verdict()
     assert (verdict.passed, verdict.equal, verdict.kl, verdict.answers, verdict.lost) == (True, 1.0, 0.0, 1, 0)
 
 
-def test_the_fact_in_other_words_is_not_lost() -> None:
+def test_reworded_reply_with_the_fact_is_not_counted_as_lost() -> None:
     comparison = compared("38 euros", "The price is 38 euros.", "38")
     verdict = comparison.verdict(equal_min=0)
     assert (verdict.passed, verdict.answers, verdict.lost) == (True, 1, 0)
@@ -88,7 +88,7 @@ def test_only_a_right_answer_can_be_lost(computed: str, fact: str) -> None:
 
 
 @pytest.mark.parametrize("names", ["a", "ab", "abcd", "abcdefgh"])
-def test_a_prompt_has_the_document_that_is_asked_about_at_each_place_in_turn(names: str) -> None:
+def test_relevant_document_rotates_through_prompt_positions(names: str) -> None:
     size = min(len(names), PROMPT_DOCUMENTS)
     prompts = [prompt_documents(names, "a", turn) for turn in range(size)]
     assert [chosen.index("a") for chosen in prompts] == list(range(size))

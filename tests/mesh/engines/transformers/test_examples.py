@@ -45,7 +45,7 @@ def run(socket: Path, name: str, *arguments: str, typed: str = "") -> str:
     return done.stdout
 
 
-def test_put_get_finds_the_second_time_what_it_stored_the_first_time(tmp_path: Path) -> None:
+def test_put_get_example_hits_on_second_run(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a")
         first = run(agent.socket, "put_get.py")
@@ -57,7 +57,7 @@ def test_put_get_finds_the_second_time_what_it_stored_the_first_time(tmp_path: P
 
 
 @pytest.mark.model
-def test_transformers_generate_reuses_the_second_time(tmp_path: Path) -> None:
+def test_transformers_example_hits_on_second_run(tmp_path: Path) -> None:
     folder = save_tiny_model(tmp_path / "model", WORDS)
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a")
@@ -72,7 +72,7 @@ def test_transformers_generate_reuses_the_second_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.model
-def test_chat_reuses_the_earlier_turns_on_whichever_node(tmp_path: Path) -> None:
+def test_chat_example_reuses_earlier_turns_on_any_node(tmp_path: Path) -> None:
     folder = save_tiny_model(tmp_path / "model", WORDS)
     with Cluster(tmp_path) as cluster:
         a = cluster.agent("a")
@@ -89,7 +89,7 @@ def test_chat_reuses_the_earlier_turns_on_whichever_node(tmp_path: Path) -> None
 
 
 @pytest.mark.model
-def test_rag_reads_the_document_once(tmp_path: Path) -> None:
+def test_rag_example_prefills_document_once(tmp_path: Path) -> None:
     folder = save_tiny_model(tmp_path / "model", WORDS)
     document = tmp_path / "document.txt"
     document.write_text(WORDS * 50)
@@ -105,7 +105,7 @@ def test_rag_reads_the_document_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.model
-def test_images_runs_the_encoder_for_the_first_question_alone(tmp_path: Path) -> None:
+def test_images_example_runs_encoder_only_for_first_question(tmp_path: Path) -> None:
     from PIL import Image
 
     folder, photo = save_tiny_vision_model(tmp_path / "model", "what is this ? and which colours"), tmp_path / "a.png"
@@ -139,7 +139,7 @@ def save_tiny_vision_model(folder: Path, text: str) -> Path:
 
 @pytest.mark.model
 @pytest.mark.parametrize("name", ["chat.py", "images.py", "rag.py", "transformers_generate.py"])
-def test_without_arguments_an_example_says_how_it_is_used(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_without_arguments_prints_usage(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", [name])
     with pytest.raises(SystemExit, match=f"python examples/{name} HuggingFaceTB/"):  # a message, so the code is 1
         runpy.run_path(str(EXAMPLES / name), run_name="__main__")
@@ -164,7 +164,7 @@ def texts(tmp_path: Path) -> list[str]:
 
 
 @pytest.mark.model
-def test_order_finds_what_is_cached(tmp_path: Path, texts: list[str]) -> None:
+def test_order_example_picks_cached_document_order(tmp_path: Path, texts: list[str]) -> None:
     folder = save_tiny_model(tmp_path / "model", WORDS)
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a")
@@ -177,7 +177,7 @@ def test_order_finds_what_is_cached(tmp_path: Path, texts: list[str]) -> None:
 
 @pytest.mark.model
 @pytest.mark.parametrize("borrows", [False, True], ids=["own state", "a sibling's"])
-def test_splice_takes_documents_over_once_the_model_is_checked(
+def test_splice_example_reuses_documents_once_model_is_checked(
     tmp_path: Path, texts: list[str], borrows: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

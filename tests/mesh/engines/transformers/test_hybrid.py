@@ -83,7 +83,7 @@ def test_hybrid_models_have_no_unknown_code(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", WINDOWS)
-def test_windows_are_shared_and_change_no_answer(kind: str) -> None:
+def test_sliding_window_cache_is_shared_with_equal_output(kind: str) -> None:
     shared, first = engine(MeshStandIn(), kind), prompt(94)
     result, equal = ask(shared, first)
     assert (result.tokens_reused, equal) == (0, True)
@@ -98,7 +98,7 @@ def test_windows_are_shared_and_change_no_answer(kind: str) -> None:
     assert (batch.tokens_reused > 0, equal) == (True, True)
 
 
-def test_a_window_that_was_lost_shows_in_the_answer() -> None:
+def test_zeroed_sliding_window_cache_changes_output() -> None:
     mesh = MeshStandIn()
     shared = engine(mesh, "gemma3_text")
     ask(shared, prompt(94))
@@ -109,7 +109,7 @@ def test_a_window_that_was_lost_shows_in_the_answer() -> None:
 
 
 @pytest.mark.parametrize("kind", STATES)
-def test_states_are_shared_and_change_no_answer(agents: LocalAgents, kind: str) -> None:
+def test_recurrent_states_are_shared_with_equal_output(agents: LocalAgents, kind: str) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     shared, first = engine(mesh, kind), prompt(94)
@@ -125,7 +125,9 @@ def test_states_are_shared_and_change_no_answer(agents: LocalAgents, kind: str) 
         assert (begins.tokens_reused, equal) == (reused, True), "the second one that begins so left its state"
 
 
-def test_a_state_whose_keys_do_not_come_is_not_used(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recurrent_state_is_not_used_without_its_kv_chunks(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
     agents.start("a")
     shared = engine(agents.mesh("a"), "qwen3_next")
     ask(shared, prompt(94))
@@ -134,7 +136,7 @@ def test_a_state_whose_keys_do_not_come_is_not_used(agents: LocalAgents, monkeyp
     assert (result.tokens_reused, equal) == (0, True)
 
 
-def test_a_state_that_was_lost_shows_in_the_answer(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zeroed_recurrent_state_changes_output(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     agents.start("a")
     shared = engine(agents.mesh("a"), "qwen3_next")
     ask(shared, prompt(94))
@@ -147,7 +149,7 @@ def test_a_state_that_was_lost_shows_in_the_answer(agents: LocalAgents, monkeypa
     assert (result.tokens_reused, equal) == (80, False)
 
 
-def test_prompts_that_no_state_fits_run_without_the_mesh() -> None:
+def test_hybrid_model_bypasses_mesh_for_batches_and_padding() -> None:
     shared = engine(MeshStandIn(), "qwen3_next")
     tokens, mask = padded(prompt(40), prompt(20))
     for rows in (slice(0, 2), slice(1, 2)):
@@ -155,7 +157,7 @@ def test_prompts_that_no_state_fits_run_without_the_mesh() -> None:
         assert "single prompts without padding" in str(result.bypass_reason)
 
 
-def test_a_model_that_forgets_its_state_between_two_passes_is_refused() -> None:
+def test_model_that_cannot_resume_from_recurrent_state_is_refused() -> None:
     sizes = {"num_hidden_layers": 2, "attn_layer_period": 2, "attn_layer_offset": 1, "mamba_d_state": 8}
     with pytest.raises(UnsupportedModelError, match="cannot resume"):
         inspect_model(build("jamba", **sizes, num_experts=2, num_experts_per_tok=1, use_mamba_kernels=False))

@@ -47,7 +47,7 @@ WAYS: dict[str, Callable[[Any, torch.Tensor], Any]] = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_weights_that_are_written_in_any_way_get_a_name_of_their_own(way: str) -> None:
+def test_any_kind_of_weight_write_changes_namespace(way: str) -> None:
     mesh, model, other = MeshStandIn(), make_llama(seed=1), make_llama(seed=2)
     engine = engine_of(mesh, model)
     before = engine.space
@@ -107,7 +107,7 @@ def test_concurrent_weight_change_prevents_stale_reuse(when: str, monkeypatch: p
         assert ask(engine, 2).tokens_reused == 0
 
 
-def test_the_sums_of_an_accelerator_notice_each_change_and_each_exchange() -> None:
+def test_accelerator_checksum_detects_changed_and_swapped_elements() -> None:
     for length in (7, 5000, 4096 * 3 + 2):
         weight = torch.randn(length, generator=torch.Generator().manual_seed(1)).to(torch.bfloat16)
         seen = {tuple(_sums(weight).tolist())}
@@ -124,7 +124,7 @@ def test_the_sums_of_an_accelerator_notice_each_change_and_each_exchange() -> No
 
 
 # --- a revision, and code behind known names ---
-def test_a_revision_stands_for_the_weights_and_not_for_settings() -> None:
+def test_explicit_revision_covers_weights_but_not_settings() -> None:
     mesh = MeshStandIn()
     names = {seed: engine_of(mesh, make_llama(seed=seed), revision="v1").space for seed in (1, 2)}
     assert names[1] == names[2]
@@ -170,7 +170,7 @@ REPLACED = {
 
 
 @pytest.mark.parametrize("what", REPLACED)
-def test_code_that_was_replaced_under_a_known_name_ends_the_sharing(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_monkeypatched_function_disables_sharing(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     mesh, model = MeshStandIn(), make_llama()
     engine, named = engine_of(mesh, model), engine_of(mesh, model, revision="v1")
     assert ask(engine).bypass_reason is None
@@ -183,7 +183,7 @@ def test_code_that_was_replaced_under_a_known_name_ends_the_sharing(what: str, m
 
 
 # --- settings and conversions ---
-def test_a_converted_model_is_asked_and_shared_as_what_it_is_now() -> None:
+def test_namespace_follows_dtype_conversion() -> None:
     mesh = MeshStandIn()
     for dtype in (torch.bfloat16, torch.float64, torch.float32):
         model = make_llama()
@@ -195,7 +195,7 @@ def test_a_converted_model_is_asked_and_shared_as_what_it_is_now() -> None:
         assert ask(engine).tokens_reused > 0
 
 
-def test_a_model_that_was_converted_is_not_one_that_was_loaded_in_16_bits(tmp_path: Any) -> None:
+def test_model_converted_to_16_bits_differs_from_model_loaded_in_16_bits(tmp_path: Any) -> None:
     """The conversion rounds the frequencies of RoPE as well, which moves the later tokens."""
     make_llama().save_pretrained(tmp_path)
     auto: Any = AutoModelForCausalLM
@@ -216,14 +216,14 @@ CHANGES: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_changed_setting_changes_the_name(change: str) -> None:
+def test_changed_setting_changes_namespace(change: str) -> None:
     model, changed = make_llama(), make_llama()
     CHANGES[change](changed)
     assert fingerprint(changed) != fingerprint(model)
 
 
 @pytest.mark.parametrize(("kind", "shares"), [("gemma2", False), ("llama", True)])
-def test_attention_that_does_not_cap_its_logits_has_another_name(kind: str, shares: bool) -> None:
+def test_attention_without_logit_softcapping_has_another_namespace(kind: str, shares: bool) -> None:
     """Gemma 2 has capped logits, and sdpa does not cap them."""
     model, names = build(kind), []
     for attention in ("eager", "sdpa"):
@@ -241,7 +241,7 @@ def test_a_setting_that_changes_after_wrapping_is_noticed() -> None:
     assert ask(engine).tokens_reused == 4 * CHUNK
 
 
-def test_a_model_that_cannot_be_shared_any_more_still_answers() -> None:
+def test_model_that_becomes_unsupported_still_generates() -> None:
     mesh, model = MeshStandIn(), make_llama()
     engine = engine_of(mesh, model)
     ask(engine)
@@ -316,7 +316,7 @@ def test_foreign_code_in_model_disables_sharing(kind: str) -> None:
     assert ask(engine, seed=2).tokens_reused == 0
 
 
-def test_hooks_that_transformers_puts_in_to_show_hidden_states_do_not_count() -> None:
+def test_output_capturing_hooks_do_not_disable_sharing() -> None:
     mesh, model = MeshStandIn(), make_llama()
     engine = engine_of(mesh, model)
     ask(engine)
@@ -324,7 +324,7 @@ def test_hooks_that_transformers_puts_in_to_show_hidden_states_do_not_count() ->
     assert ask(engine).tokens_reused == 4 * CHUNK
 
 
-def test_a_revision_stands_for_foreign_code_as_long_as_nothing_changes() -> None:
+def test_explicit_revision_allows_foreign_code_until_model_changes() -> None:
     mesh, model = MeshStandIn(), make_llama()
     model.model.norm.forward = types.MethodType(steered_norm, model.model.norm)
     engine = engine_of(mesh, model, revision="steered")
@@ -336,7 +336,7 @@ def test_a_revision_stands_for_foreign_code_as_long_as_nothing_changes() -> None
     assert "changed after its revision" in str(ask(engine).bypass_reason)
 
 
-def test_an_attention_function_of_somebody_else_is_not_known() -> None:
+def test_third_party_attention_function_disables_sharing() -> None:
     mesh, model = MeshStandIn(), make_llama()
     engine = engine_of(mesh, model)
     tokens = prompt(4 * CHUNK)
@@ -358,7 +358,7 @@ def test_the_log_says_once_why_calls_are_not_shared(caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.parametrize(("owner", "known"), [("kernels-community", True), ("somebody", False)])
-def test_kernels_are_known_that_transformers_itself_puts_in(owner: str, known: bool) -> None:
+def test_kernels_loaded_by_transformers_count_as_known_code(owner: str, known: bool) -> None:
     """From 5.25 on it does so wherever it loads a model: as forward() of a module, or of a function beside it."""
     model = make_llama()
     norm, attention = model.model.norm, model.model.layers[0].self_attn

@@ -102,7 +102,7 @@ def test_a_text_after_an_image_has_its_own_positions(kind: str, engine: MeshMode
     torch.testing.assert_close(found.output.logits, plain.output.logits, rtol=0, atol=1e-4)
 
 
-def test_other_weights_have_other_outputs(kind: str, engine: MeshModel) -> None:
+def test_encoder_outputs_are_not_shared_across_weights(kind: str, engine: MeshModel) -> None:
     assert [ask(engine, question(kind, 3))[0] for _ in range(2)] == [0, 1]
     weight = next(iter(engine.model.parameters()))
     with torch.no_grad():

@@ -57,7 +57,7 @@ def test_a_second_engine_reuses_whole_chunks_and_answers_the_same(length: int, r
 
 
 @pytest.mark.parametrize("shared", [CHUNK, 3 * CHUNK, 3 * CHUNK + 5])
-def test_a_prompt_that_shares_only_its_beginning_reuses_only_that(shared: int) -> None:
+def test_diverging_prompt_reuses_only_common_prefix(shared: int) -> None:
     mesh, engine = MeshStandIn(), None
     first = prompt(6 * CHUNK, seed=1)
     other = torch.cat([first[:, :shared], prompt(5 * CHUNK, seed=2)], dim=1)
@@ -146,7 +146,7 @@ def test_an_end_token_stops_the_answer_and_the_cache_stays_right() -> None:
         assert torch.equal(result.sequences, plain(tokens, eos_token_id=end, pad_token_id=0))
 
 
-def test_times_are_told_in_order() -> None:
+def test_load_time_ttft_and_total_time_are_ordered() -> None:
     result = engine_of(MeshStandIn()).generate(prompt(4 * CHUNK), max_new_tokens=3)
     assert 0 <= result.load_s <= result.ttft_s <= result.total_s
 
@@ -174,7 +174,7 @@ def test_a_failing_mesh_fails_no_request(error: Exception) -> None:
     assert str(error) in str(result.mesh_error)
 
 
-def test_an_agent_that_dies_while_loading_costs_only_what_did_not_land() -> None:
+def test_agent_failure_during_load_keeps_received_chunks() -> None:
     mesh, tokens = MeshStandIn(), prompt(5 * CHUNK + 2)
     engine_of(mesh).generate(tokens, max_new_tokens=NEW)
     mesh.fail_at = 3
@@ -185,7 +185,7 @@ def test_an_agent_that_dies_while_loading_costs_only_what_did_not_land() -> None
     assert not mesh.closed, "a mesh that was given stays its owner's"
 
 
-def test_leases_that_ran_out_while_loading_cost_all_that_was_copied() -> None:
+def test_lease_expiry_during_load_discards_copied_chunks() -> None:
     mesh, tokens = MeshStandIn(), prompt(5 * CHUNK + 2)
     engine_of(mesh).generate(tokens, max_new_tokens=NEW)
     mesh.ran_out = True
@@ -195,7 +195,7 @@ def test_leases_that_ran_out_while_loading_cost_all_that_was_copied() -> None:
     assert torch.equal(result.sequences, plain(tokens))
 
 
-def test_no_agent_at_all_is_told_and_nothing_more(tmp_path: Any) -> None:
+def test_missing_agent_sets_mesh_error_and_output_is_unchanged(tmp_path: Any) -> None:
     tokens = prompt(3 * CHUNK)
     with engine_of(tmp_path / "nobody.sock") as engine:
         result = engine.generate(tokens, max_new_tokens=NEW, do_sample=False)
@@ -238,7 +238,7 @@ def test_a_call_that_cannot_be_shared_runs_without_the_mesh_and_says_why(kwargs:
     assert not mesh.asked
 
 
-def test_an_option_that_a_later_release_brings_is_not_known(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_generate_option_bypasses_the_mesh(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bypass, "_options", lambda: frozenset({"cache_tricks", "do_sample"}))
     reasons = [bypass.bypass_reason(llama(), prompt(9), {"cache_tricks": value}) for value in (None, False, 2)]
     assert reasons == [None, None, "cache_tricks=2 may change how the KV cache is filled"]
@@ -259,7 +259,7 @@ SHARED: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("options", SHARED, ids=lambda options: "-".join(options))
-def test_options_that_leave_the_cache_alone_share_and_answer_the_same(options: dict[str, Any]) -> None:
+def test_cache_neutral_options_use_mesh_with_equal_output(options: dict[str, Any]) -> None:
     mesh, tokens = MeshStandIn(), prompt(4 * CHUNK + 3)
     engine = engine_of(mesh)
     engine.generate(tokens, max_new_tokens=1)
@@ -297,7 +297,7 @@ def test_training_mode_and_autocast_run_without_the_mesh() -> None:
     assert not mesh.chunks
 
 
-def test_the_mesh_can_be_left_out_for_a_comparison() -> None:
+def test_use_mesh_false_bypasses_the_mesh() -> None:
     mesh, tokens = MeshStandIn(), prompt(5 * CHUNK)
     result = engine_of(mesh).generate(tokens, use_mesh=False, max_new_tokens=NEW, do_sample=False)
     assert result.bypass_reason == "asked to"
@@ -324,7 +324,7 @@ def test_the_deadline_is_the_time_to_compute_what_is_missing() -> None:
     assert mesh.rates[1:] == [None], "a deadline that was given is an order"
 
 
-def test_the_rate_follows_long_prefills_only() -> None:
+def test_prefill_throughput_ignores_short_prefills() -> None:
     rate = PrefillRate(100.0)
     rate.observe(10, 0.001)
     assert rate.tokens_per_s == 100.0
@@ -336,7 +336,7 @@ def test_the_rate_follows_long_prefills_only() -> None:
     assert rate.tokens_per_s == pytest.approx(500.0, rel=0.15)
 
 
-def test_a_call_measures_the_rate() -> None:
+def test_generate_measures_prefill_throughput() -> None:
     engine = engine_of(MeshStandIn())
     before = engine.prefill_tokens_per_s
     engine.generate(prompt(200), max_new_tokens=1)

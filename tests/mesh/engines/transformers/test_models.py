@@ -17,14 +17,14 @@ from tests.mesh.engines.support import CHUNK, MeshStandIn, build, llama, llama_c
 pytestmark = pytest.mark.model
 
 
-def test_a_plain_llama_is_taken_with_its_geometry() -> None:
+def test_llama_is_supported_with_its_cache_geometry() -> None:
     geometry = inspect_model(llama())
     assert (geometry.layers, geometry.kv_heads, geometry.head_dim) == (2, 2, 16)
     assert (geometry.dtype, geometry.device.type) == (torch.float32, "cpu")
 
 
 @pytest.mark.parametrize("kind", ["qwen2", "qwen3", "olmo2", "granite"])
-def test_models_with_plain_caches_are_taken(kind: str) -> None:
+def test_models_with_plain_caches_are_supported(kind: str) -> None:
     assert inspect_model(build(kind)).layers == 2
 
 
@@ -36,9 +36,7 @@ def test_models_with_plain_caches_are_taken(kind: str) -> None:
         ("minimax", {"num_local_experts": 2, "num_experts_per_tok": 1}, "does not accept a plain DynamicCache"),
     ],
 )
-def test_models_whose_cache_is_more_or_less_than_its_tokens_are_refused(
-    kind: str, changes: dict[str, Any], reason: str
-) -> None:
+def test_models_with_unsupported_caches_are_refused(kind: str, changes: dict[str, Any], reason: str) -> None:
     with pytest.raises(UnsupportedModelError, match=reason):
         inspect_model(build(kind, **changes))
 
@@ -70,7 +68,7 @@ def test_a_quantised_cache_by_default_is_refused() -> None:
         inspect_model(model)
 
 
-def test_attention_that_looks_ahead_is_refused() -> None:
+def test_non_causal_attention_is_refused() -> None:
     model = make_llama()
     model.config.is_causal = False
     with pytest.raises(UnsupportedModelError, match="not causal"):

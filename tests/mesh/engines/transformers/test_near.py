@@ -61,7 +61,7 @@ def computed(tokens: list[int]) -> torch.Tensor:
 
 
 # --- what is shared --------------------------------------------------------------------------------------------------
-def test_runs_are_found_wherever_they_stand() -> None:
+def test_shared_token_runs_are_found_at_any_position() -> None:
     a, b, c = text(40, 1), text(50, 2), text(30, 3)
     known = [KnownText(tokens, torch.empty(0)) for tokens in ([*a, *b], c)]
     assert shared_runs([*b, *c, 7, *a], known) == [Run(0, 0, 40, 50), Run(50, 1, 0, 30), Run(81, 0, 0, 40)]
@@ -72,7 +72,7 @@ def test_runs_are_found_wherever_they_stand() -> None:
 
 # --- the state -------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("length", [1, 28, 90])
-def test_without_known_texts_all_is_computed_and_exact(length: int) -> None:
+def test_splice_without_known_texts_equals_full_prefill(length: int) -> None:
     tokens = text(length, 1)
     state, count = Splicer(llama(), inspect_model(llama())).splice(tokens, [])
     assert count == length
@@ -82,7 +82,7 @@ def test_without_known_texts_all_is_computed_and_exact(length: int) -> None:
 @pytest.mark.parametrize("bias", [False, True])
 @pytest.mark.parametrize("shape", [(1, 28, 16), (28, 16), (16,), (0, 16)])
 @pytest.mark.parametrize("strided", [False, True])
-def test_linear_layers_give_the_same_for_few_tokens(shape: tuple[int, ...], bias: bool, strided: bool) -> None:
+def test_onednn_linear_for_few_tokens_matches_default(shape: tuple[int, ...], bias: bool, strided: bool) -> None:
     layer, rows = torch.nn.Linear(16, 24, bias=bias), torch.randn(shape)
     if strided:
         layer.weight, rows = torch.nn.Parameter(torch.randn(32, 24).T[:, 16:]), torch.randn(*shape, 2)[..., 1]
@@ -99,7 +99,7 @@ def test_splice_after_exact_prefix_stays_exact() -> None:
     torch.testing.assert_close(state, computed(tokens), rtol=1e-4, atol=1e-4)
 
 
-def test_a_moved_text_has_the_right_keys_in_the_layer_that_sees_no_other() -> None:
+def test_moved_text_has_exact_keys_in_first_layer() -> None:
     """The first layer's keys depend on the token and its place alone."""
     a, b = text(40, 1), text(50, 2)
     known = KnownText([*a, *b], computed([*a, *b]))
@@ -122,7 +122,7 @@ def test_keys_with_yarn_are_moved_without_scaling_them_again() -> None:
 @pytest.mark.parametrize("autocast", [False, True])
 @pytest.mark.parametrize("attention", ["sdpa", "eager"])
 @pytest.mark.parametrize("kind", ["llama", "qwen2", "qwen3", "mistral"])
-def test_a_gap_in_a_prompt_is_computed_as_the_model_does(kind: str, attention: str, autocast: bool) -> None:
+def test_gap_between_spliced_texts_matches_model_prefill(kind: str, attention: str, autocast: bool) -> None:
     model = build(kind, sliding_window=None)
     model.set_attn_implementation(attention)
     splicer, tokens = Splicer(model, inspect_model(model)), [3 + index * index % 59 for index in range(100)]
@@ -149,7 +149,7 @@ def test_a_model_whose_keys_cannot_be_moved_is_refused(kind: str, changes: dict[
 
 
 # --- the engine ------------------------------------------------------------------------------------------------------
-def test_warmed_documents_are_taken_over_in_any_order() -> None:
+def test_warmed_documents_are_reused_in_any_order() -> None:
     mesh = MeshStandIn()
     front, a, b, question = text(20, 1), text(60, 2), text(70, 3), text(9, 4)
     assert engine_of(mesh).warm([a, b], front=front) > 0
@@ -166,7 +166,7 @@ def test_warmed_documents_are_taken_over_in_any_order() -> None:
 @pytest.mark.parametrize("front", [0, 16, 21, 80])
 @pytest.mark.parametrize("earlier", [False, True], ids=["", "an earlier prompt has the front"])
 @pytest.mark.parametrize("kept", [70, 40], ids=["whole", "its end has changed"])
-def test_the_front_and_the_first_document_are_exact(front: int, earlier: bool, kept: int) -> None:
+def test_common_prefix_and_first_document_are_exact(front: int, earlier: bool, kept: int) -> None:
     engine, before, document = engine_of(MeshStandIn()), text(front, 1), text(70, 2)
     engine.warm([document], front=before)
     if earlier:
@@ -177,7 +177,7 @@ def test_the_front_and_the_first_document_are_exact(front: int, earlier: bool, k
     torch.testing.assert_close(result.output.logits, llama().generate(ids, **LOGITS).logits, rtol=1e-3, atol=1e-3)
 
 
-def test_an_earlier_prompt_has_no_seam_behind_its_own_beginning() -> None:
+def test_run_after_identical_prefix_is_not_recomputed() -> None:
     tokens = text(90, 1)
     known = KnownText(tokens[:80], computed(tokens[:80]))
     assert Splicer(llama(), inspect_model(llama())).splice(tokens, [known], known.state[..., :32, :])[1] == 10
@@ -190,7 +190,7 @@ def composed(engine: MeshModel) -> tuple[torch.Tensor, list[list[int]]]:
     return torch.tensor([[*front, *documents[2], *documents[0], *documents[1], *text(9, 5)]]), documents
 
 
-def test_the_first_token_takes_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spliced_prompt_needs_one_forward_pass_for_first_token(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = engine_of(MeshStandIn(), make_llama())
     ids, documents = composed(engine)
     engine.generate(ids, near=documents, max_new_tokens=1)  # the first call tries whether keys can be moved
@@ -202,7 +202,7 @@ def test_the_first_token_takes_one_pass(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.parametrize("attention", ["sdpa", "eager"])
 @pytest.mark.parametrize("borrows", [False, True], ids=["own state", "a sibling's"])
-def test_a_check_measures_the_state_that_an_engine_answers_on(attention: str, borrows: bool) -> None:
+def test_accuracy_check_uses_same_kv_cache_as_generate(attention: str, borrows: bool) -> None:
     def tokenizer(words: str, **_: Any) -> dict[str, list[int]]:
         return {"input_ids": [3 + byte for byte in words.encode()]}
 
@@ -290,7 +290,7 @@ def test_texts_that_the_prompt_does_not_have_are_not_loaded() -> None:
 
 
 @pytest.mark.slow  # two agents
-def test_a_call_tells_what_came_from_another_node(agents: LocalAgents) -> None:
+def test_spliced_call_reports_what_was_fetched_from_peers(agents: LocalAgents) -> None:
     front, documents = text(20, 9), [text(60, 1), text(70, 2)]
     a, b = agents.start("a"), agents.start("b", join=("a",))
     agents.wait_alive(b, "a")
@@ -305,7 +305,7 @@ def test_a_call_tells_what_came_from_another_node(agents: LocalAgents) -> None:
     assert (second.tokens_reused, second.tokens_fetched, second.bytes_moved) == (first.tokens_reused, 0, 0)
 
 
-def test_a_call_tells_once_that_loads_have_failed() -> None:
+def test_spliced_call_reports_load_errors_once() -> None:
     mesh, documents = MeshStandIn(), [text(60, 1), text(70, 2)]
     engine = engine_of(mesh)
     engine.warm(documents, front=[5])
@@ -324,7 +324,7 @@ def test_without_an_agent_nothing_is_warmed(tmp_path: Path, monkeypatch: pytest.
             engine.warm([text(60, 1)])
 
 
-def test_warming_ends_with_its_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_stops_when_agent_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     def put(*_: Any) -> None:
         raise kvmesh.AgentUnavailableError("the agent went away")
 
@@ -335,7 +335,7 @@ def test_warming_ends_with_its_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(mesh.asked) == 1
 
 
-def test_a_model_may_get_another_dtype() -> None:
+def test_splicing_works_after_dtype_conversion() -> None:
     engine = MeshModel(make_llama(seed=3), MeshStandIn(), chunk_tokens=CHUNK)
     tokens = text(96, 1)
     for dtype in (torch.float32, torch.bfloat16):
@@ -345,7 +345,7 @@ def test_a_model_may_get_another_dtype() -> None:
         assert engine.generate(torch.tensor([[7, *tokens]]), near=[tokens], max_new_tokens=1).tokens_spliced > 0
 
 
-def test_a_check_counts_for_engines_with_a_name() -> None:
+def test_verdict_applies_to_engine_with_custom_model_name() -> None:
     save_verdict(MeshModel(make_llama(seed=3), MeshStandIn()).space, PASSED)
     engine = MeshModel(make_llama(seed=3), MeshStandIn(), name="ours")
     assert engine.generate(torch.tensor([text(60, 1)]), near=[text(60, 1)], max_new_tokens=1).sequences.shape[1] == 61
@@ -382,7 +382,7 @@ def test_a_model_that_was_not_checked_is_refused(state: Path) -> None:
         engine.generate(ids, near=[text(60, 1)], max_new_tokens=2)
 
 
-def test_the_command_that_a_refusal_names_checks_this_model(
+def test_unchecked_model_error_suggests_command_for_this_model(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = save_tiny_model(tmp_path / "model", "what do these documents say about the mill and the wheel")
@@ -402,7 +402,7 @@ def test_the_command_that_a_refusal_names_checks_this_model(
 
 
 @pytest.mark.parametrize("flags", [("--dtype", "bits"), ("--device", "nowhere"), ("--device", "cuda")])
-def test_a_check_says_what_a_host_cannot_do(
+def test_check_command_rejects_flags_that_host_does_not_support(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, flags: tuple[str, str]
 ) -> None:
     if flags[1] == "cuda" and torch.cuda.is_available():
@@ -433,7 +433,7 @@ def test_a_stored_pass_without_answers_is_valid_with_a_warning(caplog):
     assert "check it again with --questions" in caplog.text
 
 
-def test_the_state_of_a_sibling_has_a_check_of_its_own() -> None:
+def test_cross_model_reuse_needs_its_own_check() -> None:
     mesh, tokens = MeshStandIn(), text(96, 1)
     other = MeshModel(make_llama(seed=5), mesh, revision="other", chunk_tokens=CHUNK)
     other.generate(torch.tensor([tokens]), max_new_tokens=1)
@@ -465,7 +465,7 @@ def test_documents_that_another_engine_has_warmed_are_found(front: list[int], wa
     assert result.tokens_reused - result.tokens_spliced == (0 if sibling else len(front) + 90), "exact is only our own"
 
 
-def test_documents_behind_another_front_are_computed() -> None:
+def test_documents_warmed_after_another_prefix_are_recomputed() -> None:
     mesh, document = MeshStandIn(), text(70, 1)
     assert engine_of(mesh).warm([document], front=text(20, 8))
     ids = torch.tensor([[*text(20, 9), *document, 7]])

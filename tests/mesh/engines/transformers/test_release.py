@@ -15,7 +15,7 @@ from kvmesh.engines.transformers import compat
 pytestmark = pytest.mark.model
 
 
-def test_a_cache_is_passed_by_the_name_that_a_function_has_for_it() -> None:
+def test_cache_parameter_name_is_detected_from_signature() -> None:
     def new(cache: Any = None) -> None: ...
 
     def old(past_key_values: Any = None) -> None: ...
@@ -44,7 +44,7 @@ class Copying(compat.DynamicLayer):  # type: ignore[misc]
         ("DynamicLayer", Copying, "in token order"),
     ],
 )
-def test_a_release_that_lacks_something_is_refused_by_its_number_and_what_is_missing(
+def test_incompatible_transformers_error_names_version_and_cause(
     name: str, value: Any, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compat, name, value)
@@ -56,7 +56,7 @@ def test_a_release_that_lacks_something_is_refused_by_its_number_and_what_is_mis
     assert caught.value.name == "transformers"
 
 
-def test_a_name_that_is_gone_is_refused_in_the_same_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_transformers_import_is_reported_as_incompatible(monkeypatch: pytest.MonkeyPatch) -> None:
     import transformers.cache_utils
 
     monkeypatch.delattr(transformers.cache_utils, "DynamicLayer")
@@ -65,7 +65,7 @@ def test_a_name_that_is_gone_is_refused_in_the_same_way(monkeypatch: pytest.Monk
         __import__(compat.__name__)
 
 
-def test_the_releases_that_are_named_are_those_that_are_tested() -> None:
+def test_declared_transformers_versions_match_tested_versions() -> None:
     root = Path(__file__).parents[4]
     oldest, newest = compat.TESTED.split(" to ")
     assert f"transformers=={oldest}." in (root / "constraints.txt").read_text()

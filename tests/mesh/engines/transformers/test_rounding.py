@@ -32,7 +32,7 @@ pytestmark = pytest.mark.model
         (160, 160, 160),
     ],
 )
-def test_the_last_block_is_small_only_where_it_would_have_been(missing: int, of: int, computed: int) -> None:
+def test_last_attention_block_is_small_only_if_it_is_in_full_prefill(missing: int, of: int, computed: int) -> None:
     assert tokens_to_compute(missing, of) == computed
 
 
@@ -47,7 +47,7 @@ def test_a_16_bit_model_answers_as_without_the_mesh(dtype: torch.dtype, length: 
     assert torch.equal(result.sequences, model.generate(tokens, max_new_tokens=24, do_sample=False))
 
 
-def test_the_rule_counts_the_columns_of_a_batch() -> None:
+def test_16_bit_rounding_rule_counts_padded_batch_columns() -> None:
     model, mesh = make_llama(dtype=torch.bfloat16), MeshStandIn()
     tokens, mask = padded(prompt(6 * CHUNK + 5, 1), prompt(3 * CHUNK + 1, 2))
     engine = MeshModel(model, mesh, revision="test", chunk_tokens=CHUNK)  # type: ignore[arg-type]
