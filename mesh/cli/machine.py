@@ -27,7 +27,7 @@ from kvmesh.settings import (
 from kvmesh.transport.errors import KVMeshError, SettingsError
 
 if TYPE_CHECKING:
-    from kvmesh.cli.doctor.checks import Finding
+    from kvmesh.cli.doctor.finding import Finding
 
 
 Peer = Annotated[
@@ -76,7 +76,8 @@ def doctor(
 
 def _host(node: AgentNodeFlags, own: AgentFlags, log_level: str) -> list[Finding]:
     from kvmesh.cli.doctor.agent_settings import check_settings
-    from kvmesh.cli.doctor.checks import Finding, examine
+    from kvmesh.cli.doctor.checks import examine
+    from kvmesh.cli.doctor.finding import Finding
     from kvmesh.node.addresses import bind_address
 
     ports = parse_port(node.mesh_port), parse_port(node.gossip_port, flag="--gossip-port")
@@ -93,7 +94,8 @@ def _host(node: AgentNodeFlags, own: AgentFlags, log_level: str) -> list[Finding
 
 
 def _gpus() -> list[Finding]:
-    from kvmesh.cli.doctor.checks import Finding, version_of
+    from kvmesh.cli.doctor.finding import Finding
+    from kvmesh.cli.doctor.software import version_of
 
     if version_of("torch") is None:
         return [Finding("gpus", "problem", "torch is not installed", "run it in the engine's environment")]
@@ -112,7 +114,7 @@ def _probe(peer: str, key_file: Path | None, label: str) -> list[Finding]:
 
 def _speed(peer: str, agent: Path | None) -> list[Finding]:
     """The rate that this host's agent has measured from the peer, if it has."""
-    from kvmesh.cli.doctor.checks import Finding
+    from kvmesh.cli.doctor.finding import Finding
 
     with contextlib.suppress(KVMeshError), options.open_cluster_client(agent, None) as client:
         if rate := find_peer(peer, client.nodes()["nodes"]).get("bytes_per_s"):

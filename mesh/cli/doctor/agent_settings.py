@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Final
 
 from kvmesh.cli.doctor import probe
-from kvmesh.cli.doctor.checks import Finding, check_file_system, why_taken
+from kvmesh.cli.doctor.endpoints import why_taken
+from kvmesh.cli.doctor.finding import Finding
+from kvmesh.cli.doctor.host import check_file_system
 from kvmesh.client.engine_api import Engine
 from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint
 from kvmesh.disk.volume import FOLDER

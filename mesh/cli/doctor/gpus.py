@@ -12,7 +12,7 @@ from typing import Final
 import torch
 
 from kvmesh.cli.bench import start_agent
-from kvmesh.cli.doctor.checks import Finding
+from kvmesh.cli.doctor.finding import Finding
 from kvmesh.client import cuda, registration
 from kvmesh.client.mesh import Mesh, connect
 from kvmesh.demo.children import Children

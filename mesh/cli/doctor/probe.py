@@ -15,7 +15,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final
 
-from kvmesh.cli.doctor.checks import Finding
+from kvmesh.cli.doctor.finding import Finding
 from kvmesh.discovery.gossip.meta import NodeMeta, decode_meta
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.gossip.wire.keyring import Keyring

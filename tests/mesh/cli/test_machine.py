@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvmesh.cli.doctor import checks
-from kvmesh.cli.doctor.checks import Finding
+from kvmesh.cli.doctor.finding import Finding
 from tests.mesh.cli.fakes import Cli
 
 FINDINGS = [

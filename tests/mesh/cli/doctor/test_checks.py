@@ -14,8 +14,9 @@ from typing import Any
 
 import pytest
 
-from kvmesh.cli.doctor import checks
-from kvmesh.cli.doctor.checks import Addresses, Finding
+from kvmesh.cli.doctor import checks, endpoints, host, software
+from kvmesh.cli.doctor.endpoints import Addresses
+from kvmesh.cli.doctor.finding import Finding
 from kvmesh.node.host import Gpu, HostFacts
 from kvmesh.transport.errors import AgentUnavailableError, UnreachableError, VersionMismatchError
 from tests.support.ports import free_port
@@ -94,15 +95,15 @@ def test_a_disk_of_the_agent(changes: dict[str, Any], status: str, says: str) ->
 
 
 def test_doctor_checks_python_version():
-    assert checks.check_python((3, 11, 0)).status == "ok"
-    assert checks.check_python((3, 10, 9)) == Finding(
+    assert software.check_python((3, 11, 0)).status == "ok"
+    assert software.check_python((3, 10, 9)) == Finding(
         "python", "problem", "3.10.9 is too old", "use Python 3.11 or later"
     )  # fmt: skip
 
 
 def test_the_part_in_c_is_there_or_said_to_be_missing() -> None:
-    assert checks.check_compiled(True, wanted=True).status == "ok"
-    missing, unwanted = (checks.check_compiled(False, wanted=wanted) for wanted in (True, False))
+    assert software.check_compiled(True, wanted=True).status == "ok"
+    missing, unwanted = (software.check_compiled(False, wanted=wanted) for wanted in (True, False))
     assert (missing.status, unwanted.status) == ("warning", "warning")
     assert "C compiler" in missing.advice
     assert "KVMESH_PLAIN" in unwanted.advice
@@ -114,27 +115,27 @@ def test_the_part_in_c_is_there_or_said_to_be_missing() -> None:
      (None, False, "note"), ("1.0", False, "warning")],
 )  # fmt: skip
 def test_doctor_checks_package_versions(installed: str | None, needed: bool, status: str):
-    finding = checks.check_package("torch", "2.4", needed, lambda name: installed)
+    finding = software.check_package("torch", "2.4", needed, lambda name: installed)
     assert finding.status == status
     assert bool(finding.advice) == (status != "ok")
 
 
 def test_versions_come_from_metadata():
-    assert checks.version_of("kvmesh")
-    assert checks.version_of("no-such-package-anywhere") is None
+    assert software.version_of("kvmesh")
+    assert software.version_of("no-such-package-anywhere") is None
 
 
 def test_the_socket_directory(tmp_path: Path):
     directory = tmp_path / "kvmesh"
-    assert checks.check_socket_directory(directory, UID).status == "ok"
+    assert endpoints.check_socket_directory(directory, UID).status == "ok"
     directory.mkdir(mode=0o700)
-    assert checks.check_socket_directory(directory, UID).status == "ok"
+    assert endpoints.check_socket_directory(directory, UID).status == "ok"
     directory.chmod(0o755)
-    finding = checks.check_socket_directory(directory, UID)
+    finding = endpoints.check_socket_directory(directory, UID)
     assert (finding.status, "--socket in a directory that only you" in finding.advice) == ("warning", True)
     (tmp_path / "file").touch()
-    assert checks.check_socket_directory(tmp_path / "file", UID).status == "problem"
-    assert checks.check_socket_directory(tmp_path / "file" / "below", UID).status == "problem"
+    assert endpoints.check_socket_directory(tmp_path / "file", UID).status == "problem"
+    assert endpoints.check_socket_directory(tmp_path / "file" / "below", UID).status == "problem"
 
 
 def test_the_socket_directory_of_another_user_is_taken_as_the_agent_takes_it(
@@ -143,7 +144,7 @@ def test_the_socket_directory_of_another_user_is_taken_as_the_agent_takes_it(
     def owned(uid: int, mode: int) -> str:
         found = SimpleNamespace(st_uid=uid, st_mode=stat.S_IFDIR | mode)
         monkeypatch.setattr(Path, "lstat", lambda path: found)
-        return checks.check_socket_directory(tmp_path, 1000).status
+        return endpoints.check_socket_directory(tmp_path, 1000).status
 
     assert owned(1001, 0o755) == "problem"
     assert owned(0, 0o755) == "warning"
@@ -152,13 +153,13 @@ def test_the_socket_directory_of_another_user_is_taken_as_the_agent_takes_it(
 
 def test_a_directory_that_a_running_agent_has_taken_is_well(tmp_path: Path):
     tmp_path.chmod(0o755)
-    assert checks.check_socket_directory(tmp_path, UID, agent_runs=True).status == "ok"
+    assert endpoints.check_socket_directory(tmp_path, UID, agent_runs=True).status == "ok"
 
 
 def test_no_advice_changes_or_removes_a_path_that_the_user_named():
-    root = checks.check_socket_directory(Path("/"), UID)
+    root = endpoints.check_socket_directory(Path("/"), UID)
     file, _ = checks.check_agent(Path(__file__), UID, refuse(AgentUnavailableError("no")))
-    for finding in (root, file, checks.check_socket_directory(Path(__file__), UID)):
+    for finding in (root, file, endpoints.check_socket_directory(Path(__file__), UID)):
         assert finding.advice
         assert not re.search(r"\b(rm|chmod)\b", finding.advice)
 
@@ -211,8 +212,8 @@ def test_an_agent_of_another_user(listening: Path, monkeypatch: pytest.MonkeyPat
 
 def test_other_machines_are_told_of():
     for agent in (None, Addresses("127.0.0.1:7950", None), Addresses("[::1]:7950", None)):
-        assert "loopback only" in checks.check_other_hosts(agent).what
-    assert checks.check_other_hosts(Addresses("10.0.0.5:7950", None)).status == "ok"
+        assert "loopback only" in endpoints.check_other_hosts(agent).what
+    assert endpoints.check_other_hosts(Addresses("10.0.0.5:7950", None)).status == "ok"
 
 
 def test_the_mesh_port():
@@ -220,14 +221,14 @@ def test_the_mesh_port():
         taken.bind(("127.0.0.1", free_port()))
         taken.listen(1)
         port = taken.getsockname()[1]
-        finding = checks.check_mesh_port("127.0.0.1", port, None)
+        finding = endpoints.check_mesh_port("127.0.0.1", port, None)
         assert (finding.status, "--mesh-port 0" in finding.advice) == ("warning", True)
-        assert checks.check_mesh_port("127.0.0.1", port, Addresses(f"127.0.0.1:{port}", None)).status == "ok"
+        assert endpoints.check_mesh_port("127.0.0.1", port, Addresses(f"127.0.0.1:{port}", None)).status == "ok"
         # Another process uses the default port, and the agent has another one.
-        other = checks.check_mesh_port("127.0.0.1", port, Addresses("127.0.0.1:7953", None))
+        other = endpoints.check_mesh_port("127.0.0.1", port, Addresses("127.0.0.1:7953", None))
         assert (other.status, other.what) == ("ok", "127.0.0.1:7953 is in use by the agent")
-    assert checks.check_mesh_port("127.0.0.1", port, None).status == "ok"
-    assert checks.check_mesh_port("127.0.0.1", 0, None).what == "any free port"
+    assert endpoints.check_mesh_port("127.0.0.1", port, None).status == "ok"
+    assert endpoints.check_mesh_port("127.0.0.1", 0, None).what == "any free port"
 
 
 @pytest.mark.parametrize(("kind", "called"), [(socket.SOCK_DGRAM, "UDP"), (socket.SOCK_STREAM, "TCP")])
@@ -237,41 +238,41 @@ def test_the_gossip_port(kind: socket.SocketKind, called: str):
         if kind == socket.SOCK_STREAM:
             taken.listen(1)
         port = taken.getsockname()[1]
-        finding = checks.check_gossip_port("127.0.0.1", port, None)
+        finding = endpoints.check_gossip_port("127.0.0.1", port, None)
         assert (finding.status, f"cannot be used for {called}" in finding.what) == ("warning", True)
         assert "--gossip-port 0" in finding.advice
-        running = checks.check_gossip_port("127.0.0.1", port, Addresses("127.0.0.1:1", "127.0.0.1:7953"))
+        running = endpoints.check_gossip_port("127.0.0.1", port, Addresses("127.0.0.1:1", "127.0.0.1:7953"))
         assert (running.status, running.what) == ("ok", "127.0.0.1:7953 is in use by the agent")
-        assert "static" in checks.check_gossip_port("127.0.0.1", port, Addresses("127.0.0.1:1", None)).what
-    assert checks.check_gossip_port("127.0.0.1", port, None).status == "ok"
-    assert checks.check_gossip_port("127.0.0.1", 0, None).what == "any free port"
+        assert "static" in endpoints.check_gossip_port("127.0.0.1", port, Addresses("127.0.0.1:1", None)).what
+    assert endpoints.check_gossip_port("127.0.0.1", port, None).status == "ok"
+    assert endpoints.check_gossip_port("127.0.0.1", 0, None).what == "any free port"
 
 
 def test_shared_memory():
     def denied(name: str) -> int:
         raise OSError(errno.EPERM, "Operation not permitted")
 
-    assert checks.check_memfd(checks.syscalls.memfd_create).status == "ok"
-    assert checks.check_memfd(denied).status == "problem"
+    assert host.check_memfd(checks.syscalls.memfd_create).status == "ok"
+    assert host.check_memfd(denied).status == "problem"
 
 
 def test_doctor_warns_of_insufficient_memory():
-    assert checks.check_memory(8 * GIB, 4 * GIB, agent_runs=False).status == "ok"
-    finding = checks.check_memory(2 * GIB, 4 * GIB, agent_runs=False)
+    assert host.check_memory(8 * GIB, 4 * GIB, agent_runs=False).status == "ok"
+    finding = host.check_memory(2 * GIB, 4 * GIB, agent_runs=False)
     assert (finding.status, finding.advice) == ("warning", "start the agent with --memory 1024MiB")
-    assert checks.check_memory(2 * GIB, 4 * GIB, agent_runs=True).status == "ok"
+    assert host.check_memory(2 * GIB, 4 * GIB, agent_runs=True).status == "ok"
 
 
 def test_doctor_checks_shm_memlock_and_descriptor_limits():
-    assert checks.check_dev_shm(None).status == "note"
-    assert checks.check_dev_shm(64 << 20).advice
-    assert checks.check_dev_shm(8 * GIB).status == "ok"
-    assert checks.check_memlock(resource.RLIM_INFINITY, 4 * GIB).status == "ok"
-    assert checks.check_memlock(5 * GIB, 4 * GIB).status == "ok"
-    assert checks.check_memlock(8 << 20, 4 * GIB).status == "note"
-    assert checks.check_descriptors(resource.RLIM_INFINITY).status == "ok"
-    assert checks.check_descriptors(4096).status == "ok"
-    assert "LimitNOFILE" in checks.check_descriptors(1024).advice
+    assert host.check_dev_shm(None).status == "note"
+    assert host.check_dev_shm(64 << 20).advice
+    assert host.check_dev_shm(8 * GIB).status == "ok"
+    assert host.check_memlock(resource.RLIM_INFINITY, 4 * GIB).status == "ok"
+    assert host.check_memlock(5 * GIB, 4 * GIB).status == "ok"
+    assert host.check_memlock(8 << 20, 4 * GIB).status == "note"
+    assert host.check_descriptors(resource.RLIM_INFINITY).status == "ok"
+    assert host.check_descriptors(4096).status == "ok"
+    assert "LimitNOFILE" in host.check_descriptors(1024).advice
 
 
 @pytest.mark.parametrize(
@@ -281,7 +282,7 @@ def test_doctor_checks_shm_memlock_and_descriptor_limits():
 )  # fmt: skip
 def test_gpus(driver: str, gpus: int, torch: str | None, status: str):
     facts = HostFacts("h1", "", 2, GIB, GIB, driver, (Gpu("NVIDIA H100"),) * gpus)
-    assert checks.check_gpus(facts, torch).status == status
+    assert host.check_gpus(facts, torch).status == status
 
 
 @pytest.mark.parametrize(
@@ -295,7 +296,7 @@ def test_gpus(driver: str, gpus: int, torch: str | None, status: str):
     ],
 )
 def test_nixl(missing: str | None, rdma: dict[str, str], status: str, says: str):
-    finding = checks.check_nixl(missing, rdma)
+    finding = host.check_nixl(missing, rdma)
     assert finding.status == status
     assert says in finding.what
 

@@ -1,0 +1,97 @@
+"""Checks what an agent listens on: the directory of its Unix socket, its mesh port and its gossip port."""
+
+from __future__ import annotations
+
+import socket
+import stat
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvmesh.cli.doctor.finding import Finding
+from kvmesh.settings import is_loopback
+
+
+@dataclass(frozen=True, slots=True)
+class Addresses:
+    """The addresses at which other nodes reach an agent."""
+
+    mesh: str
+    gossip: str | None
+    """None: its membership is static."""
+
+
+def check_socket_directory(path: Path, uid: int, *, agent_runs: bool = False) -> Finding:
+    """Whether an agent can use the directory of its socket, and only this user can enter it. If an agent runs there, it
+    may allow other users on purpose."""
+    name = "socket directory"
+    if agent_runs:
+        return Finding(name, "ok", f"{path}, in use by the agent")
+    try:
+        found = path.lstat()
+    except FileNotFoundError:
+        return Finding(name, "ok", f"{path} does not exist yet; the agent creates it")
+    except OSError as error:
+        return Finding(name, "problem", f"{path}: {error.strerror}", "use --socket with a path that you can access")
+    if not stat.S_ISDIR(found.st_mode):
+        return Finding(name, "problem", f"{path} is not a directory", "use --socket with a path in a directory")
+    shared = bool(found.st_mode & stat.S_ISVTX)  # like /tmp, which the agent also uses
+    if found.st_uid not in (uid, 0) and not shared:
+        return Finding(
+            name, "problem", f"{path} belongs to user {found.st_uid}", "use --socket with a path of your own"
+        )
+    if found.st_mode & 0o077:
+        # Do not advise `chmod`: others may need the directory, for example / or /run.
+        mode = stat.S_IMODE(found.st_mode)
+        advice = "use --socket in a directory that only you can access"
+        return Finding(name, "warning", f"{path} is open to other users (mode {mode:04o})", advice)
+    return Finding(name, "ok", f"{path}, only for this user")
+
+
+def check_mesh_port(host: str, port: int, agent: Addresses | None) -> Finding:
+    """Whether the port is free. If there is an agent, its port is fine: a second one could not have the same socket."""
+    name = "mesh port"
+    if agent is not None:
+        return Finding(name, "ok", f"{agent.mesh} is in use by the agent")
+    if (why := why_taken(host, port, socket.SOCK_STREAM)) is not None:
+        what = f"{host}:{port} cannot be used: {why}"
+        return Finding(name, "warning", what, "start the agent with --mesh-port 0, which picks a free port")
+    return Finding(name, "ok", f"{host}:{port} is free" if port else "any free port")
+
+
+def check_gossip_port(host: str, port: int, agent: Addresses | None) -> Finding:
+    """Whether the port is free for UDP and TCP. If there is an agent, its port is fine."""
+    name = "gossip port"
+    if agent is not None:
+        if agent.gossip is None:
+            return Finding(name, "ok", "none: the agent's membership is static")
+        return Finding(name, "ok", f"{agent.gossip} is in use by the agent")
+    for kind, called in ((socket.SOCK_DGRAM, "UDP"), (socket.SOCK_STREAM, "TCP")):
+        if (why := why_taken(host, port, kind)) is not None:
+            what = f"{host}:{port} cannot be used for {called}: {why}"
+            return Finding(name, "warning", what, "start the agent with --gossip-port 0, which picks a free port")
+    return Finding(name, "ok", f"{host}:{port} is free" if port else "any free port")
+
+
+def check_other_hosts(agent: Addresses | None) -> Finding:
+    """Whether other machines reach the agent. By default they do not."""
+    name = "other machines"
+    if agent is not None and not is_loopback(agent.mesh.rpartition(":")[0].strip("[]")):
+        return Finding(name, "ok", f"they reach the agent at {agent.mesh}")
+    what = "no access: without --bind, an agent listens on loopback only"
+    return Finding(name, "note", what, "to share between hosts, give --bind and --key-file on each of them")
+
+
+def why_taken(host: str, port: int, kind: socket.SocketKind) -> str | None:
+    """Why an agent cannot use the port. None: it can."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family, kind) as probe:
+        try:
+            if kind == socket.SOCK_STREAM:
+                # As the agent does it: old connections in TIME_WAIT do not block the port.
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind((host, port))
+            if kind == socket.SOCK_STREAM:
+                probe.listen(1)
+        except OSError as error:
+            return error.strerror or str(error)
+    return None

@@ -1,0 +1,138 @@
+"""Checks the host's resources: memory, process limits, file systems, GPUs and RDMA NICs."""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Callable
+from pathlib import Path
+
+from kvmesh.cli.doctor.finding import Finding
+from kvmesh.node.host import HostFacts
+from kvmesh.node.memory import HugePages
+from kvmesh.transport.limits import GIB, MIB
+from kvmesh.transport.nixl.settings import NIXL_INSTALL
+
+DESCRIPTORS_WANTED = 4096
+"""Enough for hundreds of connections and peers."""
+DEV_SHM = "/dev/shm"  # noqa: S108 - only its size is read
+DEV_SHM_WANTED_BYTES = 1 * GIB
+NO_RESERVATION = {
+    "zfs": "ZFS does not reserve space, so it can fill up later",
+    "btrfs": "btrfs copies on write, so it can fill up later",
+    "nfs": "NFS before 4.2 cannot reserve space, so a first start writes the whole size",
+    "nfs4": "NFS before 4.2 cannot reserve space, so a first start writes the whole size",
+}
+"""By the type of a file system."""
+
+
+def check_file_system(path: str, mounts: Path = Path("/proc/self/mounts")) -> Finding | None:
+    """A note if the file system of a disk does not keep the space that the agent reserves at its start."""
+    try:
+        lines = [line.split() for line in mounts.read_text(errors="replace").splitlines()]
+    except OSError:
+        return None
+    kinds = {Path(point.replace("\\040", " ")): kind for _, point, kind, *_ in lines}
+    real = Path(os.path.realpath(path))
+    kind = next((kinds[folder] for folder in (real, *real.parents) if folder in kinds), "")
+    if (why := NO_RESERVATION.get(kind)) is None:
+        return None
+    return Finding("disk", "note", f"{path}: {why}", "leave free space there, or use ext4 or XFS")
+
+
+def check_memfd(create: Callable[[str], int]) -> Finding:
+    """Whether the kernel provides anonymous shared memory, which the arena needs."""
+    try:
+        descriptor = create("kvmesh-doctor")
+    except OSError as error:
+        what = f"memfd_create fails: {error.strerror}"
+        return Finding("shared memory", "problem", what, "allow memfd_create in this container's seccomp profile")
+    os.close(descriptor)
+    return Finding("shared memory", "ok", "memfd_create works")
+
+
+def check_memory(available_bytes: int, arena_bytes: int, *, agent_runs: bool) -> Finding:
+    """Whether there is enough free memory for the arena. A running agent already has its arena."""
+    what = f"{_gib(available_bytes)} available"
+    if agent_runs:
+        return Finding("memory", "ok", f"{what} with the agent running")
+    what = f"{what}, and the cache needs {_gib(arena_bytes)}"
+    if available_bytes < arena_bytes:
+        half = max(1, available_bytes // 2 // MIB)
+        return Finding("memory", "warning", what, f"start the agent with --memory {half}MiB")
+    return Finding("memory", "ok", what)
+
+
+def check_huge_pages(pages: HugePages, arena_bytes: int, *, agent_runs: bool) -> Finding:
+    """As `check_memory`, for an arena of huge pages."""
+    if not pages.page_bytes:
+        return Finding("memory", "problem", "this kernel has no huge pages", "leave out --huge-pages")
+    what = f"{pages.available} huge pages of {_gib(pages.page_bytes)} available"
+    if agent_runs:
+        return Finding("memory", "ok", f"{what} with the agent running")
+    needed = -(-arena_bytes // pages.page_bytes)
+    what = f"{what}, and the cache needs {needed}"
+    if pages.available < needed:
+        return Finding("memory", "problem", what, f"sysctl vm.nr_hugepages={pages.pool + needed - pages.available}")
+    return Finding("memory", "ok", what)
+
+
+def check_dev_shm(total_bytes: int | None) -> Finding:
+    """Whether /dev/shm is large enough for the processes of an engine. The arena does not need it."""
+    if total_bytes is None:
+        return Finding(DEV_SHM, "note", "missing: kvmesh does not need it, but most engines do")
+    if total_bytes < DEV_SHM_WANTED_BYTES:
+        what = f"{_gib(total_bytes)}: kvmesh does not need it, but multi-process engines do"
+        return Finding(DEV_SHM, "note", what, "in Docker: --shm-size=1g or --ipc=host")
+    return Finding(DEV_SHM, "ok", f"{_gib(total_bytes)}")
+
+
+def check_memlock(limit_bytes: int, arena_bytes: int) -> Finding:
+    """Whether the arena may be locked in memory. RDMA needs that, TCP does not."""
+    if limit_bytes == resource.RLIM_INFINITY:
+        return Finding("locked memory", "ok", "unlimited")
+    if limit_bytes >= arena_bytes:
+        return Finding("locked memory", "ok", f"{_gib(limit_bytes)} may be locked")
+    what = f"{_gib(limit_bytes)} may be locked: enough for TCP, too little to register the cache for RDMA"
+    return Finding("locked memory", "note", what, "for RDMA: ulimit -l unlimited (systemd: LimitMEMLOCK=infinity)")
+
+
+def check_descriptors(most: int) -> Finding:
+    """Whether enough files may be open: each client and each peer takes some. A process raises its limit to `most`."""
+    if most == resource.RLIM_INFINITY or most >= DESCRIPTORS_WANTED:
+        return Finding("open files", "ok", "unlimited" if most == resource.RLIM_INFINITY else f"limit {most}")
+    advice = "raise LimitNOFILE (systemd) or nofile (limits.conf)"
+    return Finding("open files", "warning", f"limit {most}: a large cluster needs more", advice)
+
+
+def check_gpus(facts: HostFacts, torch_version: str | None) -> Finding:
+    """Whether there are GPUs with a driver, and torch can use them."""
+    if not facts.driver:
+        return Finding("gpus", "note", "no NVIDIA driver: engines run on the CPU here")
+    if not facts.gpus:
+        return Finding("gpus", "warning", f"driver {facts.driver}, but no GPU", "check nvidia-smi")
+    what = f"{facts.gpu_summary}, driver {facts.driver}"
+    if torch_version and torch_version.endswith("+cpu"):
+        advice = "install torch for CUDA: https://pytorch.org/get-started/locally"
+        return Finding("gpus", "warning", f"{what}, but torch {torch_version} is built without CUDA", advice)
+    return Finding("gpus", "ok", what)
+
+
+def check_nixl(missing: str | None, cards: dict[str, str]) -> Finding:
+    """Whether NIXL is installed and has a card, if there is RDMA. `missing`, and the values of `cards`: why it cannot
+    be used."""
+    if not cards:
+        there = "not installed" if missing else "installed"
+        return Finding("nixl", "note", f"{there}, and not needed: without RDMA, transfers use shared memory and TCP")
+    usable = [name for name, fault in cards.items() if not fault]
+    faults = "".join(f"; {name}: {fault}" for name, fault in cards.items() if fault)
+    if not usable:
+        advice = "check ibv_devinfo; a container needs /dev/infiniband and no limit on locked memory"
+        return Finding("nixl", "warning", f"no usable RDMA NIC, so transfers use TCP{faults}", advice)
+    if missing:
+        return Finding("nixl", "warning", f"this host has RDMA, but {missing}", f"install it: {NIXL_INSTALL}")
+    return Finding("nixl", "ok", f"installed, and this host has RDMA: {', '.join(usable)}{faults}")
+
+
+def _gib(count: int) -> str:
+    return f"{count / GIB:.1f} GiB" if count >= GIB else f"{count / MIB:.0f} MiB"

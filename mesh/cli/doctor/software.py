@@ -1,0 +1,68 @@
+"""Checks the installed software. Versions come from package metadata, so no large package is imported."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from importlib.metadata import PackageNotFoundError, version
+
+from kvmesh.cli.doctor.finding import Finding, Status
+
+PACKAGES = (
+    # name, the oldest version that works, whether an agent needs it
+    ("kvmesh", "0", True),
+    ("torch", "2.4", False),
+    ("msgspec", "0.19", True),
+    ("msgpack", "1.0.8", True),
+    ("cryptography", "47", True),
+    ("pynacl", "1.5", True),
+    ("safetensors", "0.5", False),
+    ("transformers", "5.19", False),
+)
+
+VersionOf = Callable[[str], str | None]
+
+
+def version_of(package: str) -> str | None:
+    """The installed version, without an import of the package. None: it is not installed."""
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return None
+
+
+def check_python(running: Sequence[int]) -> Finding:
+    """Whether Python is new enough."""
+    text = ".".join(map(str, running))
+    if tuple(running) < (3, 11):
+        return Finding("python", "problem", f"{text} is too old", "use Python 3.11 or later")
+    return Finding("python", "ok", text)
+
+
+def check_package(name: str, oldest: str, needed: bool, version_of: VersionOf) -> Finding:
+    """Whether the package is installed, and new enough."""
+    found = version_of(name)
+    if found is None:
+        if needed:
+            return Finding(name, "problem", "not installed", f"pip install '{name}>={oldest}'")
+        return Finding(name, "note", "not installed", f"only for engines: pip install '{name}>={oldest}'")
+    if _numbers(found) < _numbers(oldest):
+        status: Status = "problem" if needed else "warning"
+        return Finding(name, status, f"{found} is too old", f"pip install '{name}>={oldest}'")
+    return Finding(name, "ok", found)
+
+
+def check_compiled(there: bool, *, wanted: bool) -> Finding:
+    """Whether the module in C is in use."""
+    if there:
+        return Finding("compiled part", "ok", "in use")
+    advice = "install a C compiler and the Python headers, then reinstall kvmesh"
+    if not wanted:
+        advice = "unset KVMESH_PLAIN"
+    return Finding("compiled part", "warning", "C extension not in use: transfers need more CPU", advice)
+
+
+def _numbers(text: str) -> tuple[int, ...]:
+    """``5.19.0rc1`` as (5, 19, 0)."""
+    match = re.match(r"\d+(?:\.\d+)*", text)
+    return tuple(int(part) for part in match[0].split(".")) if match else ()
