@@ -1,15 +1,52 @@
 """The `kvmesh` command-line interface.
 
-The modules:
+Startup:
 
-    entry                    runs a command, and makes exit codes of errors
-    app                      the list of all commands
-    processes                agent, controller, router; with `node_flags` and `config`, the TOML file
-    cluster, explain, top    questions about the cluster
-    chunks, gossipkeys       changes of chunks and of keys
-    machine, bench, replay   doctor, demo; bench; replay
-    options, output, live    shared flags, tables, tables that are refreshed
-    files, chunkfile         the files that commands read and write
+    __main__, entry   run a command, and turn errors into exit codes
+    app               the list of all commands, and the layout of their help
+
+Commands:
+
+    processes         agent, controller, router
+    machine           doctor, demo; the checks are in the package `doctor`
+    cluster           nodes, locate, route
+    top               top
+    cache_map         map
+    explain           explain, inspect
+    breaks            breaks
+    chunks            put, get, pin, unpin, evict
+    warm              warm
+    purge             purge
+    drain             drain
+    gossipkeys        keygen, keys
+    bench             bench crossover
+    bench_wire        bench wire
+    replay            replay
+    check             check
+
+Flags:
+
+    options           flags that several commands share, and connections to agents and controllers
+    node_flags        flags that agent, controller and router share
+    config            the TOML file of --config
+    units             durations and percentages as values
+    prompts           the prompt flags of locate, route and explain, and tokenization
+    peers             the node that --peer names
+
+Files:
+
+    files             text, JSON, namespaces and token ids
+    request_files     inference requests and their logs
+    chunkfile         chunks as safetensors
+    traces            the request traces of replay
+    model_config      the KV cache size from a model's config.json
+
+Output:
+
+    output            tables, JSON, readable sizes and times
+    live              tables that refresh every second
+    logs              the log format of agent, controller and router
+    isolation         the warning that a node is cut off from its cluster
 
 Everything runs on the main thread. ``kvmesh --help`` must be quick, so these modules import numpy, torch, zmq, asyncio
 and rich only when a command needs them. A test checks that.

@@ -45,6 +45,7 @@ class AgentCommand(TyperCommand):
         """Flags without a group come last."""
         records = {flag.name: record for flag in self.get_params(ctx) if (record := flag.get_help_record(ctx))}
         groups = {heading: [*map(records.pop, names.split())] for heading, names in AGENT_FLAG_GROUPS.items()}
+
         with formatter.section("Options"):
             for heading, rows in (groups | {"Other": [*records.values()]}).items():
                 formatter.write(f"\n {heading}:\n")
@@ -56,12 +57,13 @@ class GroupedCommands(TyperGroup):
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
-        for parameter in (one for command in self.commands.values() for one in command.params):
+        for parameter in (parameter for command in self.commands.values() for parameter in command.params):
             if isinstance(parameter, TyperArgument):  # typer has no setting to hide a type such as <list[Path]>
                 parameter.display_type_rich = lambda ctx: None  # type: ignore[method-assign]
             elif isinstance(parameter, TyperOption):
                 accept_units(parameter)
-        for parameter in self.commands["doctor"].params:  # it takes all of the agent's, whose help lists them
+
+        for parameter in self.commands["doctor"].params:  # doctor takes all agent flags, but shows only a few
             if isinstance(parameter, TyperOption) and parameter.name not in machine.DOCTOR_FLAGS_SHOWN:
                 parameter.hidden = True
 
@@ -82,7 +84,7 @@ def _version(wanted: bool) -> None:
         raise typer.Exit
 
 
-# Plain help: that of rich takes 0.15 s more, and has the same content.
+# Plain help: rich's help takes 0.15 s longer, and has the same content.
 app = typer.Typer(
     cls=GroupedCommands,
     rich_markup_mode=None,
@@ -106,7 +108,6 @@ for command in (
     warm, chunks.put, chunks.get, chunks.pin, chunks.unpin, chunks.evict, purge, drain,
     gossipkeys.keygen, gossipkeys.keys, machine.doctor, replay.replay, check,
 ):  # fmt: skip
-    app.command(name=command.__name__.rstrip("_"), cls=AgentCommand if command is processes.agent else None)(
-        with_flag_groups(command)
-    )
+    command_class = AgentCommand if command is processes.agent else None
+    app.command(name=command.__name__.rstrip("_"), cls=command_class)(with_flag_groups(command))
 app.add_typer(bench.app, name="bench")

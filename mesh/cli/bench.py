@@ -1,8 +1,8 @@
-"""``kvmesh bench crossover``: from which prefix length on fetching is faster than computing.
+"""``kvmesh bench crossover``: the prefix length above which fetching is faster than prefill.
 
 An agent decides by the same formulas (`kvmesh.fetch.price`). This module prints their results for many links, models
-and prefill rates. ``--measure`` adds the rate between two agents on this machine: it starts both, and reads chunks from
-one to the other.
+and prefill throughputs. ``--measure`` adds the bandwidth between two agents on this machine: it starts both, and reads
+chunks from one to the other.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class ModelShape:
 
     @property
     def kv_bytes_per_token(self) -> int:
-        """For all layers, without sharding."""
+        """The KV cache size of all layers, without sharding."""
         from kvmesh.keys.namespace import DTYPE_BYTES
 
         return 2 * self.layers * self.kv_heads * self.head_dim * DTYPE_BYTES[self.dtype]
@@ -126,6 +126,7 @@ def crossover(
         links.append((MEASURED, _measured_bytes_per_s(peer)))
     if measure:
         links.append((MEASURED, loopback_bytes_per_s()))
+
     rates = _positive("--prefill", prefill or PREFILL_TOKENS_PER_S)
     rows = [
         _row(name, shape.kv_bytes_per_token, link_name, bytes_per_s, rate, rtt_ms / 1000, chunk_tokens)
@@ -133,6 +134,7 @@ def crossover(
         for link_name, bytes_per_s in links
         for rate in rates
     ]
+
     if as_json:
         print_json({"chunk_tokens": chunk_tokens, "rtt_s": rtt_ms / 1000, "crossover": rows})
     else:
@@ -159,27 +161,31 @@ def _print_rows(rows: list[dict[str, Any]], rates: list[float], rtt_ms: float, c
     """Print a table for each model, with a line for each link."""
     print_line("Shortest prefix (tokens) for which fetching beats prefill, by prefill throughput")
     print_line(f"(chunks of {chunk_tokens} tokens, {rtt_ms:g} ms of latency per fetch)")
-    columns = (
-        Column("link", number=True),
-        Column("delivers", number=True),
-        *(Column(f"{rate:,.0f} tokens/s" if rate == rates[0] else f"{rate:,.0f}", number=True) for rate in rates),
-    )
+
+    columns = [Column("link", number=True), Column("delivers", number=True)]
+    for rate in rates:
+        unit = " tokens/s" if rate == rates[0] else ""
+        columns.append(Column(f"{rate:,.0f}{unit}", number=True))
+
     for name in dict.fromkeys(row["model"] for row in rows):
         cells = [row for row in rows if row["model"] == name]
         print_line(f"\n{name}: {cells[0]['kv_bytes_per_token'] / KIB:.4g} KiB of KV cache per token")
-        lines = []
-        for first in range(0, len(cells), len(rates)):
-            cell = cells[first]
-            found = [one["crossover_tokens"] for one in cells[first : first + len(rates)]]
-            rate = f"{cell['bytes_per_s'] / GBIT_BYTES:.3g} Gbit/s"
-            lines.append(
-                [
-                    rate + (f" {MEASURED}" if cell["link"] == MEASURED else ""),
-                    f"{cell['link_tokens_per_s']:,.0f} tokens/s",
-                    *(NEVER if tokens is None else f"{tokens:,}" for tokens in found),
-                ]
-            )
+        lines = [_link_line(cells[first : first + len(rates)]) for first in range(0, len(cells), len(rates))]
         print_table(columns, lines)
+
+
+def _link_line(cells: list[dict[str, Any]]) -> list[str]:
+    """The line of one link. `cells`: its results for each prefill throughput."""
+    first = cells[0]
+    bandwidth = f"{first['bytes_per_s'] / GBIT_BYTES:.3g} Gbit/s"
+    if first["link"] == MEASURED:
+        bandwidth += f" {MEASURED}"
+
+    line = [bandwidth, f"{first['link_tokens_per_s']:,.0f} tokens/s"]
+    for cell in cells:
+        tokens = cell["crossover_tokens"]
+        line.append(NEVER if tokens is None else f"{tokens:,}")
+    return line
 
 
 def _shapes(names: list[str] | None, numbers: tuple[int, int, int], dtype: str) -> dict[str, ModelShape]:
@@ -188,14 +194,19 @@ def _shapes(names: list[str] | None, numbers: tuple[int, int, int], dtype: str) 
 
     if dtype not in DTYPE_BYTES:
         raise SettingsError(f"--dtype {dtype!r}: use one of {', '.join(DTYPE_BYTES)}")
+
+    if not names and not any(numbers):
+        names = MODELS_DEFAULT
+
     shapes = {}
-    for name in names or ([] if any(numbers) else MODELS_DEFAULT):
+    for name in names or ():
         if name not in MODELS:
             raise SettingsError(
                 f"--model {name!r}: use one of {', '.join(MODELS)}, or --layers, --kv-heads, --head-dim"
             )
         known = MODELS[name]
         shapes[name] = ModelShape(known.layers, known.kv_heads, known.head_dim, dtype)
+
     if any(numbers):
         if not all(numbers):
             raise SettingsError("--layers, --kv-heads and --head-dim belong together: give all three")
@@ -211,7 +222,7 @@ def _positive(flag: str, values: list[float]) -> list[float]:
 
 
 def _measured_bytes_per_s(peer: str) -> float:
-    """The rate of the local agent's reads from `peer`."""
+    """The bandwidth of the local agent's reads from `peer`."""
     with open_cluster_client(None, None) as client:
         rate: float | None = find_peer(peer, client.nodes()["nodes"]).get("bytes_per_s")
     if rate is None:
@@ -220,8 +231,8 @@ def _measured_bytes_per_s(peer: str) -> float:
 
 
 def loopback_bytes_per_s(chunks: int = MEASURE_CHUNKS, rounds: int = MEASURE_ROUNDS) -> float:
-    """The rate between two agents on this machine over TCP, as between two machines: the median for a get of `chunks`
-    chunks of 1 MiB. It takes some seconds, and leaves nothing behind."""
+    """The bandwidth between two agents on this machine over TCP, as between two machines: the median for a get of
+    `chunks` chunks of 1 MiB. It takes some seconds, and leaves nothing behind."""
     import torch
 
     from kvmesh import connect
@@ -231,6 +242,7 @@ def loopback_bytes_per_s(chunks: int = MEASURE_CHUNKS, rounds: int = MEASURE_ROU
         model="bench", revision="1", dtype="float32", layers=MIB // 4096, kv_heads=2, head_dim=16, chunk_tokens=16
     )
     chain = space.chain(range(chunks * space.chunk_tokens))
+
     with Children() as children:
         first, gossip = start_agent(children, "holder")
         second, _ = start_agent(children, "reader", "--join", gossip)
@@ -239,6 +251,7 @@ def loopback_bytes_per_s(chunks: int = MEASURE_CHUNKS, rounds: int = MEASURE_ROU
             holder.put(space, {key: torch.rand(spec.shape) for key in chain}, pin=True)
             if wait_for(lambda: _is_known(reader, chain), KNOWN_TIMEOUT_S) is None:
                 raise DemoError("the two agents did not find each other")
+
             times_s = [_get_s(reader, space, chain) for _ in range(rounds + 1)][1:]  # the first one warms up
     return chunks * space.chunk_bytes / statistics.median(times_s)
 
@@ -254,7 +267,7 @@ def start_agent(children: Children, name: str, *flags: str) -> tuple[str, str]:
 
 
 def _is_known(reader: Mesh, chain: list[bytes]) -> bool:
-    return any(one["run_chunks"] == len(chain) for one in reader.locate(chain)["holders"])
+    return any(holder["run_chunks"] == len(chain) for holder in reader.locate(chain)["holders"])
 
 
 def _get_s(reader: Mesh, space: Namespace, chain: list[bytes]) -> float:

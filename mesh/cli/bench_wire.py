@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from kvmesh.keys.namespace import Namespace
 
 CHUNK_BYTES = 32 * MIB
-"""That of 256 tokens of a model with 128 KiB of KV a token."""
+"""The size of 256 tokens of a model with 128 KiB of KV cache per token."""
 ROUNDS = 5
 EXPIRES_S = 600.0
 END_S = 60.0
 POLL_S = 0.2
 CHECKED_BYTES = 256 * MIB
 BUSY = 0.8
-"""The share of its time from which on something counts as the limit."""
+"""The utilization at which a resource counts as the bottleneck."""
 LIMIT_LABELS = {"Python's lock": "the GIL", "the processor": "the CPU", "the number of its threads": "the thread count"}
 
 
@@ -51,11 +51,13 @@ def wire(
     chunks = parse_size(size) // CHUNK_BYTES
     if not chunks:
         raise SettingsError(f"--size {size}: give {CHUNK_BYTES // MIB}MiB or more")
+
     with options.open_mesh(agent) as mesh:
         name = find_peer(peer, mesh.nodes()["nodes"])["name"]
         if 2 * chunks * CHUNK_BYTES > mesh.arena_bytes:
             raise SettingsError(f"--size {size}: the agent's --memory must be at least twice that; use a smaller size")
         document = _measure(mesh, name, chunks, wait)
+
     if as_json:
         print_json(document)
     else:
@@ -64,7 +66,7 @@ def wire(
 
 
 def _space(node: str, use: str, chunk_bytes: int = CHUNK_BYTES) -> Namespace:
-    """The namespace of what a node sends: both hosts know its keys."""
+    """The namespace of the chunks that `node` sends. Both hosts can compute its keys."""
     from kvmesh.keys.namespace import Namespace
 
     layers = chunk_bytes // 4096
@@ -75,34 +77,56 @@ def _measure(mesh: Mesh, peer: str, chunks: int, wait_s: float) -> dict[str, Any
     import psutil  # type: ignore[import-untyped]
     import torch
 
-    own, theirs = _space(mesh.node, "wire"), _space(peer, "wire")
-    done, their_done = _space(mesh.node, "done", 4096), _space(peer, "done", 4096)
-    tokens = range(chunks * own.chunk_tokens)
-    chain, wanted = (one.chain(tokens[: chunks * 16]) for one in (own, theirs))
-    (end,), (their_end,) = (one.chain(tokens[:16]) for one in (done, their_done))
-    (spec,) = own.tensors.values()
+    our_space = _space(mesh.node, "wire")
+    their_space = _space(peer, "wire")
+    tokens = range(chunks * our_space.chunk_tokens)
+    our_chain = our_space.chain(tokens)
+    their_chain = their_space.chain(tokens)
+    (spec,) = our_space.tensors.values()
     content = torch.rand(spec.shape)
+
     try:
-        if mesh.put(own, dict.fromkeys(chain, content), ttl_s=EXPIRES_S).refused:
+        if mesh.put(our_space, dict.fromkeys(our_chain, content), ttl_s=EXPIRES_S).refused:
             raise CallerError("the agent's cache has too little free space: use a smaller --size")
         print_note(f"waiting for the same command on {peer}")
-        if not _until(lambda: _holds(mesh, wanted, peer), wait_s):
+        if not _until(lambda: _holds(mesh, their_chain, peer), wait_s):
             raise AgentUnavailableError(f"{peer} did not start within {wait_s:.0f} s: run the same command there")
-        before, seconds = mesh.stats()["process"], list[float]()
+
+        before = mesh.stats()["process"]
         psutil.cpu_percent()
-        for _ in range(ROUNDS):
-            mesh.delete(wanted)
-            start = time.perf_counter()
-            with mesh.get(theirs, wanted, deadline_s=END_S) as hit:
-                if hit.fetched < chunks:
-                    raise CallerError(f"{hit.fetched} of {chunks} chunks arrived: {hit.reason}")
-            seconds.append(time.perf_counter() - start)
+        seconds = [_fetch_s(mesh, their_space, their_chain) for _ in range(ROUNDS)]
         after = mesh.stats()["process"] | {"busy": psutil.cpu_percent() / 100}
-        mesh.put(done, {end: torch.zeros(next(iter(done.tensors.values())).shape)}, ttl_s=EXPIRES_S)
-        _until(lambda: _holds(mesh, [their_end], peer), END_S)  # it may still read ours
+
+        _wait_until_both_done(mesh, peer)
     finally:
-        mesh.delete([*chain, *wanted])
+        mesh.delete([*our_chain, *their_chain])
     return _result(mesh.node, peer, chunks * CHUNK_BYTES, seconds, before, after)
+
+
+def _fetch_s(mesh: Mesh, space: Namespace, chain: list[bytes]) -> float:
+    """The time of one round: drop the local copies of `chain`, and fetch it again."""
+    mesh.delete(chain)
+
+    start = time.perf_counter()
+    with mesh.get(space, chain, deadline_s=END_S) as hit:
+        if hit.fetched < len(chain):
+            raise CallerError(f"{hit.fetched} of {len(chain)} chunks arrived: {hit.reason}")
+    return time.perf_counter() - start
+
+
+def _wait_until_both_done(mesh: Mesh, peer: str) -> None:
+    """Put a marker chunk, and wait for the peer's marker: until then, the peer may still read our chunks."""
+    import torch
+
+    our_space = _space(mesh.node, "done", 4096)
+    their_space = _space(peer, "done", 4096)
+    tokens = range(our_space.chunk_tokens)
+    (our_marker,) = our_space.chain(tokens)
+    (their_marker,) = their_space.chain(tokens)
+    (spec,) = our_space.tensors.values()
+
+    mesh.put(our_space, {our_marker: torch.zeros(spec.shape)}, ttl_s=EXPIRES_S)
+    _until(lambda: _holds(mesh, [their_marker], peer), END_S)
 
 
 def _until(condition: Callable[[], bool], within_s: float) -> bool:
@@ -115,25 +139,31 @@ def _until(condition: Callable[[], bool], within_s: float) -> bool:
 
 
 def _holds(mesh: Mesh, chain: Sequence[bytes], node: str) -> bool:
-    return any(one["node"] == node and one["run_chunks"] == len(chain) for one in mesh.locate(chain)["holders"])
+    holders = mesh.locate(chain)["holders"]
+    return any(holder["node"] == node and holder["run_chunks"] == len(chain) for holder in holders)
 
 
 def _result(
     node: str, peer: str, size_bytes: int, seconds: Sequence[float], before: dict[str, Any], after: dict[str, Any]
 ) -> dict[str, Any]:
-    """The document. The agent also sends meanwhile, so its processor time is for a GB in each direction. `busy`: the
-    share of the host's processor that was in use."""
+    """The JSON document. The agent also sends meanwhile, so its CPU time is for a GB in each direction.
+
+    `before` and `after`: the agent's process statistics. ``after["busy"]`` is the CPU utilization of the host.
+    """
     moved_gb = len(seconds) * size_bytes / 1e9
-    user_s, system_s = ((after[name] - before[name]) / moved_gb for name in ("user_s", "system_s"))
+    user_s = (after["user_s"] - before["user_s"]) / moved_gb
+    system_s = (after["system_s"] - before["system_s"]) / moved_gb
     rate = size_bytes / sorted(seconds)[len(seconds) // 2] / 1e9
-    checksum_gb_s = median(checksum_s(CHECKED_BYTES) for _ in range(ROUNDS)) * 1e9 / CHECKED_BYTES
-    lock_s = max(0.0, user_s - checksum_gb_s)
+
+    checksum_s_per_gb = median(checksum_s(CHECKED_BYTES) for _ in range(ROUNDS)) * 1e9 / CHECKED_BYTES
+    lock_s = max(0.0, user_s - checksum_s_per_gb)
     busy = {
         "Python's lock": lock_s * rate,
         "the processor": after["busy"],
         "the number of its threads": (user_s + system_s) * rate / (2 * after["lanes"]),
     }
-    limit, share = max(busy.items(), key=lambda one: one[1])
+    limit, share = max(busy.items(), key=lambda item: item[1])
+
     return {
         "node": node,
         "peer": peer,
@@ -148,7 +178,7 @@ def _result(
 
 
 def checksum_s(size_bytes: int) -> float:
-    """The processor time that the checksum of so many bytes takes while they are in the cache."""
+    """The CPU time to checksum `size_bytes` that are in the CPU cache."""
     from kvmesh.transport.hashed_buffer import hashed_buffer
 
     piece = memoryview(bytearray(MIB // 4))
@@ -158,11 +188,14 @@ def checksum_s(size_bytes: int) -> float:
     return time.thread_time() - start
 
 
-def _print(found: dict[str, Any]) -> None:
-    gbit = 8 * found["gb_per_s"]
-    print_line(f"{found['node']} reads {found['gb_per_s']:.2f} GB/s ({gbit:.0f} Gbit/s) from {found['peer']}")
-    print_line(f"on {counted(found['lanes'], 'thread')}, full duplex. Slowest round: {found['gb_per_s_min']:.2f} GB/s.")
+def _print(result: dict[str, Any]) -> None:
+    gbit = 8 * result["gb_per_s"]
+    print_line(f"{result['node']} reads {result['gb_per_s']:.2f} GB/s ({gbit:.0f} Gbit/s) from {result['peer']}")
     print_line(
-        f"Per GB each way: {found['processor_s_per_gb']:.2f} s of CPU time, {found['lock_s_per_gb']:.2f} s of GIL time."
+        f"on {counted(result['lanes'], 'thread')}, full duplex. Slowest round: {result['gb_per_s_min']:.2f} GB/s."
     )
-    print_line(f"The bottleneck was {LIMIT_LABELS.get(found['limit'], found['limit'])}.")
+    print_line(
+        f"Per GB each way: {result['processor_s_per_gb']:.2f} s of CPU time, "
+        f"{result['lock_s_per_gb']:.2f} s of GIL time."
+    )
+    print_line(f"The bottleneck was {LIMIT_LABELS.get(result['limit'], result['limit'])}.")

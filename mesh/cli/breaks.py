@@ -50,7 +50,7 @@ def breaks(
 ) -> int:
     """Show why prompts lose their cached prefix.
 
-    A break is a request that continues a conversation, but has changed its beginning. With a log, this needs no
+    A break is a request that continues a conversation, but has changed its prefix. With a log, this needs no
     cluster, and shows an example of each cause. Without one, it shows what the routers have counted.
     """
     if logs:
@@ -59,7 +59,8 @@ def breaks(
 
     with cluster.open() as client:
         top = client.top()
-    if (causes := top.get("breaks")) is None:
+    causes = top.get("breaks")
+    if causes is None:
         raise SettingsError("no router analyses breaks: start `kvmesh router`, or pass a log of requests")
 
     if cluster.as_json:
@@ -75,12 +76,14 @@ def _analyse_logs(paths: list[Path], *, as_json: bool) -> None:
 
     with ExitStack() as stack:
         logs = [RequestLog(path, stack) for path in paths]
-        listed = stack.enter_context(tempfile.TemporaryFile("w+"))  # there may be more breaks than memory
+        listed = stack.enter_context(tempfile.TemporaryFile("w+"))  # the breaks may not fit in memory
 
-        def note(found: Break) -> None:
-            listed.write(f"{',' * bool(listed.tell())}\n    {json.dumps(found._asdict())}")
+        def note(prefix_break: Break) -> None:
+            if as_json:
+                separator = "," if listed.tell() else ""
+                listed.write(f"{separator}\n    {json.dumps(prefix_break._asdict())}")
 
-        document = analyse(lambda: chain.from_iterable(logs), note if as_json else bool)
+        document = analyse(lambda: chain.from_iterable(logs), note)
         document["skipped_files"] = [str(file) for log in logs for file in log.skipped]
         if not as_json:
             _print_analysis(document)
@@ -94,8 +97,9 @@ def _analyse_logs(paths: list[Path], *, as_json: bool) -> None:
 
 def _print_analysis(document: Document) -> None:
     print_line(f"{counted(document['requests'], 'request')}; {document['continued']:,} continue a chat\n")
-    notes = [f"{counted(one['requests'], 'request')}: {one['why']}." for one in document["unseen"]]
-    if skipped := document["skipped_files"]:
+    notes = [f"{counted(row['requests'], 'request')}: {row['why']}." for row in document["unseen"]]
+    skipped = document["skipped_files"]
+    if skipped:
         notes.append(f"{counted(len(skipped), 'file')} without readable requests skipped, such as {skipped[0]}.")
 
     if document["causes"]:
@@ -103,8 +107,10 @@ def _print_analysis(document: Document) -> None:
         notes.append(LOG_ESTIMATES)
     elif not document["continued"]:
         print_line("nothing could be compared: no request continues an earlier one")
+    elif notes:
+        print_line("no prefix breaks were found in the parts that could be read")
     else:
-        print_line("no prefix breaks were found in " + ("the parts that could be read" if notes else "the requests"))
+        print_line("no prefix breaks were found in the requests")
 
     if any(row["cause"] == "system_appended" for row in document["causes"]):
         notes.append(LOG_SYSTEM_APPENDED)
@@ -119,7 +125,8 @@ def _print_counts(causes: list[Document], routing: Document | None) -> None:
     else:
         print_line("the routers have counted no prefix breaks")
 
-    if routing is not None and (share := routing["unreported_share"]):
+    if routing is not None and routing["unreported_share"]:
+        share = routing["unreported_share"]
         _print_notes([f"Engines report no keys for {share:.0%} of the prompts, so template_changed is not seen there."])
 
 

@@ -23,7 +23,7 @@ from kvmesh.cli.output import (
 )
 
 ROWS_SHOWN = 6
-"""In each table of the overview, so that it fits one screen."""
+"""The rows in each table of the overview, so that it fits one screen."""
 NAMESPACE_DIGITS = 12
 """The digits of a namespace's id in a table. The JSON document has all 32."""
 
@@ -55,16 +55,16 @@ def map_(
     with cluster.open() as client:
         document = client.map()
         is_isolated = warn_if_isolated(client)
-        served = client.cluster_models() if document.get("models") and not cluster.as_json else []
+        served = []
+        if document.get("models") and not cluster.as_json:
+            served = client.cluster_models()
+
     if cluster.as_json:
         print_json(document)
         return 0
-    state = "complete" if document["complete"] else "not complete yet"
-    if is_isolated:
-        state = "not the whole cluster's"
-    if missing := document.get("missing"):  # an agent of an earlier release has neither this field nor "models"
-        state = f"full and lacks about {missing:,} more: query a controller, or raise --map-entries"
+
     nodes = counted(len(document["nodes"]), "node")
+    state = _index_state(document, is_isolated=is_isolated)
     print_line(f"{counted(document['entries'], 'chunk')} on {nodes}; the index is {state}")
     if by is By.NAMESPACE or not document.get("models"):
         _print_namespaces(document)
@@ -73,37 +73,72 @@ def map_(
     return 0
 
 
+def _index_state(document: Document, *, is_isolated: bool) -> str:
+    missing = document.get("missing")  # an agent of an earlier release has neither this field nor "models"
+    if missing:
+        return f"full and lacks about {missing:,} more: query a controller, or raise --map-entries"
+    if is_isolated:
+        return "not the whole cluster's"
+    return "complete" if document["complete"] else "not complete yet"
+
+
 def _print_models(document: Document, by: By | None, tenant_names: Mapping[str, str]) -> None:
+    """Print all rows of the view `by`, or else an overview with the largest rows of several views."""
+    models = _named_models(document)
+    has_tenants = any(row["tenant"] for model in models for row in model["by_tenant"])
+    if by:
+        views = [by]
+        rows_max = None
+    elif has_tenants:
+        views = [By.MODEL, By.NODE, By.TENANT]
+        rows_max = ROWS_SHOWN - 2
+    else:
+        views = [By.MODEL, By.NODE]
+        rows_max = ROWS_SHOWN
+
+    for view in views:
+        rows, total = _view_rows(view, models, document["models_total"])
+        rows = sorted(rows, key=lambda row: -row["bytes"])[:rows_max]
+        print_line("")
+        print_table(_view_columns(view, tenant_names), rows)
+        if total > len(rows):
+            hint = "" if by else f": kvmesh map --by {view}"
+            print_line(f"and {total - len(rows):,} more{hint}")
+
+    if document["sampled"] and by is not By.NODE:
+        print_line("tokens, distinct and copies are estimated from a sample of the index")
+
+
+def _named_models(document: Document) -> list[Document]:
+    """The models, each with a "name". Models that share a name get a tag of their revision after it."""
     from kvmesh.keys.descriptions import tag_of
 
     names = [model["served_as"] or model["model"] or "unknown" for model in document["models"]]
-    models = [
-        {**model, "name": name if names.count(name) == 1 else f"{name} #{tag_of(model['revision'])[:4]}"}
-        for name, model in zip(names, document["models"], strict=True)
-    ]
-    name, nodes = (
-        Column("model", lambda row: row["name"], name=True),
-        Column("nodes", lambda row: str(row["nodes"]), number=True),
-    )
+    models: list[Document] = []
+    for name, model in zip(names, document["models"], strict=True):
+        suffix = "" if names.count(name) == 1 else f" #{tag_of(model['revision'])[:4]}"
+        models.append({**model, "name": name + suffix})
+    return models
+
+
+def _view_rows(view: By, models: list[Document], models_total: int) -> tuple[list[Document], int]:
+    """The rows of a view, and their total number, including those that the response leaves out."""
+    if view is By.MODEL:
+        return models, models_total
+
+    rows: list[Document] = [{**row, "name": model["name"]} for model in models for row in model[f"by_{view}"]]
+    return rows, sum(model[f"{view}s"] for model in models)
+
+
+def _view_columns(view: By, tenant_names: Mapping[str, str]) -> tuple[Column, ...]:
+    model = Column("model", lambda row: row["name"], name=True)
+    if view is By.MODEL:
+        return model, *CACHED_COLUMNS, Column("nodes", lambda row: str(row["nodes"]), number=True)
+    if view is By.NODE:
+        return Column("node", lambda row: row["node"], name=True), model, *CACHED_COLUMNS[:2], *CACHED_COLUMNS[3:]
+
     tenant = Column("tenant", lambda row: tenant_names.get(row["tenant"], row["tenant"]) or "none", name=True)
-    columns = {
-        By.MODEL: (name, *CACHED_COLUMNS, nodes),
-        By.NODE: (Column("node", lambda row: row["node"], name=True), name, *CACHED_COLUMNS[:2], *CACHED_COLUMNS[3:]),
-        By.TENANT: (tenant, name, *CACHED_COLUMNS),
-    }
-    has_tenants = any(row["tenant"] for model in models for row in model["by_tenant"])
-    for view in [by] if by else [By.MODEL, By.NODE, *[By.TENANT] * has_tenants]:
-        rows, total = models, document["models_total"]
-        if view is not By.MODEL:
-            rows = [{**row, "name": model["name"]} for model in models for row in model[f"by_{view}"]]
-            total = sum(model[f"{view}s"] for model in models)
-        rows = sorted(rows, key=lambda row: -row["bytes"])[: None if by else ROWS_SHOWN - 2 * has_tenants]
-        print_line("")
-        print_table(columns[view], rows)
-        if total > len(rows):
-            print_line(f"and {total - len(rows):,} more" + ("" if by else f": kvmesh map --by {view}"))
-    if document["sampled"] and by is not By.NODE:
-        print_line("tokens, distinct and copies are estimated from a sample of the index")
+    return tenant, model, *CACHED_COLUMNS
 
 
 CACHED_COLUMNS = (
@@ -116,25 +151,31 @@ CACHED_COLUMNS = (
 
 
 def _print_namespaces(document: Document) -> None:
-    nodes, spaces = document["nodes"], document["namespaces"]
+    spaces = document["namespaces"]
     if spaces:
         print_line("")
         print_table(SPACE_COLUMNS, spaces)
-    if (rest := document.get("unlisted")) and rest["namespaces"]:
+
+    rest = document.get("unlisted")
+    if rest and rest["namespaces"]:
         print_line(f"and {counted(rest['namespaces'], 'smaller namespace')} with {human_bytes(rest['bytes'])}")
+
+    nodes = document["nodes"]
     if nodes:
         tiers = sorted({tier for node in nodes for tier in node["tiers"]})
         name = Column("node", lambda node: node["name"], name=True)
         print_line("")
         print_table((name, *SIZE_COLUMNS, *map(_tier_column, tiers)), nodes)
-    if labels := document.get("labels"):
+
+    labels = document.get("labels")
+    if labels:
         print_line("")
         print_table(LABEL_COLUMNS, labels)
 
 
 SIZE_COLUMNS = (
-    Column("chunks", lambda one: human_count(one["chunks"]), number=True),
-    Column("bytes", lambda one: human_bytes(one["bytes"]), number=True),
+    Column("chunks", lambda row: human_count(row["chunks"]), number=True),
+    Column("bytes", lambda row: human_bytes(row["bytes"]), number=True),
 )
 SPACE_COLUMNS = (
     Column("namespace", lambda space: space["id"][:NAMESPACE_DIGITS]),
@@ -147,9 +188,9 @@ SPACE_COLUMNS = (
 
 
 LABEL_COLUMNS = (
-    Column("label", lambda one: one["label"], name=True),
-    Column("chunks", lambda one: human_count(one["chunks"]), number=True),
-    Column("in local memory", lambda one: human_count(one["held"]), number=True),
+    Column("label", lambda row: row["label"], name=True),
+    Column("chunks", lambda row: human_count(row["chunks"]), number=True),
+    Column("in local memory", lambda row: human_count(row["held"]), number=True),
 )
 
 

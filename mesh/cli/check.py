@@ -1,4 +1,4 @@
-"""``kvmesh check``: whether a model gives the same answers on state that is taken over from other places."""
+"""``kvmesh check``: measures a model's accuracy with non-prefix and cross-model KV reuse."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
     from kvmesh.engines.transformers.splice.check import Question
+    from kvmesh.engines.transformers.splice.verdicts import Verdict
     from kvmesh.keys.namespace import Namespace
 
 
@@ -55,99 +56,148 @@ def check(
     your documents with a full prefill, and saves the result for this model, user and host. near= needs a passed check.
     """
     asked = [] if questions is None else _questions(questions)
-    names = Counter(path.name for path in files)
-    documents = {path.name if names[path.name] == 1 else str(path): read_text(path, "FILE") for path in files}
-    if unknown := {one.document for one in asked if one.document} - documents.keys():
+    documents = _documents(files)
+    unknown = {question.document for question in asked if question.document} - documents.keys()
+    if unknown:
         raise SettingsError(f"--questions {questions}: {min(unknown)!r} is not one of the FILEs")
+
     try:
         import torch
-        from transformers import AutoModelForCausalLM, AutoTokenizer
+        from transformers import AutoTokenizer
     except ImportError:
         raise SettingsError("kvmesh check needs transformers: `pip install transformers`") from None
     from msgspec.structs import asdict
 
-    from kvmesh.engines.transformers.identity import ModelIdentity
     from kvmesh.engines.transformers.splice import check as checking
-    from kvmesh.engines.transformers.splice.verdicts import save_verdict, verdict_file
-    from kvmesh.limits import CHUNK_TOKENS_DEFAULT
+    from kvmesh.engines.transformers.splice.verdicts import save_verdict
 
     if dtype is not None and not isinstance(getattr(torch, dtype, None), torch.dtype):
         raise SettingsError(f"--dtype {dtype}: use float32, bfloat16 or float16")
 
-    def read(kind: Any, name: str, what: str, **how: Any) -> Any:
-        try:
-            return kind.from_pretrained(name, **how)
-        except (OSError, ValueError) as error:
-            reason = str(error).strip().partition("\n")[0]
-            raise SettingsError(f"the {what} {name!r} cannot be loaded: {reason}") from None
-
-    def load(name: str) -> Any:
-        model = read(AutoModelForCausalLM, name, "model", **({} if dtype is None else {"dtype": dtype})).eval()
-        try:
-            return model.to(device)
-        except (RuntimeError, AssertionError) as error:  # no such device, or too little memory there
-            raise SettingsError(f"--device {device}: {str(error).strip().partition(chr(10))[0]}") from None
-
-    def space_of(model: Any, revision: str | None) -> Namespace:
-        return ModelIdentity(model, name=None, revision=revision, tenant="", chunk_tokens=CHUNK_TOKENS_DEFAULT).space
-
-    loaded, other = load(model), None if sibling is None else load(sibling)
-    tokenizer = read(AutoTokenizer, model, "tokenizer of")
-    space, their_space = space_of(loaded, revision), None if other is None else space_of(other, None)
-    if their_space is not None and their_space.tensors != space.tensors:
+    loaded = _load_model(model, dtype, device)
+    sibling_model = None if sibling is None else _load_model(sibling, dtype, device)
+    tokenizer = _from_pretrained(AutoTokenizer, model, "tokenizer of")
+    space = _space_of(loaded, revision)
+    sibling_space = None if sibling_model is None else _space_of(sibling_model, None)
+    if sibling_space is not None and sibling_space.tensors != space.tensors:
         raise SettingsError(f"--sibling {sibling}: its KV cache shape differs from that of {model}")
-    found = checking.check(loaded, tokenizer, documents, asked, other)
-    verdict = found.verdict(equal, lost)
-    if not verdict.answers and any(one.answer for one in asked):
-        print_note("no answer could be compared: even with a full prefill, no reply has the expected answer")
-    elif not verdict.answers:
-        print_note('no answer was compared, only next tokens: pass --questions with an "answer" for each')
-    save_verdict(space, verdict, their_space)
+
+    result = checking.check(loaded, tokenizer, documents, asked, sibling_model)
+    verdict = result.verdict(equal, lost)
+    if not verdict.answers:
+        _note_no_answers(asked)
+    save_verdict(space, verdict, sibling_space)
+
     if as_json:
-        print_json({"model": model, **asdict(verdict), "time_share": found.time_share})
+        print_json({"model": model, **asdict(verdict), "time_share": result.time_share})
     else:
-        rows = [
-            ["next-token agreement", f"{verdict.equal:.1%} of {verdict.positions:,}"],
-            ["KL divergence", f"{verdict.kl:.4f}"],
-            ["correct answers lost", f"{verdict.lost} of {verdict.answers}"],
-            ["TTFT, without load time", f"{found.time_share:.0%} of a full prefill"],
-        ]
-        print_table((Column("metric"), Column("value", number=True)), rows)
-        print_line("")
-        print_line(
-            f"{'passed' if verdict.passed else 'failed'}: near= is {'allowed' if verdict.passed else 'refused'}"
-            f" for this model ({verdict_file()})"
-            if verdict.answers
-            else "failed: a pass needs answers; an earlier result stays"
-        )
+        _print_verdict(verdict, result.time_share)
     return 0 if verdict.passed else 1
 
 
+def _documents(files: list[Path]) -> dict[str, str]:
+    """The text of each file, by its name, or by its path if the name is ambiguous."""
+    names = Counter(path.name for path in files)
+    documents = {}
+    for path in files:
+        name = path.name if names[path.name] == 1 else str(path)
+        documents[name] = read_text(path, "FILE")
+    return documents
+
+
+def _from_pretrained(auto_class: Any, name: str, what: str, **arguments: Any) -> Any:
+    try:
+        return auto_class.from_pretrained(name, **arguments)
+    except (OSError, ValueError) as error:
+        raise SettingsError(f"the {what} {name!r} cannot be loaded: {_first_line(error)}") from None
+
+
+def _load_model(name: str, dtype: str | None, device: str) -> Any:
+    from transformers import AutoModelForCausalLM
+
+    arguments = {} if dtype is None else {"dtype": dtype}
+    model = _from_pretrained(AutoModelForCausalLM, name, "model", **arguments).eval()
+    try:
+        return model.to(device)
+    except (RuntimeError, AssertionError) as error:  # no such device, or too little memory there
+        raise SettingsError(f"--device {device}: {_first_line(error)}") from None
+
+
+def _first_line(error: Exception) -> str:
+    return str(error).strip().partition("\n")[0]
+
+
+def _space_of(model: Any, revision: str | None) -> Namespace:
+    from kvmesh.engines.transformers.identity import ModelIdentity
+    from kvmesh.limits import CHUNK_TOKENS_DEFAULT
+
+    return ModelIdentity(model, name=None, revision=revision, tenant="", chunk_tokens=CHUNK_TOKENS_DEFAULT).space
+
+
+def _note_no_answers(questions: list[Question]) -> None:
+    if any(question.answer for question in questions):
+        print_note("no answer could be compared: even with a full prefill, no reply has the expected answer")
+    else:
+        print_note('no answer was compared, only next tokens: pass --questions with an "answer" for each')
+
+
+def _print_verdict(verdict: Verdict, time_share: float) -> None:
+    from kvmesh.engines.transformers.splice.verdicts import verdict_file
+
+    rows = [
+        ["next-token agreement", f"{verdict.equal:.1%} of {verdict.positions:,}"],
+        ["KL divergence", f"{verdict.kl:.4f}"],
+        ["correct answers lost", f"{verdict.lost} of {verdict.answers}"],
+        ["TTFT, without load time", f"{time_share:.0%} of a full prefill"],
+    ]
+    print_table((Column("metric"), Column("value", number=True)), rows)
+    print_line("")
+
+    if not verdict.answers:
+        print_line("failed: a pass needs answers; an earlier result stays")
+    elif verdict.passed:
+        print_line(f"passed: near= is allowed for this model ({verdict_file()})")
+    else:
+        print_line(f"failed: near= is refused for this model ({verdict_file()})")
+
+
 def _questions(path: Path) -> list[Question]:
-    """Field names may have capitals, as from a spreadsheet, and "answers" may list several, as in SQuAD."""
+    """Read --questions. Field names may have capitals, as from a spreadsheet; "answers" is a list, as in SQuAD."""
     from kvmesh.engines.transformers.splice.check import Question
 
-    found, unknown = [], set[str]()
+    questions = []
+    unknown: set[str] = set()
     for where, item in json_items(read_text(path, "--questions"), f"--questions {path}"):
-        fields = {name.strip().lower(): value for name, value in item.items()} if isinstance(item, dict) else {}
-        question, document = fields.pop("question", None), fields.pop("document", None) or ""
+        fields = {}
+        if isinstance(item, dict):
+            fields = {name.strip().lower(): value for name, value in item.items()}
+
+        question = fields.pop("question", None)
+        document = fields.pop("document", None) or ""
         if not isinstance(question, str) or not isinstance(document, str):
             raise SettingsError(f'{where}: expected {{"question": "…", "answer": "…", "document": "FILE"}}')
+
         answers = [*_answers(fields.pop("answer", None), where), *_answers(fields.pop("answers", None), where)]
-        found.append(Question(question, answers[0] if answers else "", document, tuple(answers[1:])))
+        answer, *alternatives = answers or [""]
+        questions.append(Question(question, answer, document, tuple(alternatives)))
         unknown |= fields.keys()
-    if not found:
+
+    if not questions:
         raise SettingsError(f"--questions {path} has no questions")
     if unknown:
         names = ", ".join(map(repr, sorted(unknown)))
         print_note(f'--questions {path}: ignoring {names}; the fields are "question", "answer" and "document"')
-    return found
+    return questions
 
 
 def _answers(value: Any, where: str) -> list[str]:
-    value = value["text"] if isinstance(value, dict) and "text" in value else value
+    if isinstance(value, dict) and "text" in value:
+        value = value["text"]
+
     if isinstance(value, list):
-        return [answer for one in value for answer in _answers(one, where)]
+        return [answer for item in value for answer in _answers(item, where)]
     if isinstance(value, dict | bool):
         raise SettingsError(f"{where}: an answer is a text, a number, or a list of them")
-    return [str(value)] if value is not None and str(value).strip() else []
+    if value is None or not str(value).strip():
+        return []
+    return [str(value)]

@@ -59,7 +59,7 @@ class ChunkFile:
     def _count(self, chunks_max: int) -> int:
         """The number of chunks in the file. Raises `TensorError` for a tensor that is missing or does not match."""
         expected = self._space.tensors
-        found: dict[int, set[str]] = {}
+        names_by_chunk: dict[int, set[str]] = {}
         for full_name in self._handle.keys():  # noqa: SIM118 - the handle is not a dict
             match = TENSOR_NAME.fullmatch(full_name)
             if not match or match[2] not in expected:
@@ -68,18 +68,21 @@ class ChunkFile:
                     f"{', '.join(f'chunk.<i>.{name}' for name in expected)}"
                 )
             self._check_tensor(full_name, expected[match[2]])
-            found.setdefault(int(match[1]), set()).add(match[2])
-        if not found:
+            names_by_chunk.setdefault(int(match[1]), set()).add(match[2])
+
+        if not names_by_chunk:
             raise TensorError(f"{self._path} contains no chunks: name its tensors chunk.<i>.<tensor name>")
-        if max(found) >= chunks_max:
+        if max(names_by_chunk) >= chunks_max:
             raise TensorError(
-                f"{self._path} holds chunk {max(found)}, but the prompt has {chunks_max} whole chunks: "
+                f"{self._path} holds chunk {max(names_by_chunk)}, but the prompt has {chunks_max} whole chunks: "
                 "pass the --tokens that the file was made from"
             )
-        for index in range(max(found) + 1):
-            if missing := expected.keys() - found.get(index, set()):
+
+        for index in range(max(names_by_chunk) + 1):
+            missing = expected.keys() - names_by_chunk.get(index, set())
+            if missing:
                 raise TensorError(f"{self._path} lacks chunk.{index}.{min(missing)}: give whole chunks, starting at 0")
-        return len(found)
+        return len(names_by_chunk)
 
     def _check_tensor(self, full_name: str, spec: TensorSpec) -> None:
         tensor = self._handle.get_slice(full_name)
@@ -96,6 +99,7 @@ class ChunkFile:
         written = metadata.get("namespace", self._space.id)
         if written != self._space.id:
             raise NamespaceError(f"{self._path} belongs to namespace {written}, but --space is {self._space.id}")
+
         keys = metadata.get("keys", "").split()
         if keys and keys != [key.hex() for key in chain[: len(keys)]]:
             raise TensorError(f"{self._path} is for another prompt: its chunk keys do not match --tokens and --space")
@@ -129,8 +133,9 @@ def save_chunks(path: Path, space: Namespace, keys: Sequence[bytes], chunks: Seq
     # Larger elements first, as in the library: then each tensor starts at a multiple of its element's size.
     order = sorted(
         ((index, name) for index in range(len(keys)) for name in space.tensors),
-        key=lambda one: (-DTYPE_BYTES[space.tensors[one[1]].dtype], one),
+        key=lambda tensor: (-DTYPE_BYTES[space.tensors[tensor[1]].dtype], tensor),
     )
+
     header = _header(space, keys, order)
     temporary = path.with_name(f".{path.name}.{os.getpid()}.part")
     try:
@@ -160,6 +165,7 @@ def _header(space: Namespace, keys: Sequence[bytes], order: Sequence[tuple[int, 
             "data_offsets": [offset, offset + spec.bytes],
         }
         offset += spec.bytes
+
     text = json.dumps(entries, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return struct.pack("<Q", len(text)) + text

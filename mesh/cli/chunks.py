@@ -47,6 +47,7 @@ def put(
         fills = {key: chunks.fill(index) for index, key in enumerate(chain[: chunks.chunks])}
         result = mesh.put(namespace, fills, pin=pin, ttl_s=ttl, label=label)
         node = mesh.node
+
     if as_json:
         document = {
             "node": node,
@@ -63,6 +64,7 @@ def put(
             f"{counted(result.stored, 'chunk')} stored on {node} ({human_bytes(result.bytes_stored)}), "
             f"{result.existed:,} existed, {result.refused:,} refused"
         )
+
     if result.refused:
         print_note(
             f"{node} refused {result.refused:,} of {counted(len(fills), 'chunk')}: its cache is full of chunks "
@@ -89,9 +91,15 @@ def get(
     from kvmesh.cli.chunkfile import save_chunks
 
     with options.open_mesh(agent) as mesh, mesh.get(namespace, chain, deadline_s=deadline) as hit:
-        count, reason, why = hit.count, hit.reason, ", ".join(dict.fromkeys(hit.missing))
-        written = save_chunks(out, namespace, chain[:count], [hit[index] for index in range(count)]) if count else 0
-        fetched, moved = hit.fetched, hit.bytes_moved
+        count = hit.count
+        reason = hit.reason
+        why = ", ".join(dict.fromkeys(hit.missing))
+        fetched = hit.fetched
+        moved = hit.bytes_moved
+        written = 0
+        if count:
+            written = save_chunks(out, namespace, chain[:count], [hit[index] for index in range(count)])
+
     if as_json:
         document = {
             "namespace": namespace.id,
@@ -109,6 +117,7 @@ def get(
             f"{count:,} of {counted(len(chain), 'chunk')} written to {out} ({human_bytes(written)}); "
             f"{fetched:,} fetched from peers ({human_bytes(moved)})"
         )
+
     if not count:
         print_note(f"no chunk of {len(chain):,} found ({why}); {out} was not written")
     elif count < len(chain):
@@ -128,22 +137,31 @@ class LocalChunks:
     as_json: AsJson = False
 
     def change(self, done: str, do: Callable[[Mesh, list[bytes]], tuple[int, str]], *, shown: str = "") -> int:
-        """`do` changes the chunks, and returns how many and what has failed. `shown`: the word for people, if it is not
-        the JSON field `done`."""
-        named = options.read_chunks(self.tokens, self.space, self.key, self.model, changes=True)
+        """Apply `do` to the selected chunks, print the result, and return the exit code.
+
+        `do` returns how many chunks it changed, and an error message or "". `done` is the JSON field of that count, and
+        also the verb in the text output unless `shown` is given.
+        """
+        select = options.read_chunks(self.tokens, self.space, self.key, self.model, changes=True)
         with options.open_mesh(self.agent) as mesh:
-            chain = named(mesh)
+            chain = select(mesh)
             count, problem = do(mesh, chain)
             node = mesh.node
+
         if self.as_json:
-            print_json({"node": node, "chunks": len(chain), done: count} | ({"problem": problem} if problem else {}))
+            document = {"node": node, "chunks": len(chain), done: count}
+            if problem:
+                document["problem"] = problem
+            print_json(document)
         elif count or problem:
             print_line(f"{count:,} of {counted(len(chain), 'chunk')} {shown or done} on {node}")
         else:
             print_note(f"no chunk of {len(chain):,} {done} on {node}: none is cached there, or none needed the change")
+
         if problem:
             print_note(problem)
-        return ERROR if problem else 0 if count else 1
+            return ERROR
+        return 0 if count else 1
 
 
 def pin(
@@ -164,7 +182,11 @@ def pin(
 
     def do(mesh: Mesh, chain: list[bytes]) -> tuple[int, str]:
         held = mesh.pin(chain, keep_s=keep_s, label=label)
-        if not (keep_s and held) or (kept := mesh.count_retained(chain)) == len(chain):
+        if not (keep_s and held):
+            return held, ""
+
+        kept = mesh.count_retained(chain)
+        if kept == len(chain):
             return held, ""
         why = "raise --keep-share, --memory or --disk" if kept < held else "the others are not on this node"
         return kept, f"only {kept:,} of {counted(len(chain), 'chunk')} are retained: {why}"

@@ -1,4 +1,4 @@
-"""``kvmesh nodes``, ``locate`` and ``route``: questions about the cluster. They change nothing."""
+"""``kvmesh nodes``, ``locate`` and ``route``: read-only queries about the cluster."""
 
 from __future__ import annotations
 
@@ -51,6 +51,7 @@ def nodes(
         raise SettingsError("--watch and --json exclude each other: --json prints once; run it in a loop instead")
     if watch:
         return _watch_nodes(cluster)
+
     document = _nodes(cluster)
     if cluster.as_json:
         print_json(document)
@@ -62,34 +63,34 @@ def nodes(
 
 
 def _nodes(cluster: ClusterFlags) -> Document:
-    """The document of `nodes`. The process that answers comes first. The others are sorted by name, so that the rows of
+    """The response to *nodes*. The queried process comes first. The others are sorted by name, so that the rows of
     ``--watch`` stay in order."""
     with cluster.open() as client:
         document = client.nodes()
-    first, others = document["nodes"][:1], document["nodes"][1:]
-    return {**document, "nodes": [*first, *sorted(others, key=lambda node: str(node["name"]))]}
+
+    others = sorted(document["nodes"][1:], key=lambda node: str(node["name"]))
+    return {**document, "nodes": [*document["nodes"][:1], *others]}
 
 
 def _warnings(document: Document) -> list[str]:
     """A sentence if the node is cut off, for each engine that is not up, and for each duplicate name."""
+    warnings = []
     cut_off = isolation(document)
-    engines = [
-        printable(f"{node['name']}: engine {engine['url'] or engine['model']} {ENGINE_PROBLEMS[engine['state']]}")
-        for node in document["nodes"]
-        for engine in node.get("engines", ())
-        if engine["state"] in ENGINE_PROBLEMS
+    if cut_off:
+        warnings.append(cut_off)
+
+    for node in document["nodes"]:
+        for engine in node.get("engines", ()):
+            if engine["state"] in ENGINE_PROBLEMS:
+                name = engine["url"] or engine["model"]
+                warnings.append(f"{node['name']}: engine {name} {ENGINE_PROBLEMS[engine['state']]}")
+
+    warnings += [
+        f"duplicate node name {conflict['name']}: at {conflict['address']} and at "
+        f"{conflict['other_address']}; change the --name of one"
+        for conflict in document.get("conflicts", ())
     ]
-    return (
-        ([printable(cut_off)] if cut_off else [])
-        + engines
-        + [
-            printable(
-                f"duplicate node name {conflict['name']}: at {conflict['address']} and at "
-                f"{conflict['other_address']}; change the --name of one"
-            )
-            for conflict in document.get("conflicts", ())
-        ]
-    )
+    return [printable(warning) for warning in warnings]
 
 
 ENGINE_PROBLEMS = {"down": "is down", "stalled": "makes no progress", "absent": "has not connected to the agent"}
@@ -122,14 +123,18 @@ def _rate(bytes_per_s: float | None) -> str:
 
 def _host(meta: Mapping[str, str]) -> str:
     """The facts of a host from `HostFacts.to_meta`. A peer may have written anything there."""
-    cpus, memory = meta.get("cpus", ""), meta.get("memory_bytes", "")
-    parts = [
-        meta.get("gpus", ""),
-        counted(int(cpus), "cpu") if cpus.isdecimal() else "",
-        human_bytes(int(memory)) if memory.isdecimal() else "",
-        "INSECURE" if meta.get("insecure") else "",
-        "chunks unencrypted" if meta.get("bulk") == "clear" else "",
-    ]
+    cpus = meta.get("cpus", "")
+    memory = meta.get("memory_bytes", "")
+
+    parts = [meta.get("gpus", "")]
+    if cpus.isdecimal():
+        parts.append(counted(int(cpus), "cpu"))
+    if memory.isdecimal():
+        parts.append(human_bytes(int(memory)))
+    if meta.get("insecure"):
+        parts.append("INSECURE")
+    if meta.get("bulk") == "clear":
+        parts.append("chunks unencrypted")
     return ", ".join(part for part in parts if part) or NOTHING
 
 
@@ -152,21 +157,25 @@ def locate(*, prompt: PromptFlags, key: Keys = None, cluster: ClusterFlags) -> i
     """
     if key and (prompt.given or prompt.space):
         raise SettingsError(f"--key excludes {[*prompt.given, '--space'][0]}: select the chunks in one way only")
-    chain, resolve = [*map(parse_key, key or ())], None if key else prompt.read(", or chunks with --key HEX")
+    chain = [parse_key(text) for text in key or ()]
+    resolve = None if key else prompt.read(", or chunks with --key HEX")
+
     with cluster.open() as client:
         if not cluster.as_json:
             warn_if_isolated(client)
-        chain = resolve(client).chain() if resolve else chain
+        if resolve:
+            chain = resolve(client).chain()
         document = client.locate(chain)
+
     holders = document["holders"]
     if cluster.as_json:
         print_json(document)
     elif holders:
         columns = (
-            Column("node", lambda one: one["node"], name=True),
-            Column("chunks", lambda one: human_count(one["run_chunks"]), number=True),
+            Column("node", lambda holder: holder["node"], name=True),
+            Column("chunks", lambda holder: human_count(holder["run_chunks"]), number=True),
             Column("of", lambda _: human_count(document["chunks"]), number=True),
-            Column("tier", lambda one: "partly disk" if "fast_chunks" in one else one["tier"]),
+            Column("tier", lambda holder: "partly disk" if "fast_chunks" in holder else holder["tier"]),
         )
         print_table(columns, holders)
     else:
@@ -192,16 +201,18 @@ def route(*, prompt: PromptFlags, cluster: ClusterFlags) -> int:
         namespace, token_ids, source, salt = resolve(client)
         if not token_ids:
             raise SettingsError(f"{source} has no tokens")
+
         candidates = _nodes_for(namespace.model, client)
         namespace, chain = prompt_chain(namespace, token_ids, salt)
         document = client.route(namespace, chain, tokens=len(token_ids), nodes=candidates, will_send=False)
+
     if cluster.as_json:
         print_json(document)
     elif document["node"] is None:
         print_note(document["reason"])
     else:
         columns = [Column("node", name=True), *(Column(name, number=True) for name in (*ROUTE_PARTS, "total"))]
-        print_table(columns, [_route_row(one) for one in document["candidates"]])
+        print_table(columns, [_route_row(candidate) for candidate in document["candidates"]])
         _print_scores(document["candidates"])
         print_line("")
         print_line(printable(f"{document['node']}: {document['reason']}"))
@@ -218,20 +229,28 @@ SCORE_TERMS = {
 def _nodes_for(model: str, client: ClusterClient) -> list[str]:
     """The nodes except those whose engines all serve other models. Empty: all nodes."""
     served = client.cluster_models()
-    own = {one.name for one in served if one.space.model == model}
-    if not own or not (others := {one.name for one in served} - own):
+    names = {entry.name for entry in served if entry.space.model == model}
+    other_names = {entry.name for entry in served} - names
+    if not names or not other_names:
         return []
-    models = {node["name"]: {one["model"] for one in node.get("engines", ())} for node in client.nodes()["nodes"]}
-    return [node for node, names in models.items() if not names or names - others]
+
+    members = client.nodes()["nodes"]
+    models_by_node = {node["name"]: {engine["model"] for engine in node.get("engines", ())} for node in members}
+    return [node for node, models in models_by_node.items() if not models or models - other_names]
 
 
 def _print_scores(candidates: list[Document]) -> None:
-    """The weighted terms whose lowest sum decides. Older nodes do not report them."""
-    if all("score" in one for one in candidates):
-        columns = [Column("node", name=True), *(Column(name, number=True) for name in SCORE_TERMS.values())]
-        rows = [[one["node"], *(human_duration(one["score"][term]) for term in SCORE_TERMS)] for one in candidates]
-        print_line("")
-        print_table(columns, rows)
+    """Print the weighted terms of each score; the lowest score wins. Older nodes do not report them."""
+    if not all("score" in candidate for candidate in candidates):
+        return
+
+    columns = [Column("node", name=True), *(Column(name, number=True) for name in SCORE_TERMS.values())]
+    rows = [
+        [candidate["node"], *(human_duration(candidate["score"][term]) for term in SCORE_TERMS)]
+        for candidate in candidates
+    ]
+    print_line("")
+    print_table(columns, rows)
 
 
 def _route_row(candidate: Document) -> list[str]:

@@ -40,7 +40,7 @@ SPECIAL_TYPES: Types = {
     "max_wait": (float, int, str),
     "stall_timeout": (float, int, str),
 }
-"""The types that do not follow from the flag."""
+"""The settings whose types cannot be derived from their flags."""
 WORDS = {str: "a string", bool: "true or false", int: "an integer", float: "a number", list: "a list of strings"}
 
 
@@ -50,18 +50,28 @@ def load(context: typer.Context, path: Path | None) -> Path | None:
         assert context.parent is not None
         assert isinstance(context.parent.command, TyperGroup)
         types = {name: _types(context.parent.command.commands[name].params) for name in COMMANDS}
-        context.default_map = _read(path, "agent" if context.info_name == "doctor" else str(context.info_name), types)
+        command = "agent" if context.info_name == "doctor" else str(context.info_name)
+        context.default_map = _read(path, command, types)
     return path
 
 
 def _types(flags: Sequence[Any]) -> Types:
-    """The settings of a command: its flags that have a variable. Those of `NodeSettings` come first."""
-    found: Types = {}
+    """The settings of a command: its flags that have an environment variable. Those of `NodeSettings` come first."""
+    types: Types = {}
     for flag in flags:
         if isinstance(flag, TyperOption) and flag.envvar and flag.name != "config":
-            one = bool if flag.is_flag else int if flag.metavar == "N" else str
-            found[flag.name] = SPECIAL_TYPES.get(flag.name, (list, str) if flag.multiple else (one,))
-    return {name: found[name] for name in (*(field.name for field in fields(NodeSettings)), *found)}
+            types[flag.name] = SPECIAL_TYPES.get(flag.name, _flag_types(flag))
+    return {name: types[name] for name in (*(field.name for field in fields(NodeSettings)), *types)}
+
+
+def _flag_types(flag: TyperOption) -> tuple[type, ...]:
+    if flag.multiple:
+        return list, str
+    if flag.is_flag:
+        return (bool,)
+    if flag.metavar == "N":
+        return (int,)
+    return (str,)
 
 
 def _read(path: Path, command: str, types: dict[str, Types]) -> dict[str, Any]:
@@ -72,46 +82,68 @@ def _read(path: Path, command: str, types: dict[str, Types]) -> dict[str, Any]:
         raise SettingsError(f"--config {path} is not TOML: {error}") from None
     except RecursionError:
         raise SettingsError(f"--config {path}: its lists are nested too deeply") from None
+
     tables = {name: document.pop(name) for name in COMMANDS if isinstance(document.get(name), dict)}
-    # One file may serve all commands, so the top may have settings that only some of them take.
-    found = _checked(path, "", document, types["agent"] | types["router"])
+    # One file may serve all commands, so the top level may have settings that only some of them take.
+    settings = _checked(path, "", document, types["agent"] | types["router"])
     for name, table in tables.items():
-        settings = _checked(path, f"[{name}] ", table, types[name])
+        overrides = _checked(path, f"[{name}] ", table, types[name])
         if name == command:
-            found |= settings
-    return {name: value for name, value in found.items() if name in types[command]}
+            settings |= overrides
+    return {name: value for name, value in settings.items() if name in types[command]}
 
 
-def _checked(path: Path, where: str, table: dict[str, Any], names: Types) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    unknown: list[str] = []
+def _checked(path: Path, where: str, table: dict[str, Any], types: Types) -> dict[str, Any]:
+    """The settings of one table, as typer takes them. `where`: the table's heading for errors; empty at the top."""
+    settings: dict[str, Any] = {}
+    unknown: dict[str, Any] = {}
     for written, value in table.items():
         name = written.replace("-", "_")
-        if name not in names:
-            unknown.append(written)
+        if name not in types:
+            unknown[written] = value
             continue
-        if name in found:
+
+        if name in settings:
             raise SettingsError(f"--config {path}: {where}{written} is given twice, with '-' and with '_'")
-        if type(value) not in names[name] or (
-            isinstance(value, list) and not all(isinstance(one, str) for one in value)
-        ):
-            expected = " or ".join(WORDS[kind] for kind in names[name])
+        if not _has_type(value, types[name]):
+            expected = " or ".join(WORDS[kind] for kind in types[name])
             raise SettingsError(f"--config {path}: {where}{written} must be {expected}, not {value!r}")
-        found[name] = [value] if list in names[name] and isinstance(value, str) else value
+
         if isinstance(value, int):
-            found[name] = str(value)
+            settings[name] = str(value)
+        elif isinstance(value, str) and list in types[name]:
+            settings[name] = [value]
+        else:
+            settings[name] = value
+
     if unknown:
-        if all(close := [_closest(name, names, is_table=isinstance(table[name], dict)) for name in unknown]):
-            raise SettingsError(f"--config {path}: {where}{', '.join(unknown)}: did you mean {', '.join(close)}?")
-        known = ", ".join(name.replace("_", "-") for name in names)
-        plural = "is not a setting" if len(unknown) == 1 else "are not settings"
-        if not where:
-            known += f", and the tables {' and '.join(f'[{name}]' for name in COMMANDS)}"
-        raise SettingsError(f"--config {path}: {where}{', '.join(unknown)} {plural}; the settings are {known}")
-    return found
+        raise SettingsError(f"--config {path}: {where}{_describe_unknown(unknown, types, is_top_level=not where)}")
+    return settings
 
 
-def _closest(written: str, names: Types, *, is_table: bool) -> str:
-    """What was meant by a misspelt name; empty if nobody knows."""
-    [found] = get_close_matches(written.replace("-", "_"), COMMANDS if is_table else names, 1) or [""]
-    return f"[{found}]" if found and is_table else found.replace("_", "-")
+def _has_type(value: Any, allowed: tuple[type, ...]) -> bool:
+    if isinstance(value, list) and not all(isinstance(item, str) for item in value):
+        return False
+    return type(value) in allowed
+
+
+def _describe_unknown(unknown: dict[str, Any], types: Types, *, is_top_level: bool) -> str:
+    """Name the unknown settings, with a correction for each, or else with all valid names."""
+    corrections = [_closest(name, types, is_table=isinstance(value, dict)) for name, value in unknown.items()]
+    if all(corrections):
+        return f"{', '.join(unknown)}: did you mean {', '.join(corrections)}?"
+
+    known = ", ".join(name.replace("_", "-") for name in types)
+    if is_top_level:
+        known += f", and the tables {' and '.join(f'[{name}]' for name in COMMANDS)}"
+    verdict = "is not a setting" if len(unknown) == 1 else "are not settings"
+    return f"{', '.join(unknown)} {verdict}; the settings are {known}"
+
+
+def _closest(written: str, types: Types, *, is_table: bool) -> str:
+    """The valid name that is closest to a misspelt one; empty if none is close."""
+    candidates = COMMANDS if is_table else types
+    matches = get_close_matches(written.replace("-", "_"), candidates, 1)
+    if not matches:
+        return ""
+    return f"[{matches[0]}]" if is_table else matches[0].replace("_", "-")

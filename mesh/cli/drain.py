@@ -1,4 +1,4 @@
-"""``kvmesh drain``: hands the local node's chunks to its peers, and ends its agent."""
+"""``kvmesh drain``: moves the local node's chunks to its peers, and stops its agent."""
 
 from __future__ import annotations
 
@@ -8,7 +8,17 @@ from typing import Annotated
 import typer
 
 from kvmesh.cli.options import AgentSocket, AsJson, open_mesh
-from kvmesh.cli.output import Column, counted, human_bytes, human_count, print_json, print_line, print_note, print_table
+from kvmesh.cli.output import (
+    Column,
+    Document,
+    counted,
+    human_bytes,
+    human_count,
+    print_json,
+    print_line,
+    print_note,
+    print_table,
+)
 from kvmesh.transport.errors import SettingsError
 
 TIMEOUT_S_MAX = 86_400
@@ -43,6 +53,7 @@ def drain(
         raise SettingsError(f"--timeout {timeout:g}: use a number of seconds above 0, up to {TIMEOUT_S_MAX}")
     if dry_run:
         return _preview(agent, as_json=as_json)
+
     console = Console(stderr=True)
     columns = (TextColumn("draining"), BarColumn(), DownloadColumn(binary_units=True), TimeRemainingColumn())
     bar = Progress(*columns, console=console, transient=True, disable=as_json or not console.is_terminal)
@@ -51,33 +62,43 @@ def drain(
         document = mesh.drain(
             timeout_s=timeout, progress=lambda done, total: bar.update(task, completed=done, total=total)
         )
-    lost = document["lost"]
+
     if as_json:
         print_json(document)
     else:
-        if document["nodes"]:
-            print_table(COLUMNS, document["nodes"])
-        what = f"{counted(lost['chunks'], 'chunk')} ({human_bytes(lost['bytes'])})"
-        what += f", {lost['pinned']} pinned, {lost['kept']} kept"
-        print_line(f"{document['node']} is drained and leaves; lost: {what if any(lost.values()) else 'nothing'}")
+        _print_result(document)
+
+    lost = document["lost"]
     if lost["chunks"]:
         why = "the time was up: use a longer --timeout" if document["timed_out"] else "peers had no room, or failed"
         print_note(f"{counted(lost['chunks'], 'chunk')} could not be moved; {why}")
     elif any(lost.values()):
         print_note("all chunks were moved, but peers had no room for more pins or retention: see --keep-share")
-    return int(bool(lost["pinned"] or lost["kept"]))
+    return 1 if lost["pinned"] or lost["kept"] else 0
+
+
+def _print_result(document: Document) -> None:
+    if document["nodes"]:
+        print_table(COLUMNS, document["nodes"])
+
+    lost = document["lost"]
+    what = "nothing"
+    if any(lost.values()):
+        what = f"{counted(lost['chunks'], 'chunk')} ({human_bytes(lost['bytes'])})"
+        what += f", {lost['pinned']} pinned, {lost['kept']} kept"
+    print_line(f"{document['node']} is drained and leaves; lost: {what}")
 
 
 def _preview(agent: Path | None, *, as_json: bool) -> int:
     with open_mesh(agent) as mesh:
-        own = mesh.nodes()["nodes"][0]
-        own_store = mesh.stats()["store"]
+        local = mesh.nodes()["nodes"][0]
+        store = mesh.stats()["store"]
         nodes = mesh.top()["nodes"]
 
-    # Second copies are not moved, and give way on the peers. Earlier releases do not report their bytes.
-    chunks = own["chunks"] - own_store.get("second_copies", 0)
-    size_bytes = own["bytes"] - own_store.get("second_copies_held_bytes", 0)
-    peers = [node for node in nodes if node["answers"] and node["name"] != own["name"]]
+    # Second copies are not moved, and peers evict theirs to make room. Earlier releases do not report their bytes.
+    chunks = local["chunks"] - store.get("second_copies", 0)
+    size_bytes = local["bytes"] - store.get("second_copies_held_bytes", 0)
+    peers = [node for node in nodes if node["answers"] and node["name"] != local["name"]]
     free_bytes = sum(node["memory_bytes"] - node["held_bytes"] + node.get("second_copy_bytes", 0) for node in peers)
 
     disks = [node["disk"] for node in peers if node.get("cache_node") and node.get("disk")]
@@ -85,10 +106,10 @@ def _preview(agent: Path | None, *, as_json: bool) -> int:
 
     if as_json:
         room = {"peers": len(peers), "free_bytes": free_bytes, "free_disk_bytes": free_disk_bytes}
-        print_json({"node": own["name"], "bytes": size_bytes} | room)
+        print_json({"node": local["name"], "bytes": size_bytes} | room)
         return 0 if peers else 1
 
-    print_line(f"{own['name']} would move up to {counted(chunks, 'chunk')} ({human_bytes(size_bytes)})")
+    print_line(f"{local['name']} would move up to {counted(chunks, 'chunk')} ({human_bytes(size_bytes)})")
     print_line(f"free memory on {counted(len(peers), 'peer')}: {human_bytes(free_bytes)}")
     if disks:
         print_line(f"free disk space on {counted(len(disks), 'cache node')}: {human_bytes(free_disk_bytes)}")

@@ -30,6 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = list(sys.argv[1:] if arguments is None else arguments)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # the locale may lack characters of a name
+
     try:
         code = _run(given)
         sys.stdout.flush()
@@ -42,7 +43,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return _fail(str(error))
     except typer.TyperException as error:
         return _fail(_usage_sentence(error))
-    except Exception as error:  # noqa: BLE001 - a bug becomes a sentence, too
+    except Exception as error:  # noqa: BLE001 - even a bug is reported in one line
         return _fail_unexpectedly(error)
     return code
 
@@ -52,22 +53,24 @@ def _run(arguments: list[str]) -> int:
 
     _drop_service_variables()
     command = typer.main.get_command(app)
-    if "_KVMESH_COMPLETE" in os.environ:  # a shell asks how a command may go on
+    if "_KVMESH_COMPLETE" in os.environ:  # shell completion
         command.main(arguments, prog_name="kvmesh")
+
     try:
         # Not command.main(): it prints usage errors in its own style, and hides a closed pipe.
         with command.make_context("kvmesh", arguments[:] or ["--help"], max_content_width=HELP_COLUMNS_MAX) as context:
             code: int = command.invoke(context)
     except typer.Exit as exit_:
         code = exit_.exit_code
+
     if not arguments:
         return ERROR  # without a command, help is shown, but it is an error
     return code
 
 
 def _drop_service_variables() -> None:
-    """Kubernetes sets ``KVMESH_HTTP_PORT=tcp://10.0.0.1:80`` if a Service is called kvmesh-http, and so on. That is not
-    meant for our flags."""
+    """Remove environment variables that Kubernetes sets for Services, and that look like those of our flags. For a
+    Service named kvmesh-http, it sets ``KVMESH_HTTP_PORT=tcp://10.0.0.1:80``."""
     for name, value in list(os.environ.items()):
         if name.startswith("KVMESH_") and name.endswith("_PORT") and "://" in value:
             del os.environ[name]
@@ -80,11 +83,13 @@ def _fail(sentence: str) -> int:
 
 
 def _usage_sentence(error: typer.TyperException) -> str:
-    """The error in the arguments, and the command whose help lists the right ones."""
+    """A usage error as a sentence, with a pointer to the command's help."""
     context = getattr(error, "ctx", None)
     command = context.command_path if context else "kvmesh"
     message = error.format_message()
-    return f"{message}{'' if message.endswith(('.', '?', '!')) else '.'} See '{command} --help'."
+    if not message.endswith((".", "?", "!")):
+        message += "."
+    return f"{message} See '{command} --help'."
 
 
 def _fail_unexpectedly(error: Exception) -> int:

@@ -1,4 +1,4 @@
-"""``kvmesh explain``: why the chunks of a prompt were not found, and the last gets of a node's engines."""
+"""``kvmesh explain`` and ``inspect``: the hits and misses of a prompt or of recent requests, and chunk details."""
 
 from __future__ import annotations
 
@@ -75,8 +75,8 @@ def explain(
       late                   it was stored after the engine's last lookup
       handover_failed        a prefill engine did not deliver it
 
-    For the chats of a router, --last divides `absent` into `new` chunks and those that a prefix break has lost, which
-    it shows by its cause: see `kvmesh breaks`.
+    For chats that went through a router, --last splits `absent` into `new` chunks and chunks lost to a prefix break,
+    shown under the break's cause: see `kvmesh breaks`.
     """
     from kvmesh.keys.prompts import with_salt
 
@@ -85,15 +85,19 @@ def explain(
             raise SettingsError("--last shows past requests: it takes no prompt")
         with cluster.open() as client:
             return _show_gets(client.last_gets(last), as_json=cluster.as_json)
+
     resolve = prompt.read(", or see recent requests with --last 20")
     if prefill_rate is not None and not 0 < prefill_rate < float("inf"):
         raise SettingsError(f"--prefill-rate {prefill_rate:g}: use a number of tokens/s above 0")
+
     with cluster.open() as client:
         if not cluster.as_json:
             warn_if_isolated(client)
-        found = resolve(client)
-        namespace, chain = with_salt(found.space, found.salt), found.chain()
+        tokenized = resolve(client)
+        namespace = with_salt(tokenized.space, tokenized.salt)
+        chain = tokenized.chain()
         document = client.explain(namespace, chain, deadline_s=deadline, prefill_tokens_per_s=prefill_rate)
+
     if cluster.as_json:
         print_json(document)
     else:
@@ -118,17 +122,21 @@ def inspect(
     "origin" is the local process that stored the chunk, or the peer that it was fetched from. "saved" is the prefill
     time that the chunk has saved.
     """
-    named = None if label else read_chunks(tokens, space, key, model)
+    select = None if label else read_chunks(tokens, space, key, model)
     with open_mesh(agent) as mesh:
-        document = mesh.inspect([] if named is None else named(mesh), label=label)
-    here = [chunk for chunk in document["chunks"] if chunk["tier"] is not None]
+        chain = [] if select is None else select(mesh)
+        document = mesh.inspect(chain, label=label)
+
+    is_cached = any(chunk["tier"] is not None for chunk in document["chunks"])
     if as_json:
         print_json(document)
-    elif here:
+    elif is_cached:
         print_table(INSPECT_COLUMNS, list(enumerate(document["chunks"])))
+    elif label:
+        print_note(f"{document['node']} has no chunk with the label {label!r}")
     else:
-        print_note(f"{document['node']} has no chunk {f'with the label {label!r}' if label else 'of this prompt'}")
-    return 0 if here else 1
+        print_note(f"{document['node']} has no chunk of this prompt")
+    return 0 if is_cached else 1
 
 
 def _state(chunk: Document) -> str:
@@ -159,26 +167,33 @@ COLUMNS = (
 
 
 def _print(document: Document) -> None:
-    """Print the answer. Consecutive chunks with the same answer are one line."""
+    """Print a table of the chunks, and a summary. Consecutive chunks with the same outcome share a row."""
     rows = []
     first = 0
-    for (does, holders, why), group in groupby(document["by_chunk"], key=_cells):
+    for (action, holders, why), group in groupby(document["by_chunk"], key=_cells):
         chunks = list(group)
         end = first + len(chunks)
         span = str(first) if len(chunks) == 1 else f"{first}-{end - 1}"
-        rows.append([span, does, holders, _sum(chunks, "fetch"), _sum(chunks, "prefill"), why])
+        rows.append([span, action, holders, _sum(chunks, "fetch"), _sum(chunks, "prefill"), why])
         first = end
     print_table(COLUMNS, rows)
     print_line("")
-    node, local = document["node"], document["local"]
+    _print_summary(document)
+
+
+def _print_summary(document: Document) -> None:
+    node = document["node"]
+    local = document["local"]
     found = f"{document['found'] or 'none'} of {counted(document['chunks'], 'chunk')}"
     if label := document.get("label"):
         found += f" of {label!r}"
+
     if local is None:
         print_line(printable(f"according to {node}, a node with an empty cache could fetch {found}"))
     else:
         here = f", {human_count(local)} of them from its local cache" if local else ""
         print_line(printable(f"a get at {node} would return {found} now{here}"))
+
     if any(chunk["reason"] == "absent" for chunk in document["by_chunk"]):
         print_line("if it was sent before, `kvmesh breaks` shows what changed (docs/hit-rate.md)")
     if not document["map_complete"]:
@@ -187,22 +202,33 @@ def _print(document: Document) -> None:
 
 def _cells(chunk: Document) -> tuple[str, str, str]:
     more = chunk["copies"] - len(chunk["holders"])
-    holders = ", ".join(chunk["holders"]) + (f" and {more} more" if more > 0 else "")
-    return chunk["does"], holders or NOTHING, NOTHING if chunk["reason"] is None else _why_not(chunk)
+    holders = ", ".join(chunk["holders"])
+    if more > 0:
+        holders += f" and {more} more"
+
+    why = NOTHING if chunk["reason"] is None else _miss_reason(chunk)
+    return chunk["does"], holders or NOTHING, why
 
 
 def _sum(chunks: list[Document], name: str) -> str:
     times = [chunk[f"{name}_s"] for chunk in chunks]
+    if None in times:
+        return NOTHING
+
     mark = "~" if any(name in chunk["assumed"] for chunk in chunks) else ""
-    return NOTHING if None in times else mark + human_duration(sum(times))
+    return mark + human_duration(sum(times))
 
 
-def _why_not(miss: Document, chunks: str = "") -> str:
-    """A reason with its details. `chunks`: the number of chunks that have it, as text."""
-    facts = [f"{name} is {value} there" for name, value in miss["differs"].items()]
+def _miss_reason(miss: Document, chunks: str = "") -> str:
+    """A miss reason with its details. `chunks`: the number of chunks that have it, as text."""
+    details = [f"{name} is {value} there" for name, value in miss["differs"].items()]
     if miss["node"] is not None:
-        facts.append(miss["node"] if miss["age_s"] is None else f"{miss['node']}, {human_age(miss['age_s'])} ago")
-    return f"{miss['reason']}{chunks}" + (f" ({', '.join(facts)})" if facts else "")
+        details.append(miss["node"])
+        if miss["age_s"] is not None:
+            details.append(f"{human_age(miss['age_s'])} ago")
+
+    reason = f"{miss['reason']}{chunks}"
+    return f"{reason} ({', '.join(details)})" if details else reason
 
 
 def _show_gets(document: Document, *, as_json: bool) -> int:
@@ -210,7 +236,8 @@ def _show_gets(document: Document, *, as_json: bool) -> int:
         print_json(document)
     elif document["gets"]:
         are_requests = all(get.get("prompt_tokens") for get in document["gets"])
-        print_table(REQUEST_COLUMNS if are_requests else GET_COLUMNS, document["gets"])
+        columns = REQUEST_COLUMNS if are_requests else GET_COLUMNS
+        print_table(columns, document["gets"])
         print_note(f"these are the requests of the engines on {document['node']}; each agent has its own")
     else:
         print_note(f"no engine of {document['node']} has made a request yet")
@@ -226,7 +253,7 @@ GET_COLUMNS = (
     Column("found", lambda get: human_count(get["found"]), number=True),
     Column("fetched", lambda get: human_count(get["fetched"]), number=True),
     Column("took", lambda get: human_duration(get["took_s"]), number=True),
-    Column("miss reason", lambda get: _why_no_more(get), name=True),
+    Column("miss reason", lambda get: _miss_reasons(get), name=True),
 )
 
 
@@ -246,7 +273,7 @@ REQUEST_COLUMNS = (
 """The prompt tokens of each request by source."""
 
 
-def _why_no_more(get: Document) -> str:
+def _miss_reasons(get: Document) -> str:
     if not get["model"]:
         return "the engine has no namespace yet: see its log"
     if not get["chunks"] and "chunk_tokens" in get:  # an older agent does not send it
@@ -254,7 +281,7 @@ def _why_no_more(get: Document) -> str:
 
     is_divided = get.get("new_chunks") is not None
     misses = [miss for miss in get["misses"] if not (is_divided and miss["reason"] == "absent")]
-    reasons = [_why_not(miss, f":{human_count(miss['chunks'])}") for miss in misses]
+    reasons = [_miss_reason(miss, f":{human_count(miss['chunks'])}") for miss in misses]
     if is_divided and get["lost_chunks"]:
         reasons.append(f"{get['break']}:{human_count(get['lost_chunks'])}")
     if is_divided and get["new_chunks"]:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 STDIN = Path("-")
 UNPACKED_BYTES_MAX = 1 << 30
-"""Of a gzip file. A few MiB can unpack to more than the memory."""
+"""The limit on the decompressed size of a gzip file: a few MiB can expand to more than the host's memory."""
 
 
 def read_bytes(path: Path, *, flag: str) -> bytes:
@@ -43,7 +43,7 @@ def read_text(path: Path, flag: str) -> str:
 
 
 def json_items(text: str, source: str) -> list[tuple[str, Any]]:
-    """The values of JSON lines or of a JSON list, or one JSON value, each with its place for messages."""
+    """The values of JSON lines or of a JSON list, or one JSON value, each with its location for error messages."""
     try:
         whole = json.loads(text)
     except RecursionError:
@@ -51,15 +51,21 @@ def json_items(text: str, source: str) -> list[tuple[str, Any]]:
     except ValueError as error:
         if text.lstrip().partition("\n")[0].strip() in ("[", "{"):  # one value in many lines
             raise SettingsError(f"{source}: invalid JSON: {error}") from None
-    else:
-        if isinstance(whole, list):
-            return [(f"{source}, item {number}", item) for number, item in enumerate(whole, 1)]
-        line = text[: len(text) - len(text.lstrip())].count("\n") + 1
-        return [(f"{source}, line {line}", whole)]
+        return _json_lines(text, source)
+
+    if isinstance(whole, list):
+        return [(f"{source}, item {number}", item) for number, item in enumerate(whole, 1)]
+    line = text[: len(text) - len(text.lstrip())].count("\n") + 1
+    return [(f"{source}, line {line}", whole)]
+
+
+def _json_lines(text: str, source: str) -> list[tuple[str, Any]]:
     items = []
-    for number, one in enumerate(text.split("\n"), 1):
+    for number, line in enumerate(text.split("\n"), 1):
+        if not line.strip():
+            continue
         try:
-            items += [(f"{source}, line {number}", json.loads(one))] if one.strip() else []
+            items.append((f"{source}, line {number}", json.loads(line)))
         except (ValueError, RecursionError) as error:
             why = "it is nested too deeply" if isinstance(error, RecursionError) else error
             raise SettingsError(f"{source}, line {number}: invalid JSON: {why}") from None
@@ -85,12 +91,19 @@ def read_space(path: Path) -> Namespace:
     document = _json(read_bytes(path, flag="--space"), f"--space {path}")
     if not isinstance(document, dict):
         raise NamespaceError(f"--space {path} must be a JSON object with the fields of kvmesh.Namespace")
+
     names = [field.name for field in fields(Namespace)]
-    required = [one.name for one in fields(Namespace) if one.default is MISSING and one.default_factory is MISSING]
-    if unknown := [name for name in document if name not in names]:
+    unknown = [name for name in document if name not in names]
+    if unknown:
         raise NamespaceError(f"--space {path}: unknown {_fields(unknown)}; a namespace has {', '.join(names)}")
-    if missing := [name for name in required if name not in document]:
+
+    required = [
+        field.name for field in fields(Namespace) if field.default is MISSING and field.default_factory is MISSING
+    ]
+    missing = [name for name in required if name not in document]
+    if missing:
         raise NamespaceError(f"--space {path}: missing {_fields(missing)}")
+
     try:
         tensors = {name: TensorSpec(**spec) for name, spec in _tensor_specs(document.get("tensors", {})).items()}
         return Namespace(**{**document, "tensors": tensors})
@@ -102,20 +115,24 @@ def _tensor_specs(value: Any) -> dict[str, dict[str, Any]]:
     """The field `tensors` as arguments of `TensorSpec`."""
     if not isinstance(value, dict):
         raise NamespaceError('field \'tensors\' must be an object: {"NAME": {"dtype": …, "shape": […]}, …}')
-    found: dict[str, dict[str, Any]] = {}
+
+    specs: dict[str, dict[str, Any]] = {}
     for name, spec in value.items():
         if not isinstance(spec, dict) or set(spec) != {"dtype", "shape"} or not isinstance(spec["shape"], list):
             raise NamespaceError(f'tensor {name!r} must be {{"dtype": …, "shape": […]}}, not {json.dumps(spec)}')
-        found[name] = {"dtype": str(spec["dtype"]), "shape": tuple(spec["shape"])}
-    return found
+        specs[name] = {"dtype": str(spec["dtype"]), "shape": tuple(spec["shape"])}
+    return specs
 
 
 def read_tokens(path: Path) -> list[int]:
     """The token ids in a T.json, or on stdin for ``-``. Their range is checked later, when the keys are computed."""
     if path == STDIN:
-        data, source = sys.stdin.buffer.read(), "the tokens on stdin"
+        data = sys.stdin.buffer.read()
+        source = "the tokens on stdin"
     else:
-        data, source = read_bytes(path, flag="--tokens"), f"--tokens {path}"
+        data = read_bytes(path, flag="--tokens")
+        source = f"--tokens {path}"
+
     document = _json(data, source)
     if not isinstance(document, list):
         raise SettingsError(f"{source} must be a JSON list of token ids, for example [1, 2, 3]")
@@ -139,6 +156,7 @@ def chain_of_tokens(namespace: Namespace, token_ids: Sequence[int], source: str,
         _, chain = prompt_chain(namespace, token_ids, salt)
     except NamespaceError as error:
         raise NamespaceError(f"{source}: {error}") from None
+
     if not chain:
         raise SettingsError(
             f"{source} has {counted(len(token_ids), 'token')}, less than one chunk of {namespace.chunk_tokens}: "
@@ -180,19 +198,19 @@ def _json(data: bytes, source: str) -> Any:
 
 
 def _number(text: str) -> float | int:
-    """Exports write whole numbers as ``27.0``."""
+    """Parse a JSON float, but return an int for ``27.0``, as some exporters write whole numbers."""
     number = float(text)
     return int(number) if number.is_integer() else number
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """A JSON object. Raises `ValueError` if two fields have the same name, where Python would take the last one."""
-    found = dict(pairs)
-    if len(found) < len(pairs):
+    values = dict(pairs)
+    if len(values) < len(pairs):
         names = [name for name, _ in pairs]
         twice = next(name for name in names if names.count(name) > 1)
         raise ValueError(f"field {twice!r} is given twice")
-    return found
+    return values
 
 
 def _no_number(word: str) -> Any:
@@ -200,4 +218,5 @@ def _no_number(word: str) -> Any:
 
 
 def _fields(names: Sequence[str]) -> str:
-    return f"field{'s' if len(names) > 1 else ''} {', '.join(map(repr, names))}"
+    noun = "fields" if len(names) > 1 else "field"
+    return f"{noun} {', '.join(map(repr, names))}"

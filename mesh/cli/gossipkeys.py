@@ -1,6 +1,6 @@
-"""``kvmesh keygen`` and ``kvmesh keys``: they make and change the keys that encrypt gossip.
+"""``kvmesh keygen`` and ``kvmesh keys``: generate and rotate the cluster keys, which encrypt gossip.
 
-To rotate a key takes three commands: install the new key, use it, remove the old one. The nodes go on meanwhile.
+A rotation takes three commands: install the new key, use it, remove the old one. The nodes keep running meanwhile.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 DONE = {"use": "used by", "install": "installed on", "remove": "removed from"}
 NODES_NAMED_MAX = 20
-"""Nodes that messages name. The JSON document has all."""
+"""How many nodes a message names. The JSON document has all."""
 
 
 def keygen(
@@ -44,6 +44,7 @@ def keygen(
     """Generate a cluster key. Without FILE, it is printed. Copy the key file to every host."""
     if reader is not None and token is not None:
         raise SettingsError("--reader and --token exclude each other: pass one at a time")
+
     if reader is not None:
         from kvmesh.transport.access import ReadOnlyKey
 
@@ -52,30 +53,44 @@ def keygen(
         from kvmesh.web import guard
 
         return _derived(token, file, "the token", guard.token, as_json=as_json)
+
     from kvmesh.discovery.gossip.wire.keyring import generate_key, key_fingerprint, key_to_text
 
     key = generate_key()
-    if file is not None:
-        _write_new(file, f"{key_to_text(key)}\n")
-    shown = {"file": str(file)} if file is not None else {"key": key_to_text(key)}
-    if as_json:
-        print_json(shown | {"fingerprint": key_fingerprint(key)})
+    text = key_to_text(key)
+    fingerprint = key_fingerprint(key)
+    if file is None:
+        document = {"key": text}
+        sentence = text
     else:
-        print_line(f"wrote cluster key {key_fingerprint(key)} to {file}" if file is not None else shown["key"])
+        _write_new(file, f"{text}\n")
+        document = {"file": str(file)}
+        sentence = f"wrote cluster key {fingerprint} to {file}"
+
+    if as_json:
+        print_json(document | {"fingerprint": fingerprint})
+    else:
+        print_line(sentence)
     return 0
 
 
 def _derived(cluster: Path, file: Path | None, what: str, derive: Callable[[bytes], str], *, as_json: bool) -> int:
-    """Print or write what `derive` makes of a cluster's first key."""
+    """Print or write the secret that `derive` computes from the primary key in the key file `cluster`."""
     from kvmesh.discovery.gossip.wire.keyring import Keyring
 
     text = derive(Keyring.load(cluster).primary)
-    if file is not None:
-        _write_new(file, f"{text}\n")
-    if as_json:
-        print_json({"file": str(file)} if file is not None else {what.split()[-1]: text})
+    if file is None:
+        document = {what.split()[-1]: text}
+        sentence = text
     else:
-        print_line(f"wrote {what} to {file}" if file is not None else text)
+        _write_new(file, f"{text}\n")
+        document = {"file": str(file)}
+        sentence = f"wrote {what} to {file}"
+
+    if as_json:
+        print_json(document)
+    else:
+        print_line(sentence)
     return 0
 
 
@@ -87,6 +102,7 @@ def _write_new(path: Path, text: str) -> None:
         raise SettingsError(f"{path} already exists, and a key is never overwritten: give another FILE") from None
     except OSError as error:
         raise SettingsError(f"cannot write {path}: {error.strerror or error}") from None
+
     try:
         with open(descriptor, "w") as out:
             out.write(text)
@@ -122,6 +138,7 @@ def keys(
         failed = _failed_nodes(client) if document["nodes"] else []
     if document["error"] and not document["nodes"]:
         raise SettingsError(document["error"])
+
     if cluster.as_json:
         print_json(document)
     elif wanted == "list":
@@ -131,6 +148,7 @@ def keys(
         print_line(
             f"key {document['fingerprint']} {DONE[wanted]} {done:,} of {counted(len(document['nodes']), 'node')}"
         )
+
     _note_failures(document)
     if failed:
         print_note(
@@ -149,7 +167,9 @@ def _failed_nodes(client: ClusterClient) -> list[str]:
 
 def _named(names: Sequence[str]) -> str:
     shown = ", ".join(names[:NODES_NAMED_MAX])
-    return shown if len(names) <= NODES_NAMED_MAX else f"{shown} and {len(names) - NODES_NAMED_MAX:,} more"
+    if len(names) <= NODES_NAMED_MAX:
+        return shown
+    return f"{shown} and {len(names) - NODES_NAMED_MAX:,} more"
 
 
 def _operation(text: str) -> Operation:
@@ -162,7 +182,7 @@ def _operation(text: str) -> Operation:
 
 
 def _key(operation: str, text: str | None) -> bytes:
-    from kvmesh.discovery.gossip.wire.keyring import key_fingerprint, key_from_text
+    from kvmesh.discovery.gossip.wire.keyring import key_from_text
 
     if operation == "list":
         if text is not None:
@@ -170,24 +190,34 @@ def _key(operation: str, text: str | None) -> bytes:
         return b""
     if text is None:
         raise SettingsError(f"kvmesh keys {operation} needs the KEY, or '-' to read it from stdin")
+
     if re.fullmatch("[0-9a-fA-F]{16}", text):
         if operation == "install":
             raise SettingsError("kvmesh keys install needs the key itself, not its fingerprint")
         return bytes.fromhex(text)
-    if text != "-":
-        return key_from_text(text)
+    if text == "-":
+        return _key_from_stdin(operation)
+    return key_from_text(text)
+
+
+def _key_from_stdin(operation: str) -> bytes:
+    """The only key on stdin, which may be a key file with comments."""
+    from kvmesh.discovery.gossip.wire.keyring import key_fingerprint, key_from_text
+
     try:
         lines = [line.strip() for line in decode_text(sys.stdin.buffer.read()).splitlines()]
-        found = [key_from_text(line) for line in lines if line and not line.startswith("#")] or [key_from_text("")]
+        texts = [line for line in lines if line and not line.startswith("#")]
+        given = [key_from_text(text) for text in texts or [""]]  # no key at all fails like an empty one
     except ValueError as error:
         raise SettingsError(f"the key on stdin: {error}") from None
-    if len(found) > 1:
-        fingerprints = ", ".join(map(key_fingerprint, found))
-        raise SettingsError(
-            f"stdin has {len(found)} keys ({fingerprints}): pass only the line of the key to {operation}"
-            + ", or its fingerprint as KEY" * (operation != "install")
-        )
-    return found[0]
+
+    if len(given) > 1:
+        fingerprints = ", ".join(map(key_fingerprint, given))
+        message = f"stdin has {len(given)} keys ({fingerprints}): pass only the line of the key to {operation}"
+        if operation != "install":
+            message += ", or its fingerprint as KEY"
+        raise SettingsError(message)
+    return given[0]
 
 
 def _show_keys(document: Mapping[str, Any]) -> None:
@@ -200,17 +230,20 @@ def _show_keys(document: Mapping[str, Any]) -> None:
 
 
 def _note_failures(document: Mapping[str, Any]) -> None:
-    """Print which nodes failed to do it, why, and what to do."""
+    """Print on which nodes the operation failed, why, and what to do."""
     failures = [node for node in document["nodes"] if node["status"] != "ok"]
     for node in failures[:NODES_NAMED_MAX]:
         print_note(printable(f"{node['name']}: {node['error']}"))
     if len(failures) > NODES_NAMED_MAX:
         print_note(f"and {counted(len(failures) - NODES_NAMED_MAX, 'more node')}: --json lists them all")
-    if unsaved := [node for node in document["nodes"] if node["status"] == "ok" and node["error"]]:
+
+    unsaved = [node for node in document["nodes"] if node["status"] == "ok" and node["error"]]
+    if unsaved:
         print_note(
             f"{counted(len(unsaved), 'node')} cannot write a read-only key file, so a restart would undo this: give "
             f"that file or Secret these keys, in this order: {', '.join(unsaved[0]['fingerprints'])}"
         )
+
     if document["error"]:
         print_note(document["error"])
     elif failures:

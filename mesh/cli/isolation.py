@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def isolation(view: Document) -> str:
-    """Why the node is cut off; empty if it is not. `view`: its document of *nodes*."""
+    """Why the node is cut off; empty if it is not. `view`: its response to the *nodes* query."""
     if "view_gap" in view:
         return str(view["view_gap"])
 
@@ -27,6 +27,7 @@ def isolation(view: Document) -> str:
 
 def warn_if_isolated(client: ClusterClient) -> bool:
     """Whether the node is cut off. If so, say why on stderr."""
-    if reason := isolation(client.nodes()):
+    reason = isolation(client.nodes())
+    if reason:
         print_note(printable(reason))
     return bool(reason)

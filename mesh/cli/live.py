@@ -18,7 +18,7 @@ INTERVAL_S = 1.0
 
 def follow(draw: Callable[[int], RenderableType], *, flag: str) -> int:
     """Show the result of `draw(columns)` again and again. The first call must succeed; later ones may fail while a
-    process restarts. `flag`: its name for the error message."""
+    process restarts. `flag`: the flag or command to name in the error message."""
     from rich.console import Group
     from rich.live import Live
     from rich.text import Text
@@ -26,6 +26,7 @@ def follow(draw: Callable[[int], RenderableType], *, flag: str) -> int:
     screen = console()
     if not screen.is_terminal:
         raise SettingsError(f"{flag} needs a terminal: with a pipe, repeat the command instead")
+
     latest = shown = draw(screen.width)
     with Live(shown, console=screen, auto_refresh=False) as live, suppress(KeyboardInterrupt):
         while True:

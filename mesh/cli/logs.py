@@ -14,7 +14,7 @@ LOG_FORMATS: Final = ("text", "json")
 
 
 class TextFormatter(logging.Formatter):
-    """Messages have names from peers and clients. These can neither begin a line nor send an escape code."""
+    """Formats a record as text. Names that peers or clients chose can neither forge a line nor send an escape code."""
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)-7s %(name)s: %(message)s", "%Y-%m-%d %H:%M:%S")
@@ -25,14 +25,14 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """A record may bring more fields, as ``extra={"fields": {…}}``."""
+    """Formats a record as JSON. A record may add fields with ``extra={"fields": {…}}``."""
 
     def __init__(self, node: str) -> None:
         super().__init__()
         self._node = node
 
     def format(self, record: logging.LogRecord) -> str:
-        """One line of ASCII."""
+        """The record as one line of ASCII."""
         time = datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat(timespec="milliseconds")
         line = {"time": time, "level": record.levelname.lower(), "process": self._node, "logger": record.name}
         line |= {"message": record.getMessage(), **getattr(record, "fields", {})}

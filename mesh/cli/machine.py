@@ -49,7 +49,7 @@ def doctor(
     gpu: Gpu = False,
     config: Config = None,
     node: AgentNodeFlags,
-    own: AgentFlags,
+    agent_flags: AgentFlags,
     output: OutputFlags,
 ) -> int:
     """Check this host's setup and suggest fixes.
@@ -58,38 +58,43 @@ def doctor(
     """
     if gpu and peer is not None:
         raise SettingsError("--gpu and --peer are separate checks: give one of them")
+
     if gpu:
         findings = _gpus()
     elif peer is not None:
-        findings = [*_probe(peer, node.key_file, node.label), *_speed(peer, own.socket)]
+        findings = [*_probe(peer, node.key_file, node.label), *_speed(peer, agent_flags.socket)]
     else:
-        findings = _host(node, own, output.log_level)
-    counts = {status: sum(one.status == status for one in findings) for status in ("problem", "warning")}
+        findings = _host(node, agent_flags, output.log_level)
+
+    problems = sum(finding.status == "problem" for finding in findings)
+    warnings = sum(finding.status == "warning" for finding in findings)
     if output.as_json:
-        found = [asdict(finding) for finding in findings]
-        print_json({"findings": found, "problems": counts["problem"], "warnings": counts["warning"]})
+        print_json({"findings": [asdict(finding) for finding in findings], "problems": problems, "warnings": warnings})
     else:
         _print_findings(findings)
-        print_line(f"{counted(counts['problem'], 'problem')}, {counted(counts['warning'], 'warning')}")
-    return 1 if counts["problem"] else 0
+        print_line(f"{counted(problems, 'problem')}, {counted(warnings, 'warning')}")
+    return 1 if problems else 0
 
 
-def _host(node: AgentNodeFlags, own: AgentFlags, log_level: str) -> list[Finding]:
+def _host(node: AgentNodeFlags, agent_flags: AgentFlags, log_level: str) -> list[Finding]:
     from kvmesh.cli.doctor.agent_settings import check_settings
     from kvmesh.cli.doctor.checks import examine
     from kvmesh.cli.doctor.finding import Finding
     from kvmesh.node.addresses import bind_address
 
     ports = parse_port(node.mesh_port), parse_port(node.gossip_port, flag="--gossip-port")
-    socket, memory_bytes = own.socket or socket_default(), parse_size(own.memory)
-    findings = examine(socket, bind_address(node.bind), *ports, memory_bytes, options.open_mesh, own.huge_pages)
+    socket = agent_flags.socket or socket_default()
+    memory_bytes = parse_size(agent_flags.memory)
+    findings = examine(socket, bind_address(node.bind), *ports, memory_bytes, options.open_mesh, agent_flags.huge_pages)
+
     try:
-        settings = own.settings(node, log_level)
+        settings = agent_flags.settings(node, log_level)
     except SettingsError as error:
         return [*findings, Finding("settings", "problem", str(error))]
-    agent_runs = any((one.name, one.status) == ("agent", "ok") for one in findings)
+
+    agent_runs = any(finding.name == "agent" and finding.status == "ok" for finding in findings)
     if not (agent_runs or is_loopback(bind_address(node.bind))):
-        findings = [one for one in findings if one.name != "other machines"]
+        findings = [finding for finding in findings if finding.name != "other machines"]
     return [*findings, *check_settings(settings, agent_runs=agent_runs)]
 
 
@@ -109,15 +114,17 @@ def _probe(peer: str, key_file: Path | None, label: str) -> list[Finding]:
     from kvmesh.discovery.gossip.wire.keyring import Keyring
 
     host, port = parse_address(peer, flag="--peer", port=GOSSIP_PORT_DEFAULT)
-    return probe(host, port, None if key_file is None else Keyring.load(key_file), label)
+    keyring = None if key_file is None else Keyring.load(key_file)
+    return probe(host, port, keyring, label)
 
 
 def _speed(peer: str, agent: Path | None) -> list[Finding]:
-    """The rate that this host's agent has measured from the peer, if it has."""
+    """The bandwidth from the peer, if this host's agent has measured it."""
     from kvmesh.cli.doctor.finding import Finding
 
     with contextlib.suppress(KVMeshError), options.open_cluster_client(agent, None) as client:
-        if rate := find_peer(peer, client.nodes()["nodes"]).get("bytes_per_s"):
+        rate = find_peer(peer, client.nodes()["nodes"]).get("bytes_per_s")
+        if rate:
             tokens = rate / MODELS[MODELS_DEFAULT[0]].kv_bytes_per_token
             what = f"{rate / GBIT_BYTES:.1f} Gbit/s measured: {tokens:,.0f} tokens/s of {MODELS_DEFAULT[0]}"
             return [Finding("speed", "ok", what)]
@@ -126,8 +133,9 @@ def _speed(peer: str, agent: Path | None) -> list[Finding]:
 
 def _print_findings(findings: list[Finding]) -> None:
     columns = (Column("check"), Column("status"), Column("finding", name=True))
-    print_table(columns, [[one.name, one.status, one.what] for one in findings])
-    advice = [[one.name, one.advice] for one in findings if one.advice]
+    print_table(columns, [[finding.name, finding.status, finding.what] for finding in findings])
+
+    advice = [[finding.name, finding.advice] for finding in findings if finding.advice]
     if advice:
         print_line("")
         print_table((Column("check"), Column("what to do", name=True)), advice)

@@ -33,26 +33,47 @@ class _Config(msgspec.Struct):
 
 
 def kv_bytes_per_token(path: Path, kv_dtype: str) -> int:
-    """For all attention layers, without sharding. `path`: the file, or its folder. `kv_dtype`: of `VALUE_BYTES`; or
-    "auto": fp8 if the checkpoint quantizes its KV cache, else 16 bits. Raises `SettingsError`."""
-    path = path / "config.json" if path.is_dir() else path
+    """The KV cache bytes per token of all attention layers, without sharding. Raises `SettingsError`.
+
+    `path`: the file, or its folder. `kv_dtype`: a key of `VALUE_BYTES`, or "auto": fp8 if the checkpoint quantizes its
+    KV cache, else 16 bits.
+    """
+    if path.is_dir():
+        path /= "config.json"
     try:
         whole = msgspec.json.decode(decode_text(read_bytes(path, flag="--model")), type=_Config)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise SettingsError(f"--model {path} is not a model's config.json: {error}") from None
-    config, quantization = whole.text_config or whole, whole.quantization_config or {}
+
     if kv_dtype == "auto":
+        quantization = whole.quantization_config or {}
         is_fp8 = quantization.get("kv_cache_scheme") or quantization.get("kv_cache_quant_algo")
         kv_dtype = "fp8" if is_fp8 else "bfloat16"
-    heads, layers = config.num_attention_heads, config.num_hidden_layers
-    if config.layer_types:  # recurrent layers have a state instead
-        layers = sum(kind.endswith("attention") and kind != "linear_attention" for kind in config.layer_types)
-    if config.kv_lora_rank:  # MLA: one latent vector for all heads
-        values = config.kv_lora_rank + config.qk_rope_head_dim
-    else:
-        head_dim = config.head_dim or (config.hidden_size or 0) // (heads or 1)
-        values = 2 * (config.num_key_value_heads or heads or 0) * head_dim
-    if not (layers and heads and values > 0):
+
+    config = whole.text_config or whole
+    layers = _attention_layers(config)
+    values = _values_per_layer(config)
+    if not (layers and config.num_attention_heads and values > 0):
         raise SettingsError(f"--model {path} lacks num_hidden_layers, num_attention_heads or hidden_size")
-    index_bytes = config.index_head_dim + INDEX_SCALE_BYTES if config.index_head_dim > 0 else 0
-    return layers * (values * VALUE_BYTES[kv_dtype] + index_bytes)
+
+    layer_bytes = values * VALUE_BYTES[kv_dtype]
+    if config.index_head_dim > 0:
+        layer_bytes += config.index_head_dim + INDEX_SCALE_BYTES
+    return layers * layer_bytes
+
+
+def _attention_layers(config: _Config) -> int | None:
+    """The number of layers with a KV cache. Recurrent layers have a fixed-size state instead."""
+    if config.layer_types:
+        return sum(kind.endswith("attention") and kind != "linear_attention" for kind in config.layer_types)
+    return config.num_hidden_layers
+
+
+def _values_per_layer(config: _Config) -> int:
+    """The numbers that one layer caches for one token."""
+    if config.kv_lora_rank:  # MLA: one latent vector for all heads
+        return config.kv_lora_rank + config.qk_rope_head_dim
+
+    heads = config.num_attention_heads
+    head_dim = config.head_dim or (config.hidden_size or 0) // (heads or 1)
+    return 2 * (config.num_key_value_heads or heads or 0) * head_dim

@@ -1,6 +1,6 @@
 """The flags that ``kvmesh agent``, ``controller`` and ``router`` share, and the start of their processes.
 
-typer merges what is given: a flag wins over its variable, that over the file (`kvmesh.cli.config`), that over the
+typer merges the sources in this order of precedence: flag, environment variable, TOML file (`kvmesh.cli.config`),
 default. `kvmesh.settings` checks the values, so a mistake gets the same message wherever it was made.
 """
 
@@ -40,7 +40,7 @@ from kvmesh.transport.errors import KVMeshError, SettingsError
 
 
 def flag(name: str, *aliases: str, **more: Any) -> Any:
-    """A flag with a variable: ``--mesh-port`` has ``KVMESH_MESH_PORT``."""
+    """A flag with an environment variable: ``--mesh-port`` has ``KVMESH_MESH_PORT``."""
     return typer.Option(name, *aliases, envvar=f"KVMESH_{name[2:].replace('-', '_').upper()}", **more)
 
 
@@ -171,7 +171,7 @@ class NodeFlags:
 
 @dataclass(frozen=True)
 class AgentNodeFlags(NodeFlags):
-    """The same. An agent's map is smaller than a controller's."""
+    """The node settings of an agent, whose cluster index is smaller by default than a controller's."""
 
     map_entries: MapEntries = MAP_ENTRIES_MAX
 
@@ -216,9 +216,11 @@ def print_ready(facts: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(facts, one_line=True)
         return
+
     addresses = {name: facts.get(f"{name}_address") for name in ("mesh", "gossip", "http", "proxy", "gateway")}
     parts = [f"{name} {address}" for name, address in addresses.items() if address]
     if facts["role"] == "agent":
         parts += [f"socket {facts['socket']}", human_bytes(facts["memory_bytes"])]
-        parts += ["cache node"] if facts.get("cache_node") else []
+        if facts.get("cache_node"):
+            parts.append("cache node")
     print_line(f"{facts['role']} {facts['name']} is ready: {', '.join(parts)}, version {facts['version']}")

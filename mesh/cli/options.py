@@ -60,7 +60,7 @@ Keys = Annotated[
 
 @dataclass(frozen=True)
 class ClusterFlags:
-    """Who answers a question about the cluster, and how the answer is printed."""
+    """Which process to query about the cluster, and how to print its response."""
 
     agent: AgentSocket = None
     controller: Annotated[
@@ -85,15 +85,16 @@ class ClusterFlags:
 
 
 def with_flag_groups(command: Command) -> Command:
-    """The command for typer: in place of each parameter that is a dataclass, it has the fields of that class."""
+    """Wrap a command for typer: each parameter that is a dataclass is replaced by the fields of that class."""
     flags: list[Parameter] = []
     groups: dict[str, Any] = {}
-    for one in signature(command, eval_str=True).parameters.values():
-        if is_dataclass(group := one.annotation) and isinstance(group, type):
-            groups[one.name] = group
+    for parameter in signature(command, eval_str=True).parameters.values():
+        group = parameter.annotation
+        if is_dataclass(group) and isinstance(group, type):
+            groups[parameter.name] = group
             flags += signature(group, eval_str=True).parameters.values()
         else:
-            flags.append(one)
+            flags.append(parameter)
 
     @functools.wraps(command)
     def run(**values: Any) -> int:
@@ -101,7 +102,8 @@ def with_flag_groups(command: Command) -> Command:
             values[name] = group(**{field.name: values.pop(field.name) for field in fields(group)})
         return command(**values)
 
-    run.__signature__ = Signature([one.replace(kind=one.KEYWORD_ONLY) for one in flags])  # type: ignore[attr-defined]
+    keywords = [flag.replace(kind=Parameter.KEYWORD_ONLY) for flag in flags]
+    run.__signature__ = Signature(keywords)  # type: ignore[attr-defined]
     return run
 
 
@@ -111,9 +113,11 @@ def open_cluster_client(agent: Path | None, controller: str | None, key_file: Pa
         raise SettingsError("--agent and --controller exclude each other: pass only one")
     if controller is not None:
         parse_address(controller, flag="--controller")
+
     from kvmesh.client import controller_client
 
-    return controller_client.open_cluster_client(str(agent) if agent is not None else None, controller, key_file)
+    socket = None if agent is None else str(agent)
+    return controller_client.open_cluster_client(socket, controller, key_file)
 
 
 def open_mesh(agent: Path | None) -> Mesh:
@@ -129,6 +133,7 @@ def served(models: Mapping[str, Namespace], wanted: str | None) -> tuple[str, Na
         raise SettingsError(
             "no engine on the node reports its namespace, as vLLM and SGLang do: pass --space SPACE.json"
         )
+
     if wanted is None and len(models) == 1:
         return next(iter(models.items()))
     if wanted is None or wanted not in models:
@@ -140,18 +145,22 @@ def served(models: Mapping[str, Namespace], wanted: str | None) -> tuple[str, Na
 def read_chunks(
     tokens: Path | None, space: Path | None, keys: Sequence[str] | None, model: str | None, *, changes: bool = False
 ) -> Callable[[ClusterClient], list[bytes]]:
-    """What a command's flags name: a function that gives the keys. Without a namespace, it uses the one that an engine
-    reports. `changes`: the command changes the chunks, so it needs all of them."""
+    """Read the flags that select chunks, and return a function that gives their keys.
+
+    Without --space, that function uses the namespace that an engine reports. `changes`: the command modifies the
+    chunks, so it fails if the model has further namespaces that it would miss.
+    """
     if tokens is None or space is not None or keys:
         chain = read_chain(tokens, space, keys)
         if model is not None:
             print_note(MODEL_IGNORED)
         return lambda _: chain
+
     token_ids = read_tokens(tokens)
 
     def chain_in(client: ClusterClient) -> list[bytes]:
         _, namespace = served(client.models(), model)
-        if changes and (namespace.shard[1] > 1 or _has_others(namespace, client.map()["namespaces"])):
+        if changes and (namespace.shard[1] > 1 or _has_sibling_namespaces(namespace, client.map()["namespaces"])):
             raise SettingsError(
                 "the engine has a namespace per worker and layer type (tensor parallelism, hybrid models), but reports "
                 "only one: pass --space for each, or set keep_s in a request"
@@ -161,15 +170,18 @@ def read_chunks(
     return chain_in
 
 
-def _has_others(namespace: Namespace, known: Sequence[Mapping[str, Any]]) -> bool:
-    """Whether `known`, the namespaces in the map, have other layers of the same model. vLLM's layouts say at their end
-    which layers they are for; SGLang has a layout for each pool and pipeline stage."""
+def _has_sibling_namespaces(namespace: Namespace, known: Sequence[Mapping[str, Any]]) -> bool:
+    """Whether `known`, the namespaces in the cluster index, include other layers of the same model. A layout of vLLM
+    ends with the layers that it is for; SGLang has a layout for each pool and pipeline stage."""
     from kvmesh.keys.descriptions import describe
     from kvmesh.keys.prompts import SGLANG_LAYOUT
 
-    mine = describe(namespace)
-    same = [mine, *(one for one in known if all(one.get(name) == mine[name] for name in ("model", "revision")))]
-    layouts = {str(one.get("layout")) for one in same}
+    description = describe(namespace)
+    same_model = [
+        other for other in known if all(other.get(name) == description[name] for name in ("model", "revision"))
+    ]
+    layouts = {str(other.get("layout")) for other in (description, *same_model)}
+
     if namespace.layout.startswith(SGLANG_LAYOUT):
         release = " ".join(namespace.layout.split()[:2])
         return sum(layout.startswith(f"{release} ") for layout in layouts) > 1

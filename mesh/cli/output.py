@@ -1,7 +1,7 @@
-"""Prints answers: as JSON for programs, as tables with readable sizes and times for people.
+"""Prints results: as JSON for programs, as tables with readable sizes and times for people.
 
 A table is as wide as its content. If the terminal is narrower, less important columns are left out (`Column.wide`,
-`Column.spare`), and long names go on in the next line, behind a dot or a dash. A pipe gets plain text, one line a row.
+`Column.spare`), and long names wrap after a dot or a dash. A pipe gets plain text, one line a row.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 if TYPE_CHECKING:
-    from rich.console import Console, RenderableType
+    from rich.console import Console, JustifyMethod, RenderableType
 
 ERROR = 2
-"""The exit code."""
+"""The exit code of an error."""
 GAP = 2
 """Spaces between two columns of a table."""
 NAME_CELLS_MIN = 12
@@ -31,24 +31,27 @@ PIPE_COLUMNS = 4096
 """The width for a pipe: nothing is wrapped."""
 
 Document = Mapping[str, Any]
-"""An answer about the cluster, as JSON has it."""
+"""A decoded JSON response about the cluster."""
 
 
 def print_line(sentence: str) -> None:
-    """Print a sentence of an answer on stdout."""
+    """Print a sentence of the result on stdout."""
     typer.echo("\n".join(map(printable, sentence.split("\n"))))
 
 
 def print_note(sentence: str) -> None:
-    """Print a sentence on stderr, where it is not part of the answer."""
+    """Print a sentence on stderr, where it is not part of the result."""
     typer.echo(f"kvmesh: {printable(sentence)}", err=True)
 
 
 def print_json(document: Any, *, one_line: bool = False) -> None:
-    """Print the answer for programs, and flush it: a reader may wait for this line."""
-    plain = "utf" not in (getattr(sys.stdout, "encoding", None) or "utf").lower()  # as in the locale POSIX
-    text = json.dumps(document, ensure_ascii=plain, indent=None if one_line else 2)
-    typer.echo(re.sub("[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text))  # terminals obey these too
+    """Print the result as JSON, and flush it: a reader may wait for this line."""
+    is_ascii = "utf" not in (getattr(sys.stdout, "encoding", None) or "utf").lower()  # as in the POSIX locale
+    indent = None if one_line else 2
+    text = json.dumps(document, ensure_ascii=is_ascii, indent=indent)
+
+    # json leaves DEL and the C1 control characters as they are, and terminals obey them.
+    typer.echo(re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", text))
     sys.stdout.flush()
 
 
@@ -74,8 +77,9 @@ def console() -> Console:
     """A console of rich for stdout: with colours and the terminal's width, or plain text for a pipe."""
     from rich.console import Console
 
-    free = not sys.stdout.isatty() and not os.environ.get("COLUMNS")
-    return Console(width=PIPE_COLUMNS if free else None, highlight=False, emoji=False, markup=False)
+    is_unlimited = not sys.stdout.isatty() and not os.environ.get("COLUMNS")
+    width = PIPE_COLUMNS if is_unlimited else None
+    return Console(width=width, highlight=False, emoji=False, markup=False)
 
 
 def print_table(columns: Sequence[Column], rows: Sequence[Any]) -> None:
@@ -83,6 +87,7 @@ def print_table(columns: Sequence[Column], rows: Sequence[Any]) -> None:
     screen = console()
     with screen.capture() as captured:
         screen.print(table(columns, rows, columns_wide=screen.width))
+
     text = captured.get()
     if not screen.is_terminal:
         text = "".join(f"{line.rstrip()}\n" for line in text.splitlines())
@@ -94,20 +99,25 @@ def table(columns: Sequence[Column], rows: Sequence[Any], *, columns_wide: int) 
     from rich.table import Table
     from rich.text import Text
 
-    built = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="bold")
-    cells = [[row[i] if one.cell is None else one.cell(row) for i, one in enumerate(columns)] for row in rows]
+    cells = [[_cell(column, i, row) for i, column in enumerate(columns)] for row in rows]
     shown = _shown(columns, cells, columns_wide)
     widths = _widths(columns, cells, shown, columns_wide)
+
+    built = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="bold")
     for index in shown:
         column = columns[index]
-        built.add_column(
-            column.title, justify="right" if column.number else "left", no_wrap=not column.name, overflow="fold"
-        )
+        justify: JustifyMethod = "right" if column.number else "left"
+        built.add_column(column.title, justify=justify, no_wrap=not column.name, overflow="fold")
+
     for row in cells:
         texts = {i: printable(row[i]) for i in shown}
         texts |= {i: _in_lines(texts[i], widths[i]) for i in shown if columns[i].name}
         built.add_row(*(Text(texts[i], style=STYLES.get(row[i], "")) for i in shown))
     return built
+
+
+def _cell(column: Column, index: int, row: Any) -> str:
+    return row[index] if column.cell is None else column.cell(row)
 
 
 def _shown(columns: Sequence[Column], rows: Sequence[Sequence[str]], columns_wide: int) -> list[int]:
@@ -118,29 +128,42 @@ def _shown(columns: Sequence[Column], rows: Sequence[Sequence[str]], columns_wid
     shown = [index for index in range(len(columns)) if not rows or any(row[index] not in ("", NOTHING) for row in rows)]
     widths = [max(map(cell_len, (column.title, *(row[i] for row in rows)))) for i, column in enumerate(columns)]
     least = [_least(column, widths[i], [row[i] for row in rows]) for i, column in enumerate(columns)]
-    wide = [(index, widths) for index in reversed(shown) if columns[index].wide]
-    spare = [(index, least) for index in reversed(shown) if columns[index].spare and not columns[index].wide]
-    rest = [(index, least) for index in reversed(shown) if not (columns[index].wide or columns[index].spare)]
-    for index, needed in wide + spare + rest[:-1]:
-        if sum(needed[one] + GAP for one in shown) - GAP > columns_wide:
+
+    for index in _drop_order(columns, shown):
+        needed = widths if columns[index].wide else least
+        if sum(needed[i] + GAP for i in shown) - GAP > columns_wide:
             shown.remove(index)
     return shown
 
 
+def _drop_order(columns: Sequence[Column], shown: Sequence[int]) -> list[int]:
+    """The order in which columns are left out: wide ones, spare ones, then the others except the first."""
+    wide = [index for index in reversed(shown) if columns[index].wide]
+    spare = [index for index in reversed(shown) if columns[index].spare and not columns[index].wide]
+    others = [index for index in reversed(shown) if not (columns[index].wide or columns[index].spare)]
+    return wide + spare + others[:-1]
+
+
 def _least(column: Column, width: int, texts: Sequence[str]) -> int:
-    """The least width of a column: for names, that of their longest part, unless nobody can read it anyway."""
-    parts = [min(len(part), NAME_PART_CELLS_MAX) for text in texts for part in _parts(text)] if column.name else []
-    return min(width, max(NAME_CELLS_MIN, *parts)) if parts else width
+    """The least width of a column. For names it is that of their longest part, up to `NAME_PART_CELLS_MAX`."""
+    if not column.name:
+        return width
+
+    parts = [min(len(part), NAME_PART_CELLS_MAX) for text in texts for part in _parts(text)]
+    if not parts:
+        return width
+    return min(width, max(NAME_CELLS_MIN, *parts))
 
 
 def _widths(
     columns: Sequence[Column], rows: Sequence[Sequence[str]], shown: Sequence[int], columns_wide: int
 ) -> dict[int, int]:
-    """The widths of the columns that are shown. Names give way, the longest first."""
+    """The widths of the columns that are shown. Columns of names shrink, the longest first."""
     from rich.cells import cell_len
 
     widths = {i: max(map(cell_len, (columns[i].title, *(row[i] for row in rows)))) for i in shown}
     least = {i: _least(columns[i], widths[i], [row[i] for row in rows]) for i in shown}
+
     while sum(widths.values()) + GAP * (len(shown) - 1) > columns_wide:
         widest = max(shown, key=lambda i: widths[i] - least[i])
         if widths[widest] == least[widest]:
@@ -181,6 +204,7 @@ def human_bytes(count: int | None) -> str:
     """``4.0 GiB``."""
     if count is None:
         return NOTHING
+
     size = float(count)
     for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
         if abs(size) < 1024 or unit == "TiB":
@@ -200,6 +224,7 @@ def human_age(seconds: float | None) -> str:
         return NOTHING
     if seconds < 10:
         return f"{seconds:.1f}s"
+
     for limit, unit_s, unit in ((120, 1, "s"), (7200, 60, "m"), (172800, 3600, "h")):
         if seconds < limit:
             return f"{seconds / unit_s:.0f}{unit}"
@@ -210,10 +235,13 @@ def human_duration(seconds: float | None) -> str:
     """A short time: ``0.31 ms``, ``12 ms``, ``1.20 s``."""
     if seconds is None:
         return NOTHING
+
     milliseconds = seconds * 1000
     if milliseconds < 10:
         return f"{milliseconds:.2f} ms"
-    return f"{milliseconds:.0f} ms" if milliseconds < 1000 else f"{seconds:.2f} s"
+    if milliseconds < 1000:
+        return f"{milliseconds:.0f} ms"
+    return f"{seconds:.2f} s"
 
 
 def counted(count: int, noun: str) -> str:

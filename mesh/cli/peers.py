@@ -14,14 +14,15 @@ from kvmesh.transport.errors import SettingsError
 def find_peer(peer: str, nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """The other agent that has this name, or is at HOST or HOST:PORT, with its mesh port or its gossip port.
 
-    `nodes`: as `Mesh.nodes` lists them, the asked one first. Raises `SettingsError` unless exactly one is meant.
+    `nodes`: as `Mesh.nodes` lists them, the queried node first. Raises `SettingsError` unless exactly one matches.
     """
     others = [node for node in nodes[1:] if node["role"] == "agent" and node["state"] == "alive"]
-    found = [node for node in others if node["name"] == peer] or _nodes_at(peer, others)
-    if len(found) == 1:
-        return found[0]
-    known = ", ".join(f"{node['name']} ({node['address']})" for node in found or others)
-    if found:
+    matches = [node for node in others if node["name"] == peer] or _nodes_at(peer, others)
+    if len(matches) == 1:
+        return matches[0]
+
+    known = ", ".join(f"{node['name']} ({node['address']})" for node in matches or others)
+    if matches:
         raise SettingsError(f"--peer {peer}: several agents match; pass the name of one: {known}")
     raise SettingsError(f"--peer {peer}: this agent knows {known or 'no other agent'}")
 
@@ -30,11 +31,11 @@ def _nodes_at(peer: str, nodes: Sequence[dict[str, Any]]) -> list[dict[str, Any]
     host, port = _split(peer)
     hosts = {host}
     with contextlib.suppress(OSError, UnicodeError):
-        hosts |= {str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+        hosts |= {str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
 
     def is_there(node: dict[str, Any]) -> bool:
-        # A host's name may stand for another of its networks than the mesh's.
-        addresses = [_split(one) for one in (node["address"], node.get("gossip_address")) if one]
+        # A host name may resolve to an address outside the mesh's network, so compare node names, too.
+        addresses = [_split(address) for address in (node["address"], node.get("gossip_address")) if address]
         return any((ip in hosts or node["name"] == host) and port in (None, its_port) for ip, its_port in addresses)
 
     return list(filter(is_there, nodes))

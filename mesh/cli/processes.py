@@ -1,4 +1,4 @@
-"""``kvmesh agent``, ``controller`` and ``router``: they make settings of the flags, and run the process."""
+"""``kvmesh agent``, ``controller`` and ``router``: each turns its flags into settings, and runs the process."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ HugePages = Annotated[
 
 
 def _whole_quotas(context: typer.Context, given: list[str] | None) -> list[str] | None:
-    """typer splits a variable at every space, but only a space after ``%`` ends a quota."""
+    """Rejoin the quotas of ``KVMESH_QUOTA``: typer splits it at every space, but only one after ``%`` ends a quota."""
     if given and getattr(context.get_parameter_source("quota"), "name", "") == "ENVIRONMENT":
         return [re.sub(r"(?<=%)[\s,]+", ",", " ".join(given))]
     return given
@@ -164,8 +164,8 @@ class AgentFlags:
         bool,
         flag(
             "--cache-node",
-            help="Lend the memory and disks of a host without engines to the mesh: take what other nodes are about to "
-            "evict. Implies --disk-write all.",
+            help="Add the memory and disks of a host without engines to the cluster's cache: it stores chunks that "
+            "other nodes are about to evict. Implies --disk-write all.",
         ),
     ] = False
     quota: Annotated[
@@ -189,10 +189,11 @@ class AgentFlags:
     ] = "tenant"
 
     def settings(self, node: NodeFlags, log_level: str) -> AgentSettings:
-        """Raises `SettingsError`."""
+        """The agent's settings. Raises `SettingsError`."""
         from kvmesh.keys.quotas import parse_quotas
 
         parse_quotas(self.quota or (), by_salt=self.quota_by != "tenant")
+
         return AgentSettings(
             **node.settings(),
             log_level=log_level,
@@ -216,9 +217,9 @@ class AgentFlags:
         )
 
 
-def agent(*, config: Config = None, node: AgentNodeFlags, own: AgentFlags, output: OutputFlags) -> int:
+def agent(*, config: Config = None, node: AgentNodeFlags, agent_flags: AgentFlags, output: OutputFlags) -> int:
     """Run this host's agent. It keeps KV cache in host memory and shares it peer-to-peer."""
-    settings = own.settings(node, output.log_level)
+    settings = agent_flags.settings(node, output.log_level)
     from kvmesh.node.agent_process import run
 
     return output.run(run, settings)
@@ -318,6 +319,7 @@ def router(
         second_copies=not no_second_copies,
         shutdown_s=shutdown_s,
     )
+
     from kvmesh.router.process import run
 
     return output.run(run, settings)

@@ -68,58 +68,73 @@ class PromptFlags:
         return [f"--{name}" for name in ("tokens", "text", "request") if getattr(self, name) is not None]
 
     def read(self, alternative: str = "") -> Callable[[ClusterClient], TokenizedPrompt]:
-        """Read the files, and return a function that asks the cluster for the rest. `alternative`: what else the
-        command takes."""
+        """Read the files, and return a function that asks the cluster for the rest. `alternative`: ends the
+        error message if no prompt is given."""
         if len(self.given) > 1:
             raise SettingsError(f"{self.given[0]} and {self.given[1]} exclude each other: pass only one")
         if not self.given:
             raise SettingsError(f"pass a prompt with --request R.json, --text TEXT or --tokens T.json{alternative}")
+
         token_ids = None if self.tokens is None else read_tokens(self.tokens)
         given_space = None if self.space is None else read_space(self.space)
         body = {} if self.request is None else read_request(self.request)
         source = f"{self.given[0]} {self.tokens or self.request}"
         if self.text is not None:
-            source, body = "the text", {"prompt": read_text(STDIN, "--text") if self.text == str(STDIN) else self.text}
+            source = "the text"
+            text = read_text(STDIN, "--text") if self.text == str(STDIN) else self.text
+            body = {"prompt": text}
         if self.model is not None and self.space and self.tokens:
             print_note(MODEL_IGNORED)
 
-        def resolve(client: ClusterClient) -> TokenizedPrompt:
-            model, space, everywhere = (
-                self.model or body.get("model"),
-                given_space,
-                functools.cache(client.cluster_models),
-            )
-            if space is None:
-                if not (models := client.models()) or model not in (None, *models):
-                    models = {one.name: one.space for one in reversed(everywhere())}
-                model, space = served(models, model)
-            if token_ids is not None:
-                return TokenizedPrompt(space, token_ids, source, "")
-            urls = [self.engine] if self.engine else []
-            if not (urls or self.tokenizer):
-                urls = [
-                    url for one in everywhere() if one.name == model for url in one.engine_urls
-                ] or client.engine_urls()
-            found = tokens_of(body | {"model": model}, urls, self.tokenizer)
-            return TokenizedPrompt(space, found, source, str(body.get("cache_salt") or ""))
+        return functools.partial(self._resolve, token_ids=token_ids, space=given_space, body=body, source=source)
 
-        return resolve
+    def _resolve(
+        self,
+        client: ClusterClient,
+        *,
+        token_ids: list[int] | None,
+        space: Namespace | None,
+        body: dict[str, Any],
+        source: str,
+    ) -> TokenizedPrompt:
+        """Ask the cluster for the namespace and the tokens, unless they are given."""
+        model = self.model or body.get("model")
+        cluster_models = functools.cache(client.cluster_models)
+        if space is None:
+            models = client.models()
+            if not models or model not in (None, *models):
+                models = {entry.name: entry.space for entry in reversed(cluster_models())}
+            model, space = served(models, model)
+
+        if token_ids is not None:
+            return TokenizedPrompt(space, token_ids, source, "")
+
+        urls = []
+        if self.engine:
+            urls = [self.engine]
+        elif not self.tokenizer:
+            urls = [url for entry in cluster_models() if entry.name == model for url in entry.engine_urls]
+            urls = urls or client.engine_urls()
+
+        token_ids = tokens_of(body | {"model": model}, urls, self.tokenizer)
+        return TokenizedPrompt(space, token_ids, source, str(body.get("cache_salt") or ""))
 
 
 def read_request(path: Path) -> dict[str, Any]:
     """The one request in a file."""
     from kvmesh.cli.request_files import requests_in
 
-    found = list((requests_in(read_text(path, "--request"), path, "requests") or {}).values())
-    if len(found) > 1:
-        raise SettingsError(f"--request {path} has {len(found)} requests: pass one, as with `head -n 1`")
-    if not found[0]:
+    by_location = requests_in(read_text(path, "--request"), path, "requests") or {}
+    requests = list(by_location.values())
+    if len(requests) > 1:
+        raise SettingsError(f"--request {path} has {len(requests)} requests: pass one, as with `head -n 1`")
+    if not requests[0]:
         raise SettingsError(f'--request {path} has neither "messages" nor a "prompt"')
-    return found[0]
+    return requests[0]
 
 
 def tokens_of(request: dict[str, Any], engines: Sequence[str], tokenizer: str | None) -> list[int]:
-    """The tokens, from the first of `engines` that tells them. Without one, a text is tokenized here."""
+    """A request's tokens, from the first of `engines` that returns them. If none does, text is tokenized locally."""
     import msgspec
 
     from kvmesh.client.engine_api import Engine
@@ -131,9 +146,11 @@ def tokens_of(request: dict[str, Any], engines: Sequence[str], tokenizer: str | 
         plan = TokenPlan(path_of(body), body, msgspec.json.encode(request))
     except (msgspec.ValidationError, UnicodeError, RecursionError) as error:
         raise SettingsError(f"the request is invalid: {error}") from None
+
     if plan.has_media:
         print_note("only the messages before the first image are looked up")
-    if (given := plan.given_tokens()) is not None:
+    given = plan.given_tokens()
+    if given is not None:
         return given.token_ids
 
     why = "no engine's URL is known"
@@ -161,6 +178,7 @@ def _encoded(text: str, tokenizer: str | None) -> list[int]:
         raise SettingsError(
             "--text needs an engine (--engine URL), or transformers: `pip install transformers`"
         ) from None
+
     try:
         token_ids: list[int] = AutoTokenizer.from_pretrained(tokenizer).encode(text)
     except (OSError, ValueError) as error:

@@ -56,30 +56,39 @@ def purge(
     Select them with one of --model, --tenant, --salt, --label and --all. Pinned chunks and shared prefixes are deleted
     too. The exit code is 0 only if no node can still have a match. Engines' own GPU caches are not reached.
     """
-    chosen: dict[str, Any] = {"model": model, "tenant": tenant, "salt": salt, "label": label, "all": everything or None}
-    chosen = {name: value for name, value in chosen.items() if value is not None}
-    if len(chosen) != 1:
-        raise SettingsError("select the chunks with exactly one of --model, --tenant, --salt, --label and --all")
-    if empty := [name for name, value in chosen.items() if value == ""]:
-        raise SettingsError(f"--{empty[0]} is empty: give it a value")
+    selector = _selector({"model": model, "tenant": tenant, "salt": salt, "label": label, "all": everything or None})
     if not (yes or dry_run) and (cluster.as_json or not sys.stdin.isatty()):
         raise SettingsError("a purge cannot be undone: confirm it with --yes, or preview it with --dry-run")
-    ((flag, value),) = chosen.items()
+
+    ((flag, value),) = selector.items()
     selection = "--all" if everything else f"--{flag} {value!r}"
-    chosen |= {"unattributed": unattributed, "gone": gone or ()}
+    may_be_typo = not (everything or gone)
+    arguments: dict[str, Any] = selector | {"unattributed": unattributed, "gone": gone or ()}
+
     with cluster.open() as client:
         if dry_run or not yes:
-            preview = client.purge(**chosen, dry_run=True)
-            code = _show(
-                preview, selection, "would be deleted", as_json=cluster.as_json, may_be_typo=not (everything or gone)
-            )
+            preview = client.purge(**arguments, dry_run=True)
+            code = _show(preview, selection, "would be deleted", as_json=cluster.as_json, may_be_typo=may_be_typo)
             if dry_run:
                 return code
             if input("Purge? This cannot be undone. [y/N] ").strip().lower() not in ("y", "yes"):
                 print_note("nothing was deleted")
                 return 1
-        done = client.purge(**chosen, timeout_s=timeout)
-    return _show(done, selection, "deleted", as_json=cluster.as_json, may_be_typo=not (everything or gone))
+
+        result = client.purge(**arguments, timeout_s=timeout)
+    return _show(result, selection, "deleted", as_json=cluster.as_json, may_be_typo=may_be_typo)
+
+
+def _selector(flags: dict[str, Any]) -> dict[str, Any]:
+    """The only one of `flags` that was given. Raises `SettingsError` if there are more or none, or if it is empty."""
+    given = {name: value for name, value in flags.items() if value is not None}
+    if len(given) != 1:
+        raise SettingsError("select the chunks with exactly one of --model, --tenant, --salt, --label and --all")
+
+    ((name, value),) = given.items()
+    if value == "":
+        raise SettingsError(f"--{name} is empty: give it a value")
+    return given
 
 
 def _show(document: Document, selection: str, verb: str, *, as_json: bool, may_be_typo: bool) -> int:
@@ -88,13 +97,17 @@ def _show(document: Document, selection: str, verb: str, *, as_json: bool, may_b
     else:
         print_table(COLUMNS, document["nodes"])
         print_line(f"{counted(document['chunks'], 'chunk')} ({human_bytes(document['bytes'])}) {verb}")
-    if shared := sum(node["shared"] for node in document["nodes"]):
+
+    shared = sum(node["shared"] for node in document["nodes"])
+    if shared:
         print_note(f"{shared:,} of them are prefixes with so many labels that any label may match")
     if document["chunks"] == shared:
         hint = "; check the spelling" if may_be_typo and document["complete"] else ""
         if hint and document["similar"]:
             hint += f": did you mean {' or '.join(map(repr, document['similar']))}?"
-        print_note(f"no {'other' if shared else 'cached'} chunk matches {selection}{hint}")
+        which = "other" if shared else "cached"
+        print_note(f"no {which} chunk matches {selection}{hint}")
+
     for node in document["nodes"]:
         if node["problem"]:
             print_note(printable(f"{node['name']} may still have matches: {node['problem']}"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -26,7 +27,7 @@ from kvmesh.settings import DISK_WRITES, parse_size
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
-    from kvmesh.replay.replay import TracedRequest
+    from kvmesh.replay.replay import Machine, TracedRequest
 
 MODEL = "Llama-3.1-70B"
 PREFILL_TOKENS_PER_S = 12_300.0
@@ -34,9 +35,9 @@ OUTPUT_TOKEN_MS = 38.75
 """Llama 3.3 70B, FP8, on two H100: 5,000 tokens in 0.407 s, and the time between two tokens of 25 requests at once.
 Source: NVIDIA NIM for LLMs, "Performance" (docs.nvidia.com/nim/benchmarking/llm/1.0.0/performance)."""
 LINK_GBIT = 100.0
-"""One port of a usual network card in such hosts."""
+"""One port of a typical NIC in such hosts."""
 DISK_GB_PER_S = 7.0
-"""One NVMe drive of PCIe 4."""
+"""One PCIe 4 NVMe drive."""
 TENANTS_SHOWN_MAX = 10
 TRACE_CHUNK_TOKENS = 512
 """The tokens of one id in the traces that Mooncake has published."""
@@ -130,7 +131,9 @@ def replay(
     ] = 0.0,
     chunk_tokens: Annotated[
         int,
-        typer.Option(min=1, metavar="N", help="Tokens per hash id. Without it, another size if the lengths need it."),
+        typer.Option(
+            min=1, metavar="N", help="Tokens per hash id. If omitted, inferred when the default does not fit."
+        ),
     ] = TRACE_CHUNK_TOKENS,
     time_unit: Annotated[str, typer.Option(metavar="ms|s", help="The unit of the trace's timestamps.")] = "ms",
     seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 1,
@@ -141,74 +144,46 @@ def replay(
     It runs kvmesh's own cache, index and routing code. Engines and network are modeled by their throughput.
     The defaults are a 70B model on two H100s per node, with 100 Gbit/s links.
     """
-    from random import Random
-
     from kvmesh.keys.quotas import parse_quotas
     from kvmesh.replay.baselines import POLICIES
-    from kvmesh.replay.hints import hints
-    from kvmesh.replay.replay import Machine, Replay, unbounded
+    from kvmesh.replay.replay import Machine
 
     if policy not in POLICIES:
         raise SettingsError(f"--policy {policy!r}: use one of {', '.join(POLICIES)}")
     token_bytes = _token_bytes(model, kv_cache_dtype)
     if disk_write not in DISK_WRITES:
         raise SettingsError(f"--disk-write {disk_write!r}: use one of {', '.join(DISK_WRITES)}")
-    for flag, value in (
-        ("--prefill", prefill),
-        ("--link", link),
-        ("--disk-rate", disk_rate),
-        ("--load", 1.0 if load is None else load),
-    ):
-        if not 0 < value < float("inf"):
-            raise SettingsError(f"{flag} {value}: give a number above 0")
-    if (cache_chunks or cache_memory) and not cache_nodes:
-        flag = "--cache-chunks" if cache_chunks else "--cache-memory"
-        raise SettingsError(f"{flag} is the size of cache nodes: give --cache-nodes, too")
+    _check_positive({"--prefill": prefill, "--link": link, "--disk-rate": disk_rate, "--load": load})
+    _check_cache_nodes(cache_nodes, cache_chunks, cache_memory)
     if (memory and _is_given(context, "capacity_chunks")) or (cache_memory and cache_chunks):
         raise SettingsError("give a memory size either in bytes or in chunks, not both")
     quotas = parse_quotas(quota or ())
-    given = {name for name in ("chunk_tokens", "time_unit") if _is_given(context, name)}
-    requests, chunk_tokens = _understand(trace, chunk_tokens, time_unit, given)
-    if quotas and (absent := set(quotas.names.values()) - {request.tenant for request in requests}):
-        print_note(f"no request of the trace has the tenant {', '.join(map(repr, sorted(absent)))}")
+
+    requests, chunk_tokens = _read_requests(context, trace, chunk_tokens, time_unit)
+    if quotas:
+        _note_absent_tenants(quotas.names.values(), requests)
+
     chunk_bytes = chunk_tokens * token_bytes
-    capacity_chunks = _chunks(memory, "--memory", chunk_bytes) if memory else capacity_chunks
-    cache_chunks = _chunks(cache_memory, "--cache-memory", chunk_bytes) if cache_memory else cache_chunks
-    disk_chunks = int(disk) if re.fullmatch(r"\d+(_\d+)*", disk.strip()) else _chunks(disk, "--disk", chunk_bytes)
+    if memory:
+        capacity_chunks = _chunks(memory, "--memory", chunk_bytes)
+    if cache_memory:
+        cache_chunks = _chunks(cache_memory, "--cache-memory", chunk_bytes)
     machine = Machine(
-        prefill,
-        output_token_ms / 1000,
-        link * GBIT_BYTES,
-        chunk_tokens,
-        chunk_bytes,
-        disk_chunks,
-        disk_rate * 1e9,
-        disk_write == "all",
+        prefill_tokens_per_s=prefill,
+        output_token_s=output_token_ms / 1000,
+        link_bytes_per_s=link * GBIT_BYTES,
+        chunk_tokens=chunk_tokens,
+        chunk_bytes=chunk_bytes,
+        disk_chunks=_disk_chunks(disk, chunk_bytes),
+        disk_bytes_per_s=disk_rate * 1e9,
+        disk_writes_all=disk_write == "all",
         cache_nodes=cache_nodes,
         cache_chunks=cache_chunks or capacity_chunks,
         quotas=quotas,
         prefill_slowdown=1 / prefill_halves_at if prefill_halves_at else 0.0,
     )
-    best_hit_rate, work = unbounded(requests, chunk_tokens, machine.prefill_slowdown)
-    span_s = (requests[-1].timestamp - requests[0].timestamp) / 1000
-    speed = 1.0 if load is None or not span_s else span_s * load * nodes * prefill / work
-    random = Random(seed)  # noqa: S311 - it breaks ties, and draws hints
-    keeps = hints(requests, chunk_tokens, keep, random) if keep else ()
-    run = Replay(nodes, capacity_chunks, machine, POLICIES[policy], random)
-    run.run(requests, speed, keeps=keeps)
-    document = {
-        "policy": policy,
-        "nodes": nodes,
-        "capacity_bytes": capacity_chunks * chunk_bytes,
-        "disk_bytes": disk_chunks * chunk_bytes,
-        "cache_nodes": cache_nodes,
-        "cache_node_bytes": machine.cache_chunks * chunk_bytes if cache_nodes else 0,
-        "trace": {"duration_s": span_s, "chunk_tokens": chunk_tokens},
-        "speed": speed,
-        "keep_hints": len(keeps),
-        **run.document(),
-        "unbounded_hit_rate": best_hit_rate,
-    }
+
+    document = _simulate(requests, machine, nodes, capacity_chunks, policy=policy, load=load, keep=keep, seed=seed)
     if as_json:
         print_json(document)
     else:
@@ -216,8 +191,78 @@ def replay(
     return 0
 
 
+def _simulate(
+    requests: list[TracedRequest],
+    machine: Machine,
+    nodes: int,
+    capacity_chunks: int,
+    *,
+    policy: str,
+    load: float | None,
+    keep: float,
+    seed: int,
+) -> dict[str, Any]:
+    """Run the simulation, and return the JSON document of its results."""
+    from random import Random
+
+    from kvmesh.replay.baselines import POLICIES
+    from kvmesh.replay.hints import hints
+    from kvmesh.replay.replay import Replay, unbounded
+
+    best_hit_rate, work = unbounded(requests, machine.chunk_tokens, machine.prefill_slowdown)
+    span_s = (requests[-1].timestamp - requests[0].timestamp) / 1000
+    speed = 1.0
+    if load is not None and span_s:
+        speed = span_s * load * nodes * machine.prefill_tokens_per_s / work
+
+    random = Random(seed)  # noqa: S311 - it breaks ties, and draws hints
+    keeps = hints(requests, machine.chunk_tokens, keep, random) if keep else ()
+    run = Replay(nodes, capacity_chunks, machine, POLICIES[policy], random)
+    run.run(requests, speed, keeps=keeps)
+
+    return {
+        "policy": policy,
+        "nodes": nodes,
+        "capacity_bytes": capacity_chunks * machine.chunk_bytes,
+        "disk_bytes": machine.disk_chunks * machine.chunk_bytes,
+        "cache_nodes": machine.cache_nodes,
+        "cache_node_bytes": machine.cache_chunks * machine.chunk_bytes if machine.cache_nodes else 0,
+        "trace": {"duration_s": span_s, "chunk_tokens": machine.chunk_tokens},
+        "speed": speed,
+        "keep_hints": len(keeps),
+        **run.document(),
+        "unbounded_hit_rate": best_hit_rate,
+    }
+
+
+def _check_positive(flags: dict[str, float | None]) -> None:
+    for flag, value in flags.items():
+        if value is not None and not 0 < value < float("inf"):
+            raise SettingsError(f"{flag} {value}: give a number above 0")
+
+
+def _check_cache_nodes(cache_nodes: int, cache_chunks: int | None, cache_memory: str | None) -> None:
+    if (cache_chunks or cache_memory) and not cache_nodes:
+        flag = "--cache-chunks" if cache_chunks else "--cache-memory"
+        raise SettingsError(f"{flag} is the size of cache nodes: give --cache-nodes, too")
+
+
+def _note_absent_tenants(tenants: Iterable[str], requests: list[TracedRequest]) -> None:
+    absent = set(tenants) - {request.tenant for request in requests}
+    if absent:
+        print_note(f"no request of the trace has the tenant {', '.join(map(repr, sorted(absent)))}")
+
+
+def _disk_chunks(size: str, chunk_bytes: int) -> int:
+    """The value of --disk in chunks: a bare number counts chunks, and a size with a unit counts bytes."""
+    if re.fullmatch(r"\d+(_\d+)*", size.strip()):
+        return int(size)
+    return _chunks(size, "--disk", chunk_bytes)
+
+
 def _chunks(size: str, flag: str, chunk_bytes: int) -> int:
-    if not (chunks := parse_size(size, flag=flag) // chunk_bytes):
+    chunks = parse_size(size, flag=flag) // chunk_bytes
+    if not chunks:
         raise SettingsError(f"{flag} {size} is less than one chunk of {human_bytes(chunk_bytes)}: use a larger size")
     return chunks
 
@@ -238,51 +283,67 @@ def _is_given(context: typer.Context, name: str) -> bool:
     return getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"
 
 
-def _understand(path: Path, chunk_tokens: int, time_unit: str, given: set[str]) -> tuple[list[TracedRequest], int]:
-    """The requests with their times in milliseconds, and the tokens of an id. `given`: the flags that the user set."""
+def _read_requests(
+    context: typer.Context, path: Path, chunk_tokens: int, time_unit: str
+) -> tuple[list[TracedRequest], int]:
+    """The requests with their times in milliseconds, and the tokens per hash id. Notes where the flags seem wrong."""
     from kvmesh.cli import traces
 
     if time_unit not in ("ms", "s"):
         raise SettingsError(f"--time-unit {time_unit!r}: use ms or s")
     requests = traces.read_trace(path)
+
     if not traces.fits(requests, chunk_tokens):
-        found, misfit = traces.tokens_per_id(requests), f"input_length does not fit ids of {chunk_tokens} tokens"
-        if found is None:
+        inferred = traces.tokens_per_id(requests)
+        misfit = f"input_length does not fit ids of {chunk_tokens} tokens"
+        if inferred is None:
             print_note(f"{misfit}, nor any other size: check --chunk-tokens")
-        elif "chunk_tokens" in given:
-            print_note(f"{misfit}, but --chunk-tokens {found}")
+        elif _is_given(context, "chunk_tokens"):
+            print_note(f"{misfit}, but --chunk-tokens {inferred}")
         else:
-            print_note(f"{misfit}: using --chunk-tokens {found}, which --capacity-chunks and --disk count too")
-            chunk_tokens = found
+            print_note(f"{misfit}: using --chunk-tokens {inferred}, which --capacity-chunks and --disk count too")
+            chunk_tokens = inferred
+
     traces.separate_tenants(requests)
     if traces.chain_ids(requests):
         print_note("equal ids follow different prefixes, so each id counts together with those before it")
+
     if time_unit == "s":
         for request in requests:
             request.timestamp *= 1000
-    elif "time_unit" not in given and (doubt := traces.doubt_of_milliseconds(requests)):
+    elif not _is_given(context, "time_unit") and (doubt := traces.doubt_of_milliseconds(requests)):
         print_note(f"{doubt}: if they are seconds, pass --time-unit s")
     return requests, chunk_tokens
 
 
 def _rows(document: dict[str, Any]) -> list[list[str]]:
-    ttft_s, load = document["ttft_s"], document["load"]
-    tenants = sorted(document["tenants"], key=lambda one: -one["blocks"])[:TENANTS_SHOWN_MAX]
-    return [
+    rows = [
         ["requests", human_count(document["requests"])],
         ["trace duration", human_age(document["trace"]["duration_s"])],
         ["tokens per id", human_count(document["trace"]["chunk_tokens"])],
         ["memory per node", human_bytes(document["capacity_bytes"])],
-        *([["memory per cache node", human_bytes(document["cache_node_bytes"])]] if document["cache_nodes"] else []),
-        ["hit rate", f"{document['hit_rate']:.2%}"],
-        *([f"hit rate, {printable(one['name'])[:40] or 'no tenant'}", f"{one['hit_rate']:.2%}"] for one in tenants),
-        ["local hit rate", f"{document['local_hit_rate']:.2%}"],
-        *([["disk hit rate", f"{document['disk_hit_rate']:.2%}"]] if document["disk_bytes"] else []),
-        ["ideal hit rate (unbounded cache)", f"{document['unbounded_hit_rate']:.2%}"],
-        *([["written to disks", human_bytes(document["disk_bytes_written"])]] if document["disk_bytes"] else []),
-        ["transferred between nodes", human_bytes(document["bytes_moved"])],
-        *([["spilled to cache nodes", human_bytes(document["bytes_spilled"])]] if document["cache_nodes"] else []),
-        *([f"TTFT, {name}", human_duration(ttft_s[name])] for name in ("mean", "p50", "p90", "p99")),
-        ["prefill utilization, mean", f"{load['mean']:.0%}"],
-        ["prefill utilization, busiest node", f"{load['busiest']:.0%}"],
+    ]
+    if document["cache_nodes"]:
+        rows.append(["memory per cache node", human_bytes(document["cache_node_bytes"])])
+
+    rows.append(["hit rate", f"{document['hit_rate']:.2%}"])
+    for tenant in sorted(document["tenants"], key=lambda tenant: -tenant["blocks"])[:TENANTS_SHOWN_MAX]:
+        name = printable(tenant["name"])[:40] or "no tenant"
+        rows.append([f"hit rate, {name}", f"{tenant['hit_rate']:.2%}"])
+    rows.append(["local hit rate", f"{document['local_hit_rate']:.2%}"])
+    if document["disk_bytes"]:
+        rows.append(["disk hit rate", f"{document['disk_hit_rate']:.2%}"])
+    rows.append(["ideal hit rate (unbounded cache)", f"{document['unbounded_hit_rate']:.2%}"])
+
+    if document["disk_bytes"]:
+        rows.append(["written to disks", human_bytes(document["disk_bytes_written"])])
+    rows.append(["transferred between nodes", human_bytes(document["bytes_moved"])])
+    if document["cache_nodes"]:
+        rows.append(["spilled to cache nodes", human_bytes(document["bytes_spilled"])])
+
+    return [
+        *rows,
+        *([f"TTFT, {name}", human_duration(document["ttft_s"][name])] for name in ("mean", "p50", "p90", "p99")),
+        ["prefill utilization, mean", f"{document['load']['mean']:.0%}"],
+        ["prefill utilization, busiest node", f"{document['load']['busiest']:.0%}"],
     ]

@@ -29,19 +29,20 @@ from kvmesh.transport.errors import SettingsError
 LINES: Final = (".jsonl", ".ndjson")
 """A file with such a suffix is never taken for a document."""
 ENVELOPES: Final = ("body", "params", "request")
-"""Where batch files and logs have the request."""
+"""The fields in which batch files and logs wrap a request."""
 PROMPT_PATHS: Final = ("/completions", "/responses", "/messages")
 SHAREGPT_ROLES: Final = {"human": "user", "gpt": "assistant", "chatgpt": "assistant", "bard": "assistant"}
 
 
 class NoRequestsError(SettingsError):
-    """A file is no log of requests, as far as it was read."""
+    """The part of a file that was read is not a request log."""
 
 
 def requests_in(text: str, path: Path, form: str = "auto") -> dict[str, Request] | None:
-    """The requests in the text of a file, by their places. None: it is a document. Raises `SettingsError`."""
+    """The requests in the text of a file, by their locations. None: the file is a document. Raises `SettingsError`."""
     if form == "text":
         return None
+
     is_required = form == "requests" or any(suffix.lower() in LINES for suffix in path.suffixes)
     try:
         items = json_items(text, str(path))
@@ -51,25 +52,39 @@ def requests_in(text: str, path: Path, form: str = "auto") -> dict[str, Request]
         return None
 
     logged = {where: _logged(where, item) for where, item in items}
-    others = [where for where, requests in logged.items() if requests is None]
-    if len(others) == len(logged) and not is_required:
+    if not is_required and all(requests is None for requests in logged.values()):
         return None
 
-    found: dict[str, Request | None] = {}
-    for where, requests in logged.items():
-        found |= {where: None} if requests is None else {one.where: one.request for one in requests}
-    if not found:
+    by_location = _by_location(logged)
+    if not by_location:
         raise SettingsError(f"{path} has no requests")
-    if others and not is_required:
-        raise SettingsError(f"{others[0]} is no request, but others are: pass --format requests or --format text")
+    if not is_required:
+        _check_not_mixed(logged)
     for where, item in items:
         if not isinstance(item, dict):
             raise SettingsError(f'{where}: a request is an object such as {{"messages": […]}}')
-    return {where: request or {} for where, request in found.items()}  # `Mesh.warm` reports an empty one as failed
+    return by_location
+
+
+def _by_location(logged: dict[str, list[Logged] | None]) -> dict[str, Request]:
+    """Flatten `logged`. A value that is not a request becomes an empty one, which `Mesh.warm` reports as failed."""
+    by_location: dict[str, Request] = {}
+    for where, entries in logged.items():
+        if entries is None:
+            by_location[where] = {}
+        else:
+            by_location |= {entry.where: entry.request or {} for entry in entries}
+    return by_location
+
+
+def _check_not_mixed(logged: dict[str, list[Logged] | None]) -> None:
+    for where, entries in logged.items():
+        if entries is None:
+            raise SettingsError(f"{where} is no request, but others are: pass --format requests or --format text")
 
 
 class RequestLog:
-    """The requests of a file, of stdin, or of the files in a folder, as often as wanted. JSON lines in UTF-8 are
+    """Iterates, repeatably, over the requests of a file, of stdin, or of the files in a folder. JSON lines in UTF-8 are
     streamed, gzipped or not. `stack` closes it. Raises `SettingsError`."""
 
     def __init__(self, path: Path, stack: ExitStack) -> None:
@@ -77,8 +92,13 @@ class RequestLog:
         """The files of a folder that have no requests."""
         self._path = path
         self._name = "stdin" if path == STDIN else str(path)
-        self._files = _files_in(path) if path != STDIN and path.is_dir() else None
-        self._copy = None if path.is_file() or self._files is not None else _copied(path, self._name, stack)
+
+        self._files: list[Path] | None = None
+        self._copy: IO[bytes] | None = None
+        if path != STDIN and path.is_dir():
+            self._files = _files_in(path)
+        elif not path.is_file():
+            self._copy = _copied(path, self._name, stack)
 
     def __iter__(self) -> Iterator[Logged]:
         if self._files is None:
@@ -98,7 +118,7 @@ class RequestLog:
 
 
 def _files_in(folder: Path) -> list[Path]:
-    """Also those of subfolders, by name, with ``2.json`` before ``10.json``. Hidden ones are left out."""
+    """The files in a folder and its subfolders, except hidden ones, by name, with ``2.json`` before ``10.json``."""
 
     def fail(error: OSError) -> None:
         raise SettingsError(f"cannot read {error.filename}: {error.strerror}")
@@ -111,7 +131,7 @@ def _files_in(folder: Path) -> list[Path]:
 
 
 def _copied(path: Path, name: str, stack: ExitStack) -> IO[bytes]:
-    """A pipe can be read only once."""
+    """Copy a pipe into a temporary file, since it can be read only once."""
     try:
         source = sys.stdin.buffer if path == STDIN else stack.enter_context(path.open("rb"))
         copy = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
@@ -122,12 +142,13 @@ def _copied(path: Path, name: str, stack: ExitStack) -> IO[bytes]:
 
 
 def _read(path: Path, name: str, copy: IO[bytes] | None) -> Iterator[Logged]:
-    """Raises `NoRequestsError` if not even the file's first value is a request or a gateway's entry."""
+    """Yield a file's requests. Raises `NoRequestsError` if its first value is no request or gateway log entry."""
     is_log = has_requests = False
     try:
         with nullcontext(copy) if copy else path.open("rb") as file:
             for where, item in _items(file, name):
-                if (requests := _logged(where, item)) is None:
+                requests = _logged(where, item)
+                if requests is None:
                     raise SettingsError(f'{where} is no request: it has no "messages", "input" or "prompt"')
                 is_log = True
                 has_requests = has_requests or bool(requests)
@@ -135,7 +156,9 @@ def _read(path: Path, name: str, copy: IO[bytes] | None) -> Iterator[Logged]:
     except (OSError, EOFError, zlib.error) as error:
         raise SettingsError(f"cannot read {name}: {getattr(error, 'strerror', None) or error}") from None
     except SettingsError as error:
-        raise (SettingsError if is_log else NoRequestsError)(str(error)) from None
+        if is_log:
+            raise SettingsError(str(error)) from None
+        raise NoRequestsError(str(error)) from None
     except ValueError as error:
         raise NoRequestsError(f"cannot read {name}: {error}") from None
 
@@ -156,22 +179,26 @@ def _items(raw: IO[bytes], name: str) -> Iterator[tuple[str, Any]]:
         return
 
     for number, line in enumerate(file, 1):
+        if not line.strip():
+            continue
         try:
-            yield from [(f"{name}, line {number}", json.loads(line))] if line.strip() else ()
+            yield f"{name}, line {number}", json.loads(line)
         except (ValueError, RecursionError) as error:
             raise SettingsError(f"{name}, line {number}: invalid JSON: {error}") from None
 
 
 def _logged(where: str, item: Any) -> list[Logged] | None:
     """The requests in one JSON value. None: it is no request, and no entry of a gateway's log."""
-    if (found := gateway_requests(where, item)) is not None:
-        return found
+    entries = gateway_requests(where, item)
+    if entries is not None:
+        return entries
+
     request = _request(item)
     return None if request is None else [Logged(where, request)]
 
 
 def _begins_with_request(text: str) -> bool:
-    """A log that is damaged or cut off is no document."""
+    """Whether the first JSON value is a request. A corrupt or truncated log must not pass as a document."""
     try:
         first, _ = json.JSONDecoder().raw_decode(text.lstrip().removeprefix("[").lstrip())
         return _logged("", first) is not None
@@ -182,13 +209,30 @@ def _begins_with_request(text: str) -> bool:
 def _request(item: Any) -> Request | None:
     if not isinstance(item, dict) or not str(item.get("url", "/completions")).endswith(PROMPT_PATHS):
         return None
-    body = next((item[name] for name in ENVELOPES if isinstance(item.get(name), dict)), item)
-    body = item if "messages" in item or "prompt" in item else body
-    turns = body.get("conversations")
-    if isinstance(turns, list) and all(isinstance(one, dict) and {"from", "value"} <= one.keys() for one in turns):
-        roles = [SHAREGPT_ROLES.get(str(one["from"]), one["from"]) for one in turns]
-        return {"messages": [{"role": role, "content": one["value"]} for role, one in zip(roles, turns, strict=True)]}
-    messages = body.get("messages")
-    is_chat = isinstance(messages, list) and all(isinstance(one, dict) and "role" in one for one in messages)
+
+    body = _unwrapped(item)
+    if _are_objects_with(body.get("conversations"), {"from", "value"}):
+        return _from_sharegpt(body["conversations"])
+
+    is_chat = _are_objects_with(body.get("messages"), {"role"})
     is_response = "input" in body and ("model" in body or "instructions" in body or "url" in item)
-    return body if is_chat or is_response or isinstance(body.get("prompt"), str | list) else None
+    is_completion = isinstance(body.get("prompt"), str | list)
+    return body if is_chat or is_response or is_completion else None
+
+
+def _unwrapped(item: dict[str, Any]) -> dict[str, Any]:
+    """The request body inside a line of a batch file or a log, or else `item` itself."""
+    if "messages" in item or "prompt" in item:
+        return item
+    return next((item[name] for name in ENVELOPES if isinstance(item.get(name), dict)), item)
+
+
+def _are_objects_with(value: Any, fields: set[str]) -> bool:
+    return isinstance(value, list) and all(isinstance(item, dict) and fields <= item.keys() for item in value)
+
+
+def _from_sharegpt(turns: list[dict[str, Any]]) -> Request:
+    messages = [
+        {"role": SHAREGPT_ROLES.get(str(turn["from"]), turn["from"]), "content": turn["value"]} for turn in turns
+    ]
+    return {"messages": messages}

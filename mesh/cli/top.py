@@ -1,4 +1,4 @@
-"""``kvmesh top``: the computing time that the mesh saves, by node or by prefix."""
+"""``kvmesh top``: hit rates, traffic and saved prefill time, by node, prefix or tenant."""
 
 from __future__ import annotations
 
@@ -84,22 +84,30 @@ def top(
     """
     from kvmesh.keys.descriptions import tag_of
 
-    if tag := tag_of(read_text(STDIN, "--tenant").rstrip("\r\n") if tenant == "-" else tenant or ""):
+    if tenant == "-":
+        tenant = read_text(STDIN, "--tenant").rstrip("\r\n")
+    tag = tag_of(tenant or "")
+    if tag:
         by = By.TENANT
         print_note(f"its tag is {tag}")
 
     def read(*, warns: bool = False) -> Document:
         with cluster.open() as client:
-            found = client.top()
+            document = client.top()
             if warns:
                 warn_if_isolated(client)
-        return found | {"tenants": [row for row in found.get("tenants", ()) if row["tag"] == tag]} if tag else found
+        if tag:
+            return document | {"tenants": [row for row in document.get("tenants", ()) if row["tag"] == tag]}
+        return document
 
     if not cluster.as_json and not once and console().is_terminal:
         return _follow(by, read)
-    document = read(warns=True)
+    return _print_once(by, read(warns=True), is_one_tenant=bool(tag), as_json=cluster.as_json)
+
+
+def _print_once(by: By, document: Document, *, is_one_tenant: bool, as_json: bool) -> int:
     columns, rows = _table(by, document)
-    if cluster.as_json:
+    if as_json:
         print_json(document)
     elif rows:
         print_table(columns, rows)
@@ -107,8 +115,10 @@ def top(
             print_line(line)
     elif not document["nodes"]:
         print_note("no agents found")
+    elif is_one_tenant:
+        print_note("it is not among the largest tenants")
     else:
-        print_note("it is not among the largest tenants" if tag else NO_ROWS[by])
+        print_note(NO_ROWS[by])
     return 0 if rows else 1
 
 
@@ -121,11 +131,15 @@ def _follow(by: By, read: Callable[[], Document]) -> int:
 
     def draw(columns_wide: int) -> RenderableType:
         nonlocal before, read_at
-        document, now = read(), time.monotonic()
+        document = read()
+        now = time.monotonic()
         columns, rows = _table(by, document, before, now - read_at)
         if by in (By.NODE, By.SOURCE) and len(rows) > 1:
-            rows = [rows[-1], *rows[:-1]]  # the screen may be too short for the last line
-        before, read_at = {node["name"]: node for node in document["nodes"]}, now
+            rows = [rows[-1], *rows[:-1]]  # the total comes first: the screen may be too short for all rows
+
+        before = {node["name"]: node for node in document["nodes"]}
+        read_at = now
+
         lines = [Text(line) for line in _routing_lines(by, document) if line]
         return Group(*lines, table(columns, rows, columns_wide=columns_wide))
 
@@ -133,8 +147,9 @@ def _follow(by: By, read: Callable[[], Document]) -> int:
 
 
 def _routing_lines(by: By, document: Document) -> list[str]:
-    """How well the routers knew their recent prompts, after an empty line."""
-    if by is not By.NODE or not (routing := document.get("routing")):
+    """An empty line, then the shares of recent prompts that routers routed blind, mispredicted or unreported."""
+    routing = document.get("routing")
+    if by is not By.NODE or not routing:
         return []
 
     shares = ", ".join(f"{routing[f'{name}_share']:.0%} {name}" for name in ("blind", "mispredicted", "unreported"))
@@ -171,7 +186,7 @@ def _tokens(source: str, node: Document) -> str:
 SOURCE_COLUMNS = (
     Column("node", lambda node: node["name"], name=True),
     Column("requests", lambda node: human_count(node["requests"]), number=True),
-    Column("hit rate", lambda node: _cached(node), number=True),
+    Column("hit rate", lambda node: _hit_rate(node), number=True),
     *(Column(source, functools.partial(_tokens, source), number=True) for source in SOURCES),
 )
 DISK_COLUMNS = (
@@ -182,7 +197,7 @@ DISK_COLUMNS = (
     Column("written", lambda node: human_count(node["disk"]["written"]), number=True),
     Column("read", lambda node: human_count(node["disk"]["read"]), number=True),
     Column("pending", lambda node: human_count(node["disk"]["unwritten_chunks"]), number=True),
-    Column("writes/day", lambda node: f"{max(one['writes_a_day'] for one in node['disk']['disks']):.2g}x", number=True),
+    Column("writes/day", lambda node: f"{_writes_a_day(node):.2g}x", number=True),
 )
 KEPT_COLUMNS = (
     Column("node", lambda kept: kept[0]["name"], name=True),
@@ -197,7 +212,7 @@ TENANT_COLUMNS = (
     Column("disk", lambda tenant: human_bytes(tenant["disk_bytes"]), number=True),
     Column("evicted", lambda tenant: human_count(tenant["evicted_chunks"]), number=True),
     Column("tokens", lambda tenant: human_count(sum(tenant["prompt_tokens"].values())), number=True),
-    Column("hit rate", lambda tenant: _cached(tenant), number=True),
+    Column("hit rate", lambda tenant: _hit_rate(tenant), number=True),
 )
 PREFIX_COLUMNS = (
     Column("prefix", lambda prefix: prefix.get("label") or prefix["key"][:KEY_DIGITS], name=True),
@@ -218,7 +233,9 @@ def _table(
         return TENANT_COLUMNS, document.get("tenants", [])
     if by is By.SOURCE:
         nodes = [node for node in document["nodes"] if node.get("requests")]
-        return SOURCE_COLUMNS, [*nodes, _total(nodes)] if len(nodes) > 1 else nodes
+        if len(nodes) > 1:
+            nodes.append(_total(nodes))
+        return SOURCE_COLUMNS, nodes
     if by is By.DISK:
         return DISK_COLUMNS, [node for node in document["nodes"] if node.get("disk")]
     if by is By.KEPT:
@@ -227,18 +244,26 @@ def _table(
             for node in document["nodes"]
             for label, kept in sorted(node.get("kept_for", {}).items(), key=lambda item: -item[1])
         ]
-    rows = [_node_row(node, before, seconds) for node in document["nodes"]]
-    if len(rows) > 1 and (nodes := [node for node in document["nodes"] if node["answers"]]):
-        total = _total(nodes)
-        if before is not None:  # a node that did not answer before adds no traffic
-            earlier = [before[node["name"]] if before.get(node["name"], {}).get("answers") else node for node in nodes]
-            before = {total["name"]: _total(earlier)} if before else {}
-        rows.append(_node_row(total, before, seconds))
-    return NODE_COLUMNS, rows
+    return NODE_COLUMNS, _node_rows(document["nodes"], before, seconds)
+
+
+def _node_rows(nodes: Sequence[Document], before: Mapping[str, Document] | None, seconds: float) -> list[list[str]]:
+    """A row for each node, and one with their total if there are several."""
+    rows = [_node_row(node, before, seconds) for node in nodes]
+    responding = [node for node in nodes if node["answers"]]
+    if len(rows) < 2 or not responding:
+        return rows
+
+    total = _total(responding)
+    if before:
+        # A node that did not respond before adds no traffic.
+        responded = {name: node for name, node in before.items() if node.get("answers")}
+        before = {total["name"]: _total([responded.get(node["name"], node) for node in responding])}
+    return [*rows, _node_row(total, before, seconds)]
 
 
 def _total(nodes: Sequence[Document]) -> Document:
-    """The figures of nodes that answer, added up."""
+    """The sums of the counters of `nodes`, all of which have responded."""
     total: dict[str, Any] = {name: sum(node.get(name, 0) for node in nodes) for name in SUMMED}
     for name in ("missed_chunks", "prompt_tokens"):
         total[name] = sum((Counter(node.get(name) or {}) for node in nodes), Counter())
@@ -248,6 +273,7 @@ def _total(nodes: Sequence[Document]) -> Document:
 def _node_row(node: Document, before: Mapping[str, Document] | None, seconds: float) -> list[str]:
     if not node["answers"]:
         return [node["name"], NOTHING, NOTHING, "not responding", *[NOTHING] * 4]
+
     missed = sorted(node["missed_chunks"].items(), key=lambda item: -item[1])
     misses = ", ".join(f"{reason}:{human_count(chunks)}" for reason, chunks in missed if chunks)
 
@@ -255,13 +281,16 @@ def _node_row(node: Document, before: Mapping[str, Document] | None, seconds: fl
         if before is None:
             return human_bytes(node[name])
         earlier = before.get(node["name"], {}).get(name)
-        return NOTHING if earlier is None else f"{human_bytes(max(0, round((node[name] - earlier) / seconds)))}/s"
+        if earlier is None:
+            return NOTHING
+        return f"{human_bytes(max(0, round((node[name] - earlier) / seconds)))}/s"
 
+    is_cache_node = node.get("cache_node")
     return [
-        node["name"] + (" (cache)" if node.get("cache_node") else ""),
-        _cached(node),
+        f"{node['name']} (cache)" if is_cache_node else node["name"],
+        _hit_rate(node),
         human_count(node["local_chunks"] + node["fetched_chunks"]),
-        NOTHING if node.get("cache_node") else misses or "0",
+        NOTHING if is_cache_node else misses or "0",
         moved("bytes_in"),
         moved("bytes_out"),
         _share(node["held_bytes"], node["memory_bytes"]),
@@ -273,10 +302,16 @@ def _disk_states(node: Document) -> str:
     return ", ".join(sorted({"ok" if disk["state"] == "used" else disk["state"] for disk in node["disk"]["disks"]}))
 
 
-def _cached(node: Document) -> str:
+def _writes_a_day(node: Document) -> float:
+    return max(float(disk["writes_a_day"]) for disk in node["disk"]["disks"])
+
+
+def _hit_rate(node: Document) -> str:
     tokens = node.get("prompt_tokens") or {}
     total = sum(tokens.values())
-    return f"{100 * (1 - tokens.get('computed', 0) / total):.1f}%" if total else NOTHING
+    if not total:
+        return NOTHING
+    return f"{100 * (1 - tokens.get('computed', 0) / total):.1f}%"
 
 
 def _share(used_bytes: int, size_bytes: int) -> str:

@@ -1,5 +1,8 @@
-"""Reads the trace of ``kvmesh replay``. Published traces have the same field names and other units, so this says where
-a trace does not fit what was assumed."""
+"""Reads the trace of ``kvmesh replay``.
+
+Published traces share their field names but differ in units, so this module also detects where a trace does not match
+the assumed block size, id scheme or time unit.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,20 @@ from kvmesh.transport.errors import SettingsError
 FORM: Final = "a trace is JSON lines with timestamp, input_length, output_length and hash_ids, which name prefixes"
 FITTING_SHARE_MIN: Final = 0.9
 REQUESTS_PER_S_MAX: Final = 500
-"""A trace with more is more likely in seconds."""
+"""At a higher request rate, the timestamps are more likely seconds than milliseconds."""
 EPOCH_S: Final = (1e9, 1e10)
 
 
 def read_trace(path: Path) -> list[TracedRequest]:
     """The requests of a trace, sorted by their time. Exports write whole numbers as 27.0. Raises `SettingsError` with
     the number of an invalid line."""
-    text, requests = read_text(path, "TRACE"), []
+    text = read_text(path, "TRACE")
     if text.strip() and not text.lstrip().startswith(("{", "[")):
         is_csv = any(mark in text.lstrip().partition("\n")[0] for mark in ",;\t")
-        raise SettingsError(f"TRACE {path}, line 1, is {'CSV' if is_csv else 'not JSON'}: {FORM}")
+        kind = "CSV" if is_csv else "not JSON"
+        raise SettingsError(f"TRACE {path}, line 1, is {kind}: {FORM}")
+
+    requests = []
     for where, item in json_items(text, f"TRACE {path}"):
         try:
             requests.append(msgspec.convert(item, TracedRequest, strict=False))
@@ -41,28 +47,29 @@ def read_trace(path: Path) -> list[TracedRequest]:
 
 def fits(requests: Sequence[TracedRequest], chunk_tokens: int) -> bool:
     """Whether the lengths agree with the numbers of ids, with or without an id for a partial chunk."""
-    fitting = sum(abs(one.input_length / chunk_tokens - len(one.hash_ids)) <= 1 for one in requests)
+    fitting = sum(abs(request.input_length / chunk_tokens - len(request.hash_ids)) <= 1 for request in requests)
     return fitting >= FITTING_SHARE_MIN * len(requests)
 
 
 def tokens_per_id(requests: Sequence[TracedRequest]) -> int | None:
-    """As the lengths show it; None if no size fits."""
-    median = statistics.median(one.input_length / len(one.hash_ids) for one in requests)
+    """The tokens per hash id, inferred from the prompt lengths; None if no size fits."""
+    median = statistics.median(request.input_length / len(request.hash_ids) for request in requests)
     sizes = sorted((1 << power for power in range(17)), key=lambda size: abs(size - median))
     return next((size for size in (*sizes[:2], max(round(median), 1)) if fits(requests, size)), None)
 
 
 def chain_ids(requests: Sequence[TracedRequest]) -> bool:
-    """If an id stands for a block alone, and not for the prefix up to it, replace the ids. Returns whether so."""
+    """If ids identify single blocks, replace them by ids of whole prefixes. Returns whether they were replaced."""
     parents: dict[int, int] = {}
-    pairs = (pair for one in requests for pair in zip(one.hash_ids, (-1, *one.hash_ids), strict=False))
-    if all(parents.setdefault(own, parent) == parent for own, parent in pairs):
+    pairs = (pair for request in requests for pair in zip(request.hash_ids, (-1, *request.hash_ids), strict=False))
+    if all(parents.setdefault(hash_id, parent) == parent for hash_id, parent in pairs):
         return False
+
     chained: dict[tuple[int, int], int] = {}
     for request in requests:
         parent = -1
-        for index, own in enumerate(request.hash_ids):
-            parent = request.hash_ids[index] = chained.setdefault((parent, own), len(chained))
+        for index, hash_id in enumerate(request.hash_ids):
+            parent = request.hash_ids[index] = chained.setdefault((parent, hash_id), len(chained))
     return True
 
 
@@ -72,12 +79,13 @@ def separate_tenants(requests: Sequence[TracedRequest]) -> None:
         ids: dict[tuple[str, int], int] = {}
         for request in requests:
             request.tenant = "" if request.tenant is None else str(request.tenant)
-            request.hash_ids = [ids.setdefault((request.tenant, own), len(ids)) for own in request.hash_ids]
+            request.hash_ids = [ids.setdefault((request.tenant, hash_id), len(ids)) for hash_id in request.hash_ids]
 
 
 def doubt_of_milliseconds(requests: Sequence[TracedRequest]) -> str:
-    """Why the timestamps may be seconds. Empty if nothing says so."""
-    first, span_s = requests[0].timestamp, (requests[-1].timestamp - requests[0].timestamp) / 1000
+    """Why the timestamps may be seconds. Empty if nothing suggests it."""
+    first = requests[0].timestamp
+    span_s = (requests[-1].timestamp - first) / 1000
     if EPOCH_S[0] < first < EPOCH_S[1]:
         return "the timestamps look like Unix times in seconds"
     if span_s and len(requests) >= 100 and len(requests) / span_s > REQUESTS_PER_S_MAX:

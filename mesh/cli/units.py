@@ -1,4 +1,4 @@
-"""Lets every flag in SECONDS take ``30s`` or ``10m``, and every SHARE ``50%``, also in variables and TOML files."""
+"""Lets SECONDS flags take ``30s`` or ``10m`` and SHARE flags ``50%``, also in the environment and in TOML files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ def accept_units(option: TyperOption) -> None:
     process = option.process_value
 
     def process_value(ctx: Any, value: Any) -> Any:
-        return process(ctx, _number(value, option) if isinstance(value, str) else value)
+        if isinstance(value, str):
+            value = _number(value, option)
+        return process(ctx, value)
 
     if option.metavar in ("SECONDS", "SHARE"):
         option.process_value = process_value  # type: ignore[method-assign]
@@ -24,7 +26,9 @@ def accept_units(option: TyperOption) -> None:
 def _number(text: str, option: TyperOption) -> float:
     is_percent = option.metavar == "SHARE" and text.rstrip().endswith("%")
     try:
-        return float(text.rstrip()[:-1]) / 100 if is_percent else float(text)
+        if is_percent:
+            return float(text.rstrip()[:-1]) / 100
+        return float(text)
     except ValueError:
         if option.metavar == "SHARE":
             raise SettingsError(f"{option.opts[0]} {text!r} is not a share: write for example 50% or 0.5") from None

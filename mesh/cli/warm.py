@@ -1,4 +1,4 @@
-"""``kvmesh warm``: has an engine compute documents before people ask about them."""
+"""``kvmesh warm``: has an engine prefill documents before requests need them."""
 
 from __future__ import annotations
 
@@ -63,17 +63,18 @@ def warm(
     If the engine needs an API key, set the environment variable KVMESH_ENGINE_API_KEY.
     """
     keep_s = None if keep is None else parse_duration(keep, flag="--keep")
-    before = "" if system is None else read_text(system, "--system")
+    system_prompt = "" if system is None else read_text(system, "--system")
     if form not in FORMATS:
         raise SettingsError(f"--format {form!r}: use one of {', '.join(FORMATS)}")
     documents = dict(_documents(files, form))
+
     with options.open_mesh(agent) as mesh, _Progress(len(documents), quiet=as_json) as progress:
         try:
             done = mesh.warm(
                 engine,
                 documents,
                 model=model,
-                system=before,
+                system=system_prompt,
                 keep_s=keep_s,
                 label=label,
                 api_key=os.environ.get(API_KEY, ""),
@@ -81,28 +82,35 @@ def warm(
             )
         except UnreachableError as error:
             raise UnreachableError(f"{error}; run the command again to resume") from None
+
     if as_json:
         print_json({"documents": len(documents), **asdict(done)})
     else:
-        size = f", {human_bytes(done.size_bytes)}" if done.size_bytes else ""
-        print_line(
-            f"{counted(done.computed, 'document')} prefilled: {done.tokens:,} tokens in {human_duration(done.seconds)}"
-            f"{size}; {done.skipped:,} already cached"
-        )
-        if done.asked_chunks:
-            print_line(f"{done.kept_chunks:,} of {counted(done.asked_chunks, 'chunk')} retained")
-        if done.kept_chunks < done.asked_chunks:
-            print_note("the others may be evicted: warm fewer documents, or raise --memory, --disk or --keep-share")
-        if done.unverified:
-            print_note(
-                f"cannot verify that {counted(done.unverified, 'document')} will be retained: this node's agent does "
-                "not know all of their chunks; see `kvmesh top --by kept`"
-            )
-        for name, why in list(done.failed.items())[:FAILURES_SHOWN_MAX]:
-            print_note(f"{name}: {why}")
-        if len(done.failed) > FAILURES_SHOWN_MAX:
-            print_note(f"and {len(done.failed) - FAILURES_SHOWN_MAX:,} more failed")
+        _print_result(done)
     return 1 if done.failed or done.kept_chunks < done.asked_chunks else 0
+
+
+def _print_result(done: Warmed) -> None:
+    size = f", {human_bytes(done.size_bytes)}" if done.size_bytes else ""
+    print_line(
+        f"{counted(done.computed, 'document')} prefilled: {done.tokens:,} tokens in {human_duration(done.seconds)}"
+        f"{size}; {done.skipped:,} already cached"
+    )
+
+    if done.asked_chunks:
+        print_line(f"{done.kept_chunks:,} of {counted(done.asked_chunks, 'chunk')} retained")
+    if done.kept_chunks < done.asked_chunks:
+        print_note("the others may be evicted: warm fewer documents, or raise --memory, --disk or --keep-share")
+    if done.unverified:
+        print_note(
+            f"cannot verify that {counted(done.unverified, 'document')} will be retained: this node's agent does "
+            "not know all of their chunks; see `kvmesh top --by kept`"
+        )
+
+    for name, why in list(done.failed.items())[:FAILURES_SHOWN_MAX]:
+        print_note(f"{name}: {why}")
+    if len(done.failed) > FAILURES_SHOWN_MAX:
+        print_note(f"and {len(done.failed) - FAILURES_SHOWN_MAX:,} more failed")
 
 
 def _documents(files: list[Path], form: str) -> Iterator[tuple[str, Document]]:
@@ -114,8 +122,12 @@ def _documents(files: list[Path], form: str) -> Iterator[tuple[str, Document]]:
         text = read_text(path, "FILE")
         if not text.strip():
             raise SettingsError(f"FILE {path} is empty")
+
         requests = requests_in(text, path, form)
-        yield from ({str(path): text} if requests is None else requests).items()
+        if requests is None:
+            yield str(path), text
+        else:
+            yield from requests.items()
 
 
 class _Progress:
@@ -141,6 +153,6 @@ class _Progress:
         self._bar.stop()
 
     def show(self, done: Warmed) -> None:
-        """Show what is done."""
+        """Update the bar."""
         ended = done.computed + done.skipped + len(done.failed)
         self._bar.update(self._task, completed=ended, tokens=done.tokens)

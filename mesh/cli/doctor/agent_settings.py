@@ -25,8 +25,9 @@ SEEDS_PROBED_MAX: Final = 3
 
 
 def check_settings(settings: AgentSettings, *, agent_runs: bool) -> Iterator[Finding]:
-    """An agent that runs reports on its ports, disks and seeds itself."""
-    keyring, host = None, bind_address(settings.bind)
+    """Check `settings`. The HTTP port, disks and seeds are skipped if an agent runs: it reports on them itself."""
+    keyring = None
+    host = bind_address(settings.bind)
     try:
         settings.check_bind(host)
         if settings.key_file is not None:
@@ -35,26 +36,38 @@ def check_settings(settings: AgentSettings, *, agent_runs: bool) -> Iterator[Fin
     except SettingsError as error:
         yield Finding("cluster key", "problem", str(error))
         return
+
     yield from map(_check_engine, settings.engines)
     if agent_runs:
         return
-    if isinstance(port := settings.http_port, int) and (why := why_taken(host, port, socket.SOCK_STREAM)):
+
+    port = settings.http_port
+    if isinstance(port, int) and (why := why_taken(host, port, socket.SOCK_STREAM)):
         yield Finding("http port", "problem", f"{host}:{port} cannot be used: {why}", "use another --http-port, or off")
+
     for path, size_bytes in map(parse_disk, settings.disks):
         yield _check_disk(path, size_bytes)
         yield from filter(None, [check_file_system(str(path))])
-    for seed in settings.join[:SEEDS_PROBED_MAX] if settings.membership == "gossip" else ():
-        found = probe.probe_seed(*parse_address(seed, flag="--join", port=GOSSIP_PORT_DEFAULT), keyring, settings.label)
-        yield Finding("join", found.status, found.what, found.advice)
+
+    if settings.membership == "gossip":
+        for seed in settings.join[:SEEDS_PROBED_MAX]:
+            address = parse_address(seed, flag="--join", port=GOSSIP_PORT_DEFAULT)
+            finding = probe.probe_seed(*address, keyring, settings.label)
+            yield Finding("join", finding.status, finding.what, finding.advice)
 
 
 def _check_disk(path: Path, size_bytes: int) -> Finding:
     if not os.path.isdir(path):
         return Finding("disk", "problem", f"{path} is not a directory", "create it, or mount the disk first")
-    if not os.access(path / FOLDER if os.path.isdir(path / FOLDER) else path, os.W_OK | os.X_OK):
+    folder = path / FOLDER if os.path.isdir(path / FOLDER) else path
+    if not os.access(folder, os.W_OK | os.X_OK):
         return Finding("disk", "problem", f"this user cannot write to {path}", "give it to the agent's user")
+
     data = path / FOLDER / "data"
-    room_bytes = shutil.disk_usage(path).free + (os.path.getsize(data) if os.path.isfile(data) else 0)
+    room_bytes = shutil.disk_usage(path).free
+    if os.path.isfile(data):
+        room_bytes += os.path.getsize(data)
+
     what = f"{path} has room for {room_bytes / GIB:.1f} GiB"
     if room_bytes < size_bytes:
         return Finding("disk", "problem", f"{what}, not {size_bytes / GIB:.1f}", "use a smaller size")

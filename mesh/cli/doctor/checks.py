@@ -49,7 +49,7 @@ from kvmesh.transport.nixl.settings import rdma_cards
 
 INDEX_HEADROOM = 1.25
 INDEX_ENTRY_BYTES = 130
-"""For a chunk that one node holds."""
+"""The size in the cluster index of a chunk that one node holds."""
 DISK_WRITES_A_DAY_MAX = 1.0
 """Many drives are rated for one full write a day over five years."""
 
@@ -81,23 +81,34 @@ def examine(
     from kvmesh.transport.nixl.nixl_backend import nixl_missing_reason
 
     facts = host_facts()
-    shm = shutil.disk_usage(DEV_SHM).total if os.path.isdir(DEV_SHM) else None
+    shm_bytes = shutil.disk_usage(DEV_SHM).total if os.path.isdir(DEV_SHM) else None
     agent, addresses = check_agent(agent_socket, os.getuid(), connect)
-    return [
+    agent_runs = agent.status == "ok"
+
+    findings = [
         check_python(sys.version_info[:3]),
         *(check_package(name, oldest, needed, version_of) for name, oldest, needed in PACKAGES),
         check_compiled(COMPILED is not None, wanted=not os.environ.get("KVMESH_PLAIN")),
-        check_socket_directory(agent_socket.parent, os.getuid(), agent_runs=agent.status == "ok"),
+        check_socket_directory(agent_socket.parent, os.getuid(), agent_runs=agent_runs),
         agent,
-        *(check_running(agent_socket, connect) if agent.status == "ok" else ()),
+    ]
+    if agent_runs:
+        findings += check_running(agent_socket, connect)
+
+    findings += [
         check_mesh_port(host, mesh_port, addresses),
         check_gossip_port(host, gossip_port, addresses),
         check_other_hosts(addresses),
         check_memfd(syscalls.memfd_create),
-        check_memory(facts.memory_available_bytes, arena_bytes, agent_runs=agent.status == "ok")
-        if not huge_pages
-        else check_huge_pages(huge_pages_now(), arena_bytes, agent_runs=agent.status == "ok"),
-        check_dev_shm(shm),
+    ]
+    if huge_pages:
+        findings.append(check_huge_pages(huge_pages_now(), arena_bytes, agent_runs=agent_runs))
+    else:
+        findings.append(check_memory(facts.memory_available_bytes, arena_bytes, agent_runs=agent_runs))
+
+    return [
+        *findings,
+        check_dev_shm(shm_bytes),
         check_memlock(resource.getrlimit(resource.RLIMIT_MEMLOCK)[0], arena_bytes),
         check_descriptors(resource.getrlimit(resource.RLIMIT_NOFILE)[1]),
         check_gpus(facts, version_of("torch")),
@@ -106,57 +117,63 @@ def examine(
 
 
 def check_agent(path: Path, uid: int, connect: Callable[[Path], AgentConnection]) -> tuple[Finding, Addresses | None]:
-    """Whether an agent answers at the socket, and its addresses."""
+    """Whether an agent responds at the socket, and its addresses."""
     not_ours = "start that agent with --socket-group GROUP, or use --agent with your own agent's socket"
     try:
-        found = path.lstat()
+        info = path.lstat()
     except PermissionError:
         return Finding("agent", "problem", f"user {uid} cannot access {path}", not_ours), None
     except OSError:
         return Finding("agent", "warning", f"not running: no socket at {path}", "start it: kvmesh agent"), None
-    if not stat.S_ISSOCK(found.st_mode):
+
+    if not stat.S_ISSOCK(info.st_mode):
         advice = "name the agent's socket with --agent, or start the agent with another --socket"
         return Finding("agent", "problem", f"{path} is not a socket", advice), None
     if not listens(path):
         what = f"not running: {path} is a stale socket"
         return Finding("agent", "warning", what, "restart it: kvmesh agent"), None
+
     try:
         mesh = connect(path)
     except VersionMismatchError as error:
         return Finding("agent", "problem", str(error), "upgrade the older one of the two"), None
     except AgentUnavailableError as error:
-        if found.st_uid != uid:
-            what = f"{path} belongs to user {found.st_uid}; user {uid} is denied access"
+        if info.st_uid != uid:
+            what = f"{path} belongs to user {info.st_uid}; user {uid} is denied access"
             return Finding("agent", "problem", what, not_ours), None
         return Finding("agent", "problem", str(error), "restart that agent"), None
+
     try:
-        own = next((node for node in mesh.nodes()["nodes"] if node["name"] == mesh.node), None)
+        member = next((node for node in mesh.nodes()["nodes"] if node["name"] == mesh.node), None)
     except KVMeshError as error:
         return Finding("agent", "problem", f"{mesh.node}: {error}", "restart that agent"), None
     finally:
         mesh.close()
-    addresses = Addresses(str(own["address"]), own.get("gossip_address")) if own else None
+
+    addresses = Addresses(str(member["address"]), member.get("gossip_address")) if member else None
     return Finding("agent", "ok", f"{mesh.node} responds at {path}"), addresses
 
 
 def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> list[Finding]:
-    """Whether a running agent has joined and serves its clients, whether its disks work and last, and whether its
-    engines have their fast GPU copies."""
+    """Check a running agent: its join, clients, cluster index, quotas, engines, disks and GPU copies."""
     try:
         mesh = connect(path)
         try:
-            stats, members = mesh.stats(), mesh.nodes()["nodes"]
+            stats = mesh.stats()
+            members = mesh.nodes()["nodes"]
         finally:
             mesh.close()
     except KVMeshError:
-        return []  # it has just ended
-    disks, fallbacks = stats.get("disk", {}).get("disks", []), stats.get("gpu", {}).get("fallbacks", [])
+        return []  # the agent has just exited
+
+    disks = stats.get("disk", {}).get("disks", [])
+    fallbacks = stats.get("gpu", {}).get("fallbacks", [])
     notes = filter(None, (check_file_system(disk["path"]) for disk in disks))
     return [
         *_refusals(stats),
         *_full_index(stats.get("discovery", {})),
         *_other_quotas(members),
-        *(_check_engine(**engine) for own in members[:1] for engine in own.get("engines", ())),
+        *(_check_engine(**engine) for member in members[:1] for engine in member.get("engines", ())),
         *map(_check_disk, disks),
         *notes,
         *map(_check_fallback, fallbacks),
@@ -165,14 +182,21 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
 
 
 def _other_quotas(members: Sequence[dict[str, Any]]) -> Iterator[Finding]:
-    """`members`: this agent first. Agents before 0.3 do not show their quotas."""
-    agents = [one for one in members if one.get("role") == "agent" and one["state"] == "alive"]
-    shown = {
-        one["name"]: one["meta"].get(QUOTAS_META) for one in agents if SETS_FEATURE in one["meta"].get(FEATURES, "")
+    """Warn of agents with other quotas than this one, the first of `members`. Agents before 0.3 advertise none."""
+    agents = [member for member in members if member.get("role") == "agent" and member["state"] == "alive"]
+    digests = {
+        agent["name"]: agent["meta"].get(QUOTAS_META)
+        for agent in agents
+        if SETS_FEATURE in agent["meta"].get(FEATURES, "")
     }
-    if others := [name for name, digest in shown.items() if digest != next(iter(shown.values()))]:
-        what = f"--quota or --quota-by differs on {', '.join(others[:5])}{' and others' * (len(others) > 5)}"
-        yield Finding("quotas", "warning", what, "give all agents the same; each logs its quotas at startup")
+    others = [name for name, digest in digests.items() if digest != next(iter(digests.values()))]
+    if not others:
+        return
+
+    what = f"--quota or --quota-by differs on {', '.join(others[:5])}"
+    if len(others) > 5:
+        what += " and others"
+    yield Finding("quotas", "warning", what, "give all agents the same; each logs its quotas at startup")
 
 
 def _check_engine(url: str, model: str, state: str, **_: object) -> Finding:
@@ -185,7 +209,7 @@ def _check_engine(url: str, model: str, state: str, **_: object) -> Finding:
 
 
 def _full_index(discovery: dict[str, Any]) -> Iterator[Finding]:
-    """The size that a cluster index needs, if it is full."""
+    """Warn if the cluster index is full, and suggest a size for it."""
     missing = discovery.get("map_entries_missing")
     if not missing:
         return
@@ -203,6 +227,7 @@ def _full_index(discovery: dict[str, Any]) -> Iterator[Finding]:
 def _refusals(stats: dict[str, Any]) -> Iterator[Finding]:
     if refusal := stats.get("discovery", {}).get("join_refusal"):
         yield Finding("join", "problem", refusal, "copy the key file of a member, and restart the agent")
+
     for reason, advice in (("version", "upgrade kvmesh in these engines"), ("user", "set --socket-group")):
         if count := stats.get("refused_clients", {}).get(reason):
             yield Finding("clients", "warning", f"{count:,} connections were refused for their {reason}", advice)
@@ -214,11 +239,10 @@ def _check_fallback(fallback: dict[str, Any]) -> Finding:
 
 
 def _check_registered(processes: list[dict[str, Any]], fallbacks: list[dict[str, Any]]) -> list[Finding]:
-    """One finding, about the process that has pinned least. Those that fell back have their own."""
-    fallen_back = {one["pid"] for one in fallbacks}
-    lowest = min(
-        (one for one in processes if one["pid"] not in fallen_back), key=lambda one: one["ratio"], default=None
-    )
+    """Report the process that has pinned the least memory. Processes that fell back get a finding of their own."""
+    fallen_back = {fallback["pid"] for fallback in fallbacks}
+    pinning = [process for process in processes if process["pid"] not in fallen_back]
+    lowest = min(pinning, key=lambda process: process["ratio"], default=None)
     if lowest is None:
         return []
     if lowest["ratio"] == 1:
@@ -244,6 +268,7 @@ def _check_disk(disk: dict[str, Any]) -> Finding:
         return Finding("disk", "warning", f"{disk['path']}: another agent uses it", advice)
     if disk["state"] == "read only":
         return Finding("disk", "warning", f"{disk['path']}: read-only after an error", "check the agent's log")
+
     if disk["writes_a_day"] > DISK_WRITES_A_DAY_MAX:
         return Finding(
             "disk", "warning", what, "most drives are rated for 1 per day: use --disk-write asked, or a larger SIZE"

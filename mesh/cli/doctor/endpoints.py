@@ -17,7 +17,7 @@ class Addresses:
 
     mesh: str
     gossip: str | None
-    """None: its membership is static."""
+    """None with static membership."""
 
 
 def check_socket_directory(path: Path, uid: int, *, agent_runs: bool = False) -> Finding:
@@ -26,48 +26,53 @@ def check_socket_directory(path: Path, uid: int, *, agent_runs: bool = False) ->
     name = "socket directory"
     if agent_runs:
         return Finding(name, "ok", f"{path}, in use by the agent")
+
     try:
-        found = path.lstat()
+        info = path.lstat()
     except FileNotFoundError:
         return Finding(name, "ok", f"{path} does not exist yet; the agent creates it")
     except OSError as error:
         return Finding(name, "problem", f"{path}: {error.strerror}", "use --socket with a path that you can access")
-    if not stat.S_ISDIR(found.st_mode):
+
+    if not stat.S_ISDIR(info.st_mode):
         return Finding(name, "problem", f"{path} is not a directory", "use --socket with a path in a directory")
-    shared = bool(found.st_mode & stat.S_ISVTX)  # like /tmp, which the agent also uses
-    if found.st_uid not in (uid, 0) and not shared:
-        return Finding(
-            name, "problem", f"{path} belongs to user {found.st_uid}", "use --socket with a path of your own"
-        )
-    if found.st_mode & 0o077:
+    is_shared = bool(info.st_mode & stat.S_ISVTX)  # like /tmp, which the agent also uses
+    if info.st_uid not in (uid, 0) and not is_shared:
+        return Finding(name, "problem", f"{path} belongs to user {info.st_uid}", "use --socket with a path of your own")
+
+    if info.st_mode & 0o077:
         # Do not advise `chmod`: others may need the directory, for example / or /run.
-        mode = stat.S_IMODE(found.st_mode)
+        mode = stat.S_IMODE(info.st_mode)
         advice = "use --socket in a directory that only you can access"
         return Finding(name, "warning", f"{path} is open to other users (mode {mode:04o})", advice)
     return Finding(name, "ok", f"{path}, only for this user")
 
 
 def check_mesh_port(host: str, port: int, agent: Addresses | None) -> Finding:
-    """Whether the port is free. If there is an agent, its port is fine: a second one could not have the same socket."""
+    """Whether the port is free. A running agent's port passes: no second agent could start on the same socket."""
     name = "mesh port"
     if agent is not None:
         return Finding(name, "ok", f"{agent.mesh} is in use by the agent")
-    if (why := why_taken(host, port, socket.SOCK_STREAM)) is not None:
+
+    why = why_taken(host, port, socket.SOCK_STREAM)
+    if why is not None:
         what = f"{host}:{port} cannot be used: {why}"
         return Finding(name, "warning", what, "start the agent with --mesh-port 0, which picks a free port")
     return Finding(name, "ok", f"{host}:{port} is free" if port else "any free port")
 
 
 def check_gossip_port(host: str, port: int, agent: Addresses | None) -> Finding:
-    """Whether the port is free for UDP and TCP. If there is an agent, its port is fine."""
+    """Whether the port is free for UDP and TCP. A running agent's port passes."""
     name = "gossip port"
     if agent is not None:
         if agent.gossip is None:
             return Finding(name, "ok", "none: the agent's membership is static")
         return Finding(name, "ok", f"{agent.gossip} is in use by the agent")
-    for kind, called in ((socket.SOCK_DGRAM, "UDP"), (socket.SOCK_STREAM, "TCP")):
-        if (why := why_taken(host, port, kind)) is not None:
-            what = f"{host}:{port} cannot be used for {called}: {why}"
+
+    for kind, protocol in ((socket.SOCK_DGRAM, "UDP"), (socket.SOCK_STREAM, "TCP")):
+        why = why_taken(host, port, kind)
+        if why is not None:
+            what = f"{host}:{port} cannot be used for {protocol}: {why}"
             return Finding(name, "warning", what, "start the agent with --gossip-port 0, which picks a free port")
     return Finding(name, "ok", f"{host}:{port} is free" if port else "any free port")
 

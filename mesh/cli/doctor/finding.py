@@ -1,10 +1,4 @@
-"""The result of one check of ``kvmesh doctor``. Its status is one of:
-
-ok        as it should be
-note      good to know; nothing to do now
-warning   kvmesh is slower than it could be, or does not work yet
-problem   kvmesh cannot work
-"""
+"""The result of one check of ``kvmesh doctor``."""
 
 from __future__ import annotations
 
@@ -12,6 +6,12 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 Status = Literal["ok", "note", "warning", "problem"]
+"""
+    ok        as it should be
+    note      good to know; nothing to do now
+    warning   kvmesh is slower than it could be, or does not work yet
+    problem   kvmesh cannot work
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +22,6 @@ class Finding:
     status: Status
     what: str
     advice: str = ""
-    """What to do. Empty: nothing."""
+    """What the user should do; empty if nothing."""
     figures: dict[str, Any] = field(default_factory=dict)
-    """What was measured, for programs."""
+    """Measured values, for ``--json``."""

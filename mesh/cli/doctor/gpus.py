@@ -23,36 +23,39 @@ from kvmesh.version import __version__
 SHAPE = Shape("70B, tensor-parallel 8", 80, 1, 512)
 """Chunks of 10 MiB: each spans two registrations."""
 FORMS: Final = (("LBNHC", torch.bfloat16), ("BLHNC", torch.uint8))
-"""Layers outermost, and blocks outermost."""
+"""The KV cache layouts to check: layers outermost, and blocks outermost."""
 TIMED_CHUNKS: Final = 18
-"""Three batches."""
+"""Enough chunks for three batches."""
 ROUNDS: Final = 3
 MEMORY = "2GiB"
-"""Of the agent. The driver takes GPU memory in pieces of 2 MiB, so less would not show the cost of registering."""
+"""The agent's memory. The driver allocates GPU memory in 2 MiB units, so less would hide the cost of registering."""
 _REPORT = "please report this output, with that of nvidia-smi"
 
 
 def examine_gpus() -> list[Finding]:
-    """For each GPU: whether its bytes are right, and its bandwidth up and down."""
+    """Verify the copies of each GPU, and measure their bandwidth in both directions."""
     if not torch.cuda.is_available():
         why = "is built without CUDA" if torch.version.cuda is None and torch.version.hip is None else "sees no GPU"
         advice = "run it in the engine's environment, and check nvidia-smi and CUDA_VISIBLE_DEVICES"
         return [Finding("gpus", "problem", f"torch {torch.__version__} {why}", advice)]
-    found = []
+
+    findings = []
     with Children() as children:
         socket = start_agent(children, "gpu-check", "--memory", MEMORY)[0]
         for index in range(torch.cuda.device_count()):
             with connect(socket) as mesh:  # a mapping for each GPU, as workers have
-                found += _examine(mesh, index)
-    return found
+                findings += _examine(mesh, index)
+    return findings
 
 
 def _examine(mesh: Mesh, index: int) -> list[Finding]:
     name = f"gpu {index}"
     try:
         torch.cuda.set_device(index)
-        if wrong := sum(wrong_bytes(mesh, SHAPE, order, dtype) for order, dtype in FORMS):
+        wrong = sum(wrong_bytes(mesh, SHAPE, order, dtype) for order, dtype in FORMS)
+        if wrong:
             return [Finding(name, "problem", f"{wrong:,} corrupt bytes", f"do not use kvmesh on this GPU; {_REPORT}")]
+
         path = cuda.default_path(torch.device("cuda", index))
         mesh.start_pinning(path, wait=True)
         rates = [*_bandwidth(mesh, name), _memory(mesh, name)]
@@ -60,6 +63,7 @@ def _examine(mesh: Mesh, index: int) -> list[Finding]:
         return [Finding(name, "warning", "not checked: it has no free memory", "stop its engine, or free 2 GiB there")]
     except (RuntimeError, KVMeshError) as error:
         return [Finding(name, "problem", str(error).partition("\n")[0], _REPORT)]
+
     what = f"{torch.cuda.get_device_name(index)}: data verified"
     if not path.has_passed():
         what = f"{what}, but copies are pageable: {path.error or 'the self-test could not run'}"
@@ -70,8 +74,13 @@ def _examine(mesh: Mesh, index: int) -> list[Finding]:
 def _memory(mesh: Mesh, name: str) -> Finding:
     with mesh._connection() as connection:  # noqa: SLF001 - no public API
         pinned = connection.arenas.pinned
-    cost = round(registration.cost_share(pinned) * 1024, 2) if pinned.registered_bytes else None
-    what = "nothing was registered" if cost is None else f"registering takes {cost:g} MiB for each GiB of --memory"
+
+    cost = None
+    what = "nothing was registered"
+    if pinned.registered_bytes:
+        cost = round(registration.cost_share(pinned) * 1024, 2)
+        what = f"registering takes {cost:g} MiB for each GiB of --memory"
+
     versions = {"torch": str(torch.__version__), "cuda": torch.version.cuda, "kvmesh": __version__}
     return Finding(f"{name} memory", "note", what, figures={"mib_per_gib": cost, "cores": os.cpu_count(), **versions})
 

@@ -23,19 +23,21 @@ NO_RESERVATION = {
     "nfs": "NFS before 4.2 cannot reserve space, so a first start writes the whole size",
     "nfs4": "NFS before 4.2 cannot reserve space, so a first start writes the whole size",
 }
-"""By the type of a file system."""
+"""File system types that do not guarantee preallocated space, and why."""
 
 
 def check_file_system(path: str, mounts: Path = Path("/proc/self/mounts")) -> Finding | None:
-    """A note if the file system of a disk does not keep the space that the agent reserves at its start."""
+    """A note if the file system of a disk does not guarantee the space that the agent preallocates."""
     try:
         lines = [line.split() for line in mounts.read_text(errors="replace").splitlines()]
     except OSError:
         return None
+
     kinds = {Path(point.replace("\\040", " ")): kind for _, point, kind, *_ in lines}
     real = Path(os.path.realpath(path))
     kind = next((kinds[folder] for folder in (real, *real.parents) if folder in kinds), "")
-    if (why := NO_RESERVATION.get(kind)) is None:
+    why = NO_RESERVATION.get(kind)
+    if why is None:
         return None
     return Finding("disk", "note", f"{path}: {why}", "leave free space there, or use ext4 or XFS")
 
@@ -56,6 +58,7 @@ def check_memory(available_bytes: int, arena_bytes: int, *, agent_runs: bool) ->
     what = f"{_gib(available_bytes)} available"
     if agent_runs:
         return Finding("memory", "ok", f"{what} with the agent running")
+
     what = f"{what}, and the cache needs {_gib(arena_bytes)}"
     if available_bytes < arena_bytes:
         half = max(1, available_bytes // 2 // MIB)
@@ -64,12 +67,14 @@ def check_memory(available_bytes: int, arena_bytes: int, *, agent_runs: bool) ->
 
 
 def check_huge_pages(pages: HugePages, arena_bytes: int, *, agent_runs: bool) -> Finding:
-    """As `check_memory`, for an arena of huge pages."""
+    """Whether there are enough free huge pages for the arena. A running agent already has its arena."""
     if not pages.page_bytes:
         return Finding("memory", "problem", "this kernel has no huge pages", "leave out --huge-pages")
+
     what = f"{pages.available} huge pages of {_gib(pages.page_bytes)} available"
     if agent_runs:
         return Finding("memory", "ok", f"{what} with the agent running")
+
     needed = -(-arena_bytes // pages.page_bytes)
     what = f"{what}, and the cache needs {needed}"
     if pages.available < needed:
@@ -97,12 +102,15 @@ def check_memlock(limit_bytes: int, arena_bytes: int) -> Finding:
     return Finding("locked memory", "note", what, "for RDMA: ulimit -l unlimited (systemd: LimitMEMLOCK=infinity)")
 
 
-def check_descriptors(most: int) -> Finding:
-    """Whether enough files may be open: each client and each peer takes some. A process raises its limit to `most`."""
-    if most == resource.RLIM_INFINITY or most >= DESCRIPTORS_WANTED:
-        return Finding("open files", "ok", "unlimited" if most == resource.RLIM_INFINITY else f"limit {most}")
+def check_descriptors(hard_limit: int) -> Finding:
+    """Whether enough files may be open: each client and peer takes some. A node raises its limit to `hard_limit`."""
+    if hard_limit == resource.RLIM_INFINITY:
+        return Finding("open files", "ok", "unlimited")
+    if hard_limit >= DESCRIPTORS_WANTED:
+        return Finding("open files", "ok", f"limit {hard_limit}")
+
     advice = "raise LimitNOFILE (systemd) or nofile (limits.conf)"
-    return Finding("open files", "warning", f"limit {most}: a large cluster needs more", advice)
+    return Finding("open files", "warning", f"limit {hard_limit}: a large cluster needs more", advice)
 
 
 def check_gpus(facts: HostFacts, torch_version: str | None) -> Finding:
@@ -111,6 +119,7 @@ def check_gpus(facts: HostFacts, torch_version: str | None) -> Finding:
         return Finding("gpus", "note", "no NVIDIA driver: engines run on the CPU here")
     if not facts.gpus:
         return Finding("gpus", "warning", f"driver {facts.driver}, but no GPU", "check nvidia-smi")
+
     what = f"{facts.gpu_summary}, driver {facts.driver}"
     if torch_version and torch_version.endswith("+cpu"):
         advice = "install torch for CUDA: https://pytorch.org/get-started/locally"
@@ -119,11 +128,14 @@ def check_gpus(facts: HostFacts, torch_version: str | None) -> Finding:
 
 
 def check_nixl(missing: str | None, cards: dict[str, str]) -> Finding:
-    """Whether NIXL is installed and has a card, if there is RDMA. `missing`, and the values of `cards`: why it cannot
-    be used."""
+    """Whether NIXL is installed and has a usable NIC, if the host has RDMA.
+
+    `missing`: why NIXL cannot be used, or None. `cards`: for each NIC, why it cannot be used, or an empty string.
+    """
     if not cards:
-        there = "not installed" if missing else "installed"
-        return Finding("nixl", "note", f"{there}, and not needed: without RDMA, transfers use shared memory and TCP")
+        state = "not installed" if missing else "installed"
+        return Finding("nixl", "note", f"{state}, and not needed: without RDMA, transfers use shared memory and TCP")
+
     usable = [name for name, fault in cards.items() if not fault]
     faults = "".join(f"; {name}: {fault}" for name, fault in cards.items() if fault)
     if not usable:
@@ -135,4 +147,6 @@ def check_nixl(missing: str | None, cards: dict[str, str]) -> Finding:
 
 
 def _gib(count: int) -> str:
-    return f"{count / GIB:.1f} GiB" if count >= GIB else f"{count / MIB:.0f} MiB"
+    if count >= GIB:
+        return f"{count / GIB:.1f} GiB"
+    return f"{count / MIB:.0f} MiB"

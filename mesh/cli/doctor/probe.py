@@ -1,7 +1,7 @@
 """Checks the connection to one peer: ``kvmesh doctor --peer HOST:PORT``.
 
-It tries each way that agents use: gossip in a small packet, in a full one, and over TCP, and then the mesh port from
-the peer's answer. If the peer refuses, it sends the reason, which is readable only with the right key. The check does
+It tries each path that agents use: gossip in a small packet, in a full one and over TCP, and then the mesh port that
+the peer advertises. If the peer refuses, it sends the reason, which is readable only with the right key. The check does
 not join the mesh and changes nothing. It blocks, so it is only for short commands.
 """
 
@@ -34,7 +34,7 @@ TIMEOUT_S: Final = 2.0
 PACKETS_TRIED: Final = 3
 """A single packet may get lost in any network."""
 NODES_ASKED_MAX: Final = 64
-"""Nodes that could be the peer."""
+"""How many nodes of the peer's state are pinged, to find out which of them is the peer."""
 PINGS_IN_A_FULL_PACKET: Final = 70
 """About 1,350 bytes, the largest packet of gossip."""
 CLOCKS_APART_S: Final = 60.0
@@ -53,17 +53,20 @@ ZMTP: Final = b"\xff"
 
 def probe(host: str, port: int, keyring: Keyring | None, label: str = "") -> list[Finding]:
     """The findings about the peer with the gossip address (host, port)."""
-    if isinstance(found := _resolve(host, port), Finding):
-        return [found]
-    family, address = found
+    resolved = _resolve(host, port)
+    if isinstance(resolved, Finding):
+        return [resolved]
+
+    family, address = resolved
     stream, peer = _stream(family, address, keyring, label)
     findings = [stream, _packets(family, address, keyring, label, has_answered=peer is not None)]
     if peer is not None:
         findings += [_clock(peer.epoch / 1000, time.time()), _versions(peer)]
-    if peer is None and port != GOSSIP_PORT_DEFAULT:  # the default mesh port may be a stranger's
+    if peer is None and port != GOSSIP_PORT_DEFAULT:  # the default mesh port may belong to another process
         return [*findings, Finding("mesh port", "note", "not checked: only the peer's gossip tells its number")]
-    mesh = (address[0], peer.mesh_port if peer is not None else MESH_PORT_DEFAULT)
-    port_finding = _mesh_port(mesh, keyring)
+
+    mesh_port = MESH_PORT_DEFAULT if peer is None else peer.mesh_port
+    port_finding = _mesh_port((address[0], mesh_port), keyring)
     if port_finding.status == "ok" and stream.what == KEY_OR_LABEL:
         findings[0] = Finding(stream.name, "problem", "label mismatch; the cluster key matches", "use the same --label")
     if peer is None:
@@ -73,9 +76,15 @@ def probe(host: str, port: int, keyring: Keyring | None, label: str = "") -> lis
 
 def probe_seed(host: str, port: int, keyring: Keyring | None, label: str) -> Finding:
     """Whether a node could join there. A seed that is down is only a warning: some node must be the first."""
-    found = _resolve(host, port)
-    finding = found if isinstance(found, Finding) else _stream(*found, keyring, label)[0]
-    return replace(finding, status="warning") if finding.advice in (START, OPEN, ROUTE, RESOLVE) else finding
+    resolved = _resolve(host, port)
+    if isinstance(resolved, Finding):
+        finding = resolved
+    else:
+        finding, _ = _stream(*resolved, keyring, label)
+
+    if finding.advice in (START, OPEN, ROUTE, RESOLVE):
+        return replace(finding, status="warning")
+    return finding
 
 
 def _resolve(host: str, port: int) -> tuple[int, tuple[object, ...]] | Finding:
@@ -92,9 +101,11 @@ def _resolve(host: str, port: int) -> tuple[int, tuple[object, ...]] | Finding:
 def _stream(
     family: int, address: tuple[object, ...], keyring: Keyring | None, label: str
 ) -> tuple[Finding, NodeMeta | None]:
-    """Exchange states with the peer over TCP. Returns also the peer's metadata."""
+    """Exchange states with the peer over TCP. Returns the finding, and the peer's metadata if it is known."""
     name = "gossip, TCP"
-    target, codec = join_host_port(str(address[0]), int(str(address[1]))), StreamCodec(keyring, label)
+    target = join_host_port(str(address[0]), int(str(address[1])))
+    codec = StreamCodec(keyring, label)
+
     try:
         answer = _ask(family, address, codec)
     except ConnectionRefusedError:
@@ -107,35 +118,39 @@ def _stream(
         if error.cause is Cause.PLAINTEXT:
             return Finding(name, "problem", NO_KEY_THERE, GIVE_OR_LEAVE), None
         return _refused(name, str(error), keyring), None
+
     if isinstance(answer, ErrorReply):
         return _refused(name, answer.text, keyring), None
     if not isinstance(answer, PushPull):
         return Finding(name, "problem", f"{target} is a mesh port", "give the gossip port: 7951 by default"), None
+
     knows = f"responds and knows {len(answer.nodes)} nodes"
-    # All nodes may have this port. The one with this address comes first, but it may tell others another address.
-    asked = ip_address(str(address[0]).partition("%")[0]).packed
-    nodes = sorted(answer.nodes, key=lambda node: (node.ip != asked, node.port != address[1]))
+    # All nodes may use this port. Try the node with this IP address first, but the peer may advertise another one.
+    probed_ip = ip_address(str(address[0]).partition("%")[0]).packed
+    nodes = sorted(answer.nodes, key=lambda node: (node.ip != probed_ip, node.port != address[1]))
     for node in nodes[:NODES_ASKED_MAX]:
         try:
             meta = decode_meta(node.meta)
         except ProtocolError:
             continue
+
         if isinstance(meta, NodeMeta) and _is_at(family, address, codec, node.name):
-            told = Endpoint(node.ip, node.port)
-            if node.ip == asked or _is_at(*_place(told), codec, node.name):
+            advertised = Endpoint(node.ip, node.port)
+            if node.ip == probed_ip or _is_at(*_socket_address(advertised), codec, node.name):
                 return Finding(name, "ok", f"{meta.role} {node.name} {knows}"), meta
-            what = f"{node.name} responds here, but advertises {format_endpoint(told)}, where it is unreachable"
+            what = f"{node.name} responds here, but advertises {format_endpoint(advertised)}, where it is unreachable"
             return Finding(name, "problem", what, f"start it with --advertise {target}"), meta
     return Finding(name, "ok", f"{target} {knows}"), None
 
 
-def _place(endpoint: Endpoint) -> tuple[int, tuple[object, ...]]:
+def _socket_address(endpoint: Endpoint) -> tuple[int, tuple[object, ...]]:
     """The family and the address of an endpoint, for a socket."""
-    return socket.AF_INET if len(endpoint.ip) == 4 else socket.AF_INET6, (str(ip_address(endpoint.ip)), endpoint.port)
+    family = socket.AF_INET if len(endpoint.ip) == 4 else socket.AF_INET6
+    return family, (str(ip_address(endpoint.ip)), endpoint.port)
 
 
 def _is_at(family: int, address: tuple[object, ...], codec: StreamCodec, name: str) -> bool:
-    """Whether the node `name` answers there. Another node says nothing."""
+    """Whether the node `name` responds at `address`. A node ignores a ping with another node's name."""
     try:
         return _ask(family, address, codec, Ping(1, name)) == Ack(1)
     except (OSError, WireError):
@@ -145,16 +160,18 @@ def _is_at(family: int, address: tuple[object, ...], codec: StreamCodec, name: s
 def _ask(
     family: int, address: tuple[object, ...], codec: StreamCodec, message: Message = NOTHING_KNOWN
 ) -> Message | None:
-    """The answer to a message: an empty state, or a ping. None: it is a mesh port."""
+    """Send an empty state or a ping, and return the response. None: the address is a mesh port."""
     with socket.socket(family, socket.SOCK_STREAM) as stream:
         stream.settimeout(TIMEOUT_S)
         stream.connect(address)
         stream.sendall(codec.seal(message, answer=False))
+
         reader = codec.reader(answer=True)
         while data := stream.recv(1 << 16):
             if data.startswith(ZMTP):
                 return None
-            if (answer := reader.feed(data)) is not None:
+            answer = reader.feed(data)
+            if answer is not None:
                 return answer
     raise ConnectionResetError("connection closed without a response")
 
@@ -173,7 +190,9 @@ def _packets(
     family: int, address: tuple[object, ...], keyring: Keyring | None, label: str, *, has_answered: bool
 ) -> Finding:
     """Send a small and a full packet. `has_answered`: the key is right, so lost packets are the network's fault."""
-    name, codec = "gossip, UDP", PacketCodec(keyring, label)
+    name = "gossip, UDP"
+    codec = PacketCodec(keyring, label)
+
     try:
         if not _echoed(family, address, codec, 1):
             if has_answered:
@@ -193,10 +212,11 @@ def _echoed(family: int, address: tuple[object, ...], codec: PacketCodec, pings:
     with socket.socket(family, socket.SOCK_DGRAM) as packets:
         packets.settimeout(TIMEOUT_S / PACKETS_TRIED)
         packets.connect(address)
+
         for _ in range(PACKETS_TRIED):
             packets.send(codec.seal([Ping(number, "") for number in range(pings)], crc=False))
             try:
-                return any(isinstance(one, Ack) for one in codec.open(packets.recv(1 << 16)))
+                return any(isinstance(message, Ack) for message in codec.open(packets.recv(1 << 16)))
             except (TimeoutError, WireError):
                 continue
     return False
@@ -222,12 +242,14 @@ def _versions(peer: NodeMeta) -> Finding:
 # --- the mesh port ---------------------------------------------------------------------------------------------------
 def _mesh_port(address: tuple[object, int], keyring: Keyring | None) -> Finding:
     """Make a complete handshake, as before a transfer."""
-    name, target = "mesh port", f"{address[0]}:{address[1]}"
+    name = "mesh port"
+    target = f"{address[0]}:{address[1]}"
     mechanism: Callable[[], Mechanism] = Null
     if keyring is not None:
         from kvmesh.transport.zmq.secure import CurveClient
 
         mechanism = functools.partial(CurveClient, ClusterKeys(lambda: keyring.keys))
+
     connection = ZmtpConnection(mechanism())
     connection.open(time.monotonic())
     try:
@@ -251,4 +273,7 @@ def _mesh_port(address: tuple[object, int], keyring: Keyring | None) -> Finding:
         return Finding(name, "problem", f"{target}: {error}", GIVE_OR_LEAVE if lacks_key else COPY)
     except OSError as error:
         return Finding(name, "problem", f"{target}: {error.strerror or error}", ROUTE)
-    return Finding(name, "ok", f"{target} responds{', with the same cluster key' if keyring is not None else ''}")
+
+    if keyring is not None:
+        return Finding(name, "ok", f"{target} responds, with the same cluster key")
+    return Finding(name, "ok", f"{target} responds")

@@ -41,21 +41,24 @@ def check_python(running: Sequence[int]) -> Finding:
 
 def check_package(name: str, oldest: str, needed: bool, version_of: VersionOf) -> Finding:
     """Whether the package is installed, and new enough."""
-    found = version_of(name)
-    if found is None:
+    installed = version_of(name)
+    install = f"pip install '{name}>={oldest}'"
+    if installed is None:
         if needed:
-            return Finding(name, "problem", "not installed", f"pip install '{name}>={oldest}'")
-        return Finding(name, "note", "not installed", f"only for engines: pip install '{name}>={oldest}'")
-    if _numbers(found) < _numbers(oldest):
+            return Finding(name, "problem", "not installed", install)
+        return Finding(name, "note", "not installed", f"only for engines: {install}")
+
+    if _numbers(installed) < _numbers(oldest):
         status: Status = "problem" if needed else "warning"
-        return Finding(name, status, f"{found} is too old", f"pip install '{name}>={oldest}'")
-    return Finding(name, "ok", found)
+        return Finding(name, status, f"{installed} is too old", install)
+    return Finding(name, "ok", installed)
 
 
-def check_compiled(there: bool, *, wanted: bool) -> Finding:
-    """Whether the module in C is in use."""
-    if there:
+def check_compiled(is_in_use: bool, *, wanted: bool) -> Finding:
+    """Whether the C extension is in use. `wanted`: ``KVMESH_PLAIN`` does not disable it."""
+    if is_in_use:
         return Finding("compiled part", "ok", "in use")
+
     advice = "install a C compiler and the Python headers, then reinstall kvmesh"
     if not wanted:
         advice = "unset KVMESH_PLAIN"
