@@ -1,6 +1,6 @@
-"""The HTTP paths of every node: the page, ``/api/v1`` and the metrics.
+"""The HTTP paths of every node: the web UI, ``/api/v1`` and the metrics.
 
-The documents under ``/api/v1`` are the answers to the queries of `kvmesh.protocol.queries`. The CLI prints the same.
+The documents under ``/api/v1`` are the responses to the queries of `kvmesh.protocol.queries`. The CLI prints the same.
 """
 
 from __future__ import annotations
@@ -78,13 +78,17 @@ class Api:
 
     async def _explain(self, request: web.Request) -> web.Response:
         space, keys = await self._prompt(request, await read(request, Prompt))
-        text, sizes = msgspec.json.encode(descriptions.describe(space)), (space.chunk_tokens, space.chunk_bytes)
-        query = ExplainQuery(pack_keys(keys), space.id_bytes, text, *sizes, GET_DEADLINE_DEFAULT_S)
+        description = msgspec.json.encode(descriptions.describe(space))
+        query = ExplainQuery(
+            pack_keys(keys), space.id_bytes, description, space.chunk_tokens, space.chunk_bytes, GET_DEADLINE_DEFAULT_S
+        )
         return json_response(await self._queries.views.about_chain(query))
 
     async def _inspect(self, request: web.Request) -> web.Response:
         prompt = await read(request, Prompt)
-        keys = [] if prompt.label else (await self._prompt(request, prompt))[1]
+        keys: list[bytes] = []
+        if not prompt.label:
+            _, keys = await self._prompt(request, prompt)
         return json_response(self._queries.reports.inspect(keys, prompt.label))
 
     async def _models(self, _: web.Request) -> web.Response:

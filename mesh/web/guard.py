@@ -22,17 +22,17 @@ from kvmesh.settings import is_loopback
 from kvmesh.transport.access import KEYS_DERIVED_MAX, expand
 
 OPEN_PATH = "/healthz"
-"""It needs no token, because the supervisor that restarts a failed process has none."""
+"""The liveness path needs no token, because the supervisor that restarts a failed process has none."""
 READY_PATH = "/readyz"
-"""Without a token it tells the status alone: the probes of Kubernetes have none."""
+"""Without a token, the readiness path returns only its status code: Kubernetes probes have no token."""
 PAGE_PATHS: Final = {"/": "index.html"} | {
     f"/{name}": name for name in ("page.css", "page.js", "parts.js", "charts.js", "nodes.js")
 }
-"""The files of the page need no token either. They have no data of the mesh, and ask the user for the token."""
+"""The files of the web UI need no token either. They have no data of the mesh, and ask the user for the token."""
 
 
 class Refusal(NamedTuple):
-    """Why a request is refused, with the status of the answer."""
+    """Why a request is refused, with the status of the response."""
 
     error: str
     status: int
@@ -46,7 +46,7 @@ def token(cluster_key: bytes) -> str:
 
 
 class Guard:
-    """Checks the headers of each request. `keys` returns the cluster's keys, which may change. None: it has no key."""
+    """Checks the headers of each request. `keys` returns the cluster's keys, which may change. None: no cluster key."""
 
     def __init__(self, keys: Callable[[], Sequence[bytes]] | None, *, on_loopback: bool) -> None:
         self._keys = keys
@@ -55,9 +55,12 @@ class Guard:
     def refusal(self, path: str, headers: Mapping[str, str]) -> Refusal | None:
         """Why a request is refused; None if it is allowed."""
         if self._keys is not None and not self._on_loopback:
-            is_open = path == OPEN_PATH or path in PAGE_PATHS
-            return None if is_open else self._check_token(headers.get("Authorization", ""))
-        host, origin = headers.get("Host"), headers.get("Origin")
+            if path == OPEN_PATH or path in PAGE_PATHS:
+                return None
+            return self._check_token(headers.get("Authorization", ""))
+
+        host = headers.get("Host")
+        origin = headers.get("Origin")
         if self._on_loopback and host is not None and not is_loopback(host_of(f"//{host}")):
             return Refusal(f"this port is for local processes: use localhost, not {host!r}", 403)
         if origin is not None and origin != f"http://{host}":
@@ -67,9 +70,10 @@ class Guard:
     def _check_token(self, given: str) -> Refusal | None:
         assert self._keys is not None
         scheme, _, secret = given.partition(" ")
-        found = secret.strip().encode(errors="surrogateescape")
-        if scheme.lower() == "bearer" and any(compare_digest(found, token(key).encode()) for key in self._keys()):
+        presented = secret.strip().encode(errors="surrogateescape")
+        if scheme.lower() == "bearer" and any(compare_digest(presented, token(key).encode()) for key in self._keys()):
             return None
+
         return Refusal(
             "this needs the header 'Authorization: Bearer TOKEN'; `kvmesh keygen --token cluster.key` prints the token",
             401,

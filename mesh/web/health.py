@@ -1,4 +1,4 @@
-"""Whether a process works (``/healthz``) and whether it knows the mesh (``/readyz``), as Kubernetes asks."""
+"""The liveness (``/healthz``) and readiness (``/readyz``) probes of a process. Ready means that it knows the mesh."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ LEARNING_S: Final = 30.0
 
 
 class Health:
-    """Says in a sentence what is wrong. An empty sentence: all is well."""
+    """Serves both probes. Each check returns a sentence about the problem, or an empty string if there is none."""
 
     def __init__(
         self,
         discovery: Discovery,
         fault: Callable[[], str],
-        is_stopping: Callable[[], bool] = bool,
+        is_stopping: Callable[[], bool] = lambda: False,
         *,
         joins: bool,
         is_prepared: Callable[[], bool] = lambda: True,
@@ -32,7 +32,8 @@ class Health:
         self.fault = fault
         self._is_stopping = is_stopping
         self._discovery = discovery
-        self._joins, self._is_prepared = joins, is_prepared
+        self._joins = joins
+        self._is_prepared = is_prepared
         self._learning_until = time.monotonic() + LEARNING_S
 
     def unready(self) -> str:
@@ -45,6 +46,7 @@ class Health:
             return "this node is still syncing the cluster index"
         if time.monotonic() < self._learning_until and not self._is_prepared():
             return "this router is still looking for engines"
+
         self._learning_until = 0.0
         return self.fault()
 

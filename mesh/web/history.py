@@ -1,4 +1,4 @@
-"""The last hour of the cluster, for the page's charts: prompt tokens by source, TTFT at routers, and traffic.
+"""The last hour of the cluster, for the web UI's charts: prompt tokens by source, TTFT at routers, and traffic.
 
 Nodes report counters since their start, so each sample is the difference to the one before. `Overview` takes the
 samples. No I/O, no clock.
@@ -16,9 +16,9 @@ from kvmesh.protocol.reasons import SOURCES
 SAMPLE_S: Final = 5.0
 SPAN_S: Final = 3600.0
 POINTS_MAX: Final = 120
-"""Of a chart. Neighbouring samples are added up."""
+"""The most points in a chart. Neighboring samples are merged to stay within it."""
 GAP_S: Final = 6 * SAMPLE_S
-"""What was counted during a longer pause between samples belongs to no point."""
+"""After a longer pause between two samples, the counts of that pause are dropped."""
 
 Counts = Mapping[str | float, float]
 """One node's counters: prompt tokens by source, "bytes" received, and TTFTs by the upper bound of their bucket."""
@@ -39,29 +39,40 @@ class History:
         self._last_at = -GAP_S
 
     def add(self, now: float, nodes: Mapping[str, Counts]) -> None:
-        """Add the counters of the nodes that have answered, by name."""
+        """Add the counters of the nodes that have responded, by name."""
         if 0 < now - self._last_at < GAP_S and self._last:
             counts: dict[str | float, Any] = Counter()
             for name in nodes.keys() & self._last.keys():
-                before, after = self._last[name], nodes[name]
-                has_restarted = any(value < before.get(key, 0) for key, value in after.items())
-                for key, value in after.items():
-                    counts[key] += value - (0 if has_restarted else before.get(key, 0))
+                counts.update(_increase(self._last[name], nodes[name]))
             self._samples.append(_Sample(now, now - self._last_at, Counter(counts)))
-        self._last, self._last_at = nodes, now
+
+        self._last = nodes
+        self._last_at = now
 
     def document(self, now: float) -> list[dict[str, Any]]:
         """The points, the oldest first. Each covers the `span_s` that ended `age_s` ago."""
-        samples = [one for one in self._samples if now - one.at < SPAN_S]
-        step_s = SAMPLE_S * (1 + int((now - samples[0].at) / SAMPLE_S / POINTS_MAX)) if samples else SAMPLE_S
-        return [_point([*some], now) for _, some in itertools.groupby(samples, lambda one: one.at // step_s)]
+        samples = [sample for sample in self._samples if now - sample.at < SPAN_S]
+        if not samples:
+            return []
+
+        step_s = SAMPLE_S * (1 + int((now - samples[0].at) / SAMPLE_S / POINTS_MAX))
+        groups = itertools.groupby(samples, lambda sample: sample.at // step_s)
+        return [_point(list(group), now) for _, group in groups]
+
+
+def _increase(before: Counts, after: Counts) -> Counts:
+    """The growth of one node's counters. If any has decreased, the node has restarted and counts from zero."""
+    if any(value < before.get(key, 0) for key, value in after.items()):
+        return after
+    return {key: value - before.get(key, 0) for key, value in after.items()}
 
 
 def _point(samples: Sequence[_Sample], now: float) -> dict[str, Any]:
     counts: Counter[str | float] = Counter()
     for sample in samples:
         counts.update(sample.counts)
-    span_s = sum(one.took_s for one in samples)
+
+    span_s = sum(sample.took_s for sample in samples)
     buckets = sorted((bound, count) for bound, count in counts.items() if not isinstance(bound, str))
     return {
         "age_s": round(now - samples[-1].at, 1),
@@ -73,10 +84,15 @@ def _point(samples: Sequence[_Sample], now: float) -> dict[str, Any]:
 
 
 def quantile(buckets: Sequence[tuple[float, float]], share: float) -> float | None:
-    """As Prometheus estimates it from (upper bound, count). None if all buckets are empty."""
-    left, lower = share * sum(count for _, count in buckets), 0.0
+    """Estimate a quantile from (upper bound, count) buckets, as Prometheus does. None if all buckets are empty."""
+    left = share * sum(count for _, count in buckets)
+    lower = 0.0
     for upper, count in buckets:
         if count and left <= count:
-            return lower if upper == float("inf") else round(lower + (upper - lower) * left / count, 4)
-        left, lower = left - count, upper
+            if upper == float("inf"):
+                return lower
+            return round(lower + (upper - lower) * left / count, 4)
+
+        left -= count
+        lower = upper
     return None

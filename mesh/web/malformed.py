@@ -1,4 +1,4 @@
-"""Refuses what is not HTTP without repeating it: aiohttp's own words quote the line, which may be a part of a key."""
+"""Rejects malformed HTTP without echoing it: aiohttp's own error quotes the line, which may hold part of an API key."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ class _Protocol(web.RequestHandler):
     ) -> web.StreamResponse:
         if not isinstance(exc, HttpProcessingError):
             return super().handle_error(request, status, exc, message)
+
         log.info("refused a connection from %s: %s", request.remote, MALFORMED)
         # The path is unknown. This form is valid in OpenAI's API and in Anthropic's.
         error = {"message": MALFORMED, "type": "invalid_request_error"}

@@ -1,6 +1,6 @@
 """The OpenAPI description of ``/api/v1``.
 
-It has the fields that programs rely on. A test compares them with the answers of agents.
+The description lists the fields that programs rely on. A test compares them with the responses of agents.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ import msgspec
 Schema = dict[str, Any]
 
 
-def _object(*, texts: str = "", numbers: str = "", unsure: str = "", **others: Schema) -> Schema:
-    """An object. `unsure`: numbers that may be null. `others`: fields with their own schema."""
+def _object(*, texts: str = "", numbers: str = "", nullable: str = "", **others: Schema) -> Schema:
+    """An object's schema. `texts`, `numbers` and `nullable` (numbers or null) are field names, separated by spaces.
+    `others`: fields with their own schema."""
     fields: Schema = {name: {"type": "string"} for name in texts.split()}
     fields |= {name: {"type": "number"} for name in numbers.split()}
-    fields |= {name: {"type": ["number", "null"]} for name in unsure.split()} | others
+    fields |= {name: {"type": ["number", "null"]} for name in nullable.split()} | others
     return {"type": "object", "properties": fields, "required": list(fields)}
 
 
@@ -30,7 +31,7 @@ _ANY: Final = {"type": "object"}
 _MEMBERS: Final = _list(
     texts="name role state address",
     numbers="epoch seq chunks bytes incarnation",
-    unsure="rtt_s bytes_per_s head_age_s up_s",
+    nullable="rtt_s bytes_per_s head_age_s up_s",
     backend=_TEXT,
     gossip_address=_TEXT,
     public_key=_TEXT,
@@ -45,7 +46,7 @@ _MAP: Final = _object(
     namespaces=_list(texts="id model", numbers="nodes chunks bytes"),
     nodes=_list(texts="name fingerprint", numbers="epoch seq chunks bytes", complete=_FLAG, tiers=_ANY),
 )
-_CHUNKS: Final = _list(texts="does", numbers="copies prefill_s", unsure="fetch_s", reason=_TEXT, node=_TEXT)
+_CHUNKS: Final = _list(texts="does", numbers="copies prefill_s", nullable="fetch_s", reason=_TEXT, node=_TEXT)
 ANSWERS: Final = {
     "nodes": (
         "The cluster's members",
@@ -79,14 +80,17 @@ ABOUT_PROMPTS: Final = ("locate", "explain", "inspect")
 
 
 def describe(prompt: type) -> Schema:
-    """The description. `prompt`: the type of the requests with a prompt."""
+    """The OpenAPI document. `prompt`: the type of the requests with a prompt."""
     (body,), parts = msgspec.json.schema_components([prompt], ref_template="#/components/schemas/{name}")
     paths = {}
     for name, (summary, schema) in ANSWERS.items():
         operation = {"operationId": name, "summary": summary, "responses": {"200": _json(schema, description=summary)}}
         if name in ABOUT_PROMPTS:
             operation["requestBody"] = _json(body, required=True)
-        paths[f"/api/v1/{name}"] = {"post" if name in ABOUT_PROMPTS else "get": operation}
+            paths[f"/api/v1/{name}"] = {"post": operation}
+        else:
+            paths[f"/api/v1/{name}"] = {"get": operation}
+
     return {
         "openapi": "3.1.0",
         "info": {"title": "kvmesh", "version": "1"},

@@ -1,11 +1,12 @@
-"""The document that the page shows: the last hour, the nodes, and how much each node holds of the prefixes.
+"""The document that the web UI shows: the last hour, the nodes, and how much each node holds of the prefixes.
 
 It has only what fits on a screen: the nodes with the most chunks, the largest namespaces, and in each the prefixes that
-save most. Of the rest it has only the number. Names from peers are cut to `TEXT_MAX`. `Overview` makes a new document
+save most. The rest is only counted. Names from peers are cut to `TEXT_MAX`. `Overview` makes a new document
 at most once in `FRESH_S`, however many pages are open.
 
 The history needs the counters of all agents every few seconds. If each agent of a large cluster asked for them, the
-calls would grow with the square of its size. So there an agent records only for an hour after its page was open.
+calls would grow with the square of its size. So in a large cluster an agent records only for an hour after its web UI
+was last open.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import math
 import re
 import time
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -36,11 +37,11 @@ NAMESPACES_SHOWN_MAX: Final = 32
 MOVES_SHOWN_MAX: Final = 64
 TEXT_MAX: Final = 120
 NAMES_SHOWN_MAX: Final = 8
-"""Models and engines of one node."""
+"""How many models and engines are shown for one node."""
 RECORDING_AGENTS_MAX: Final = 8
 """Up to this size of a cluster, each agent records the history all the time."""
 FRESH_S: Final = 3.0
-"""The page asks at this interval."""
+"""The web UI polls at this interval."""
 RATE_PERIOD_MAX_S: Final = 15.0
 """If the previous measurement is older than this, no rates are shown. They would describe the past, not the present."""
 
@@ -68,17 +69,25 @@ class Overview:
         """The document as JSON."""
         async with self._asking:  # callers that wait here find a fresh document
             if time.monotonic() - self._made_at >= FRESH_S:
-                nodes, top = self._views.nodes(), await self._views.top.document()
-                now, received = time.monotonic(), {node["name"]: node.get("received") for node in top["nodes"]}
-                rates = bytes_per_s(self._received, received, now - self._made_at)
-                self._made_at, self._received = now, received
-                loads, routers = await asyncio.gather(self._views.route.loads(), self._views.top.routers())
-                document = overview(nodes, self._discovery.map, top, rates, loads, routers)
-                self._made = msgspec.json.encode(document | {"history": self._history.document(now)})
+                await self._refresh()
             return self._made
 
+    async def _refresh(self) -> None:
+        nodes = self._views.nodes()
+        top = await self._views.top.document()
+
+        now = time.monotonic()
+        received = {node["name"]: node.get("received") for node in top["nodes"]}
+        rates = bytes_per_s(self._received, received, now - self._made_at)
+        self._made_at = now
+        self._received = received
+
+        loads, routers = await asyncio.gather(self._views.route.loads(), self._views.top.routers())
+        document = overview(nodes, self._discovery.map, top, rates, loads, routers)
+        self._made = msgspec.json.encode(document | {"history": self._history.document(now)})
+
     async def record_history(self) -> None:
-        """Take samples. Does not end."""
+        """Take samples until cancelled."""
         while True:
             await asyncio.sleep(history.SAMPLE_S)
             is_watched = time.monotonic() - self._made_at < history.SPAN_S
@@ -89,24 +98,28 @@ class Overview:
     async def _sample(self) -> None:
         top, routers = await asyncio.gather(self._views.top.document(), self._views.top.routers())
         counts: dict[str, history.Counts] = {
-            node["name"]: {"bytes": node["bytes_in"], **{one: node["prompt_tokens"].get(one, 0) for one in SOURCES}}
+            node["name"]: {"bytes": node["bytes_in"], **_prompt_tokens(node)}
             for node in top["nodes"]
             if node["answers"]
         }
         for name, router in routers.items():
             counts[name] = dict(zip((*router.ttft.bounds_s, math.inf), router.ttft.counts, strict=False))
+
         self._history.add(time.monotonic(), counts)
 
 
 def bytes_per_s(before: Received, now: Received, passed_s: float) -> dict[tuple[str, str], float]:
-    """The rates between two measurements, by sender and receiver. There are none for a node that did not answer before,
-    or has just started."""
-    return {
-        (source, target): (size - known.get(source, 0)) / passed_s
-        for target, received in now.items()
-        if passed_s < RATE_PERIOD_MAX_S and (known := before.get(target)) is not None
-        for source, size in (received or {}).items()
-    }
+    """The rates between two measurements, by sender and receiver. There are none for a node that did not respond
+    before, or has just started."""
+    rates: dict[tuple[str, str], float] = {}
+    if passed_s >= RATE_PERIOD_MAX_S:
+        return rates
+
+    for target, received in now.items():
+        earlier = before.get(target)
+        if earlier is not None and received:
+            rates |= {(source, target): (size - earlier.get(source, 0)) / passed_s for source, size in received.items()}
+    return rates
 
 
 def overview(
@@ -117,32 +130,19 @@ def overview(
     loads: Mapping[str, NodeLoad],
     routers: Mapping[str, RouterUsage],
 ) -> dict[str, Any]:
-    """Make the document. `nodes` and `top`: the answers to these queries. `rates`: from `bytes_per_s`. In each row,
+    """Make the document. `nodes` and `top`: the responses to these queries. `rates`: from `bytes_per_s`. In each row,
     `held` has the chunks of each node, in the order of the nodes."""
     summary = cluster.summary(cluster.sizes.largest(NAMESPACES_SHOWN_MAX))
-    agents = [node for node in nodes["nodes"] if node["role"] == "agent" and node["state"] != "left"]
-    shown = sorted(agents, key=lambda node: (node["state"] == "alive", -int(node["chunks"])))[:NODES_SHOWN_MAX]
-    shown.sort(key=lambda node: _natural(node["name"]))
+    members = [node for node in nodes["nodes"] if node["state"] != "left"]
+    agents = [node for node in members if node["role"] == "agent"]
+    others = [node for node in members if node["role"] != "agent"]
+    shown = _shown_agents(agents)
     names = [node["name"] for node in shown]
-    used = {node["name"]: node for node in top["nodes"] if node["answers"]}
-    prefixes = defaultdict(list)
-    for prefix in top["prefixes"]:
-        prefixes[prefix["namespace_id"]].append(_prefix(prefix, names, cluster))
-    spaces = sorted(summary.namespaces, key=lambda space: -space.totals.size_bytes)
-    missed: Counter[str] = Counter()
-    tokens = Counter(dict.fromkeys(SOURCES, 0))
-    for node in used.values():
-        missed.update(node["missed_chunks"])
-        tokens.update({source: node["prompt_tokens"].get(source, 0) for source in SOURCES})
-    indexes = {name: index for index, name in enumerate(names)}
-    moves = [
-        {"source": indexes[source], "target": indexes[target], "bytes_per_s": round(rate)}
-        for (source, target), rate in sorted(rates.items(), key=lambda move: -move[1])[:MOVES_SHOWN_MAX]
-        if rate >= 1 and source in indexes and target in indexes
-    ]
+
+    usage = {node["name"]: node for node in top["nodes"] if node["answers"]}
+    missed, tokens = _totals(usage.values())
     states = {engine.url: engine.state[:TEXT_MAX] for router in routers.values() for engine in router.engines}
-    others = [node for node in nodes["nodes"] if node["role"] != "agent" and node["state"] != "left"]
-    served = served_names(loads.values())
+
     return {
         "node": nodes["nodes"][0]["name"],
         "join_refusal": nodes.get("join_refusal", ""),
@@ -150,25 +150,72 @@ def overview(
         "view_gap": nodes.get("view_gap", ""),
         "map_complete": summary.complete and not nodes.get("view_gap"),
         "nodes_total": len(agents),
-        "nodes": [_node(node, used.get(node["name"])) | _load(loads.get(node["name"]), states) for node in shown],
+        "nodes": [_node(node, usage.get(node["name"])) | _load(loads.get(node["name"]), states) for node in shown],
         "others": [_member(node) | {"role": node["role"]} for node in others[:NODES_SHOWN_MAX]],
         "namespaces_total": len(cluster.sizes.sizes),
-        "namespaces": [
-            _space(space, names, served) | {"prefixes": prefixes[space.namespace_id.hex()]} for space in spaces
-        ],
+        "namespaces": _namespaces(summary.namespaces, top["prefixes"], names, cluster, served_names(loads.values())),
         "tenants": [{**tenant, "name": tenant["name"][:TEXT_MAX]} for tenant in top["tenants"]],
         "breaks": [
             row | {"advice": ADVICE.get(row["cause"], "")} for row in (top.get("breaks") or ())[:NAMESPACES_SHOWN_MAX]
         ],
         "routing": top.get("routing"),
-        "moves": moves,
+        "moves": _moves(rates, names),
         "missed_chunks": missed,
         "prompt_tokens": tokens,
     }
 
 
+def _shown_agents(agents: Sequence[Document]) -> list[Document]:
+    """The agents that fit, by name. Agents that are not alive have priority, then those with the most chunks."""
+    ranked = sorted(agents, key=lambda node: (node["state"] == "alive", -int(node["chunks"])))
+    return sorted(ranked[:NODES_SHOWN_MAX], key=lambda node: _natural(node["name"]))
+
+
+def _totals(usages: Iterable[Document]) -> tuple[Counter[str], Counter[str]]:
+    """The cluster's missed chunks by reason, and its prompt tokens by source."""
+    missed: Counter[str] = Counter()
+    tokens = Counter(dict.fromkeys(SOURCES, 0))
+    for usage in usages:
+        missed.update(usage["missed_chunks"])
+        tokens.update(_prompt_tokens(usage))
+    return missed, tokens
+
+
+def _prompt_tokens(usage: Document) -> dict[str, int]:
+    return {source: usage["prompt_tokens"].get(source, 0) for source in SOURCES}
+
+
+def _namespaces(
+    spaces: Iterable[NamespaceSummary],
+    prefixes: Iterable[Document],
+    names: Sequence[str],
+    cluster: ClusterMap,
+    served: Mapping[tuple[str, str], str],
+) -> list[dict[str, Any]]:
+    """The namespaces, the largest first, each with its prefixes."""
+    by_namespace = defaultdict(list)
+    for prefix in prefixes:
+        by_namespace[prefix["namespace_id"]].append(_prefix(prefix, names, cluster))
+
+    return [
+        _space(space, names, served) | {"prefixes": by_namespace[space.namespace_id.hex()]}
+        for space in sorted(spaces, key=lambda space: -space.totals.size_bytes)
+    ]
+
+
+def _moves(rates: Mapping[tuple[str, str], float], names: Sequence[str]) -> list[dict[str, int]]:
+    """The fastest transfers between the shown nodes, which are given as indexes into `names`."""
+    indexes = {name: index for index, name in enumerate(names)}
+    return [
+        {"source": indexes[source], "target": indexes[target], "bytes_per_s": round(rate)}
+        for (source, target), rate in sorted(rates.items(), key=lambda move: -move[1])[:MOVES_SHOWN_MAX]
+        if rate >= 1 and source in indexes and target in indexes
+    ]
+
+
 def _member(node: Document) -> dict[str, Any]:
-    return {"name": node["name"], "state": node["state"], "version": node["version"] and node["version"][:TEXT_MAX]}
+    version = node["version"][:TEXT_MAX] if node["version"] else node["version"]
+    return {"name": node["name"], "state": node["state"], "version": version}
 
 
 def _load(load: NodeLoad | None, states: Mapping[str, str]) -> dict[str, Any]:
@@ -187,31 +234,48 @@ def _model_of(fields: Document) -> tuple[str, str]:
     return str(fields.get("model")), str(fields.get("revision"))
 
 
-def _node(node: Document, used: Document | None) -> dict[str, Any]:
-    """A node with the results of its engines' gets. `used`: these, or None if the node did not report them."""
+def _node(node: Document, usage: Document | None) -> dict[str, Any]:
+    """A node with its cache usage. `usage`: its row in *top*, or None if the node did not respond."""
     document = _member(node) | {name: node[name] for name in ("chunks", "bytes", "cache_node")}
-    if used is None:
+    if usage is None:
         return document
-    if disk := used.get("disk"):
-        problem = next((str(one["state"]) for one in disk["disks"] if one["state"] not in ("used", "loading")), "")
-        document["disk"] = {"used_bytes": disk["chunk_bytes"], "size_bytes": disk["size_bytes"], "problem": problem}
-    names = ("memory_bytes", "held_bytes", "local_chunks", "fetched_chunks", "saved_prefill_s")
-    document["prompt_tokens"] = {source: used["prompt_tokens"].get(source, 0) for source in SOURCES}
-    return document | {name: used[name] for name in names} | {"missed_chunks": sum(used["missed_chunks"].values())}
+
+    tier = usage.get("disk")
+    if tier:
+        problem = next((str(disk["state"]) for disk in tier["disks"] if disk["state"] not in ("used", "loading")), "")
+        document["disk"] = {"used_bytes": tier["chunk_bytes"], "size_bytes": tier["size_bytes"], "problem": problem}
+
+    document["prompt_tokens"] = _prompt_tokens(usage)
+    for name in ("memory_bytes", "held_bytes", "local_chunks", "fetched_chunks", "saved_prefill_s"):
+        document[name] = usage[name]
+    document["missed_chunks"] = sum(usage["missed_chunks"].values())
+    return document
+
+
+def _variant(fields: Document, *, is_salted: bool) -> str:
+    """What distinguishes a namespace from the others of its model."""
+    parts = []
+    if str(fields.get("layout")).startswith(descriptions.TAIL_LAYOUT):
+        parts.append("tails")
+
+    tag = fields.get("tenant")
+    if tag:
+        kind = "salt" if is_salted else "tenant"
+        parts.append(f"{kind} {str(tag)[:8]}")
+
+    shard = fields.get("shard")
+    if isinstance(shard, list) and len(shard) == 2 and shard[1] != 1:
+        parts.append(f"rank {shard[0]}")
+    return ", ".join(parts)
 
 
 def _space(space: NamespaceSummary, names: Sequence[str], served: Mapping[tuple[str, str], str]) -> dict[str, Any]:
-    """`variant` tells it from other namespaces of its model."""
     fields = descriptions.description_fields(space.description, space.tag)
-    shard = fields.get("shard")
-    variant = ["tails"] * str(fields.get("layout")).startswith(descriptions.TAIL_LAYOUT)
-    variant += [f"{'salt' if space.tag else 'tenant'} {str(tag)[:8]}"] if (tag := fields.get("tenant")) else []
-    variant += [f"rank {shard[0]}"] if isinstance(shard, list) and len(shard) == 2 and shard[1] != 1 else []
     return {
         "id": space.namespace_id.hex(),
         "model": str(fields.get("model", ""))[:TEXT_MAX],
         "served_as": served.get(_model_of(fields), "")[:TEXT_MAX],
-        "variant": ", ".join(variant)[:TEXT_MAX],
+        "variant": _variant(fields, is_salted=bool(space.tag))[:TEXT_MAX],
         "fields": {name: str(fields[name])[:TEXT_MAX] for name in _FIELDS if name in fields},
         "chunks": space.totals.chunks,
         "bytes": space.totals.size_bytes,
@@ -221,7 +285,8 @@ def _space(space: NamespaceSummary, names: Sequence[str], served: Mapping[tuple[
 
 def _prefix(prefix: Document, names: Sequence[str], cluster: ClusterMap) -> dict[str, Any]:
     """A prefix, and how many of its first chunks each node holds. The keys in `marks` stand for equal parts of it."""
-    marks, chunks = prefix["marks"], prefix["chunks"]
+    marks = prefix["marks"]
+    chunks = prefix["chunks"]
     runs = {run.node: run.run_chunks for run in cluster.runs([bytes.fromhex(key) for key in marks], in_gpu=True)}
     return {
         "key": marks[-1],

@@ -16,11 +16,11 @@ def listen(host: str, port: int | None) -> socket.socket | None:
     """A socket at the IP address `host`; :: accepts IPv4 as well. `port` None: the default port. If that is in use,
     there is no socket, so that a second agent on this host can start. Raises `SettingsError` for any other port."""
     is_v6 = ":" in host
+    family = socket.AF_INET6 if is_v6 else socket.AF_INET
     wanted = HTTP_PORT_DEFAULT if port is None else port
+
     try:
-        return socket.create_server(
-            (host, wanted), family=socket.AF_INET6 if is_v6 else socket.AF_INET, dualstack_ipv6=is_v6
-        )
+        return socket.create_server((host, wanted), family=family, dualstack_ipv6=is_v6)
     except OSError as error:
         why = "is in use" if error.errno == errno.EADDRINUSE else f"cannot be listened on: {error.strerror}"
         what = f"port {wanted} on {host} {why}"

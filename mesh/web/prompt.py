@@ -40,39 +40,51 @@ class Prompt(Body):
 async def resolve_prompt(
     request: Prompt, body: bytes, agents: Iterable[AgentEndpoints]
 ) -> tuple[Namespace, list[bytes]]:
-    """The namespace and the keys. `body`: `request` as it was sent. `agents`: those that answer."""
+    """The prompt's namespace and chunk keys. `body`: `request` as it was sent. `agents`: the agents that respond."""
     agents = list(agents)
-    served = {name: space for agent in agents for name, space in agent.models.items()}
-    description = (
-        msgspec.json.encode(request.space).decode() if request.space else description_of(request.model or "", served)
-    )
-    if not description:
-        if not served:
-            raise web.HTTPNotFound(text="no engine reports its namespace, as vLLM and SGLang do: set 'space'")
-        names = ", ".join(map(repr, sorted(served)))
-        if not request.model:
-            raise web.HTTPBadRequest(text=f"set 'model': engines serve {names}")
-        raise web.HTTPNotFound(text=f"no engine serves {request.model!r}; they serve {names}. Or set 'space'")
+    description = _description(request, agents)
     space = descriptions.namespace_from_json(description.encode())
+
     prompt = first_prompt(request.prompt)
     tokens = prompt if isinstance(prompt, list) else request.token_ids
     if tokens is None:
-        engines = [url for one in agents if description in one.models.values() for url in one.engines]
+        engines = [url for agent in agents if description in agent.models.values() for url in agent.engines]
         tokens = await _tokenize(TokenPlan(path_of(request), request, body), engines)
+
     space, chain = prompt_chain(space, tokens, request.cache_salt or "")
     if chain:
         return space, chain
     raise web.HTTPBadRequest(text=f"the prompt has {len(tokens)} tokens, less than one chunk of {space.chunk_tokens}")
 
 
+def _description(request: Prompt, agents: Iterable[AgentEndpoints]) -> str:
+    """The prompt's namespace as JSON: the request's own `space`, or the one that engines report for its model."""
+    if request.space:
+        return msgspec.json.encode(request.space).decode()
+
+    served = {name: space for agent in agents for name, space in agent.models.items()}
+    description = description_of(request.model or "", served)
+    if description:
+        return description
+
+    if not served:
+        raise web.HTTPNotFound(text="no engine reports its namespace, as vLLM and SGLang do: set 'space'")
+    names = ", ".join(map(repr, sorted(served)))
+    if not request.model:
+        raise web.HTTPBadRequest(text=f"set 'model': engines serve {names}")
+    raise web.HTTPNotFound(text=f"no engine serves {request.model!r}; they serve {names}. Or set 'space'")
+
+
 async def _tokenize(plan: TokenPlan, engines: Iterable[str]) -> list[int]:
-    """The tokens of a text or of messages, from the first of these engines that answers."""
+    """The tokens of a text or of messages, from the first of these engines that responds."""
     if plan.is_empty:
         raise web.HTTPBadRequest(text="the prompt is missing: set 'token_ids', 'prompt' or 'messages'")
+
     async with aiohttp.ClientSession() as session:
         client = TokenizerClient(session, TOKENIZE_TIMEOUT_S, allow_redirects=False)
         for engine in engines:
             with suppress(*NO_TOKENS):
-                if (found := await client.tokens(engine, plan, {})) is not None:
-                    return found.token_ids
+                tokenized = await client.tokens(engine, plan, {})
+                if tokenized is not None:
+                    return tokenized.token_ids
     raise web.HTTPNotFound(text="no agent has an --engine that can tokenize text: set 'token_ids'")

@@ -2,7 +2,7 @@
 
 The routes are plain handlers of aiohttp. For an error, a handler raises one of aiohttp's ``HTTPException`` with a
 sentence as its text, and the client gets ``{"error": "the sentence"}``. A handler that takes longer than `REQUEST_S`,
-with reading the request, is cancelled.
+including the time to read the request, is cancelled.
 """
 
 from __future__ import annotations
@@ -41,13 +41,16 @@ async def serve(
     """Serve the routes at `listening`. Call the result to stop, which also closes the socket."""
     app = web.Application(middlewares=[_guarded(guard), _with_errors], client_max_size=BODY_BYTES_MAX)
     app.add_routes(routes)
+
     runner = web.AppRunner(app, access_log=None, keepalive_timeout=IDLE_S, shutdown_timeout=CLOSE_S)
     await runner.setup()
     handle = runner.server
     assert handle is not None
 
     def accept() -> asyncio.BaseProtocol:
-        return new_protocol(handle) if len(handle.connections) < CONNECTIONS_MAX else _Refused()
+        if len(handle.connections) >= CONNECTIONS_MAX:
+            return _Refused()
+        return new_protocol(handle)
 
     server = await asyncio.get_running_loop().create_server(accept, sock=listening)
 
@@ -91,9 +94,13 @@ def _guarded(guard: Guard) -> Middleware:
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         refusal = guard.refusal(request.path, request.headers)
-        if refusal is not None and request.path == READY_PATH and refusal.status == web.HTTPUnauthorized.status_code:
-            return json_response({}, status=(await handler(request)).status)
-        return await handler(request) if refusal is None else error_response(*refusal)
+        if refusal is None:
+            return await handler(request)
+
+        if request.path == READY_PATH and refusal.status == web.HTTPUnauthorized.status_code:
+            response = await handler(request)
+            return json_response({}, status=response.status)
+        return error_response(*refusal)
 
     return check
 
@@ -108,8 +115,9 @@ async def _with_errors(request: web.Request, handler: Handler) -> web.StreamResp
         allowed = ", ".join(sorted(error.allowed_methods))
         return error_response(f"{request.path} takes {allowed}, not {request.method}", error.status, {"Allow": allowed})
     except web.HTTPError as error:
-        is_unknown = error is request.match_info.http_exception
-        return error_response(f"{request.path} not found" if is_unknown else str(error.text), error.status)
+        if error is request.match_info.http_exception:  # no route matches
+            return error_response(f"{request.path} not found", error.status)
+        return error_response(str(error.text), error.status)
     except web.HTTPException:
         raise
     except CallerError as error:

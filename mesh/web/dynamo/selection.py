@@ -1,11 +1,11 @@
 """Selects the worker for a prompt, with the paths and fields of the selection service of NVIDIA's Dynamo 1.6.
 
 A router registers its workers (``POST /workers``) and asks for one (``/select``). It reserves the worker
-(``/reservations``; ``/select_and_reserve`` does both), and reports when the prompt is computed and when the request has
-ended.
+(``/reservations``; ``/select_and_reserve`` does both), and reports when the prompt is prefilled and when the request
+has ended.
 
-*route* selects the node. This module only finds the nodes of the workers. An answer has more fields than Dynamo's: the
-node, the reason, and the expected seconds for each candidate. If no agent answers, the worker with the fewest reserved
+*route* selects the node. This module only finds the nodes of the workers. A response has more fields than Dynamo's: the
+node, the reason, and the expected seconds for each candidate. If no agent responds, the worker with the fewest reserved
 tokens is selected, so a router works without the mesh.
 """
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Annotated, Any, Final, Protocol
 
@@ -40,7 +40,7 @@ class RouteProvider(Protocol):
     """Answers *route*, like `kvmesh.routing.route.RouteQueryHandler`."""
 
     async def agents(self) -> Mapping[str, AgentEndpoints]:
-        """The agents that answer, by name."""
+        """The agents that respond, by name."""
 
     async def select(
         self,
@@ -73,19 +73,27 @@ class Selection(msgspec.Struct):
     """In a reservation: the worker, if none was selected for this id."""
     dp_rank: int | None = None
     effective_prefill_tokens: int | None = None
-    """In such a reservation: the tokens that are not yet computed."""
+    """In such a reservation: the tokens that are not yet prefilled."""
+
+    @property
+    def given_tokens(self) -> int | None:
+        """The prompt's length, if the body has it."""
+        return self.isl_tokens if self.token_ids is None else len(self.token_ids)
 
     @property
     def tokens(self) -> int:
         """The prompt's length."""
-        tokens = self.isl_tokens if self.token_ids is None else len(self.token_ids)
+        tokens = self.given_tokens
         if tokens is not None:
             return tokens
         raise CallerError("set token_ids, or isl_tokens for the prompt length")
 
     def may_go_to(self, worker: Worker) -> bool:
         """Whether the prompt may go to this worker."""
-        allowed = self.allowed_worker_ids if self.pinned_worker is None else [self.pinned_worker.get("worker_id")]
+        allowed: Sequence[int | None] | None = self.allowed_worker_ids
+        if self.pinned_worker is not None:
+            allowed = [self.pinned_worker.get("worker_id")]
+
         is_served = (worker.model_name, worker.routing_group) == (self.model_name, self.routing_group)
         return is_served and (allowed is None or worker.worker_id in allowed)
 
@@ -111,8 +119,8 @@ class SelectionApi:
             web.post("/select", self._select),
             web.post("/select_and_reserve", self._select_and_reserve),
             web.post("/reservations", self._reserve),
-            web.post("/reservations/{selection_id}/prefill_complete", self._computed),
-            web.post("/reservations/{selection_id}/output_block", self._computed),
+            web.post("/reservations/{selection_id}/prefill_complete", self._prefilled),
+            web.post("/reservations/{selection_id}/output_block", self._prefilled),
             web.delete("/reservations/{selection_id}", self._end),
         ]
 
@@ -123,8 +131,10 @@ class SelectionApi:
 
     async def _list(self, request: web.Request) -> web.Response:
         wanted = [(name, value) for name, value in request.query.items() if name in ("model_name", "routing_group")]
-        found = self._workers.known.values()
-        return json_response([one for one in found if all(getattr(one, name) == value for name, value in wanted)])
+        workers = self._workers.known.values()
+        return json_response(
+            [worker for worker in workers if all(getattr(worker, name) == value for name, value in wanted)]
+        )
 
     async def _change(self, request: web.Request) -> web.Response:
         worker = self._worker(int(request.match_info["worker_id"]))
@@ -158,23 +168,32 @@ class SelectionApi:
 
     async def _reserve(self, request: web.Request) -> web.Response:
         selection = await read(request, Selection)
-        if not (selection_id := selection.selection_id):
+        selection_id = selection.selection_id
+        if not selection_id:
             raise CallerError("set selection_id, which identifies the reservation")
+
         if selection.worker_id is None:
             booking = self._booking(selection_id, is_reserved=False)
             booking.is_reserved = True
         else:
-            prefill = selection.effective_prefill_tokens
-            prefill = selection.tokens if prefill is None else prefill
-            given = selection.isl_tokens if selection.token_ids is None else len(selection.token_ids)
-            if given is not None and prefill > given:
-                raise CallerError(f"effective_prefill_tokens is {prefill}, but the prompt has {given} tokens")
-            length = prefill if given is None else given
-            booking = Booking(self._worker(selection.worker_id), selection.dp_rank or 0, length, prefill, True)
+            booking = self._direct_booking(selection, selection.worker_id)
             self._book(selection_id, booking)
         return json_response(_worker_fields(selection_id, booking), status=201)
 
-    async def _computed(self, request: web.Request) -> web.Response:
+    def _direct_booking(self, selection: Selection, worker_id: int) -> Booking:
+        """A reservation of a worker that the router has chosen itself."""
+        prefill = selection.effective_prefill_tokens
+        if prefill is None:
+            prefill = selection.tokens
+
+        length = selection.given_tokens
+        if length is None:
+            length = prefill
+        if prefill > length:
+            raise CallerError(f"effective_prefill_tokens is {prefill}, but the prompt has {length} tokens")
+        return Booking(self._worker(worker_id), selection.dp_rank or 0, length, prefill, is_reserved=True)
+
+    async def _prefilled(self, request: web.Request) -> web.Response:
         self._booking(request.match_info["selection_id"], is_reserved=True).prefill_tokens = 0
         return json_response({"status": "ok"})
 
@@ -185,7 +204,8 @@ class SelectionApi:
         return json_response({"status": "ok"})
 
     def _worker(self, worker_id: int) -> Worker:
-        if (worker := self._workers.known.get(worker_id)) is None:
+        worker = self._workers.known.get(worker_id)
+        if worker is None:
             raise web.HTTPNotFound(text=f"worker {worker_id} not found: register it with POST /workers")
         return worker
 
@@ -201,36 +221,41 @@ class SelectionApi:
             raise web.HTTPConflict(text=f"selection_id {selection_id!r} is already reserved: use another one")
 
     async def _answer(self, selection: Selection, *, is_reserved: bool) -> dict[str, Any]:
-        """The answer to a router. If the selection has an id, the worker is booked."""
+        """The response to a router. If the selection has an id, the worker is booked."""
         workers = [worker for worker in self._workers.known.values() if selection.may_go_to(worker)]
         if not workers:
             wanted = f"model_name {selection.model_name!r} and routing_group {selection.routing_group!r}"
             raise web.HTTPServiceUnavailable(text=f"no eligible worker for {wanted}: register one with POST /workers")
+
         prompt, worker, document = await self._select_worker(selection, workers)
         best = document["candidates"][0] if document["candidates"] else {"held_chunks": 0, "fetch_chunks": 0}
         held = best["held_chunks"] * prompt.chunk_tokens
         prefill = max(prompt.tokens - held - best["fetch_chunks"] * prompt.chunk_tokens, 0)
-        ranks, block_tokens = worker.ranks, worker.block_size or prompt.chunk_tokens
+        ranks = worker.ranks
+        block_tokens = worker.block_size or prompt.chunk_tokens
         rank = (selection.pinned_worker or {}).get("dp_rank", self._random.choice(ranks))
+
         booking = Booking(worker, rank, prompt.tokens, prefill, is_reserved)
         others = self._workers.reserved(time.monotonic(), worker, rank)
         if selection.selection_id is not None:
             self._book(selection.selection_id, booking)
+
         return {
             **_worker_fields(selection.selection_id, booking),
             "block_size": block_tokens,
             "overlap": {"longest_matched": held, "gpu": 0, "dp": dict.fromkeys(ranks, 0), "cpu": held, "disk": held},
             "effective_prefill_tokens": prefill,
-            "potential_decode_blocks": sum(-(-one.tokens // block_tokens) for one in (booking, *others)),
+            "potential_decode_blocks": sum(-(-booked.tokens // block_tokens) for booked in (booking, *others)),
             **document,
         }
 
     async def _awake(
         self, workers: list[Worker], node_of: Mapping[int, str], agents: Mapping[str, AgentEndpoints]
     ) -> list[Worker]:
-        """The workers that do not sleep, if there are any. Only URLs from agents are asked, not those of clients."""
+        """The workers that are awake, or all if none is. Only URLs from agents are probed, never those from clients."""
         urls = [url for agent in agents.values() for url in agent.engines]
-        if due := self._sleep.due(urls):
+        due = self._sleep.due(urls)
+        if due:
             self._sleep.keep_only(urls)
             async with aiohttp.ClientSession() as session:
                 await asyncio.gather(*(self._sleep.ask(session, url) for url in due))
@@ -238,8 +263,8 @@ class SelectionApi:
         def sleeps(worker: Worker) -> bool:
             agent = agents.get(node_of.get(worker.worker_id, ""))
             engines = () if agent is None else agent.engines
-            own = [url for url in engines if url == engine_url(worker.endpoint)] or engines
-            return bool(own) and all(map(self._sleep.is_asleep, own))
+            own_urls = [url for url in engines if url == engine_url(worker.endpoint)] or engines
+            return bool(own_urls) and all(map(self._sleep.is_asleep, own_urls))
 
         return [worker for worker in workers if not sleeps(worker)] or workers
 
@@ -247,29 +272,36 @@ class SelectionApi:
         self, selection: Selection, workers: list[Worker]
     ) -> tuple[ChunkedPrompt, Worker, dict[str, Any]]:
         """The prompt in the namespace of the best worker, this worker, and the document of *route*."""
-        agents, waiting = await self._router.agents(), self._workers.waiting(time.monotonic())
-        node_of, requests = self._workers.nodes(workers, agents), self._workers.running(time.monotonic())
+        agents = await self._router.agents()
+        waiting = self._workers.waiting(time.monotonic())
+        node_of = self._workers.nodes(workers, agents)
+        requests = self._workers.running(time.monotonic())
+
         workers = await self._awake(workers, node_of, agents)
-        workers.sort(key=lambda one: (waiting[one.worker_id], requests[one.worker_id], self._random.random()))
+        workers.sort(key=lambda worker: (waiting[worker.worker_id], requests[worker.worker_id], self._random.random()))
         # Of a node's workers, the one with the fewest tokens gets the prompt. So it must come last here.
-        ids = {node: one.worker_id for one in reversed(workers) if (node := node_of.get(one.worker_id))}
-        reserved, running = ({node: counts[id_] for node, id_ in ids.items()} for counts in (waiting, requests))
+        ids = {node: worker.worker_id for worker in reversed(workers) if (node := node_of.get(worker.worker_id))}
         if agents.keys().isdisjoint(ids):
             return ChunkedPrompt((), selection.tokens), workers[0], UNKNOWN
+
         is_served = any(selection.model_name in agents[node].models for node in ids if node in agents)
         # If no engine has a model of this name, it is the router's own name for the only model.
         model = selection.lora_name or (selection.model_name if is_served else "")
         request = InferenceRequest(model, selection.cache_salt or "", selection.token_ids)
+
+        reserved = {node: waiting[worker_id] for node, worker_id in ids.items()}
+        running = {node: requests[worker_id] for node, worker_id in ids.items()}
         will_send = selection.selection_id is not None
         prompt, document = await self._router.select(request, selection.tokens, reserved, running, will_send=will_send)
-        worker = next((one for one in workers if node_of.get(one.worker_id) == document["node"]), workers[0])
-        return prompt, worker, document
+        best = next((worker for worker in workers if node_of.get(worker.worker_id) == document["node"]), workers[0])
+        return prompt, best, document
 
 
 def _worker_fields(selection_id: str | None, booking: Booking) -> dict[str, Any]:
     """Dynamo's fields for a selected worker."""
     worker = booking.worker
-    return ({} if selection_id is None else {"selection_id": selection_id}) | {
+    fields: dict[str, Any] = {} if selection_id is None else {"selection_id": selection_id}
+    return fields | {
         "model_name": worker.model_name,
         "routing_group": worker.routing_group,
         "worker_id": worker.worker_id,

@@ -1,6 +1,6 @@
 """The workers that routers have registered, and the prompts that they have booked on them.
 
-The load of a worker is its open requests, and the tokens that it has yet to compute. A booking expires after
+The load of a worker is its open requests, and the tokens that it has yet to prefill. A booking expires after
 `BOOKED_S`, since its router may be gone. No I/O, no clock.
 """
 
@@ -19,14 +19,14 @@ from kvmesh.web.guard import host_of
 
 WORKERS_MAX: Final = 4096
 BOOKINGS_MAX: Final = 16_384
-"""The newest are kept."""
+"""Beyond this, the oldest booking is dropped."""
 BOOKED_S: Final = 300.0
 RANKS_MAX: Final = 4096
-"""The most data-parallel engines of one worker. An answer lists each of them."""
+"""The most data-parallel engines of one worker. A response lists each of them."""
 
 Count = Annotated[int, msgspec.Meta(ge=1, lt=1 << 40)]
 Name = Annotated[str, msgspec.Meta(max_length=1024)]
-"""A text of a client that stays in memory."""
+"""A string from a client that is kept in memory, so its length is bounded."""
 
 
 class Worker(msgspec.Struct):
@@ -44,7 +44,7 @@ class Worker(msgspec.Struct):
     name or address is the endpoint's host."""
 
     lifecycle: Name = "schedulable"
-    """Dynamo's word for a worker that may be selected. Here each may."""
+    """Dynamo's word for a worker that may be selected. kvmesh may select every worker."""
 
     @property
     def ranks(self) -> range:
@@ -54,7 +54,7 @@ class Worker(msgspec.Struct):
 
 
 class WorkerChange(msgspec.Struct):
-    """What may change of a registered worker. None: it stays as it is."""
+    """The fields of a registered worker that may be changed. None leaves a field as it is."""
 
     endpoint: Name | None = None
     block_size: Count | None = None
@@ -71,7 +71,7 @@ class Booking(msgspec.Struct):
     tokens: int
     """The prompt's length."""
     prefill_tokens: int
-    """The tokens that are not yet computed."""
+    """The tokens that are not yet prefilled."""
     is_reserved: bool
     until: float = 0.0
 
@@ -82,7 +82,7 @@ class Workers:
     def __init__(self) -> None:
         self.known: dict[int, Worker] = {}
         self.last_nodes: dict[int, str] = {}
-        """By worker: its node, when the agent last answered."""
+        """The node of each worker, as of the last response of its agent."""
         self._bookings: dict[str, Booking] = {}
 
     def add(self, worker: Worker) -> None:
@@ -95,43 +95,51 @@ class Workers:
     def book(self, booking_id: str, booking: Booking, now: float) -> bool:
         """Add a booking, in place of an earlier one with this id. False: the earlier one is reserved."""
         bookings = self.bookings(now)
-        if (earlier := bookings.get(booking_id)) is not None and earlier.is_reserved:
+        earlier = bookings.get(booking_id)
+        if earlier is not None and earlier.is_reserved:
             return False
+
+        booking.until = now + BOOKED_S
         bookings.pop(booking_id, None)
         bookings[booking_id] = booking
-        booking.until = now + BOOKED_S
         if len(bookings) > BOOKINGS_MAX:
             del bookings[next(iter(bookings))]
         return True
 
     def bookings(self, now: float) -> dict[str, Booking]:
         """The bookings that have not expired, by their ids, the oldest first."""
-        found = self._bookings
-        while found and found[oldest := next(iter(found))].until < now:
-            del found[oldest]
-        return found
+        while self._bookings:
+            oldest = next(iter(self._bookings))
+            if self._bookings[oldest].until >= now:
+                break
+            del self._bookings[oldest]
+        return self._bookings
 
     def reserved(self, now: float, worker: Worker, rank: int) -> list[Booking]:
         """The prompts that a rank of a worker has now, or will soon have."""
         bookings = self.bookings(now).values()
-        return [one for one in bookings if one.is_reserved and (one.worker, one.dp_rank) == (worker, rank)]
+        return [
+            booking
+            for booking in bookings
+            if booking.is_reserved and (booking.worker, booking.dp_rank) == (worker, rank)
+        ]
 
     def waiting(self, now: float) -> Counter[int]:
-        """The reserved tokens that are not yet computed, by worker."""
-        found: Counter[int] = Counter()
+        """The reserved tokens that are not yet prefilled, by worker."""
+        tokens: Counter[int] = Counter()
         for booking in self.bookings(now).values():
             if booking.is_reserved:
-                found[booking.worker.worker_id] += booking.prefill_tokens
-        return found
+                tokens[booking.worker.worker_id] += booking.prefill_tokens
+        return tokens
 
     def running(self, now: float) -> Counter[int]:
         """The reserved requests that have not ended, by worker."""
-        return Counter(one.worker.worker_id for one in self.bookings(now).values() if one.is_reserved)
+        return Counter(booking.worker.worker_id for booking in self.bookings(now).values() if booking.is_reserved)
 
     def nodes(self, workers: Iterable[Worker], agents: Mapping[str, AgentEndpoints]) -> dict[int, str]:
-        """As `nodes_of`, but a worker keeps its node when the agent is gone: its engine works without one."""
-        found = self.last_nodes | nodes_of(workers, agents)
-        self.last_nodes = {worker_id: node for worker_id, node in found.items() if worker_id in self.known}
+        """Like `nodes_of`, but a worker keeps its node when the agent is gone: its engine works without one."""
+        nodes = self.last_nodes | nodes_of(workers, agents)
+        self.last_nodes = {worker_id: node for worker_id, node in nodes.items() if worker_id in self.known}
         return self.last_nodes
 
 
@@ -139,17 +147,19 @@ def nodes_of(workers: Iterable[Worker], agents: Mapping[str, AgentEndpoints]) ->
     """The nodes of workers, by the workers' ids. Workers without a known node are left out."""
     hosts = {name: host_of(f"//{agent.address}") for name, agent in agents.items()}
     nodes_at = Counter(hosts.values())
-    at = {host: name for name, host in hosts.items() if nodes_at[host] == 1} | {name.lower(): name for name in hosts}
+    by_host = {host: name for name, host in hosts.items() if nodes_at[host] == 1}
+    by_host |= {name.lower(): name for name in hosts}
     by_url = {url: name for name, agent in agents.items() for url in agent.engines}
-    nodes = {
-        one.worker_id: one.node or by_url.get(engine_url(one.endpoint)) or at.get(host_of(one.endpoint), "")
-        for one in workers
-    }
+
+    nodes = {}
+    for worker in workers:
+        node = worker.node or by_url.get(engine_url(worker.endpoint)) or by_host.get(host_of(worker.endpoint), "")
+        nodes[worker.worker_id] = node
     return {worker_id: node for worker_id, node in nodes.items() if node in agents}
 
 
 def engine_url(endpoint: str) -> str:
-    """The endpoint as agents write it."""
+    """The endpoint, normalized as in the engine URLs that agents advertise."""
     try:
         return parse_url(endpoint, flag="endpoint")
     except SettingsError:
