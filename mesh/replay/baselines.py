@@ -1,6 +1,7 @@
 """The policies of `kvmesh replay`, which select nodes: that of kvmesh, simple ones, and the formulas of three routers.
 
-All of them know the same of each node: its queue, and the chunks of the prompt that it has or will soon have.
+All policies have the same information about each node: its queue, and the chunks of the prompt that it has or will soon
+have.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ def dynamo(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
     Source: the page "KV Cache Routing" in ai-dynamo/dynamo, "Cost Calculation", with the defaults: an overlap weight of
     1 and a temperature of 0.
     """
-    tokens, chunk_tokens = job.request.input_length, replay.machine.chunk_tokens
+    tokens = job.request.input_length
+    chunk_tokens = replay.machine.chunk_tokens
 
     def blocks(cost: Cost) -> float:
         active = replay.nodes[cost.node].account.gpu.used
@@ -57,7 +59,9 @@ def sglang(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
     """
     nodes = replay.nodes
     requests = [node.requests for node in nodes.values()]
-    most, fewest = max(requests), min(requests)
+    most = max(requests)
+    fewest = min(requests)
+
     if most - fewest > SGLANG_BALANCE_REQUESTS and most > SGLANG_BALANCE_RATIO * fewest:
         return _lowest(replay, costs, lambda cost: nodes[cost.node].requests)
     if max(cost.held_chunks for cost in costs) > SGLANG_CACHE_THRESHOLD * len(job.keys):
@@ -77,7 +81,7 @@ def lmetric(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
 
 
 def _among_all(choose: Callable[[Replay, Job, Sequence[Cost]], Cost]) -> Policy:
-    """`choose` gets the costs on all nodes, in their order."""
+    """A policy that gives `choose` the costs on all nodes, in their order."""
     return lambda replay, job: choose(replay, job, replay.weigh(job, replay.nodes.values()).costs)
 
 
@@ -93,7 +97,7 @@ POLICIES: Final[dict[str, Policy]] = {
 
 
 def _lowest(replay: Replay, costs: Sequence[Cost], value: Callable[[Cost], float | tuple[float, float]]) -> Cost:
-    """A random one of those with the lowest value."""
+    """The cost with the lowest value. Ties are broken at random."""
     values = [value(cost) for cost in costs]
     lowest = min(values)
-    return replay.random.choice([cost for cost, one in zip(costs, values, strict=True) if one == lowest])
+    return replay.random.choice([cost for cost, score in zip(costs, values, strict=True) if score == lowest])

@@ -1,5 +1,5 @@
-"""The disk of a simulated node: which chunks it has, and when it is free to read. What is written there follows the
-product's rule; a chunk is written when memory evicts it, and writing takes no time."""
+"""The disk of a simulated node: which chunks it has, and when it is free to read. Admission follows the rule of
+``--disk-write``; a chunk is written when memory evicts it, and writing takes no time."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from kvmesh.disk.asked import AskedKeys
 
 
 class SimulatedDisk:
-    """Keeps the keys that were used last."""
+    """An LRU cache of chunk keys."""
 
     def __init__(self, chunks: int, *, writes_all: bool, on_change: Callable[[bytes, bool], None]) -> None:
-        """`on_change` is called for each key that is there from now on, or no longer."""
+        """`on_change(key, is_there)` is called when a key is added or evicted."""
         self.read_until_s = 0.0
         self.written = 0
-        self._room = chunks
+        self._capacity_chunks = chunks
         self._keys: OrderedDict[bytes, None] = OrderedDict()
         self._asked = None if writes_all else AskedKeys()
         self._on_change = on_change
@@ -25,7 +25,7 @@ class SimulatedDisk:
         return key in self._keys
 
     def asked(self, keys: Sequence[bytes]) -> None:
-        """A request asks for these chunks. Those in front are the last to go."""
+        """Record a request for these chunks. The start of the prefix is evicted last."""
         if self._asked is not None:
             self._asked.want(key for key in self._asked.add(keys) if key not in self._keys)
         for key in reversed(keys):
@@ -33,16 +33,17 @@ class SimulatedDisk:
                 self._keys.move_to_end(key)
 
     def evicted(self, key: bytes) -> None:
-        """Memory has no room for a chunk any more."""
+        """Record that memory has evicted a chunk, and write it if it is admitted."""
         if self._asked is None or self._asked.is_wanted(key):
             self.write(key)
 
     def write(self, key: bytes) -> None:
-        """Take a chunk, if it is not there."""
-        if key in self._keys or not self._room:
+        """Store a chunk, unless the disk has it."""
+        if key in self._keys or not self._capacity_chunks:
             return
+
         self._keys[key] = None
         self.written += 1
         self._on_change(key, True)
-        if len(self._keys) > self._room:
+        if len(self._keys) > self._capacity_chunks:
             self._on_change(self._keys.popitem(last=False)[0], False)

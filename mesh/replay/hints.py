@@ -1,4 +1,4 @@
-"""Which requests of a trace would say that somebody comes back: those that another turn of the conversation follows."""
+"""Chooses the requests of a trace that send a retention hint: those that another turn of the conversation follows."""
 
 from __future__ import annotations
 
@@ -10,15 +10,16 @@ if TYPE_CHECKING:
     from kvmesh.replay.replay import TracedRequest
 
 WRONG_SHARE: Final = 0.1
-"""Of the hints. Nobody comes back after these."""
+"""The share of hints after which no turn follows."""
 
 
 def followed(requests: Sequence[TracedRequest], chunk_tokens: int) -> set[int]:
-    """The indexes of the requests whose whole prompt and answer a later one has at its front. Prompts without a whole
+    """The indexes of the requests whose whole prompt and output are a prefix of a later one. Prompts without a whole
     chunk of their own cannot be told apart."""
-    found: set[int] = set()
+    indexes: set[int] = set()
     last: dict[int, int] = {}
-    """By the id of the last whole chunk, which stands for all before it, too."""
+    """The latest request for each id of a last whole chunk. That id stands for the whole prefix."""
+
     for index, request in enumerate(requests):
         whole = request.input_length // chunk_tokens
         for chunk in reversed(request.hash_ids[:whole]):
@@ -27,18 +28,20 @@ def followed(requests: Sequence[TracedRequest], chunk_tokens: int) -> set[int]:
                 continue
             earlier = requests[before]
             if request.input_length >= earlier.input_length + earlier.output_length:
-                found.add(before)
+                indexes.add(before)
                 del last[chunk]
                 break
+
         if whole > 1:
             last[request.hash_ids[whole - 1]] = index
-    return found
+    return indexes
 
 
 def hints(requests: Sequence[TracedRequest], chunk_tokens: int, share: float, random: Random) -> set[int]:
-    """The indexes of the requests that say "keep": this share of those that are followed, and some that are wrong."""
+    """The indexes of the requests that send a hint: this share of those that are followed, and some that are wrong."""
     right = followed(requests, chunk_tokens)
-    said = {index for index in sorted(right) if random.random() < share}
+    hinted = {index for index in sorted(right) if random.random() < share}
+
     others = [index for index in range(len(requests)) if index not in right]
-    wrong = round(len(said) * WRONG_SHARE / (1 - WRONG_SHARE))
-    return said | set(random.sample(others, min(wrong, len(others))))
+    wrong = round(len(hinted) * WRONG_SHARE / (1 - WRONG_SHARE))
+    return hinted | set(random.sample(others, min(wrong, len(others))))

@@ -19,7 +19,7 @@ class _Transfer:
 
 
 class SimulatedLink:
-    """`at(time, call)` schedules a call."""
+    """The outgoing link of one node. `at(time, call)` schedules a call."""
 
     def __init__(self, clock: Callable[[], float], at: Callable[[float, Callable[[], None]], None]) -> None:
         self._clock = clock
@@ -30,32 +30,45 @@ class SimulatedLink:
 
     def expected_s(self, alone_s: float) -> float:
         """How long a transfer would take beside the current ones, if it takes `alone_s` without them."""
-        self._count()
-        return alone_s + sum(min(one.left_s, alone_s) for one in self._transfers)
+        self._advance()
+        return alone_s + sum(min(transfer.left_s, alone_s) for transfer in self._transfers)
 
     def send(self, alone_s: float, deadline: float, on_end: Callable[[float], None]) -> None:
-        """`on_end` gets the part of `alone_s` that the deadline has cut off."""
-        self._count()
+        """Start a transfer. `on_end` gets the part of `alone_s` that the deadline has cut off."""
+        self._advance()
         self._transfers.append(_Transfer(alone_s, deadline, on_end))
         self._set_alarm()
 
-    def _count(self) -> None:
+    def _advance(self) -> None:
+        """Account for the progress of all transfers since the last call."""
         now = self._clock()
-        for one in self._transfers:
-            one.left_s -= (now - self._counted_s) / len(self._transfers)
+        for transfer in self._transfers:
+            transfer.left_s -= (now - self._counted_s) / len(self._transfers)
         self._counted_s = now
 
     def _set_alarm(self) -> None:
+        """Schedule `_ring` for the next end of a transfer. This invalidates the earlier alarm."""
         self._alarm += 1
-        if transfers := self._transfers:
-            at = min(min(self._counted_s + one.left_s * len(transfers), one.deadline) for one in transfers)
+        transfers = self._transfers
+        if transfers:
+            at = min(
+                min(self._counted_s + transfer.left_s * len(transfers), transfer.deadline) for transfer in transfers
+            )
             self._at(max(at, self._counted_s), partial(self._ring, self._alarm))
 
     def _ring(self, alarm: int) -> None:
-        if alarm == self._alarm:
-            self._count()
-            over = [one for one in self._transfers if one.left_s <= _ROUNDING_S or one.deadline <= self._counted_s]
-            self._transfers = [one for one in self._transfers if one not in over]
-            self._set_alarm()
-            for one in over:
-                one.on_end(one.left_s if one.left_s > _ROUNDING_S else 0.0)
+        if alarm != self._alarm:
+            return
+
+        self._advance()
+        ended = [
+            transfer
+            for transfer in self._transfers
+            if transfer.left_s <= _ROUNDING_S or transfer.deadline <= self._counted_s
+        ]
+        self._transfers = [transfer for transfer in self._transfers if transfer not in ended]
+        self._set_alarm()
+
+        for transfer in ended:
+            cut_s = transfer.left_s if transfer.left_s > _ROUNDING_S else 0.0
+            transfer.on_end(cut_s)

@@ -1,15 +1,16 @@
-"""Simulates a cluster with a trace of requests, in virtual time. Store, map, accounts and node selector are real.
+"""Simulates a cluster with a trace of requests, in virtual time. Store, index, accounts and node selector are real.
 
 For each request, a policy selects a node, where the request waits for its turn. Then it leases the chunks that the node
-holds. If a peer holds more, and fetching is faster than computing, these are fetched while the engine continues with
-other prompts. The engine computes the rest, one prompt after the other. Then the node holds the whole prompt, if there
-is room. The readers of a node share its link. A fetch ends at an engine's deadline, the time
-that computing its chunks would take. What memory has no room for may go to a disk, from where the node and its peers
-read it. For the selector a request is open until its last token, as in the router. Cache nodes get
-spills (`spill`), and no requests.
+holds. If a peer holds more, and fetching is faster than prefill, these are fetched while the engine continues with
+other prompts. The engine prefills the rest, one prompt after the other. Then the node holds the whole prompt, if it
+fits.
 
-Not simulated: engines that compute several prompts at once, or are slower while they generate; copies between the
-node's memory and the GPU; the delay of the map. No I/O, no clock; the random source is an argument.
+The readers of a node share its link. A fetch ends at the engine's deadline: the time that a prefill of its chunks would
+take. Chunks that memory evicts may go to a disk, from which the node and its peers read them. For the selector, a
+request is open until its last token, as in the router. Cache nodes receive spills (`spill`), and no requests.
+
+Not simulated: engines that prefill several prompts at once, or are slower while they decode; copies between the node's
+memory and the GPU; the delay of the cluster index. No I/O, no clock; the random source is an argument.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ _RAM: Final = TIER_BITS["ram"]
 _DISK: Final = TIER_BITS["disk"]
 _SPACE_ID: Final = bytes(NAMESPACE_ID_BYTES)
 KEEP_S: Final = 600.0
-"""What a client asks for that says that another turn follows. 98 % of them follow within 20 minutes."""
+"""The retention time of a hint that another turn follows. 98 % of such turns follow within 20 minutes."""
 
 
 class TracedRequest(msgspec.Struct):
@@ -75,7 +76,7 @@ class TracedRequest(msgspec.Struct):
     output_length: Annotated[int, msgspec.Meta(ge=0)]
     hash_ids: Annotated[list[Annotated[int, msgspec.Meta(ge=0)]], msgspec.Meta(min_length=1)]
     tenant: Any = None
-    """Its name. The ids of different tenants must differ: see `kvmesh.cli.traces.separate_tenants`."""
+    """The tenant's name. The ids of different tenants must differ: see `kvmesh.cli.traces.separate_tenants`."""
 
 
 class Machine(msgspec.Struct, frozen=True):
@@ -90,12 +91,12 @@ class Machine(msgspec.Struct, frozen=True):
     disk_bytes_per_s: float = 1.0
     disk_writes_all: bool = False
     evicts_duplicates: bool = True
-    """As agents do. False is for comparisons."""
+    """Whether duplicates that a peer has fetched are evicted early, as on agents. False is for comparisons."""
     cache_nodes: int = 0
     cache_chunks: int = 0
     """The memory of each cache node."""
     quotas: Quotas | None = None
-    """For memory; disks are simulated without."""
+    """The quotas of memory. Simulated disks have none."""
     prefill_slowdown: float = 0.0
 
     @property
@@ -114,15 +115,15 @@ class Job(msgspec.Struct, eq=False):
     space_id: bytes = _SPACE_ID
     """The tag of its tenant, padded."""
     have: int = 0
-    """The first chunks that its node holds."""
+    """The length in chunks of the prefix that its node holds."""
     keeps: bool = False
-    """Its client says that another turn follows."""
+    """Whether its client sends a retention hint."""
     has_leased: bool = False
     """Whether its turn has come, and it has leased the chunks on its node."""
 
 
 class Node:
-    """One node: its store, its table in the map, and its engine."""
+    """One node: its store, its table in the cluster index, and its engine."""
 
     def __init__(
         self,
@@ -156,11 +157,15 @@ class Node:
 
         self.spiller: SimulatedSpiller | None = None
         self.is_receiving = False
-        """A cache node takes a spill."""
-        shares = machine.quotas and TenantShares(machine.quotas, lambda space_id: space_id.rstrip(b"\0").decode())
+        """Whether this cache node is receiving a spill."""
+
+        shares = None
+        if machine.quotas:
+            shares = TenantShares(machine.quotas, lambda space_id: space_id.rstrip(b"\0").decode())
         order = Eviction(clock, cluster.memory_mask)
         order.set_quotas(shares, capacity_bytes)
         self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=order)
+
         self.table = table
         self.waiting: deque[Job] = deque()
         self.is_computing = False
@@ -176,7 +181,7 @@ class Node:
 
     @property
     def requests(self) -> int:
-        """Those whose last token is not yet generated."""
+        """The number of requests whose last token is not yet generated."""
         return len(self.account.open)
 
 
@@ -207,13 +212,18 @@ class Replay:
         self.arrived = 0
         self._policy = policy
         self._capacity_chunks = capacity_chunks
+
         entries = nodes * (capacity_chunks + machine.disk_chunks) + machine.cache_nodes * machine.cache_chunks
         self._map = ClusterMap(random=random, entries_max=entries, departures=DepartureLog(self._clock))
         self.nodes = self._new_nodes("n", nodes, capacity_chunks, machine)
         caches = self._new_nodes("c", machine.cache_nodes, machine.cache_chunks, replace(machine, disk_chunks=0))
         self._holders = self.nodes | caches
-        for node in self.nodes.values() if caches else ():
-            node.spiller = SimulatedSpiller(node, caches, self._map, machine.link_bytes_per_s, self._clock, self._at)
+        if caches:
+            for node in self.nodes.values():
+                node.spiller = SimulatedSpiller(
+                    node, caches, self._map, machine.link_bytes_per_s, self._clock, self._at
+                )
+
         self._paths = dict.fromkeys(self._holders, machine.link_bytes_per_s)
         for node in self.nodes.values():
             node.load.paths = self._paths
@@ -222,10 +232,14 @@ class Replay:
         self._routes = PromptRouter(self._map, parameters, random)
         self._shortlist: Shortlist[Node] | None = None
         self._reported_at = -inf
+
         self._by_tenant: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
-        self._blocks = self._local = self._fetched = self._from_disk = 0
+        self._blocks = 0
+        self._local = 0
+        self._fetched = 0
+        self._from_disk = 0
         self._first_tokens_s: list[float] = []
         self._ended_s = 0.0
 
@@ -233,22 +247,24 @@ class Replay:
         self, requests: Sequence[TracedRequest], speed: float = 1.0, *, keeps: Container[int] = frozenset()
     ) -> None:
         """Simulate all requests, which are sorted by their time. They come `speed` times as fast as in the trace.
-        `keeps`: the indexes of those that say that another turn follows."""
+        `keeps`: the indexes of the requests that send a retention hint."""
         for index, request in enumerate(requests):
             at_s = (request.timestamp - requests[0].timestamp) / 1000 / speed
             while self._events and self._events[0][0] <= at_s:
                 self._step()
             self.now = at_s
             self._arrive(request, index in keeps)
+
         while self._events:
             self._step()
 
     def document(self) -> dict[str, Any]:
-        """The results."""
+        """The results, as a JSON document."""
         ranked = sorted(self._first_tokens_s)
         ttft_s = {f"p{share}": ranked[ceil(len(ranked) * share / 100) - 1] for share in (50, 90, 99)}
         spilled = sum(node.spiller.spilled_chunks for node in self.nodes.values() if node.spiller)
         busy = [node.busy_s for node in self.nodes.values()]
+
         return {
             "requests": self.arrived,
             "blocks": self._blocks,
@@ -269,12 +285,11 @@ class Replay:
     # --- for policies ------------------------------------------------------------------------------------------------
     def weigh(self, job: Job, nodes: Iterable[Node]) -> Choice:
         """The job's cost on each of `nodes`, and kvmesh's choice among them."""
-        return self._routes.weigh(
-            [Option(one.engine, one.load, one.account, job.sent.prompt) for one in nodes], self.now
-        )
+        options = [Option(node.engine, node.load, node.account, job.sent.prompt) for node in nodes]
+        return self._routes.weigh(options, self.now)
 
     def route(self, job: Job) -> Cost:
-        """As `kvmesh router` decides: in a large cluster among a shortlist, which is renewed with the load reports."""
+        """Decide as `kvmesh router` does: in a large cluster among a shortlist, renewed with each load report."""
         parameters = self._routes.parameters
         if len(self.nodes) <= parameters.compared_engines_max:
             return self.weigh(job, self.nodes.values()).best
@@ -286,7 +301,7 @@ class Replay:
         if self._shortlist is None or self.now - self._reported_at >= LOAD_FRESH_S:
             self._reported_at = self.now
             self._shortlist = Shortlist(
-                self.nodes.values(), lambda one: one.name, backlog_tokens, parameters, self.random
+                self.nodes.values(), lambda node: node.name, backlog_tokens, parameters, self.random
             )
 
         shortlisted = self._shortlist.for_prompt(job.keys, holders_of(self._map, job.keys))
@@ -302,20 +317,21 @@ class Replay:
         job = Job(request, self.now, keys, SentRequest(prompt, 0.0, is_stream=True), keeps=keeps)
         if request.tenant:
             job.space_id = tag_of(request.tenant).encode().ljust(NAMESPACE_ID_BYTES, b"\0")
+
         cost = self._policy(self, job)
         self.arrived += 1
         self._blocks += len(job.keys)
+
         node = self.nodes[cost.node]
         job.sent.prefill_s = cost.prefill_s
-        job.sent.prompt = prompt._replace(
-            keys=keys[: self._capacity_chunks]
-        )  # these engines have no cache for the rest
+        # The simulated engines have no cache for the chunks beyond the node's capacity.
+        job.sent.prompt = prompt._replace(keys=keys[: self._capacity_chunks])
         node.account.add(job.sent, self.now)
         node.waiting.append(job)
-        self._go_on(node)
+        self._run_queue(node)
 
-    def _go_on(self, node: Node) -> None:
-        """Compute the next job. If it fetches chunks first, continue with the one after it."""
+    def _run_queue(self, node: Node) -> None:
+        """Prefill the next job. If it fetches chunks first, continue with the one after it."""
         while node.waiting and not node.is_computing:
             job = node.waiting.popleft()
             if not job.has_leased:
@@ -327,59 +343,74 @@ class Replay:
                 node.disk.asked(job.keys)
                 if self._fetch(node, job):
                     continue
+
             took_s = self._remaining_s(job, job.have)
             node.is_computing = True
             node.busy_s += took_s
-            self._at(self.now + took_s, partial(self._computed, node, job))
+            self._at(self.now + took_s, partial(self._prefilled, node, job))
 
     def _fetch(self, node: Node, job: Job) -> bool:
         """Read chunks from the node's disk and fetch them from a peer, as far as the router's cost model says."""
-        machine, runs = self.machine, self._map.runs(job.keys, exclude=(node.name,))
-        own = sum(1 for _ in takewhile(lambda key: key in node.disk or node.store.get(key), job.keys[job.have :]))
-        one = Candidate(node.name, 0, machine.prefill_tokens_per_s, self._paths, slowdown=machine.prefill_slowdown)
+        machine = self.machine
         selector = self._routes.selector
-        plan = selector.plan(job.sent.prompt, one, job.have, job.have + own, selector.sources(runs))
-        own_end, read_until_s = job.have + plan.read_chunks, self.now
+        runs = self._map.runs(job.keys, exclude=(node.name,))
+        local = sum(1 for _ in takewhile(lambda key: key in node.disk or node.store.get(key), job.keys[job.have :]))
+        candidate = Candidate(
+            node.name, 0, machine.prefill_tokens_per_s, self._paths, slowdown=machine.prefill_slowdown
+        )
+        plan = selector.plan(job.sent.prompt, candidate, job.have, job.have + local, selector.sources(runs))
+
+        local_end = job.have + plan.read_chunks
+        read_until_s = self.now
         if plan.read_chunks:
             read_until_s = node.disk.read_until_s = max(self.now, node.disk.read_until_s) + plan.read_s
             self._from_disk += plan.read_chunks
 
         def on_end(chunks: int) -> None:
             self._fetched += chunks
-            self._at(max(self.now, read_until_s), partial(self._landed, node, job, own_end + chunks))
+            self._at(max(self.now, read_until_s), partial(self._fetch_done, node, job, local_end + chunks))
 
         if plan.fetch_chunks:
-            end = own_end + plan.fetch_chunks
+            end = local_end + plan.fetch_chunks
             enough = [run for run in runs if run.run_chunks >= job.have + plan.fetch_chunks]
-            slow = {run.node: max(end - run.run_chunks + run.disk_chunks, 0) for run in enough}  # not in its memory
-            source = min(slow, key=lambda name: (slow[name], self._holders[name].link.expected_s(plan.fetch_s)))
-            if self._send(self._holders[source], range(own_end, end), plan.fetch_s, on_end):
-                for holder in (self._holders[name] for name in slow if machine.evicts_duplicates):
-                    for key in filter(holder.store.get, job.keys[own_end:end]):
-                        holder.store.order.duplicates.read_by_peer(key)  # a real fetch takes a share from each holder
+            # For each holder, how many of the chunks it would have to read from its disk.
+            on_disk = {run.node: max(end - run.run_chunks + run.disk_chunks, 0) for run in enough}
+            source = min(on_disk, key=lambda name: (on_disk[name], self._holders[name].link.expected_s(plan.fetch_s)))
+            if self._send(self._holders[source], range(local_end, end), plan.fetch_s, on_end):
+                if machine.evicts_duplicates:
+                    self._mark_read_by_peer(on_disk, job.keys[local_end:end])
                 return True
+
         if plan.read_chunks:
             on_end(0)
         return plan.read_chunks > 0
 
+    def _mark_read_by_peer(self, holders: Iterable[str], keys: Sequence[bytes]) -> None:
+        """Mark the chunks on all holders, not only on the source: a real fetch takes a share from each of them."""
+        for name in holders:
+            store = self._holders[name].store
+            for key in filter(store.get, keys):
+                store.order.duplicates.read_by_peer(key)
+
     def _send(self, source: Node, chunks: range, alone_s: float, on_end: Callable[[int], None]) -> bool:
-        """Begin to send, unless the source is so busy that computing is faster. `on_end` gets the number of chunks
-        that have come by the deadline."""
+        """Begin to send, unless the source is so busy that prefill is faster. `on_end` gets the number of chunks
+        that have arrived by the deadline."""
         machine = self.machine
-        computing_s = machine.prefill.seconds(chunks.start * machine.chunk_tokens, chunks.stop * machine.chunk_tokens)
-        if source.link.expected_s(alone_s) > max(alone_s, PRICE_SHARE * computing_s):
+        prefill_s = machine.prefill.seconds(chunks.start * machine.chunk_tokens, chunks.stop * machine.chunk_tokens)
+        if source.link.expected_s(alone_s) > max(alone_s, PRICE_SHARE * prefill_s):
             return False
-        deadline = self.now + max(computing_s, ENGINE_DEADLINE_MIN_S)
+
+        deadline = self.now + max(prefill_s, ENGINE_DEADLINE_MIN_S)
         source.link.send(alone_s, deadline, lambda cut_s: on_end(len(chunks) - ceil(len(chunks) * cut_s / alone_s)))
         return True
 
-    def _landed(self, node: Node, job: Job, chunks: int) -> None:
+    def _fetch_done(self, node: Node, job: Job, chunks: int) -> None:
         self._store(node, job, chunks)
         job.have = chunks
         node.waiting.appendleft(job)
-        self._go_on(node)
+        self._run_queue(node)
 
-    def _computed(self, node: Node, job: Job) -> None:
+    def _prefilled(self, node: Node, job: Job) -> None:
         self._first_tokens_s.append(self.now - job.arrived_s)
         self._ended_s = job.sent.begun_at = self.now
         if job.request.tenant is not None:
@@ -393,7 +424,7 @@ class Replay:
         node.store.drop_owner(job)
         self._at(self.now + job.request.output_length * self.machine.output_token_s, partial(self._done, node, job))
         node.is_computing = False
-        self._go_on(node)
+        self._run_queue(node)
 
     def _done(self, node: Node, job: Job) -> None:
         node.store.retention.sweep(self.now)
@@ -413,13 +444,14 @@ class Replay:
         }
 
     def _remaining_s(self, job: Job, have: int) -> float:
-        """The time to compute the rest of a prompt. The last token is always computed."""
+        """The time to prefill the rest of a prompt. The last token is always computed."""
         end = job.request.input_length
         return self.machine.prefill.seconds(min(have * self.machine.chunk_tokens, end - 1), end)
 
     def _store(self, node: Node, job: Job, upto: int) -> None:
         """Store the chunks from `job.have` up to `upto`, as far as there is room."""
-        store, size_bytes = node.store, self.machine.chunk_bytes
+        store = node.store
+        size_bytes = self.machine.chunk_bytes
         for parent, key in pairwise((b"", *job.keys[:upto])[job.have :]):
             if store.reserve(job, key, job.space_id, size_bytes, parent=parent) >= 0:
                 store.commit(job, key, 0)
@@ -440,12 +472,14 @@ def unbounded(requests: Iterable[TracedRequest], chunk_tokens: int, slowdown: fl
     """The hit rate of a single cache that evicts nothing and has each prompt as soon as it arrives, and the
     `prefill_work` that is left. No cluster can be better."""
     seen: set[int] = set()
-    hits = blocks = 0
+    hits = 0
+    blocks = 0
     work = 0.0
+
     for request in requests:
-        found = sum(1 for _ in takewhile(seen.__contains__, request.hash_ids))
-        hits += found
+        cached = sum(1 for _ in takewhile(seen.__contains__, request.hash_ids))
+        hits += cached
         blocks += len(request.hash_ids)
-        work += prefill_work(min(found * chunk_tokens, request.input_length - 1), request.input_length, slowdown)
+        work += prefill_work(min(cached * chunk_tokens, request.input_length - 1), request.input_length, slowdown)
         seen.update(request.hash_ids)
     return hits / blocks, work

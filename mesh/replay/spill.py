@@ -28,7 +28,7 @@ class Node(Protocol):
 
 
 class SimulatedSpiller:
-    """`at(time, call)` schedules a call."""
+    """Spills the chunks of one node. `at(time, call)` schedules a call."""
 
     def __init__(
         self,
@@ -40,9 +40,15 @@ class SimulatedSpiller:
         at: Callable[[float, Callable[[], None]], None],
     ) -> None:
         self.spilled_chunks = 0
-        self._node, self._caches, self._bytes_per_s, self._clock, self._at = node, caches, bytes_per_s, clock, at
+        self._node = node
+        self._caches = caches
+        self._bytes_per_s = bytes_per_s
+        self._clock = clock
+        self._at = at
+
         self._sizes = {name: cache.store.capacity_bytes for name, cache in caches.items()}
-        self._is_busy = self._has_admitted = False
+        self._is_busy = False
+        self._has_admitted = False
         self._planner = SpillPlanner(
             node.store,
             is_safe=lambda key: cluster.memory_mask(key).bit_count() > 1,  # this index has the node itself, too
@@ -63,7 +69,8 @@ class SimulatedSpiller:
         self._next()
 
     def _next(self) -> None:
-        if (spill := self._planner.next(self._sizes)) is not None:
+        spill = self._planner.next(self._sizes)
+        if spill is not None:
             self._offer(self._caches[spill.node], spill.chunks)
         elif self._has_admitted:
             self._scan()
@@ -74,20 +81,27 @@ class SimulatedSpiller:
         if cache.is_receiving:
             self._at(self._clock() + RETRY_S, partial(self._offer, cache, chunks))
             return
-        store, batch, rest = self._node.store, chunks[:BATCH_CHUNKS], chunks[BATCH_CHUNKS:]
-        copies = [copy for one in batch if not cache.store.get(one.key) and (copy := store.begin_copy(one.key))]
+
+        store = self._node.store
+        batch = chunks[:BATCH_CHUNKS]
+        rest = chunks[BATCH_CHUNKS:]
+        missing = [chunk for chunk in batch if not cache.store.get(chunk.key)]
+        copies = [copy for chunk in missing if (copy := store.begin_copy(chunk.key))]
         for copy in copies:
             store.order.duplicates.read_by_peer(copy.key)
 
         def on_end(_cut_s: float) -> None:
-            cache.is_receiving, stored = False, 0
+            cache.is_receiving = False
+            stored = 0
             cache.store.add_owner(self)
             for copy in copies:
-                if cache.store.reserve(self, copy.key, copy.space_id, copy.size_bytes, parent=copy.parent) >= 0:
-                    stored += cache.store.commit(self, copy.key, 0) is not None
+                offset = cache.store.reserve(self, copy.key, copy.space_id, copy.size_bytes, parent=copy.parent)
+                if offset >= 0 and cache.store.commit(self, copy.key, 0) is not None:
+                    stored += 1
                 store.end_copy(copy)
             cache.store.drop_owner(self)
-            cache.store.touch(one.key for one in batch)
+            cache.store.touch(chunk.key for chunk in batch)
+
             self.spilled_chunks += stored
             if rest and stored == len(copies):
                 self._offer(cache, rest)
@@ -95,6 +109,5 @@ class SimulatedSpiller:
                 self._next()
 
         cache.is_receiving = True
-        self._node.link.send(
-            parameters.DEFAULT.rtt_s + sum(one.size_bytes for one in copies) / self._bytes_per_s, inf, on_end
-        )
+        alone_s = parameters.DEFAULT.rtt_s + sum(copy.size_bytes for copy in copies) / self._bytes_per_s
+        self._node.link.send(alone_s, inf, on_end)
