@@ -16,8 +16,7 @@ memory and the GPU; the delay of the cluster index. No I/O, no clock; the random
 from __future__ import annotations
 
 import dataclasses
-import sys
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from heapq import heappop, heappush
@@ -33,36 +32,25 @@ from msgspec.structs import replace
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.journal.departures import DepartureLog
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
-from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.fetch.price import PRICE_SHARE, PrefillCost, prefill_work
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.quotas import Quotas
 from kvmesh.limits import ENGINE_DEADLINE_MIN_S
-from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.replay.disk import SimulatedDisk
 from kvmesh.replay.link import SimulatedLink
+from kvmesh.replay.node import SPACE_ID, Node
 from kvmesh.replay.spill import SimulatedSpiller
-from kvmesh.routing.account import EngineAccount, SentRequest
-from kvmesh.routing.history import EngineId
+from kvmesh.routing.account import SentRequest
 from kvmesh.routing.holders import holders_of
-from kvmesh.routing.loads import LOAD_FRESH_S, NodeLoad
-from kvmesh.routing.memory_pressure import MemoryPressure
+from kvmesh.routing.loads import LOAD_FRESH_S
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.prompt_router import Choice, Option, PromptRouter
 from kvmesh.routing.score import Candidate, Cost
 from kvmesh.routing.shortlist import Shortlist
-from kvmesh.store.chunk import Chunk
-from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import page_aligned
-from kvmesh.store.quotas import TenantShares
 from kvmesh.store.retention import Keep
-from kvmesh.store.store import Store
 from kvmesh.transport.limits import KEY_BYTES
 
-_RAM: Final = TIER_BITS["ram"]
-_DISK: Final = TIER_BITS["disk"]
-_SPACE_ID: Final = bytes(NAMESPACE_ID_BYTES)
 KEEP_S: Final = 600.0
 """The retention time of a hint that another turn follows. 98 % of such turns follow within 20 minutes."""
 
@@ -112,7 +100,7 @@ class Job(msgspec.Struct, eq=False):
     arrived_s: float
     keys: list[bytes]
     sent: SentRequest
-    space_id: bytes = _SPACE_ID
+    space_id: bytes = SPACE_ID
     """The tag of its tenant, padded."""
     have: int = 0
     """The length in chunks of the prefix that its node holds."""
@@ -120,69 +108,6 @@ class Job(msgspec.Struct, eq=False):
     """Whether its client sends a retention hint."""
     has_leased: bool = False
     """Whether its turn has come, and it has leased the chunks on its node."""
-
-
-class Node:
-    """One node: its store, its table in the cluster index, and its engine."""
-
-    def __init__(
-        self,
-        name: str,
-        capacity_bytes: int,
-        cluster: ClusterMap,
-        machine: Machine,
-        clock: Callable[[], float],
-        link: SimulatedLink,
-    ) -> None:
-        self.name = name
-        table = cluster.open(name)
-
-        def on_disk(key: bytes, is_there: bool) -> None:
-            if is_there:
-                table.admit((key,), _SPACE_ID, machine.chunk_bytes, _DISK)
-            else:
-                table.evict([key], _DISK)
-
-        self.disk = SimulatedDisk(machine.disk_chunks, writes_all=machine.disk_writes_all, on_change=on_disk)
-
-        def admitted(chunk: Chunk) -> None:
-            table.admit((chunk.key,), _SPACE_ID, chunk.size_bytes, _RAM)
-            if self.spiller is not None:
-                self.spiller.admitted(chunk)
-
-        def evicted(chunk: Chunk) -> None:
-            if not chunk.is_duplicate:
-                self.disk.evicted(chunk.key)  # first, so that others never see a node without it
-            table.evict([chunk.key], _RAM)
-
-        self.spiller: SimulatedSpiller | None = None
-        self.is_receiving = False
-        """Whether this cache node is receiving a spill."""
-
-        shares = None
-        if machine.quotas:
-            shares = TenantShares(machine.quotas, lambda space_id: space_id.rstrip(b"\0").decode())
-        order = Eviction(clock, cluster.memory_mask)
-        order.set_quotas(shares, capacity_bytes)
-        self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=order)
-
-        self.table = table
-        self.waiting: deque[Job] = deque()
-        self.is_computing = False
-        self.link = link
-        self.busy_s = 0.0
-        self.account = EngineAccount(has_cache=False)
-        """What a router knows of its engine."""
-        self.engine = EngineId(name, "", 0)
-        self.pressure = MemoryPressure()
-
-        report = EngineReport(slots=sys.maxsize, prefill_slowdown=machine.prefill_slowdown)
-        self.load = NodeLoad(prefill_tokens_per_s=machine.prefill_tokens_per_s, report=report)
-
-    @property
-    def requests(self) -> int:
-        """The number of requests whose last token is not yet generated."""
-        return len(self.account.open)
 
 
 def _key_of(trace_id: int) -> bytes:

@@ -1,0 +1,94 @@
+"""A simulated node: a real store and index table, with a simulated disk, link and engine. `Replay` drives it."""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
+from kvmesh.discovery.packing import TIER_BITS
+from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.replay.disk import SimulatedDisk
+from kvmesh.replay.link import SimulatedLink
+from kvmesh.replay.spill import SimulatedSpiller
+from kvmesh.routing.account import EngineAccount
+from kvmesh.routing.history import EngineId
+from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.memory_pressure import MemoryPressure
+from kvmesh.store.chunk import Chunk
+from kvmesh.store.eviction import Eviction
+from kvmesh.store.quotas import TenantShares
+from kvmesh.store.store import Store
+
+if TYPE_CHECKING:
+    from kvmesh.replay.replay import Job, Machine
+
+_RAM: Final = TIER_BITS["ram"]
+_DISK: Final = TIER_BITS["disk"]
+SPACE_ID: Final = bytes(NAMESPACE_ID_BYTES)
+
+
+class Node:
+    """One node: its store, its table in the cluster index, and its engine."""
+
+    def __init__(
+        self,
+        name: str,
+        capacity_bytes: int,
+        cluster: ClusterMap,
+        machine: Machine,
+        clock: Callable[[], float],
+        link: SimulatedLink,
+    ) -> None:
+        self.name = name
+        table = cluster.open(name)
+
+        def on_disk(key: bytes, is_there: bool) -> None:
+            if is_there:
+                table.admit((key,), SPACE_ID, machine.chunk_bytes, _DISK)
+            else:
+                table.evict([key], _DISK)
+
+        self.disk = SimulatedDisk(machine.disk_chunks, writes_all=machine.disk_writes_all, on_change=on_disk)
+
+        def admitted(chunk: Chunk) -> None:
+            table.admit((chunk.key,), SPACE_ID, chunk.size_bytes, _RAM)
+            if self.spiller is not None:
+                self.spiller.admitted(chunk)
+
+        def evicted(chunk: Chunk) -> None:
+            if not chunk.is_duplicate:
+                self.disk.evicted(chunk.key)  # first, so that others never see a node without it
+            table.evict([chunk.key], _RAM)
+
+        self.spiller: SimulatedSpiller | None = None
+        self.is_receiving = False
+        """Whether this cache node is receiving a spill."""
+
+        shares = None
+        if machine.quotas:
+            shares = TenantShares(machine.quotas, lambda space_id: space_id.rstrip(b"\0").decode())
+        order = Eviction(clock, cluster.memory_mask)
+        order.set_quotas(shares, capacity_bytes)
+        self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=order)
+
+        self.table = table
+        self.waiting: deque[Job] = deque()
+        self.is_computing = False
+        self.link = link
+        self.busy_s = 0.0
+        self.account = EngineAccount(has_cache=False)
+        """What a router knows of its engine."""
+        self.engine = EngineId(name, "", 0)
+        self.pressure = MemoryPressure()
+
+        report = EngineReport(slots=sys.maxsize, prefill_slowdown=machine.prefill_slowdown)
+        self.load = NodeLoad(prefill_tokens_per_s=machine.prefill_tokens_per_s, report=report)
+
+    @property
+    def requests(self) -> int:
+        """The number of requests whose last token is not yet generated."""
+        return len(self.account.open)
