@@ -23,7 +23,7 @@ ROWS = [
 DOCUMENT = {"machine": machine(), "rounds": 7, "figures": [{"benchmark": "wire", **row.document()} for row in ROWS]}
 
 
-def test_every_subject_is_found() -> None:
+def test_every_benchmark_subject_is_discovered() -> None:
     names = [
         "context",
         "conversations",
@@ -43,7 +43,7 @@ def test_every_subject_is_found() -> None:
     assert subjects() == names == sorted(name for section in SECTIONS.values() for name in section)
 
 
-def test_the_page_has_each_main_result_once_beside_its_baseline_and_no_goals() -> None:
+def test_results_page_lists_each_main_result_once_with_baseline_and_without_goals() -> None:
     lines = markdown(DOCUMENT).splitlines()
     assert lines[0].endswith("medians of up to 7 interleaved rounds.")
     assert lines[2] == "### Transfers"
@@ -55,7 +55,7 @@ def test_the_page_has_each_main_result_once_beside_its_baseline_and_no_goals() -
     ]
 
 
-def test_the_table_replaces_what_stood_between_the_marks(tmp_path: Path) -> None:
+def test_results_table_replaces_text_between_markers(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(f"before\n{BEGIN}\nold\n{END}\nafter\n")
     write(page, "new")

@@ -57,13 +57,15 @@ def test_preparation_runs_before_each_round_and_is_not_timed(monkeypatch: pytest
     assert (figure.value, figure.baseline_value, figure.met) == (2.0, 1.0, True)
 
 
-def test_a_percentile_is_one_of_the_values() -> None:
+def test_percentile_returns_a_measured_value() -> None:
     values = [float(value) for value in range(100, 0, -1)]
     assert [percentile(values, share) for share in (0.0, 0.5, 0.99, 1.0)] == [1.0, 50.0, 99.0, 100.0]
     assert percentile([7.0], 0.99) == 7.0
 
 
-def test_programs_read_one_document(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_figures_print_as_one_json_document(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setattr(sys, "argv", ["benchmark", "--json", "--rounds", "3"])
     asked: list[int] = []
     main({"one": lambda rounds: asked.append(rounds) or [Figure("f", 2.0, "ms", "b", 4.0, goal=3.0)]}, "title")
@@ -74,7 +76,7 @@ def test_programs_read_one_document(monkeypatch: pytest.MonkeyPatch, capsys: pyt
     assert asked == [3]
 
 
-def test_people_read_the_same_rows(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_figures_print_as_text_table(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(sys, "argv", ["benchmark"])
     rows = [
         Figure("f" * 90, 2.0, "ms", "what it is measured against, in many words " * 2, 4.0, goal=3.0),
@@ -96,7 +98,7 @@ def test_people_read_the_same_rows(monkeypatch: pytest.MonkeyPatch, capsys: pyte
     assert max(map(len, shown.splitlines())) <= figures.COLUMNS
 
 
-def test_a_section_that_cannot_run_is_a_row_that_says_why_and_ends_no_other(
+def test_skipped_section_reports_reason_and_others_still_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def absent(_: int) -> list[Figure]:

@@ -44,7 +44,7 @@ def simulated_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     late_gpu.wait_until_unregistered()
 
 
-def test_the_wire_has_all_figures_of_the_data_plane() -> None:
+def test_wire_benchmark_has_all_data_plane_sections() -> None:
     names = {"tcp", "shm", "latency", "two-holders", "readers", "readers-together", "memory"}
     assert set(wire.SECTIONS) >= names
 
@@ -88,7 +88,7 @@ def test_key_benchmark_has_values_and_baselines() -> None:
         "readers",
     ],
 )
-def test_a_section_in_a_tiny_form(section: Section, rows: int) -> None:
+def test_section_yields_all_rows_at_tiny_size(section: Section, rows: int) -> None:
     figures = section(1)
     assert len(figures) == rows
     assert all(row.value is not None and row.value >= 0 and row.skipped is None for row in figures)
@@ -96,7 +96,7 @@ def test_a_section_in_a_tiny_form(section: Section, rows: int) -> None:
 
 @pytest.mark.slow  # starts agents
 @pytest.mark.cluster
-def test_agents_that_wait_instead_of_copying_send_no_short_payload_either() -> None:
+def test_agents_with_simulated_copies_handle_short_payloads() -> None:
     """The last piece of a chunk may be so short that a real holder joins it to its header."""
     with wide.pair(1, MIB, COPY_NS=wide.COPY_NS) as (holder, reader):
         get = wire_bulk.fetched(holder, reader, zmtp.JOINED_BYTES_MAX, 1)
@@ -108,7 +108,7 @@ def test_agents_that_wait_instead_of_copying_send_no_short_payload_either() -> N
 
 @pytest.mark.slow  # starts agents
 @pytest.mark.cluster
-def test_a_row_of_shared_memory_is_one_or_says_that_the_bytes_went_elsewhere() -> None:
+def test_shm_benchmark_has_result_or_reports_another_transport() -> None:
     (row,) = wire_bulk.shm(1, total=4 * MIB)
     assert (row.value is None) == (row.skipped is not None)
     assert row.skipped is None or "bytes went through shared memory" in row.skipped
@@ -116,7 +116,7 @@ def test_a_row_of_shared_memory_is_one_or_says_that_the_bytes_went_elsewhere() -
 
 @pytest.mark.slow  # starts agents, and what is installed of redis and Mooncake
 @pytest.mark.cluster
-def test_bulk_beside_what_others_use() -> None:
+def test_tcp_benchmark_compares_with_baselines() -> None:
     rows = wire_bulk.tcp(1, total=4 * MIB)
     assert rows[0].ratio is not None
     assert all((row.value is None) == (row.skipped is not None) for row in rows)
@@ -126,7 +126,7 @@ def test_bulk_beside_what_others_use() -> None:
 @pytest.mark.slow  # starts agents
 @pytest.mark.cluster
 @pytest.mark.usefixtures("simulated_gpu")
-def test_the_benchmark_of_gpus_runs_on_a_simulated_one() -> None:
+def test_gpu_benchmark_runs_on_simulated_gpu() -> None:
     shape = gpu.Shape("tiny", 3, 2, 64)
     with late_gpu.stream(None):
         assert [row.met for row in gpu.right_bytes(1)] == [True]
@@ -139,7 +139,7 @@ def test_the_benchmark_of_gpus_runs_on_a_simulated_one() -> None:
 @pytest.mark.slow  # starts agents
 @pytest.mark.cluster
 @pytest.mark.usefixtures("simulated_gpu")
-def test_the_benchmark_of_gpus_sees_a_wrong_byte(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_benchmark_detects_corrupt_byte(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
     with late_gpu.stream(None), pytest.raises(AssertionError, match="wrong bytes"):
         gpu.right_bytes(1)
@@ -148,7 +148,7 @@ def test_the_benchmark_of_gpus_sees_a_wrong_byte(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.slow  # a model and six agents
 @pytest.mark.cluster
 @pytest.mark.model
-def test_a_crossing_of_a_tiny_model(tmp_path: Path) -> None:
+def test_crossover_benchmark_runs_on_tiny_model(tmp_path: Path) -> None:
     from transformers import LlamaConfig, LlamaForCausalLM
 
     config = LlamaConfig(
@@ -164,7 +164,7 @@ def test_a_crossing_of_a_tiny_model(tmp_path: Path) -> None:
 @pytest.mark.slow  # two models and an agent
 @pytest.mark.cluster
 @pytest.mark.model
-def test_the_splices_of_a_tiny_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_prefix_reuse_benchmark_runs_on_tiny_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.mesh.engines.support import save_tiny_model
 
     for name in ("tiny", "tiny-Instruct"):
@@ -178,7 +178,7 @@ def test_the_splices_of_a_tiny_model(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert not (tmp_path / "state").exists(), "a benchmark allows near= to nobody else"
 
 
-def test_a_baseline_that_is_not_installed_is_a_row_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_baseline_is_skipped_with_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire_baselines, "FOLDER", Path("/nonexistent"))
     monkeypatch.setattr(shutil, "which", lambda *_, **__: None)
     with pytest.raises(Skip, match="redis-server"), wire_baselines.redis_mget(4096, 1):
@@ -188,7 +188,7 @@ def test_a_baseline_that_is_not_installed_is_a_row_with_the_reason(monkeypatch: 
 
 
 @pytest.mark.slow  # a process of its own
-def test_a_far_end_that_ends_is_a_row_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_baseline_is_skipped_if_its_server_exits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire_baselines, "need_package", lambda _: None)
     monkeypatch.setattr(wire_baselines, "FOLDER", Path("/nonexistent"))
     with pytest.raises(Skip, match="mooncake-serve exited"), wire_baselines.mooncake(4096, 1):
@@ -202,7 +202,7 @@ def test_a_baseline_moves_its_bytes(baseline: wire_bulk.Baseline) -> None:
         call()
 
 
-def test_a_copy_is_one_of_all_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memcpy_baseline_copies_all_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     copied: list[int] = []
     monkeypatch.setattr(np, "copyto", lambda target, source: copied.append(len(target)))
     with wire_baselines.memcpy(MIB, 3) as call:
@@ -210,14 +210,14 @@ def test_a_copy_is_one_of_all_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert copied == [MIB] * 3
 
 
-def test_a_link_gives_its_rate_to_all_that_ask() -> None:
+def test_simulated_link_shares_bandwidth_among_senders() -> None:
     link = Link(1000.0)
     assert link.delay_s(100, now=10.0) == pytest.approx(0.1 - BURST_S)
     assert link.delay_s(100, now=10.0) == pytest.approx(0.2 - BURST_S)
     assert link.delay_s(100, now=11.0) == pytest.approx(0.1 - BURST_S), "an idle link saves up no more than its burst"
 
 
-def test_a_crossing_is_the_length_from_which_on_fetching_always_wins() -> None:
+def test_crossover_is_length_above_which_fetching_always_wins() -> None:
     space = local.space(4096)
     rows = crossover.figures_of("a link", [(16, 1.0, 2.0), (32, 3.0, 2.5), (48, 3.5, 4.0)], space)
     assert (rows[-1].value, rows[-1].unit) == (48, "tokens")

@@ -68,7 +68,7 @@ def stream(prompt: list[int], cached: int) -> bytes:
     return "".join(f"data: {json.dumps(event)}\n\n" for event in events).encode() + b"data: [DONE]\n\n"
 
 
-def test_the_ideal_is_the_longest_earlier_prefix_without_the_last_token() -> None:
+def test_ideal_hit_is_longest_earlier_prefix_without_last_token() -> None:
     assert known_prefixes([[1, 2, 3], [1, 2, 4, 3], [9, 2, 3], [1, 2, 3], [], [1, 2, 4, 3, 5]]) == [0, 2, 0, 3, 0, 4]
 
     usage = b'data: {"choices": [{}], "usage": {"prompt_tokens": 2500}}\n'
@@ -133,7 +133,7 @@ def test_invalid_trace_is_refused(tmp_path: Path, content: bytes, capsys: pytest
     assert f"--trace: {tmp_path}" in capsys.readouterr().err
 
 
-def test_a_turn_follows_the_one_before_it() -> None:
+def test_trace_links_each_turn_to_its_previous_turn() -> None:
     assert chat_trace(2, 3).previous_turns() == {2: 0, 3: 1, 4: 2, 5: 3}
     moved = [(later - earlier) % 4 for later, earlier in chat_trace(48, 6).previous_turns().items()]
     assert 0.15 < moved.count(0) / len(moved) < 0.35, "round robin over 4 engines keeps a chat in place only by chance"
@@ -141,7 +141,7 @@ def test_a_turn_follows_the_one_before_it() -> None:
 
 
 @pytest.mark.parametrize("scale", [0.001, 0.1, 0.3, 1.0])
-def test_plans_repeat_and_have_seeds_of_their_own(tmp_path: Path, scale: float) -> None:
+def test_plans_are_reproducible_and_have_separate_seeds(tmp_path: Path, scale: float) -> None:
     workloads = [workload for workload in WORKLOADS.values() if workload.concurrency]
     plans = [client_plan(workload, seed, scale, tmp_path) for seed in (1, 2) for workload in workloads]
     assert plans[0] == client_plan(workloads[0], 1, scale, tmp_path)
@@ -185,7 +185,7 @@ def test_a_stream_that_ends_early_is_a_failure() -> None:
     assert (split.error, split.token_times_s, split.ideal_tokens) == ("", [2.0, 2.0], 0)
 
 
-def test_the_row_of_a_run() -> None:
+def test_run_summary_has_hit_rate_latency_and_cpu_time() -> None:
     one = run("kvmesh", "queue", cpu_s={"engine0": 6.0, "agent0": 0.5, "agent1": 1.0, "router2": 2.0, "master": 3.0})
     one.requests.append(Request("n0", 1.0, error="status 502"))
     expected = {
@@ -196,7 +196,7 @@ def test_the_row_of_a_run() -> None:
     assert {name: one.summary()[name] for name in expected} == pytest.approx(expected)
 
 
-def test_goals_are_held_against_the_best_rival() -> None:
+def test_goals_compare_with_best_competing_system() -> None:
     def seeds(system, *seconds):
         return [replace(run(system, "chat", seconds=each), seed=seed) for seed, each in enumerate(seconds)]
 
@@ -206,7 +206,7 @@ def test_goals_are_held_against_the_best_rival() -> None:
     assert verdicts(ours[0], *slow, of="throughput")[0] is None, "a seed is missing"
 
 
-def test_two_routers_are_compared_with_one_on_their_own_seed() -> None:
+def test_two_routers_are_compared_with_one_router_on_same_seed() -> None:
     runs = [
         replace(run(system, "agents", requests=[Request("n0", 0.0, [ttft_s], 1000)]), seed=seed)
         for system, seed, ttft_s in [("kvmesh-router", 1, 1.0), ("kvmesh-router", 2, 9.0), ("kvmesh-routers", 1, 1.2)]
@@ -337,7 +337,7 @@ def test_only_requests_after_the_kill_count_for_its_engine() -> None:
 
 
 @pytest.mark.parametrize(("engine", "met"), [(270, True), (280, False), (230, False)])
-def test_top_is_compared_by_its_growth(engine: int, met: bool) -> None:
+def test_top_counters_are_compared_by_increase_during_run(engine: int, met: bool) -> None:
     one = run("kvmesh", "queue", top_before=top(7, 900), top=top(7 + engine, 1900 - engine))
     assert verdicts(one, of="top") == [met]
     assert top_tokens({"nodes": [{}]}, {"nodes": [{}]}) is None
@@ -376,7 +376,7 @@ def test_saved_runs_are_reported_again(tmp_path: Path, capsys: pytest.CaptureFix
     assert set(document["figures"][0]) == set(Figure("", None, "").document())
 
 
-def test_a_bar_is_the_mean_of_the_seeds() -> None:
+def test_chart_bar_is_mean_over_seeds() -> None:
     runs = [
         replace(run(system, "agents", requests=[Request("n0", 0.0, [ttft_s], 1000)]), seed=seed)
         for system, times in {"mooncake": (3.0, 5.0), "kvmesh-router": (1.0, 2.0), "none": (9.0,)}.items()

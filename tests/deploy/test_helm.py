@@ -57,7 +57,7 @@ def test_chart_passes_helm_lint(values):
     run("helm", "lint", "--strict", CHART, "--values", "-", given=json.dumps(values))
 
 
-def test_the_manifests_are_those_of_the_chart():
+def test_static_manifests_match_rendered_chart():
     files = [
         one for name in ("kubernetes", "router") for one in yaml.safe_load_all((DEPLOY / f"{name}.yaml").read_text())
     ]
@@ -205,7 +205,7 @@ def custom_resource(kind):
 
 
 @pytest.mark.timeout(600)
-def test_install_upgrade_and_uninstall(apiserver, tmp_path):
+def test_chart_installs_upgrades_and_uninstalls(apiserver, tmp_path):
     def create(document, *flags, check=True):
         return run("kubectl", "create", "--filename", "-", *flags, given=json.dumps(document), check=check)
 
@@ -264,7 +264,7 @@ def test_install_upgrade_and_uninstall(apiserver, tmp_path):
     )
 
 
-def test_cache_nodes_have_their_own_size_and_hosts_and_the_agents_other_values():
+def test_cache_nodes_inherit_agent_values_except_size_and_hosts():
     values = EVERYTHING | {"cacheNode": {"enabled": True, "hugePages": False, "extraArgs": ["--quota=a=10%"]}}
     found = rendered(values)
     assert found["DaemonSet", "kvmesh-agent"] == rendered(EVERYTHING)["DaemonSet", "kvmesh-agent"]
@@ -301,7 +301,7 @@ def test_cache_nodes_with_volume_claims_are_a_stateful_set():
     assert "--ephemeral-disks" in agent["args"]
 
 
-def test_default_indexes_hold_the_usual_deployment():
+def test_default_index_sizes_fit_eight_large_hosts():
     """Eight hosts with 256 GiB of memory and 2 TB of disk, at 2 MB for one of SGLang's pages."""
     host_chunks = (256 * 2**30 + 2e12) / 2e6
     values = yaml.safe_load((CHART / "values.yaml").read_text())

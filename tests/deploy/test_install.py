@@ -73,7 +73,7 @@ def test_a_commit_has_a_version_that_its_sdist_keeps(source: Path, tmp_path: Pat
 @pytest.mark.parametrize(
     ("release", "shallow", "plain"), [("0.2.0", "0.2.0+0.", "0.2.0"), ("0.3.0.dev", "0.3.0.dev0+", "0.3.0.dev0")]
 )
-def test_without_history_the_version_is_an_argument_or_the_lowest(source: Path, release, shallow, plain) -> None:
+def test_version_without_git_history_is_given_or_lowest(source: Path, release, shallow, plain) -> None:
     setup = source / "setup.py"
     setup.write_text(re.sub(r'RELEASE = ".*"', f'RELEASE = "{release}"', setup.read_text()))
     run("git", "add", ".", cwd=source)

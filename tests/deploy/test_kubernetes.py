@@ -59,7 +59,7 @@ def test_processes_find_each_other_and_can_be_probed(workload: Any, monkeypatch:
         assert request["path"] in (OPEN_PATH, READY_PATH)  # without a token
 
 
-def test_the_service_of_the_mesh_has_agents_and_controllers() -> None:
+def test_mesh_service_selects_agents_and_controllers() -> None:
     for workload in (AGENTS, CONTROLLERS):
         assert SERVICE["spec"]["selector"].items() <= workload["spec"]["template"]["metadata"]["labels"].items()
 

@@ -37,7 +37,7 @@ def promtool(*arguments: str | Path) -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
-def test_settings_and_rules_are_valid(tmp_path: Path) -> None:
+def test_prometheus_config_and_rules_are_valid(tmp_path: Path) -> None:
     (tmp_path / "kvmesh-token").write_text("the file that prometheus.yaml names")
     for name in ("prometheus.yaml", "alerts.yaml"):
         shutil.copy(DEPLOY / name, tmp_path)

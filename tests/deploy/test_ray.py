@@ -26,7 +26,7 @@ RAY_ADDRESS=127.0.0.1:6379 "$0" "$@"
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not RAY, reason="Ray is not installed here: make test-ray")
-def test_replicas_on_two_nodes_share(tmp_path):
+def test_ray_replicas_on_two_nodes_share_kv_cache(tmp_path):
     from tests.sglang.servers import save_model
 
     model, prompt = save_model(tmp_path / "model", 0), " ".join(f"w{number}" for number in range(600))

@@ -25,7 +25,7 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     assert (ran.returncode, ran.stderr) == (0, "")
 
 
-def test_the_agent_may_write_where_it_has_to(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_systemd_unit_lets_agent_write_to_its_directories(monkeypatch: pytest.MonkeyPatch) -> None:
     parser = RawConfigParser()
     parser.optionxform = str
     parser.read(UNIT)

@@ -23,12 +23,12 @@ from tests.mesh.cli.fakes import Cli
         ("Qwen3-32B", "bfloat16", 262_144),
     ],
 )
-def test_the_bytes_of_a_token_follow_from_the_published_shape(cli: Cli, model: str, dtype: str, kv_bytes: int) -> None:
+def test_kv_bytes_per_token_follow_from_model_shape(cli: Cli, model: str, dtype: str, kv_bytes: int) -> None:
     document = json.loads(cli("bench", "crossover", "--model", model, "--dtype", dtype, "--json").out)
     assert {row["kv_bytes_per_token"] for row in document["crossover"]} == {kv_bytes}
 
 
-def test_each_cell_is_what_the_formula_says(cli: Cli) -> None:
+def test_crossover_cells_match_cost_model(cli: Cli) -> None:
     flags = ["--layers", "32", "--kv-heads", "8", "--head-dim", "128", "--link", "10", "--link", "1"]
     flags += ["--prefill", "5000", "--prefill", "9500", "--rtt-ms", "20", "--chunk-tokens", "64"]
     document = json.loads(cli("bench", "crossover", *flags, "--json").out)
@@ -46,7 +46,7 @@ def test_each_cell_is_what_the_formula_says(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize("columns", [80, 120])
-def test_the_table_for_people(cli: Cli, columns: int) -> None:
+def test_crossover_prints_text_table(cli: Cli, columns: int) -> None:
     ran = cli("bench", "crossover", "--model", "Llama-3.1-8B", env={"COLUMNS": str(columns)})
     assert (ran.code, ran.err) == (0, "")
     lines = ran.out.splitlines()
@@ -62,7 +62,7 @@ def test_crossover_bench_covers_every_listed_model(cli: Cli) -> None:
     assert [line.split(":")[0] for line in ran.out.splitlines() if "of KV cache per token" in line] == list(MODELS)
 
 
-def test_a_link_that_was_measured(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crossover_includes_measured_link(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bench, "loopback_bytes_per_s", lambda: 2.5e9)
     flags = ["--measure", "--link", "1", "--prefill", "1000", "--model", "SmolLM2-135M"]
     assert "20 Gbit/s measured" in cli("bench", "crossover", *flags).out
@@ -72,7 +72,7 @@ def test_a_link_that_was_measured(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.slow  # two agents
 @pytest.mark.cluster
-def test_two_agents_are_measured_and_gone_again() -> None:
+def test_loopback_measurement_stops_its_agents() -> None:
     assert bench.loopback_bytes_per_s(chunks=2, rounds=1) > 1e6
 
 
@@ -88,13 +88,13 @@ def test_two_agents_are_measured_and_gone_again() -> None:
         (["--rtt-ms", "-1"], "--rtt-ms"),
     ],
 )
-def test_wrong_words_are_answered_with_the_right_ones(cli: Cli, arguments: list[str], sentence: str) -> None:
+def test_crossover_rejects_invalid_flags_with_advice(cli: Cli, arguments: list[str], sentence: str) -> None:
     ran = cli("bench", "crossover", *arguments)
     assert (ran.code, ran.out) == (2, "")
     assert sentence in ran.err
     assert len(ran.err.splitlines()) == 1
 
 
-def test_bench_alone_says_what_there_is(cli: Cli) -> None:
+def test_bench_without_subcommand_shows_usage(cli: Cli) -> None:
     assert cli("bench").code == 2
     assert "crossover" in cli("bench", "--help").out

@@ -35,7 +35,7 @@ def store(mesh, space, tokens=TOKENS):
         put(mesh, shard := replace(space, shard=(rank, 2)), shard.chain(tokens))
 
 
-def test_shards_tails_salts_and_copies_are_one_row(cli, agents):
+def test_map_merges_shards_tails_salts_and_copies_into_one_row(cli, agents):
     agents.start("a")
     b = agents.start("b", join=("a",))
     (mesh := agents.mesh("a")).tell_load(0, serves={"tiny": CHAT})
@@ -56,7 +56,7 @@ def test_shards_tails_salts_and_copies_are_one_row(cli, agents):
 
 
 @pytest.mark.slow  # 20,000 copies
-def test_64_nodes_and_10000_salts_fit_one_screen(cli, monkeypatch):
+def test_map_of_64_nodes_and_10000_salts_fits_one_screen(cli, monkeypatch):
     monkeypatch.setattr(cache_map, "SAMPLE_CHUNKS", 2000)
     cluster = ClusterMap(random=(random := Random(1)))
     replicas = [cluster.open(f"node-{number}") for number in range(64)]
@@ -77,7 +77,7 @@ def test_64_nodes_and_10000_salts_fit_one_screen(cli, monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["locate", "route", "explain"])
-def test_a_cache_node_answers_for_a_request_with_a_salt(cli, agents, tmp_path, monkeypatch, command):
+def test_cache_node_answers_queries_about_salted_request(cli, agents, tmp_path, monkeypatch, command):
     agents.start("a")
     cache = agents.start("c", join=("a",), is_cache_node=True)
     (mesh := agents.mesh("a")).tell_load(0, serves={"tiny": CHAT}, url="http://127.0.0.1:1")
@@ -141,7 +141,7 @@ def test_a_node_that_serves_another_model_gets_no_route(cli, agents, tmp_path):
         assert {one["node"] for one in found["candidates"]} == set(nodes)
 
 
-def test_an_engines_states():
+def test_engine_state_follows_its_reports():
     def states(now):
         return [engine.state for engine in loads.load(now, {}).statuses]
 
@@ -155,13 +155,13 @@ def test_an_engines_states():
     assert states(62) == ["up"]
 
 
-def test_doctor_asks_the_engine(agents):
+def test_doctor_checks_engine_health(agents):
     settings = replace(agents.start("a").settings, engines=(f"http://127.0.0.1:{free_port()}",))
     [finding] = check_settings(settings, agent_runs=True)
     assert (finding.status, "does not respond" in finding.what) == ("warning", True)
 
 
-def test_a_dry_drain_moves_nothing_and_top_gives_a_tenants_tag(cli, agents):
+def test_drain_dry_run_moves_nothing_and_top_shows_tenant_tag(cli, agents):
     agents.start("a")
     agents.wait_alive(agents.start("b", join=("a",)), "a")
     store(mesh := agents.mesh("b"), CHAT)

@@ -66,7 +66,7 @@ def test_put_get_round_trip(cli: Cli, prompt: Callable[..., list[str]], tmp_path
     assert sorted(path.name for path in tmp_path.iterdir()) == ["in.safetensors", "out.safetensors", "s.json", "t.json"]
 
 
-def test_a_partial_hit_says_so(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
+def test_get_reports_partial_hit(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
     cli.connect(FakeMesh(room=2))
     save_file(some_chunks(), tmp_path / "in.safetensors")
     ran = cli("put", tmp_path / "in.safetensors", *prompt())
@@ -91,7 +91,7 @@ def test_get_miss_writes_no_file(cli: Cli, prompt: Callable[..., list[str]], tmp
     assert (ran.code, json.loads(ran.out)["file"]) == (1, None)
 
 
-def test_a_namespace_of_several_tensors(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
+def test_put_and_get_support_multi_tensor_namespace(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
     cli.connect(FakeMesh())
     given = {}
     for index in range(2):
@@ -108,7 +108,7 @@ def test_a_namespace_of_several_tensors(cli: Cli, prompt: Callable[..., list[str
 
 
 @pytest.mark.parametrize("dtype", DTYPE_BYTES)
-def test_every_dtype_survives_a_file(tmp_path: Path, dtype: str):
+def test_every_dtype_round_trips_through_chunk_file(tmp_path: Path, dtype: str):
     space = Namespace(**{**SPACE, "dtype": dtype})
     chain = space.chain(list(range(8)))
     tensor = torch.arange(64).to(getattr(torch, dtype)).reshape(1, 2, 1, 8, 4)
@@ -147,7 +147,7 @@ def test_put_rejects_tensors_that_mismatch_namespace(
     assert ran.err.count("\n") == 1
 
 
-def test_a_file_of_other_chunks_is_refused(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
+def test_put_rejects_file_of_other_chunks(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
     cli.connect(FakeMesh())
     path = tmp_path / "in.safetensors"
     save_file(some_chunks(), path, {"namespace": "f" * 32})
@@ -156,7 +156,7 @@ def test_a_file_of_other_chunks_is_refused(cli: Cli, prompt: Callable[..., list[
     assert "is for another prompt" in cli("put", path, *prompt()).err
 
 
-def test_files_that_cannot_be_used(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
+def test_unusable_chunk_files_are_reported(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
     mesh = FakeMesh()
     cli.connect(mesh)
     arguments = prompt()

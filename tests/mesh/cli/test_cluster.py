@@ -42,7 +42,7 @@ def at(process: Process) -> tuple[str, str]:
 
 
 @pytest.mark.smoke  # the one run of real processes in `make test`
-def test_a_prompt_goes_from_one_node_to_another(cli: Cli, cluster: Cluster, files: Path):
+def test_chunks_put_on_one_node_are_fetched_on_another(cli: Cli, cluster: Cluster, files: Path):
     controller = cluster.controller("c1")
     a = cluster.agent("a", join=[controller.gossip_address])
     b = cluster.agent("b", join=[controller.gossip_address, a.gossip_address])

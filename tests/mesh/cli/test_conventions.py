@@ -15,7 +15,7 @@ LLAMA_8B = {"num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_h
 DEEPSEEK_V3 = {"num_hidden_layers": 61, "num_attention_heads": 128, "kv_lora_rank": 512, "qk_rope_head_dim": 64}
 
 
-def test_sizes_as_in_kubernetes():
+def test_sizes_accept_kubernetes_units():
     assert [parse_size(text) for text in ("64Gi", "64G", "512Mi", "2k")] == [64 << 30, 64 * 10**9, 512 << 20, 2000]
 
 
@@ -38,7 +38,7 @@ def test_short_help_flag_equals_long_one(cli, command):
         (DEEPSEEK_V3 | {"index_head_dim": 128}, "fp8", 61 * (576 + 132)),
     ],
 )
-def test_the_kv_size_from_a_models_config(tmp_path, config, dtype, expected):
+def test_kv_size_is_read_from_model_config(tmp_path, config, dtype, expected):
     (tmp_path / "config.json").write_text(json.dumps(config), encoding="utf-8-sig")
     assert kv_bytes_per_token(tmp_path, dtype) == expected
 
@@ -59,7 +59,7 @@ def test_replay_reads_a_models_config(cli, tmp_path):
 
 
 @pytest.mark.slow  # a process
-def test_a_failed_start_is_a_line_of_json(tmp_path):
+def test_startup_failure_is_logged_as_json(tmp_path):
     with Cluster(tmp_path) as cluster:
         ran = cluster.command("agent", "--log-format", "json", "--memory", "9000Ti", "--socket", str(tmp_path / "s"))
     (line,) = map(json.loads, ran.stderr.splitlines())

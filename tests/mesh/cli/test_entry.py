@@ -47,7 +47,7 @@ def test_every_command_is_in_one_group():
     assert sorted(grouped) == sorted(COMMANDS) == sorted(typer.main.get_command(app).commands)
 
 
-def test_help_lists_the_groups_with_a_whole_summary_a_line_at_80_columns(cli: Cli):
+def test_help_fits_each_command_summary_on_one_line_at_80_columns(cli: Cli):
     ran = cli("--help", env={"COLUMNS": "80"})
     assert ran.code == 0
     listed = ran.out.split("\nCommands:\n")[1].split("Exit codes")[0].strip()
@@ -77,7 +77,7 @@ def test_help_is_as_wide_as_the_terminal_up_to_120_columns(cli: Cli):
         assert least <= max(map(len, lines)) <= min(columns, 120)
 
 
-def test_version(cli: Cli):
+def test_version_flag_prints_version(cli: Cli):
     ran = cli("--version")
     assert (ran.code, ran.out.split()[0]) == (0, "kvmesh")
 
@@ -89,7 +89,7 @@ def test_every_command_has_json(cli: Cli, command: str):
     assert "--json" in ran.out
 
 
-def test_no_command_shows_the_help_but_is_no_success(cli: Cli):
+def test_missing_command_shows_help_and_fails(cli: Cli):
     ran = cli()
     assert (ran.code, ran.err) == (2, "")
     assert "Commands:" in ran.out
@@ -113,7 +113,7 @@ def test_usage_errors_are_one_sentence(cli: Cli, arguments: list[str], sentence:
     assert sentence in ran.err
 
 
-def test_an_error_of_the_mesh_is_its_sentence(cli: Cli):
+def test_kvmesh_error_prints_only_its_message(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": AgentUnavailableError("no agent at /x: start one with\n 'kvmesh agent'")}))
     for arguments in (["nodes"], ["nodes", "--json"]):
         ran = cli(*arguments)
@@ -121,7 +121,7 @@ def test_an_error_of_the_mesh_is_its_sentence(cli: Cli):
         assert ran.err == "kvmesh: no agent at /x: start one with 'kvmesh agent'\n"
 
 
-def test_a_bug_is_one_line_and_a_traceback_on_request(cli: Cli):
+def test_internal_error_is_one_line_unless_debug_is_set(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": KeyError("nodes")}))
     ran = cli("nodes")
     assert (ran.code, ran.out) == (2, "")

@@ -62,7 +62,7 @@ def test_explain_shows_action_and_reason_per_chunk(cli: Cli, agents: LocalAgents
 
 
 @pytest.mark.slow  # transformers is imported
-def test_a_text_for_the_model_that_the_engine_serves(cli: Cli, agents: LocalAgents, files: Path) -> None:
+def test_text_prompt_is_tokenized_for_served_model(cli: Cli, agents: LocalAgents, files: Path) -> None:
     tokenizer = Tokenizer(WordLevel({str(number): number for number in range(99)} | {"?": 99}, unk_token="?"))
     tokenizer.pre_tokenizer = Whitespace()
     tokenizer.save(str(files / "tokenizer.json"))
@@ -84,7 +84,7 @@ def test_a_text_for_the_model_that_the_engine_serves(cli: Cli, agents: LocalAgen
     assert "needs --tokenizer" in cli(*text, "--space", files / "s.json").err
 
 
-def test_the_last_gets_and_the_top(cli: Cli, agents: LocalAgents) -> None:
+def test_explain_last_and_top_show_recent_gets(cli: Cli, agents: LocalAgents) -> None:
     agents.start("a-node-with-a-long-name.example", **ROOM)
     agents.start("b", join=("a-node-with-a-long-name.example",))
     mesh = agents.mesh("a-node-with-a-long-name.example")
@@ -112,7 +112,7 @@ def test_the_last_gets_and_the_top(cli: Cli, agents: LocalAgents) -> None:
                 assert "evicted" in ran.out
 
 
-def test_the_disks_of_all_nodes(cli: Cli, agents: LocalAgents, tmp_path: Path) -> None:
+def test_top_shows_disks_of_all_nodes(cli: Cli, agents: LocalAgents, tmp_path: Path) -> None:
     agents.start("a")
     command = ("top", "--by", "disk", *at(agents, "a"))
     assert cli(*command).err == "kvmesh: no agent has a disk: kvmesh agent --disk\n"
@@ -142,7 +142,7 @@ def test_a_prompt_that_is_shorter_than_a_chunk_is_shown(cli: Cli, agents: LocalA
 
 
 @pytest.mark.virtual_time
-def test_the_top_names_a_node_that_is_silent(cli: Cli, agents: LocalAgents) -> None:
+def test_top_marks_unresponsive_node(cli: Cli, agents: LocalAgents) -> None:
     a, _ = agents.start("a"), agents.start("b", join=("a",))
     agents.wait_alive(a, "b")
     agents.do(lambda: agents.network.stall("b"))
@@ -180,7 +180,7 @@ def test_explain_and_top_report_usage_errors(cli: Cli, agents: LocalAgents, file
         assert "start `kvmesh controller`" in cli(*command, "--controller", "127.0.0.1:1").err
 
 
-def test_each_reason_is_explained(cli: Cli) -> None:
+def test_each_miss_reason_is_explained(cli: Cli) -> None:
     """By the command and in the documentation."""
     pages = Path(__file__).parents[3] / "docs"
     for text in (cli("explain", "--help").out, (pages / "troubleshooting.md").read_text()):

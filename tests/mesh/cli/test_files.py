@@ -23,7 +23,7 @@ def written(tmp_path: Path, document: Any, name: str = "space.json") -> Path:
     return path
 
 
-def test_a_space_is_a_namespace(tmp_path: Path):
+def test_space_file_is_read_as_namespace(tmp_path: Path):
     assert read_space(written(tmp_path, SPACE)) == Namespace(**SPACE)
     tensors = {"k": {"dtype": "int8", "shape": [2, 3]}, "v": {"dtype": "float32", "shape": [5]}}
     full = {**SPACE, "layout": "x", "shard": [1, 2], "tenant": "t", "tensors": tensors}
@@ -53,7 +53,7 @@ def test_a_space_is_a_namespace(tmp_path: Path):
         ("[" * 100_000, "is not JSON"),
     ],
 )
-def test_a_wrong_space_is_explained(tmp_path: Path, document: Any, sentence: str):
+def test_invalid_space_file_is_explained(tmp_path: Path, document: Any, sentence: str):
     path = written(tmp_path, document)
     with pytest.raises(CallerError) as caught:
         read_space(path)
@@ -85,7 +85,7 @@ def test_files_may_have_a_byte_order_mark(tmp_path: Path):
     assert read_tokens(tmp_path / "t.json") == [1, 2]
 
 
-def test_a_chain_is_of_whole_chunks(tmp_path: Path):
+def test_chain_covers_only_whole_chunks(tmp_path: Path):
     space = written(tmp_path, SPACE)
     tokens = written(tmp_path, list(range(20)), "t.json")
     assert read_chain(tokens, space, None) == Namespace(**SPACE).chain(list(range(16)))
@@ -95,7 +95,7 @@ def test_a_chain_is_of_whole_chunks(tmp_path: Path):
         read_space_and_chain(written(tmp_path, [-1] * 8, "t.json"), space)
 
 
-def test_chunks_are_named_in_one_of_two_ways(tmp_path: Path):
+def test_chunks_are_selected_by_either_tokens_or_keys(tmp_path: Path):
     key = bytes(range(32))
     assert read_chain(None, None, [key.hex(), key.hex().upper()]) == [key, key]
     with pytest.raises(SettingsError, match="--key excludes"):
@@ -105,7 +105,7 @@ def test_chunks_are_named_in_one_of_two_ways(tmp_path: Path):
             read_chain(tokens, space, [])
 
 
-def test_a_prompt_without_a_namespace_has_that_which_an_engine_reports(tmp_path: Path):
+def test_namespace_defaults_to_the_one_an_engine_reports(tmp_path: Path):
     tokens, space = written(tmp_path, list(range(20)), "t.json"), Namespace(**SPACE)
     client = SimpleNamespace(models=lambda: {"chat": space, "other": Namespace(**{**SPACE, "model": "other"})})
     assert read_chunks(tokens, None, None, "chat")(client) == space.chain(list(range(16)))
@@ -115,7 +115,7 @@ def test_a_prompt_without_a_namespace_has_that_which_an_engine_reports(tmp_path:
         read_chunks(None, None, None, "chat")
 
 
-def test_a_part_of_an_engines_chunks_is_not_changed(tmp_path: Path):
+def test_changing_only_one_shard_or_layer_kind_is_refused(tmp_path: Path):
     """What is pinned of one worker, or of some layers, would be of no use without the rest."""
     tokens = written(tmp_path, list(range(20)), "t.json")
     layout = "vllm 0.32 {} cuda {} block 16 cache auto{}"

@@ -57,7 +57,7 @@ def test_requests_are_recognized_by_their_content(tmp_path, saved, form, name):
         {"id": "c", "conversations": [{"from": "human", "value": "Grüße"}]},
     ],
 )
-def test_a_single_request_in_any_envelope(tmp_path, item):
+def test_single_request_is_recognized_in_any_envelope(tmp_path, item):
     assert [one["messages"] for one in documents(save(tmp_path, "a.json", json.dumps(item, indent=1)))] == [HELLO]
 
 
@@ -70,7 +70,7 @@ def test_json_that_is_no_request_stays_a_document(tmp_path, text):
     assert documents(save(tmp_path, "a.json", text)) == [text]
 
 
-def test_an_ambiguous_file_says_why_and_the_format_decides(tmp_path):
+def test_ambiguous_file_is_rejected_unless_format_is_given(tmp_path):
     path = save(tmp_path, "a.json", text := json.dumps([CHAT, {"url": "/v1/embeddings", "body": {"input": "x"}}]))
     with pytest.raises(SettingsError, match="item 2 is no request, but others are: pass --format"):
         documents(path)
@@ -90,7 +90,7 @@ def test_an_ambiguous_file_says_why_and_the_format_decides(tmp_path):
     ],
     ids=lambda value: "file" if isinstance(value, bytes) else None,  # gzip writes the time into its header
 )
-def test_a_file_that_cannot_be_read_is_named_for_what_it_is(tmp_path, monkeypatch, data, said):
+def test_unreadable_file_error_names_cause(tmp_path, monkeypatch, data, said):
     monkeypatch.setattr(files, "UNPACKED_BYTES_MAX", 10_000)
     with pytest.raises(SettingsError, match=said):
         documents(save(tmp_path, "a.txt", data))
@@ -140,7 +140,7 @@ def test_replay_finds_another_block_size_unless_one_is_given(tmp_path, capsys):
 
 
 @pytest.mark.parametrize(("step", "start"), [(0.5, 0), (60, 1.7e9)])
-def test_replay_doubts_timestamps_in_seconds(tmp_path, capsys, step, start):
+def test_replay_warns_if_timestamps_look_like_seconds(tmp_path, capsys, step, start):
     text = json.dumps(trace(step=step, start=start))
     assert "pass --time-unit s" in replay(tmp_path, capsys, text)[1]
     found, notes = replay(tmp_path, capsys, text, "--time-unit", "s")
@@ -156,17 +156,17 @@ def test_replay_chains_ids_that_stand_for_single_blocks(tmp_path, capsys):
     ("text", "said"),
     [("TIMESTAMP,ContextTokens\n1,2\n", "is CSV: a trace is"), (json.dumps(CHAT), "hash_ids"), ("[" * 5000, "nested")],
 )
-def test_replay_says_what_a_trace_is(tmp_path, capsys, text, said):
+def test_replay_describes_trace_format_on_error(tmp_path, capsys, text, said):
     assert said in replay(tmp_path, capsys, text)[1]
 
 
-def test_a_configuration_that_is_nested_too_deeply(tmp_path, capsys):
+def test_deeply_nested_config_is_rejected(tmp_path, capsys):
     assert main(["agent", "--config", str(save(tmp_path, "a.toml", f"join = {'[' * 5000}{']' * 5000}"))]) == 2
     assert "nested too deeply" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_questions_of_evaluation_sets_and_spreadsheets(tmp_path, capsys, form):
+def test_check_reads_questions_from_evaluation_sets_and_spreadsheets(tmp_path, capsys, form):
     items = [
         {"question": "a", "answers": ["38 euros", "38"]}, {"Question": "b", "Answer ": 38, "id": 7},
         {"question": "c", "answers": {"text": ["x"], "answer_start": [4]}}, {"question": "d", "answer": " "},
@@ -178,7 +178,7 @@ def test_questions_of_evaluation_sets_and_spreadsheets(tmp_path, capsys, form):
         _questions(save(tmp_path, "q", "\n"))
 
 
-def test_an_answer_matches_with_other_spaces():
+def test_answer_matching_ignores_whitespace_differences():
     from kvmesh.engines.transformers.splice.check import has_fact
 
     assert has_fact("It is 38\N{NO-BREAK SPACE}euros.", " 38 euros ")

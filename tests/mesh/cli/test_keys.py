@@ -72,7 +72,7 @@ def test_keygen_follows_no_link_and_says_what_cannot_be_written(cli: Cli, tmp_pa
     assert (ran.code, ran.err) == (2, f"kvmesh: cannot write {tmp_path}/none/k: No such file or directory\n")
 
 
-def test_the_list_has_fingerprints_and_how_many_nodes_have_them(cli: Cli):
+def test_keys_list_shows_fingerprints_and_node_counts(cli: Cli):
     document = result("list", ok("a"), ok("b"), ok("c", key_fingerprint(NEW)))
     client = FakeClusterClient({"nodes": NODES, "keys": document})
     cli.answer(client)
@@ -89,7 +89,7 @@ def test_the_list_has_fingerprints_and_how_many_nodes_have_them(cli: Cli):
 @pytest.mark.parametrize(
     ("operation", "verb"), [("install", "installed on"), ("use", "used by"), ("remove", "removed from")]
 )
-def test_a_change_on_all_nodes(cli: Cli, operation: str, verb: str):
+def test_keys_reports_change_on_all_nodes(cli: Cli, operation: str, verb: str):
     client = FakeClusterClient({"nodes": NODES, "keys": result(operation, ok("a"), ok("b"))})
     cli.answer(client)
     ran = cli("keys", operation, key_to_text(NEW), "--controller", "127.0.0.1:1")
@@ -107,7 +107,7 @@ def test_a_key_may_come_from_stdin(cli: Cli, monkeypatch: pytest.MonkeyPatch):
         assert client.asked[1] == ("use", NEW)
 
 
-def test_nodes_that_did_not_do_it_are_named(cli: Cli):
+def test_keys_names_nodes_where_operation_failed(cli: Cli):
     silent = NodeKeys("b", "silent", "it did not respond within 2 s")
     cli.answer(
         FakeClusterClient(
@@ -135,7 +135,7 @@ def test_keys_use_fails_if_a_node_lacks_the_key(cli: Cli):
     assert ran.err == "kvmesh: b: it does not have this key\nkvmesh: nothing was changed\n"
 
 
-def test_nodes_that_failed_and_were_not_asked_are_named(cli: Cli):
+def test_keys_names_skipped_unreachable_nodes(cli: Cli):
     found = [("a", "alive", 1), ("c\x1b", "failed", 3), ("b", "failed", 2), ("s", "failed", 0), ("l", "left", 4)]
     nodes = {"nodes": [{"name": name, "state": state, "epoch": epoch} for name, state, epoch in found]}
     cli.answer(FakeClusterClient({"nodes": nodes, "keys": result("use", ok("a"))}))
@@ -147,7 +147,7 @@ def test_nodes_that_failed_and_were_not_asked_are_named(cli: Cli):
     assert "n19 and 10 more. A node" in cli("keys", "use", key_to_text(NEW)).err
 
 
-def test_without_gossip_keys_it_is_an_error_that_says_what_to_do(cli: Cli):
+def test_keys_fails_with_advice_without_cluster_key(cli: Cli):
     cli.answer(
         FakeClusterClient(
             {"nodes": NODES, "keys": result("list", error="a: it has no cluster key: start it with --key-file")}
@@ -169,7 +169,7 @@ def test_without_gossip_keys_it_is_an_error_that_says_what_to_do(cli: Cli):
         (["use", "c2hvcnQ="], "16, 24 or 32 bytes, not 5"),
     ],
 )
-def test_mistakes_are_named(cli: Cli, arguments: list[str], sentence: str):
+def test_keys_reports_usage_errors(cli: Cli, arguments: list[str], sentence: str):
     client = FakeClusterClient({})
     cli.answer(client)
     ran = cli("keys", *arguments)

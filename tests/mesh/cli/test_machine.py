@@ -33,7 +33,7 @@ def test_doctor_prints_findings_as_text_and_json(cli: Cli, monkeypatch: pytest.M
     assert document["findings"][0] == {"name": "python", "status": "ok", "what": "3.11.7", "advice": "", "figures": {}}
 
 
-def test_a_problem_is_exit_code_1(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+def test_doctor_exits_1_on_problem(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(checks, "examine", lambda *_: [*FINDINGS, PROBLEM])
     assert cli("doctor").code == 1
     assert cli("doctor", "--json").code == 1
@@ -41,7 +41,7 @@ def test_a_problem_is_exit_code_1(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     assert "what to do" not in cli("doctor").out
 
 
-def test_the_doctor_is_told_what_the_agent_is_told(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+def test_doctor_takes_agent_flags(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     told: list[Any] = []
     monkeypatch.setattr(checks, "examine", lambda *arguments: told.append(arguments) or [])
     cli("doctor", "--mesh-port", "0", "--gossip-port", "7", env={"KVMESH_SOCKET": "/a.sock", "KVMESH_MEMORY": "1MiB"})
@@ -50,7 +50,7 @@ def test_the_doctor_is_told_what_the_agent_is_told(cli: Cli, monkeypatch: pytest
     assert (str(socket), host, port, gossip_port, arena_bytes) == ("/a.sock", "127.0.0.1", 0, 7, 1 << 20)
 
 
-def test_the_demo_decides_its_exit_code(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+def test_demo_command_returns_exit_code_of_demo(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     told: list[Any] = []
     demo = ModuleType("kvmesh.demo")
     demo.run = lambda **given: told.append(given) or 1  # type: ignore[attr-defined]

@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until
 
 @pytest.mark.cluster
 @pytest.mark.slow  # a process
-def test_an_agents_json_log_tells_of_its_disk_its_engine_and_its_end(tmp_path):
+def test_agent_json_log_reports_disk_engine_and_shutdown(tmp_path):
     with Cluster(tmp_path) as cluster:
         flags = ["--log-format", "json", "--log-level", "info", "--disk", f"{tmp_path}:8MiB"]
         agent = cluster.agent("a", flags=flags)

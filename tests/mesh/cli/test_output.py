@@ -44,7 +44,7 @@ def test_counts_have_separators_and_plurals():
     assert (counted(1, "chunk"), counted(0, "chunk"), counted(2000, "chunk")) == ("1 chunk", "0 chunks", "2,000 chunks")
 
 
-def test_a_name_from_a_peer_cannot_steer_the_terminal():
+def test_peer_name_cannot_inject_escape_codes():
     assert printable("n1\x1b[2J\r\u202e") == "n1\ufffd[2J\ufffd\ufffd"
     assert printable("größe 2") == "größe 2"
 
@@ -53,7 +53,7 @@ COLUMNS = (Column("name", name=True), Column("note", wide=True), Column("empty")
 ROWS = [["a" * 100, "x", "-", "7"], ["b", "yy", "", "1,234"]]
 
 
-def test_into_a_pipe_goes_plain_text_of_one_line_a_row(capsys: pytest.CaptureFixture[str], monkeypatch):
+def test_piped_table_is_plain_text_with_one_line_per_row(capsys: pytest.CaptureFixture[str], monkeypatch):
     monkeypatch.delenv("COLUMNS", raising=False)
     print_table(COLUMNS, ROWS)
     lines = capsys.readouterr().out.splitlines()
@@ -62,7 +62,7 @@ def test_into_a_pipe_goes_plain_text_of_one_line_a_row(capsys: pytest.CaptureFix
 
 
 @pytest.mark.parametrize("wide", [80, 120])
-def test_a_narrow_place_folds_names_and_cuts_nothing(capsys: pytest.CaptureFixture[str], monkeypatch, wide: int):
+def test_narrow_terminal_wraps_names_without_truncating(capsys: pytest.CaptureFixture[str], monkeypatch, wide: int):
     monkeypatch.setenv("COLUMNS", str(wide))
     print_table(COLUMNS, ROWS)
     out = capsys.readouterr().out
@@ -72,7 +72,7 @@ def test_a_narrow_place_folds_names_and_cuts_nothing(capsys: pytest.CaptureFixtu
 
 
 @pytest.mark.parametrize("wide", [30, 50, 80])
-def test_a_name_goes_on_behind_a_dot_or_a_dash(capsys: pytest.CaptureFixture[str], monkeypatch, wide: int):
+def test_names_wrap_after_dot_or_dash(capsys: pytest.CaptureFixture[str], monkeypatch, wide: int):
     names = ["gpu-node-017.rack4.dc2.example.com", "n2"]
     monkeypatch.setenv("COLUMNS", str(wide))
     columns = [Column("name", name=True), Column("state"), *(Column(f"figure {n}", number=True) for n in range(4))]

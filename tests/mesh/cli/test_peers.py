@@ -56,6 +56,6 @@ def test_invalid_peer_error_lists_known_agents(peer):
         find_peer(peer, NODES)
 
 
-def test_a_host_with_two_agents_is_not_enough():
+def test_peer_host_with_two_agents_is_ambiguous():
     with pytest.raises(SettingsError, match=r"pass the name of one: c \(127.0.0.4:7950\), d \(127.0.0.4:8950\)$"):
         find_peer("127.0.0.4", NODES)

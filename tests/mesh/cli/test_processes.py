@@ -60,7 +60,7 @@ def test_flags_become_settings(cli: Cli, given: Given):
     assert given[1] == ControllerSettings("c1")
 
 
-def test_defaults_are_those_of_the_settings(cli: Cli, given: Given):
+def test_flag_defaults_match_settings_defaults(cli: Cli, given: Given):
     cli("agent")
     assert given == [AgentSettings()]
     cli("controller")
@@ -84,7 +84,7 @@ def test_router_flags_and_config_become_settings(cli: Cli, given: Given, tmp_pat
     ]
 
 
-def test_services_of_kubernetes_set_no_flags(cli: Cli, given: Given):
+def test_kubernetes_service_variables_are_ignored(cli: Cli, given: Given):
     ports = [parameter.envvar for command in ("agent", "controller", "router") for parameter in flags_of(command)]
     ports = [name for name in ports if str(name).endswith("_PORT")]
     assert len(set(ports)) == 6
@@ -116,13 +116,13 @@ def flags_of(command: str) -> list[Any]:
         (("agent", "--engine", "http://x..y:1"), "--engine 'http://x..y:1' is not the URL of an engine"),
     ],
 )
-def test_engines_that_cannot_be_reached(cli: Cli, given: Given, arguments: tuple[str, ...], sentence: str):
+def test_invalid_engine_addresses_are_rejected(cli: Cli, given: Given, arguments: tuple[str, ...], sentence: str):
     ran = cli(*arguments)
     assert (ran.code, given) == (2, [])
     assert sentence in ran.err
 
 
-def test_the_ready_line(cli: Cli, given: Given):
+def test_agent_prints_ready_line(cli: Cli, given: Given):
     ran = cli("agent", "--name", "n1", "--socket", "/tmp/n1.sock")
     assert ran.out == "agent n1 is ready: mesh 127.0.0.1:41235, socket /tmp/n1.sock, 4.0 GiB, version 7\n"
     assert cli("controller", "--name", "c1").out == "controller c1 is ready: mesh 127.0.0.1:41235, version 7\n"
@@ -175,7 +175,7 @@ VALUES = [
 
 
 @pytest.mark.parametrize(("name", "field", "said", "meant"), VALUES, ids=[value[0] for value in VALUES])
-def test_a_flag_wins_over_a_variable_over_the_file(
+def test_flag_overrides_environment_which_overrides_config_file(
     cli: Cli, given: Given, tmp_path: Path, name: str, field: str, said: tuple[Any, ...], meant: tuple[Any, ...]
 ):
     file = tmp_path / "kvmesh.toml"
@@ -202,7 +202,7 @@ def test_agent_and_controller_share_one_config_file(cli: Cli, given: Given, tmp_
     assert controller.log_level == "error"
 
 
-def test_numbers_in_the_file_are_numbers(cli: Cli, given: Given, tmp_path: Path):
+def test_config_file_accepts_toml_numbers(cli: Cli, given: Given, tmp_path: Path):
     file = tmp_path / "kvmesh.toml"
     file.write_text("keep-share = 0.2\nshutdown-s = 5\nmax-wait = 3\nport = 81\n")
     assert cli("agent", "--config", file).code == cli("router", "--config", file).code == 0
@@ -237,7 +237,7 @@ def test_numbers_in_the_file_are_numbers(cli: Cli, given: Given, tmp_path: Path)
         ("mesh-port = 99999", "--mesh-port 99999: use a port from 1 to 65535"),
     ],
 )
-def test_mistakes_in_the_file_are_named(cli: Cli, given: Given, tmp_path: Path, text: str, sentence: str):
+def test_config_file_errors_are_explained(cli: Cli, given: Given, tmp_path: Path, text: str, sentence: str):
     file = tmp_path / "kvmesh.toml"
     file.write_text(text)
     ran = cli("agent", "--config", file)
@@ -246,13 +246,13 @@ def test_mistakes_in_the_file_are_named(cli: Cli, given: Given, tmp_path: Path, 
     assert ran.err.count("\n") == 1
 
 
-def test_the_file_may_have_a_byte_order_mark(cli: Cli, given: Given, tmp_path: Path):
+def test_config_file_may_have_byte_order_mark(cli: Cli, given: Given, tmp_path: Path):
     (tmp_path / "kvmesh.toml").write_text('name = "n7"\r\n', encoding="utf-8-sig")
     assert cli("agent", "--config", tmp_path / "kvmesh.toml").code == 0
     assert given[0].name == "n7"
 
 
-def test_a_file_that_is_not_there(cli: Cli, given: Given, tmp_path: Path):
+def test_missing_config_file_is_reported(cli: Cli, given: Given, tmp_path: Path):
     ran = cli("agent", "--config", tmp_path / "none.toml")
     assert (ran.code, ran.err) == (2, f"kvmesh: cannot read --config {tmp_path}/none.toml: No such file or directory\n")
 

@@ -37,7 +37,7 @@ MAP = {
 FOUND = {"chunks": 6, "holders": [{"node": "n1", "run_chunks": 5, "tier": "ram"}]}
 
 
-def test_names_that_two_processes_use_are_said_beside_the_table(cli: Cli):
+def test_nodes_warns_of_duplicate_names(cli: Cli):
     conflict = {"name": "n2", "address": "127.0.0.1:1", "other_address": "127.0.0.1:2"}
     cli.answer(FakeClusterClient({"nodes": {**NODES, "conflicts": [conflict]}}))
     ran = cli("nodes")
@@ -49,7 +49,7 @@ def test_names_that_two_processes_use_are_said_beside_the_table(cli: Cli):
 @pytest.mark.parametrize(
     ("command", "document"), [(["nodes"], NODES), (["map"], MAP), (["locate", "--key", KEY], FOUND)]
 )
-def test_json_is_the_document(cli: Cli, command: list[str], document: dict[str, Any]):
+def test_json_flag_prints_response_unchanged(cli: Cli, command: list[str], document: dict[str, Any]):
     client = FakeClusterClient({command[0]: document})
     cli.answer(client)
     ran = cli(*command, "--json")
@@ -57,7 +57,7 @@ def test_json_is_the_document(cli: Cli, command: list[str], document: dict[str, 
     assert client.asked[-1] == "closed"
 
 
-def test_nodes_at_120_columns(cli: Cli):
+def test_nodes_table_fits_120_columns(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": NODES}))
     ran = cli("nodes", env={"COLUMNS": "120"})
     assert ran.code == 0
@@ -66,7 +66,7 @@ def test_nodes_at_120_columns(cli: Cli):
     assert max(map(len, ran.out.splitlines())) <= 120
 
 
-def test_nodes_at_80_columns(cli: Cli):
+def test_nodes_table_fits_80_columns(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": NODES}))
     out = cli("nodes", env={"COLUMNS": "80"}).out
     assert max(map(len, out.splitlines())) <= 80
@@ -75,7 +75,7 @@ def test_nodes_at_80_columns(cli: Cli):
     assert not {"host", "up", "changed"} & set(out.splitlines()[0].split())
 
 
-def test_nodes_with_short_names_have_the_age_of_the_head_at_80_columns(cli: Cli):
+def test_nodes_table_with_short_names_keeps_changed_column_at_80_columns(cli: Cli):
     serf = {**PLAIN, "name": "s1", "role": "serf", "epoch": 0, "meta": {"dc": "x"}}
     cli.answer(FakeClusterClient({"nodes": {"nodes": [{**NODE, "name": "n1"}, serf]}}))
     header, first, second = cli("nodes", env={"COLUMNS": "80"}).out.splitlines()
@@ -95,14 +95,14 @@ def test_a_pipe_gets_every_column_in_one_line(cli: Cli):
     assert second.split()[-3:] == ["-", "-", "-"]
 
 
-def test_rows_keep_their_places_whatever_order_the_members_have(cli: Cli):
+def test_node_rows_are_sorted_regardless_of_member_order(cli: Cli):
     own, others = {**PLAIN, "name": "z"}, [{**PLAIN, "name": name} for name in ("c", "a", "b")]
     cli.answer(FakeClusterClient({"nodes": {"nodes": [own, *others]}}))
     assert [line.split()[0] for line in cli("nodes").out.splitlines()[1:]] == ["z", "a", "b", "c"]
     assert [node["name"] for node in json.loads(cli("nodes", "--json").out)["nodes"]] == ["z", "a", "b", "c"]
 
 
-def test_no_nodes_is_nothing_found(cli: Cli):
+def test_nodes_exits_1_without_nodes(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": {"nodes": []}}))
     assert cli("nodes").code == 1
 
@@ -150,7 +150,7 @@ def test_the_map_of_a_node_that_has_lost_all_peers_is_not_called_complete(cli: C
     assert ("lost all of its peers" in ran.err, "is complete" in ran.out) == (is_cut_off, not is_cut_off)
 
 
-def test_an_empty_map_is_an_answer(cli: Cli):
+def test_map_succeeds_on_empty_index(cli: Cli):
     cli.answer(FakeClusterClient({"map": {"complete": True, "entries": 0, "namespaces": [], "nodes": []}}))
     ran = cli("map")
     assert (ran.code, ran.out) == (0, "0 chunks on 0 nodes; the index is complete\n")
@@ -166,7 +166,7 @@ def test_locate_prints_holders(cli: Cli, tmp_path: Path):
     assert len(client.asked[1]) == 6
 
 
-def test_locate_of_what_nobody_has(cli: Cli):
+def test_locate_reports_uncached_prompt(cli: Cli):
     cli.answer(FakeClusterClient({"locate": {"chunks": 2, "holders": []}}))
     ran = cli("locate", "--key", KEY, "--key", KEY)
     assert (ran.code, ran.out) == (1, "")
@@ -197,7 +197,7 @@ def test_route_prints_costs_and_chosen_node(cli: Cli, tmp_path: Path):
     assert "--model is ignored" in cli("route", *prompt, "--model", "x").err
 
 
-def test_a_route_takes_the_namespace_that_an_engine_tells(cli: Cli, tmp_path: Path):
+def test_route_uses_namespace_that_engine_reports(cli: Cli, tmp_path: Path):
     (tmp_path / "t.json").write_text(json.dumps(list(range(50))))
     space = Namespace(**SPACE)
     documents = {"route": {"node": None, "reason": "no agent answers", "candidates": []}}
@@ -214,7 +214,7 @@ def test_a_route_takes_the_namespace_that_an_engine_tells(cli: Cli, tmp_path: Pa
     )
 
 
-def test_a_route_to_nobody_is_nothing_found(cli: Cli, tmp_path: Path):
+def test_route_exits_1_without_candidate(cli: Cli, tmp_path: Path):
     cli.answer(FakeClusterClient({"route": {"node": None, "reason": "no agent answers", "candidates": []}}))
     (tmp_path / "s.json").write_text(json.dumps(SPACE))
     (tmp_path / "t.json").write_text("[1]")

@@ -19,7 +19,7 @@ def test_durations_and_percentages_in_flags_variables_and_files(cli, monkeypatch
 
 
 @pytest.mark.parametrize(("flag", "example"), [("--shutdown-s", "90s"), ("--keep-share", "50%")])
-def test_a_wrong_unit_gets_an_example(cli, flag, example):
+def test_invalid_unit_error_gives_example(cli, flag, example):
     ran = cli("agent", flag, "3 parsecs")
     assert (ran.code, flag in ran.err, example in ran.err) == (2, True, True)
 

@@ -93,7 +93,7 @@ def test_conversations_that_move_are_stored_about_once() -> None:
     assert (local_hit_rate(), local_hit_rate(evicts_duplicates=False)) == (3 / 12, 1 / 12)
 
 
-def test_a_full_node_keeps_the_front_of_what_was_used_last() -> None:
+def test_full_node_keeps_prefix_of_most_recent_prompt() -> None:
     trace = requests((0, [1, 2, 3]), (1, [4, 5, 6]), (2, [4, 5, 6]), (3, [1, 2, 3]))
     assert replayed(trace, nodes=1, room=3)["hit_rate"] == 3 / 12
     assert replayed(trace, nodes=1)["hit_rate"] == 6 / 12 == unbounded(trace, 100)[0]
@@ -108,7 +108,7 @@ def with_disk(trace: list[TracedRequest], *, writes_all: bool, rate: float = 1e9
     return run.document()
 
 
-def test_a_disk_has_what_memory_had_no_room_for() -> None:
+def test_disk_holds_chunks_evicted_from_memory() -> None:
     trace = requests((0, [1, 2, 3]), (1, [4, 5, 6]), (2, [1, 2, 3]), (3, [4, 5, 6]), (4, [1, 2, 3]))
     found = with_disk(trace, writes_all=True)
     assert (found["hit_rate"], found["disk_hit_rate"], found["disk_bytes_written"]) == (9 / 15, 9 / 15, 6_000_000)
@@ -134,7 +134,7 @@ def test_a_node_fetches_a_prefix_from_a_peers_memory_and_reads_the_rest_from_its
     assert (found["bytes_moved"], found["disk_hit_rate"]) == (4_000_000, 1 / 13)
 
 
-def test_a_turn_is_followed_by_one_that_has_all_of_it_in_front() -> None:
+def test_turn_counts_as_followed_if_it_is_prefix_of_later_request() -> None:
     trace = requests((0, [1, 2, 3]), (1, [1, 2, 9]), (2, [1, 2, 3, 4]), (3, [1, 2, 3, 4, 5]), (4, [7, 8]), (5, [7, 8]))
     assert followed(trace, 100) == {0, 2}
     trace = made(300)
@@ -144,7 +144,7 @@ def test_a_turn_is_followed_by_one_that_has_all_of_it_in_front() -> None:
     assert len(said - right) == pytest.approx(0.1 * len(said), abs=1)
 
 
-def test_a_turn_that_says_that_another_one_follows_is_kept() -> None:
+def test_turn_with_retention_hint_is_retained() -> None:
     trace = requests((0, [1, 2]), (3, [3, 4]), (6, [5, 6]), (9, [1, 2, 7]))
     found = []
     for keeps in ((), {0}):
@@ -154,7 +154,7 @@ def test_a_turn_that_says_that_another_one_follows_is_kept() -> None:
     assert found == [0, 2 / 9]
 
 
-def test_with_room_the_mesh_hits_what_one_cache_would() -> None:
+def test_hit_rate_matches_single_cache_if_capacity_suffices() -> None:
     trace = made(300)
     assert replayed(trace, nodes=4)["hit_rate"] >= 0.99 * unbounded(trace, 100)[0]
 
@@ -185,7 +185,7 @@ def write(path: Path, trace: list[TracedRequest]) -> Path:
     return path
 
 
-def test_traces_as_exports_have_them(tmp_path: Path) -> None:
+def test_trace_reader_accepts_export_formats(tmp_path: Path) -> None:
     row = '{"timestamp": 27482.0, "input_length": 6955.0, "output_length": 52.0, "hash_ids": [46.0, 47]}'
     expected = [TracedRequest(27482.0, 6955, 52, [46, 47])] * 2
     texts = {"lines": f"{row}\n\n{row}\n", "list": f"[{row},\n {row}]", "mark": f"\ufeff{row}\r\n{row}"}
@@ -271,7 +271,7 @@ def test_later_positions_prefill_slower_so_that_a_slow_fetch_pays() -> None:
     assert found == [(0, pytest.approx(100.1)), (1e9, pytest.approx(600))]
 
 
-def test_the_command_takes_the_position_that_halves_prefill(cli: Cli, tmp_path: Path) -> None:
+def test_replay_command_takes_prefill_halves_at(cli: Cli, tmp_path: Path) -> None:
     trace = tmp_path / "trace.jsonl"
     trace.write_bytes(msgspec.json.encode(TracedRequest(0, 10_240, 1, [*range(20)])))
     ran = cli("replay", trace, "--prefill", 1024, "--prefill-halves-at", 10_240, "--json")

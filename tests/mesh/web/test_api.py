@@ -78,7 +78,7 @@ def check(schema: dict[str, Any], value: Any, where: str) -> None:
         check(schema["items"], one, f"{where}[]")
 
 
-def test_the_documents_are_those_of_the_cli_and_as_described(client: Client, agents: LocalAgents) -> None:
+def test_api_responses_match_cli_and_openapi_schema(client: Client, agents: LocalAgents) -> None:
     prompt = {"model": "chat", "token_ids": TOKENS}
     for name, (_, schema) in ANSWERS.items():
         status, document = client(*(("POST", name, prompt) if name in ABOUT_PROMPTS else ("GET", name)))
@@ -113,7 +113,7 @@ def test_invalid_locate_request_gets_explanatory_error(client: Client, fields: A
     assert says in answer[1]["error"]
 
 
-def test_a_prompt_may_be_a_request_that_an_engine_counts(agents: LocalAgents) -> None:
+def test_api_accepts_request_that_engine_tokenizes(agents: LocalAgents) -> None:
     engine = StubEngine()
     agents.run(engine.__aenter__())
     agent = agents.start("a", http_port=0, engines=(engine.url,))
@@ -141,7 +141,7 @@ def chain_of_prompt(prompt, agents):
     return resolve_prompt(prompt, msgspec.json.encode(prompt), agents)
 
 
-def test_the_next_engine_counts_a_prompt_where_one_cannot() -> None:
+def test_tokenization_falls_back_to_next_engine() -> None:
     async def scene() -> None:
         async with StubEngine() as engine:
             place = AgentEndpoints(
@@ -201,7 +201,7 @@ def look(crowd: Crowd, *, before: Callable[[], None] | None = None) -> Any:
     return asyncio.run(scene())
 
 
-def test_a_row_says_how_far_from_the_front_each_node_holds_a_prefix() -> None:
+def test_overview_shows_prefix_length_held_by_each_node() -> None:
     crowd = Crowd(["n10", "n2", "n1"])
     keys = [bytes([number]) * 32 for number in range(10)]
     crowd.hold(SPACES[0], keys, {"n1": 10, "n2": 5})
@@ -229,13 +229,13 @@ def test_transfer_rates_come_from_two_samples(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.slow  # fifty journals
-def test_the_document_of_a_large_mesh_is_small() -> None:
+def test_overview_of_large_cluster_is_small() -> None:
     document = look(Crowd([f"gpu-{number}" for number in range(50)], 5_000))
     assert len(json.dumps(document)) < 200_000
     assert sum(len(space["prefixes"]) for space in document["namespaces"]) == 50
 
 
-def test_the_model_is_asked_for_where_there_are_several() -> None:
+def test_api_requires_model_if_several_are_served() -> None:
     chat = descriptions.namespace_to_json(SPACE).decode()
     place = AgentEndpoints("a", (), {"chat": chat, "tuned": chat.replace('"r"', '"s"')})
     with pytest.raises(web.HTTPBadRequest) as refused:
@@ -243,7 +243,7 @@ def test_the_model_is_asked_for_where_there_are_several() -> None:
     assert refused.value.text == "set 'model': engines serve 'chat', 'tuned'"
 
 
-def test_without_an_engine_that_tells_what_it_stores_the_space_is_asked_for() -> None:
+def test_api_requires_space_if_no_engine_reports_namespace() -> None:
     with pytest.raises(web.HTTPNotFound) as refused:
         asyncio.run(chain_of_prompt(Prompt(model="chat", token_ids=[1, 2]), []))
     assert refused.value.text == "no engine reports its namespace, as vLLM and SGLang do: set 'space'"

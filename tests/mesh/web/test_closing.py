@@ -9,7 +9,7 @@ from kvmesh.web.closing import close_server
 
 
 @pytest.mark.parametrize("turns", [2, 3, 4])
-def test_a_connection_that_was_just_accepted_has_an_owner(turns):
+def test_close_server_does_not_leak_just_accepted_connection(turns):
     protocols, transports = [], []
 
     class Owner(asyncio.Protocol):

@@ -12,7 +12,7 @@ from tests.support.chunks import SPACE
 from tests.support.waiting import wait_until, wait_until_async
 
 
-def test_points_are_differences_and_survive_restarts_and_silence():
+def test_history_points_are_counter_deltas_despite_restarts_and_gaps():
     kept = History()
     kept.add(100, {"a": {"peer": 50, "bytes": 1000}, "b": {"peer": 7}, "r": {0.1: 5, 0.2: 0, math.inf: 0}})
     kept.add(105, {"a": {"peer": 80, "bytes": 1500}, "r": {0.1: 5, 0.2: 10, math.inf: 0}})

@@ -14,7 +14,7 @@ def samples(stats, name):
     return [line for line in exposition_text(stats, {}, "")[0].decode().splitlines() if line.startswith(name + "{")]
 
 
-def test_prompt_tokens_by_the_name_in_requests(agents):
+def test_prompt_token_metrics_are_labelled_by_served_model_name(agents):
     agents.start("a")
     mesh = agents.mesh("a")
     mesh.tell_load(0, serves={'chat "1"\n': SPACE})

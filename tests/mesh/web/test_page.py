@@ -146,7 +146,7 @@ def test_page_shows_disk_and_memory_usage_separately(tmp_path: Path, agents: Loc
 
 @pytest.mark.long  # a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
-def test_page_shows_how_well_the_router_knows_its_prompts(tmp_path, agents, monkeypatch):
+def test_page_shows_routing_accuracy(tmp_path, agents, monkeypatch):
     async def scene(url):
         async with browser(tmp_path / "browser") as page:
             await page.open(url)

@@ -42,13 +42,15 @@ LOCAL = {"Host": "localhost:7952"}
     ],
 )
 @pytest.mark.parametrize("path", ["/healthz", "/readyz"])
-def test_on_loopback_browsers_may_not_ask_for_sites(path: str, headers: dict[str, str], status: int | None) -> None:
+def test_loopback_port_refuses_cross_origin_and_rebinding_requests(
+    path: str, headers: dict[str, str], status: int | None
+) -> None:
     for keys in (None, lambda: KEYS):
         refusal = Guard(keys, on_loopback=True).refusal(path, headers)
         assert (refusal and refusal.status) == status
 
 
-def test_beyond_loopback_every_key_of_the_ring_opens() -> None:
+def test_token_of_every_cluster_key_is_accepted_beyond_loopback() -> None:
     ring = KEYS[:1]
     guard = Guard(lambda: ring, on_loopback=False)
 
@@ -110,7 +112,7 @@ def test_a_refused_process_stays_unready_but_a_ready_one_stays_ready(monkeypatch
         assert health.unready() == expected
 
 
-def test_a_lonely_process_is_ready_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_without_peers_becomes_ready_after_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.health.LEARNING_S", 0.0)
     assert not Health(Mesh(), str, joins=True).unready()  # type: ignore[arg-type]
 
@@ -132,7 +134,7 @@ async def said(client: aiohttp.ClientSession, method: str, path: str, **given: A
         return response.status, await response.json()
 
 
-def test_every_error_is_a_document(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_every_http_error_is_json(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(server, "REQUEST_S", 0.05)
     monkeypatch.setattr(server, "BODY_BYTES_MAX", 64)
 
@@ -165,7 +167,7 @@ def test_every_error_is_a_document(monkeypatch: pytest.MonkeyPatch, caplog: pyte
     asyncio.run(scene())
 
 
-def test_a_connection_too_many_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_beyond_limit_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 1)
 
     async def well(_: web.Request) -> web.Response:
@@ -182,7 +184,7 @@ def test_a_connection_too_many_is_closed(monkeypatch: pytest.MonkeyPatch) -> Non
     asyncio.run(scene())
 
 
-def test_a_connection_on_which_nothing_comes_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "IDLE_S", 0.02)
 
     async def scene() -> None:
@@ -195,7 +197,9 @@ def test_a_connection_on_which_nothing_comes_ends(monkeypatch: pytest.MonkeyPatc
     asyncio.run(scene())
 
 
-def test_a_taken_port(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_http_port_in_use_fails_unless_it_is_the_default(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         taken = other.getsockname()[1]
         with pytest.raises(SettingsError, match=f"--http-port: port {taken} on 127.0.0.1 is in use; use another port"):
@@ -208,7 +212,7 @@ def test_a_taken_port(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCapture
         ]
 
 
-def test_an_agent_and_a_controller_answer(tmp_path: Path) -> None:
+def test_agent_and_controller_serve_http(tmp_path: Path) -> None:
     key_file = tmp_path / "cluster.key"
     key_file.write_text("".join(f"{key_to_text(key)}\n" for key in KEYS))
     key_file.chmod(0o600)

@@ -77,7 +77,7 @@ def refuse(error: Exception) -> Callable[[Path], FakeMesh]:
         ({"state": "waits"}, "warning", "another agent uses it"),
     ],
 )
-def test_a_disk_of_the_agent(changes: dict[str, Any], status: str, says: str) -> None:
+def test_doctor_reports_disk_state_and_wear(changes: dict[str, Any], status: str, says: str) -> None:
     disk = {"path": "/mnt", "chunks": 7, "writes_a_day": 0.25, "state": "used"} | changes
     mesh = type(
         "Mesh",
@@ -101,7 +101,7 @@ def test_doctor_checks_python_version():
     )  # fmt: skip
 
 
-def test_the_part_in_c_is_there_or_said_to_be_missing() -> None:
+def test_doctor_reports_whether_c_extension_is_in_use() -> None:
     assert software.check_compiled(True, wanted=True).status == "ok"
     missing, unwanted = (software.check_compiled(False, wanted=wanted) for wanted in (True, False))
     assert (missing.status, unwanted.status) == ("warning", "warning")
@@ -125,7 +125,7 @@ def test_versions_come_from_metadata():
     assert software.version_of("no-such-package-anywhere") is None
 
 
-def test_the_socket_directory(tmp_path: Path):
+def test_doctor_checks_socket_directory(tmp_path: Path):
     directory = tmp_path / "kvmesh"
     assert endpoints.check_socket_directory(directory, UID).status == "ok"
     directory.mkdir(mode=0o700)
@@ -138,9 +138,7 @@ def test_the_socket_directory(tmp_path: Path):
     assert endpoints.check_socket_directory(tmp_path / "file" / "below", UID).status == "problem"
 
 
-def test_the_socket_directory_of_another_user_is_taken_as_the_agent_takes_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
+def test_doctor_judges_foreign_socket_directory_like_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     def owned(uid: int, mode: int) -> str:
         found = SimpleNamespace(st_uid=uid, st_mode=stat.S_IFDIR | mode)
         monkeypatch.setattr(Path, "lstat", lambda path: found)
@@ -151,7 +149,7 @@ def test_the_socket_directory_of_another_user_is_taken_as_the_agent_takes_it(
     assert owned(1001, 0o1777) == "warning"
 
 
-def test_a_directory_that_a_running_agent_has_taken_is_well(tmp_path: Path):
+def test_doctor_accepts_socket_directory_of_running_agent(tmp_path: Path):
     tmp_path.chmod(0o755)
     assert endpoints.check_socket_directory(tmp_path, UID, agent_runs=True).status == "ok"
 
@@ -164,7 +162,7 @@ def test_no_advice_changes_or_removes_a_path_that_the_user_named():
         assert not re.search(r"\b(rm|chmod)\b", finding.advice)
 
 
-def test_no_agent(tmp_path: Path):
+def test_doctor_reports_missing_agent(tmp_path: Path):
     path = tmp_path / "agent.sock"
     finding, addresses = checks.check_agent(path, UID, refuse(AssertionError()))
     assert (finding.status, finding.advice, addresses) == ("warning", "start it: kvmesh agent", None)
@@ -172,7 +170,7 @@ def test_no_agent(tmp_path: Path):
     assert checks.check_agent(path, UID, refuse(AssertionError()))[0].status == "problem"
 
 
-def test_a_socket_that_an_agent_left_behind():
+def test_doctor_reports_stale_socket():
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "agent.sock"
         with socket.socket(socket.AF_UNIX) as server:
@@ -182,7 +180,7 @@ def test_a_socket_that_an_agent_left_behind():
     assert "stale socket" in finding.what
 
 
-def test_an_agent_that_answers(listening: Path):
+def test_doctor_reports_responding_agent(listening: Path):
     mesh = FakeMesh()
     finding, addresses = checks.check_agent(listening, UID, lambda path: mesh)
     assert (finding.status, addresses) == ("ok", Addresses("127.0.0.1:7950", "127.0.0.1:7951"))
@@ -199,7 +197,7 @@ def test_doctor_reports_unusable_agent(listening: Path):
     assert mesh.closed
 
 
-def test_an_agent_of_another_user(listening: Path, monkeypatch: pytest.MonkeyPatch):
+def test_doctor_reports_inaccessible_agent_of_another_user(listening: Path, monkeypatch: pytest.MonkeyPatch):
     assert checks.check_agent(listening, UID + 1, lambda path: FakeMesh())[0].status == "ok", "it lets us in"
     refused, _ = checks.check_agent(listening, UID + 1, refuse(AgentUnavailableError("no")))
     assert (refused.status, f"user {UID}; user {UID + 1} is denied access" in refused.what) == ("problem", True)
@@ -210,13 +208,13 @@ def test_an_agent_of_another_user(listening: Path, monkeypatch: pytest.MonkeyPat
     assert hidden.advice == refused.advice
 
 
-def test_other_machines_are_told_of():
+def test_doctor_reports_whether_other_hosts_reach_agent():
     for agent in (None, Addresses("127.0.0.1:7950", None), Addresses("[::1]:7950", None)):
         assert "loopback only" in endpoints.check_other_hosts(agent).what
     assert endpoints.check_other_hosts(Addresses("10.0.0.5:7950", None)).status == "ok"
 
 
-def test_the_mesh_port():
+def test_doctor_checks_mesh_port():
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", free_port()))
         taken.listen(1)
@@ -232,7 +230,7 @@ def test_the_mesh_port():
 
 
 @pytest.mark.parametrize(("kind", "called"), [(socket.SOCK_DGRAM, "UDP"), (socket.SOCK_STREAM, "TCP")])
-def test_the_gossip_port(kind: socket.SocketKind, called: str):
+def test_doctor_checks_gossip_port(kind: socket.SocketKind, called: str):
     with socket.socket(type=kind) as taken:
         taken.bind(("127.0.0.1", free_port()))
         if kind == socket.SOCK_STREAM:
@@ -248,7 +246,7 @@ def test_the_gossip_port(kind: socket.SocketKind, called: str):
     assert endpoints.check_gossip_port("127.0.0.1", 0, None).what == "any free port"
 
 
-def test_shared_memory():
+def test_doctor_checks_memfd():
     def denied(name: str) -> int:
         raise OSError(errno.EPERM, "Operation not permitted")
 
@@ -280,7 +278,7 @@ def test_doctor_checks_shm_memlock_and_descriptor_limits():
     [("", 0, "2.13.0+cpu", "note"), ("580.1", 0, "2.13.0", "warning"), ("580.1", 2, "2.13.0+cpu", "warning"),
      ("580.1", 2, "2.13.0+cu130", "ok"), ("580.1", 1, None, "ok")],
 )  # fmt: skip
-def test_gpus(driver: str, gpus: int, torch: str | None, status: str):
+def test_doctor_checks_gpus_and_driver(driver: str, gpus: int, torch: str | None, status: str):
     facts = HostFacts("h1", "", 2, GIB, GIB, driver, (Gpu("NVIDIA H100"),) * gpus)
     assert host.check_gpus(facts, torch).status == status
 
@@ -295,13 +293,13 @@ def test_gpus(driver: str, gpus: int, torch: str | None, status: str):
         (None, {"mlx5_0": "no port is active"}, "warning", "transfers use TCP; mlx5_0: no port is active"),
     ],
 )
-def test_nixl(missing: str | None, rdma: dict[str, str], status: str, says: str):
+def test_doctor_checks_nixl_and_rdma_nics(missing: str | None, rdma: dict[str, str], status: str, says: str):
     finding = host.check_nixl(missing, rdma)
     assert finding.status == status
     assert says in finding.what
 
 
-def test_the_whole_examination_of_this_machine(tmp_path: Path):
+def test_examine_runs_all_checks_on_this_host(tmp_path: Path):
     findings = checks.examine(tmp_path / "agent.sock", "127.0.0.1", 0, 0, 1 << 20, refuse(AssertionError()))
     assert len({finding.name for finding in findings}) == len(findings)
     assert [finding for finding in findings if finding.status == "problem"] == []

@@ -28,7 +28,7 @@ def findings(cli, code):
     return json.loads(ran.out)["findings"]
 
 
-def test_each_gpu_is_checked_by_itself(cli, monkeypatch):
+def test_doctor_checks_each_gpu_separately(cli, monkeypatch):
     runtime = late_gpu.install(monkeypatch, gpus=3)
     runtime.faults, runtime.faulty_gpus = {"pinned downloads flip a byte"}, {1}
     found = findings(cli, 0)
@@ -43,7 +43,7 @@ def test_each_gpu_is_checked_by_itself(cli, monkeypatch):
 
 
 @pytest.mark.parametrize("mistake", ["no self-test", "no wait for the model"])
-def test_wrong_bytes_are_a_problem(cli, monkeypatch, mistake):
+def test_doctor_reports_corrupt_gpu_copies(cli, monkeypatch, mistake):
     runtime = late_gpu.install(monkeypatch)
     if mistake == "no self-test":
         runtime.faults.add("pinned uploads flip a byte")
@@ -54,7 +54,7 @@ def test_wrong_bytes_are_a_problem(cli, monkeypatch, mistake):
     assert found["what"].endswith(" corrupt bytes")
 
 
-def test_without_a_gpu_it_says_what_to_do(cli, monkeypatch):
+def test_gpu_check_without_gpu_gives_advice(cli, monkeypatch):
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
     [found] = findings(cli, 1)
     assert "engine's environment" in found["advice"]

@@ -69,7 +69,7 @@ def tell(router: Client, node: str, queue_tokens: int) -> None:
 
 
 @pytest.mark.slow  # it waits for the journal and for the load
-def test_the_worker_beside_the_chunks_is_chosen_until_it_is_busy(router: Client) -> None:
+def test_worker_with_cached_prefix_is_chosen_until_busy(router: Client) -> None:
     put(router.agents.mesh("b"), SPACE, chain_of(SPACE, 5))
     tell(router, "a", 0)
     tell(router, "b", 0)
@@ -136,7 +136,7 @@ def test_a_worker_whose_agent_is_gone_is_still_chosen(router: Client) -> None:
     assert router.worker("/select") == 1
 
 
-def test_a_choice_is_reserved_by_its_id_or_a_worker_by_name(router: Client) -> None:
+def test_reservation_takes_selection_id_or_worker_id(router: Client) -> None:
     chosen = router.worker("/select", selection_id="x")
     reservation = {"selection_id": "x", "model_name": "chat"}
     status, place = router("POST", "/reservations", reservation)
@@ -186,7 +186,7 @@ def test_json_that_is_nested_too_deeply_is_no_internal_error(router: Client) -> 
     assert {router.agents.run(ask(depth)) for depth in range(940, 1000, 2)} == {400}
 
 
-def test_mistakes_are_sentences(router: Client) -> None:
+def test_invalid_selection_requests_get_explanatory_errors(router: Client) -> None:
     for path, fields, status, says in [
         ("/select", {"model_name": "chat"}, 400, "token_ids"),
         ("/select", PROMPT | {"token_ids": [-1]}, 400, "token_ids"),
@@ -254,7 +254,7 @@ def test_workers_are_matched_with_nodes() -> None:
     assert nodes_of([Worker(1, "", node="n4"), Worker(2, "http://n3", node="gone")], agents) == {1: "n4"}
 
 
-def test_a_booking_ends_by_itself() -> None:
+def test_booking_expires() -> None:
     workers = Workers()
     assert workers.book("x", Booking(Worker(1, ""), 0, 10, 10, True), 0.0)
     assert not workers.book("x", Booking(Worker(1, ""), 0, 10, 10, True), BOOKED_S)
