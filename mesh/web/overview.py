@@ -97,11 +97,11 @@ class Overview:
 
     async def _sample(self) -> None:
         top, routers = await asyncio.gather(self._views.top.document(), self._views.top.routers())
-        counts: dict[str, history.Counts] = {
-            node["name"]: {"bytes": node["bytes_in"], **_prompt_tokens(node)}
-            for node in top["nodes"]
-            if node["answers"]
-        }
+        counts: dict[str, history.Counts] = {}
+        for node in top["nodes"]:
+            if node["answers"]:
+                tokens: dict[Any, int] = _prompt_tokens(node)
+                counts[node["name"]] = {"bytes": node["bytes_in"], **tokens}
         for name, router in routers.items():
             counts[name] = dict(zip((*router.ttft.bounds_s, math.inf), router.ttft.counts, strict=False))
 
@@ -141,7 +141,7 @@ def overview(
 
     usage = {node["name"]: node for node in top["nodes"] if node["answers"]}
     missed, tokens = _totals(usage.values())
-    states = {engine.url: engine.state[:TEXT_MAX] for router in routers.values() for engine in router.engines}
+    states = _engine_states(routers.values())
 
     return {
         "node": nodes["nodes"][0]["name"],
@@ -169,6 +169,11 @@ def _shown_agents(agents: Sequence[Document]) -> list[Document]:
     """The agents that fit, by name. Agents that are not alive have priority, then those with the most chunks."""
     ranked = sorted(agents, key=lambda node: (node["state"] == "alive", -int(node["chunks"])))
     return sorted(ranked[:NODES_SHOWN_MAX], key=lambda node: _natural(node["name"]))
+
+
+def _engine_states(routers: Iterable[RouterUsage]) -> dict[str, str]:
+    """The state of each engine as routers see it, by URL."""
+    return {engine.url: engine.state[:TEXT_MAX] for router in routers for engine in router.engines}
 
 
 def _totals(usages: Iterable[Document]) -> tuple[Counter[str], Counter[str]]:
