@@ -116,7 +116,9 @@ def flags_of(command: str) -> list[Any]:
         (("agent", "--engine", "http://x..y:1"), "--engine 'http://x..y:1' is not the URL of an engine"),
     ],
 )
-def test_invalid_engine_addresses_are_rejected(cli: Cli, given: Given, arguments: tuple[str, ...], sentence: str):
+def test_invalid_engine_and_router_flags_are_rejected(
+    cli: Cli, given: Given, arguments: tuple[str, ...], sentence: str
+):
     ran = cli(*arguments)
     assert (ran.code, given) == (2, [])
     assert sentence in ran.err
