@@ -41,7 +41,9 @@ from tests.mesh.engines.vllm.configs import (
         ({"parallel_config__prefill_context_parallel_size": 2}, [attention()], "only decode context parallelism"),
     ],
 )
-def test_caches_that_are_refused(tmp_path: Path, changes: dict[str, Any], specs: list[Any], reason: str) -> None:
+def test_unsupported_caches_are_refused_with_a_reason(
+    tmp_path: Path, changes: dict[str, Any], specs: list[Any], reason: str
+) -> None:
     assert reason in str(identity.unsupported_reason(config_of(tmp_path, **changes), cache_config_of(*specs), VERSION))
 
 
@@ -81,7 +83,7 @@ class SinkManager(FullAttentionManager):
     """Keeps a part of the tokens."""
 
 
-def test_layers_of_vllm_035_are_told_apart_by_their_manager_too(tmp_path: Path) -> None:
+def test_vllm_035_layer_kinds_also_differ_by_manager(tmp_path: Path) -> None:
     def refusal(manager: type, *specs: Any) -> str | None:
         layers = {str(number): spec for number, spec in enumerate(specs)}
         group = Fields(kv_cache_specs=layers, manager_config=Fields(manager_cls=manager))
@@ -93,20 +95,20 @@ def test_layers_of_vllm_035_are_told_apart_by_their_manager_too(tmp_path: Path) 
     assert refusal(FullAttentionManager, attention(), Fields()) is None, "the format does not matter"
 
 
-def test_a_release_that_lacks_something_is_not_the_models_fault(tmp_path: Path) -> None:
+def test_missing_vllm_attribute_is_reported_as_unsupported_release(tmp_path: Path) -> None:
     reason = str(identity.unsupported_reason(config_of(tmp_path), Fields(kv_cache_groups=[Fields()]), "0.99.0"))
     assert reason.startswith("kvmesh does not support vLLM 0.99.0 (AttributeError: ")
     assert "kv_cache_spec" in reason
 
 
-def test_a_draft_model_reads_ahead() -> None:
+def test_lookahead_tokens_are_read_from_each_vllm_release() -> None:
     assert identity.lookahead_tokens(Fields()) == 0
     assert identity.lookahead_tokens(Fields(num_prefill_lookahead_tokens=1)) == 1, "vLLM 0.32"
     with_connector = Fields(num_prefill_lookahead_tokens=1, num_hash_lookahead_tokens=0)
     assert identity.lookahead_tokens(with_connector) == 1, "vLLM 0.33"
 
 
-def test_caches_of_another_form_are_refused() -> None:
+def test_paged_cache_rejects_unsupported_tensor_layouts() -> None:
     good = torch.zeros(8, 2, 4, 6)
     with pytest.raises(UnsupportedModelError, match="different KV cache layouts"):
         PagedCache([good, torch.zeros(8, 2, 4, 8)], 8)
@@ -118,7 +120,7 @@ def test_caches_of_another_form_are_refused() -> None:
         PagedCache([], 3)
 
 
-def test_a_worker_says_what_its_cache_is(tmp_path: Path) -> None:
+def test_worker_cache_spec_describes_the_workers_cache(tmp_path: Path) -> None:
     config = config_of(tmp_path, parallel_config__rank=3, parallel_config__tensor_parallel_size=4)
     pages = PagedCache([torch.zeros(8, 2, 16, 16)] * 2, 8)
     [kind] = kinds_of(cache_config_of(attention(num_kv_heads=2)))
@@ -199,7 +201,7 @@ def test_a_chunk_is_whole_blocks(block: int, wanted: int | None, chunk: int) -> 
     assert identity.chunk_tokens(block, wanted) == chunk
 
 
-def test_heads_are_found_whatever_the_writers_size() -> None:
+def test_heads_are_found_for_any_writer_tp_size() -> None:
     whole = space_of(CACHE, "m", "r", "", 32)
     right = replace(CACHE, rank=1, shard=(1, 2), heads=2)
     of_one = source_shards(right, space_of(right, "m", "r", "", 32), 1)

@@ -58,7 +58,7 @@ def test_a_shared_prefix_hits_in_full_from_its_third_use_on(begin):
     assert sources(third)["computed"] == 60
 
 
-def test_a_prefetch_or_second_copy_brings_the_last_checkpoint_only(begin):
+def test_prefetch_fetches_only_the_last_checkpoint(begin):
     pair = begin()
     pair.answer(pair.a, PROMPT)
     longer = chains(pair.b, PROMPT + text(40, 2))
@@ -110,7 +110,7 @@ def test_a_drain_hands_checkpoints_over(begin):
     assert held_ends(pair, "b", PROMPT) == [10, 20, 21, 25]
 
 
-def test_a_warm_up_that_is_kept_survives_a_full_agent(begin):
+def test_retained_warm_up_is_not_evicted_from_a_full_agent(begin):
     pair = begin(a={"memory": 100 * PAGE})
     pair.answer(pair.a, PROMPT, kv_transfer_params={"kvmesh": {"keep_s": 600}})
     for seed in range(2, 8):
@@ -119,7 +119,7 @@ def test_a_warm_up_that_is_kept_survives_a_full_agent(begin):
     assert pair.b.answer(PROMPT[:-CHUNK] + text(20, 9)).loaded_tokens == 21 * CHUNK
 
 
-def test_the_windows_that_a_released_engine_saves_at_every_chunk_are_used(begin, agents):
+def test_windows_saved_at_every_chunk_by_older_releases_are_loaded(begin, agents):
     pair = begin()
     kinds = sorted(set(pair.a.pool.kinds.values()), key=lambda kind: (kind.reach is not None, kind.is_state))
     with contextlib.closing(Engine(agents.mesh("a"), kinds=kinds, blocks=400, budget=CHUNK)) as dense:

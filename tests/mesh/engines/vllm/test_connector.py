@@ -305,7 +305,9 @@ def test_a_lookup_from_the_arrival_is_used_only_for_the_same_request_and_weights
     assert lookups == [core.scheduler._requests["first"].lookup]
 
 
-def test_no_error_of_ours_reaches_vllm(start: Callable[[], Engine], caplog: pytest.LogCaptureFixture) -> None:
+def test_hooks_do_not_raise_internal_errors_into_vllm(
+    start: Callable[[], Engine], caplog: pytest.LogCaptureFixture
+) -> None:
     engine = start()
     engine.step({})
     planner, mover = engine.scheduler._connector_scheduler, engine.worker._worker_side.worker
@@ -339,7 +341,7 @@ def _call_hooks(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.text.count(" failed; vLLM continues without it") == len(hooks) + 6
 
 
-def test_a_cache_that_is_refused_leaves_the_engine_alone(
+def test_unsupported_cache_disables_the_connector(
     start: Callable[[], Engine], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvmesh.engines.vllm.identity.unsupported_reason", lambda *_: "its blocks are odd")
@@ -347,7 +349,7 @@ def test_a_cache_that_is_refused_leaves_the_engine_alone(
     assert "kvmesh does not share this engine's KV cache: its blocks are odd" in caplog.text
 
 
-def test_a_worker_that_gets_no_threads_leaves_the_engine_alone(
+def test_failure_to_start_worker_threads_disables_the_connector(
     start: Callable[[], Engine], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any) -> None:
@@ -370,7 +372,7 @@ def _is_left_alone(engine: Engine) -> None:
     assert not engine.scheduler.has_pending_push_work()
 
 
-def test_a_release_that_lacks_something_is_refused_by_its_name(
+def test_incompatible_vllm_release_is_refused_with_its_version(
     start: Callable[[], Engine], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine, other = start(), start()
@@ -388,7 +390,7 @@ def test_a_release_that_lacks_something_is_refused_by_its_name(
     _is_left_alone(other)
 
 
-def test_a_release_without_a_class_that_is_needed_is_refused_by_its_name(
+def test_vllm_release_without_a_needed_class_is_refused_with_its_version(
     connector: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     del sys.modules[CONNECTOR]
@@ -399,7 +401,7 @@ def test_a_release_without_a_class_that_is_needed_is_refused_by_its_name(
         kvmesh.engines.vllm.MeshConnector  # noqa: B018
 
 
-def test_workers_that_say_nothing_are_not_waited_for_for_ever(start: Callable[[], Engine]) -> None:
+def test_scheduler_stops_waiting_for_workers_that_report_no_cache(start: Callable[[], Engine]) -> None:
     engine = start()
     request = request_of("r")
     engine.scheduler.on_new_request(request)
@@ -408,7 +410,7 @@ def test_workers_that_say_nothing_are_not_waited_for_for_ever(start: Callable[[]
     assert engine.scheduler.get_num_new_matched_tokens(request, 0) == (0, False)
 
 
-def test_an_engine_that_ends_while_its_threads_connect_leaves_nothing_open(
+def test_shutdown_while_connecting_leaves_nothing_open(
     start: Callable[[], Engine], agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvmesh.engines.link.ENGINE_CONNECT_TIMEOUT_S", 10.0)
@@ -423,7 +425,7 @@ def test_an_engine_that_ends_while_its_threads_connect_leaves_nothing_open(
     agents.wait_for(lambda: not agents.entered["a"].listener.clients)
 
 
-def test_an_engine_that_was_reset_before_its_first_step_shares_with_itself_alone(start: Callable[[], Engine]) -> None:
+def test_reset_before_the_first_step_gives_a_private_revision(start: Callable[[], Engine]) -> None:
     """Other weights may have been written right after the start."""
     engines = start(), start()
     engines[0].scheduler.reset_cache()
@@ -458,7 +460,7 @@ def test_a_tagged_request_gets_its_session_id_back_and_its_keys_are_reported(sta
 
 
 @pytest.mark.parametrize(("is_adaptive", "slice_tokens"), [(False, 512), (True, 0)])
-def test_routers_learn_how_prefills_share_a_step(start, is_adaptive, slice_tokens):
+def test_prefill_slice_tokens_are_reported_to_routers(start, is_adaptive, slice_tokens):
     engine = start()
     engine.config.scheduler_config.long_prefill_token_threshold_adaptive = is_adaptive
     engine.step({})

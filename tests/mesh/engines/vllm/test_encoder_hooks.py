@@ -107,7 +107,7 @@ def test_producers_store_and_consumers_load(start, first, second):
     assert start(second).run(request("hash", 1)) == ("loaded" if is_shared else "encoded")
 
 
-def test_a_consumer_knows_the_width_from_its_model(start, monkeypatch):
+def test_consumer_derives_encoder_output_width_from_its_model(start, monkeypatch):
     assert start().run(request("hash", 1)) == "encoded"
     consumer = start("ec_consumer")
     monkeypatch.delattr(type(consumer.scheduler._outputs), "_width_chain")
@@ -158,7 +158,7 @@ def test_encoder_outputs_are_not_shared_for_numbered_images(start, settings):
     assert [start(**settings).run(request("renderer0-mm-1-image-0", 1)) for _ in range(2)] == ["encoded"] * 2
 
 
-def test_a_promised_output_comes_although_the_agent_has_ended(start, agents):
+def test_promised_encoder_output_is_loaded_after_the_agent_exits(start, agents):
     assert start().run(request("hash", 1)) == "encoded"
     engine = start()
     assert engine.run(request("hash", 1), after_promise=lambda: agents.stop("a")) == "loaded"

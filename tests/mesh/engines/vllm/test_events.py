@@ -63,7 +63,7 @@ def told(agents: LocalAgents) -> Iterator[Told]:
     telling.link.close()
 
 
-def test_a_chunk_is_told_once_it_is_there_and_until_it_goes(agents: LocalAgents, told: Told) -> None:
+def test_chunk_is_announced_when_stored_and_removed_when_evicted(agents: LocalAgents, told: Told) -> None:
     mesh = agents.mesh("a")
     told.name(0, 1, 2)
     put(mesh, SPACE, CHAIN[:2])
@@ -76,7 +76,7 @@ def test_a_chunk_is_told_once_it_is_there_and_until_it_goes(agents: LocalAgents,
     told.wait(0, 2, 1)
 
 
-def test_a_router_that_has_forgotten_all_is_told_again(agents: LocalAgents, told: Told) -> None:
+def test_chunks_are_announced_again_after_a_cache_reset(agents: LocalAgents, told: Told) -> None:
     put(agents.mesh("a"), SPACE, CHAIN)
     told.name(0, 1)
     told.wait(0, 1)
@@ -97,7 +97,7 @@ def test_agent_loss_removes_its_announced_chunks(agents: LocalAgents, told: Told
     told.wait(3)
 
 
-def test_after_many_changes_the_agent_is_asked_again(
+def test_announced_chunks_are_rechecked_after_journal_overflow(
     agents: LocalAgents, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mesh = agents.mesh("a")
@@ -119,7 +119,7 @@ def test_events_resume_after_an_error(agents, told, monkeypatch, caplog):
     told.wait(0, 1)
 
 
-def test_a_chunk_that_never_comes_is_forgotten(
+def test_event_candidate_expires_if_never_stored(
     agents: LocalAgents, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "EVENT_NAMED_S", 0.0)

@@ -53,7 +53,7 @@ def text(tokens, seed=0):
 
 @every_family
 @every_draft
-def test_a_family_shares(start, family, ahead):
+def test_each_model_family_loads_another_engines_prefix(start, family, ahead):
     a, b = (start(family, ahead=min(ahead, family.modules_max)) for _ in range(2))
     assert a.answer(text(7 * CHUNK + 9)) == 0
     assert b.answer(text(7 * CHUNK + 9)) == 7 * CHUNK
@@ -64,7 +64,7 @@ def test_a_family_shares(start, family, ahead):
 @every_family
 @every_draft
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
-def test_the_next_turn_loads_the_answer(start, family, ahead, asynchronous):
+def test_next_turn_loads_the_previous_response(start, family, ahead, asynchronous):
     a, b = (start(family, ahead=min(ahead, family.modules_max), asynchronous=asynchronous) for _ in range(2))
     request = a.ask(text(2 * CHUNK + 9), 3 * CHUNK)
     a.run()
@@ -157,7 +157,7 @@ def test_a_manager_with_other_rules_is_refused(start, caplog):
 
 
 # --- planted mistakes -------------------------------------------------------------------------------------------------
-def test_a_missing_indexer_page_is_noticed(start, monkeypatch):
+def test_byte_check_detects_a_missing_indexer_page(start, monkeypatch):
     caches = forms.worker_caches
     monkeypatch.setattr(forms, "worker_caches", lambda *args, **more: caches(*args, **more)[1:])
     a, b = start(INDEXED), start(INDEXED)
@@ -166,7 +166,7 @@ def test_a_missing_indexer_page_is_noticed(start, monkeypatch):
         b.answer(text(100))
 
 
-def test_a_state_with_drafts_is_noticed(start, monkeypatch):
+def test_byte_check_detects_a_state_saved_with_drafts(start, monkeypatch):
     """The mistake: to save the state block of a step that reaches a chunk's end, where the step has left it."""
     add = saves.SavePlanner.add_pending_saves
 
@@ -190,7 +190,7 @@ def test_a_state_with_drafts_is_noticed(start, monkeypatch):
         continue_after_each_chunk()
 
 
-def test_keys_that_do_not_cover_the_lookahead_are_noticed(start, monkeypatch):
+def test_byte_check_detects_keys_without_lookahead_tokens(start, monkeypatch):
     monkeypatch.setattr(
         "kvmesh.engines.vllm.scheduler.spaces.space_of", lambda *args: forms.space_of(*args[:-1])
     )  # fmt: skip
@@ -266,7 +266,7 @@ def test_a_request_that_spans_an_update_is_never_saved(start, shelf):
     assert not shelf.puts
 
 
-def test_a_reset_that_fails_does_not_name_the_weights(start, caplog):
+def test_failed_cache_reset_prevents_sharing_under_the_new_weight_version(start, caplog):
     """vLLM resets its connectors even if running requests have kept its own cache from being emptied."""
     a, b = (start(PLAIN, training_run="run") for _ in range(2))
     request = a.ask(text(50, 1))
@@ -311,14 +311,14 @@ def block_of(engine):
 
 @every_family
 @pytest.mark.parametrize(("ahead", "asynchronous"), [(0, False), (1, True), (3, False)])
-def test_no_wrong_byte_with_tails(start, shelf, family, ahead, asynchronous):
+def test_loads_with_tails_return_correct_bytes(start, shelf, family, ahead, asynchronous):
     engines = traffic(start, shelf, family, ahead, ahead=ahead, asynchronous=asynchronous, tails=True, chunk_tokens=64)
     if family is not FAMILIES["DeepSeek V4"]:  # its windows are shorter than a block, and gone when a request ends
         has_tails = bool(engines[0].scheduler.connector._connector_scheduler._request_lookups._tail_tokens)
         assert any(shelf.ttls.get(keys[0]) for keys in shelf.gets if keys) == has_tails
 
 
-def test_a_tail_with_an_unfinished_block_is_noticed(start, monkeypatch):
+def test_byte_check_detects_a_tail_with_an_unfinished_block(start, monkeypatch):
     save = saves.SavePlanner._save_tail
     monkeypatch.setattr(saves.SavePlanner, "_save_tail", lambda self, one, end, ids: save(self, one, end + 1, ids))
     a, b = start(PLAIN, **TAILS), start(PLAIN, **TAILS)

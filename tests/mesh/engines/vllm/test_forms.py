@@ -60,7 +60,7 @@ def test_the_namespace_of_a_single_form_does_not_name_its_layers(tmp_path):
     assert found.layout.endswith(" FullAttentionSpec block 16 cache auto")
 
 
-def test_a_recurrent_model_on_a_cpu_reads_nothing_from_before_its_block_size_was_pinned(tmp_path):
+def test_recurrent_cpu_model_ignores_chunks_saved_without_pinned_block_size(tmp_path):
     recurrent = state(block_size=16, num_kv_heads=1, head_size=8, page_size_bytes=512)
     found = caches_of(tmp_path, plain(attention(), "a"), plain(recurrent, "b"))
     assert [" aligned" in one.layout for one in found] == [True, True]
@@ -77,7 +77,7 @@ def test_a_replicated_form_does_not_hide_a_sharded_one_of_the_same_shape(tmp_pat
     assert [one.shard for one in found] == [(0, 1), (1, 2)]
 
 
-def test_a_replicated_form_is_found_whatever_the_writers_size():
+def test_replicated_form_is_found_for_any_writer_tp_size():
     cache = replace(CACHE, heads=1, shards_max=1)
     space = space_of(cache, "m", "r", "", 32)
     assert source_shards(cache, space, 4) == [(space, (0, 1), (0, 1))]

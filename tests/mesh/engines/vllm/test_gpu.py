@@ -173,7 +173,7 @@ def test_without_the_wait_for_a_load_its_blocks_are_not_written(monkeypatch: pyt
 # --- its bytes -------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("order", ["LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC"])
 @pytest.mark.parametrize(("heads", "size"), [(4, 16), (1, 6)], ids=["words", "bytes of one head"])
-def test_a_gpu_gives_the_bytes_that_a_processor_gives(order: str, heads: int, size: int) -> None:
+def test_gpu_and_cpu_copies_give_equal_bytes(order: str, heads: int, size: int) -> None:
     """In all orders that vLLM's backends give a cache: layers, blocks, heads, tokens, content."""
     sizes = {"L": 5, "B": 12, "H": heads, "N": 8, "C": size}
     memory = torch.randint(0, 255, [sizes[one] for one in order], dtype=torch.uint8)
@@ -261,7 +261,7 @@ def test_evenly_spaced_layers_in_storages_of_their_own_take_one_kernel() -> None
     assert torch.equal(memory, after)
 
 
-def test_layers_may_lie_anywhere_and_have_their_own_blocks() -> None:
+def test_gpu_copies_support_arbitrary_layer_addresses_and_block_ids() -> None:
     layers = [torch.randint(0, 255, (12, 2, 4, 8), dtype=torch.uint8) for _ in range(3)]
     rows = [0, 1, 0]
     chunk, expected = (torch.zeros(2, 3, 2, 32, dtype=torch.uint8) for _ in range(2))

@@ -18,7 +18,7 @@ from tests.support.chunks import SPACE
      {"tp": 1, "chains": [["a", "b", 1]] * 257}, {"tp": 1, "chains": [["a", "b" * 999, 1]]},
      {"tp": 1, "node": "b", "wait_s": 1201}, {"tp": 1, "node": "b", "wait_s": float("nan")}],
 )  # fmt: skip
-def test_a_malformed_handover_is_none_and_is_logged(given, caplog):
+def test_malformed_handover_is_ignored_and_logged(given, caplog):
     request = SimpleNamespace(kv_transfer_params={FIELD: given})
     assert handover_of(request) is None
     _warn_once.cache_clear()
@@ -40,7 +40,7 @@ def test_a_decode_request_that_has_lost_its_media_is_an_error(has_media, media, 
     assert [record.levelname for record in caplog.records] == ["ERROR"] * errors
 
 
-def test_a_response_is_what_the_decoder_takes():
+def test_handover_params_round_trip():
     handover = Handover(2, [Chain("tag", "node", 3)])
     assert handover_of(SimpleNamespace(kv_transfer_params=handover.params())) == handover
 

@@ -64,7 +64,7 @@ def test_prompts_that_only_the_prefillers_disk_has_are_handed_over(agents, tmp_p
         assert mesh.stats()["disk"]["disks"][0]["read"] >= 3 * 6
 
 
-def test_a_handed_over_prompt_is_kept_as_its_request_says(pair):
+def test_handed_over_prompt_follows_its_retention_hint(pair):
     assert hand_over(pair, [text(50)], kvmesh={"keep_s": 600}) == [48]
     for name in "ab":
         mesh = pair.agents.mesh(name)

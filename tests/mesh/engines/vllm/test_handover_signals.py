@@ -48,7 +48,7 @@ def test_a_prefill_without_room_ends_the_wait_short(agents, is_decoder_first):
         assert (wait.end, pair.last_row(pair.b)["misses"][0]["reason"]) == (End.SHORT, "handover_failed")
 
 
-def test_behind_another_proxy_the_prefill_engine_names_the_handover(agents):
+def test_prefill_engine_generates_the_handover_id_behind_other_proxies(agents):
     with contextlib.closing(Pair(agents, a={"memory": 4 * SPACE.chunk_bytes})) as pair:
         agents.mesh("a").put(SPACE, {key: content.fill(key) for key in chain(1)}, pin=True)
         responses, finished = [], pair.a.planner.request_finished
@@ -87,7 +87,7 @@ def test_handover_waits_end_when_prefills_fail(pair, cause, ends):
     assert {wait.end for wait in waits} <= ends
 
 
-def test_a_young_handover_overtakes_any_number_of_older_ones(pair):
+def test_new_handover_is_not_blocked_by_older_ones(pair):
     threads = threading.active_count()
     older = [decode(pair, text(20, number), str(number)) for number in range(300)]
     wait_until(lambda: parked(pair) == len(older), 10, "all wait")

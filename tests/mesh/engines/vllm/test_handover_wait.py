@@ -86,7 +86,7 @@ def test_long_chains_of_many_workers_are_split_into_valid_queries():
 
 
 @pytest.mark.parametrize("first_seed", range(0, 2000, 500))
-def test_every_wait_ends_once_and_truthfully_whatever_the_order_of_events(first_seed):
+def test_handover_wait_ends_once_and_correctly_for_any_event_order(first_seed):
     ends = {run_scenario(seed) for seed in range(first_seed, first_seed + 500)}
     assert ends == set(End)
 

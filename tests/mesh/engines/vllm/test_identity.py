@@ -86,7 +86,7 @@ def test_per_layer_settings_change_revision(weights: Callable[[str, bytes], Path
     assert len(set(revisions)) == 9
 
 
-def test_a_given_revision_stands_for_the_weights_alone(weights: Callable[[str, bytes], Path]) -> None:
+def test_revision_setting_replaces_only_the_weights_fingerprint(weights: Callable[[str, bytes], Path]) -> None:
     folder, other = weights("one", b"1"), weights("two", b"2")
     assert identity.model_revision(config_of(folder), "v1") == identity.model_revision(config_of(other), "v1")
     rope = Fields(to_dict=lambda: {"rope_theta": 500_000.0})
@@ -96,7 +96,7 @@ def test_a_given_revision_stands_for_the_weights_alone(weights: Callable[[str, b
     identity.model_revision(config_of(folder, load_config__load_format="dummy"), "v1")  # the user has named them
 
 
-def test_a_draft_model_is_known_by_its_content(weights: Callable[[str, bytes], Path]) -> None:
+def test_draft_model_is_identified_by_its_content(weights: Callable[[str, bytes], Path]) -> None:
     folder = weights("model", b"0")
 
     def revision(draft: Path) -> str:
@@ -136,7 +136,7 @@ def test_video_pruning_and_encoder_dtype_change_revision(weights: Callable[[str,
     assert len({revision(), *(revision(**kind) for kind in kinds)}) == 5
 
 
-def test_the_name_of_images_does_not_depend_on_the_order_of_files(
+def test_media_hash_does_not_depend_on_weight_file_order(
     weights: Callable[[str, bytes], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = weights("one", b"1")
@@ -146,7 +146,7 @@ def test_the_name_of_images_does_not_depend_on_the_order_of_files(
     assert media._content.__wrapped__(str(folder)) == before
 
 
-def test_images_are_named_by_weights_that_are_downloaded_after_the_first_name(tmp_path: Path) -> None:
+def test_media_hash_uses_weights_downloaded_after_the_first_hash(tmp_path: Path) -> None:
     early, late = tmp_path / "early", tmp_path / "late"
     for folder in (early, late):
         folder.mkdir()
@@ -156,7 +156,7 @@ def test_images_are_named_by_weights_that_are_downloaded_after_the_first_name(tm
     assert media.model_content(str(early)) == media.model_content(str(late))
 
 
-def test_random_weights_have_no_name(tmp_path: Path) -> None:
+def test_random_weights_have_no_revision(tmp_path: Path) -> None:
     for load_format in ("dummy", "tensorizer", "somebody's own"):
         with pytest.raises(FileNotFoundError, match="do not come from the model's files"):
             identity.model_revision(config_of(tmp_path, load_config__load_format=load_format))
@@ -181,7 +181,7 @@ def test_a_salt_is_a_tenant_of_its_own() -> None:
     assert len(digests) == 8
 
 
-def test_an_adapter_is_known_by_its_content(weights: Callable[[str, bytes], Path]) -> None:
+def test_lora_adapter_is_identified_by_its_content(weights: Callable[[str, bytes], Path]) -> None:
     spaces = spaces_of("r")
 
     def revision(number: int, folder: Path) -> str:
@@ -197,7 +197,7 @@ def test_an_adapter_is_known_by_its_content(weights: Callable[[str, bytes], Path
     assert spaces.of(None, None)()[CACHE.id].revision == "r"
 
 
-def test_an_adapter_whose_files_were_replaced_gets_another_name(weights: Callable[[str, bytes], Path]) -> None:
+def test_replaced_lora_adapter_gets_another_revision(weights: Callable[[str, bytes], Path]) -> None:
     """Nobody knows when the engine loads them, unless the request says so."""
     folder = weights("one", b"1")
     (folder / "adapter_config.json").write_text("{}")
@@ -244,7 +244,7 @@ def test_routers_are_told_the_names_of_a_model_with_a_draft_model_too() -> None:
     assert identity.served_names(config) == ["a", "b"]
 
 
-def test_until_the_weights_are_read_nothing_has_a_name(caplog: pytest.LogCaptureFixture) -> None:
+def test_no_namespace_exists_until_the_weights_are_read(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "vllm.kvmesh")
     read = threading.Event()
 
@@ -272,7 +272,7 @@ def test_weights_that_cannot_be_found_are_shared_with_nobody(caplog: pytest.LogC
     assert both[0].of(None, None)()[CACHE.id] != both[1].of(None, None)()[CACHE.id]
 
 
-def test_after_a_reset_the_weights_are_others() -> None:
+def test_cache_reset_changes_the_revision() -> None:
     spaces = spaces_of("r")
     before = spaces.of(None, None)
     spaces.change_revision("reset 1")

@@ -32,7 +32,7 @@ def test_prompts_that_differ_anywhere_get_their_own_keys(rng, ahead):
             assert cache.chain(space, segments) == chain_of(space, tokens, media)
 
 
-def test_the_cache_is_bounded(monkeypatch):
+def test_key_cache_is_bounded(monkeypatch):
     monkeypatch.setattr(key_cache, "SEGMENTS_MAX", 3)
     cache, tokens = KeyCache(), list(range(5 * SEGMENT))
 

@@ -154,7 +154,7 @@ def test_the_users_deadline_ends_a_load_at_a_prefix_that_all_shards_have(site, m
     assert site.stats("b")["fetch"]["landed"] == 128 * TP
 
 
-def test_a_load_that_is_slower_than_early_prefill_is_taken_once_the_engine_knows_its_pace(site, monkeypatch):
+def test_slow_load_is_accepted_once_long_prefill_cost_is_measured(site, monkeypatch):
     prompt, scale = text(250_000), 100
     engine = site.reader_of([prompt], 64 * MIB, pace=Pace(*(scale * one for one in LLAMA_70B)), step_tokens=2048)
     load_s = 18 * scale  # its prefill takes 29 s, and would take 10 s at the rate of a short prompt
@@ -173,7 +173,7 @@ def test_a_load_that_is_slower_than_early_prefill_is_taken_once_the_engine_knows
     assert engine.answer(prompt).hit > 0.99
 
 
-def test_the_scheduler_measures_an_engine_of_a_known_pace_and_reports_it(site):
+def test_scheduler_measures_and_reports_prefill_cost(site):
     pace = Pace(*(1000 * one for one in LLAMA_70B))
     engine = site.engine("a", pace=pace, step_tokens=2048)
     engine.answer(text(30_000))

@@ -28,7 +28,7 @@ def medium(name: str = "image", end: int = 120, **inputs) -> Medium:
     return Medium(name, 100, end, {argument: SimpleNamespace(data=data) for argument, data in inputs.items()})
 
 
-def test_a_name_covers_all_that_the_encoder_gets() -> None:
+def test_encoder_output_digest_covers_all_encoder_inputs() -> None:
     zeros = torch.zeros(2, 3)
     values = [
         zeros, zeros + 1, zeros.T, zeros.int(), zeros.bfloat16(), zeros.bool(), zeros[0, 0], zeros[:0], zeros[:1, 0],
@@ -49,7 +49,7 @@ def shared(agents: LocalAgents) -> Iterator[EncoderOutputs]:
 
 
 @pytest.mark.parametrize("rows", [1, 64, 65, 1024, 1500])
-def test_an_output_comes_back_as_it_was(shared: EncoderOutputs, rows: int) -> None:
+def test_encoder_output_round_trips(shared: EncoderOutputs, rows: int) -> None:
     output = torch.rand(rows, WIDTH).bfloat16()
     assert shared.load("r", "image", rows, "") is None
     assert shared.save("r", "image", output, "")
@@ -146,7 +146,7 @@ def test_promised_encoder_output_is_delivered(mesh: Mesh, lookups: OutputLookups
     assert sorted(mesh.asked) == ["a", "a", "b"]
 
 
-def test_an_output_that_comes_after_the_decision_is_not_given(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_encoder_output_that_arrives_after_scheduling_is_not_used(mesh: Mesh, lookups: OutputLookups) -> None:
     """vLLM encodes it then."""
     mesh.outputs["a"] = torch.ones(100, WIDTH)
     mesh.answers.clear()
@@ -202,7 +202,7 @@ def test_an_agent_that_hangs_costs_one_request_its_deadline(
     wait_until(lambda: not lookups.are_known([medium("c")], 0, "") or "c" in mesh.asked, 10, "the agent is asked again")
 
 
-def test_a_request_that_is_aborted_leaves_nothing(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_aborted_request_leaves_no_encoder_lookup(mesh: Mesh, lookups: OutputLookups) -> None:
     mesh.outputs["a"] = torch.ones(100, WIDTH)
     wait_known(lookups, [medium("a")])
     lookups.forget(["a", "b"])
@@ -210,7 +210,7 @@ def test_a_request_that_is_aborted_leaves_nothing(mesh: Mesh, lookups: OutputLoo
     assert lookups._held_bytes() == 0
 
 
-def test_after_a_reset_all_is_looked_for_again(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_encoder_outputs_are_looked_up_again_after_a_reset(mesh: Mesh, lookups: OutputLookups) -> None:
     mesh.outputs["a"] = torch.ones(100, WIDTH)
     wait_known(lookups, [medium("a")])
     lookups.reset()
@@ -223,7 +223,7 @@ def test_after_a_reset_all_is_looked_for_again(mesh: Mesh, lookups: OutputLookup
     assert mesh.asked == ["a", "a", "a"]
 
 
-def test_outputs_that_wait_take_a_limited_memory(
+def test_memory_of_held_encoder_outputs_is_bounded(
     mesh: Mesh, lookups: OutputLookups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outputs, "HELD_BYTES_MAX", 100)
@@ -241,7 +241,7 @@ def test_lookups_that_nobody_waits_for_are_not_made(mesh: Mesh, lookups: OutputL
     assert sorted(mesh.asked) == ["a", "b"]
 
 
-def test_an_output_gets_no_name_from_other_pixels(lookups: OutputLookups) -> None:
+def test_encoder_output_is_not_named_by_another_requests_image(lookups: OutputLookups) -> None:
     wait_known(lookups, [first := medium("a")])
     assert lookups.name_of(first) == first.digest()
     assert lookups.name_of(medium("a", pixels=torch.ones(3))) is None

@@ -19,7 +19,7 @@ CHUNKS = 7
 """So many a request has saved when it is preempted."""
 
 
-def test_preempted_requests_come_back(start: Start) -> None:
+def test_preempted_requests_resume_with_correct_output(start: Start) -> None:
     """Their blocks are others then, and what was promised before is not."""
     right = [start(blocks=300).answer(text(30, seed), 40).all_token_ids for seed in range(6)]
     small = start(blocks=36, shares=False)

@@ -129,7 +129,7 @@ def test_the_deadline_of_a_load_grows_with_the_queue_unless_it_is_set(start):
     assert fixed.load_deadline_s(1000) == 0.5
 
 
-def test_shards_that_are_here_cost_nothing(hosts):
+def test_local_shards_add_no_fetch_cost(hosts):
     hosts.put("b", range(TP))
     hosts.put("a", range(1, TP))
     assert hosts.offered() == CHUNKS
@@ -141,7 +141,7 @@ def test_the_local_part_of_a_prefix_is_loaded_if_the_rest_is_too_slow(hosts):
     assert hosts.offered() == 3
 
 
-def test_windows_count_with_what_the_end_needs(hosts):
+def test_sliding_window_fetch_cost_counts_only_needed_chunks(hosts):
     full = dataclasses.replace(CACHES[0, 0], shard=(0, 1))
     caches = {(0, 0): full, (1, 0): dataclasses.replace(full, kind=1, layers=5, reach=255, layout="window")}
     hosts.put("b", [0], caches)
@@ -195,7 +195,7 @@ def test_steps_of_many_decoding_requests_do_not_lower_the_prefill_rate():
         assert rate.tokens_per_s == pytest.approx(20_000)
 
 
-def test_the_scheduler_tells_prompts_from_decoding(start, monkeypatch):
+def test_scheduler_times_prefill_steps_but_not_decode_steps(start, monkeypatch):
     timed = []
     monkeypatch.setattr(PrefillRate, "observe", lambda _, tokens, *more: timed.append(tokens))
     engine = start(blocks=400)

@@ -44,7 +44,7 @@ def test_a_request_that_has_waited_loads_what_was_stored_meanwhile(start, kinds,
     assert (request.loaded_tokens, request.all_token_ids) == (48, right)
 
 
-def test_a_repeated_lookup_that_hangs_costs_no_request_its_turn(start, shelf, monkeypatch):
+def test_hung_repeated_lookup_does_not_delay_scheduling(start, shelf, monkeypatch):
     a, b = start(), start()
     a.answer(text(50))
     request = b.ask(text(50))
@@ -60,7 +60,7 @@ def test_a_repeated_lookup_that_hangs_costs_no_request_its_turn(start, shelf, mo
 
 
 @pytest.mark.parametrize("tp", [1, 4])
-def test_repeated_lookups_are_bounded_a_second(start, shelf, tp):
+def test_repeated_lookups_are_rate_limited(start, shelf, tp):
     engine = start(tp=tp)
     now = 1000.0
     engine.set_in_planner("_clock", lambda: now)
@@ -152,7 +152,7 @@ def test_partial_load_reports_only_loaded_tokens(start, shelf, kinds):
     assert report["loaded_tokens"] == (0 if kinds is ONE_WINDOW else 24)
 
 
-def test_chunks_that_came_after_the_last_lookup_have_a_reason_of_their_own(pair, monkeypatch):
+def test_chunks_stored_after_the_last_lookup_have_miss_reason_late(pair, monkeypatch):
     monkeypatch.setattr(refresher.LookupRefresher, "refresh", lambda *_: None)
     pair.b.ask(text(50), 1)
     pair.b.wait_lookups()

@@ -20,7 +20,7 @@ if True:  # after the check
     from kvmesh.engines.vllm.encoder import media
 
 
-def test_an_image_has_one_name_wherever_its_model_lies(tmp_path: Path) -> None:
+def test_image_hash_does_not_depend_on_the_model_path(tmp_path: Path) -> None:
     """vLLM's own name of an image has the path of the model in it."""
     from PIL import Image
     from vllm.multimodal.parse import MultiModalDataParser
@@ -39,7 +39,7 @@ def test_an_image_has_one_name_wherever_its_model_lies(tmp_path: Path) -> None:
     assert len({name("here", b"1"), name("other", b"2"), name("here", b"1", 9)}) == 3
 
 
-def test_the_process_that_names_images_has_imported_the_connector(tmp_path: Path) -> None:
+def test_process_that_hashes_images_imports_the_connector(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text(json.dumps(CONFIG))
     inside = f"""
 import vllm.platforms

@@ -271,7 +271,7 @@ def test_one_engine_stores_and_another_loads(start: Start) -> None:
         assert not torch.equal(b.cache[name][b.held["second"][6]], layer[a.held["first"][6]])
 
 
-def test_beside_another_connector_the_handover_is_left_to_that(start: Start) -> None:
+def test_multi_connector_leaves_handovers_to_the_other_connector(start: Start) -> None:
     a, b = start(), start()
     is_alone = a.config.kv_transfer_config.kv_connector == "MeshConnector"
     a.ask("first", TOKENS, {"do_remote_decode": True})
@@ -312,7 +312,7 @@ def test_the_prefix_cache_is_emptied_at_once(start: Start, *, windows: bool) -> 
     assert engine.requests["second"].is_finished()
 
 
-def test_workers_hear_of_void_saves_before_a_step_begins(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workers_cancel_saves_before_a_step_begins(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """vLLM may clear blocks before it calls the first hook."""
     copies, goes_on = threading.Event(), threading.Event()
 
@@ -355,7 +355,7 @@ def test_a_load_that_fails_is_computed(start: Start, monkeypatch: pytest.MonkeyP
     assert second.status.name == "FINISHED_LENGTH_CAPPED", "vLLM's default is to fail the request"
 
 
-def test_routers_are_told_what_the_agent_holds(start: Start, agents: LocalAgents) -> None:
+def test_kv_events_announce_the_agents_chunks(start: Start, agents: LocalAgents) -> None:
     from vllm.config import KVEventsConfig
 
     engine = start(kv_events_config=KVEventsConfig(enable_kv_cache_events=True, publisher="null"))
@@ -426,9 +426,7 @@ def test_real_vllm_config_yields_model_identity(start: Start, tmp_path: Path) ->
     assert identity.lookahead_tokens(config) == 0
 
 
-def test_without_a_prefix_cache_of_its_own_vllm_gets_none_from_us(
-    start: Start, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_nothing_is_shared_if_prefix_caching_is_off(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     engine = start(enable_prefix_caching=False)
     engine.ask("first", TOKENS)
     engine.run()
@@ -437,7 +435,7 @@ def test_without_a_prefix_cache_of_its_own_vllm_gets_none_from_us(
 
 
 @pytest.mark.parametrize("extra", [{"kv_transfer_params": {"mrope_position_delta": 7}}, {"diffusion_read_only": True}])
-def test_a_request_with_other_bytes_for_its_tokens_shares_no_block_hash(start: Start, extra: dict[str, Any]) -> None:
+def test_request_with_different_kv_cache_shares_no_block_hash(start: Start, extra: dict[str, Any]) -> None:
     engine = start()
     parameters = SamplingParams(max_tokens=2, extra_args=extra)
     engine.scheduler.add_request(other := Request("other", [*range(70)], parameters, None, block_hasher=engine._hasher))

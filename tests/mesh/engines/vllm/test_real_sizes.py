@@ -120,7 +120,7 @@ def test_a_response_stores_only_its_last_checkpoint(start, shelf, model):
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_the_manual_has_the_bytes_of_a_token(start, shelf, model):
+def test_docs_state_the_kv_bytes_per_token(start, shelf, model):
     engine = start(model, LONG_CACHES.get(model, 7000))
     engine.chat(text(100_000, 0))
 

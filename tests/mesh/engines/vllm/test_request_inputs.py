@@ -65,7 +65,7 @@ def keys_in(release, name):
     return set().union(*(keys_read(text, name, constants) for text in texts if name in text))
 
 
-def test_keys_are_found_however_they_are_read():
+def test_source_scan_finds_keys_for_each_way_of_reading_them():
     source = """
 def read(request, other):
     params = getattr(request, "kv_transfer_params", None) or {}

@@ -36,7 +36,7 @@ def test_a_second_engine_computes_only_what_the_first_one_has_not(start: Start) 
     assert first.all_token_ids == second.all_token_ids
 
 
-def test_a_request_says_how_long_its_chunks_are_kept(start: Start, shelf: Shelf) -> None:
+def test_request_hint_sets_the_retention_of_its_chunks(start: Start, shelf: Shelf) -> None:
     a = start()
     request = a.ask(text(50), kv_transfer_params={"kvmesh": {"keep_s": 600, "label": "ticket"}}, answer_tokens=20)
     a.run()
@@ -48,7 +48,7 @@ def test_a_request_says_how_long_its_chunks_are_kept(start: Start, shelf: Shelf)
 
 
 @pytest.mark.parametrize("wrong", [{"keep_s": -1}, {"keep_s": "long"}, {"keeps": 1}, "600", {"label": "x" * 200}])
-def test_a_wrong_hint_costs_nothing_but_a_line(
+def test_invalid_hint_is_logged_and_ignored(
     start: Start, shelf: Shelf, wrong: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     hints._warn.cache_clear()
@@ -110,7 +110,7 @@ def test_drafts_are_not_saved(start: Start, shelf: Shelf) -> None:
 
 
 @pytest.mark.parametrize("shares", [True, False])
-def test_a_load_that_fails_is_computed_and_not_tried_for_ever(start: Start, shelf: Shelf, *, shares: bool) -> None:
+def test_failed_load_is_recomputed_without_endless_retries(start: Start, shelf: Shelf, *, shares: bool) -> None:
     a, b = start(), start(shares=shares)
     right = a.answer(text(100)).all_token_ids
     shelf.loses = 1.0
@@ -135,7 +135,7 @@ def test_each_stage_of_a_pipeline_has_its_layers(start: Start, shelf: Shelf) -> 
     assert whole.answer(text(50)).loaded_tokens == 0
 
 
-def test_an_error_of_ours_costs_a_load_or_a_save(
+def test_internal_error_fails_only_the_load_or_save(
     start: Start, shelf: Shelf, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """vLLM waits for a load from the moment when it has blocks for it; and another request's load must go out."""
@@ -157,7 +157,7 @@ def test_an_error_of_ours_costs_a_load_or_a_save(
 
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
 @pytest.mark.parametrize("good", [0, 2])
-def test_saves_that_cannot_begin_keep_no_engine_awake(
+def test_saves_that_fail_to_start_do_not_stay_active(
     start: Start, monkeypatch: pytest.MonkeyPatch, good: int, kinds: tuple[Kind, ...]
 ) -> None:
     """As with a release of vLLM whose block pool takes other arguments."""
@@ -191,7 +191,7 @@ def test_workers_with_equal_heads_store_them_once(start: Start, shelf: Shelf) ->
     assert b.answer(text(50)).loaded_tokens == 48
 
 
-def test_prompts_with_a_common_beginning_are_all_stored(start: Start) -> None:
+def test_prompts_with_a_common_prefix_are_all_stored(start: Start) -> None:
     a, b = start(), start()
     prompts = [[*text(CHUNK), *text(5 * CHUNK + 3, seed)] for seed in range(2, 5)]
     for prompt in prompts:
@@ -200,7 +200,7 @@ def test_prompts_with_a_common_beginning_are_all_stored(start: Start) -> None:
     assert [b.answer(prompt).loaded_tokens for prompt in prompts] == [6 * CHUNK, 5 * CHUNK, 5 * CHUNK]
 
 
-def test_an_error_in_what_is_told_ends_no_thread(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+def test_reporter_thread_survives_an_error_in_a_report(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     engine = start()
 
     def fail() -> dict[str, Any]:
@@ -226,7 +226,7 @@ def test_an_engine_reports_whether_one_namespace_and_its_shards_have_all_chunks(
     assert shelf.serves_all is serves_all
 
 
-def test_one_load_serves_requests_with_the_same_beginning(start: Start, shelf: Shelf) -> None:
+def test_one_load_serves_requests_with_the_same_prefix(start: Start, shelf: Shelf) -> None:
     a, b = start(), start()
     a.answer(text(50))
     requests = [b.ask([*text(50), extra]) for extra in range(5)]
@@ -277,7 +277,7 @@ def test_loads_leave_room_for_requests_that_run(start: Start) -> None:
     b.run()
 
 
-def test_saves_that_take_long_keep_no_block(start: Start, shelf: Shelf) -> None:
+def test_slow_saves_hold_no_blocks(start: Start, shelf: Shelf) -> None:
     """An agent that hangs must not take room from the engine: what it needs for other prompts is not saved."""
     a, b = start(blocks=64), start()
     shelf.takes.clear()
@@ -312,7 +312,7 @@ def test_the_prefix_cache_can_be_emptied_at_any_time(start: Start, shelf: Shelf)
     assert a.answer(text(60)).loaded_tokens in (0, 8)  # of a save that had begun, the first chunk may be whole
 
 
-def test_with_a_draft_model_a_chunk_is_named_by_the_next_token_too(start: Start, shelf: Shelf) -> None:
+def test_chunk_key_includes_the_lookahead_token_with_a_draft_model(start: Start, shelf: Shelf) -> None:
     """The draft's layers have read it: with another one their last keys are others."""
     a, b = start(ahead=1), start(ahead=1)
     a.answer(text(CHUNK * 4 + 1), answer_tokens=1)
@@ -344,7 +344,7 @@ def test_blocks_of_another_request_in_same_step_are_not_saved(start: Start) -> N
     a.run()
 
 
-def test_a_request_that_is_given_up_while_it_loads(start: Start) -> None:
+def test_abort_during_a_load_leaves_the_engine_usable(start: Start) -> None:
     a, b = start(), start()
     a.answer(text(60))
     request = b.ask(text(60))
@@ -355,7 +355,7 @@ def test_a_request_that_is_given_up_while_it_loads(start: Start) -> None:
     assert b.answer(text(60)).all_token_ids[:60] == text(60)
 
 
-def test_after_a_reset_nothing_old_is_used(start: Start, shelf: Shelf) -> None:
+def test_chunks_from_before_a_cache_reset_are_not_used(start: Start, shelf: Shelf) -> None:
     a = start(shares=False)
     a.answer(text(60))
     request = a.ask(text(60))
@@ -396,7 +396,7 @@ def test_locally_cached_tokens_are_counted_separately(start: Start, kinds: tuple
 
 
 @pytest.mark.parametrize("kinds", [WINDOWS, HYBRID])
-def test_landed_prefix_of_failed_load_is_reused(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
+def test_received_prefix_of_failed_load_is_reused(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
     """vLLM gives up such a load as a whole."""
     a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
     right = a.answer(text(50)).all_token_ids
@@ -408,7 +408,7 @@ def test_landed_prefix_of_failed_load_is_reused(start: Start, shelf: Shelf, kind
     assert b.planner.take_counts()["short_loads"] == 1
 
 
-def test_after_a_reset_a_load_that_fails_gives_a_request_no_name(start: Start, shelf: Shelf) -> None:
+def test_request_whose_load_fails_after_a_reset_is_not_saved(start: Start, shelf: Shelf) -> None:
     """Its name would be that of the old weights."""
     a, b = (start(kinds=WINDOWS, blocks=200) for _ in range(2))
     a.answer(text(50))
@@ -427,7 +427,7 @@ def test_after_a_reset_a_load_that_fails_gives_a_request_no_name(start: Start, s
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("seed", range(settings.default.max_examples // 50))
-def test_any_schedule_gives_right_answers(start, shelf, rng, monkeypatch, seed, kinds, *, asynchronous):
+def test_any_schedule_gives_correct_output(start, shelf, rng, monkeypatch, seed, kinds, *, asynchronous):
     """Random prompts with common beginnings, budgets, sizes, failures and aborts, on three engines in turns."""
     # The test ends before the cached list of tensor-parallel sizes expires, so no engine would load from another size.
     monkeypatch.setattr("kvmesh.engines.vllm.scheduler.lookups.ENGINE_SHARDINGS_S", 0.0)
@@ -468,7 +468,7 @@ def test_any_schedule_gives_right_answers(start, shelf, rng, monkeypatch, seed, 
 
 
 @pytest.mark.parametrize("is_lookup_late", [False, True])
-def test_the_agent_is_told_how_busy_the_engine_is(start, shelf, is_lookup_late):
+def test_engine_reports_its_queue_to_the_agent(start, shelf, is_lookup_late):
     engine = start()
     shelf.answers.clear()
     engine.ask(text(50))
@@ -507,7 +507,7 @@ def test_the_report_leaves_out_cached_tokens_and_shows_a_stall(start, monkeypatc
     ("mode", "ports", "expected"),
     [("", 1, (8000, 11)), ("hybrid", 1, (8000, 3)), ("external", 1, (8000, 0)), ("external", 8, (8003, 0))],
 )
-def test_a_rank_reports_how_it_is_reached(mode, ports, expected):
+def test_data_parallel_rank_reports_its_endpoint(mode, ports, expected):
     fields = {"index": 11, "rank_local": 3, "hybrid_lb": mode == "hybrid", "external_lb": mode == "external"}
     parallel = SimpleNamespace(**{f"data_parallel_{name}": value for name, value in fields.items()})
     assert endpoint_of(parallel, "http://[::1]:8000", ports) == (f"http://[::1]:{expected[0]}", expected[1])

@@ -15,7 +15,7 @@ from tests.mesh.engines.vllm.world import CHUNK
 __all__ = ["shelf", "start"]
 
 
-def test_a_decoding_request_is_looked_at_only_around_the_end_of_a_chunk(start, monkeypatch):
+def test_decoding_request_is_planned_only_near_chunk_boundaries(start, monkeypatch):
     engine, planned = start(), []
     plan = engine.planner._plan_request
     monkeypatch.setattr(engine.planner, "_plan_request", lambda *more: planned.append(1) or plan(*more))
@@ -27,7 +27,7 @@ def test_a_decoding_request_is_looked_at_only_around_the_end_of_a_chunk(start, m
 
 @pytest.mark.parametrize("how", [{}, {"asynchronous": True}, {"ahead": 1}, {"tails": True}], ids=str)
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
-def test_the_same_chunks_are_saved_as_with_a_look_in_every_step(start, shelf, monkeypatch, kinds, how):
+def test_skipping_quiet_steps_saves_the_same_chunks(start, shelf, monkeypatch, kinds, how):
     def saved():
         shelf.chunks.clear()
         engine = start(kinds=kinds, budget=16, blocks=400, **how)
@@ -69,7 +69,7 @@ def test_the_tail_of_a_prompt_is_saved_after_its_prefill_if_requests_wait(start,
         (9.0, 0.0, 1, 0.02),
     ],
 )
-def test_the_wait_for_a_new_lookup_is_longer_if_few_requests_pay_for_it(monkeypatch, step_s, age_s, running, wait_s):
+def test_scheduler_waits_longer_for_a_new_lookup_if_few_requests_run(monkeypatch, step_s, age_s, running, wait_s):
     now, waits = [100.0], []
     monkeypatch.setattr(lookup_wait, "time", types.SimpleNamespace(monotonic=lambda: now[0], thread_time=float))
 

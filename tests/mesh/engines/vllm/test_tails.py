@@ -72,14 +72,14 @@ def test_the_end_of_a_shared_prefix_is_saved_after_a_hit(start, is_same_engine):
     assert start().answer(prompt(3)).loaded_tokens == 3 * CHUNK + BLOCK
 
 
-def test_an_engine_guesses_once_at_the_tail_behind_a_prefix(start, shelf):
+def test_tail_after_a_prefix_is_saved_speculatively_only_once(start, shelf):
     a = start()
     for number in range(4):
         a.answer([*PROMPT[: 3 * CHUNK], *[number] * (CHUNK + 1)], 1)
     assert len(tails(shelf)) == 1
 
 
-def test_a_tail_that_fails_is_computed_and_the_chunks_count(start, shelf):
+def test_failed_tail_is_recomputed_and_whole_chunks_are_used(start, shelf):
     start().answer(PROMPT, 1)
     shelf.troubles = ["", "gone"]
     start().answer(PROMPT)
@@ -95,7 +95,7 @@ def test_no_tail_is_loaded_after_a_partial_load(start, shelf):
     assert [len(keys) for keys in shelf.gets] == [3]
 
 
-def test_a_label_covers_the_tail_so_that_a_purge_does(start, shelf):
+def test_purge_by_label_covers_the_tail(start, shelf):
     a = start()
     a.ask(PROMPT, 1, kv_transfer_params={"kvmesh": {"label": "x", "keep_s": 2 * TAIL_TTL_S}})
     a.run()
@@ -104,7 +104,7 @@ def test_a_label_covers_the_tail_so_that_a_purge_does(start, shelf):
     assert shelf.ttls[tail] == 2 * TAIL_TTL_S
 
 
-def test_a_tail_is_no_mismatch_of_settings(start, shelf):
+def test_tail_namespace_is_not_reported_as_a_settings_mismatch(start, shelf):
     start().answer(PROMPT, 1)
     whole, tail = shelf.spaces.values()
     assert mismatch_notes(whole, [json.dumps(describe(tail)).encode()]) == []

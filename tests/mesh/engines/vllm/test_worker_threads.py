@@ -9,7 +9,7 @@ from kvmesh.engines.vllm.worker import worker
 from tests.support.waiting import wait_until
 
 
-def test_a_pool_that_closes_before_all_its_threads_run_ends_them(monkeypatch):
+def test_thread_pool_closed_during_startup_ends_its_threads(monkeypatch):
     closed = threading.Event()
     monkeypatch.setattr(worker, "ENGINE_THREADS_START_S", 60)
     monkeypatch.setattr(os, "sched_setaffinity", lambda *_: threading.current_thread().name == "p_0" or closed.wait(10))

@@ -27,14 +27,14 @@ every_family = pytest.mark.parametrize("family", WITH_DCP.values(), ids=WITH_DCP
 # --- decode context parallelism --------------------------------------------------------------------------------------
 @every_family
 @pytest.mark.parametrize(("dcp", "interleave"), [(2, 1), (2, 16), (4, 4)])
-def test_ranks_with_parts_of_each_block_share(start, family, dcp, interleave):
+def test_engines_with_decode_context_parallelism_share(start, family, dcp, interleave):
     a, b = (start(family, dcp=dcp, interleave=interleave, budget=128) for _ in range(2))
     assert a.answer(PROMPT) == 0
     assert b.answer(PROMPT) == 8 * CHUNK
 
 
 @pytest.mark.parametrize("other", [{}, {"dcp": 4}, {"dcp": 2, "interleave": 16}], ids=str)
-def test_engines_that_deal_tokens_out_differently_do_not_share(start, other):
+def test_engines_with_different_dcp_token_layouts_do_not_share(start, other):
     family = FAMILIES["DeepSeek V3, Kimi K2"]
     start(family, dcp=2, chunk_tokens=64).answer(PROMPT)
     assert start(family, chunk_tokens=64, **other).answer(PROMPT) == 0
