@@ -120,7 +120,10 @@ def taken(connect):
 
 def hints():
     """{name: kind} of the hints that arrive. No public name shows that without a running vLLM."""
-    hint_of = our_class("vllm.hints", "hint_of")
+    try:
+        hint_of = our_class("vllm.hints", "hint_of")  # where the released commits have it, for --record
+    except ModuleNotFoundError:
+        hint_of = our_class("vllm.scheduler.request_tracker", "hint_of")
     found = {name: hint_of(SimpleNamespace(kv_transfer_params={"kvmesh": {name: HINTS[name]}})) for name in HINTS}
     return {name: kind_of(value) for name, value in HINTS.items() if getattr(found[name], name, None) == value}
 
