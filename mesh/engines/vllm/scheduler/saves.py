@@ -377,11 +377,10 @@ class SavePlanner:
         slices = {rank: chain.piece(save.chunks.start, save.chunks.stop) for rank, chain in chains.items()}
         keys = slices[savers[0].rank].keys
 
-        others = [other.keys for other in self.active if keys[0] in other.keys and not other.is_cancelled]
-        if not (tracker.is_kept or tracker.label) and any(keys[-1] in other for other in others):
+        if not (tracker.is_kept or tracker.label) and self._is_being_saved(keys):
             if save in self.active:
                 self.active.remove(save)
-            return  # another request saves the same chunks
+            return
 
         first_saver, *other_savers = self.savers
         first_chain = _slice(tracker, first_saver).keys
@@ -402,6 +401,10 @@ class SavePlanner:
             self.active.add(save)
         job = SaveJob(save.job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label, beside)
         self.active.start(save, job)
+
+    def _is_being_saved(self, keys: Sequence[bytes]) -> bool:
+        """Whether an active save, of another request, has all of these consecutive chunks."""
+        return any(keys[0] in save.keys and keys[-1] in save.keys and not save.is_cancelled for save in self.active)
 
     def _chunk_block_ids(
         self, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds, tail_tokens: int = 0
