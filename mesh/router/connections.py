@@ -1,16 +1,24 @@
-"""The router's connections to engines."""
+"""The router's connections to engines, and what their failures mean."""
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import socket
+from contextlib import suppress
+from ipaddress import ip_address
 from typing import Any, Final
 
 import aiohttp
 from aiohttp import hdrs
+from yarl import URL
 
+from kvmesh.node.addresses import join_host_port
 from kvmesh.router.headers import LINE_BYTES_MAX, VIA
-from kvmesh.router.pool import CONNECT_TIMEOUT_S
 
+CONNECT_TIMEOUT_S: Final = 2.0
+UNREACHABLE: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
+"""Errors that mean that there is no engine."""
 IDLE_S: Final = 4.0
 """How long a connection to an engine is kept for the next request. uvicorn, which vLLM and SGLang use, closes it after
 5 s, and a request that is sent at that moment gets no response."""
@@ -48,3 +56,25 @@ def _open_socket(address: tuple[Any, ...]) -> socket.socket:
     ):
         opened.setsockopt(socket.IPPROTO_TCP, option, value)
     return opened
+
+
+def is_cut_off(error: Exception) -> bool:
+    """Whether a connection failed because its host is silent. One that refuses it also resets those of a dead
+    engine."""
+    no_route = getattr(error, "errno", None) in (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN)
+    return isinstance(error, aiohttp.ConnectionTimeoutError) or (no_route and isinstance(error, UNREACHABLE))
+
+
+def is_own_fault(error: Exception) -> bool:
+    """Whether the router itself has run out of descriptors, ports or buffers, so that the engine is not at fault."""
+    return getattr(error, "errno", None) in (errno.EMFILE, errno.ENFILE, errno.EADDRNOTAVAIL, errno.ENOBUFS)
+
+
+async def address_of(url: URL) -> str:
+    """The ``IP:PORT`` of an engine's URL."""
+    with suppress(ValueError):
+        return join_host_port(str(ip_address(url.host or "")), url.port or 0)
+    resolving = asyncio.get_running_loop().getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
+    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        first = min(await resolving)  # IPv4 if there are both
+    return join_host_port(*first[4][:2])

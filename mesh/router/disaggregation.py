@@ -20,8 +20,8 @@ import aiohttp
 import msgspec
 
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Handover, handover_in
+from kvmesh.router.connections import UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.engine import Attempt
-from kvmesh.router.pool import UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.prefill_choice import Prefill
 from kvmesh.router.refusal import error_text
 from kvmesh.transport.throttle import ThrottledLog

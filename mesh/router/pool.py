@@ -9,14 +9,11 @@ that those of a large fleet do not hold up streams. Runs on the loop.
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
-import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
-from ipaddress import ip_address
 from math import inf
 from typing import Any, Final
 
@@ -25,7 +22,7 @@ import msgspec
 from yarl import URL
 
 from kvmesh.limits import STALL_TIMEOUT_S_DEFAULT
-from kvmesh.node.addresses import join_host_port
+from kvmesh.router.connections import CONNECT_TIMEOUT_S, UNREACHABLE, address_of, is_cut_off, is_own_fault
 from kvmesh.router.engine import Engine
 from kvmesh.router.engine_state import STATES, EngineState, State
 from kvmesh.router.refusal import error_text
@@ -39,10 +36,7 @@ from kvmesh.routing.sleep import SLEEP_FRESH_S, SleepProbe
 CHECK_INTERVAL_S: Final = 5.0
 CHECK_INTERVAL_MIN_S: Final = 0.2
 """The shortest time between two checks, even if many requests fail."""
-CONNECT_TIMEOUT_S: Final = 2.0
 MODELS_TIMEOUT: Final = aiohttp.ClientTimeout(total=2 * CONNECT_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
-UNREACHABLE: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
-"""Errors that mean that there is no engine."""
 CHECKS_AT_ONCE: Final = 4
 CHECKS_PAUSE_S: Final = 0.01
 """Between the starts of so many checks: 512 engines take 1.3 s."""
@@ -313,7 +307,7 @@ class EnginePool:
         address, status, cards = server.address, 0, []
         is_gone = is_silent = False
         try:
-            address = await _address(URL(server.url))
+            address = await address_of(URL(server.url))
             async with self.session.get(f"{server.url}/v1/models", timeout=MODELS_TIMEOUT, headers=key) as answer:
                 status, cards = answer.status, _models(await answer.read())
             fault = f"status {status}" if status in FAILED else ""
@@ -356,13 +350,6 @@ class EnginePool:
             )
 
 
-def is_cut_off(error: Exception) -> bool:
-    """Whether a connection failed because its host is silent. One that refuses it also resets those of a dead
-    engine."""
-    no_route = getattr(error, "errno", None) in (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN)
-    return isinstance(error, aiohttp.ConnectionTimeoutError) or (no_route and isinstance(error, UNREACHABLE))
-
-
 async def _paced(check: Callable[[Engine], Coroutine[Any, Any, None]], engines: Sequence[Engine]) -> None:
     """Run `check` for all engines, and start only a few in each turn of the loop."""
     async with asyncio.TaskGroup() as checks:
@@ -379,11 +366,6 @@ def _by_url(engines: Iterable[Engine]) -> dict[str, list[Engine]]:
     return ranks
 
 
-def is_own_fault(error: Exception) -> bool:
-    """Whether the router itself has run out of descriptors, ports or buffers, so that the engine is not at fault."""
-    return getattr(error, "errno", None) in (errno.EMFILE, errno.ENFILE, errno.EADDRNOTAVAIL, errno.ENOBUFS)
-
-
 def _must_read(engine: Engine) -> bool:
     return engine.is_up and engine.wants_key and time.monotonic() - engine.read_at > CHECK_INTERVAL_S
 
@@ -393,12 +375,3 @@ def _models(text: bytes) -> list[ModelCard]:
         return msgspec.json.decode(text, type=ModelList).data
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return []
-
-
-async def _address(url: URL) -> str:
-    with suppress(ValueError):
-        return join_host_port(str(ip_address(url.host or "")), url.port or 0)
-    resolving = asyncio.get_running_loop().getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
-    async with asyncio.timeout(CONNECT_TIMEOUT_S):
-        first = min(await resolving)  # IPv4 if there are both
-    return join_host_port(*first[4][:2])

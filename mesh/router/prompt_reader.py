@@ -24,10 +24,11 @@ from kvmesh.prompts.generate import GENERATE, as_completion
 from kvmesh.prompts.hashes import hashes_of
 from kvmesh.prompts.tokenizer_client import NO_TOKENS, TokenizerClient
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan
+from kvmesh.router.connections import UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.engine import Engine
 from kvmesh.router.learner import KeyLearner
 from kvmesh.router.model_name import model_outside_json
-from kvmesh.router.pool import UNREACHABLE, EnginePool, is_cut_off, is_own_fault
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.refusal import error_text
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
 from kvmesh.routing.history import History, PromptHistories

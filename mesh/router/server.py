@@ -13,38 +13,34 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import aiohttp
 import msgspec
 from aiohttp import hdrs, web
-from yarl import URL
 
 from kvmesh.limits import BODY_MEMORY_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.prompts.body import PATHS
-from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.router import stored_responses
 from kvmesh.router.bodies import Body, BodyMemory
 from kvmesh.router.breaks import Analysis, with_sorted_tools
-from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, Control
+from kvmesh.router.control import CONTROL_PATHS, Call, Control
 from kvmesh.router.decision import Decision, EngineSelector
 from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure, without_handover
 from kvmesh.router.documents import DocumentOrders
-from kvmesh.router.engine import Attempt, Engine, GivenUpError
-from kvmesh.router.headers import RANK, VIA, from_engine, to_engine
+from kvmesh.router.engine import Attempt, Engine
+from kvmesh.router.forwarding import BegunResponse, pass_on, send, until_decided
+from kvmesh.router.headers import VIA, to_engine
 from kvmesh.router.learner import AskAgent, KeyLearner, ask_nobody
 from kvmesh.router.model_name import decompressed
 from kvmesh.router.pool import KEY_HEADERS, MODELS_TIMEOUT, EnginePool
 from kvmesh.router.prompt_reader import INFERENCE, PromptReader
 from kvmesh.router.refusal import in_api_form, refusal
-from kvmesh.router.relay import relay
-from kvmesh.router.response_reader import PARSED_BYTES_MAX
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
-from kvmesh.router.tagging import tagged, with_rank
 from kvmesh.router.tries import Tries
 from kvmesh.router.usage import UsageCorrector
 from kvmesh.router.websocket import is_websocket, pass_websocket
@@ -55,8 +51,6 @@ from kvmesh.transport.throttle import ThrottledLog
 NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
 NO_LIVE_ENGINE: Final = "no engine that is eligible for this request is up"
 RETRY_AFTER_S: Final = 5.0
-HOLD_S: Final = 5.0
-"""How long the events before a stream's first output are held back, so that the request can still be retried."""
 REPEATABLE: Final = INFERENCE | {
     "/v1/messages/count_tokens",
     "/tokenize",
@@ -70,15 +64,6 @@ CORS: Final = "access-control-"
 SAFE_METHODS: Final = (hdrs.METH_GET, hdrs.METH_HEAD, hdrs.METH_OPTIONS)
 
 log = logging.getLogger(__name__)
-
-
-class _Begun(NamedTuple):
-    """An engine's response that has begun, with its first bytes in `data`."""
-
-    answer: aiohttp.ClientResponse
-    data: bytes
-    decision: Decision
-    usage: UsageCorrector | None = None
 
 
 class Proxy:
@@ -212,7 +197,7 @@ class Proxy:
                     async with attempt.watched(may_move):
                         begun = await self._begin(scope, session, decision, request, body, prompt.model)
                         scope.callback(begun.answer.close)
-                        begun = await _until_decided(begun, attempt, holds=prompt.is_inference)
+                        begun = await until_decided(begun, attempt, holds=prompt.is_inference)
                 except (aiohttp.ClientError, TimeoutError) as error:
                     if (refused := tries.broke(attempt, error)) is not None:
                         return refused
@@ -224,7 +209,7 @@ class Proxy:
                 self._has_begun(request, record, begun, is_stream=prompt.is_stream)
                 body, prompt = b"", InferenceRequest()  # free the large body before a long response
                 share.release()
-                return await _pass_on(request, begun, attempt, order, may_move)
+                return await pass_on(request, begun, attempt, order, may_move)
         return tries.error() if tries.failed.keys() - tries.gone else self.no_engine(prompt.model)
 
     def _next(self, prompt: InferenceRequest, tries: Tries, *, disaggregates: bool) -> Decision | web.Response | None:
@@ -256,7 +241,7 @@ class Proxy:
         tries.fail(attempt, counts=not is_search)
         return True
 
-    def _has_begun(self, request: web.Request, record: Record, begun: _Begun, *, is_stream: bool) -> None:
+    def _has_begun(self, request: web.Request, record: Record, begun: BegunResponse, *, is_stream: bool) -> None:
         """Record that the client gets this engine's response."""
         status, data, decision = begun.answer.status, begun.data, begun.decision
         record.status, record.reason = status, decision.reason
@@ -281,19 +266,19 @@ class Proxy:
         request: web.Request,
         body: bytes,
         model: str,
-    ) -> _Begun:
+    ) -> BegunResponse:
         """Send the request to its engine, or to both if it is disaggregated. A failed prefill changes the decision."""
-        to_decoder = partial(_send, session, decision.engine, decision.tag, request)
+        to_decoder = partial(send, session, decision.engine, decision.tag, request)
         if decision.prefill is None:
-            return _Begun(*await to_decoder(body), decision)
+            return BegunResponse(*await to_decoder(body), decision)
 
         both = DisaggregatedRequest(scope, decision.prefill, model, self._signal_failure, self._warnings)
-        to_prefiller = partial(_send, session, decision.prefill.engine, decision.tag, request)
+        to_prefiller = partial(send, session, decision.prefill.engine, decision.tag, request)
         answer, data = await both.begin(request.path, body, to_prefiller, to_decoder)
         if both.has_failed:
             decision = decision._replace(reason="the prefill engine failed; prefilled here", prefill=None)
         usage = UsageCorrector(both.cached_tokens, is_stream=answer.content_type != "application/json")
-        return _Begun(answer, data, decision, usage)
+        return BegunResponse(answer, data, decision, usage)
 
     async def _models(self, request: web.Request) -> web.Response | None:
         """The models of all engines, each once, with the engines' CORS headers. None: forward the request, so that an
@@ -319,94 +304,3 @@ class Proxy:
             asked = [engine for engine in self.engines.servers() if engine.is_up]
             await asyncio.gather(*map(ask, asked), return_exceptions=True)
         return web.json_response({"object": "list", "data": list(found.values())}, headers=cors) if found else None
-
-
-async def _until_decided(begun: _Begun, attempt: Attempt, *, holds: bool) -> _Begun:
-    """Read on until the response has output or an error. That ends after `HOLD_S`, unless the engine may be
-    stalling."""
-    answer, data = begun.answer, begun.data
-    reader = attempt.begin(answer.status, answer.headers)
-    attempt.feed(data)
-
-    while holds and not reader.is_decided:
-        try:
-            async with asyncio.timeout(HOLD_S):
-                while not reader.is_decided and len(data) < PARSED_BYTES_MAX:
-                    if not (more := await answer.content.readany()):
-                        break
-                    attempt.feed(more)
-                    data += more
-            holds = False
-        except TimeoutError:
-            holds = attempt.engine.state.may_be_stalling
-    return begun._replace(data=data)
-
-
-async def _send(
-    session: aiohttp.ClientSession, engine: Engine, tag: PromptTag | None, request: web.Request, body: bytes
-) -> tuple[aiohttp.ClientResponse, bytes]:
-    """The engine's response as soon as it has begun, and its first bytes."""
-    headers = to_engine(request.headers)
-    tag_headers, body = tagged(engine.tag_header, tag, request.path, headers, body)
-    headers.update(tag_headers)
-    if engine.needs_rank:
-        headers.setdefault(RANK, str(engine.rank))
-        body = with_rank(request.path, body, engine.rank)
-    if request.path in PATHS:  # the router reads these responses
-        headers.popall(hdrs.ACCEPT_ENCODING, None)
-    answer = await session.request(
-        request.method,
-        URL(engine.url + request.rel_url.raw_path_qs, encoded=True),
-        data=body or None,
-        headers=headers,
-        allow_redirects=False,
-    )
-    try:
-        return answer, await answer.content.readany()
-    except BaseException:
-        answer.close()
-        raise
-
-
-async def _pass_on(
-    request: web.Request, begun: _Begun, attempt: Attempt, order: Sequence[int], may_move: Callable[[], bool]
-) -> web.StreamResponse:
-    """Stream the engine's response to the client. `order`: that of the request's documents. `may_move`: see
-    `Attempt.watched`; here the client has to retry."""
-    answer, data, decision, usage = begun
-    headers = from_engine(answer.headers, decision.engine.url)
-    if usage is not None:
-        headers.popall(hdrs.CONTENT_LENGTH, None)
-    headers[NODE_HEADER] = decision.engine.node
-    headers["x-kvmesh-reason"] = decision.reason
-    if decision.prefill is not None:
-        headers["x-kvmesh-prefill-node"] = decision.prefill.engine.node
-    if decision.engine.needs_rank:
-        headers["x-kvmesh-rank"] = request.headers.get(RANK, str(decision.engine.rank))
-    if order:
-        headers["x-kvmesh-order"] = ",".join(map(str, order))
-    response = web.StreamResponse(status=answer.status, reason=answer.reason, headers=headers)
-    async with answer:
-        try:
-            async with attempt.watched(may_move):
-                await response.prepare(request)
-                if usage is None:
-                    await relay(answer, data, request, response, attempt)
-                else:
-                    await _with_corrected_usage(answer, data, response, attempt, usage)
-        except (aiohttp.ClientError, ConnectionError, GivenUpError) as error:  # the other end must notice
-            if isinstance(error, aiohttp.ClientPayloadError | GivenUpError):
-                attempt.broken = "an incomplete response"
-            if request.transport is not None:
-                request.transport.abort()
-    return response
-
-
-async def _with_corrected_usage(
-    answer: aiohttp.ClientResponse, data: bytes, response: web.StreamResponse, attempt: Attempt, usage: UsageCorrector
-) -> None:
-    while data:
-        await response.write(await usage.feed(data))
-        data = await answer.content.readany()
-        attempt.feed(data)
-    await response.write(await usage.feed(b""))

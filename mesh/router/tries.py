@@ -8,8 +8,8 @@ from typing import Final
 import aiohttp
 from aiohttp import web
 
+from kvmesh.router.connections import UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.engine import Attempt, Engine
-from kvmesh.router.pool import UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.refusal import error_text, refusal
 
 TRIES_MAX: Final = 2

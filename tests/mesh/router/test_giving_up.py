@@ -6,8 +6,8 @@ import errno
 import aiohttp
 import pytest
 
+from kvmesh.router.connections import is_cut_off
 from kvmesh.router.engine_state import STALL_S
-from kvmesh.router.pool import is_cut_off
 from tests.mesh.router.fleet import APIS, BROKEN, CHAT, Fleet, Stub, virtual
 
 pytestmark = pytest.mark.slow  # minutes of polling, over HTTP

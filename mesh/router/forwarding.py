@@ -1,0 +1,126 @@
+"""Sends one request to the engine that the proxy has chosen, and streams the response to the client. Runs on the
+loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+import aiohttp
+from aiohttp import hdrs, web
+from yarl import URL
+
+from kvmesh.prompts.body import PATHS
+from kvmesh.protocol.prompt_tags import PromptTag
+from kvmesh.router.control import NODE_HEADER
+from kvmesh.router.decision import Decision
+from kvmesh.router.engine import Attempt, Engine, GivenUpError
+from kvmesh.router.headers import RANK, from_engine, to_engine
+from kvmesh.router.relay import relay
+from kvmesh.router.response_reader import PARSED_BYTES_MAX
+from kvmesh.router.tagging import tagged, with_rank
+from kvmesh.router.usage import UsageCorrector
+
+HOLD_S: Final = 5.0
+"""How long the events before a stream's first output are held back, so that the request can still be retried."""
+
+
+class BegunResponse(NamedTuple):
+    """An engine's response that has begun, with its first bytes in `data`."""
+
+    answer: aiohttp.ClientResponse
+    data: bytes
+    decision: Decision
+    usage: UsageCorrector | None = None
+
+
+async def until_decided(begun: BegunResponse, attempt: Attempt, *, holds: bool) -> BegunResponse:
+    """Read on until the response has output or an error. That ends after `HOLD_S`, unless the engine may be
+    stalling."""
+    answer, data = begun.answer, begun.data
+    reader = attempt.begin(answer.status, answer.headers)
+    attempt.feed(data)
+
+    while holds and not reader.is_decided:
+        try:
+            async with asyncio.timeout(HOLD_S):
+                while not reader.is_decided and len(data) < PARSED_BYTES_MAX:
+                    if not (more := await answer.content.readany()):
+                        break
+                    attempt.feed(more)
+                    data += more
+            holds = False
+        except TimeoutError:
+            holds = attempt.engine.state.may_be_stalling
+    return begun._replace(data=data)
+
+
+async def send(
+    session: aiohttp.ClientSession, engine: Engine, tag: PromptTag | None, request: web.Request, body: bytes
+) -> tuple[aiohttp.ClientResponse, bytes]:
+    """The engine's response as soon as it has begun, and its first bytes."""
+    headers = to_engine(request.headers)
+    tag_headers, body = tagged(engine.tag_header, tag, request.path, headers, body)
+    headers.update(tag_headers)
+    if engine.needs_rank:
+        headers.setdefault(RANK, str(engine.rank))
+        body = with_rank(request.path, body, engine.rank)
+    if request.path in PATHS:  # the router reads these responses
+        headers.popall(hdrs.ACCEPT_ENCODING, None)
+    answer = await session.request(
+        request.method,
+        URL(engine.url + request.rel_url.raw_path_qs, encoded=True),
+        data=body or None,
+        headers=headers,
+        allow_redirects=False,
+    )
+    try:
+        return answer, await answer.content.readany()
+    except BaseException:
+        answer.close()
+        raise
+
+
+async def pass_on(
+    request: web.Request, begun: BegunResponse, attempt: Attempt, order: Sequence[int], may_move: Callable[[], bool]
+) -> web.StreamResponse:
+    """Stream the engine's response to the client. `order`: that of the request's documents. `may_move`: see
+    `Attempt.watched`; here the client has to retry."""
+    answer, data, decision, usage = begun
+    headers = from_engine(answer.headers, decision.engine.url)
+    if usage is not None:
+        headers.popall(hdrs.CONTENT_LENGTH, None)
+    headers[NODE_HEADER] = decision.engine.node
+    headers["x-kvmesh-reason"] = decision.reason
+    if decision.prefill is not None:
+        headers["x-kvmesh-prefill-node"] = decision.prefill.engine.node
+    if decision.engine.needs_rank:
+        headers["x-kvmesh-rank"] = request.headers.get(RANK, str(decision.engine.rank))
+    if order:
+        headers["x-kvmesh-order"] = ",".join(map(str, order))
+    response = web.StreamResponse(status=answer.status, reason=answer.reason, headers=headers)
+    async with answer:
+        try:
+            async with attempt.watched(may_move):
+                await response.prepare(request)
+                if usage is None:
+                    await relay(answer, data, request, response, attempt)
+                else:
+                    await _with_corrected_usage(answer, data, response, attempt, usage)
+        except (aiohttp.ClientError, ConnectionError, GivenUpError) as error:  # the other end must notice
+            if isinstance(error, aiohttp.ClientPayloadError | GivenUpError):
+                attempt.broken = "an incomplete response"
+            if request.transport is not None:
+                request.transport.abort()
+    return response
+
+
+async def _with_corrected_usage(
+    answer: aiohttp.ClientResponse, data: bytes, response: web.StreamResponse, attempt: Attempt, usage: UsageCorrector
+) -> None:
+    while data:
+        await response.write(await usage.feed(data))
+        data = await answer.content.readany()
+        attempt.feed(data)
+    await response.write(await usage.feed(b""))
