@@ -1,4 +1,4 @@
 """Runs `kvmesh router`, the KV-aware proxy and endpoint picker.
 
-It follows the health of engines. `kvmesh.routing` has its cost model.
+The router tracks the health of engines. `kvmesh.routing` has its cost model.
 """

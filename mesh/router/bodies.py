@@ -23,7 +23,7 @@ SILENCE_S_MAX: Final = 60.0
 
 
 class BodyMemory:
-    """The memory of all bodies."""
+    """The memory budget of all request bodies."""
 
     def __init__(self, bytes_max: int = BODY_MEMORY_BYTES_DEFAULT) -> None:
         self.used_bytes = 0
@@ -38,9 +38,11 @@ class BodyMemory:
 
     async def expect(self, request: web.Request) -> web.Response | None:
         """Handle ``Expect: 100-continue``, so that an oversized body is refused before it is sent."""
-        if (refused := self.too_large(request.content_length)) is not None:
+        refused = self.too_large(request.content_length)
+        if refused is not None:
             in_api_form(refused, request.path)
             return refused
+
         if request.version == HttpVersion11 and request.headers[hdrs.EXPECT].lower() == "100-continue":
             await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             request.writer.output_size = 0  # as aiohttp's own handler: the response has not begun
@@ -53,44 +55,54 @@ class Body:
     __slots__ = ("_memory", "_size_bytes")
 
     def __init__(self, memory: BodyMemory) -> None:
-        self._memory, self._size_bytes = memory, 0
+        self._memory = memory
+        self._size_bytes = 0
 
     def grow(self, size_bytes: int) -> web.Response | None:
-        """Count a piece. Returns the refusal if there is no room for it."""
+        """Count a piece of the body. Returns the refusal if the body is too large, or the memory is full."""
         memory = self._memory
         memory.used_bytes += size_bytes
         self._size_bytes += size_bytes
-        if (refused := memory.too_large(self._size_bytes)) is not None:
+        refused = memory.too_large(self._size_bytes)
+        if refused is not None:
             return refused
-        if memory.used_bytes > memory.bytes_max // (2 if self._size_bytes > LARGE_BYTES_MIN else 1):
+
+        bytes_max = memory.bytes_max // 2 if self._size_bytes > LARGE_BYTES_MIN else memory.bytes_max
+        if memory.used_bytes > bytes_max:
             why = "the router has no memory for more request bodies (--body-memory): try again later"
             return _closing(refusal(503, why, retry_after_s=1))
         return None
 
     def release(self) -> None:
-        """The body is not needed any more."""
+        """Return the body's share of the memory."""
         self._memory.used_bytes -= self._size_bytes
         self._size_bytes = 0
 
     async def read(self, request: web.Request) -> bytes | web.Response:
         """The body, or an error response. aiohttp's `read` would keep the body until the client's next request."""
-        if (refused := self._memory.too_large(request.content_length)) is not None:
+        refused = self._memory.too_large(request.content_length)
+        if refused is not None:
             return refused
-        data, content = bytearray(), request.content
+
+        data = bytearray()
+        content = request.content
         while not content.at_eof():
             try:
-                if not (piece := content.read_nowait()):
+                piece = content.read_nowait()
+                if not piece:
                     async with asyncio.timeout(SILENCE_S_MAX):
                         piece = await content.readany()
             except TimeoutError:
-                return _closing(refusal(408, f"the rest of the request body did not come in {SILENCE_S_MAX:g} s"))
-            if (refused := self.grow(len(piece))) is not None:
+                return _closing(refusal(408, f"the rest of the request body did not arrive within {SILENCE_S_MAX:g} s"))
+
+            refused = self.grow(len(piece))
+            if refused is not None:
                 return refused
             data += piece
         return bytes(data)
 
 
 def _closing(response: web.Response) -> web.Response:
-    """The rest of the body is not read, so the connection cannot take another request."""
+    """Close the connection after `response`: with the body unread, it cannot take another request."""
     response.force_close()
     return response

@@ -16,7 +16,7 @@ from kvmesh.prompts.body import Body
 
 CLIENTS_COUNTED_MAX: Final = 16
 CLIENTS_SHOWN_MAX: Final = 3
-"""For each model and cause."""
+"""How many clients are shown for each model and cause."""
 _PRODUCT: Final = re.compile(r"[\w.-]{1,32}", re.ASCII)
 """The first word of a ``User-Agent``, without its version."""
 
@@ -32,7 +32,7 @@ class BreakCounts:
         self._models: set[str] = set()
 
     def count(self, model: str, cause: str, lost_tokens: int, client: str) -> None:
-        """Count one."""
+        """Count one prefix break."""
         if len(self._models) < METRICS_MODELS_MAX:
             self._models.add(model)
         key = (model if model in self._models else OTHER_MODELS, cause)
@@ -44,7 +44,7 @@ class BreakCounts:
             clients[client] += lost_tokens
 
     def document(self) -> list[dict[str, Any]]:
-        """For *stats*. The clients that have lost most tokens come first."""
+        """The counts, for *stats*. The clients that have lost most tokens come first."""
         return [
             {"model": model, "cause": cause, "requests": self._requests[model, cause], "lost_tokens": tokens}
             | {"clients": [client for client, _ in self._clients[model, cause].most_common(CLIENTS_SHOWN_MAX)]}
@@ -53,41 +53,46 @@ class BreakCounts:
 
 
 class Analysis:
-    """Of one request. Its text shows the cause of a break (`run`), and its engine's keys the loss (`finish`)."""
+    """The analysis of one request. Its text shows the cause of a break (`run`), and its engine's keys the loss
+    (`finish`)."""
 
     def __init__(self, counts: BreakCounts, scope: bytes, path: str, request: Body, user_agent: str) -> None:
         self.cause = ""
         self.tag = b""
-        """The request's, if it has one."""
+        """The request's tag, if it has one."""
         self.previous_tag = b""
-        """That of the request whose prefix it has changed."""
+        """The tag of the earlier request whose prefix it has changed."""
         self._counts = counts
         self._scope = scope
         self._path = path
         self._request: Body | None = request
-        self._client = product[0] if (product := _PRODUCT.match(user_agent)) else ""
+        product = _PRODUCT.match(user_agent)
+        self._client = product[0] if product else ""
         self._model = ""
-        self._found: Break | None = None
+        self._break: Break | None = None
 
     def run(self, model: str) -> None:
-        """An engine has accepted the request. Its text is dropped."""
-        request, self._request = self._request, None
+        """Look for a break, once an engine has accepted the request. Its text is then dropped."""
+        request = self._request
+        self._request = None
         self._model = model
         if request is None:
             return
 
         with suppress(UnicodeError, RecursionError, TypeError, AttributeError):  # only the engine validates it
-            fingerprint, found = self._counts.detector.add(self._scope, parts_of(self._path, request), self.tag)
-            if found is not None and found.cause != "system_appended":  # only the keys show whether that is a break
-                self._found = found
-                self.cause = found.cause
+            fingerprint, prefix_break = self._counts.detector.add(self._scope, parts_of(self._path, request), self.tag)
+            if (
+                prefix_break is not None and prefix_break.cause != "system_appended"
+            ):  # only the keys show whether that is a break
+                self._break = prefix_break
+                self.cause = prefix_break.cause
                 self.previous_tag = fingerprint.previous_tag
 
     def finish(self, lost_tokens: int | None = None, cause: str = "") -> None:
-        """Count the break, if there is one. `lost_tokens`: those of the previous turn that the engine's keys do not
-        begin with; None if an engine has not reported both. `cause`: for a loss that the text does not explain."""
+        """Count the break, if there is one. `lost_tokens`: the tokens of the previous turn that the engine's keys do
+        not begin with; None if an engine has not reported both. `cause`: for a loss that the text does not explain."""
         if lost_tokens is None:
-            lost_tokens = 0 if self._found is None else self._found.lost_tokens
+            lost_tokens = 0 if self._break is None else self._break.lost_tokens
 
         self.cause = (self.cause or cause) if lost_tokens else ""
         if self.cause:
@@ -109,6 +114,7 @@ def with_sorted_tools(body: bytes) -> bytes:
     with suppress(msgspec.DecodeError, UnicodeError, RecursionError, KeyError):  # the engine reports what is invalid
         fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
         tools = msgspec.json.decode(fields["tools"], type=list[msgspec.Raw])
-        if (ordered := sorted(tools, key=name_of)) != tools:
+        ordered = sorted(tools, key=name_of)
+        if ordered != tools:
             return msgspec.json.encode({**fields, "tools": ordered})
     return body

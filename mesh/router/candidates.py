@@ -20,7 +20,7 @@ PromptFor = Callable[[NodeLoad], ChunkedPrompt]
 
 
 class Candidates:
-    """The `engines` of one model. For a large fleet it is kept until their states or reports change."""
+    """The `engines` of one model. For a large fleet the object is reused until their states or reports change."""
 
     def __init__(self, pool: EnginePool, routes: PromptRouter, model: str, engines: list[Engine]) -> None:
         self.engines = engines
@@ -35,7 +35,10 @@ class Candidates:
 
     def options(self, prompt_for: PromptFor, home: Home | None = None) -> tuple[Sequence[Engine], list[Option]]:
         """The engines to score, and the option of each."""
-        engines, runs = self._shortlisted(prompt_for, home) if self._is_large else (self.engines, {})
+        engines = self.engines
+        runs: dict[int, Sequence[Run]] = {}
+        if self._is_large:
+            engines, runs = self._shortlisted(prompt_for, home)
 
         options = []
         for engine in engines:
@@ -45,12 +48,13 @@ class Candidates:
         return engines, options
 
     def taken(self, engine: Engine) -> None:
-        """The request goes to `engine`."""
-        for shortlist in self._shortlists if self._is_large else ():
-            shortlist.taken(engine)
+        """Record that the request goes to `engine`."""
+        if self._is_large:
+            for shortlist in self._shortlists:
+                shortlist.taken(engine)
 
     def _shortlisted(self, prompt_for: PromptFor, home: Home | None) -> tuple[list[Engine], dict[int, Sequence[Run]]]:
-        """With the holders of the prompt in each namespace, by the `id` of the prompt."""
+        """The engines to score, and the prompt's holders in each namespace, by the `id` of the prompt there."""
         engines = [] if home is None else [self._by_id[home.engine]]
         runs = {}
         for shortlist in self._shortlists:
@@ -85,7 +89,8 @@ class Candidates:
         for engine in self.engines:
             by_namespace.setdefault(description_of(self._model, self._load_of(engine).serves), []).append(engine)
 
-        parameters, random = self._routes.parameters, self._routes.random
+        parameters = self._routes.parameters
+        random = self._routes.random
         return [
             Shortlist(engines, lambda engine: engine.node, self._backlog_tokens, parameters, random)
             for engines in by_namespace.values()

@@ -18,7 +18,7 @@ from kvmesh.router.headers import LINE_BYTES_MAX, VIA
 
 CONNECT_TIMEOUT_S: Final = 2.0
 UNREACHABLE: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
-"""Errors that mean that there is no engine."""
+"""The errors that mean that no engine listens at the address."""
 IDLE_S: Final = 4.0
 """How long a connection to an engine is kept for the next request. uvicorn, which vLLM and SGLang use, closes it after
 5 s, and a request that is sent at that moment gets no response."""
@@ -30,10 +30,9 @@ def open_session(*, keep: bool = True) -> aiohttp.ClientSession:
     """A session for engines. It adds nothing to requests but this process's name, and has no cookies.
 
     `keep`: reuse connections. That is faster, but an engine may close one just as the next request is sent."""
+    reuse: dict[str, Any] = {"keepalive_timeout": IDLE_S} if keep else {"force_close": True}
     return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(
-            limit=0, socket_factory=_open_socket, **({"keepalive_timeout": IDLE_S} if keep else {"force_close": True})
-        ),
+        connector=aiohttp.TCPConnector(limit=0, socket_factory=_open_socket, **reuse),
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
         cookie_jar=aiohttp.DummyCookieJar(),
         headers={hdrs.VIA: VIA},
@@ -59,8 +58,8 @@ def _open_socket(address: tuple[Any, ...]) -> socket.socket:
 
 
 def is_cut_off(error: Exception) -> bool:
-    """Whether a connection failed because its host is silent. One that refuses it also resets those of a dead
-    engine."""
+    """Whether a connection failed because its host is silent. A host that refuses a connection also resets those of its
+    dead engine."""
     no_route = getattr(error, "errno", None) in (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN)
     return isinstance(error, aiohttp.ConnectionTimeoutError) or (no_route and isinstance(error, UNREACHABLE))
 
@@ -74,6 +73,7 @@ async def address_of(url: URL) -> str:
     """The ``IP:PORT`` of an engine's URL."""
     with suppress(ValueError):
         return join_host_port(str(ip_address(url.host or "")), url.port or 0)
+
     resolving = asyncio.get_running_loop().getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
         first = min(await resolving)  # IPv4 if there are both

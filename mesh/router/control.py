@@ -53,13 +53,13 @@ class Call(NamedTuple):
 
     method: str
     target: str
-    """Its path with the query."""
+    """The path with the query."""
     headers: Mapping[str, str]
     body: bytes
 
     @property
     def path(self) -> str:
-        """Without the query."""
+        """The path without the query."""
         return control_path(self.target)
 
 
@@ -78,44 +78,58 @@ class Control:
     """Forwards control calls to their target engines. `session` must not reuse connections."""
 
     def __init__(self, engines: EnginePool, session: aiohttp.ClientSession, *, reaches_all: bool) -> None:
-        self._engines, self._session, self._reaches_all = engines, session, reaches_all
+        self._engines = engines
+        self._session = session
+        self._reaches_all = reaches_all
 
     async def call(self, call: Call, engines: Sequence[Engine]) -> web.Response:
         """The response for the client. `engines`: those that the call may reach; at least one."""
         targets = self._targets(call, engines)
         if isinstance(targets, web.Response):
             return targets
-        answers = await asyncio.gather(*(self._send(call, engine) for engine in targets))
-        failed = [(engine, answer) for engine, answer in zip(targets, answers, strict=True) if answer.status >= 400]
-        if failed and len({answer.status for answer in answers}) > 1:
-            each = [f"{engine.node} ({answer.status})" for engine, answer in failed]
-            done = len(targets) - len(failed)
-            return refusal(502, f"{done} of {len(targets)} engines have done it; it failed on {_listed(each)}")
-        answers[0].headers[NODE_HEADER] = _listed([engine.node for engine in targets])
-        return answers[0]
+
+        responses = await asyncio.gather(*(self._send(call, engine) for engine in targets))
+        failures = [
+            f"{engine.node} ({response.status})"
+            for engine, response in zip(targets, responses, strict=True)
+            if response.status >= 400
+        ]
+        if failures and len({response.status for response in responses}) > 1:
+            done = len(targets) - len(failures)
+            return refusal(502, f"{done} of {len(targets)} engines have done it; it failed on {_listed(failures)}")
+
+        responses[0].headers[NODE_HEADER] = _listed([engine.node for engine in targets])
+        return responses[0]
 
     def _targets(self, call: Call, engines: Sequence[Engine]) -> Sequence[Engine] | web.Response:
-        path, nodes = call.path, _listed(sorted({engine.node for engine in engines}))
-        if name := call.headers.get(NODE_HEADER, ""):
+        path = call.path
+        nodes = _listed(sorted({engine.node for engine in engines}))
+        name = call.headers.get(NODE_HEADER, "")
+        if name:
             named = [engine for engine in engines if name in (engine.node, engine.url)]
             if len(named) > 1:
-                return refusal(400, f"that node has several engines: name {_listed([one.url for one in named])}")
+                urls = _listed([engine.url for engine in named])
+                return refusal(400, f"that node has several engines: name {urls}")
             return named or refusal(404, f"{NODE_HEADER} names no engine; they are on {nodes}")
         if len(engines) == 1:
             return engines
-        one = f"name one in the header {NODE_HEADER} ({nodes})"
+
+        hint = f"name one in the header {NODE_HEADER} ({nodes})"
         if path == "/metrics":
-            return refusal(404, f"the router's metrics are at its --http-port. Scrape each engine itself, or {one}")
+            return refusal(404, f"the router's metrics are at its --http-port. Scrape each engine itself, or {hint}")
         if path in QUESTIONS:
-            return refusal(400, f"there are several engines: {one}")
+            return refusal(400, f"there are several engines: {hint}")
+
         up = [engine for engine in engines if engine.is_up] or engines
-        if path in CHANGES:
-            why = f"there are several engines: {one}, or start the router with --control-all to reach all"
-            return up if self._reaches_all else refusal(400, why)
-        return _for_adapter(call, up, one)
+        if path not in CHANGES:
+            return _for_adapter(call, up, hint)
+        if self._reaches_all:
+            return up
+        return refusal(400, f"there are several engines: {hint}, or start the router with --control-all to reach all")
 
     async def _send(self, call: Call, engine: Engine) -> web.Response:
-        url, headers = URL(engine.url + call.target, encoded=True), to_engine(call.headers)
+        url = URL(engine.url + call.target, encoded=True)
+        headers = to_engine(call.headers)
         try:
             async with self._session.request(
                 call.method, url, data=call.body or None, headers=headers, allow_redirects=False
@@ -123,6 +137,7 @@ class Control:
                 response = web.Response(body=await answer.read(), status=answer.status, headers=passed(answer.headers))
         except (aiohttp.ClientError, TimeoutError) as error:
             return refusal(502, f"{engine.url}: {error_text(error)}")
+
         if answer.ok and call.path not in QUESTIONS and call.method != hdrs.METH_OPTIONS:
             for rank in self._engines.ranks_of(engine):
                 rank.state.slept(time.monotonic(), is_released=_RELEASES.get(call.path))
@@ -132,21 +147,27 @@ class Control:
 
 
 def _for_adapter(call: Call, engines: Sequence[Engine], hint: str) -> Sequence[Engine] | web.Response:
+    """The engines that should load or unload a LoRA adapter."""
     try:
         adapter = msgspec.json.decode(call.body, type=_Adapter)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return engines[:1]  # let one engine report the invalid body
+
     if call.path in UNLOADS_ADAPTER:
-        return [one for one in engines if adapter.lora_name in one.models or not one.models] or engines[:1]
+        with_adapter = [engine for engine in engines if adapter.lora_name in engine.models or not engine.models]
+        return with_adapter or engines[:1]
     if adapter.model:
-        return [one for one in engines if adapter.model in one.models] or refusal(404, "no engine serves that model")
-    known = [set(engine.base_models) for engine in engines if engine.base_models]
-    if known and not set.intersection(*known):
-        models = _listed(sorted(set.union(*known)))
+        with_model = [engine for engine in engines if adapter.model in engine.models]
+        return with_model or refusal(404, "no engine serves that model")
+
+    base_models = [set(engine.base_models) for engine in engines if engine.base_models]
+    if base_models and not set.intersection(*base_models):
+        models = _listed(sorted(set.union(*base_models)))
         return refusal(400, f'the engines serve {models}: set "model" to the adapter\'s base model, or {hint}')
     return engines
 
 
 def _listed(names: Sequence[str]) -> str:
+    shown = ", ".join(names[:NAMES_SHOWN_MAX])
     more = len(names) - NAMES_SHOWN_MAX
-    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+    return f"{shown} and {more} more" if more > 0 else shown

@@ -16,11 +16,11 @@ from aiohttp import web
 
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.protocol.prompt_tags import PromptTag
-from kvmesh.router.candidates import Candidates
+from kvmesh.router.candidates import Candidates, PromptFor
 from kvmesh.router.engine import Engine
 from kvmesh.router.learner import SentTurn
 from kvmesh.router.pool import MODELS_KEPT_MAX, EnginePool
-from kvmesh.router.prefill_choice import Prefill, PrefillChooser
+from kvmesh.router.prefill_choice import NoPrefill, Prefill, PrefillChooser
 from kvmesh.router.refusal import refusal
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Statistics
 from kvmesh.router.stored_responses import StoredResponses
@@ -31,10 +31,11 @@ from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, space_for
 from kvmesh.routing.prompt_router import Choice, Option, PromptRouter
 from kvmesh.routing.route import prompt_maker, reason
+from kvmesh.routing.score import Cost
 from kvmesh.transport.throttle import ThrottledLog
 
 FOREIGN_FRESH_S: Final = 600.0
-"""A prompt that another router has sent to an engine longer ago is not taken to be in that engine's GPU cache."""
+"""After this time, a prompt that another router has sent is not assumed to be in its engine's GPU cache."""
 SLOW_MOVE_S: Final = 0.5
 """A session gets a second copy if every other node would need longer than this to fetch it."""
 
@@ -51,7 +52,7 @@ class Decision(NamedTuple):
     prefill: Prefill | None = None
     """Set if the request is disaggregated: another engine prefills it."""
     work: SentRequest | None = None
-    """What it adds to the engine's load."""
+    """What the request adds to the engine's load."""
     turn: SentTurn | None = None
     """Set if the request has hashes."""
     blind_cause: str = ""
@@ -59,8 +60,32 @@ class Decision(NamedTuple):
 
     @property
     def tag(self) -> PromptTag | None:
-        """For the engines that take one."""
+        """The request's tag, for the engines that take one."""
         return None if self.turn is None else self.turn.tag
+
+
+class _Scored(NamedTuple):
+    """The engines that were compared for one request, and the result."""
+
+    engines: Sequence[Engine]
+    options: list[Option]
+    choice: Choice
+
+    @property
+    def engine(self) -> Engine:
+        """The best engine."""
+        return self.engines[self.choice.index]
+
+    @property
+    def option(self) -> Option:
+        """The option of the best engine."""
+        return self.options[self.choice.index]
+
+    def other_prompts(self) -> list[ChunkedPrompt]:
+        """The request's prompt in each namespace but that of the best engine."""
+        prompts = {id(option.prompt): option.prompt for option in self.options}
+        del prompts[id(self.option.prompt)]
+        return list(prompts.values())
 
 
 class EngineSelector:
@@ -79,11 +104,15 @@ class EngineSelector:
         self.histories = PromptHistories()
         self.copy_session: Callable[[str, str, bytes], None] | None = None
         """Called after a response, with its node, the one that should get a second copy of its prompt, and its tag."""
-        self._engines, self._routes, self._prefetch, self._statistics = engines, routes, prefetch, statistics
-        self._max_wait_s, self._prefill_tokens_min = max_wait_s, prefill_tokens_min
+        self._engines = engines
+        self._routes = routes
+        self._prefetch = prefetch
+        self._statistics = statistics
+        self._max_wait_s = max_wait_s
+        self._prefill_tokens_min = prefill_tokens_min
         self._prefills = PrefillChooser(engines, routes, max_wait_s)
         self._candidates: dict[str, Candidates] = {}
-        """By model: those of the last decision."""
+        """The candidates of the last decision for each model."""
         self._warnings = ThrottledLog(log)
 
     def select(
@@ -98,18 +127,15 @@ class EngineSelector:
         decisions count on the request being sent there. `disaggregates`: the caller can send it to two engines.
         `is_retry`: it is the request's last chance, so it goes to an engine that has not failed lately."""
         holder = self.holder_of(request)
-        if holder is None or holder in excluded:
-            holder, engines = (
-                None,
-                self._engines.eligible(request.model, excluded, may_probe=request.is_inference and not is_retry),
-            )
+        if holder in excluded:
+            holder = None
+
+        if holder is None:
+            engines = self._engines.eligible(request.model, excluded, may_probe=request.is_inference and not is_retry)
         else:
             engines = self._engines.ranks_of(holder)
         if is_retry:
-            failed = {engine.url for engine in excluded}  # the ranks of one server often fail together
-            engines = [engine for engine in engines if engine.url not in failed] or engines
-            fewest = min((engine.state.doubts for engine in engines), default=0)
-            engines = [engine for engine in engines if engine.state.doubts == fewest]
+            engines = _safest(engines, excluded)
         if not engines:
             return None
 
@@ -118,26 +144,31 @@ class EngineSelector:
         if request.is_inference and any(engine.node in self._engines.loads for engine in engines):
             decision, kind = self._weigh(request, candidates, excluded, home, disaggregates=disaggregates)
         else:
-            decision, kind = self._without_reports(request, candidates, home), "load_only"
+            decision = self._without_reports(request, candidates, home)
+            kind = "load_only"
         if not isinstance(decision, Decision):
             return decision
 
         candidates.taken(decision.engine)
         if holder is not None:
-            decision, kind = decision._replace(reason="it has the stored response", blind_cause=""), "stored_response"
+            decision = decision._replace(reason="it has the stored response", blind_cause="")
+            kind = "stored_response"
         if request.is_inference:
             self._statistics.decisions[kind] += 1
-        if request.is_inference and decision.blind_cause:
-            self._statistics.fallbacks[decision.blind_cause] += 1
+            if decision.blind_cause:
+                self._statistics.fallbacks[decision.blind_cause] += 1
         return decision
 
     def holder_of(self, request: InferenceRequest) -> Engine | None:
         """The engine that has the stored response which a request names, if that is known."""
         url = self.stored.url_of(request.response_id) if request.response_id else None
-        return next((engine for engine in self._engines.all() if engine.url == url), None) if url else None
+        if not url:
+            return None
+        return next((engine for engine in self._engines.all() if engine.url == url), None)
 
     def _candidates_of(self, model: str, engines: list[Engine]) -> Candidates:
-        """The pool returns the same list for a large fleet as long as nothing has changed."""
+        """The candidates of `engines`, reused if possible: the pool returns the same list for a large fleet as long as
+        nothing has changed."""
         known = self._candidates.get(model)
         if known is not None and known.engines is engines:
             return known
@@ -161,65 +192,89 @@ class EngineSelector:
         """The decision, and its kind for the statistics."""
         length = max(len(request.tokens or ()) + request.more_tokens, 1)
         prompt_for = prompt_maker(request, length)
-        history = request.history
-        if history is not None:
-            self._account_for_other_routers(history, candidates.engines, prompt_for)
+        scored = self._score(request, candidates, prompt_for, home)
+        best = scored.choice.best
+        if best.queue_s > self._max_wait_s:
+            return self._too_busy("engine", min(cost.queue_s for cost in scored.choice.costs)), ""
 
-        conversation = b"" if history is None else history.hashes.conversation
+        prefill: Prefill | NoPrefill | None = None
+        uncached_tokens = 0
+        if disaggregates and self._engines.has_roles and request.may_disaggregate:
+            uncached_tokens = self._routes.uncached_tokens(scored.option, best)
+            if uncached_tokens > self._prefill_tokens_min:
+                prefill = self._prefills.choose(request.model, prompt_for, scored.engine, excluded, best.prefill_s)
+
+        note = ""
+        if isinstance(prefill, NoPrefill) and prefill.why:
+            if prefill.queue_s > self._max_wait_s and scored.engine.role == "decode":
+                return self._too_busy("prefill engine", prefill.queue_s), ""
+            note = f"; not disaggregated: {prefill.why}"
+            self._warnings.warn(f"a decode engine prefills a long prompt{note}")
+
+        if best.fetch_chunks:
+            self._prefetch(best.node, scored.option.prompt)
+        if isinstance(prefill, Prefill):
+            return self._on_two_engines(request, scored, prefill, uncached_tokens), "disaggregated"
+        return self._on_one_engine(request, scored, note)
+
+    def _score(
+        self, request: InferenceRequest, candidates: Candidates, prompt_for: PromptFor, home: Home | None
+    ) -> _Scored:
+        conversation = b""
+        if request.history is not None:
+            self._account_for_other_routers(request.history, candidates.engines, prompt_for)
+            conversation = request.history.hashes.conversation
+
         engines, options = candidates.options(prompt_for, home)
         choice = self._routes.weigh(
             options, time.monotonic(), max_wait_s=self._max_wait_s, home=home, conversation=conversation
         )
-        engine, prompt, best = engines[choice.index], options[choice.index].prompt, choice.best
-        if best.queue_s > self._max_wait_s:
-            return self._too_busy("engine", min(cost.queue_s for cost in choice.costs)), ""
+        return _Scored(engines, options, choice)
 
-        note, prefill = "", None
-        may_split = disaggregates and self._engines.has_roles and request.may_disaggregate
-        if (
-            may_split
-            and (uncached := self._routes.uncached_tokens(options[choice.index], best)) > self._prefill_tokens_min
-        ):
-            prefill = self._prefills.choose(request.model, prompt_for, engine, excluded, best.prefill_s)
-            if not isinstance(prefill, Prefill) and prefill.why:
-                if prefill.queue_s > self._max_wait_s and engine.role == "decode":
-                    return self._too_busy("prefill engine", prefill.queue_s), ""
-                note = f"; not disaggregated: {prefill.why}"
-                self._warnings.warn(f"a decode engine prefills a long prompt{note}")
-        if best.fetch_chunks:
-            self._prefetch(best.node, prompt)
+    def _on_two_engines(
+        self, request: InferenceRequest, scored: _Scored, prefill: Prefill, uncached_tokens: int
+    ) -> Decision:
+        """The decision for a disaggregated request, which the best engine only decodes."""
+        if prefill.cost.fetch_chunks:
+            self._prefetch(prefill.engine.node, prefill.prompt)
 
-        estimate = "; estimated" if request.is_estimated else ""
-        prompts = {id(option.prompt): option.prompt for option in options}.values()
-        chunked = [one for one in prompts if one is not prompt]
-        if isinstance(prefill, Prefill):
-            if prefill.cost.fetch_chunks:
-                self._prefetch(prefill.engine.node, prefill.prompt)
-            why = f"{uncached} uncached tokens; disaggregated{estimate}"
-            work = SentRequest(prompt.for_account(), 0.0, is_stream=False)
-            turn = self._sent_turn(request, [*chunked, prefill.prompt, prompt], engine, prefill.engine)
-            return Decision(engine, why, prefill.cost.total_s, prefill.for_request(), work, turn), "disaggregated"
+        prompt = scored.option.prompt
+        work = SentRequest(prompt.for_account(), 0.0, is_stream=False)
+        prompts = [*scored.other_prompts(), prefill.prompt, prompt]
+        turn = self._sent_turn(request, prompts, scored.engine, prefill.engine)
 
+        why = f"{uncached_tokens} uncached tokens; disaggregated"
+        if request.is_estimated:
+            why += "; estimated"
+        return Decision(scored.engine, why, prefill.cost.total_s, prefill.for_request(), work, turn)
+
+    def _on_one_engine(self, request: InferenceRequest, scored: _Scored, note: str) -> tuple[Decision, str]:
+        """The decision for a request that the best engine serves alone, and its kind. `note` ends its reason."""
+        engine = scored.engine
+        prompt = scored.option.prompt
+        best = scored.choice.best
+        prompts = [*scored.other_prompts(), prompt]
         work = SentRequest(prompt.for_account(), best.prefill_s, request.is_stream)
-        turn = self._sent_turn(request, [*chunked, prompt], engine)
-        wants_copy = self.copy_session is not None and engine.reports_keys
-        target = self._second_node(options, choice) if wants_copy else ""
-        if self.copy_session is not None and turn is not None and target:
-            work.on_served = partial(self.copy_session, best.node, target, turn.tag.prompt)
+        turn = self._sent_turn(request, prompts, engine)
 
-        if request.is_blind or all(one.space is None for one in prompts):
-            cause = (request.fallback or "no_text") if request.is_blind else "no_namespace"
-            why = f"load only; {cause.replace('_', ' ')}{note}"
-            return Decision(engine, why, best.total_s, None, work, turn, cause), "load_only"
+        if self.copy_session is not None and engine.reports_keys:
+            target = self._second_node(scored.options, scored.choice)
+            if turn is not None and target:
+                work.on_served = partial(self.copy_session, best.node, target, turn.tag.prompt)
 
-        chunks = prompt.tokens // prompt.chunk_tokens if request.is_estimated else 0
-        kind = "fetch" if best.fetch_chunks else "cached" if best.held_chunks > best.assumed_chunks else "uncached"
-        return Decision(engine, reason(best, chunks) + estimate + note, best.total_s, None, work, turn), kind
+        blind_cause = _blind_cause(request, prompts)
+        if blind_cause:
+            why = f"load only; {blind_cause.replace('_', ' ')}{note}"
+            return Decision(engine, why, best.total_s, None, work, turn, blind_cause), "load_only"
 
-    def _account_for_other_routers(
-        self, history: History, engines: Sequence[Engine], prompt_for: Callable[[NodeLoad], ChunkedPrompt]
-    ) -> None:
-        """If another router has lately sent the previous turn, its engine has that in its GPU cache."""
+        if request.is_estimated:
+            why = reason(best, prompt.tokens // prompt.chunk_tokens) + "; estimated"
+        else:
+            why = reason(best)
+        return Decision(engine, why + note, best.total_s, None, work, turn), _kind_of(best)
+
+    def _account_for_other_routers(self, history: History, engines: Sequence[Engine], prompt_for: PromptFor) -> None:
+        """If another router has recently sent the previous turn, record that it is in its engine's GPU cache."""
         latest = history.latest
         if latest is None or time.monotonic() - latest.foreign_at > FOREIGN_FRESH_S:
             return
@@ -235,11 +290,19 @@ class EngineSelector:
         self, request: InferenceRequest, prompts: Sequence[ChunkedPrompt], *engines: Engine
     ) -> SentTurn | None:
         """Remember where a request goes: to the first of `engines`. The last of `prompts` is in its namespace."""
-        if (history := request.history) is None:
+        history = request.history
+        if history is None:
             return None
 
-        tokens = history.tokens if request.tokens is None or request.more_tokens else len(request.tokens)
-        chains = {one.space.id_bytes: b"".join(one.keys) for one in prompts if one.space is not None and one.keys}
+        tokens = history.tokens
+        if request.tokens is not None and not request.more_tokens:
+            tokens = len(request.tokens)
+
+        chains = {
+            prompt.space.id_bytes: b"".join(prompt.keys)
+            for prompt in prompts
+            if prompt.space is not None and prompt.keys
+        }
         holders = tuple(engine.node for engine in engines if engine.tag_header)
         known = self.histories.sent(history, tokens, chains, engines[0].id, holders)
 
@@ -247,11 +310,17 @@ class EngineSelector:
         if space is None and (load := self._engines.load_of(engines[0])) is not None:
             space = space_for(request, description_of(request.model, load.serves))
 
+        space_id = b""
+        chunk_tokens = CHUNK_TOKENS_DEFAULT
+        if space is not None:
+            space_id = space.id_bytes
+            chunk_tokens = space.chunk_tokens
+
         return SentTurn(
             known,
             PromptTag(known.tag, history.previous_tag),
-            space_id=b"" if space is None else space.id_bytes,
-            chunk_tokens=CHUNK_TOKENS_DEFAULT if space is None else space.chunk_tokens,
+            space_id=space_id,
+            chunk_tokens=chunk_tokens,
             is_estimated=request.is_estimated,
             appends_system=history.hashes.appends_system,
         )
@@ -263,12 +332,15 @@ class EngineSelector:
     def _without_reports(
         self, request: InferenceRequest, candidates: Candidates, home: Home | None
     ) -> Decision | web.Response:
-        """No prefill rate is known, so only the open requests and a conversation's home decide."""
-        prompt = ChunkedPrompt((), 1 if home is None else max(home.served_tokens, home.slack_tokens, 1))
+        """Decide without load reports. No prefill rate is known, so only the open requests and a conversation's home
+        decide."""
+        tokens = 1 if home is None else max(home.served_tokens, home.slack_tokens, 1)
+        prompt = ChunkedPrompt((), tokens)
         max_wait_s = self._max_wait_s
         engines, options = candidates.options(lambda _: prompt, home)
+
         if not request.is_inference:
-            engine = min(engines, key=lambda one: (one.running_requests, self._routes.random.random()))
+            engine = min(engines, key=lambda engine: (engine.running_requests, self._routes.random.random()))
         else:
             choice = self._routes.weigh(options, time.monotonic(), max_wait_s=max_wait_s, home=home)
             if choice.best.queue_s > max_wait_s:
@@ -284,7 +356,8 @@ class EngineSelector:
 
     def _second_node(self, options: Sequence[Option], choice: Choice) -> str:
         """The other node of this namespace that has most of the prompt; empty if it could fetch the rest quickly."""
-        prompt, node = options[choice.index].prompt, choice.best.node
+        prompt = options[choice.index].prompt
+        node = choice.best.node
         others = {
             cost.node: (cost, option.load)
             for option, cost in zip(options, choice.costs, strict=True)
@@ -293,10 +366,36 @@ class EngineSelector:
         if not (prompt.keys and prompt.is_local and others):
             return ""
 
-        # In quarters of the prompt, so that a common system prompt does not draw all copies to one node.
-        second, load = max(
-            others.values(), key=lambda one: 4 * one[0].held_chunks // one[0].chunks + self._routes.random.random()
-        )
+        def held_quarters(other: tuple[Cost, NodeLoad]) -> float:
+            """Coarse, so that a common system prompt does not draw all copies to one node. Ties are random."""
+            cost, _ = other
+            return 4 * cost.held_chunks // cost.chunks + self._routes.random.random()
+
+        second, load = max(others.values(), key=held_quarters)
         missing_bytes = (second.chunks - second.held_chunks) * prompt.chunk_bytes
         bytes_per_s = load.paths.get(node) or self._routes.parameters.link_bytes_per_s
         return second.node if missing_bytes > SLOW_MOVE_S * bytes_per_s else ""
+
+
+def _safest(engines: list[Engine], failed: Collection[Engine]) -> list[Engine]:
+    """The engines for a retry: those of other servers if there are any, with the fewest recent errors."""
+    failed_urls = {engine.url for engine in failed}  # the ranks of one server often fail together
+    engines = [engine for engine in engines if engine.url not in failed_urls] or engines
+    fewest = min((engine.state.doubts for engine in engines), default=0)
+    return [engine for engine in engines if engine.state.doubts == fewest]
+
+
+def _blind_cause(request: InferenceRequest, prompts: Sequence[ChunkedPrompt]) -> str:
+    """The value of `Decision.blind_cause`. `prompts`: the request's prompt in each namespace."""
+    if request.is_blind:
+        return request.fallback or "no_text"
+    if all(prompt.space is None for prompt in prompts):
+        return "no_namespace"
+    return ""
+
+
+def _kind_of(cost: Cost) -> str:
+    """The kind of a decision by the cache, for the statistics."""
+    if cost.fetch_chunks:
+        return "fetch"
+    return "cached" if cost.held_chunks > cost.assumed_chunks else "uncached"

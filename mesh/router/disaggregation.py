@@ -57,9 +57,12 @@ def without_handover(body: bytes, *, has_roles: bool) -> bytes:
         params = _params(fields)
     except _INVALID:
         return body
+
     removed = (FIELD, "do_remote_", "remote_") if has_roles else (FIELD,)
     kept = {name: value for name, value in params.items() if not name.startswith(removed)}
-    return body if len(kept) == len(params) else msgspec.json.encode(fields | {PARAMS: kept})
+    if len(kept) == len(params):
+        return body
+    return msgspec.json.encode(fields | {PARAMS: kept})
 
 
 class DisaggregatedRequest:
@@ -68,8 +71,12 @@ class DisaggregatedRequest:
     def __init__(
         self, scope: ExitStack, prefill: Prefill, model: str, signal: SignalFailure, warnings: ThrottledLog
     ) -> None:
-        self._scope, self._prefill, self._model = scope, prefill, model
-        self._signal, self._warnings = signal, warnings
+        self._scope = scope
+        self._prefill = prefill
+        self._model = model
+        self._signal = signal
+        self._warnings = warnings
+
         self.has_failed = False
         """The prefill engine has handed over nothing."""
         self._prefilling: asyncio.Future[Handover | None]
@@ -78,26 +85,32 @@ class DisaggregatedRequest:
         """The decode engine has begun a successful response."""
         self._refusal = 0
         """The status of the prefill engine's response, if it is 4xx."""
-        self._cached_tokens, self._has_waited = prefill.cached_tokens, False
+        self._cached_tokens = prefill.cached_tokens
+        self._has_waited = False
 
     async def begin(self, path: str, body: bytes, to_prefiller: Send, to_decoder: Send) -> Begun:
         """The response of the decode engine. Raises as `to_decoder`."""
-        expected, fields = self._prefill.expected, dict[str, Any](_fields.decode(body))
+        expected = self._prefill.expected
+        fields: Fields = _fields.decode(body)
         prefill_body = _prefill_body(fields, path, expected.id)
         prefilling = self._prefilling = asyncio.ensure_future(self._ask_prefiller(to_prefiller, prefill_body))
         self._scope.callback(prefilling.cancel)
         self._scope.callback(self._log_refusal)
+
         decoding = asyncio.ensure_future(to_decoder(_with_params(fields, expected.params())))
         try:
             await asyncio.wait((prefilling, decoding), return_when=asyncio.FIRST_COMPLETED)
-            if not decoding.done() and not _is_expected(handover := prefilling.result(), expected):
-                _abandon(decoding)
-                again = body if handover is None else _with_params(fields, handover.params())
-                decoding = asyncio.ensure_future(to_decoder(again))
+            if not decoding.done():
+                handover = prefilling.result()
+                if not _is_expected(handover, expected):
+                    _abandon(decoding)
+                    corrected = body if handover is None else _with_params(fields, handover.params())
+                    decoding = asyncio.ensure_future(to_decoder(corrected))
             begun = await decoding
         except BaseException:
             _abandon(decoding)
             raise
+
         self._is_decoding = begun[0].ok
         return begun
 
@@ -109,25 +122,26 @@ class DisaggregatedRequest:
         return self._cached_tokens
 
     async def _ask_prefiller(self, send: Send, body: bytes) -> Handover | None:
-        engine, expected, handover = self._prefill.engine, self._prefill.expected, None
+        """Send the prefill request. Returns its handover, or None if it has failed."""
+        engine = self._prefill.engine
+        handover = None
         with Attempt(engine, self._model, self._prefill.work) as attempt:
-            self._scope.callback(lambda: attempt.blame() if self._is_decoding else None)  # so the request is valid
+            self._scope.callback(self._blame_if_valid, attempt)
             try:
                 async with attempt.watched(may_move=lambda: True):  # the decode engine can prefill
                     answer, data = await send(body)
                     async with answer:
                         attempt.begin(answer.status, answer.headers)
-                        attempt.feed(data := data + await answer.content.read())
-                fault = "it does not share its KV cache: see its log" if answer.ok else f"status {answer.status}"
-                handover = self._read_response(data) if answer.ok else None
+                        data += await answer.content.read()
+                        attempt.feed(data)
+
+                if answer.ok:
+                    handover = self._read_response(data)
+                    fault = "it does not share its KV cache: see its log"  # shown only without a handover
+                else:
+                    fault = f"status {answer.status}"
             except asyncio.CancelledError:
-                # A short decode may finish before the prefill engine responds. A client disconnect is no failure.
-                if self._is_decoding and attempt.response is None and time.monotonic() >= self._late_at:
-                    attempt.broken = "no handover in time"
-                    attempt.blame()
-                elif self._is_decoding and attempt.response is None:
-                    attempt.begin(200, {})
-                    attempt.feed(b"")
+                self._judge_cancelled(attempt)
                 raise
             except (aiohttp.ClientError, TimeoutError, *_INVALID) as error:
                 fault = error_text(error)
@@ -135,18 +149,39 @@ class DisaggregatedRequest:
                     attempt.broken = fault
                     if isinstance(error, UNREACHABLE):
                         engine.unreachable(fault, is_cut_off=is_cut_off(error))
+
         if handover is None:  # a prefill that has succeeded signals its own end, after its last save
-            self._signal(expected.node, expected.id)
+            self._signal(self._prefill.expected.node, self._prefill.expected.id)
         self.has_failed = handover is None
+
         if attempt.response is not None and 400 <= attempt.response.status < 500:
             self._refusal = attempt.response.status
         elif self.has_failed:
             log.warning("prefill at %s on %s failed, so the decode engine does it: %s", engine.url, engine.node, fault)
         return handover
 
+    def _blame_if_valid(self, attempt: Attempt) -> None:
+        """Count an error against the prefill engine if the decode engine has shown that the request is valid."""
+        if self._is_decoding:
+            attempt.blame()
+
+    def _judge_cancelled(self, attempt: Attempt) -> None:
+        """Judge a cancelled prefill. A client disconnect is no failure, and a short decode may finish before the
+        prefill engine responds."""
+        if not self._is_decoding or attempt.response is not None:
+            return
+
+        if time.monotonic() >= self._late_at:
+            attempt.broken = "no handover in time"
+            attempt.blame()
+        else:
+            attempt.begin(200, {})
+            attempt.feed(b"")
+
     def _read_response(self, data: bytes) -> Handover | None:
         params = _params(_fields.decode(data))
-        if isinstance(cached := params.get(_PREFILL_CACHED), int) and cached >= 0:
+        cached = params.get(_PREFILL_CACHED)
+        if isinstance(cached, int) and cached >= 0:
             self._cached_tokens = cached
         return handover_in(params)
 
@@ -161,8 +196,9 @@ class DisaggregatedRequest:
 
 
 def _is_expected(handover: Handover | None, expected: Handover) -> bool:
-    nodes = set() if handover is None else {chain.node for chain in handover.chains}
-    return handover is not None and handover.tp == expected.tp and nodes == {expected.node}
+    if handover is None:
+        return False
+    return handover.tp == expected.tp and {chain.node for chain in handover.chains} == {expected.node}
 
 
 def _abandon(decoding: asyncio.Future[Begun]) -> None:
@@ -173,9 +209,12 @@ def _abandon(decoding: asyncio.Future[Begun]) -> None:
 
 def _prefill_body(fields: Fields, path: str, handover_id: str) -> bytes:
     """The request for the prefill engine: the same prompt, with one output token."""
-    own = {name: value for name, value in fields.items() if name not in _DECODING_ONLY} | {"stream": False}
-    own |= {"max_output_tokens": 1, "store": False} if path == "/v1/responses" else {"max_tokens": 1}
-    return _with_params(own, {"do_remote_decode": True, "do_remote_prefill": False, ID_FIELD: handover_id})
+    request = {name: value for name, value in fields.items() if name not in _DECODING_ONLY} | {"stream": False}
+    if path == "/v1/responses":
+        request |= {"max_output_tokens": 1, "store": False}
+    else:
+        request |= {"max_tokens": 1}
+    return _with_params(request, {"do_remote_decode": True, "do_remote_prefill": False, ID_FIELD: handover_id})
 
 
 def _with_params(fields: Fields, params: dict[str, Any]) -> bytes:
@@ -183,7 +222,7 @@ def _with_params(fields: Fields, params: dict[str, Any]) -> bytes:
 
 
 def _params(fields: Fields) -> dict[str, Any]:
-    """``kv_transfer_params``; empty if they are no object."""
+    """``kv_transfer_params``; empty unless they are a JSON object."""
     try:
         return msgspec.json.decode(fields.get(PARAMS, b"{}"), type=dict[str, Any])
     except _INVALID:

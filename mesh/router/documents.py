@@ -12,7 +12,7 @@ turn of a conversation gets its documents in the order of the turn before. No I/
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -21,13 +21,13 @@ import msgspec
 
 MARK: Final = "order"
 ANY: Final = "any"
-BEGINNINGS_MAX: Final = 500_000
-"""The most recently sent prefixes that are remembered. Each takes some 100 bytes."""
+PREFIXES_MAX: Final = 500_000
+"""How many of the most recently sent prefixes are remembered. Each takes some 100 bytes."""
 MOVABLE_MAX: Final = 256
 """If more parts are marked, they stay in their order."""
 STEPS_MAX: Final = 2_000
-"""Prefixes that are looked up for one request."""
-FRONT_FIELDS: Final = ("model", "cache_salt", "tools", "system", "instructions")
+"""How many prefixes are looked up for one request."""
+HEAD_FIELDS: Final = ("model", "cache_salt", "tools", "system", "instructions")
 """The request fields that precede the messages in the prefix."""
 
 
@@ -53,6 +53,7 @@ class DocumentOrders:
         There are no indexes for more than `MOVABLE_MAX` documents: clients could not read such a header."""
         if b'"order"' not in body:
             return None
+
         try:
             return self._arrange(msgspec.json.decode(body))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -64,54 +65,53 @@ class DocumentOrders:
         marked = [list(filter(_is_marked, _parts(message))) for message in messages]
         if not any(marked):
             return None
-        pieces: list[_Piece] = []
-        for number, message in enumerate(messages):
-            if not marked[number]:
-                pieces.append(_Piece(_digest(message)))
-                continue
-            pieces.append(_Piece(_digest(message.get("role"))))
-            for part in _parts(message):
-                group = -1
-                if _is_marked(part):
-                    del part[MARK]
-                    group = number
-                pieces.append(_Piece(_digest(part), group))
-        front = _digest([request.get(name) for name in FRONT_FIELDS])
-        self._steps, self._groups = 0, {}
+
+        pieces = _pieces(messages, marked)
+        head = _digest([request.get(name) for name in HEAD_FIELDS])
+        order = self._best_order(head, pieces)
+
+        documents = [part for parts in marked for part in parts]
+        _place(messages, marked, (documents[index] for index in order))
+        return msgspec.json.encode(request), order if len(order) <= MOVABLE_MAX else []
+
+    def _best_order(self, head: bytes, pieces: Sequence[_Piece]) -> list[int]:
+        """The indexes of a request's documents in the best order, whose prefixes are then remembered."""
+        self._steps = 0
+        self._groups = {}
         for index, piece in enumerate(pieces):
             if piece.group >= 0:
                 self._groups.setdefault(piece.group, []).append(index)
-        places = {index: place for place, index in enumerate(chain.from_iterable(self._groups.values()))}
-        first = self._longest(front, pieces, 0, frozenset())[1] if len(places) <= MOVABLE_MAX else ()
-        order = self._remember(front, pieces, first)
-        documents = [part for parts in marked for part in parts]
-        new = iter([documents[places[index]] for index in order])
-        for message, parts in zip(messages, marked, strict=True):
-            if parts:
-                own = set(map(id, parts))
-                message["content"] = [next(new) if id(part) in own else part for part in message["content"]]
-        return msgspec.json.encode(request), [places[index] for index in order] if len(order) <= MOVABLE_MAX else []
+        document_of = {index: number for number, index in enumerate(chain.from_iterable(self._groups.values()))}
+
+        first: tuple[int, ...] = ()
+        if len(document_of) <= MOVABLE_MAX:
+            _, first = self._longest(head, pieces, 0, frozenset())
+        return [document_of[index] for index in self._remember(head, pieces, first)]
 
     def _longest(
-        self, path: bytes, pieces: Sequence[_Piece], place: int, used: frozenset[int]
+        self, path: bytes, pieces: Sequence[_Piece], position: int, used: frozenset[int]
     ) -> tuple[int, tuple[int, ...]]:
-        """By how many pieces a remembered prefix continues from `place`, and its movable pieces in order."""
-        first = place
-        while place < len(pieces) and pieces[place].group < 0:
-            path = _digest_of(path, pieces[place].digest)
+        """By how many pieces a remembered prefix continues from `position`, and its movable pieces in order."""
+        first = position
+        while position < len(pieces) and pieces[position].group < 0:
+            path = _digest_of(path, pieces[position].digest)
             if path not in self._sent:
-                return place - first, ()
-            place += 1
-        best: tuple[int, tuple[int, ...]] = (place - first, ())
-        for index in self._groups[pieces[place].group] if place < len(pieces) else ():
+                return position - first, ()
+            position += 1
+
+        best: tuple[int, tuple[int, ...]] = (position - first, ())
+        if position == len(pieces):
+            return best
+
+        for index in self._groups[pieces[position].group]:
             if index in used:
                 continue
             self._steps += 1
             longer = _digest_of(path, pieces[index].digest)
             if longer in self._sent and self._steps < STEPS_MAX:
-                length, more = self._longest(longer, pieces, place + 1, used | {index})
-                if place - first + 1 + length > best[0]:
-                    best = place - first + 1 + length, (index, *more)
+                length, more = self._longest(longer, pieces, position + 1, used | {index})
+                if position - first + 1 + length > best[0]:
+                    best = position - first + 1 + length, (index, *more)
         return best
 
     def _remember(self, path: bytes, pieces: Sequence[_Piece], first: Sequence[int]) -> list[int]:
@@ -121,23 +121,55 @@ class DocumentOrders:
         chosen = set(first)
         rest = (index for index in chain.from_iterable(self._groups.values()) if index not in chosen)
         movable = chain(first, rest)
-        for place, piece in enumerate(pieces):
-            index = place
+
+        for position, piece in enumerate(pieces):
+            index = position
             if piece.group >= 0:
                 index = next(movable)
                 order.append(index)
             path = _digest_of(path, pieces[index].digest)
             self._sent[path] = None
             self._sent.move_to_end(path)
-        while len(self._sent) > BEGINNINGS_MAX:
+
+        while len(self._sent) > PREFIXES_MAX:
             self._sent.popitem(last=False)
         return order
 
 
+def _pieces(messages: Sequence[Any], marked: Sequence[list[Any]]) -> list[_Piece]:
+    """Split the messages that have `marked` parts into pieces, and remove the marks. Other messages stay whole."""
+    pieces: list[_Piece] = []
+    for number, message in enumerate(messages):
+        if not marked[number]:
+            pieces.append(_Piece(_digest(message)))
+            continue
+
+        pieces.append(_Piece(_digest(message.get("role"))))
+        for part in _parts(message):
+            group = -1
+            if _is_marked(part):
+                del part[MARK]
+                group = number
+            pieces.append(_Piece(_digest(part), group))
+    return pieces
+
+
+def _place(messages: Sequence[Any], marked: Sequence[list[Any]], documents: Iterator[Any]) -> None:
+    """Replace the `marked` parts of each message by the next `documents`."""
+    for message, parts in zip(messages, marked, strict=True):
+        if parts:
+            marked_ids = set(map(id, parts))
+            message["content"] = [next(documents) if id(part) in marked_ids else part for part in message["content"]]
+
+
 def _messages(request: Any) -> list[Any]:
     """The messages of a chat request. The Responses API calls them ``input``."""
-    found = [request.get(name) for name in ("messages", "input")] if isinstance(request, dict) else []
-    return next((messages for messages in found if isinstance(messages, list)), [])
+    if isinstance(request, dict):
+        for name in ("messages", "input"):
+            messages = request.get(name)
+            if isinstance(messages, list):
+                return messages
+    return []
 
 
 def _parts(message: Any) -> list[Any]:

@@ -20,13 +20,13 @@ from kvmesh.routing.prompt import ChunkedPrompt
 
 @dataclass(eq=False, slots=True)
 class Engine:
-    """One engine."""
+    """An engine's identity, health, load and models."""
 
     node: str
     url: str
     rank: int = 0
     needs_rank: bool = False
-    """Other ranks have its URL, so a request selects it by a header."""
+    """Other ranks share its URL, so a request selects it by a header."""
     state: EngineState = field(default_factory=EngineState)
     account: EngineAccount = field(default_factory=EngineAccount)
     models: Collection[str] = ()
@@ -36,7 +36,7 @@ class Engine:
     statuses: Counter[int] = field(default_factory=lambda: Counter({200: 0}))
     """The HTTP statuses of the engine's responses to clients."""
     failures: int = 0
-    """Requests that have failed by its fault, also inside a stream or before a retry."""
+    """Requests that have failed by the engine's fault, also inside a stream or before a retry."""
     address: str = ""
     """``IP:PORT``, as gateways name it. Empty until the first check."""
     is_checked: bool = False
@@ -47,29 +47,30 @@ class Engine:
     role: str = "both"
     """"prefill", "decode" or "both", as the engine last reported to its agent: see `disaggregation`."""
     tag_header: str = ""
-    """Where it takes tags (`tagging`); empty if it does not. That outlasts its agent's silence, but not a restart."""
+    """The header in which the engine takes tags (`tagging`); empty if it takes none. The value is kept while its agent
+    does not respond, but not across a restart."""
     reports_keys: bool = False
-    """It takes tags, and its agent responds."""
+    """The engine takes tags, and its agent responds."""
     is_backend: bool = False
-    """``--backend`` names it, and no agent."""
+    """``--backend`` names the engine, and no agent reports for it."""
     is_new: bool = True
-    """It has not listed its models since it was found, or was down."""
+    """The engine has not listed its models since it was found, or was down."""
     watchers: set[Callable[[Verdict], None]] = field(default_factory=set)
-    """Of the open requests that this router can end."""
+    """A callback for each open request that this router can end."""
 
     @property
     def id(self) -> EngineId:
-        """As agents name it."""
+        """The engine's identity, as agents report it."""
         return EngineId(self.node, self.url, self.rank)
 
     @property
     def name(self) -> str:
-        """For logs and metrics."""
+        """The engine's name in logs and metrics."""
         return f"{self.url}#{self.rank}" if self.rank else self.url
 
     @property
     def is_up(self) -> bool:
-        """Its HTTP server responds."""
+        """Whether the engine's HTTP server responds."""
         return self.state.name not in ("down", "forgotten")
 
     @property
@@ -78,7 +79,7 @@ class Engine:
         return len(self.account.open)
 
     def may_have(self, model: str) -> bool:
-        """False if it is known not to serve `model`."""
+        """Whether the engine may serve `model`: False only if it is known not to."""
         return not model or not self.models or model in self.models
 
     def known_name(self, model: str) -> str:
@@ -86,12 +87,15 @@ class Engine:
         return model if model in self.models and model not in self.base_models else ""
 
     def unreachable(self, fault: str, *, is_cut_off: bool = False) -> None:
-        """A connection has failed. `is_cut_off`: see `EngineState.checked`."""
+        """Record a failed connection. `is_cut_off`: see `EngineState.checked`."""
         self.state.checked(fault, time.monotonic(), is_gone=True, is_cut_off=is_cut_off)
 
     def give_up_requests(self, now: float, stall_timeout_s: float) -> None:
-        """Tell its open requests if it is known not to answer. Call it at short intervals."""
-        verdict = self.state.verdict(now, stall_timeout_s) if self.watchers else "wait"
+        """Notify the open requests if the engine is known not to respond. Call this at short intervals."""
+        if not self.watchers:
+            return
+
+        verdict = self.state.verdict(now, stall_timeout_s)
         if verdict != "wait":
             for watcher in list(self.watchers):
                 watcher(verdict)
@@ -118,17 +122,23 @@ class Attempt:
         self.response: ResponseReader | None = None
         self.broken = ""
         """Why the response is missing or incomplete, if its connection has failed."""
-        self._model, self._is_stream, self._is_inference = engine.known_name(model), is_stream, is_inference
+        self._model = engine.known_name(model)
+        self._is_stream = is_stream
+        self._is_inference = is_inference
         self._work = work or SentRequest(ChunkedPrompt((), 0), 0.0, is_stream=False)
         self._work.is_stream &= is_stream
-        engine.account.add(self._work, now := time.monotonic())
+
+        now = time.monotonic()
+        engine.account.add(self._work, now)
         if is_inference:
             engine.state.sent(self._model, now, is_stream=is_stream)
 
     @property
     def fault(self) -> str:
         """An error that may be the engine's fault."""
-        return self.broken or ("" if self.response is None else self.response.fault)
+        if self.broken or self.response is None:
+            return self.broken
+        return self.response.fault
 
     @property
     def has_output(self) -> bool:
@@ -136,12 +146,12 @@ class Attempt:
         return self.response is not None and self.response.has_output
 
     def begin(self, status: int, headers: Mapping[str, str]) -> ResponseReader:
-        """The response's headers have come."""
+        """Record the response's status and headers."""
         self.response = ResponseReader(status, headers)
         return self.response
 
     def feed(self, data: bytes) -> None:
-        """The next bytes of the response have come."""
+        """Read the next bytes of the response."""
         if self.response is not None and self._is_inference and self.response.feed(data):
             now = time.monotonic()
             self.engine.state.generated(now)
@@ -171,7 +181,8 @@ class Attempt:
             self.engine.watchers.discard(on_verdict)
 
     def blame(self) -> None:
-        """Count an error before any output against the engine. By itself it does not: the request may be at fault."""
+        """Count an error before any output against the engine. Without this call it does not count, since the request
+        may be at fault."""
         has_restarted = self.engine.state.started_at > self._work.sent_at
         if self.fault and not self.has_output and self._is_inference and not has_restarted:
             self._fail()
@@ -180,13 +191,16 @@ class Attempt:
         return self
 
     def __exit__(self, *_: object) -> None:
-        state, now = self.engine.state, time.monotonic()
+        state = self.engine.state
+        now = time.monotonic()
         self.engine.account.end(self._work, now)
         if not self._is_inference:
             return
+
         is_abandoned = not self.broken and (self.response is None or not self.response.is_decided)
         state.ended(self._work.sent_at, now, is_stream=self._is_stream, is_abandoned=is_abandoned)
-        state.doubts += bool(self.fault)
+        if self.fault:
+            state.doubts += 1
         if self.has_output and self.fault:
             self._fail()
         elif self.has_output:

@@ -9,20 +9,20 @@
 | down | a health check or a connection fails | nothing | it passes a check |
 | forgotten | it stays down, and nothing names it | | never: it leaves the pool |
 
-An engine that is known not to answer also loses the requests that it has (`EngineState.verdict`):
+An engine that is known not to respond also loses the requests that it has (`EngineState.verdict`):
 
-| it | requests without output | streams |
+| the engine | requests without output | streams |
 |---|---|---|
 | is unreachable: a connection times out, or finds no route | end | end |
-| reports a stall, refuses connections, or stays down for `STALL_S` | move, if another engine is up | go on |
+| reports a stall, refuses connections, or stays down for `STALL_S` | move, if another engine is up | continue |
 | does so for the stall timeout | end | end |
 
-Output shows that it does answer. A server that shuts down refuses connections while it finishes its requests. A pause,
+Output shows that it does respond. A server that shuts down refuses connections while it finishes its requests. A pause,
 one late health check or a stall that is only inferred ends nothing.
 
-A probe is a client's request, after a rest that doubles, or at once if the last probe's client did not wait. An HTTP
+A probe is a client's request, after a backoff that doubles, or at once if the last probe's client did not wait. An HTTP
 server responds even if its engine is frozen or broken, so only generated output or a complete 2xx response to an
-inference request counts as an answer. An engine may fail for one LoRA adapter alone, so failures are counted by model.
+inference request counts as a success. An engine may fail for one LoRA adapter alone, so failures are counted by model.
 No I/O, no clock.
 """
 
@@ -36,7 +36,7 @@ from typing import Final, Literal, get_args
 from kvmesh.protocol.engine_report import EngineReport
 
 FAILURES_MAX: Final = 3
-"""An engine is suspect after so many failures in a row."""
+"""An engine is suspect after this many failures in a row."""
 REST_S: Final = 5.0
 REST_MAX_S: Final = 60.0
 STALL_S: Final = 30.0
@@ -61,48 +61,64 @@ class _Suspicion:
     rest_s: float = REST_S
     last_probe_sent_at: float = -inf
     ends_with_output_after: float = inf
-    """The first output of a request that was sent after this ends it. Infinite if streams have failed midway."""
+    """The first output of a request that was sent after this time ends the suspicion. Infinite if streams have failed
+    midway."""
 
 
 class EngineState:
-    """`on_change` gets each new state and its cause."""
+    """The state machine of one engine. `on_change` gets each new state and its cause."""
 
     def __init__(self, on_change: Callable[[State, str], None] = lambda _state, _why: None) -> None:
         self.name: State = "up"
-        self.doubts = 0
-        """Errors since its last answer, whether they were its fault or the requests'. Retries go where it is lowest."""
-        self._on_change = on_change
         self.why = ""
         """The cause of the state."""
+        self.doubts = 0
+        """Errors since the last success, whether the engine or the request was at fault. Retries go where it is
+        lowest."""
         self.started_at = -inf
-        """When it last came back from a restart."""
-        self._fault, self._down_at, self._is_gone = "", inf, False
+        """When the engine last came back from a restart."""
+        self._on_change = on_change
+
+        # Health checks and connections.
+        self._fault = ""
+        self._down_at = inf
+        self._is_gone = False
         self._is_cut_off = False
+        self._is_forgotten = False
+
+        # The engine's reports.
         self._since_step_s = 0.0
-        self._failed_midway: set[str] = set()
-        """The models with a failure after output among those in a row."""
-        self._is_asleep = self._is_released = self._is_forgotten = self._reports_stall = False
+        self._reports_stall = False
+        self._is_asleep = False
+        self._is_released = False
         self._leaving_until = -inf
+
+        # Requests.
         self._failures: dict[str, int] = {}
+        """The consecutive failures, by model."""
+        self._failed_midway: set[str] = set()
+        """The models whose consecutive failures include one after output."""
         self._suspicions: dict[str | None, _Suspicion] = {}
-        """By model; under None a stall, which concerns all models."""
-        self._streams = self._abandoned = 0
-        self._progress_at, self._silent_since = -inf, inf
+        """The suspicions by model; under None a stall, which concerns all models."""
+        self._streams = 0
+        self._abandoned = 0
+        self._progress_at = -inf
+        self._silent_since = inf
 
     def admits(self, model: str, now: float) -> bool:
-        """Whether a request for `model` should go there."""
+        """Whether a request for `model` should go to the engine."""
         if self.name != "suspect":
             return self.name == "up"
-        return not self._reports_stall and all(now >= one.probe_at for one in self._suspicions_of(model))
+        return not self._reports_stall and all(now >= suspicion.probe_at for suspicion in self._suspicions_of(model))
 
     @property
     def has_stalled(self) -> bool:
-        """It reports that it takes no steps, and is not paused."""
+        """Whether the engine reports that it takes no steps, and is not paused."""
         return self._reports_stall and self.name == "suspect"
 
     @property
     def may_be_stalling(self) -> bool:
-        """It is down, or its last step is long enough ago that a verdict may follow."""
+        """Whether the engine is down, or its last step is so long ago that a verdict may follow."""
         return self.name != "asleep" and (self.name == "down" or self._since_step_s >= QUIET_S)
 
     def verdict(self, now: float, stall_timeout_s: float) -> Verdict:
@@ -126,24 +142,31 @@ class EngineState:
 
     # --- checks and reports ------------------------------------------------------------------------------------------
     def checked(self, fault: str, now: float, *, is_gone: bool = False, is_cut_off: bool = False) -> None:
-        """The result of a health check or a connection; no `fault`: it has passed. `is_gone`: no connection could be
-        made. `is_cut_off`: its host has not even refused it."""
+        """Record the result of a health check or a connection; an empty `fault` is a pass. `is_gone`: no connection
+        could be made. `is_cut_off`: its host has not even refused it."""
         self._is_cut_off = is_cut_off or (self._is_cut_off and bool(fault) and not is_gone)
         if self._is_gone and not fault:  # it has restarted
             self.started_at = now
             self._failed_midway.clear()
             self._failures.clear()
             self._suspicions.clear()
-            self._is_released, self._leaving_until, self.doubts = False, -inf, 0
+            self._is_released = False
+            self._leaving_until = -inf
+            self.doubts = 0
             self._progress(now)
-        self._fault, self._down_at = fault, min(self._down_at, now) if fault else inf
+
+        self._fault = fault
+        self._down_at = min(self._down_at, now) if fault else inf
         self._is_gone = bool(fault) and (is_gone or self._is_gone)
         self._update(now)
 
     def slept(self, now: float, *, is_asleep: bool | None = None, is_released: bool | None = None) -> None:
-        """It says whether it is asleep or paused, or a request has released or restored its GPU memory."""
-        self._is_asleep = self._is_asleep if is_asleep is None else is_asleep
-        self._is_released = self._is_released if is_released is None else is_released
+        """Record whether the engine is asleep or paused, or that a request has released or restored its GPU memory."""
+        if is_asleep is not None:
+            self._is_asleep = is_asleep
+        if is_released is not None:
+            self._is_released = is_released
+
         if self.name == "asleep":
             self._progress(now)  # requests that waited meanwhile are no stall
         self._update(now)
@@ -151,27 +174,36 @@ class EngineState:
     def polled(
         self, report: EngineReport | None, now: float, *, is_listed: bool = True, has_agent: bool = True
     ) -> None:
-        """Call at short intervals, with its report if there is one. `is_listed`: a flag or an agent names it."""
+        """Call this at short intervals, with the engine's report if there is one. `is_listed`: a flag or an agent names
+        it."""
         since_step_s = None if report is None else report.since_step_s
         self._since_step_s = since_step_s or 0.0
-        had_stalled, self._reports_stall = self._reports_stall, self._since_step_s >= STALL_S
+        had_stalled = self._reports_stall
+        self._reports_stall = self._since_step_s >= STALL_S
         if report is not None:
             self._leaving_until = now + LEAVING_S if report.is_leaving else -inf
             if since_step_s is not None and not self._reports_stall and (report.open_requests or had_stalled):
                 self._progress(max(now - since_step_s, self._progress_at))
+
         is_awaited = self._streams or self._abandoned >= FAILURES_MAX
         if self._reports_stall or (is_awaited and now - self._silent_since >= STALL_S):
             self._suspicions.setdefault(None, _Suspicion(f"no progress for {STALL_S:g} s", now + REST_S))
+
         # If its agent is there, that will name it again after a restart. Meanwhile another pod may get its address.
         self._is_forgotten = not is_listed and ((has_agent and self._is_gone) or now - self._down_at >= FORGET_S)
         self._update(now)
 
     # --- inference requests ------------------------------------------------------------------------------------------
     def sent(self, model: str, now: float, *, is_stream: bool) -> None:
-        """A request goes there. `ended` must follow."""
+        """Record that a request is sent. `ended` must follow."""
         if not self._streams and self._abandoned < FAILURES_MAX:
-            self._silent_since = min(self._silent_since, now) if now - self._silent_since < STALL_S / 2 else now
-        self._streams += is_stream
+            if now - self._silent_since < STALL_S / 2:
+                self._silent_since = min(self._silent_since, now)
+            else:
+                self._silent_since = now
+        if is_stream:
+            self._streams += 1
+
         for suspicion in self._suspicions_of(model):
             if now >= suspicion.probe_at:
                 suspicion.rest_s = min(2 * suspicion.rest_s, REST_MAX_S)
@@ -179,19 +211,19 @@ class EngineState:
                 suspicion.last_probe_sent_at = now
 
     def generated(self, now: float) -> None:
-        """Output of any request has arrived."""
+        """Record output of any request."""
         self._progress(now)
         if self.name != "up":
             self._update(now)
 
     def began(self, model: str, sent_at: float, now: float) -> None:
-        """The first output of a request has arrived. A probe need not finish, which may take minutes."""
+        """Record a request's first output. A probe need not finish, which may take minutes."""
         suspicion = self._suspicions.get(model)
         if suspicion is not None and sent_at >= suspicion.ends_with_output_after:
             self.answered(model, now)
 
     def answered(self, model: str, now: float) -> None:
-        """A request has ended with output, and without an error."""
+        """Record that a request has ended with output, and without an error."""
         self.doubts = 0
         self._failures.pop(model, None)
         self._failed_midway.discard(model)
@@ -199,7 +231,7 @@ class EngineState:
         self._update(now)
 
     def failed(self, model: str, why: str, now: float, *, had_output: bool = False) -> None:
-        """A request has failed by the engine's fault."""
+        """Record that a request has failed by the engine's fault."""
         self._failures[model] = self._failures.get(model, 0) + 1
         if had_output:
             self._failed_midway.add(model)
@@ -211,8 +243,9 @@ class EngineState:
         self._update(now)
 
     def ended(self, sent_at: float, now: float, *, is_stream: bool, is_abandoned: bool) -> None:
-        """The end of a request. `is_abandoned`: its client has left before any output or error."""
-        self._streams -= is_stream
+        """Record the end of a request. `is_abandoned`: its client has left before any output or error."""
+        if is_stream:
+            self._streams -= 1
         if not is_abandoned:
             return
 
@@ -237,7 +270,7 @@ class EngineState:
                 suspicion.probe_at = now
 
     def _suspicions_of(self, model: str) -> list[_Suspicion]:
-        return [one for name, one in self._suspicions.items() if name in (None, model)]
+        return [suspicion for name, suspicion in self._suspicions.items() if name in (None, model)]
 
     def _update(self, now: float) -> None:
         causes: tuple[tuple[State, str], ...] = (
@@ -245,10 +278,10 @@ class EngineState:
             ("down", self._fault),
             ("leaving", "it is shutting down" if now < self._leaving_until else ""),
             ("asleep", "it sleeps or is paused" if self._is_asleep or self._is_released else ""),
-            ("suspect", next((one.why for one in self._suspicions.values()), "")),
-            ("up", "it works again"),
+            ("suspect", next((suspicion.why for suspicion in self._suspicions.values()), "")),
+            ("up", "it has recovered"),
         )
-        name, self.why = next(one for one in causes if one[1])
+        name, self.why = next((state, why) for state, why in causes if why)
         if name != self.name:
             self.name = name
             self._on_change(name, self.why)

@@ -26,14 +26,16 @@ DUPLEX: Final = ProcessingMode.FULL_DUPLEX_STREAMED
 
 
 class Exchange:
-    """What a gateway has sent of one request."""
+    """The parts of one request that a gateway has sent, and the state of its response."""
 
     def __init__(self) -> None:
         self.headers: dict[str, str] = {}
         self.body = bytearray()
         self.subset: Collection[str] | None = None
         """The engines that the request may go to, as ``IP:PORT``. None: any."""
-        self.model, self.is_stream = "", False
+        self.model = ""
+        self.is_stream = False
+
         self.is_complete = False
         """The gateway has sent all that it will send before an engine is chosen."""
         self.is_buffered = False
@@ -41,6 +43,7 @@ class Exchange:
         """False if the gateway does not send the body to the picker."""
         self.has_begun = False
         """The first bytes of the engine's response have arrived."""
+
         self.record = Record()
         self.attempts: list[Attempt] = []
         """The attempt at the chosen engine, and the one at the prefill engine if there is one."""
@@ -54,13 +57,17 @@ class Exchange:
             self._request_mode = message.protocol_config.request_body_mode
             self._response_mode = message.protocol_config.response_body_mode
             self.is_buffered = self._request_mode == ProcessingMode.BUFFERED
-        if SUBSET in (hint := message.metadata_context.filter_metadata.get(SUBSET_SPACE, {})):
+
+        hint = message.metadata_context.filter_metadata.get(SUBSET_SPACE, {})
+        if SUBSET in hint:
             subset = hint[SUBSET]
             self.subset = list(subset) if isinstance(subset, ListValue) else str(subset).split(",")
+
         kind = message.WhichOneof("request")
         part = getattr(message, kind)
         answer = ext_proc.ProcessingResponse()
         getattr(answer, kind).SetInParent()  # a part and its reply have the same field name
+
         if kind == "request_headers":
             self.headers = read_headers(part.headers)
             answer.request_headers.response.header_mutation.remove_headers.extend(SIDECAR_TARGETS)
@@ -72,18 +79,27 @@ class Exchange:
             self.is_complete |= part.end_of_stream or self.is_buffered
         elif kind == "request_trailers":
             self.is_complete = True
+
         if (kind, DUPLEX) in (("request_body", self._request_mode), ("response_body", self._response_mode)):
             streamed = getattr(answer, kind).response.body_mutation.streamed_response
-            streamed.body, streamed.end_of_stream = part.body, part.end_of_stream
+            streamed.body = part.body
+            streamed.end_of_stream = part.end_of_stream
         return answer
 
     def send(self, decision: Decision, running: ExitStack) -> None:
         """Count the request as running at its engines."""
-        self.record.engine, self.record.reason = decision.engine, decision.reason
-        kind = {"is_stream": self.is_stream and self.sees_output, "is_inference": self.record.is_inference}
-        self.attempts.append(running.enter_context(Attempt(decision.engine, self.model, decision.work, **kind)))
-        if (prefill := decision.prefill) is not None:
+        self.record.engine = decision.engine
+        self.record.reason = decision.reason
+
+        is_stream = self.is_stream and self.sees_output
+        attempt = Attempt(
+            decision.engine, self.model, decision.work, is_stream=is_stream, is_inference=self.record.is_inference
+        )
+        self.attempts.append(running.enter_context(attempt))
+        prefill = decision.prefill
+        if prefill is not None:
             self.attempts.append(self.prefilling.enter_context(Attempt(prefill.engine, self.model, prefill.work)))
+
         for attempt in self.attempts:
             running.callback(attempt.blame)  # a picker cannot retry to learn whose fault an error is
 
@@ -95,7 +111,7 @@ class Exchange:
 
 def read_headers(headers: Any) -> dict[str, str]:
     """The headers of a gateway's message."""
-    return {one.key: one.raw_value.decode("latin-1") or one.value for one in headers.headers}
+    return {header.key: header.raw_value.decode("latin-1") or header.value for header in headers.headers}
 
 
 def set_headers(mutation: Any, headers: Mapping[str, str], encoding: str = "utf-8") -> None:
@@ -107,14 +123,17 @@ def set_headers(mutation: Any, headers: Mapping[str, str], encoding: str = "utf-
 
 def add_addresses(decision: Decision, answer: Any, *, has_rank: bool) -> None:
     """Add the engine's address in both ways that the protocol has, since a gateway knows only one of them."""
-    common, address = getattr(answer, answer.WhichOneof("response")).response, decision.engine.address
+    common = getattr(answer, answer.WhichOneof("response")).response
     if decision.prefill is not None:
         set_headers(common.header_mutation, {PREFILLER: decision.prefill.engine.address})
-        if PREFILLER in (removed := common.header_mutation.remove_headers):  # a gateway may remove after it sets
+        removed = common.header_mutation.remove_headers
+        if PREFILLER in removed:  # a gateway may remove after it sets
             removed.remove(PREFILLER)
     # A sidecar would pass the header on to the prefill engine, which may have fewer ranks.
     elif decision.engine.needs_rank and not has_rank:
         set_headers(common.header_mutation, {RANK: str(decision.engine.rank)})
+
+    address = decision.engine.address
     common.clear_route_cache = True  # a route may depend on the header
     set_headers(common.header_mutation, {ENDPOINT: address})
     answer.dynamic_metadata.update({"envoy.lb": {ENDPOINT: address}})
@@ -127,11 +146,12 @@ def add_tag(exchange: Exchange, decision: Decision, answers: list[Any]) -> None:
     if decision.prefill is not None and decision.prefill.engine.tag_header != tag_header:
         return
 
-    path, given = exchange.headers.get(":path", "").partition("?")[0], bytes(exchange.body)
-    headers, body = tagged(tag_header, decision.tag, path, exchange.headers, given)
+    path = exchange.headers.get(":path", "").partition("?")[0]
+    original = bytes(exchange.body)
+    headers, body = tagged(tag_header, decision.tag, path, exchange.headers, original)
     if decision.engine.needs_rank:
         body = with_rank(path, body, decision.engine.rank)
-    if body is not given:
+    if body is not original:
         _replace_body(answers, body, is_buffered=exchange.is_buffered)
         if "content-length" in exchange.headers:
             headers["content-length"] = str(len(body))
@@ -141,8 +161,11 @@ def add_tag(exchange: Exchange, decision: Decision, answers: list[Any]) -> None:
 
 
 def _replace_body(answers: list[Any], body: bytes, *, is_buffered: bool) -> None:
-    """A streamed body keeps the sizes of its pieces, which the gateway has chosen; the last one takes the rest."""
-    *pieces, last = [one.request_body.response.body_mutation for one in answers if one.HasField("request_body")]
+    """Put `body` into the replies. A streamed body keeps the sizes of its pieces, which the gateway has chosen; the
+    last one takes the rest."""
+    *pieces, last = [
+        answer.request_body.response.body_mutation for answer in answers if answer.HasField("request_body")
+    ]
     if is_buffered:
         last.body = body
         return

@@ -38,7 +38,8 @@ class BegunResponse(NamedTuple):
 async def until_decided(begun: BegunResponse, attempt: Attempt, *, holds: bool) -> BegunResponse:
     """Read on until the response has output or an error. That ends after `HOLD_S`, unless the engine may be
     stalling."""
-    answer, data = begun.answer, begun.data
+    answer = begun.answer
+    data = begun.data
     reader = attempt.begin(answer.status, answer.headers)
     attempt.feed(data)
 
@@ -46,7 +47,8 @@ async def until_decided(begun: BegunResponse, attempt: Attempt, *, holds: bool) 
         try:
             async with asyncio.timeout(HOLD_S):
                 while not reader.is_decided and len(data) < PARSED_BYTES_MAX:
-                    if not (more := await answer.content.readany()):
+                    more = await answer.content.readany()
+                    if not more:
                         break
                     attempt.feed(more)
                     data += more
@@ -68,6 +70,7 @@ async def send(
         body = with_rank(request.path, body, engine.rank)
     if request.path in PATHS:  # the router reads these responses
         headers.popall(hdrs.ACCEPT_ENCODING, None)
+
     answer = await session.request(
         request.method,
         URL(engine.url + request.rel_url.raw_path_qs, encoded=True),
@@ -85,12 +88,13 @@ async def send(
 async def pass_on(
     request: web.Request, begun: BegunResponse, attempt: Attempt, order: Sequence[int], may_move: Callable[[], bool]
 ) -> web.StreamResponse:
-    """Stream the engine's response to the client. `order`: that of the request's documents. `may_move`: see
+    """Stream the engine's response to the client. `order`: the new order of the request's documents. `may_move`: see
     `Attempt.watched`; here the client has to retry."""
     answer, data, decision, usage = begun
     headers = from_engine(answer.headers, decision.engine.url)
     if usage is not None:
         headers.popall(hdrs.CONTENT_LENGTH, None)
+
     headers[NODE_HEADER] = decision.engine.node
     headers["x-kvmesh-reason"] = decision.reason
     if decision.prefill is not None:
@@ -99,6 +103,7 @@ async def pass_on(
         headers["x-kvmesh-rank"] = request.headers.get(RANK, str(decision.engine.rank))
     if order:
         headers["x-kvmesh-order"] = ",".join(map(str, order))
+
     response = web.StreamResponse(status=answer.status, reason=answer.reason, headers=headers)
     async with answer:
         try:

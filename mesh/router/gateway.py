@@ -64,43 +64,46 @@ class EndpointPicker:
 
     async def process(self, messages: AsyncIterable[Any], context: Any) -> AsyncIterator[Any]:
         """Reply to a gateway's messages about one request, which counts as running until the stream ends."""
-        exchange, delayed = Exchange(), list[Any]()
+        exchange = Exchange()
+        share = Body(self._proxy.bodies)
+        delayed: list[Any] = []
         decision: Decision | None = None
         with ExitStack() as running:
             running.callback(self._count, exchange)
-            running.callback((share := Body(self._proxy.bodies)).release)
+            running.callback(share.release)
             running.enter_context(exchange.prefilling)
+
             async for message in messages:
                 kind = message.WhichOneof("request") or ""
                 if kind != "request_headers" and not (kind and exchange.headers):
                     await context.abort(grpc.StatusCode.INVALID_ARGUMENT, MALFORMED)
+
                 had_bytes = len(exchange.body)
                 answer = exchange.add(message)
-                if decision is not None or kind.startswith("response"):  # a response may precede the request's end
-                    if decision is not None and kind == "response_headers":
-                        self._add_headers(
-                            exchange, decision, message.response_headers, answer.response_headers.response
-                        )
-                    elif decision is not None and kind == "response_body":
+                if decision is not None:
+                    if kind == "response_headers":
+                        reply = answer.response_headers.response
+                        self._add_headers(exchange, decision, message.response_headers, reply)
+                    elif kind == "response_body":
                         self._note_body(exchange, decision, message.response_body.body)
+                if decision is not None or kind.startswith("response"):  # a response may precede the request's end
                     yield answer
                     continue
+
                 delayed.append(answer)
-                announced = exchange.headers.get("content-length", "")
-                refused = self._proxy.bodies.too_large(int(announced[:18]) if announced.isdecimal() else 0)
-                if refused is not None or (refused := share.grow(len(exchange.body) - had_bytes)) is not None:
+                refused = self._reserve(exchange, share, len(exchange.body) - had_bytes)
+                if refused is not None:
                     yield respond(exchange, refused)
                     return
+
                 if exchange.is_complete:
                     selected = await self._select(exchange)
                     if isinstance(selected, web.Response):
                         yield respond(exchange, selected)
                         return
+
                     decision = selected
-                    exchange.send(decision, running)
-                    add_addresses(decision, delayed[0], has_rank=RANK in exchange.headers)
-                    add_tag(exchange, decision, delayed)
-                    exchange.body.clear()
+                    _route(exchange, decision, delayed, running)
                     for answer in delayed:
                         yield answer
                     delayed.clear()
@@ -108,64 +111,97 @@ class EndpointPicker:
                 elif exchange.is_buffered:
                     yield delayed.pop()
 
-    async def check(self, question: Any, context: Any) -> Any:
-        """Answer the health checks of Kubernetes and Envoy."""
-        if question.service not in ALIVE + READY:
+    async def check(self, query: Any, context: Any) -> Any:
+        """Respond to the health checks of Kubernetes and Envoy."""
+        if query.service not in ALIVE + READY:
             await context.abort(grpc.StatusCode.NOT_FOUND, f"known services: {', '.join(filter(None, ALIVE + READY))}")
-        works = question.service in ALIVE or any(map(_is_ready, self._proxy.engines.all()))
+
+        works = query.service in ALIVE or any(map(_is_ready, self._proxy.engines.all()))
         status = health.HealthCheckResponse
         return status(status=status.SERVING if works else status.NOT_SERVING)
 
+    def _reserve(self, exchange: Exchange, share: Body, new_bytes: int) -> web.Response | None:
+        """Count the new bytes of a body. Returns the refusal if the body is too large, or announced to be."""
+        announced = exchange.headers.get("content-length", "")
+        announced_bytes = int(announced[:18]) if announced.isdecimal() else 0
+        refused = self._proxy.bodies.too_large(announced_bytes)
+        if refused is not None:
+            return refused
+        return share.grow(new_bytes)
+
     async def _select(self, exchange: Exchange) -> Decision | web.Response:
-        target, body = exchange.headers.get(":path", ""), bytes(exchange.body)
+        target = exchange.headers.get(":path", "")
+        body = bytes(exchange.body)
         allowed = [engine for engine in self._proxy.engines.servers() if _is_ready(engine, exchange.subset)]
         if control_path(target) in CONTROL_PATHS and allowed and exchange.has_body:
             # A gateway sends a request to one engine, so the router makes these calls itself.
             headers = {name: value for name, value in exchange.headers.items() if not name.startswith(":")}
             call = Call(exchange.headers.get(":method", "POST"), target, headers, body)
             return await self._proxy.control.call(call, allowed)
+
         request = await self._proxy.read(target, body, exchange.headers, exchange.record)
-        request = request if exchange.has_body else request._replace(is_inference=True)
-        exchange.model, exchange.is_stream = request.model[:LOGGED_CHARS_MAX], request.is_stream
-        exchange.record.model, exchange.record.is_inference = exchange.model, request.is_inference
+        if not exchange.has_body:
+            request = request._replace(is_inference=True)
+        exchange.model = request.model[:LOGGED_CHARS_MAX]
+        exchange.is_stream = request.is_stream
+        exchange.record.model = exchange.model
+        exchange.record.is_inference = request.is_inference
+
         excluded = [engine for engine in self._proxy.engines.all() if not _is_ready(engine, exchange.subset)]
         selected = self._proxy.select(request, excluded, disaggregates=True)
         return self._proxy.no_engine(request.model) if selected is None else selected
 
     def _note_body(self, exchange: Exchange, decision: Decision, data: bytes) -> None:
         """Read the response, if the gateway sends it: its output and errors, and a stored response's id."""
-        record, attempt = exchange.record, exchange.attempts[0]
+        record = exchange.record
+        attempt = exchange.attempts[0]
         attempt.feed(data)
         if exchange.is_stream and record.ttft_s is None and attempt.has_output:
             record.ttft_s = time.monotonic() - record.began_s
+
         if data and not exchange.has_begun:
             exchange.has_begun = True
             if record.status == 200 and exchange.headers.get(":path", "").startswith(stored_responses.PATH):
                 self._proxy.selector.stored.add(data, decision.engine.url)
 
     def _count(self, exchange: Exchange) -> None:
-        if headers := exchange.headers:
-            method, path = headers.get(":method", ""), headers.get(":path", "").partition("?")[0]
+        headers = exchange.headers
+        if headers:
+            method = headers.get(":method", "")
+            path = headers.get(":path", "").partition("?")[0]
             self._proxy.statistics.end(exchange.record, method, path, None, headers.get("x-request-id", ""))
 
     def _add_headers(self, exchange: Exchange, decision: Decision, part: Any, answer: Any) -> None:
         """Add the routing headers to the response, and count its status, which is the gateway's if the engine is
         unreachable. A sidecar passes on a prefill engine's error as its own, so it counts for both engines."""
-        given = (headers := read_headers(part.headers)).get(":status", "")
-        status = exchange.record.status = int(given) if given.isdecimal() else 200
+        headers = read_headers(part.headers)
+        status_text = headers.get(":status", "")
+        status = int(status_text) if status_text.isdecimal() else 200
+        exchange.record.status = status
+
         for attempt in exchange.attempts:
             if attempt is exchange.attempts[0] and exchange.sees_output:
                 attempt.begin(status, headers)
             else:  # the status is all that the picker learns
                 attempt.begin(status, {})
                 attempt.feed(b"")
+
         exchange.prefilling.close()
         self._proxy.has_begun(exchange.record, decision)
         if status in FAILED:
             self._proxy.engines.check_soon()
+
         set_headers(answer.header_mutation, {NODE_HEADER: decision.engine.node, "x-kvmesh-reason": decision.reason})
         if decision.prefill is not None:
             set_headers(answer.header_mutation, {"x-kvmesh-prefill-node": decision.prefill.engine.node})
+
+
+def _route(exchange: Exchange, decision: Decision, answers: list[Any], running: ExitStack) -> None:
+    """Count the request as running, and add its engine's address and its tag to the delayed `answers`."""
+    exchange.send(decision, running)
+    add_addresses(decision, answers[0], has_rank=RANK in exchange.headers)
+    add_tag(exchange, decision, answers)
+    exchange.body.clear()
 
 
 def _is_ready(engine: Engine, subset: Collection[str] | None = None) -> bool:
@@ -177,6 +213,7 @@ async def serve(stack: AsyncExitStack, settings: RouterSettings, picker: Endpoin
     # A message may be a whole body. Without so_reuseport=0, two routers could bind one port and split the requests.
     message_bytes_max = BODY_BYTES_MAX + MIB
     server = grpc.aio.server(options=[("grpc.max_receive_message_length", message_bytes_max), ("grpc.so_reuseport", 0)])
+
     process = grpc.stream_stream_rpc_method_handler(
         picker.process, ext_proc.ProcessingRequest.FromString, ext_proc.ProcessingResponse.SerializeToString
     )
@@ -186,6 +223,7 @@ async def serve(stack: AsyncExitStack, settings: RouterSettings, picker: Endpoin
     for service, methods in ((SERVICE, {"Process": process}), ("grpc.health.v1.Health", {"Check": check})):
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, methods),))
     stack.push_async_callback(server.stop, settings.shutdown_s)
+
     host = bind_address(settings.bind)
     address = join_host_port(host, settings.gateway_port or 0)
     try:
@@ -195,6 +233,7 @@ async def serve(stack: AsyncExitStack, settings: RouterSettings, picker: Endpoin
             port = server.add_insecure_port(address)
     except RuntimeError:
         raise SettingsError(f"--gateway-port {settings.gateway_port}: in use or not permitted; use another") from None
+
     await server.start()
     return join_host_port(host, port)
 
@@ -204,9 +243,12 @@ def _certificate() -> tuple[bytes, bytes]:
     any."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "kvmesh")])
-    now, days = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
+
+    now = datetime.datetime.now(datetime.UTC)
+    day = datetime.timedelta(days=1)
     builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-    signed = builder.not_valid_before(now - days).not_valid_after(now + 3650 * days).sign(key, hashes.SHA256())
+    signed = builder.not_valid_before(now - day).not_valid_after(now + 3650 * day).sign(key, hashes.SHA256())
+
     pem = serialization.Encoding.PEM
     private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     return private, signed.public_bytes(pem)

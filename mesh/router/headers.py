@@ -13,7 +13,7 @@ from yarl import URL
 LINE_BYTES_MAX: Final = 64 << 10
 """The limit on a header and on the request line, as in vLLM. A single sign-on token may need 12 KiB."""
 VIA: Final = f"1.1 kvmesh-{secrets.token_hex(4)}"
-"""This process, in the header ``Via``."""
+"""The name of this process in the header ``Via``."""
 RANK: Final = "x-data-parallel-rank"
 """Selects a data-parallel rank of vLLM (``vllm/entrypoints/generate/base/serving.py``)."""
 PREFILLER: Final = "x-prefiller-host-port"
@@ -29,17 +29,17 @@ _OF_CONNECTION: Final = frozenset(
 
 def passed(headers: Mapping[str, str]) -> CIMultiDict[str]:
     """The headers that a proxy passes on."""
-    own = {name.strip().lower() for name in headers.get(hdrs.CONNECTION, "").split(",")} | _OF_CONNECTION
-    return CIMultiDict((name, value) for name, value in headers.items() if name.lower() not in own)
+    hop_by_hop = {name.strip().lower() for name in headers.get(hdrs.CONNECTION, "").split(",")} | _OF_CONNECTION
+    return CIMultiDict((name, value) for name, value in headers.items() if name.lower() not in hop_by_hop)
 
 
 def to_engine(headers: Mapping[str, str]) -> CIMultiDict[str]:
     """The headers of a client's request, for an engine."""
-    found = passed(headers)
+    forwarded = passed(headers)
     for name in SIDECAR_TARGETS:
-        found.popall(name, None)
-    found[hdrs.VIA] = ", ".join([*found.popall(hdrs.VIA, ()), VIA])
-    return found
+        forwarded.popall(name, None)
+    forwarded[hdrs.VIA] = ", ".join([*forwarded.popall(hdrs.VIA, ()), VIA])
+    return forwarded
 
 
 def from_engine(headers: Mapping[str, str], engine: str) -> CIMultiDict[str]:
@@ -47,18 +47,22 @@ def from_engine(headers: Mapping[str, str], engine: str) -> CIMultiDict[str]:
 
     A redirect to the engine's own address is made relative, so that the client stays with the router.
     """
-    found = passed(headers)
+    forwarded = passed(headers)
     if hdrs.CONTENT_LENGTH in headers:
-        found[hdrs.CONTENT_LENGTH] = headers[hdrs.CONTENT_LENGTH]
-    if place := found.get(hdrs.LOCATION, ""):
-        found[hdrs.LOCATION] = _without_engine(place, URL(engine))
-    return found
+        forwarded[hdrs.CONTENT_LENGTH] = headers[hdrs.CONTENT_LENGTH]
+    location = forwarded.get(hdrs.LOCATION, "")
+    if location:
+        forwarded[hdrs.LOCATION] = _without_engine(location, URL(engine))
+    return forwarded
 
 
-def _without_engine(place: str, engine: URL) -> str:
+def _without_engine(location: str, engine: URL) -> str:
     try:
-        url = URL(place, encoded=True)
+        url = URL(location, encoded=True)
         is_own = url.absolute and (url.host, url.port) == (engine.host, engine.port)
     except ValueError:
-        return place
-    return url.raw_path_qs.removeprefix(engine.raw_path.rstrip("/")) if is_own else place
+        return location
+
+    if not is_own:
+        return location
+    return url.raw_path_qs.removeprefix(engine.raw_path.rstrip("/"))

@@ -36,7 +36,7 @@ from kvmesh.transport.tasks import spawn
 RETRY_DELAYS_S: Final = (0.0, 0.05, 0.25, 1.0, 4.0, 15.0)
 """A stream's headers precede its engine's tokenizing, and a busy scheduler takes new requests only after its step."""
 LEARNING_MAX: Final = 8192
-"""Requests whose keys are being queried. Those of further ones are queried when their next turn comes."""
+"""For how many requests keys are queried at once. For further ones they are queried at their next turn."""
 UNSURE_CHUNKS: Final = 2
 """The end of a prompt has the template's generation prompt, which the next turn may lack."""
 MISPREDICTED_SHARE: Final = 0.1
@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 
 class AskAgent(Protocol):
-    """Sends a query to the agent `node`. None: it does not answer in time, or is too old for the query."""
+    """Sends a query to the agent `node`. None: it does not respond in time, or is too old for the query."""
 
     async def __call__(self, node: str, query: queries.ClusterQuery, answer: type[T]) -> T | None: ...
 
@@ -63,7 +63,8 @@ class SentTurn:
     prompt: KnownPrompt
     tag: PromptTag
     space_id: bytes
-    """Its engine's namespace; empty if that has reported none. Its `SentRequest` has the expected keys."""
+    """The id of its engine's namespace; empty if the engine has reported none. Its `SentRequest` has the expected
+    keys."""
     chunk_tokens: int
     is_estimated: bool = False
     """Its expected keys are those of an earlier prompt."""
@@ -97,23 +98,23 @@ class KeyLearner:
         """Query the keys of a prompt from the agents that should have its report. `known`: packed keys with which it
         probably begins, and which need not be sent. Returns whether its engine's agent had them."""
         nodes = [node for node in prompt.holders if node in self._engines.loads]
-        own = prompt.engine.node
         answered = await asyncio.gather(*(self._fetch_from(node, prompt.tag, known) for node in nodes))
-        return dict(zip(nodes, answered, strict=True)).get(own, False)
+        return dict(zip(nodes, answered, strict=True)).get(prompt.engine.node, False)
 
     async def all_chains(self, prompt: KnownPrompt) -> dict[bytes, Sequence[bytes]]:
         """The keys of a prompt in all namespaces of its engines, by their ids."""
         chains: dict[bytes, Sequence[bytes]] = {}
         for node in prompt.holders:
             if node in self._engines.loads:
-                found = await self._ask(node, queries.PromptKeysQuery(prompt.tag, all_chains=True), PromptKeys)
-                chains |= {space_id: unpack_keys(keys) for space_id, keys in _chains_in(found, b"").items()}
+                response = await self._ask(node, queries.PromptKeysQuery(prompt.tag, all_chains=True), PromptKeys)
+                chains |= {space_id: unpack_keys(keys) for space_id, keys in _chains_in(response, b"").items()}
         return chains
 
     def served(
         self, turn: SentTurn, engine: Engine, work: SentRequest, analysis: Analysis | None, blind_cause: str
     ) -> None:
-        """`engine` has accepted a request. `blind_cause`: why it was routed by load only, if it was."""
+        """Learn the keys once `engine` has accepted a request. `blind_cause`: why it was routed by load only, if it
+        was."""
         if blind_cause and not engine.is_backend:
             self._check.count("blind", blind_cause)
 
@@ -134,7 +135,8 @@ class KeyLearner:
         is_reported = False
         for delay_s in RETRY_DELAYS_S:
             await asyncio.sleep(delay_s)
-            if is_reported := await self.fetch(turn.prompt, expected[: -UNSURE_CHUNKS * KEY_BYTES]):
+            is_reported = await self.fetch(turn.prompt, expected[: -UNSURE_CHUNKS * KEY_BYTES])
+            if is_reported:
                 break
 
         reported = self._histories.get(turn.tag.prompt) if is_reported else None
@@ -145,8 +147,9 @@ class KeyLearner:
             engine.account.replace_prompt(work, ChunkedPrompt(unpack_keys(keys), reported.tokens, turn.chunk_tokens))
 
         lost_tokens = self._lost_tokens(turn, analysis, keys)
-        cause = (analysis and analysis.cause) or ("system_appended" if turn.appends_system else "template_changed")
+        cause = "system_appended" if turn.appends_system else "template_changed"
         if analysis is not None:
+            cause = analysis.cause or cause
             analysis.finish(lost_tokens, cause)
         if lost_tokens:
             await self._ask(engine.node, queries.PromptBreakQuery(turn.tag.prompt, cause, lost_tokens), object)
@@ -166,8 +169,14 @@ class KeyLearner:
 
     def _lost_tokens(self, turn: SentTurn, analysis: Analysis | None, keys: bytes | None) -> int | None:
         """The tokens of the previous turn with which a request's `keys` do not begin. None unless both are reported."""
-        previous = self._histories.get((analysis and analysis.previous_tag) or turn.tag.previous)
-        before = previous.chains.get(turn.space_id) if previous is not None and previous.is_reported else None
+        previous_tag = turn.tag.previous
+        if analysis is not None and analysis.previous_tag:
+            previous_tag = analysis.previous_tag
+        previous = self._histories.get(previous_tag)
+        if previous is None or not previous.is_reported:
+            return None
+
+        before = previous.chains.get(turn.space_id)
         if keys is None or before is None:
             return None
 
@@ -176,28 +185,34 @@ class KeyLearner:
 
     async def _list(self, node: str, newest_seq: int) -> None:
         seq = self._listed_seq.get(node, 0)
-        query = queries.PromptListQuery(seq if seq < newest_seq else 0)  # an agent's clock may have been set back
-        if (found := await self._ask(node, query, PromptList)) is None:
+        if seq >= newest_seq:  # an agent's clock may have been set back
+            seq = 0
+        response = await self._ask(node, queries.PromptListQuery(seq), PromptList)
+        if response is None:
             return
 
         now = time.monotonic()
-        for listed in found.prompts:
+        for listed in response.prompts:
             self._histories.listed(node, listed, now)
-        self._listed_seq[node] = max(found.seq, newest_seq)
+        self._listed_seq[node] = max(response.seq, newest_seq)
 
     async def _fetch_from(self, node: str, tag: bytes, known: bytes) -> bool:
         query = queries.PromptKeysQuery(tag, len(known) // KEY_BYTES, known[-KEY_BYTES:])
-        found = await self._ask(node, query, PromptKeys)
-        if found is None or not (chains := _chains_in(found, known)):
+        response = await self._ask(node, query, PromptKeys)
+        chains = _chains_in(response, known)
+        if response is None or not chains:
             return False
 
-        self._histories.report(node, found.prompt, chains, time.monotonic())
+        self._histories.report(node, response.prompt, chains, time.monotonic())
         return True
 
 
-def _chains_in(found: PromptKeys | None, known: bytes) -> dict[bytes, bytes]:
-    """The whole chains of an answer, packed; none if it is invalid."""
-    chains = {one.space_id: known[: one.start * KEY_BYTES] + one.keys for one in found.chains} if found else {}
+def _chains_in(response: PromptKeys | None, known: bytes) -> dict[bytes, bytes]:
+    """The whole chains of a response, packed; none if it is invalid."""
+    if response is None:
+        return {}
+
+    chains = {chain.space_id: known[: chain.start * KEY_BYTES] + chain.keys for chain in response.chains}
     try:
         for keys in chains.values():
             check_keys(keys)
@@ -207,7 +222,7 @@ def _chains_in(found: PromptKeys | None, known: bytes) -> dict[bytes, bytes]:
 
 
 def _chunks_left_behind(earlier: bytes, later: bytes) -> int:
-    """How many of the packed keys `earlier` are no prefix of `later`. Equal keys have equal prefixes."""
+    """How many of the packed keys `earlier` are not a prefix of `later`. Equal keys have equal prefixes."""
     end = min(len(earlier), len(later))
     while end and earlier[end - KEY_BYTES : end] != later[end - KEY_BYTES : end]:
         end -= KEY_BYTES
@@ -215,5 +230,5 @@ def _chunks_left_behind(earlier: bytes, later: bytes) -> int:
 
 
 def _unsure_tokens(chunk_tokens: int) -> int:
-    """What a generation prompt can change."""
+    """How many tokens at the end of a prompt its generation prompt can change."""
     return max(chunk_tokens, CHUNK_TOKENS_DEFAULT)

@@ -20,11 +20,15 @@ def model_outside_json(target: str, body: bytes) -> str:
     path, _, query = target.partition("?")
     if path.startswith(_MODELS):
         return unquote(path.removeprefix(_MODELS))
-    if names := parse_qs(query).get("model"):
+
+    names = parse_qs(query).get("model")
+    if names:
         return names[0]
-    if (start := body.find(_FIELD)) < 0:
+
+    start = body.find(_FIELD)
+    if start < 0:
         return ""
-    part = body[start : start + _FIELD_BYTES_MAX]  # of a form: headers, an empty line, the value
+    part = body[start : start + _FIELD_BYTES_MAX]  # a form's part: headers, an empty line, the value
     return part.partition(b"\r\n\r\n")[2].partition(b"\r\n")[0].decode(errors="replace")
 
 

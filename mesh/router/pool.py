@@ -39,7 +39,7 @@ CHECK_INTERVAL_MIN_S: Final = 0.2
 MODELS_TIMEOUT: Final = aiohttp.ClientTimeout(total=2 * CONNECT_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
 CHECKS_AT_ONCE: Final = 4
 CHECKS_PAUSE_S: Final = 0.01
-"""Between the starts of so many checks: 512 engines take 1.3 s."""
+"""The pause after each `CHECKS_AT_ONCE` checks have started: 512 engines take 1.3 s."""
 MODELS_KEPT_MAX: Final = 64
 """For how many models the eligible engines of a large fleet are kept between two load reports."""
 LOST_MODELS_MAX: Final = 1024
@@ -63,7 +63,7 @@ class ModelList(msgspec.Struct):
 
 
 class EnginePool:
-    """All engines."""
+    """All engines of one router, with their health checks."""
 
     def __init__(
         self,
@@ -81,15 +81,18 @@ class EnginePool:
         """Whether some engine only prefills or only decodes."""
         self.changes: Counter[str] = Counter(dict.fromkeys(STATES, 0))
         """How often an engine has entered each state."""
+
         self._backends = dict.fromkeys(backends)
         self._known = {(node, url, 0): self._new(node, url, 0) for node, url in self._backends}
         self._lost_models: dict[str, float] = {}
         """The models of forgotten engines, and until when they count as known."""
+
         self._must_check = asyncio.Event()
         self._by_url = _by_url(self._known.values())
         self._eligible: dict[tuple[str, frozenset[Engine]], list[Engine]] = {}
         """For a large fleet: the results of `eligible` without probes, until something changes."""
         self._suspects: set[Engine] = set()
+
         self._reading: asyncio.Task[None] | None = None
         """Reads the engines' models with a client's key."""
         self._models_read = asyncio.Event()
@@ -98,41 +101,67 @@ class EnginePool:
     def update_from_agents(self, loads: Mapping[str, NodeLoad]) -> None:
         """Take over the engines that agents report, by node. An engine works without its agent, so it stays in the pool
         until its state is "forgotten", whether that agent is gone, has restarted or refuses it."""
-        self.loads, now = loads, time.monotonic()
+        self.loads = loads
+        now = time.monotonic()
         listed = [*self._backends, *((node, url) for node, load in loads.items() for url in load.engines)]
         keys = {(node, url, rank): None for node, url in listed for rank in loads.get(node, NO_LOAD).ranks_at(url)}
-        urls = {url for _, url in listed}  # an agent that starts again may have another name
         if not keys.keys() <= self._known.keys():
             self.check_soon()
         for key in keys:
             self._known[key] = self._known.get(key) or self._new(*key)
-        ranked, named = {url for _, url, rank in self._known if rank}, {(url, rank) for _, url, rank in keys}
-        for key, engine in list(self._known.items()):
-            load = self.load_of(engine)
-            report = None if load is None or load.report is NO_REPORT else load.report
-            engine.needs_rank = engine.url in ranked and (report is not None or load is None)
-            if load is not None or not engine.is_up:
-                engine.tag_header = report.tag_header if report and report.tag_header in TAG_HEADERS else ""
-            engine.reports_keys = bool(engine.tag_header) and load is not None
-            engine.is_backend = load is None and key[:2] in self._backends
-            engine.state.polled(report, now, is_listed=key in keys, has_agent=load is not None)
-            engine.give_up_requests(now, self._stall_timeout_s)
-            is_replaced = key not in keys and (key[1:] in named or (load is not None and engine.url in urls))
-            if is_replaced or engine.state.name == "forgotten":
-                del self._known[key]
-                self._suspects.discard(engine)
-                lost = self._lost_models | dict.fromkeys(() if is_replaced else engine.models, now + SERVED_KEPT_S)
-                self._lost_models = dict(list(lost.items())[-LOST_MODELS_MAX:])
-            engine.role = (engine.node in loads and loads[engine.node].role_of(engine.url)) or engine.role
+
+        self._update_engines(keys, now)
         self.has_roles = any(engine.role != "both" for engine in self.all())
         self._by_url = _by_url(self._known.values())
         self._eligible.clear()
+
+    def _update_engines(self, listed: Collection[tuple[str, str, int]], now: float) -> None:
+        """Apply the reports, and remove replaced and forgotten engines. `listed`: node, URL and rank of each engine
+        that a flag or an agent names."""
+        listed_urls = {url for _, url, _ in listed}  # an agent that restarts may have another name
+        listed_ranks = {(url, rank) for _, url, rank in listed}
+        ranked_urls = {url for _, url, rank in self._known if rank}
+
+        for key, engine in list(self._known.items()):
+            load = self.load_of(engine)
+            self._apply_report(engine, load, now, is_listed=key in listed, has_ranks=engine.url in ranked_urls)
+
+            has_successor = key[1:] in listed_ranks or (load is not None and engine.url in listed_urls)
+            if key not in listed and has_successor:
+                self._remove(key, (), now)
+            elif engine.state.name == "forgotten":
+                self._remove(key, engine.models, now)
+
+            if engine.node in self.loads:
+                engine.role = self.loads[engine.node].role_of(engine.url) or engine.role
+
+    def _apply_report(
+        self, engine: Engine, load: NodeLoad | None, now: float, *, is_listed: bool, has_ranks: bool
+    ) -> None:
+        """Update an engine by its `load`, which is None if its agent does not respond."""
+        report = None if load is None or load.report is NO_REPORT else load.report
+        engine.needs_rank = has_ranks and (report is not None or load is None)
+        if load is not None or not engine.is_up:
+            engine.tag_header = report.tag_header if report and report.tag_header in TAG_HEADERS else ""
+        engine.reports_keys = bool(engine.tag_header) and load is not None
+        engine.is_backend = load is None and (engine.node, engine.url) in self._backends
+
+        engine.state.polled(report, now, is_listed=is_listed, has_agent=load is not None)
+        engine.give_up_requests(now, self._stall_timeout_s)
+
+    def _remove(self, key: tuple[str, str, int], lost_models: Iterable[str], now: float) -> None:
+        self._suspects.discard(self._known.pop(key))
+        lost = self._lost_models | dict.fromkeys(lost_models, now + SERVED_KEPT_S)
+        self._lost_models = dict(list(lost.items())[-LOST_MODELS_MAX:])
 
     def _new(self, node: str, url: str, rank: int) -> Engine:
         def on_change(state: State, why: str) -> None:
             self.changes[state] += 1
             self._eligible.clear()
-            self._suspects = self._suspects | {engine} if state == "suspect" else self._suspects - {engine}
+            if state == "suspect":
+                self._suspects = self._suspects | {engine}
+            else:
+                self._suspects = self._suspects - {engine}
             if state == "down":
                 engine.is_new = True
                 engine.account.gpu.clear()
@@ -145,7 +174,8 @@ class EnginePool:
 
     def load_of(self, engine: Engine) -> NodeLoad | None:
         """The engine's load as its agent last reported it; None if that agent does not respond."""
-        return None if (load := self.loads.get(engine.node)) is None else load.of(engine.url, engine.rank)
+        load = self.loads.get(engine.node)
+        return None if load is None else load.of(engine.url, engine.rank)
 
     def has_working_agent(self, engine: Engine) -> bool:
         """Whether the engine's agent stores and fetches chunks, as a handover needs at both ends."""
@@ -165,14 +195,15 @@ class EnginePool:
 
     def unavailable_models(self) -> set[str]:
         """The models that this router or an agent has seen, and that no live engine serves."""
-        now, engines = time.monotonic(), self.all()
-        known = {name for name, until in self._lost_models.items() if until > now}.union(
-            *(one.models for one in engines)
-        )
-        # An engine goes on reporting an adapter that was unloaded.
+        now = time.monotonic()
+        engines = self.all()
+        known = {name for name, until in self._lost_models.items() if until > now}
+        known.update(name for engine in engines for name in engine.models)
+        # An engine keeps reporting an adapter that was unloaded.
         known.update(
             name for load in self.loads.values() for name, space in load.serves.items() if " lora " not in space
         )
+
         live = [engine for engine in engines if engine.is_up and engine.state.name != "leaving"]
         return {name for name in known if not any(engine.may_have(name) for engine in live)}
 
@@ -184,46 +215,62 @@ class EnginePool:
         then prefill-only ones are left out as long as others remain, and stalled ones always. `may_probe`: see
         `EngineState`. Do not change the result."""
         now = time.monotonic() if may_probe else -inf
-        is_probe_due = any(one.state.admits(one.known_name(model), now) for one in self._suspects)
+        is_probe_due = any(engine.state.admits(engine.known_name(model), now) for engine in self._suspects)
         if len(self._known) <= parameters.DEFAULT.compared_engines_max or is_probe_due:
             return self._find_eligible(model, excluded, now)
 
         key = model, frozenset(excluded)
-        found = self._eligible.get(key) or self._find_eligible(model, key[1], now)
+        engines = self._eligible.get(key) or self._find_eligible(model, key[1], now)
         if len(self._eligible) < MODELS_KEPT_MAX:
-            self._eligible[key] = found
-        return found
+            self._eligible[key] = engines
+        return engines
 
     def why_unavailable(self, model: str) -> str:
         """Why the last engine of `model` gets no requests, for clients. It names the node, not the address."""
-        engines = [one for one in self.all() if one.may_have(model) and one.state.name != "up"]
-        return f"{engines[-1].node} is {engines[-1].state.name}: {engines[-1].state.why}" if engines else ""
+        unavailable = [engine for engine in self.all() if engine.may_have(model) and engine.state.name != "up"]
+        if not unavailable:
+            return ""
+
+        last = unavailable[-1]
+        return f"{last.node} is {last.state.name}: {last.state.why}"
 
     def _find_eligible(self, model: str, excluded: Collection[Engine], now: float) -> list[Engine]:
-        found = self.all()
-        if model:
-            unknown = (engine for engine in found if not engine.models and engine.is_up)
-            serving = [engine for engine in found if model in engine.models] or list(unknown)
-            found = serving if serving or model in self.unavailable_models() else found
-        found = [engine for engine in found if engine.state.name != "leaving" and engine not in excluded]
-        found = [engine for engine in found if not engine.state.has_stalled]
-        found = [engine for engine in found if engine.is_up] or found
-        found = [engine for engine in found if engine.state.name != "asleep"] or found
-        found = [engine for engine in found if engine.state.admits(engine.known_name(model), now)] or found
-        return [engine for engine in found if engine.role != "prefill"] or found
+        engines = [
+            engine
+            for engine in self._serving(model)
+            if engine.state.name != "leaving" and engine not in excluded and not engine.state.has_stalled
+        ]
+        return _preferred(engines, model, now)
+
+    def _serving(self, model: str) -> list[Engine]:
+        """The engines that serve `model`, or else those that may. For a model that nobody has seen, all engines."""
+        engines = self.all()
+        if not model:
+            return engines
+
+        serving = [engine for engine in engines if model in engine.models]
+        serving = serving or [engine for engine in engines if not engine.models and engine.is_up]
+        if serving or model in self.unavailable_models():
+            return serving
+        return engines
 
     def prefillers(self, model: str, decoder: Engine, excluded: Collection[Engine] = ()) -> list[Engine]:
         """The working engines that could prefill for `decoder`: those with the role "prefill", or else, if `decoder`
         only decodes, those with "both"."""
         now = time.monotonic()
-        found = [
+        working = [
             engine
             for engine in self.all()
             if engine.state.admits(engine.known_name(model), now) and self.has_working_agent(engine)
             if engine.may_have(model) and engine not in excluded
         ]
+
         roles = {"decode": ("prefill", "both"), "both": ("prefill",)}.get(decoder.role, ())
-        return next(filter(None, ([one for one in found if one.role == role] for role in roles)), [])
+        for role in roles:
+            with_role = [engine for engine in working if engine.role == role]
+            if with_role:
+                return with_role
+        return []
 
     def has_prefiller(self, model: str) -> bool:
         """Whether an engine has the role "prefill" for `model`, working or not."""
@@ -248,10 +295,10 @@ class EnginePool:
         while True:
             await asyncio.sleep(SLEEP_FRESH_S / 4)
             self._sleep.keep_only(engine.url for engine in self.all() if engine.is_up)
-            due = set(self._sleep.due(one.url for one in self.servers() if one.is_up and one.address))
-            await _paced(
-                self._ask_sleep, [one for one in self.servers() if one.url in due or one.state.name == "asleep"]
-            )
+
+            due = set(self._sleep.due(server.url for server in self.servers() if server.is_up and server.address))
+            servers = [server for server in self.servers() if server.url in due or server.state.name == "asleep"]
+            await _paced(self._ask_sleep, servers)
 
     async def check_now(self, engine: Engine, key: Mapping[str, str]) -> None:
         """Check an engine whose LoRA adapters or state have changed. `key`: the client's API key headers."""
@@ -260,7 +307,7 @@ class EnginePool:
 
     async def _ask_sleep(self, engine: Engine) -> None:
         if any(rank.state.name == "leaving" for rank in self.ranks_of(engine)):
-            return  # vLLM never answers once its core has stopped, and the open call keeps its server from exiting
+            return  # vLLM never responds once its core has stopped, and the open call keeps its server from exiting
         await self._sleep.ask(self.session, engine.url)
         for rank in self.ranks_of(engine):
             rank.state.slept(time.monotonic(), is_asleep=self._sleep.is_asleep(engine.url))
@@ -281,8 +328,9 @@ class EnginePool:
             await self._models_read.wait()
 
     async def close(self) -> None:
-        """End a read of the engines' models."""
-        if (reading := self._reading) is not None:
+        """Cancel a read of the engines' models."""
+        reading = self._reading
+        if reading is not None:
             reading.cancel()
             await asyncio.wait([reading])
 
@@ -302,28 +350,37 @@ class EnginePool:
         self._models_read = asyncio.Event()
 
     async def _check(self, server: Engine, key: Mapping[str, str] | None = None, *, has_changed: bool = False) -> None:
-        """A check with a client's `key` can only add knowledge: its failure may be that client's fault. `has_changed`:
-        a request through this router has changed its adapters."""
-        address, status, cards = server.address, 0, []
+        """Health-check a server, and read its models. A check with a client's `key` can only add knowledge: its failure
+        may be that client's fault. `has_changed`: a request through this router has changed its adapters."""
+        address = server.address
+        status = 0
+        cards: list[ModelCard] = []
         is_gone = is_silent = False
         try:
             address = await address_of(URL(server.url))
             async with self.session.get(f"{server.url}/v1/models", timeout=MODELS_TIMEOUT, headers=key) as answer:
-                status, cards = answer.status, _models(await answer.read())
+                cards = _models(await answer.read())
+                status = answer.status
             fault = f"status {status}" if status in FAILED else ""
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:  # an agent may report any URL
             if is_own_fault(error):
                 return
-            fault, is_gone, is_silent = error_text(error), isinstance(error, UNREACHABLE), is_cut_off(error)
+            fault = error_text(error)
+            is_gone = isinstance(error, UNREACHABLE)
+            is_silent = is_cut_off(error)
 
         if status == 200 and not has_changed:
             self._warn_of_missing_adapters(server, cards)
+
         for engine in self.ranks_of(server):
             if status == 200:
                 self._set_models(engine, cards)
-                engine.read_at = engine.read_at if key is None else time.monotonic()
+                if key is not None:
+                    engine.read_at = time.monotonic()
             if key is None:
-                engine.address, engine.wants_key, engine.is_checked = address, status in (401, 403), True
+                engine.address = address
+                engine.wants_key = status in (401, 403)
+                engine.is_checked = True
                 engine.state.checked(fault, time.monotonic(), is_gone=is_gone, is_cut_off=is_silent)
 
     def _set_models(self, engine: Engine, cards: list[ModelCard]) -> None:
@@ -338,9 +395,13 @@ class EnginePool:
     def _warn_of_missing_adapters(self, server: Engine, cards: list[ModelCard]) -> None:
         """An engine loses the adapters that were loaded at run time when it restarts."""
         listed = {card.id for card in cards}
-        others = [one for one in self.servers() if not listed.isdisjoint(one.base_models)] if server.is_new else []
-        expected = {name for one in (server, *others) for name in one.models if name not in one.base_models}
-        if missing := sorted(expected - listed):
+        peers = []
+        if server.is_new:
+            peers = [peer for peer in self.servers() if not listed.isdisjoint(peer.base_models)]
+
+        expected = {name for engine in (server, *peers) for name in engine.models if name not in engine.base_models}
+        missing = sorted(expected - listed)
+        if missing:
             log.warning(
                 "%s on %s lacks the LoRA adapters %.200r, which it or its peers had: load them again, or start engines "
                 "with --lora-modules",
@@ -348,6 +409,14 @@ class EnginePool:
                 server.node,
                 missing,
             )
+
+
+def _preferred(engines: list[Engine], model: str, now: float) -> list[Engine]:
+    """Leave out engines that are down, then sleeping, suspect and prefill-only ones, each only if others remain."""
+    engines = [engine for engine in engines if engine.is_up] or engines
+    engines = [engine for engine in engines if engine.state.name != "asleep"] or engines
+    engines = [engine for engine in engines if engine.state.admits(engine.known_name(model), now)] or engines
+    return [engine for engine in engines if engine.role != "prefill"] or engines
 
 
 async def _paced(check: Callable[[Engine], Coroutine[Any, Any, None]], engines: Sequence[Engine]) -> None:

@@ -35,12 +35,12 @@ class Prefill(NamedTuple):
     """The prompt tokens that were cached before the request, according to the cluster index."""
 
     def for_request(self) -> Prefill:
-        """What is kept while the response lasts."""
+        """A copy to keep while the response lasts, without the prompt's tokens."""
         return self._replace(prompt=self.prompt.for_account())
 
     @property
     def work(self) -> SentRequest:
-        """What it adds to the prefill engine's load."""
+        """What the request adds to the prefill engine's load."""
         return SentRequest(self.prompt, self.cost.prefill_s, is_stream=False)
 
 
@@ -70,14 +70,22 @@ class PrefillChooser:
     ) -> Prefill | NoPrefill:
         """Choose the prefill engine for `decoder`, whose own prefill would take `own_prefill_s`."""
         pool = self._engines
-        if not (engines := pool.prefillers(model, decoder, excluded)):
+        engines = pool.prefillers(model, decoder, excluded)
+        if not engines:
             is_expected = decoder.role == "decode" or (decoder.role == "both" and pool.has_prefiller(model))
-            return NoPrefill("no prefill engine is available" if is_expected else "")
-        if (load := pool.load_of(decoder)) is None or load.is_draining:
+            why = "no prefill engine is available" if is_expected else ""
+            return NoPrefill(why)
+
+        load = pool.load_of(decoder)
+        if load is None or load.is_draining:
             return NoPrefill("the decode engine's agent is draining or does not respond")
-        if (ours := prompt_for(load).space) is None:
+        space = prompt_for(load).space
+        if space is None:
             return NoPrefill("its chunk keys are unknown")
-        engines = [one for one in engines if _reads(ours, prompt_for(pool.load_of(one) or NodeLoad()).space)]
+
+        engines = [
+            engine for engine in engines if _is_compatible(space, prompt_for(pool.load_of(engine) or NodeLoad()).space)
+        ]
         if not engines:
             return NoPrefill("the prefill engines have other weights or settings, or have not reported them")
 
@@ -85,14 +93,16 @@ class PrefillChooser:
         queue_s_max = min(max(QUEUE_S_MAX, own_prefill_s), wait_s_max / 2, self._max_wait_s)
         compared, options = Candidates(pool, self._routes, model, engines).options(prompt_for)
         choice = self._routes.weigh(options, time.monotonic(), max_wait_s=queue_s_max)
-        own, best, costs = options[choice.index].prompt, choice.best, choice.costs
-        if best.queue_s > queue_s_max or own.space is None:
+
+        prompt = options[choice.index].prompt
+        best = choice.best
+        if best.queue_s > queue_s_max or prompt.space is None:
             why = f"the prefill engines have queues of over {queue_s_max:.3g} s"
-            return NoPrefill(why, min(cost.queue_s for cost in costs))
+            return NoPrefill(why, min(cost.queue_s for cost in choice.costs))
 
         wait_s = round(min(_wait_s(best), wait_s_max), 1)
-        expected = Handover(min(own.space.shard[1], CHAINS_MAX), node=best.node, wait_s=wait_s, id=new_handover_id())
-        return Prefill(compared[choice.index], expected, own, best, self._routes.cached_tokens(own))
+        expected = Handover(min(prompt.space.shard[1], CHAINS_MAX), node=best.node, wait_s=wait_s, id=new_handover_id())
+        return Prefill(compared[choice.index], expected, prompt, best, self._routes.cached_tokens(prompt))
 
 
 def _wait_s(cost: Cost) -> float:
@@ -102,7 +112,7 @@ def _wait_s(cost: Cost) -> float:
     return max(usual_s, WAIT_FACTOR * cost.queue_s)
 
 
-def _reads(ours: Namespace, theirs: Namespace | None) -> bool:
+def _is_compatible(ours: Namespace, theirs: Namespace | None) -> bool:
     """Whether two namespaces differ at most in the tensor-parallel size."""
     names = ("model", "revision", "dtype", "layers", "layout", "chunk_tokens", "tenant", "lookahead_tokens")
     return theirs is not None and all(getattr(ours, name) == getattr(theirs, name) for name in names)

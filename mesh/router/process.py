@@ -17,6 +17,7 @@ from functools import partial
 from types import ModuleType
 from typing import Any, Final, TypeVar
 
+import aiohttp
 from aiohttp import web
 
 from kvmesh.discovery.gossip.wire.keyring import Keyring
@@ -49,7 +50,7 @@ PREFETCHES_MAX: Final = 1024
 """Concurrent prefetch calls to agents. Beyond this limit, chunks are fetched only when the engine requests them."""
 
 BACKLOG: Final = 4096
-"""Clients that may connect at the same moment."""
+"""How many clients may connect at the same moment."""
 
 T = TypeVar("T")
 
@@ -77,7 +78,7 @@ class RouterTasks:
     def knows_engines(self) -> bool:
         """Whether all agents have named their engines and their tags, and each engine was checked."""
         agents = self._node.queries.views.route.engine_nodes()
-        return agents.keys() <= set(self._followed) and all(one.is_checked for one in self._engines.all())
+        return agents.keys() <= set(self._followed) and all(engine.is_checked for engine in self._engines.all())
 
     async def stop(self) -> None:
         """End all tasks."""
@@ -100,7 +101,7 @@ class RouterTasks:
         await self.ask_agent(node, queries.CopyPromptQuery(target, tag), object)
 
     async def ask_agent(self, node: str, query: queries.ClusterQuery, answer: type[T]) -> T | None:
-        """See `AskAgent`. It is for the queries about tags."""
+        """Send a query about tags to an agent: see `AskAgent`."""
         member = self._node.discovery.member(node)
         if member is None or not member.has_feature(queries.PROMPTS_FEATURE):
             return None
@@ -114,9 +115,11 @@ class RouterTasks:
         await ask_prefill_node(self._node.discovery, self._node.transport.call, query)
 
     async def _prefetch(self, node: str, prompt: ChunkedPrompt) -> None:
-        member, load = self._node.discovery.member(node), self._engines.loads.get(node)
+        member = self._node.discovery.member(node)
+        load = self._engines.loads.get(node)
         if member is None or load is None:
             return
+
         with suppress(KVMeshError):
             chains = await self._chains_of(prompt)
             cost = load.prefill_cost(common_slowdown(self._engines.loads.values()))
@@ -132,14 +135,15 @@ class RouterTasks:
             await queries.ask_peer(self._node.transport.call, member.address, query, object, PREFETCH_TIMEOUT_S)
 
     async def _chains_of(self, prompt: ChunkedPrompt) -> list[tuple[bytes, bytes, AttentionWindow]]:
-        """A prompt's keys in all namespaces of its engine; none if some are unknown. Of an earlier prompt this router
-        has only the first chain, and an agent the others."""
+        """A prompt's keys in all namespaces of its engine; none if some are unknown. For an earlier prompt, this router
+        has only the first chain, and queries an agent for the others."""
         chains = prompt.chains()
         if prompt.earlier is not None and not all(keys for _, keys, _ in chains):
             reported = await self._learner.all_chains(prompt.earlier)
             chains = [
                 (space, reported.get(space.id_bytes, ())[: len(prompt.keys)], window) for space, _, window in chains
             ]
+
         if not all(keys for _, keys, _ in chains):
             return []
         return [(namespace_to_json(space), pack_keys(keys), window) for space, keys, window in chains]
@@ -148,7 +152,7 @@ class RouterTasks:
         while True:
             loads = await self._node.queries.views.route.loads()
             for load in loads.values():
-                load.ranks_at("")  # it parses its engines' reports, one node in each turn of the loop
+                load.ranks_at("")  # parses its engines' reports, one node in each turn of the loop
                 await asyncio.sleep(0)
 
             self._engines.update_from_agents(loads)
@@ -181,47 +185,64 @@ async def open_router(
         log.warning("--gateway-tls has no effect without --gateway-port")
     if settings.sort_tools and gateway is not None:
         log.warning("--sort-tools has no effect on requests through --gateway-port")
+
     epoch = epoch_now()
     proxy: Proxy | None = None
 
     def stats() -> dict[str, Any]:
-        return {"node": settings.name, "epoch": epoch} | ({} if proxy is None else {"router": proxy.stats()})
+        document: dict[str, Any] = {"node": settings.name, "epoch": epoch}
+        if proxy is not None:
+            document["router"] = proxy.stats()
+        return document
 
     async with AsyncExitStack() as stack:
         node = await open_node(stack, settings, "router", None, None, epoch, stats, open_transport)
         node.is_prepared = lambda: False
+
         session = await stack.enter_async_context(open_session())
         engines = EnginePool(session, map(parse_backend, settings.backends), settings.stall_timeout_s)
         tasks = RouterTasks(node, engines)
         stack.push_async_callback(tasks.stop)
         stack.push_async_callback(node.discovery.stop)
         await node.discovery.start()
+
         new_connections = await stack.enter_async_context(open_session(keep=False))
-        proxy = Proxy(
-            engines,
-            node.queries.views.route.routes,
-            tasks.prefetch,
-            new_connections,
-            max_wait_s=settings.max_wait_s,
-            prefill_tokens_min=settings.prefill_tokens,
-            body_bytes_max=settings.body_memory_bytes,
-            controls_all=settings.control_all,
-            logs_access=settings.access_log,
-            analyses_breaks=settings.analyses_breaks,
-            sorts_tools=settings.sort_tools,
-            signal_failure=tasks.signal_failure,
-            ask_agent=tasks.ask_agent,
-            tag_key=partial(_tag_key, node.keyring),
-        )
+        proxy = _new_proxy(settings, node, engines, tasks, new_connections)
         tasks.start(proxy.learner)
         proxy.selector.copy_session = tasks.copy_session if settings.second_copies else None
         stack.push_async_callback(proxy.close)
+
         addresses = {"proxy_address": await _listen(stack, settings, proxy.app())}
         if gateway is not None:
             addresses["gateway_address"] = await gateway.serve(stack, settings, gateway.EndpointPicker(proxy))
         node.is_prepared = tasks.knows_engines
         stack.callback(node.begin_to_stop)
         yield node, addresses
+
+
+def _new_proxy(
+    settings: RouterSettings,
+    node: MeshProcess,
+    engines: EnginePool,
+    tasks: RouterTasks,
+    new_connections: aiohttp.ClientSession,
+) -> Proxy:
+    return Proxy(
+        engines,
+        node.queries.views.route.routes,
+        tasks.prefetch,
+        new_connections,
+        max_wait_s=settings.max_wait_s,
+        prefill_tokens_min=settings.prefill_tokens,
+        body_bytes_max=settings.body_memory_bytes,
+        controls_all=settings.control_all,
+        logs_access=settings.access_log,
+        analyses_breaks=settings.analyses_breaks,
+        sorts_tools=settings.sort_tools,
+        signal_failure=tasks.signal_failure,
+        ask_agent=tasks.ask_agent,
+        tag_key=partial(_tag_key, node.keyring),
+    )
 
 
 def _tag_key(keyring: Keyring | None) -> bytes:
@@ -248,10 +269,12 @@ async def _listen(stack: AsyncExitStack, settings: RouterSettings, app: web.Appl
         max_line_size=LINE_BYTES_MAX,
         max_field_size=LINE_BYTES_MAX,
     )
+
     stack.push_async_callback(runner.cleanup)
     await runner.setup()
     handle = runner.server
     assert handle is not None
+
     host = bind_address(settings.bind)
     try:
         server = await asyncio.get_running_loop().create_server(

@@ -40,7 +40,7 @@ INFERENCE: Final = frozenset(
      "/v1/classify", "/v2/embed", "/v2/rerank", "/rerank", "/score", "/classify", "/pooling", "/generate",
      "/inference/v1/generate")
 )  # fmt: skip
-"""Requests to these wait in an engine's queue."""
+"""The paths whose requests wait in an engine's queue."""
 ANSWER_TIMEOUT_S: Final = 1.0
 """The timeout for tokenizing a short prompt. A slower engine is busy, and the client's request is waiting."""
 ASSUMED_TOKENS_MAX: Final = 8192
@@ -76,13 +76,16 @@ class _Head(msgspec.Struct):
         return not (self.prompt_logprobs is not None or self.echo or self.use_beam_search or self.background)
 
 
-_FIELDS: Final = {one.name: (one.name, one.type, one.default) for one in (*fields_of(_Head), *fields_of(Body))}
+_FIELDS: Final = {
+    field.name: (field.name, field.type, field.default) for field in (*fields_of(_Head), *fields_of(Body))
+}
 _head: Final = msgspec.json.Decoder(_Head)
 _head_and_body: Final = msgspec.json.Decoder(msgspec.defstruct("HeadAndBody", _FIELDS.values()))
 
 
 def _decode(body: bytes, *, has_prompt: bool) -> tuple[_Head, Body | None]:
-    """Both in one pass over a long body; no `Body` if its fields are invalid. Raises one of `_UNREADABLE`."""
+    """Decode both in one pass over a long body. There is no `Body` if its fields are invalid. Raises one of
+    `_UNREADABLE`."""
     if has_prompt:
         with suppress(*_UNREADABLE):
             both = _head_and_body.decode(body)
@@ -91,11 +94,27 @@ def _decode(body: bytes, *, has_prompt: bool) -> tuple[_Head, Body | None]:
     return _head.decode(body), None
 
 
+def _with_head(request: InferenceRequest, head: _Head) -> InferenceRequest:
+    request = request._replace(
+        model=head.model or "",
+        salt=head.cache_salt or "",
+        is_stream=head.stream is True,
+        has_transfer_params=len(head.kv_transfer_params) > 0,
+    )
+    if isinstance(head.previous_response_id, str):
+        return request._replace(response_id=head.previous_response_id[:ID_CHARS_MAX])
+    return request
+
+
 class PromptReader:
     """Reads requests, with the help of engines and agents. `tag_key` returns the key of the prompts' hashes."""
 
     def __init__(
-        self, engines: EnginePool, histories: PromptHistories, learner: KeyLearner, tag_key: Callable[[], bytes] = bytes
+        self,
+        engines: EnginePool,
+        histories: PromptHistories,
+        learner: KeyLearner,
+        tag_key: Callable[[], bytes] = lambda: b"",
     ) -> None:
         self.sources = Counter(dict.fromkeys(SOURCES, 0))
         self._engines = engines
@@ -104,7 +123,7 @@ class PromptReader:
         self._tag_key = tag_key
         self._client = TokenizerClient(engines.session, ANSWER_TIMEOUT_S)
         self._tokenizing_bytes: Counter[str] = Counter()
-        """By the URL of an engine: the prompts that it tokenizes for this router."""
+        """The bytes of the prompts that each engine is tokenizing for this router, by its URL."""
         self._warnings = ThrottledLog(log)
 
     async def read(
@@ -132,40 +151,51 @@ class PromptReader:
             return request
 
         await self._engines.read_models(key_headers, head.model or "")
-        request = request._replace(
-            model=head.model or "",
-            salt=head.cache_salt or "",
-            is_stream=head.stream is True,
-            has_transfer_params=len(head.kv_transfer_params) > 0,
-        )
-        if isinstance(head.previous_response_id, str):
-            request = request._replace(response_id=head.previous_response_id[:ID_CHARS_MAX])
+        request = _with_head(request, head)
         if request.response_id:
             return request._replace(fallback="stored_response")
 
         is_generate = path == GENERATE
-        if is_generate and (fields := as_completion(body, head.model)) is not None:
-            path, body = COMPLETIONS, msgspec.json.encode(fields)
+        if is_generate:
+            fields = as_completion(body, head.model)
         if fields is None:
             return request
+        if is_generate:
+            path = COMPLETIONS
+            body = msgspec.json.encode(fields)
 
+        hashed = await self._with_history(request, path, head, fields, key_headers, analyse)
+        if hashed is None:
+            return request
+
+        request = await self._with_prompt(hashed, head, lambda: TokenPlan(path, fields, body), fields, key_headers)
+        may_disaggregate = head.may_disaggregate and not (is_generate or has_several_prompts(fields))
+        return request._replace(may_disaggregate=may_disaggregate and not request.is_blind)
+
+    async def _with_history(
+        self,
+        request: InferenceRequest,
+        path: str,
+        head: _Head,
+        fields: Body,
+        key_headers: Mapping[str, str],
+        analyse: Callable[[bytes, str, Body], object] | None,
+    ) -> InferenceRequest | None:
+        """`request` with its relation to earlier prompts; None if its prompt cannot be hashed."""
         keys = sorted((name.lower(), value) for name, value in key_headers.items())
         try:
             scope = msgspec.json.encode([path, head.cache_salt, head.extra_key, head.lora_path, repr(keys)])
             hashes = None if has_several_prompts(fields) else hashes_of(fields, scope, self._tag_key())
         except _UNREADABLE:
-            return request
+            return None
+
         if analyse is not None and fields.prompt is None:
             analyse(scope + msgspec.json.encode(head.prompt_cache_key), path, fields)
+        if hashes is None:
+            return request._replace(fallback="")
 
-        history = None if hashes is None else await self._with_reported_keys(self._histories.history_of(hashes))
-        request = request._replace(history=history, fallback="")
-        if history is not None:
-            request = request._replace(more_tokens=history.tokens)
-
-        request = await self._with_prompt(request, head, lambda: TokenPlan(path, fields, body), fields, key_headers)
-        may_disaggregate = head.may_disaggregate and not (is_generate or has_several_prompts(fields))
-        return request._replace(may_disaggregate=may_disaggregate and not request.is_blind)
+        history = await self._with_reported_keys(self._histories.history_of(hashes))
+        return request._replace(history=history, fallback="", more_tokens=history.tokens)
 
     async def _with_reported_keys(self, history: History) -> History:
         """Query the one agent that has the keys of the matched prompt, if this router lacks them."""
@@ -199,17 +229,17 @@ class PromptReader:
         except _UNREADABLE:
             return request._replace(fallback="unreadable")
 
-        found: PromptTokens | str
+        tokens: PromptTokens | str
         if head.extra_key or head.lora_path or (plan.has_media and history is not None and history.is_known):
-            found = "no_namespace"  # its tokens would not give its keys
+            tokens = "no_namespace"  # its tokens would not give its keys
         else:
-            found = plan.given_tokens() or await self._tokenize(plan, request.model, key_headers)
+            tokens = plan.given_tokens() or await self._tokenize(plan, request.model, key_headers)
 
-        if isinstance(found, PromptTokens):
-            return request._replace(tokens=found.token_ids, more_tokens=found.more_tokens)
+        if isinstance(tokens, PromptTokens):
+            return request._replace(tokens=tokens.token_ids, more_tokens=tokens.more_tokens)
         if history is not None and history.is_known:
             return request._replace(is_estimated=True)
-        return request._replace(fallback=found)
+        return request._replace(fallback=tokens)
 
     def _is_enough(self, history: History, model: str) -> bool:
         """Whether a request can be routed without its tokens."""
@@ -237,19 +267,20 @@ class PromptReader:
             engine = self._least_busy(engines)
             self._tokenizing_bytes[engine.url] += plan.size_bytes
             try:
-                found = await self._client.tokens(engine.url, plan, key_headers)
+                tokens = await self._client.tokens(engine.url, plan, key_headers)
             except NO_TOKENS as error:
                 if not (isinstance(error, UNREACHABLE) and engine.is_up) or is_own_fault(error):
                     return self._fallback_after(error, engine)
                 engine.unreachable(error_text(error), is_cut_off=is_cut_off(error))  # the next engine tokenizes
             else:
-                return found or self._fall_back("no_tokenizer", engine, "has no /tokenize endpoint")
+                return tokens or self._fall_back("no_tokenizer", engine, "has no /tokenize endpoint")
             finally:
                 self._tokenizing_bytes -= Counter({engine.url: plan.size_bytes})
         return "tokenizer_error"
 
     def _least_busy(self, engines: Sequence[Engine]) -> Engine:
-        """vLLM tokenizes one prompt at a time. Ties are broken at random, so that routers do not pick the same."""
+        """The engine that tokenizes soonest: vLLM tokenizes one prompt at a time. Ties are broken at random, so that
+        routers do not pick the same."""
 
         def work(engine: Engine) -> tuple[int, int, float]:
             return self._tokenizing_bytes[engine.url], engine.running_requests, random.random()  # noqa: S311
@@ -262,9 +293,9 @@ class PromptReader:
 
         status = error.status if isinstance(error, aiohttp.ClientResponseError) else 0
         if status >= 500:
-            return self._fall_back("tokenizer_error", engine, f"answered {status} for tokens")
+            return self._fall_back("tokenizer_error", engine, f"responded to a tokenize request with status {status}")
 
-        # Mostly the request is invalid. If engines serve such requests all the same, `SelfCheck` warns.
+        # Usually the request is invalid. If engines serve such requests anyway, `SelfCheck` warns.
         log.debug("%s did not tokenize a prompt: %s", engine.url, status or type(error).__name__)
         return "tokenizer_error"
 

@@ -20,6 +20,8 @@ _TYPES: Final = {
     503: ("server_error", "overloaded_error"),
 }
 """``error.type`` by status, in OpenAI's API and in Anthropic's."""
+_SERVER_TYPES: Final = ("server_error", "api_error")
+_CLIENT_TYPES: Final = ("invalid_request_error", "invalid_request_error")
 _READABLE: Final = {"Access-Control-Allow-Origin": "*", "Access-Control-Expose-Headers": hdrs.RETRY_AFTER}
 """Lets a web page see that it should try again. Such an error has nothing private."""
 
@@ -33,18 +35,24 @@ def refusal(status: int, why: str, *, retry_after_s: float | None = None) -> web
     response = _Refusal(status=status, content_type="application/json")
     response.why = why
     if retry_after_s is not None:
-        response.headers.update(_READABLE | {hdrs.RETRY_AFTER: str(max(math.ceil(min(retry_after_s, 3600)), 1))})
+        seconds = max(math.ceil(min(retry_after_s, 3600)), 1)
+        response.headers.update(_READABLE | {hdrs.RETRY_AFTER: str(seconds)})
     in_api_form(response, "")
     return response
 
 
 def in_api_form(response: web.StreamResponse, path: str) -> None:
     """Give a `refusal` the form of the API at `path`. Other responses stay as they are."""
-    if isinstance(response, _Refusal):
-        status, is_anthropic = response.status, path.startswith("/v1/messages")
-        types = _TYPES.get(status, ("server_error", "api_error") if status >= 500 else ("invalid_request_error",) * 2)
-        error = {"error": {"message": response.why, "type": types[is_anthropic], "code": status}}
-        response.text = json.dumps({"type": "error", **error} if is_anthropic else error)
+    if not isinstance(response, _Refusal):
+        return
+
+    status = response.status
+    openai_type, anthropic_type = _TYPES.get(status, _SERVER_TYPES if status >= 500 else _CLIENT_TYPES)
+    if path.startswith("/v1/messages"):
+        body = {"type": "error", "error": {"message": response.why, "type": anthropic_type, "code": status}}
+    else:
+        body = {"error": {"message": response.why, "type": openai_type, "code": status}}
+    response.text = json.dumps(body)
 
 
 def error_text(error: Exception) -> str:
@@ -54,6 +62,7 @@ def error_text(error: Exception) -> str:
         return f"its TLS certificate is not trusted ({why}): set SSL_CERT_FILE to its CA for the router"
     if isinstance(error, aiohttp.ClientConnectorError) and isinstance(error.os_error, ssl.SSLError):
         return f"the TLS handshake failed ({error.os_error.reason}): does it serve https?"
+
     if isinstance(error, aiohttp.ClientConnectorError) and (error.errno or 0) > 0:
         return os.strerror(error.errno or 0)
     if isinstance(error, aiohttp.ClientConnectorError):

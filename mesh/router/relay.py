@@ -52,7 +52,7 @@ class _Bypass(asyncio.Protocol):
         self._body = body
         self._feed = attempt.feed
         self._parsed: list[bytes] = []
-        """What the parser has got since the last write."""
+        """The bytes that the parser has received since the last write."""
         self._is_open = False
         self._is_installed = True
 
@@ -60,7 +60,7 @@ class _Bypass(asyncio.Protocol):
     def install(
         cls, answer: aiohttp.ClientResponse, request: web.Request, response: web.StreamResponse, attempt: Attempt
     ) -> _Bypass | None:
-        """None unless both sides are chunked, and the engine's response has not ended."""
+        """Install a bypass. Returns None unless both sides are chunked, and the engine's response has not ended."""
         engine: Any = None if answer.connection is None else answer.connection.transport
         is_chunked = (
             answer.headers.get(hdrs.TRANSFER_ENCODING) == response.headers.get(hdrs.TRANSFER_ENCODING) == "chunked"
@@ -77,8 +77,8 @@ class _Bypass(asyncio.Protocol):
         return bypass
 
     def open_after(self, written: bytes) -> None:
-        """If the parser has got whole chunks, and all of them were `written`, it is between two chunks and has nothing
-        queued. Then the next chunks may pass it."""
+        """Open the bypass if the parser has received whole chunks, and all of them were `written`. Then it is between
+        two chunks and has nothing queued, so the next chunks may skip it."""
         self._is_open = _payload_of(b"".join(self._parsed)) == written
         self._parsed = []
 
@@ -117,7 +117,8 @@ class _Bypass(asyncio.Protocol):
 
 def _payload_of(data: bytes) -> bytes:
     """The content of whole HTTP chunks. Empty if `data` is anything else, or has the last chunk of a response."""
-    payload, start = b"", 0
+    payload = b""
+    start = 0
     while start < len(data):
         line_end = data.find(_LINE_END, start, start + 18)
         size = data[start:line_end]

@@ -26,7 +26,7 @@ _MAY_BE_ABORT: Final = re.compile(rb'"(?:abort|cancelled)"|"output_tokens": ?0\b
 
 
 class ResponseReader:
-    """One response."""
+    """The state of one response, which is fed piece by piece."""
 
     def __init__(self, status: int, headers: Mapping[str, str]) -> None:
         self.status = status
@@ -35,11 +35,12 @@ class ResponseReader:
         """An error that may be the engine's fault."""
         self.is_refusal = not self.fault and not 200 <= status < 300
         """The request itself is at fault, so the response says nothing of the engine."""
+
         is_plain = "content-encoding" not in headers
         self._has_events = is_plain and headers.get("content-type", "").startswith("text/event-stream")
         self._rest = b""
         self._is_streaming = False
-        """It has had output, and the next bytes begin a line."""
+        """The response has had output, and the next bytes begin a line."""
 
     @property
     def is_decided(self) -> bool:
@@ -52,18 +53,25 @@ class ResponseReader:
             return False
         if self._is_streaming and data.endswith(b"\n") and not _MAY_BE_ERROR.search(data):
             return b"data:" in data and b"event: ping" not in data  # most events end here
-        if not self._has_events:
-            if not self.has_output and len(data) < PARSED_BYTES_MAX and _MAY_BE_ABORT.search(data):
-                self._read(data)
-            self.has_output = not self.fault
-            return self.has_output
+
+        if self._has_events:
+            return self._feed_events(data)
+        if not self.has_output and len(data) < PARSED_BYTES_MAX and _MAY_BE_ABORT.search(data):
+            self._read(data)
+        self.has_output = not self.fault
+        return self.has_output
+
+    def _feed_events(self, data: bytes) -> bool:
         lines, _, self._rest = (self._rest + data).rpartition(b"\n")
         if len(self._rest) > PARSED_BYTES_MAX:
-            self._rest, self.has_output = b"", True
+            self._rest = b""
+            self.has_output = True
+
         if not self.has_output or _MAY_BE_ERROR.search(lines):
             for line in lines.splitlines():
                 if line.startswith(b"data:") and not (self.fault or self.is_refusal):
                     self._read(line[5:])
+
         self._is_streaming = self.has_output and not self._rest
         return self.has_output and b"data:" in lines and b"event: ping" not in lines
 
@@ -73,25 +81,31 @@ class ResponseReader:
             return
 
         try:
-            event = msgspec.json.decode(text)
-            response = event.get("response") or event
-            choices = event.get("choices") or ()
-            reasons = [choice.get("finish_reason") for choice in choices]
-            if response.get("error") or event.get("type") in ("error", "response.failed") or "error" in reasons:
-                self.is_refusal = _is_clients_fault(response.get("error") or event)
-                self.fault = "" if self.is_refusal else ERROR_EVENT
-            elif self.has_output or any(map(_has_text, choices)):
-                self.has_output = True
-            elif "abort" in reasons or _is_empty_end(response):
-                self.fault = ABORTED
-            else:
-                self.has_output = any(reasons) if choices else event.get("type") not in _PREAMBLE
+            self._read_event(msgspec.json.decode(text))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, AttributeError, TypeError):
             self.has_output = True  # an API that this module does not know
 
+    def _read_event(self, event: Any) -> None:
+        response = event.get("response") or event
+        choices = event.get("choices") or ()
+        reasons = [choice.get("finish_reason") for choice in choices]
+
+        if response.get("error") or event.get("type") in ("error", "response.failed") or "error" in reasons:
+            self.is_refusal = _is_clients_fault(response.get("error") or event)
+            self.fault = "" if self.is_refusal else ERROR_EVENT
+        elif self.has_output or any(map(_has_text, choices)):
+            self.has_output = True
+        elif "abort" in reasons or _is_empty_end(response):
+            self.fault = ABORTED
+        elif choices:
+            self.has_output = any(reasons)
+        else:
+            self.has_output = event.get("type") not in _PREAMBLE
+
 
 def _has_text(choice: dict[str, Any]) -> bool:
-    """A chat stream begins with the role alone. After that even an empty piece stands for a token."""
+    """Whether a choice has output. A chat stream begins with the role alone. After that even an empty piece stands for
+    a token."""
     message = choice.get("delta") or choice.get("message") or {}
     if "role" not in message and not choice.get("finish_reason"):
         return True
@@ -99,15 +113,21 @@ def _has_text(choice: dict[str, Any]) -> bool:
 
 
 def _is_empty_end(response: dict[str, Any]) -> bool:
-    """How ``/v1/responses`` and ``/v1/messages`` show an abort."""
+    """Whether a response ends without output, which is how ``/v1/responses`` and ``/v1/messages`` show an abort."""
     if (response.get("usage") or {}).get("output_tokens"):
         return False
+
     has_no_reason = not (response.get("delta") or response).get("stop_reason")
-    return response.get("status") == "cancelled" or (
-        response.get("type") in ("message", "message_delta") and has_no_reason
-    )
+    if response.get("status") == "cancelled":
+        return True
+    return response.get("type") in ("message", "message_delta") and has_no_reason
 
 
 def _is_clients_fault(error: Any) -> bool:
-    code, kind = (error.get("code"), error.get("type")) if isinstance(error, dict) else (None, None)
-    return 400 <= code < 500 if isinstance(code, int) else code in _CLIENT_ERRORS or kind in _CLIENT_ERRORS
+    if not isinstance(error, dict):
+        return False
+
+    code = error.get("code")
+    if isinstance(code, int):
+        return 400 <= code < 500
+    return code in _CLIENT_ERRORS or error.get("type") in _CLIENT_ERRORS

@@ -20,8 +20,8 @@ OUTCOMES: Final = get_args(Outcome)
 RECENT_REQUESTS: Final = 100
 LASTING_REQUESTS_MIN: Final = 10
 LASTING_SHARE: Final = 0.25
-"""An outcome is lasting if so many of the recent requests have it, and this share. A template that drops thinking
-causes fewer mispredictions in an agent's session: one for each question of the user."""
+"""An outcome is lasting if at least this share of the recent requests have it, and `LASTING_REQUESTS_MIN` of them. A
+template that drops thinking causes fewer mispredictions in an agent's session: one for each question of the user."""
 WARNING_INTERVAL_S: Final = 600.0
 
 _PROBLEMS: Final = {
@@ -39,7 +39,7 @@ _REMEDIES: Final = {
     "no_tokenizer": "the engines have no /tokenize, or a proxy in front of them hides it",
     "tokenizer_error": "the engines serve them, but refuse to tokenize them; --log-level debug shows the status",
     "tokenizer_timeout": "the engines tokenize too slowly; set VLLM_USE_FASTOKENS=1, or raise --api-server-count",
-    "unreadable": "their bodies are no JSON that the router can read",
+    "unreadable": "the router cannot read their bodies as JSON",
 }
 
 log = logging.getLogger(__name__)
@@ -57,15 +57,17 @@ class SelfCheck:
         """Count a request. `cause`: a key of `_REMEDIES`, unless it is confirmed."""
         self._totals[outcome] += 1
         self._recent.append((outcome, cause))
-        if warning := self._warning(outcome):
+        warning = self._warning(outcome)
+        if warning:
             self._warnings.warn(warning)
 
     def document(self) -> dict[str, Any]:
-        """For *stats*."""
+        """The counts and the current warnings, for *stats*."""
+        warnings = (self._warning(outcome) for outcome in OUTCOMES)
         return {
             "checks": dict(self._totals),
             "recent_checks": dict.fromkeys(OUTCOMES, 0) | Counter(outcome for outcome, _ in self._recent),
-            "warnings": [warning for outcome in OUTCOMES if (warning := self._warning(outcome))],
+            "warnings": [warning for warning in warnings if warning],
         }
 
     def _warning(self, outcome: Outcome) -> str:

@@ -15,6 +15,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import Any, Final
@@ -66,6 +67,25 @@ SAFE_METHODS: Final = (hdrs.METH_GET, hdrs.METH_HEAD, hdrs.METH_OPTIONS)
 log = logging.getLogger(__name__)
 
 
+@dataclass(slots=True)
+class _Prepared:
+    """A request as engines get it."""
+
+    body: bytes
+    prompt: InferenceRequest
+    order: list[int]
+    """The new order of its documents; empty if it has none."""
+    is_plain: bool
+    """The body is not compressed, so the router can change it."""
+    share: Body
+
+    def release(self) -> None:
+        """Free the large body and its tokens before a long response."""
+        self.body = b""
+        self.prompt = InferenceRequest()
+        self.share.release()
+
+
 class Proxy:
     """Passes requests to engines."""
 
@@ -85,17 +105,19 @@ class Proxy:
         sorts_tools: bool = False,
         signal_failure: SignalFailure = lambda _node, _handover_id: None,
         ask_agent: AskAgent = ask_nobody,
-        tag_key: Callable[[], bytes] = bytes,
+        tag_key: Callable[[], bytes] = lambda: b"",
     ) -> None:
         """`prefetch`: see `EngineSelector`. `new_connections`: a session that never reuses a connection. `tag_key`: see
         `PromptReader`."""
         self.engines = engines
         self.statistics = Statistics(logs_access=logs_access, analyses_breaks=analyses_breaks)
         self._sorts_tools = sorts_tools
+
         self.selector = EngineSelector(engines, routes, prefetch, self.statistics, max_wait_s, prefill_tokens_min)
         self.select = self.selector.select
         self.control = Control(engines, new_connections, reaches_all=controls_all)
         self.bodies = BodyMemory(body_bytes_max)
+
         self._new_connections = new_connections
         self.learner = KeyLearner(engines, self.selector.histories, self.statistics.self_check, ask_agent)
         self._prompts = PromptReader(engines, self.selector.histories, self.learner, tag_key)
@@ -115,8 +137,8 @@ class Proxy:
         return await self._prompts.read(target, plain, key, analyse)
 
     def has_begun(self, record: Record, decision: Decision) -> None:
-        """An engine's response has begun, and `record` has its status. The request is analysed after the client has
-        got the first bytes."""
+        """Record that an engine's response has begun; `record` has its status. The request is analysed after the client
+        has received the first bytes."""
         if record.analysis is not None and decision.tag is not None:
             record.analysis.tag = decision.tag.prompt
         record.on_accepted = partial(self._accepted, decision, record.analysis)
@@ -148,11 +170,15 @@ class Proxy:
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Pass one request on, and count it."""
-        record, share = Record(), Body(self.bodies)
+        record = Record()
+        share = Body(self.bodies)
         try:
-            response: web.StreamResponse | None = await self._models(request) if request.path == "/v1/models" else None
+            response: web.StreamResponse | None = None
+            if request.path == "/v1/models":
+                response = await self._models(request)
             if response is None:
                 response = await self._forward(request, record, share)
+
             if not response.prepared:
                 record.engine = None
                 in_api_form(response, request.path)
@@ -164,68 +190,103 @@ class Proxy:
             self.statistics.end(record, request.method, request.path, request.remote, request_id)
 
     async def _forward(self, request: web.Request, record: Record, share: Body) -> web.StreamResponse:
+        """Try engines until one has served the request, or no other may get it."""
+        prepared = await self._prepare(request, record, share)
+        if isinstance(prepared, web.Response):
+            return prepared
+
+        tries = Tries(request.method in SAFE_METHODS or request.path in REPEATABLE)
+        while (decision := self._next(prepared.prompt, tries, disaggregates=prepared.is_plain)) is not None:
+            if isinstance(decision, web.Response):
+                return decision
+
+            record.engine = decision.engine
+            if tries.failed:
+                self.statistics.retries += 1
+            response = await self._try_engine(request, record, prepared, decision, tries)
+            if response is not None:
+                return response
+
+        if tries.failed.keys() - tries.gone:
+            return tries.error()
+        return self.no_engine(prepared.prompt.model)
+
+    async def _prepare(self, request: web.Request, record: Record, share: Body) -> _Prepared | web.Response:
+        """Read and rewrite a request. Returns a response instead if it is refused, or is a control request."""
         if VIA in request.headers.get(hdrs.VIA, ""):
             return refusal(508, "routing loop: a --backend or an agent's --engine points to this router")
-        if not isinstance(body := await share.read(request), bytes):
+        body = await share.read(request)
+        if not isinstance(body, bytes):
             return body
+
         target = request.rel_url.raw_path_qs
         if request.path.rstrip("/") in CONTROL_PATHS and (engines := self.engines.servers()):
             return await self.control.call(Call(request.method, target, request.headers, body), engines)
+
         order: list[int] = []
-        if is_plain := hdrs.CONTENT_ENCODING not in request.headers:
+        is_plain = hdrs.CONTENT_ENCODING not in request.headers
+        if is_plain:
             body, order = self._orders.arrange(body) or (body, order)
-            body = with_sorted_tools(body) if self._sorts_tools and request.path in PATHS else body
+            if self._sorts_tools and request.path in PATHS:
+                body = with_sorted_tools(body)
+
         prompt = await self.read(target, body, request.headers, record)
-        record.model, record.is_inference = prompt.model[:LOGGED_CHARS_MAX], prompt.is_inference
+        record.model = prompt.model[:LOGGED_CHARS_MAX]
+        record.is_inference = prompt.is_inference
         if is_plain and prompt.has_transfer_params:
             body = without_handover(body, has_roles=self.engines.has_roles)
-        tries = Tries(request.method in SAFE_METHODS or request.path in REPEATABLE)
-        while (decision := self._next(prompt, tries, disaggregates=is_plain)) is not None:
-            if isinstance(decision, web.Response):
-                return decision
-            engine = record.engine = decision.engine
-            self.statistics.retries += bool(tries.failed)
-            attempt = Attempt(
-                engine, prompt.model, decision.work, is_stream=prompt.is_stream, is_inference=prompt.is_inference
-            )
-            with attempt, ExitStack() as scope:
-                try:
-                    if is_websocket(request):
-                        return await pass_websocket(request, self._new_connections, engine.url)
-                    session = self.engines.session if tries.is_first else self._new_connections
-                    may_move = partial(self._may_move, prompt.model, tries, engine, self.selector.holder_of(prompt))
-                    async with attempt.watched(may_move):
-                        begun = await self._begin(scope, session, decision, request, body, prompt.model)
-                        scope.callback(begun.answer.close)
-                        begun = await until_decided(begun, attempt, holds=prompt.is_inference)
-                except (aiohttp.ClientError, TimeoutError) as error:
-                    if (refused := tries.broke(attempt, error)) is not None:
-                        return refused
-                    continue
-                if self._should_ask_another(prompt, tries, attempt, begun.answer.status):
-                    continue
-                tries.settle(attempt)
-                scope.callback(tries.settle, attempt)  # its first output may be yet to come
-                self._has_begun(request, record, begun, is_stream=prompt.is_stream)
-                body, prompt = b"", InferenceRequest()  # free the large body before a long response
-                share.release()
-                return await pass_on(request, begun, attempt, order, may_move)
-        return tries.error() if tries.failed.keys() - tries.gone else self.no_engine(prompt.model)
+        return _Prepared(body, prompt, order, is_plain, share)
+
+    async def _try_engine(
+        self, request: web.Request, record: Record, prepared: _Prepared, decision: Decision, tries: Tries
+    ) -> web.StreamResponse | None:
+        """Send a request to the engine of `decision`, and pass its response on. None: the engine has failed, and
+        another one may get the request."""
+        engine = decision.engine
+        # No variable may refer to the body or the prompt, or `prepared.release` would not free them.
+        model = prepared.prompt.model
+        is_stream = prepared.prompt.is_stream
+        is_inference = prepared.prompt.is_inference
+
+        attempt = Attempt(engine, model, decision.work, is_stream=is_stream, is_inference=is_inference)
+        with attempt, ExitStack() as scope:
+            try:
+                if is_websocket(request):
+                    return await pass_websocket(request, self._new_connections, engine.url)
+
+                session = self.engines.session if tries.is_first else self._new_connections
+                may_move = partial(self._may_move, model, tries, engine, self.selector.holder_of(prepared.prompt))
+                async with attempt.watched(may_move):
+                    begun = await self._begin(scope, session, decision, request, prepared.body, model)
+                    scope.callback(begun.answer.close)
+                    begun = await until_decided(begun, attempt, holds=is_inference)
+            except (aiohttp.ClientError, TimeoutError) as error:
+                return tries.broke(attempt, error)
+
+            if self._should_ask_another(prepared.prompt, tries, attempt, begun.answer.status):
+                return None
+
+            tries.settle(attempt)
+            scope.callback(tries.settle, attempt)  # its first output may be yet to come
+            self._has_begun(request, record, begun, is_stream=is_stream)
+            prepared.release()
+            return await pass_on(request, begun, attempt, prepared.order, may_move)
 
     def _next(self, prompt: InferenceRequest, tries: Tries, *, disaggregates: bool) -> Decision | web.Response | None:
         if tries.is_over:
             return None
+
         decision = self.select(prompt, tries.failed, disaggregates=disaggregates, is_retry=bool(tries.failed))
         # With no other engine left, retry a failed one on a new connection: it may just have closed the pooled one.
         return self.select(prompt, tries.gone) if decision is None else decision
 
     def _may_move(self, model: str, tries: Tries, engine: Engine, holder: Engine | None) -> bool:
-        """Whether a request that has no output yet could go to another engine. `holder`: that of its stored
+        """Whether a request that has no output yet could go to another engine. `holder`: the engine with its stored
         response."""
         if not tries.is_first or holder is not None:
             return False
         others = self.engines.eligible(model, {*tries.failed, engine}, may_probe=False)
-        return any(one.state.name == "up" for one in others)
+        return any(other.state.name == "up" for other in others)
 
     def _should_ask_another(self, prompt: InferenceRequest, tries: Tries, attempt: Attempt, status: int) -> bool:
         """Whether to retry at another engine after a response with `status`. A stored response that this router has not
@@ -235,22 +296,27 @@ class Proxy:
         has_failed = bool(attempt.fault) and not attempt.has_output and status != 504 and holder is None
         if not (is_search or (tries.is_first and has_failed)):
             return False
+
         others = self.engines.eligible(prompt.model, {*tries.failed, attempt.engine})
-        if not any(one.is_up and one.state.name != "asleep" for one in others):
+        if not any(other.is_up and other.state.name != "asleep" for other in others):
             return False
+
         tries.fail(attempt, counts=not is_search)
         return True
 
     def _has_begun(self, request: web.Request, record: Record, begun: BegunResponse, *, is_stream: bool) -> None:
         """Record that the client gets this engine's response."""
-        status, data, decision = begun.answer.status, begun.data, begun.decision
-        record.status, record.reason = status, decision.reason
+        status = begun.answer.status
+        decision = begun.decision
+        record.status = status
+        record.reason = decision.reason
         record.ttft_s = time.monotonic() - record.began_s if is_stream else None
         self.has_begun(record, decision)
+
         if not decision.engine.is_up:
             self.engines.check_soon()
         if status == 200 and request.path.startswith(stored_responses.PATH):
-            self.selector.stored.add(data, decision.engine.url)
+            self.selector.stored.add(begun.data, decision.engine.url)
 
     def _accepted(self, decision: Decision, analysis: Analysis | None) -> None:
         if decision.turn is not None and decision.work is not None:
@@ -285,7 +351,7 @@ class Proxy:
         engine returns the error."""
         headers = to_engine(request.headers)
         headers.popall(hdrs.ACCEPT_ENCODING, None)
-        found: dict[str, Any] = {}
+        cards: dict[str, Any] = {}
         cors: dict[str, str] = {}
 
         async def ask(engine: Engine) -> None:
@@ -294,7 +360,7 @@ class Proxy:
             ) as answer:
                 try:
                     for card in msgspec.json.decode(await answer.read(), type=dict[str, Any])["data"]:
-                        found.setdefault(card["id"], card)
+                        cards.setdefault(card["id"], card)
                 except (msgspec.DecodeError, KeyError, TypeError):
                     if answer.ok:
                         self._warnings.warn(f"/v1/models lacks the models of {engine.url}: its list cannot be read")
@@ -303,4 +369,7 @@ class Proxy:
         if request.method in (hdrs.METH_GET, hdrs.METH_HEAD) and VIA not in request.headers.get(hdrs.VIA, ""):
             asked = [engine for engine in self.engines.servers() if engine.is_up]
             await asyncio.gather(*map(ask, asked), return_exceptions=True)
-        return web.json_response({"object": "list", "data": list(found.values())}, headers=cors) if found else None
+
+        if not cards:
+            return None
+        return web.json_response({"object": "list", "data": list(cards.values())}, headers=cors)

@@ -53,7 +53,8 @@ class Record:
     def analyse(self) -> None:
         """Look for a prefix break and learn the prompt's keys, if an engine has accepted the request. Further calls do
         nothing."""
-        on_accepted, self.on_accepted = self.on_accepted, None
+        on_accepted = self.on_accepted
+        self.on_accepted = None
         if self.engine is None or self.status != 200:
             self.analysis = None
         elif on_accepted is not None:
@@ -66,15 +67,16 @@ class Histogram:
     """Counts of durations."""
 
     def __init__(self) -> None:
-        self._counts, self._sum_s = [0] * (len(BUCKETS_S) + 1), 0.0
+        self._counts = [0] * (len(BUCKETS_S) + 1)
+        self._sum_s = 0.0
 
     def add(self, seconds: float) -> None:
-        """Count one."""
+        """Count one duration."""
         self._counts[bisect.bisect_left(BUCKETS_S, seconds)] += 1
         self._sum_s += seconds
 
     def document(self) -> dict[str, Any]:
-        """`counts` has one more bucket than `bounds_s`, and is not cumulative."""
+        """The histogram, for *stats*. `counts` has one more bucket than `bounds_s`, and is not cumulative."""
         return {"bounds_s": BUCKETS_S, "counts": [*self._counts], "sum_s": self._sum_s}
 
 
@@ -83,11 +85,14 @@ class Statistics:
 
     def __init__(self, *, logs_access: bool = False, analyses_breaks: bool = True) -> None:
         self.breaks = BreakCounts() if analyses_breaks else None
-        self.decisions, self.fallbacks = Counter(dict.fromkeys(DECISIONS, 0)), Counter(dict.fromkeys(FALLBACKS, 0))
+        self.decisions = Counter(dict.fromkeys(DECISIONS, 0))
+        self.fallbacks = Counter(dict.fromkeys(FALLBACKS, 0))
         self.self_check = SelfCheck()
         self.retries = 0
+
         self._own_statuses = Counter(dict.fromkeys((429, 502, 503), 0))  # Prometheus needs a 0 to see the first one
-        self._ttft, self._duration = Histogram(), Histogram()
+        self._ttft = Histogram()
+        self._duration = Histogram()
         self._by_model: dict[str, tuple[Counter[int], Histogram]] = {}
         self._logs_access = logs_access
         if logs_access:
@@ -97,52 +102,36 @@ class Statistics:
         """Count a request that has ended."""
         took_s = time.monotonic() - record.began_s
         record.analyse()
-        (self._own_statuses if record.engine is None else record.engine.statuses)[record.status] += 1
+        statuses = self._own_statuses if record.engine is None else record.engine.statuses
+        statuses[record.status] += 1
+
         if record.is_inference and record.status == 200:
             self._duration.add(took_s)
             if record.ttft_s is not None:
                 self._ttft.add(record.ttft_s)
         if record.is_inference:
             self._count_model(record)
+
         if self._logs_access:
-            fields: dict[str, Any] = {
-                "method": method,
-                "path": path,
-                "status": record.status,
-                "duration_s": round(took_s, 4),
-                "ttft_s": record.ttft_s and round(record.ttft_s, 4),
-                "node": record.engine and record.engine.node,
-                "model": record.model,
-                "reason": record.reason,
-                "break": record.analysis and record.analysis.cause,
-                "client": client,
-                "request_id": request_id,
-            }
-            fields = {
-                name: value[:LOGGED_CHARS_MAX] if isinstance(value, str) else value
-                for name, value in fields.items()
-                if value not in (None, "")
-            }
-            access_log.info(" ".join(f"{name}={value!r}" for name, value in fields.items()), extra={"fields": fields})
+            _log_access(record, took_s, method, path, client, request_id)
 
     def _count_model(self, record: Record) -> None:
-        name, by_model = record.model, self._by_model
+        name = record.model
         is_listed = record.engine is not None and name in record.engine.models
-        if name not in by_model and not (is_listed and len(by_model) < METRICS_MODELS_MAX):
+        if name not in self._by_model and not (is_listed and len(self._by_model) < METRICS_MODELS_MAX):
             name = OTHER_MODELS
-        statuses, ttft = by_model.get(name) or by_model.setdefault(name, (Counter(), Histogram()))
+        if name not in self._by_model:
+            self._by_model[name] = Counter(), Histogram()
+
+        statuses, ttft = self._by_model[name]
         statuses[record.status] += 1
         if record.status == 200 and record.ttft_s is not None:
             ttft.add(record.ttft_s)
 
     def document(self, pool: EnginePool, body_bytes: int) -> dict[str, Any]:
-        """For *stats*."""
+        """All counts, for *stats*."""
         return {
-            "engines": [
-                {"node": one.node, "url": one.url, "state": one.state.name, "open_requests": one.running_requests}
-                | {"name": one.name, "statuses": _by_text(one.statuses), "failures": one.failures}
-                for one in pool.all()
-            ],
+            "engines": [_engine_document(engine) for engine in pool.all()],
             "state_changes": dict(pool.changes),
             "unavailable_models": len(pool.unavailable_models()),
             "statuses": _by_text(self._own_statuses),
@@ -150,7 +139,7 @@ class Statistics:
             "fallbacks": dict(self.fallbacks),
             **self.self_check.document(),
             "retries": self.retries,
-            "breaks": self.breaks and self.breaks.document(),
+            "breaks": None if self.breaks is None else self.breaks.document(),
             "body_bytes": body_bytes,
             "ttft": self._ttft.document(),
             "duration": self._duration.document(),
@@ -159,6 +148,40 @@ class Statistics:
                 for name, (statuses, ttft) in self._by_model.items()
             },
         }
+
+
+def _log_access(record: Record, took_s: float, method: str, path: str, client: str | None, request_id: str) -> None:
+    values: dict[str, Any] = {
+        "method": method,
+        "path": path,
+        "status": record.status,
+        "duration_s": round(took_s, 4),
+        "ttft_s": None if record.ttft_s is None else round(record.ttft_s, 4),
+        "node": None if record.engine is None else record.engine.node,
+        "model": record.model,
+        "reason": record.reason,
+        "break": None if record.analysis is None else record.analysis.cause,
+        "client": client,
+        "request_id": request_id,
+    }
+
+    fields = {}
+    for name, value in values.items():
+        if value not in (None, ""):
+            fields[name] = value[:LOGGED_CHARS_MAX] if isinstance(value, str) else value
+    access_log.info(" ".join(f"{name}={value!r}" for name, value in fields.items()), extra={"fields": fields})
+
+
+def _engine_document(engine: Engine) -> dict[str, Any]:
+    return {
+        "node": engine.node,
+        "url": engine.url,
+        "state": engine.state.name,
+        "open_requests": engine.running_requests,
+        "name": engine.name,
+        "statuses": _by_text(engine.statuses),
+        "failures": engine.failures,
+    }
 
 
 def _by_text(statuses: Counter[int]) -> dict[str, int]:

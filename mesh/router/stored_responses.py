@@ -11,7 +11,7 @@ from typing import Final
 
 PATH: Final = "/v1/responses"
 RESPONSES_MAX: Final = 200_000
-"""The newest are remembered. Each takes some 200 bytes."""
+"""How many of the newest responses are remembered. Each takes some 200 bytes."""
 ID_CHARS_MAX: Final = 128
 SEARCHED_BYTES_MAX: Final = 4096
 """The id is near the start of a response, and of the first event of a stream."""
@@ -26,8 +26,9 @@ class StoredResponses:
 
     def add(self, first_bytes: bytes, url: str) -> None:
         """Record the id in `first_bytes`, the start of a response from the engine at `url`."""
-        if (found := _ID.search(first_bytes, 0, SEARCHED_BYTES_MAX)) is not None:
-            self._urls[found[1].decode()] = url
+        match = _ID.search(first_bytes, 0, SEARCHED_BYTES_MAX)
+        if match is not None:
+            self._urls[match[1].decode()] = url
             if len(self._urls) > RESPONSES_MAX:
                 self._urls.popitem(last=False)
 
@@ -38,5 +39,8 @@ class StoredResponses:
 
 def id_in_path(path: str) -> str:
     """The id in ``/v1/responses/ID/…``. Empty for other paths."""
-    name = path.removeprefix(f"{PATH}/").partition("/")[0] if path.startswith(f"{PATH}/") else ""
+    if not path.startswith(f"{PATH}/"):
+        return ""
+
+    name = path.removeprefix(f"{PATH}/").partition("/")[0]
     return "" if name in ("render", "input_tokens", "compact") else name[:ID_CHARS_MAX]

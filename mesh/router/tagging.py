@@ -31,15 +31,15 @@ from kvmesh.protocol.prompt_tags import (
 )
 
 TAG_HEADERS = (VLLM_HEADER, SGLANG_HEADER, SGLANG_0_HEADER)
-"""No report of an engine makes the router change another header."""
+"""The only headers that an engine's report can make the router change."""
 _INVALID = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class TaggedRequest(NamedTuple):
-    """What the engine gets."""
+    """A request as its engine gets it."""
 
     headers: dict[str, str]
-    """Those that replace the client's."""
+    """The headers that replace the client's."""
     body: bytes
 
 
@@ -48,33 +48,55 @@ def tagged(tag_header: str, tag: PromptTag | None, path: str, headers: Mapping[s
     if not tag_header:
         return TaggedRequest({}, body)
 
-    own = headers.get(tag_header, "")
-    if tag_header != VLLM_HEADER and path == RESPONSES:
-        return TaggedRequest({}, body if tag is None else _with_request_id(body, tag))
+    client_value = headers.get(tag_header, "")
+    if tag_header == VLLM_HEADER:
+        return _for_vllm(tag, client_value, body)
+    return _for_sglang(tag_header, tag, path, client_value, body)
 
-    if tag_header != VLLM_HEADER and path == GENERATE and (fields := _fields(body)):
-        key = _text(fields, "routing_key")
-        if (value := with_tag(key, tag)) != key:
-            body = msgspec.json.encode(fields | {"routing_key": value})
-        if not own:  # SGLang may be set to prefer headers, so a client's own one gets the tag too
+
+def _for_vllm(tag: PromptTag | None, client_value: str, body: bytes) -> TaggedRequest:
+    if b'"session_id"' not in body:
+        return _in_header(VLLM_HEADER, tag, client_value, body)
+
+    fields = _fields(body)
+    if _text(fields, "session_id"):
+        return TaggedRequest({}, _in_field("session_id", tag, fields, body))
+
+    # The session id in ``vllm_xargs`` counts only without the header, which would hide it.
+    if not client_value:
+        client_value = _text(_fields(fields.get("vllm_xargs", b"")), "session_id")
+        if not (client_value.isascii() and client_value.isprintable() and client_value == client_value.strip()):
             return TaggedRequest({}, body)
+    return _in_header(VLLM_HEADER, tag, client_value, body)
 
-    if tag_header == VLLM_HEADER and b'"session_id"' in body:
-        fields = _fields(body)
-        if session_id := _text(fields, "session_id"):
-            value = with_tag(session_id, tag)
-            return TaggedRequest(
-                {}, body if value == session_id else msgspec.json.encode(fields | {"session_id": value})
-            )
 
-        # This one counts only without the header, which would hide it.
-        if not own and (extra := _text(_fields(fields.get("vllm_xargs", b"")), "session_id")):
-            if not (extra.isascii() and extra.isprintable() and extra == extra.strip()):
-                return TaggedRequest({}, body)
-            own = extra
+def _for_sglang(tag_header: str, tag: PromptTag | None, path: str, client_value: str, body: bytes) -> TaggedRequest:
+    if path == RESPONSES:
+        if tag is not None:
+            body = _with_request_id(body, tag)
+        return TaggedRequest({}, body)
 
-    value = with_tag(own, tag)
-    return TaggedRequest({} if tag is None and value == own else {tag_header: value}, body)
+    if path == GENERATE and (fields := _fields(body)):
+        body = _in_field("routing_key", tag, fields, body)
+        if not client_value:  # SGLang may be set to prefer headers, so a client's own one gets the tag too
+            return TaggedRequest({}, body)
+    return _in_header(tag_header, tag, client_value, body)
+
+
+def _in_header(name: str, tag: PromptTag | None, client_value: str, body: bytes) -> TaggedRequest:
+    value = with_tag(client_value, tag)
+    if tag is None and value == client_value:
+        return TaggedRequest({}, body)
+    return TaggedRequest({name: value}, body)
+
+
+def _in_field(name: str, tag: PromptTag | None, fields: dict[str, Any], body: bytes) -> bytes:
+    """`body`, whose `fields` these are, with the tag at the end of the field `name`."""
+    client_value = _text(fields, name)
+    value = with_tag(client_value, tag)
+    if value == client_value:
+        return body
+    return msgspec.json.encode(fields | {name: value})
 
 
 def with_rank(path: str, body: bytes, rank: int) -> bytes:
@@ -93,7 +115,7 @@ def _with_request_id(body: bytes, tag: PromptTag) -> bytes:
 
 
 def _fields(text: bytes | msgspec.Raw) -> dict[str, Any]:
-    """The fields of a JSON object, which keep their bytes; none if it is no object."""
+    """The fields of a JSON object, which keep their bytes; none if it is not an object."""
     try:
         return msgspec.json.decode(text, type=dict[str, msgspec.Raw])
     except _INVALID:

@@ -54,6 +54,7 @@ class Tries:
             return refusal(max(error.status, 400), f"{attempt.engine.node} refused the WebSocket: {error.message}")
         if is_own_fault(error):
             return refusal(503, f"the router cannot open another connection: {error_text(error)}")
+
         attempt.broken = error_text(error)
         if isinstance(error, UNREACHABLE):
             attempt.engine.unreachable(attempt.broken, is_cut_off=is_cut_off(error))
@@ -61,10 +62,11 @@ class Tries:
         return None
 
     def settle(self, last: Attempt) -> None:
-        """If the last try has output, the request was not at fault, so the earlier engine was."""
+        """Blame the earlier engines if the last try has output, which shows that the request was not at fault."""
         while last.has_output and self._counted:
             self._counted.pop().blame()
 
     def error(self) -> web.Response:
         """The response after the last failure. It names nodes, not the engines' internal addresses."""
-        return refusal(502, "; ".join(f"{one.node}: {why}" for one, why in self.failed.items() if one not in self.gone))
+        causes = [f"{engine.node}: {why}" for engine, why in self.failed.items() if engine not in self.gone]
+        return refusal(502, "; ".join(causes))

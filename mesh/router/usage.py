@@ -29,18 +29,24 @@ class UsageCorrector:
     """Filters the body of one response. `cached_before` gives the true count; it is called only when needed."""
 
     def __init__(self, cached_before: Callable[[], Awaitable[int]], *, is_stream: bool) -> None:
-        self._cached_before, self._is_stream = cached_before, is_stream
+        self._cached_before = cached_before
+        self._is_stream = is_stream
         self._pending = bytearray()
 
     async def feed(self, data: bytes) -> bytes:
         """The bytes to pass on: the whole lines of a stream, or any other body at its end. Empty `data` is the end."""
-        whole = len(self._pending) + data.rfind(b"\n") + 1 if self._is_stream and b"\n" in data else 0
+        end = 0
+        if not data:
+            end = len(self._pending)
+        elif self._is_stream and b"\n" in data:
+            end = len(self._pending) + data.rfind(b"\n") + 1
+
         self._pending += data
-        end = whole if data else len(self._pending)
         ready = bytes(self._pending[:end])
         del self._pending[:end]
         if not any(mark in ready for mark in _MARKS):
             return ready
+
         cached = await self._cached_before()
         if not self._is_stream:
             return _corrected(ready, cached)
@@ -59,9 +65,10 @@ def _corrected(text: bytes, cached: int, *, is_outer: bool = True) -> bytes:
         fields: dict[str, Any] = _fields.decode(text)
         if "usage" in fields:
             fields["usage"] = _lowered(msgspec.json.decode(fields["usage"], type=dict[str, Any]), cached)
-        for name in _ENVELOPES if is_outer else ():
-            if name in fields:
-                fields[name] = msgspec.Raw(_corrected(bytes(fields[name]), cached, is_outer=False))
+        if is_outer:
+            for name in _ENVELOPES:
+                if name in fields:
+                    fields[name] = msgspec.Raw(_corrected(bytes(fields[name]), cached, is_outer=False))
         return msgspec.json.encode(fields)
     except _INVALID:
         return text
@@ -69,13 +76,25 @@ def _corrected(text: bytes, cached: int, *, is_outer: bool = True) -> bytes:
 
 def _lowered(usage: dict[str, Any], cached: int) -> dict[str, Any]:
     for details in (usage.get("prompt_tokens_details"), usage.get("input_tokens_details")):
-        if isinstance(details, dict) and isinstance(own := details.get("cached_tokens"), int):
-            turns = details.get("cached_tokens_per_turn")
-            if not (isinstance(turns, list) and turns and isinstance(turns[0], int)):
-                turns = [own]
-            excess = max(turns[0] - cached, 0)  # later turns, after calls of the engine's own tools, hit its cache
-            turns[0], details["cached_tokens"] = turns[0] - excess, own - excess
-    if isinstance(own := usage.get("cache_read_input_tokens"), int) and isinstance(usage.get("input_tokens"), int):
-        usage["cache_read_input_tokens"] = min(own, cached)
-        usage["input_tokens"] += own - min(own, cached)
+        if isinstance(details, dict):
+            _lower_details(details, cached)
+
+    reported = usage.get("cache_read_input_tokens")
+    if isinstance(reported, int) and isinstance(usage.get("input_tokens"), int):
+        usage["cache_read_input_tokens"] = min(reported, cached)
+        usage["input_tokens"] += reported - min(reported, cached)
     return usage
+
+
+def _lower_details(details: dict[str, Any], cached: int) -> None:
+    reported = details.get("cached_tokens")
+    if not isinstance(reported, int):
+        return
+
+    turns = details.get("cached_tokens_per_turn")
+    if not (isinstance(turns, list) and turns and isinstance(turns[0], int)):
+        turns = [reported]
+
+    excess = max(turns[0] - cached, 0)  # later turns, after calls of the engine's own tools, hit its cache
+    turns[0] -= excess
+    details["cached_tokens"] = reported - excess

@@ -27,15 +27,17 @@ async def pass_websocket(request: web.Request, session: aiohttp.ClientSession, e
     headers = to_engine(request.headers)
     for name in [name for name in headers if name.lower().startswith(_HANDSHAKE)]:
         headers.popall(name, None)
+
     protocols = [name.strip() for name in request.headers.get(hdrs.SEC_WEBSOCKET_PROTOCOL, "").split(",") if name]
     url = URL(engine + request.rel_url.raw_path_qs, encoded=True)
-    async with session.ws_connect(url, protocols=protocols, headers=headers, max_msg_size=MESSAGE_BYTES_MAX) as far:
-        near = web.WebSocketResponse(
-            protocols=[far.protocol] if far.protocol else (), max_msg_size=MESSAGE_BYTES_MAX, timeout=1.0
-        )
-        await near.prepare(request)
-        await asyncio.gather(_copy(near, far), _copy(far, near))
-        return near
+    async with session.ws_connect(
+        url, protocols=protocols, headers=headers, max_msg_size=MESSAGE_BYTES_MAX
+    ) as upstream:
+        agreed = [upstream.protocol] if upstream.protocol else ()
+        downstream = web.WebSocketResponse(protocols=agreed, max_msg_size=MESSAGE_BYTES_MAX, timeout=1.0)
+        await downstream.prepare(request)
+        await asyncio.gather(_copy(downstream, upstream), _copy(upstream, downstream))
+        return downstream
 
 
 async def _copy(source: Any, target: Any) -> None:

@@ -93,7 +93,7 @@ def test_request_goes_to_holder_unless_it_is_busy(cluster: ClusterMap, model: st
     assert (node, list(prompt.keys)) == ("b", prompt.space.chain(TOKENS))
 
 
-def test_a_node_where_it_would_wait_too_long_is_left_out(cluster: ClusterMap) -> None:
+def test_node_whose_queue_exceeds_max_wait_is_skipped(cluster: ClusterMap) -> None:
     busy, request = load(10_000), InferenceRequest("m", "", TOKENS)
     patient = Decider(cluster, max_wait_s=50.0)
     patient.loads = {"a": busy, "b": load(4_000)}
@@ -121,7 +121,7 @@ def test_the_holder_shares_a_prefix_when_it_has_more_requests_that_decode(cluste
 
 @pytest.mark.parametrize("dies_at", [0, 24], ids=["before the first request", "later"])
 @pytest.mark.parametrize("seed", range(3))
-def test_an_engine_without_its_agent_keeps_its_share(dies_at: int, seed: int) -> None:
+def test_engine_without_its_agent_keeps_its_share_of_requests(dies_at: int, seed: int) -> None:
     """8 requests at once over 6 prefixes of 1,024 tokens. The node whose agent lives holds all of them."""
     random, cluster = Random(seed), ClusterMap(random=Random(1))
     prefixes = [range_of(2000 * number, 1024) for number in range(6)]
@@ -139,7 +139,7 @@ def test_an_engine_without_its_agent_keeps_its_share(dies_at: int, seed: int) ->
     assert 48 / 4 <= got["a"] <= 48 * 3 / 4
 
 
-def test_an_engine_without_its_agent_has_what_was_sent_there_and_fetches_nothing(cluster: ClusterMap) -> None:
+def test_engine_without_agent_is_assumed_to_cache_its_prompts_and_fetch_nothing(cluster: ClusterMap) -> None:
     router, request = Decider(cluster, a=load()), InferenceRequest("m", "", TOKENS)
     found = router.decide(request, {"a": 9, "b": 0}, is_served=True)
     assert (found.engine.node, router.prefetched, found.expected_s) == ("b", [], 1.6)
@@ -162,14 +162,14 @@ def test_a_served_session_that_is_slow_to_move_gets_a_second_copy(cluster, bytes
     assert asked == [("a", "b", history.hashes.tag)] * copies
 
 
-def test_a_prompt_is_expected_on_its_engine_before_the_map_shows_it(cluster: ClusterMap) -> None:
+def test_prompt_is_assumed_cached_before_the_cluster_index_shows_it(cluster: ClusterMap) -> None:
     decide = Decider(cluster, a=NodeLoad(0, 1e6, {}, SERVES)).decide
     reasons = [decide(InferenceRequest("m", "new", TOKENS), {"a": 0}, stays_open=True).reason for _ in range(2)]
 
     assert ["10 assumed" in reason for reason in reasons] == [False, True]
 
 
-def test_another_salt_hits_nothing(cluster: ClusterMap) -> None:
+def test_request_with_another_salt_gets_no_cache_hit(cluster: ClusterMap) -> None:
     nodes = {
         Decider(cluster, a=load(), b=load(a=1e6)).decide(InferenceRequest("m", "t", TOKENS), IDLE).engine.node
         for _ in range(30)
@@ -177,14 +177,14 @@ def test_another_salt_hits_nothing(cluster: ClusterMap) -> None:
     assert nodes == {"a", "b"}
 
 
-def test_a_queue_that_nobody_tells_is_guessed_from_the_open_requests(cluster: ClusterMap) -> None:
+def test_unreported_queue_is_estimated_from_open_requests(cluster: ClusterMap) -> None:
     decide = Decider(cluster, a=load(None), b=load()).decide
     decide(InferenceRequest("m", "other", TOKENS * 9), {"a": 0}, stays_open=True)
     assert decide(InferenceRequest("m", "", TOKENS), {"a": 1, "b": 1}).engine.node == "b"
 
 
 @pytest.mark.parametrize("serves", [{}, {"m": "{}"}, {"m": "no JSON"}, {"other": SERVES["m"]}])
-def test_a_node_whose_chunks_have_no_known_names_computes_all(cluster: ClusterMap, serves: dict[str, str]) -> None:
+def test_node_with_unknown_namespace_is_costed_for_a_full_prefill(cluster: ClusterMap, serves: dict[str, str]) -> None:
     found = Decider(cluster, a=load(serves=serves)).decide(InferenceRequest("m", "", TOKENS), {"a": 0, "gone": 3})
     assert (found.engine.node, found.expected_s, found.reason) == ("a", 1.6, NO_CHUNKS)
 
@@ -208,7 +208,7 @@ def test_fallback_picks_engine_with_fewest_requests(
     )
 
 
-def test_without_tokens_the_queues_choose_and_refuse(cluster: ClusterMap) -> None:
+def test_untokenized_request_is_routed_or_refused_by_queue_length(cluster: ClusterMap) -> None:
     request = InferenceRequest("m", more_tokens=10, fallback="tokenizer_timeout")
     router = Decider(cluster, max_wait_s=50.0, a=load(9000), b=load(100))
     found = router.decide(request, {"a": 0, "b": 1})
@@ -219,7 +219,7 @@ def test_without_tokens_the_queues_choose_and_refuse(cluster: ClusterMap) -> Non
     assert (refused.status, refused.headers["Retry-After"]) == (429, "30")
 
 
-def test_tokens_that_are_none_have_no_keys(cluster: ClusterMap) -> None:
+def test_invalid_token_ids_give_no_chunk_keys(cluster: ClusterMap) -> None:
     found = Decider(cluster, a=load()).decide(InferenceRequest("m", "", [-1, 2]), {"a": 0})
     assert (found.engine.node, found.reason) == ("a", NO_CHUNKS)
 
@@ -233,7 +233,7 @@ def test_an_engine_that_looked_slow_is_measured_again(cluster, tokens, age_s, no
     } == nodes
 
 
-def test_one_short_prefill_is_no_rate():
+def test_rate_from_one_short_prefill_is_not_trusted():
     (rate := PrefillRate()).assume(1000.0)
     rate.observe(67, 0.2)
     assert (rate.measured_tokens_per_s, rate.tokens_per_s) == (None, 1000)
@@ -241,7 +241,7 @@ def test_one_short_prefill_is_no_rate():
     assert rate.measured_tokens_per_s == rate.tokens_per_s == pytest.approx(1200, rel=0.05)
 
 
-def test_an_assumption_is_no_hit_and_a_real_copy_beats_it(cluster):
+def test_assumed_chunks_count_as_no_hit_and_lose_to_indexed_chunks(cluster):
     router, request = Decider(cluster, c=load(10**6)), InferenceRequest("m", tokens=(tokens := [7] * 160))
     reasons = [router.decide(request, {"b": 0, "c": 0}, is_served=True).reason for _ in range(2)]
     assert reasons[1] == "0 of 10 chunks cached, 10 assumed from earlier requests"

@@ -103,7 +103,7 @@ def test_prefiller_and_decoder_are_asked_concurrently(roles):
     [{"tokens": 512}, {"prompt": [[1] * 600, [2] * 600]}, {"echo": True}, {"prompt_logprobs": 0}],
     ids=["short", "several prompts", "echo", "prompt_logprobs"],
 )
-def test_other_requests_go_to_the_decoder_alone(more):
+def test_requests_unfit_for_disaggregation_go_to_the_decoder_alone(more):
     async def work(r):
         _, _, headers = await r.ask(**more)
         assert (headers["x-kvmesh-node"], r.got(r.p), PARAMS in r.got(r.d)[0]) == ("d", [], False)
@@ -161,7 +161,7 @@ def test_a_long_prompt_waits_behind_a_long_queue_if_its_decode_engine_accepts_th
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_a_response_that_overtakes_the_prefill_counts_against_that_only_if_it_is_late(monkeypatch, is_late):
+def test_prefiller_overtaken_by_the_response_is_blamed_only_if_late(monkeypatch, is_late):
     monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_SAFE", 0.0 if is_late else 60.0)
 
     async def work(r):
@@ -174,7 +174,7 @@ def test_a_response_that_overtakes_the_prefill_counts_against_that_only_if_it_is
     run(work)
 
 
-def test_an_error_of_the_decoder_says_nothing_good_of_a_hung_prefiller():
+def test_decoder_error_does_not_count_as_success_of_a_hung_prefiller():
     async def work(r):
         r.p.hangs, r.d.status = True, 400
         health = r.pool.all()[0].state
@@ -215,7 +215,7 @@ def test_the_decoder_is_asked_again_if_the_handover_is_not_as_expected(fault):
     run(work)
 
 
-def test_the_decoder_is_asked_once_if_all_goes_well():
+def test_decoder_gets_one_request_if_the_handover_succeeds():
     async def work(r):
         handle = r.d._stream
 

@@ -40,7 +40,7 @@ def test_order_puts_documents_of_cached_prefix_first(agents: LocalAgents) -> Non
 
 
 @pytest.mark.parametrize("lengths", [[12] * 6, [5] * 6, [3, 40, 0, 2, 40]])
-def test_documents_that_complete_no_chunk_are_looked_past(agents: LocalAgents, lengths: list[int]) -> None:
+def test_order_search_looks_past_documents_that_complete_no_chunk(agents: LocalAgents, lengths: list[int]) -> None:
     agents.start("a")
     mesh, texts = agents.mesh("a"), [[100 + number] * length for number, length in enumerate(lengths)]
     store(mesh, texts)
@@ -61,7 +61,7 @@ def test_the_search_among_short_documents_is_bounded() -> None:
     assert 1 < len(asked) <= LOOKAHEAD_TRIES_MAX
 
 
-def test_another_node_has_the_beginning(agents: LocalAgents) -> None:
+def test_document_order_uses_a_prefix_cached_on_another_node(agents: LocalAgents) -> None:
     a, _ = agents.start("a"), agents.start("b", join=("a",))
     agents.wait_alive(a, "b")
     texts = documents(3)
@@ -70,7 +70,7 @@ def test_another_node_has_the_beginning(agents: LocalAgents) -> None:
     assert agents.mesh("a").order(SPACE, FRONT, texts) == [2, 1, 0]
 
 
-def test_an_order_that_cannot_be_is_said(agents: LocalAgents) -> None:
+def test_invalid_order_arguments_are_rejected(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     with pytest.raises(kvmesh.CallerError, match="keep_last is 3: use 0 to 2"):
@@ -98,7 +98,7 @@ def arranged(orders: DocumentOrders, body: bytes) -> str:
     return texts_of(found[0])
 
 
-def test_the_router_follows_what_it_has_sent() -> None:
+def test_router_orders_documents_like_its_earlier_requests() -> None:
     orders = DocumentOrders()
     assert arranged(orders, request("abc", "?")) == "abc?"
     assert arranged(orders, request("cbda", "!")) == "abcd!"
@@ -109,7 +109,7 @@ def test_the_router_follows_what_it_has_sent() -> None:
     assert (texts_of(body), order) == ("abc?", [1, 2, 0])
 
 
-def test_a_conversation_finds_its_documents_where_they_were() -> None:
+def test_later_turn_keeps_the_document_order_of_the_previous_turn() -> None:
     orders = DocumentOrders()
     first = json.loads(request("abc", "one?"))
     arranged(orders, json.dumps(first).encode())
@@ -134,14 +134,14 @@ def test_a_request_without_documents_is_not_touched() -> None:
     assert orders.arrange(json.dumps({"messages": [{"content": [{"order": "last"}]}]}).encode()) is None
 
 
-def test_very_many_documents_stay_as_they_are() -> None:
+def test_documents_over_the_limit_keep_their_order() -> None:
     orders, names = DocumentOrders(), "".join(map(chr, range(300, 5300)))
     assert arranged(orders, request(names, "?")) == arranged(orders, request(names, "?")) == f"{names}?"
     assert arranged(orders, request(names[::-1], "?")) == f"{names[::-1]}?"
 
 
 @pytest.mark.parametrize("odd", [{"role": "assistant", "tool_calls": []}, {"content": ["text", 5, None]}, "text", None])
-def test_messages_without_parts_change_nothing(odd: Any) -> None:
+def test_messages_without_parts_do_not_affect_document_order(odd: Any) -> None:
     orders, body = DocumentOrders(), json.loads(request("abc", "?"))
     arranged(orders, json.dumps(body).encode())
     body["messages"] += [odd]
@@ -149,7 +149,7 @@ def test_messages_without_parts_change_nothing(odd: Any) -> None:
     assert arranged(orders, json.dumps(body).encode()) == "abc?"
 
 
-def test_requests_for_responses_have_documents_too() -> None:
+def test_documents_are_reordered_in_responses_api_requests() -> None:
     orders = DocumentOrders()
     for names in ("abc", "cba"):
         body = json.loads(request(names, "?", instructions="Help."))
@@ -159,7 +159,7 @@ def test_requests_for_responses_have_documents_too() -> None:
     assert order == [2, 1, 0]
 
 
-def test_any_order_has_the_same_documents(rng: random.Random) -> None:
+def test_reordering_neither_adds_nor_drops_documents(rng: random.Random) -> None:
     orders = DocumentOrders()
     for _ in range(300):
         names = "".join(rng.sample("abcdefghijkl", rng.randint(1, 8)))
@@ -168,7 +168,7 @@ def test_any_order_has_the_same_documents(rng: random.Random) -> None:
     assert len(arranged(orders, long)) == 61
 
 
-def test_long_conversations_are_no_trouble() -> None:
+def test_document_ordering_handles_long_conversations() -> None:
     orders, talk = DocumentOrders(), json.loads(request("ab", "?"))
     talk["messages"] += [{"role": "user", "content": str(number)} for number in range(5000)]
     body = json.dumps(talk).encode()

@@ -66,7 +66,7 @@ def test_an_engine_that_sleeps_gets_no_requests_until_it_wakes(path):
         ("/is_sleeping", 200, b'{"ok": true}', None), ("/is_sleeping", 401, b"", None),
     ],
 )  # fmt: skip
-def test_only_an_engines_own_answer_means_sleep(path, status, answer, expected):
+def test_only_an_engines_own_sleep_response_marks_it_asleep(path, status, answer, expected):
     assert says_asleep(path, status, answer) is expected
 
 
@@ -85,7 +85,7 @@ def test_an_engine_that_is_put_to_sleep_through_the_router_is_skipped_at_once(pa
 
 
 @pytest.mark.parametrize("path", ["/sleep", "/wake_up/", "/reset_prefix_cache", "/flush_cache", "/update_weights"])
-def test_a_change_goes_to_the_engine_that_is_named_and_to_all_only_with_the_flag(path):
+def test_control_request_goes_to_the_named_engine_or_to_all_with_control_all(path):
     async def scene():
         async with fleet() as (ask, engines):
             status, _, text = await ask(path)
@@ -105,7 +105,7 @@ def test_a_change_goes_to_the_engine_that_is_named_and_to_all_only_with_the_flag
     asyncio.run(scene())
 
 
-def test_the_metrics_of_several_engines_are_not_those_of_one_by_chance():
+def test_metrics_request_is_not_sent_to_an_arbitrary_engine():
     async def scene():
         async with fleet() as (ask, engines):
             status, _, text = await ask("/metrics", method="GET")
@@ -178,7 +178,7 @@ def test_a_stored_response_is_followed_without_asking_others(stream):
     asyncio.run(scene())
 
 
-def test_a_response_that_another_router_passed_on_is_searched():
+def test_stored_response_of_another_router_is_searched_on_all_engines():
     async def scene():
         async with fleet(prepare=storing) as (ask, engines), aiohttp.ClientSession() as session:
             for engine in engines:

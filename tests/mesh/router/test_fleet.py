@@ -100,7 +100,7 @@ async def test_a_model_without_a_live_engine_gets_503(reports):
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
 @virtual
-async def test_two_routers_keep_their_promises_under_random_faults(seed, rng):
+async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
     rng.seed(f"{rng.random()} {seed}")
     random.seed(rng.random())
     async with Fleet(*(Stub(name, slots) for name, slots in zip("abcd", (8, 16, 24, 32), strict=True))) as fleet:

@@ -128,7 +128,7 @@ def test_trailers_end_a_streamed_body() -> None:
     )
 
 
-def test_a_buffered_body_comes_after_the_answer_to_the_headers() -> None:
+def test_picker_replies_to_headers_before_a_buffered_body_arrives() -> None:
     said = World().talk(headers(), body(end=False), {"request_trailers": {}}, mode="BUFFERED")
     assert (
         [one for one in said if isinstance(one, str)]
@@ -152,11 +152,11 @@ def test_gateway_routes_by_load_if_body_comes_too_late(mode: str) -> None:
     assert named(said[1]) == B, "a has a long queue"
 
 
-def test_a_request_without_a_body() -> None:
+def test_picker_routes_a_request_without_a_body() -> None:
     assert named(World().talk(headers(end=True))[1]) in (A, B)
 
 
-def test_the_answer_says_where_it_came_from_and_counts_until_then() -> None:
+def test_picker_names_the_node_and_counts_the_request_until_its_response_ends() -> None:
     world, seen = World(), []
     world.engines.check_soon = lambda: seen.append(world.running())  # type: ignore[method-assign]
     status = [{"key": ":status", "raw_value": b"503"}]
@@ -181,7 +181,7 @@ def test_only_engines_of_the_subset_are_chosen() -> None:
         assert (status, why) == (503, "no engine that is eligible for this request is up")
 
 
-def test_without_an_engine_that_answers_there_is_none() -> None:
+def test_picker_refuses_requests_without_a_live_engine() -> None:
     world = World()
     for engine in world.engines.all():
         engine.unreachable("gone")
@@ -191,12 +191,12 @@ def test_without_an_engine_that_answers_there_is_none() -> None:
     assert "set --backend" in refused(world.talk(headers(), body()))[1]
 
 
-def test_load_is_shed_when_every_engine_has_too_much() -> None:
+def test_picker_sheds_load_when_every_engine_is_overloaded() -> None:
     assert refused(World(max_wait_s=1).talk(headers(), body(), **subset(A)))[0] == 429
     assert named(World(max_wait_s=1).talk(headers(), body())[2]) == B
 
 
-def test_a_body_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_picker_refuses_an_oversized_body(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bodies, "BODY_BYTES_MAX", len(BODY) - 1)
     world = World()
     assert refused(world.talk(headers(), body(BODY[:9], end=False), body(BODY[9:])))[0] == 413
@@ -227,7 +227,7 @@ def test_invalid_ext_proc_stream_is_refused(parts: list[dict[str, Any]]) -> None
         World().talk(*parts)
 
 
-def test_an_answer_of_the_gateway_itself_does_not_wait_for_the_request() -> None:
+def test_gateways_own_response_passes_before_the_request_is_complete() -> None:
     *_, answer = World().talk(headers(), {"response_headers": {}}, mode="FULL_DUPLEX_STREAMED")
     assert answer.HasField("response_headers")
 
@@ -248,7 +248,7 @@ def test_grpc_readiness_follows_engine_health() -> None:
         status("x")
 
 
-def test_engines_are_judged_as_by_the_proxy() -> None:
+def test_picker_tracks_engine_health_like_the_proxy() -> None:
     """By their models, wherever a request names one, and by their answers."""
     world = World()
     a, b = world.engines.all()

@@ -67,7 +67,7 @@ async def test_the_only_engine_keeps_its_requests_while_it_compiles_a_kernel(has
 @pytest.mark.parametrize("has_output", [False, True])
 @pytest.mark.parametrize(("mode", "reports"), [("paused", "all"), ("frozen", "old")], ids=["pause", "inferred stall"])
 @virtual
-async def test_a_pause_or_an_inferred_stall_ends_nothing(mode, reports, has_output):
+async def test_pause_or_inferred_stall_ends_no_request(mode, reports, has_output):
     async with Fleet(still := Stub("a", reports=reports), Stub("b", reports=reports)) as fleet:
         router, still.mode = await fleet.router(stall_timeout_s=40), "works" if has_output else "frozen"
         requests = await started(fleet, router, seconds=5)
@@ -82,7 +82,7 @@ async def test_a_pause_or_an_inferred_stall_ends_nothing(mode, reports, has_outp
 
 
 @virtual
-async def test_one_late_health_check_ends_nothing():
+async def test_one_late_health_check_ends_no_request():
     async with Fleet(late := Stub("a", reports="old"), other := Stub("b", reports="old")) as fleet:
         router, late.mode = await fleet.router(), "frozen"  # a long prefill
         requests = await started(fleet, router, seconds=2)

@@ -59,7 +59,7 @@ def test_a_probe_is_repeated_at_once_if_its_client_has_not_waited(waited_s, is_r
     assert state.admits("m", 5 + waited_s) == is_repeated
 
 
-def test_a_suspect_engine_gets_one_probe_after_each_rest() -> None:
+def test_suspect_engine_gets_one_probe_after_each_backoff() -> None:
     state, probes = EngineState(), []
     for has_failed in (True, True, False, True, True, True):
         assert state.name == "up"
@@ -116,7 +116,7 @@ def test_an_engine_may_fail_for_one_adapter_alone() -> None:
 
 
 @pytest.mark.parametrize("status", [403, 429, 500])
-def test_one_clients_key_changes_nothing_for_others(status) -> None:
+def test_one_clients_api_key_does_not_affect_other_clients(status) -> None:
     async def work(pool: EnginePool, stubs: list[StubEngine]) -> None:
         stub, engine, client = stubs[0], pool.all()[0], TokenizerClient(pool.session, 10)
         stub.handler = lambda *_: web.Response(status=status) if "Authorization" in stub.asked[-1][2] else None
@@ -169,7 +169,7 @@ def test_engine_with_unknown_models_is_only_a_fallback() -> None:
     assert chosen("", engine("m"), engine("other")) == [0, 1]
 
 
-def test_engines_tell_their_models_to_those_who_have_the_key() -> None:
+def test_models_of_protected_engines_are_read_with_a_clients_api_key() -> None:
     async def work(pool: EnginePool, stubs: list[StubEngine]) -> None:
         for stub in stubs:
             stub.key, stub.models = "sk-1", [stub.name]

@@ -248,7 +248,7 @@ def test_a_template_that_drops_thinking_is_a_break_and_a_misprediction(site, cli
 
 
 @pytest.mark.parametrize("is_blind", [False, True])
-def test_the_tokens_that_a_break_loses_are_the_engines(site, is_blind):
+def test_lost_tokens_of_a_break_come_from_the_engines_keys(site, is_blind):
     router = site.router()
     first, second = list(sessions.chat(turns=3))[1:]
     second["messages"][0] = {"role": "system", "content": "It is 9:00."}
@@ -282,7 +282,7 @@ def test_an_appended_system_message_is_a_break_if_the_engine_moves_it(site, temp
         ("lost header", "unreported", "removes the session header"),
     ],
 )
-def test_a_lasting_failure_is_shown_with_its_remedy(site, cli, monkeypatch, caplog, fault, outcome, remedy):
+def test_lasting_self_check_failure_is_shown_with_its_remedy(site, cli, monkeypatch, caplog, fault, outcome, remedy):
     monkeypatch.setattr(self_check, "LASTING_REQUESTS_MIN", 3)
     monkeypatch.setattr(learner, "RETRY_DELAYS_S", (0.0, 0.01))
     for engine in site.engines.values():
@@ -370,7 +370,7 @@ def test_open_streams_keep_neither_tokens_nor_text(site, monkeypatch):
     assert size / 5 < 200_000
 
 
-def test_refused_requests_leave_none_of_their_long_salts(site):
+def test_long_salts_of_refused_requests_are_not_retained(site):
     router = site.router()
     for engine in site.engines.values():
         engine.handler = lambda path, _: web.Response(status=400) if path == COMPLETIONS else None

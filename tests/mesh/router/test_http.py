@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until_async
 
 
 @through(4)
-async def test_a_request_that_has_ended_two_engines_is_not_given_to_a_third(
+async def test_request_that_crashed_two_engines_is_not_sent_to_a_third(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     for engine in engines:
@@ -41,7 +41,7 @@ async def test_request_lost_on_keepalive_connection_is_retried(
 
 
 @through(2)
-async def test_another_engine_gets_what_one_cannot_take(
+async def test_request_that_an_engine_cannot_take_is_retried_on_another(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     a, b = engines
@@ -55,7 +55,7 @@ async def test_another_engine_gets_what_one_cannot_take(
 
 
 @through(2)
-async def test_the_model_decides_wherever_it_stands(
+async def test_request_is_routed_by_its_model_wherever_that_is_named(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     form = aiohttp.FormData({"model": "b"})
@@ -82,7 +82,7 @@ async def test_the_model_decides_wherever_it_stands(
      ("/x?model=a&model=b", b"", "a"), ("/x", b"\xff\x00", ""), ("/x", b'name="model"', ""),
      ("/x", b'--x\r\nContent-Disposition: form-data; name="model"\r\nContent-Type: text/plain\r\n\r\nm\r\n--x--', "m")],
 )  # fmt: skip
-def test_models_outside_json(target: str, body: bytes, model: str) -> None:
+def test_model_name_is_found_outside_a_json_body(target: str, body: bytes, model: str) -> None:
     assert model_outside_json(target, body) == model
 
 
@@ -125,7 +125,7 @@ async def test_proxy_forwards_headers(session: aiohttp.ClientSession, url: str, 
     assert engine.asked[-1][0] == "/v1/x"
 
 
-def test_no_log_and_no_answer_has_a_part_of_a_key(caplog: pytest.LogCaptureFixture) -> None:
+def test_api_key_appears_in_no_log_and_no_response(caplog: pytest.LogCaptureFixture) -> None:
     @through()
     async def scene(session: aiohttp.ClientSession, url: str, engines: list[StubEngine]) -> None:
         for header in ("Authorization: Bearer secret" + "x" * 70_000, "Authorization : Bearer secret", "Bearer secret"):
@@ -156,7 +156,7 @@ async def test_proxy_relays_websocket(session: aiohttp.ClientSession, url: str, 
     assert raised.value.status == 404
 
 
-def test_a_router_that_is_its_own_engine_says_so() -> None:
+def test_router_that_is_its_own_backend_reports_a_routing_loop() -> None:
     async def run() -> None:
         async with StubEngine("a") as stub, aiohttp.ClientSession() as session, router(f"a={stub.url}") as url:
             await wait_until_async(lambda: bool(stub.asked), 10, "the router knows its models")

@@ -39,7 +39,7 @@ def engine(agents: LocalAgents, name: str) -> Iterator[StubEngine]:
 
 
 @pytest.mark.parametrize(("tp", "salt"), [(1, ""), (8, "user 7")])
-def test_a_prompt_goes_to_its_chunks_or_they_go_after_it(agents, monkeypatch, tp, salt) -> None:
+def test_prompt_goes_to_its_holder_or_its_chunks_are_prefetched(agents, monkeypatch, tp, salt) -> None:
     monkeypatch.setattr(loads, "LOAD_FRESH_S", 0.0)
     monkeypatch.setattr(process, "LOAD_FRESH_S", 0.01)
     a, b = pair(agents)
@@ -77,7 +77,7 @@ def test_a_prompt_goes_to_its_chunks_or_they_go_after_it(agents, monkeypatch, tp
             agents.stop("r")
 
 
-def test_an_agent_fetches_what_it_is_told_of(agents: LocalAgents) -> None:
+def test_agent_fetches_the_chunks_of_a_prefetch_query(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = SPACE.chain(range(64))
     put(agents.mesh("a"), SPACE, chain)

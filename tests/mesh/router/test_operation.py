@@ -183,7 +183,7 @@ def test_large_bodies_leave_room_for_small_ones():
     assert bodies.Body(memory).grow(1 << 20) is None
 
 
-def test_a_long_salt_is_not_kept():
+def test_namespace_of_a_long_salt_is_not_cached():
     from kvmesh.keys.descriptions import namespace_to_json
     from tests.support.chunks import SPACE
 
@@ -195,7 +195,7 @@ def test_a_long_salt_is_not_kept():
 
 @pytest.mark.parametrize("field", ["messages", "kv_transfer_params", "tools", "metadata"])
 @pytest.mark.parametrize("depth", [300, 900, 5000])
-def test_deep_nesting_is_left_to_the_engine(field, depth, caplog):
+def test_deeply_nested_json_is_forwarded_to_the_engine(field, depth, caplog):
     async def scene():
         async with StubEngine(routes=()) as a, router(f"a={a.url}") as url, aiohttp.ClientSession() as session:
             deep = '[{"role": "user", "content": [{"order": "any", "x": ' + "[" * depth + "]" * depth + "}]}]"
@@ -206,7 +206,7 @@ def test_deep_nesting_is_left_to_the_engine(field, depth, caplog):
     assert "Error" not in caplog.text
 
 
-def test_the_order_of_very_many_documents_is_no_header():
+def test_order_header_is_omitted_for_very_many_documents():
     async def scene():
         parts = [{"type": "text", "text": f"passage {number}", "order": "any"} for number in range(2000)]
         async with (
@@ -221,7 +221,7 @@ def test_the_order_of_very_many_documents_is_no_header():
     asyncio.run(scene())
 
 
-def test_errors_of_tls_name_tls(caplog):
+def test_tls_failures_are_reported_as_tls_errors(caplog):
     async def scene():
         async with (
             StubEngine() as a,

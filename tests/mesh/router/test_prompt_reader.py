@@ -55,7 +55,7 @@ def test_equal_tools_with_another_system_prompt_are_no_known_prefix() -> None:
     assert bytes(read(*asked)[0][1].tokens).startswith(b"<system>b")
 
 
-def test_messages_are_counted_with_the_engines_template() -> None:
+def test_chat_messages_are_tokenized_with_the_engines_template() -> None:
     document = {"model": "m", "messages": [HELLO], "cache_salt": "s", "reasoning_effort": "none", "stream": True}
     (request,), engine = read((CHAT, document))
     assert (request.model, request.salt, text(request)) == ("m", "s", "<user>hi<assistant>")
@@ -78,13 +78,13 @@ def test_a_request_is_rendered_as_a_whole_where_the_engine_does_that() -> None:
 @pytest.mark.parametrize(
     ("prompt", "tokens"), [("ab", [97, 98]), (["ab", "c"], [97, 98]), ([5, 6], [5, 6]), ([[7], [8]], [7])]
 )
-def test_prompts_of_completions(prompt: object, tokens: list[int]) -> None:
+def test_completion_prompts_are_tokenized(prompt: object, tokens: list[int]) -> None:
     (request,), engine = read(("/v1/completions", {"prompt": prompt}))
     assert request.tokens == tokens
     assert bool(engine.asked) == (tokens == [97, 98])  # tokens need no engine
 
 
-def test_responses_become_messages() -> None:
+def test_responses_api_input_is_converted_to_chat_messages() -> None:
     tool = {"type": "function", "name": "f", "parameters": {}}
     document = {"instructions": "be brief", "input": "hi", "tools": [tool, {"type": "web_search"}]}
     (short, long), engine = read(("/v1/responses", document), ("/v1/responses", {"input": [HELLO, HELLO]}))
@@ -95,7 +95,7 @@ def test_responses_become_messages() -> None:
     ]
 
 
-def test_messages_of_claude_code() -> None:
+def test_claude_code_request_is_converted_to_chat_messages() -> None:
     tool = {"name": "f", "description": "d", "input_schema": {"type": "object"}}
     system = [{"type": "text", "text": "x-anthropic-billing-header: 1"}, {"type": "text", "text": "be brief"}]
     turns = [HELLO, {"role": "assistant", "content": [{"type": "tool_use", "name": "f", "input": {}}]}, HELLO]
@@ -138,7 +138,7 @@ def test_untokenized_content_is_estimated(path: str, document: dict[str, Any], k
     assert (len(request.tokens), request.more_tokens) == (known, pytest.approx(more, abs=20))
 
 
-def test_an_engine_without_such_a_route_is_not_asked_each_time(caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_tokenizer_route_is_not_queried_for_each_request(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         requests, engine = read(*[(CHAT, {"model": "m", "messages": [HELLO]})] * 3, routes=())
     assert [(one.tokens, one.fallback) for one in requests] == [(None, "no_tokenizer")] * 3
@@ -173,13 +173,13 @@ def test_a_long_prompt_gets_more_time_and_a_timeout_is_logged(monkeypatch, caplo
     assert caplog.text.count("did not tokenize a prompt in time") == 1
 
 
-def test_a_response_counts_up_to_an_item_of_an_unknown_type() -> None:
+def test_responses_api_input_is_tokenized_up_to_an_unknown_item() -> None:
     document = {"input": [HELLO, {"type": "item_reference", "id": "f"}, HELLO]}
     (request,), _ = read(("/v1/responses", document))
     assert text(request) == "<user>hi"
 
 
-def test_other_requests_have_no_prompt() -> None:
+def test_requests_to_other_paths_have_no_prompt() -> None:
     requests, engine = read(("/v1/embeddings", {"model": "m", "input": ["x"]}))
     assert (requests[0].tokens, requests[0].is_inference, requests[0].fallback, engine.asked) == (
         None,

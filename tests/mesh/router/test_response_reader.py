@@ -35,7 +35,7 @@ def test_events_are_read_however_they_are_split(path, size):
         (500, b"{}", (False, "status 500")),
     ],
 )
-def test_a_whole_response(status, body, expected):
+def test_non_streamed_response_is_read_for_output_and_errors(status, body, expected):
     (reader := ResponseReader(status, {})).feed(body)
     assert (reader.has_output, reader.fault) == expected
 

@@ -67,7 +67,7 @@ def through(engines: int = 1, **options: Any) -> Callable[[Work], Callable[[], N
 
 
 @through()
-async def test_a_stream_comes_piece_by_piece(
+async def test_proxy_relays_a_stream_incrementally(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     (engine,) = engines
@@ -131,7 +131,7 @@ def _bytes_of_router() -> int:
 
 
 @through()
-async def test_answers_are_passed_on_as_they_are(
+async def test_responses_are_forwarded_unchanged(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     (engine,) = engines
@@ -150,7 +150,7 @@ async def test_answers_are_passed_on_as_they_are(
 
 
 @through(2)
-async def test_another_engine_gets_what_one_has_not_begun_to_answer(
+async def test_request_is_retried_on_another_engine_before_its_response_begins(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     a, b = engines
@@ -182,7 +182,9 @@ async def test_request_is_not_retried_after_response_begins(
 
 
 @through(2)
-async def test_an_engine_that_is_gone(session: aiohttp.ClientSession, url: str, engines: list[StubEngine]) -> None:
+async def test_proxy_handles_an_unreachable_engine(
+    session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
+) -> None:
     a, b = engines
     await a.stop()
     for _ in range(3):
@@ -194,7 +196,7 @@ async def test_an_engine_that_is_gone(session: aiohttp.ClientSession, url: str, 
 
 
 @through(3)
-async def test_without_a_mesh_the_load_decides(
+async def test_proxy_without_a_mesh_routes_by_load(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     for engine in engines:
@@ -209,7 +211,9 @@ async def test_without_a_mesh_the_load_decides(
 
 
 @through(2)
-async def test_models_of_all_engines(session: aiohttp.ClientSession, url: str, engines: list[StubEngine]) -> None:
+async def test_models_endpoint_lists_the_models_of_all_engines(
+    session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
+) -> None:
     async with session.get(f"{url}/v1/models") as answer:
         assert await answer.json() == {"object": "list", "data": [{"id": "m"}, {"id": "a"}, {"id": "b"}]}
         assert answer.headers["Access-Control-Allow-Origin"] == "*"
@@ -233,7 +237,7 @@ def test_an_engine_that_refuses_a_request_is_logged_as_down(
     assert sum("on a is down" in message for message in caplog.messages) == 1
 
 
-def test_gateways_need_an_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gateway_port_requires_the_gateway_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "kvmesh.router.gateway", raising=False)
     monkeypatch.delattr("kvmesh.router.gateway", raising=False)
     monkeypatch.setitem(sys.modules, "grpc", None)
@@ -280,7 +284,7 @@ def test_invalid_engine_url_does_not_stop_watch(url: str) -> None:
 
 
 @pytest.mark.slow  # it waits for the end of that time
-def test_a_router_that_is_stopped_lets_answers_end_but_not_for_ever() -> None:
+def test_stopping_router_lets_responses_finish_within_a_timeout() -> None:
     async def scene() -> None:
         async with StubEngine("a") as stub, AsyncExitStack() as stack:
             session = await stack.enter_async_context(aiohttp.ClientSession())
@@ -303,7 +307,7 @@ def test_a_router_that_is_stopped_lets_answers_end_but_not_for_ever() -> None:
     asyncio.run(scene())
 
 
-def test_without_an_engine_it_says_what_to_do() -> None:
+def test_router_without_engines_says_how_to_add_one() -> None:
     async def ask() -> None:
         async with router() as url, aiohttp.ClientSession() as session, session.post(url + CHAT, json=ASKED) as answer:
             assert answer.status == 503

@@ -25,12 +25,12 @@ def test_an_engine_that_takes_no_tags_gets_the_request_as_it_came():
 
 
 @pytest.mark.parametrize("header", [VLLM_HEADER, SGLANG_HEADER])
-def test_the_header_carries_it_and_the_body_keeps_its_bytes(header):
+def test_tag_goes_in_the_header_and_the_body_is_unchanged(header):
     headers, body = tagged(header, TAG, CHAT, {header: "own"}, b'{"seed": 1e400}')
     assert (split_tag(headers[header]), body) == (("own", TAG), b'{"seed": 1e400}')
 
 
-def test_a_session_id_in_the_body_carries_it_since_vllm_prefers_that():
+def test_tag_goes_in_the_bodys_session_id_since_vllm_prefers_that():
     headers, body = tagged(VLLM_HEADER, TAG, CHAT, {VLLM_HEADER: "header"}, b'{"seed":1.10,"session_id":"own"}')
     assert (headers, split_tag(json.loads(body)["session_id"]), b"1.10" in body) == ({}, ("own", TAG), True)
 
@@ -41,7 +41,7 @@ def test_a_session_id_in_vllm_xargs_is_not_hidden(own, expected):
     assert split_tag(headers.get(VLLM_HEADER)) == expected
 
 
-def test_sglangs_responses_get_it_in_a_new_request_id():
+def test_tag_goes_in_a_new_request_id_for_sglangs_responses_api():
     ids = [json.loads(tagged(SGLANG_HEADER, TAG, RESPONSES, {}, b'{"input": "x"}').body)["request_id"] for _ in "12"]
     assert (ids[0] != ids[1], ids[0].startswith("resp_"), split_tag(ids[0])[1]) == (True, True, TAG)
     assert tagged(SGLANG_HEADER, TAG, RESPONSES, {}, b'{"request_id": "own"}') == ({}, b'{"request_id": "own"}')
@@ -58,7 +58,7 @@ def test_sglangs_generate_gets_its_tag_and_its_rank_in_the_body():
 @pytest.mark.parametrize(
     ("path", "body"), [("/generate", b'{"routed_dp_rank": 1}'), ("/generate", b"["), (CHAT, b'{"a": 1}')]
 )
-def test_other_bodies_get_no_rank(path, body):
+def test_rank_is_added_only_to_generate_bodies_without_one(path, body):
     assert with_rank(path, body, 3) is body
 
 
@@ -71,6 +71,6 @@ def test_other_bodies_get_no_rank(path, body):
         ({"text": 1}, None),
     ],
 )
-def test_the_prompt_of_generate(fields, prompt):
+def test_generate_request_is_read_as_a_completion(fields, prompt):
     found = as_completion(json.dumps(fields).encode(), None)
     assert (found and found.prompt) == prompt
