@@ -28,61 +28,71 @@ GAPS: Final = {
     "no_system": "LiteLLM does not log the system prompt of /v1/messages, so changes of it are not seen",
     "no_settings": "LiteLLM does not log cache_salt and chat_template_kwargs, so changes of them are not seen",
 }
-"""What an analysis cannot see of some requests."""
+"""For each kind of gap in a log, what the analysis misses."""
 
 
 def analyse(read: Callable[[], Iterable[Logged]], on_break: Callable[[Break], object]) -> dict[str, Any]:
     """The result as JSON. It reads the log a second time for the texts of the examples. Raises `SettingsError`."""
     detector = BreakDetector()
-    requests, tokens, gaps = Counter[str](), Counter[str](), Counter[str]()
+    requests = Counter[str]()
+    tokens = Counter[str]()
+    gaps = Counter[str]()
     examples: dict[str, Break] = {}
+
     for logged in read():
         request = logged.request or {}
         parts = _parts(logged)
-        if gap := _own_gap(logged) or logged.gap:
+        gap = _own_gap(logged) or logged.gap
+        if gap:
             gaps[gap] += 1
 
         scope = json.dumps([request.get("cache_salt"), request.get("prompt_cache_key")]).encode()
-        _, found = detector.add(scope, parts)
-        if found is not None:
-            on_break(found)
-            requests[found.cause] += 1
-            tokens[found.cause] += found.lost_tokens
-            examples.setdefault(found.cause, found)
+        _, prefix_break = detector.add(scope, parts)
+        if prefix_break is not None:
+            on_break(prefix_break)
+            requests[prefix_break.cause] += 1
+            tokens[prefix_break.cause] += prefix_break.lost_tokens
+            examples.setdefault(prefix_break.cause, prefix_break)
 
-    wanted = {number for one in examples.values() for number in (one.previous, one.request)}
+    wanted = {number for example in examples.values() for number in (example.previous, example.request)}
     numbered = zip(range(1, max(wanted, default=0) + 1), read(), strict=False)
     shown = {number: _parts(logged) for number, logged in numbered if number in wanted}
+
     causes = [
         {"cause": cause, "requests": requests[cause], "lost_tokens": lost, "advice": ADVICE[cause]}
         | {"example": _example(examples[cause], shown)}
         for cause, lost in tokens.most_common()
     ]
     unseen = [{"gap": gap, "requests": count, "why": GAPS[gap]} for gap, count in gaps.most_common()]
+
     return {"requests": detector.requests, "continued": detector.continued, "causes": causes, "unseen": unseen}
 
 
 def _own_gap(logged: Logged) -> str:
     """Why even a whole request cannot be compared, if it cannot."""
-    if (request := logged.request) is None:
+    request = logged.request
+    if request is None:
         return ""
     if request.get("previous_response_id"):
         return "stored_history"
-    return "" if request.get("messages") or request.get("input") else "no_messages"
+    if request.get("messages") or request.get("input"):
+        return ""
+    return "no_messages"
 
 
 def _parts(logged: Logged) -> Parts:
-    """An unreadable request has empty ones, so that the others keep their numbers."""
+    """The parts of a request. An unreadable request has empty parts, so that the others keep their numbers."""
     try:
         body = msgspec.convert(logged.request or {}, Body)
-        body = Body() if body.previous_response_id else body
+        if body.previous_response_id:
+            body = Body()
         return parts_of(logged.path or path_of(body), body)
     except (msgspec.ValidationError, UnicodeError, RecursionError, TypeError, AttributeError) as error:
-        raise SettingsError(f"{logged.where} is no valid request: {error}") from None
+        raise SettingsError(f"{logged.where} is not a valid request: {error}") from None
 
 
-def _example(found: Break, parts: dict[int, Parts]) -> dict[str, Any]:
-    texts = [parts[number].text(found.part) for number in (found.previous, found.request)]
-    start = max(len(os.path.commonprefix(texts)) - CHARS_BEFORE, 0)  # noqa: RUF071 - these are no paths
+def _example(example: Break, parts: dict[int, Parts]) -> dict[str, Any]:
+    texts = [parts[number].text(example.part) for number in (example.previous, example.request)]
+    start = max(len(os.path.commonprefix(texts)) - CHARS_BEFORE, 0)  # noqa: RUF071 - these are not paths
     before, after = (text[start : start + CHARS_SHOWN] for text in texts)
-    return found._asdict() | {"before": before, "after": after}
+    return example._asdict() | {"before": before, "after": after}

@@ -18,31 +18,39 @@ from kvmesh.prompts.conversation import conversation_of
 
 
 class Parts(NamedTuple):
-    """Of one request."""
+    """The parts of one request."""
 
     model: bytes
     settings: bytes
     system: bytes
     tools: list[bytes]
     sorted_tools: bytes
-    """The same whatever the order of the tools, and of the keys in their schemas."""
+    """The tools in a form that is the same whatever the order of the tools, and of the keys in their schemas."""
     roles: list[str]
     messages: list[bytes]
-    """Those after the system prompt."""
+    """The messages after the system prompt."""
 
     def text(self, part: str) -> str:
         """The text of a `Break.part`."""
         name, _, number = part.partition(" ")
-        found = b"".join(getattr(self, f"{name}s")[int(number) - 1 : int(number)]) if number else getattr(self, name)
-        return found.decode(errors="replace")
+        text: bytes
+        if number:  # a tool or a message, which this request may lack
+            items = getattr(self, f"{name}s")
+            text = b"".join(items[int(number) - 1 : int(number)])
+        else:
+            text = getattr(self, name)
+        return text.decode(errors="replace")
 
 
 def parts_of(path: str, request: Body) -> Parts:
-    """Of a request to `path`. Raises `UnicodeError` or `RecursionError` for text that no engine takes."""
+    """The parts of a request to `path`. Raises `UnicodeError` or `RecursionError` for text that no engine takes."""
     messages, tools, keywords, *_ = conversation_of(path, request)
     system = [*itertools.takewhile(lambda message: message.get("role") in SYSTEM_ROLES, messages)]
     functions = [_fields(tool, "name", "description", "parameters", "strict", "defer_loading") for tool in tools]
-    settings = keywords | ({"chat_template": request.chat_template} if request.chat_template else {})
+    settings = dict(keywords)
+    if request.chat_template:
+        settings["chat_template"] = request.chat_template
+
     return Parts(
         model=(request.model or "").encode(),
         settings=_sorted(settings),
@@ -55,17 +63,23 @@ def parts_of(path: str, request: Body) -> Parts:
 
 
 def _text(message: Message) -> bytes:
-    content, calls = message.get("content") or "", message.get("tool_calls")
-    text = ("\n".join(map(_part, content)) if isinstance(content, list) else str(content)).encode(errors="replace")
+    content = message.get("content") or ""
+    if isinstance(content, list):
+        content = "\n".join(map(_part, content))
+    text = str(content).encode(errors="replace")
+
+    calls = message.get("tool_calls")
     if calls and isinstance(calls, list):
         text += msgspec.json.encode([_fields(call, "name", "arguments") for call in calls])
     return text
 
 
 def _part(part: Any) -> str:
-    """An image is hashed, and not decoded."""
-    if not isinstance(part, dict) or "text" in part:
-        return str(part["text"] if isinstance(part, dict) else part)
+    """The text of a part. An image is hashed, and not decoded."""
+    if not isinstance(part, dict):
+        return str(part)
+    if "text" in part:
+        return str(part["text"])
     return f"<{part.get('type')} {xxhash.xxh3_64_hexdigest(_sorted(part | {'cache_control': None}))}>"
 
 

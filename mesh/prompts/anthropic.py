@@ -10,13 +10,16 @@ from kvmesh.prompts.content import BILLING_LINE, Message, function_tool, is_medi
 
 
 def messages_of(request: Body, *, merges_system: bool) -> list[Message]:
-    """`merges_system`: later system messages join the first, as for a template that allows only one."""
+    """The chat messages of a request. `merges_system`: later system messages join the first, as for a template that
+    allows only one."""
     given = request.messages or []
     system = request.system if isinstance(request.system, str) else _system_text(request.system)
     if merges_system:
-        system += "".join(_system_text(one.get("content")) for one in given if one.get("role") == "system")
+        system += "".join(_system_text(message.get("content")) for message in given if message.get("role") == "system")
 
-    messages: list[Message] = [{"role": "system", "content": system}] if system else []
+    messages: list[Message] = []
+    if system:
+        messages.append({"role": "system", "content": system})
     for message in given:
         content = message.get("content")
         if message.get("role") == "system":
@@ -33,7 +36,8 @@ def tools_of(request: Body) -> list[Message]:
     """The tools that are in effect at the end of the conversation, after its additions and removals."""
     tools = request.tools or []
     blocks = (block for message in request.messages or () for block in parts_in(message.get("content")))
-    if changes := [block for block in blocks if block.get("type") in ("tool_addition", "tool_removal")]:
+    changes = [block for block in blocks if block.get("type") in ("tool_addition", "tool_removal")]
+    if changes:
         tools = _changed(tools, changes)
     return [function_tool(tool.get("name"), _schema(tool.get("input_schema")), tool) for tool in tools]
 
@@ -51,7 +55,7 @@ def _system_text(content: Any) -> str:
 
 
 def _from_blocks(role: Any, blocks: list[Message]) -> list[Message]:
-    """The results of tools become messages of their own, before the rest."""
+    """The chat messages for the blocks of one message. Tool results become messages of their own, before the rest."""
     results: list[Message] = []
     message: Message = {"role": role}
     parts: list[Message] = []
@@ -74,22 +78,27 @@ def _from_blocks(role: Any, blocks: list[Message]) -> list[Message]:
     if parts:
         is_one_text = len(parts) == 1 and not is_media(parts[0])
         message["content"] = parts[0]["text"] if is_one_text else parts
-    return [*results, message] if parts or role != "user" else results
+    elif role == "user":
+        return results
+    return [*results, message]
 
 
 def _from_result(block: Message) -> list[Message]:
-    """A tool's message, then a user's with its images, and another of the tool with the tools that it has loaded."""
+    """The messages for a tool result: a tool message with its text, a user message with its images, and another tool
+    message with the tools that it has loaded."""
     content = block.get("content")
     parts = parts_in(content)
     text = content if isinstance(content, str) else "\n".join(_texts(parts))
     result = {"role": "tool", "tool_call_id": block.get("tool_use_id") or "", "content": text}
 
     messages = [result]
-    if media := [part for part in parts if is_media(part)]:
+    media = [part for part in parts if is_media(part)]
+    if media:
         messages.append({"role": "user", "content": media})
 
     names = [part.get("tool_name") or part.get("name") for part in parts if part.get("type") == "tool_reference"]
-    if references := [{"type": "tool_reference", "name": name} for name in names if name]:
+    references = [{"type": "tool_reference", "name": name} for name in names if name]
+    if references:
         messages.append(result | {"content": references})
     return messages
 
@@ -103,11 +112,14 @@ def _changed(declared: list[Message], changes: list[Message]) -> list[Message]:
             continue
 
         is_addition = block["type"] == "tool_addition"
-        if isinstance(definition := change.get("definition"), dict):
+        definition = change.get("definition")
+        if isinstance(definition, dict):
             name = str(definition.get("name"))
             tools[name] = definition
-        elif (name := str(change.get("name"))) in tools and is_addition:
-            tools[name] = tools[name] | {"defer_loading": None}
+        else:
+            name = str(change.get("name"))
+            if name in tools and is_addition:
+                tools[name] = tools[name] | {"defer_loading": None}
 
         if is_addition:
             removed.discard(name)
@@ -117,7 +129,9 @@ def _changed(declared: list[Message], changes: list[Message]) -> list[Message]:
 
 
 def _schema(schema: Any) -> Any:
-    return schema | {"type": "object"} if isinstance(schema, dict) and "type" not in schema else schema
+    if isinstance(schema, dict) and "type" not in schema:
+        return schema | {"type": "object"}
+    return schema
 
 
 def _texts(blocks: list[Message]) -> list[str]:

@@ -13,7 +13,7 @@ COMPLETIONS: Final = "/v1/completions"
 RESPONSES: Final = "/v1/responses"
 MESSAGES: Final = "/v1/messages"
 PATHS: Final = (CHAT, COMPLETIONS, RESPONSES, MESSAGES)
-"""Requests to these have a prompt."""
+"""The paths whose requests have a prompt."""
 
 _ANTHROPIC_BLOCKS: Final = ("tool_use", "tool_result", "thinking", "redacted_thinking")
 
@@ -43,19 +43,23 @@ class Body(msgspec.Struct, omit_defaults=True):
 
 
 def path_of(request: Body) -> str:
-    """The API of a request that came without its path, as in a log. A plain chat is the same in two of them."""
+    """The API of a request that came without its path, as in a log. A plain chat is the same in two APIs."""
     if request.messages is None:
         return COMPLETIONS if request.input is None else RESPONSES
 
     has_schemas = any("input_schema" in tool for tool in request.tools or ())
     blocks = (block for message in request.messages for block in parts_in(message.get("content")))
     has_blocks = any(block.get("type") in _ANTHROPIC_BLOCKS or "source" in block for block in blocks)
-    return MESSAGES if request.system is not None or has_schemas or has_blocks else CHAT
+    if request.system is not None or has_schemas or has_blocks:
+        return MESSAGES
+    return CHAT
 
 
 def first_prompt(prompt: str | list[Any] | None) -> Any:
     """The first of several prompts: a text, or a list of tokens."""
-    return prompt[0] if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else prompt
+    if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int):
+        return prompt[0]
+    return prompt
 
 
 def has_several_prompts(request: Body) -> bool:

@@ -14,16 +14,18 @@ BILLING_LINE: Final = "x-anthropic-billing-header"
 SYSTEM_ROLES: Final = ("system", "developer")
 
 _MEDIA: Final = ("image", "audio", "video", "file", "document", "prompt_embeds")
-"""The types of media parts begin so, perhaps after ``input_``."""
+"""The prefixes of the types of media parts. They may follow ``input_``."""
 
 
 def parts_in(content: Any) -> list[Message]:
     """The parts of a message's content; none if it is a plain text."""
-    return [part for part in content if isinstance(part, dict)] if isinstance(content, list) else []
+    if not isinstance(content, list):
+        return []
+    return [part for part in content if isinstance(part, dict)]
 
 
 def texts_in(content: Any) -> list[str]:
-    """The texts of its parts."""
+    """The texts of the parts of a message's content."""
     return [str(part["text"]) for part in parts_in(content) if "text" in part]
 
 
@@ -63,12 +65,14 @@ def without_billing_line(content: Any) -> Any:
 
 
 def estimated_tokens(value: Any) -> int:
-    """The tokens of a message or of a part of it."""
+    """The estimated number of tokens in a message or of a part of it."""
     if isinstance(value, str):
         return MEDIA_TOKENS if value.startswith("data:") else len(value) // CHARS_PER_TOKEN
     if isinstance(value, dict):
         return MEDIA_TOKENS if is_media(value) else sum(map(estimated_tokens, value.values()))
-    return sum(map(estimated_tokens, value)) if isinstance(value, list) else 0
+    if isinstance(value, list):
+        return sum(map(estimated_tokens, value))
+    return 0
 
 
 def tool_call(call_id: Any, name: Any, arguments: Any) -> Message:

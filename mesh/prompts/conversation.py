@@ -54,7 +54,8 @@ def _keywords(request: Body, effort: Any) -> dict[str, Any]:
 
 
 def _chat_message(message: Message) -> Message:
-    """vLLM's chat API renames ``reasoning_content``, but its ``/tokenize`` does not. SGLang reads the old name."""
+    """A message for the template. vLLM's chat API renames ``reasoning_content``, but its ``/tokenize`` does not. SGLang
+    reads the old name."""
     if message.get("reasoning_content") is not None and message.get("reasoning") is None:
         return message | {"reasoning": message["reasoning_content"]}
     if message.get("role") == "system":

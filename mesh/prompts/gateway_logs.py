@@ -1,7 +1,7 @@
 """Finds the requests in LiteLLM's standard logging payloads, and in HAR files such as mitmproxy writes.
 
 Such logs have more than requests, and some leave parts of a request out. Calls without a prompt and failed ones are
-skipped. What is missing of the others is named, so that no analysis takes it for unchanged. No I/O.
+skipped. For the others, missing parts are named, so that no analysis assumes that they are unchanged. No I/O.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _LITELLM_PATHS: Final = {
     "responses": RESPONSES,
     "anthropic_messages": MESSAGES,
 }
-"""By ``call_type``. That of an asynchronous call begins with an "a"."""
+"""The API of each ``call_type``. The type of an asynchronous call has the prefix "a"."""
 _LITELLM_REDACTED: Final = "redacted-by-litellm"
 _LITELLM_SETTINGS: Final = ("tools", "instructions", "reasoning", "reasoning_effort", "previous_response_id")
 
@@ -33,14 +33,14 @@ class Logged(NamedTuple):
 
     where: str
     request: Request | None
-    """None: it cannot be read, and `gap` says why."""
+    """The request's body; None if it cannot be read, and `gap` says why."""
     path: str = ""
-    """Its API, if the log says that."""
+    """The request's API, if the log names it."""
     gap: Gap | None = None
 
 
 def gateway_requests(where: str, item: Any) -> list[Logged] | None:
-    """The requests in one JSON value of a log. None: it is in no gateway's form."""
+    """The requests in one JSON value of a log. None if the value is not in a gateway's format."""
     if not isinstance(item, dict):
         return None
     if "call_type" in item and "messages" in item:
@@ -66,38 +66,53 @@ def _from_litellm(where: str, payload: dict[str, Any]) -> Iterator[Logged]:
         yield Logged(where, None, path, "redacted")
         return
 
+    gap: Gap = "no_settings"
+    if "model_parameters" not in payload:
+        gap = "no_tools"
+    elif path == MESSAGES:
+        gap = "no_system"
+    yield Logged(where, _litellm_request(payload, path, messages), path, gap)
+
+
+def _litellm_request(payload: dict[str, Any], path: str, messages: Any) -> Request:
+    """Rebuild the request to `path` from its logged parts."""
     parameters = _object(payload, "model_parameters")
     request = {name: parameters[name] for name in _LITELLM_SETTINGS if parameters.get(name) is not None}
     request["model"] = payload.get("model_group") or payload.get("model")
-    if path == MESSAGES and isinstance(tools := request.get("tools"), list):
+    tools = request.get("tools")
+    if path == MESSAGES and isinstance(tools, list):
         request["tools"] = [_anthropic_tool(tool) for tool in tools]
 
     field = {RESPONSES: "input", COMPLETIONS: "prompt"}.get(path, "messages")
     if path == COMPLETIONS and isinstance(messages, list) and isinstance(messages[0], dict):
         messages = messages[0].get("content")
-
-    gap: Gap = "no_system" if path == MESSAGES else "no_settings"
-    yield Logged(where, request | {field: messages}, path, gap if "model_parameters" in payload else "no_tools")
+    return request | {field: messages}
 
 
 def _is_redacted(messages: list[Any] | str) -> bool:
     first = messages[0] if isinstance(messages, list) else messages
-    return bool((first.get("content") if isinstance(first, dict) else first) == _LITELLM_REDACTED)
+    if isinstance(first, dict):
+        first = first.get("content")
+    return bool(first == _LITELLM_REDACTED)
 
 
 def _anthropic_tool(tool: Any) -> Any:
-    """LiteLLM logs the tools of ``/v1/messages`` in the form in which it passes them on."""
-    if not (isinstance(tool, dict) and (function := _object(tool, "function"))):
+    """Convert a tool back: LiteLLM logs the tools of ``/v1/messages`` in the format in which it forwards them."""
+    function = _object(tool, "function") if isinstance(tool, dict) else {}
+    if not function:
         return tool
+
     rest = {name: value for name, value in function.items() if name != "parameters"}
     return rest | {"input_schema": function.get("parameters")}
 
 
 def _from_har(where: str, entries: list[dict[str, Any]]) -> Iterator[Logged]:
-    """A HAR file need not be in order (http://www.softwareishard.com/blog/har-12-spec/#entries)."""
+    """The requests by time, since a HAR file need not be in order
+    (http://www.softwareishard.com/blog/har-12-spec/#entries)."""
     numbered = sorted(enumerate(entries, 1), key=lambda pair: str(pair[1].get("startedDateTime", "")))
     for number, entry in numbered:
-        request, status = _object(entry, "request"), _object(entry, "response").get("status")
+        request = _object(entry, "request")
+        status = _object(entry, "response").get("status")
         path = _api_of(str(request.get("url")))
         if request.get("method") != "POST" or path is None or (isinstance(status, int) and status >= 400):
             continue
@@ -108,11 +123,14 @@ def _from_har(where: str, entries: list[dict[str, Any]]) -> Iterator[Logged]:
             body = None
 
         place = f"{where.removesuffix(', line 1')}, entry {number}"
-        yield Logged(place, body, path) if isinstance(body, dict) else Logged(place, None, path, "no_body")
+        if isinstance(body, dict):
+            yield Logged(place, body, path)
+        else:
+            yield Logged(place, None, path, "no_body")
 
 
 def _api_of(url: str) -> str | None:
-    """Gateways serve the APIs under other prefixes, too."""
+    """The one of `PATHS` that a URL ends with. Gateways serve the APIs under other prefixes, too."""
     try:
         given = urlsplit(url).path
     except ValueError:

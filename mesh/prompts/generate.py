@@ -23,8 +23,8 @@ _generate: Final = msgspec.json.Decoder(_Generate)
 
 
 def as_completion(body: bytes, model: str | None) -> Body | None:
-    """The same prompt for ``/v1/completions``. None if the request has none, or has media, whose placeholders only the
-    engine expands."""
+    """The prompt of a ``/generate`` request, as a request to ``/v1/completions``. None if the request has none, or has
+    media, whose placeholders only the engine expands."""
     try:
         request = _generate.decode(body)
     except (msgspec.DecodeError, UnicodeError, RecursionError):

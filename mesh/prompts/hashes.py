@@ -31,14 +31,14 @@ from kvmesh.prompts.content import (
 )
 
 BLOCK_BYTES: Final = 1024
-"""About one chunk. A shorter prompt gets no hashes: it has nothing to find, and is tokenized quickly."""
+"""About one chunk. A shorter prompt gets no hashes: it cannot hit the cache, and is tokenized quickly."""
 HASH_BYTES: Final = 12
 
 _sorted: Final = msgspec.json.Encoder(order="sorted")
 
 
 class PromptHashes(NamedTuple):
-    """Of one request. Sizes are bytes of JSON; an image counts as a text of its assumed tokens."""
+    """The hashes of one request. Sizes are bytes of JSON; an image counts as a text of its assumed tokens."""
 
     prefixes: list[bytes]
     prefix_bytes: list[int]
@@ -53,7 +53,7 @@ class PromptHashes(NamedTuple):
     appends_user: bool = False
     """A user's message follows the last answer. Many templates then drop earlier thinking."""
     appends_system: bool = False
-    """The same for a system message, which vLLM may move to the front."""
+    """A system message follows the last answer. vLLM may move it to the front."""
 
     @property
     def tag(self) -> bytes:
@@ -94,11 +94,15 @@ def hashes_of(request: Body, scope: bytes, key: bytes = b"") -> PromptHashes | N
     else:
         chain.add(head, len(head), ends_prefix=False)
         hashes = _of_messages(chain, request)
-    return hashes if hashes.prefixes and hashes.size_bytes >= BLOCK_BYTES else None
+
+    if not hashes.prefixes or hashes.size_bytes < BLOCK_BYTES:
+        return None
+    return hashes
 
 
 def _head(request: Body) -> Body:
-    """All that precedes the messages."""
+    """The parts of a request that precede its messages."""
+    thinking = request.thinking.get("type") if isinstance(request.thinking, dict) else None
     return msgspec.structs.replace(
         request,
         prompt=None,
@@ -106,7 +110,7 @@ def _head(request: Body) -> Body:
         input=None,
         tools=_plain_content(request.tools),
         system=_plain_content(without_billing_line(request.system)),
-        thinking=request.thinking.get("type") if isinstance(request.thinking, dict) else None,
+        thinking=thinking,
     )
 
 
@@ -122,22 +126,9 @@ def _of_text(chain: _Chain, prompt: Any) -> PromptHashes:
 
 
 def _of_messages(chain: _Chain, request: Body) -> PromptHashes:
-    given = request.input if request.messages is None else request.messages
-    messages = [{"role": "user", "content": given}] if isinstance(given, str) else given or []
+    messages = _messages(request)
     opening = next((index for index, message in enumerate(messages) if is_answer(message)), len(messages))
-
-    # Templates put the tools before or after the system prompt, so with tools no prefix ends inside that.
-    is_in_system = bool(request.tools)
-    for index, message in enumerate(messages[:opening]):
-        text, size_bytes = _encoded(message)
-        is_in_system = is_in_system and message.get("role") in SYSTEM_ROLES
-        if not is_in_system and index == 0:
-            chain.add(b"", 0)
-        if is_in_system or size_bytes != len(text):
-            chain.add(text, size_bytes)
-        else:
-            chain.add_blocks(text)
-
+    _add_opening(chain, messages[:opening], has_tools=bool(request.tools))
     conversation = chain.prefixes[-1] if chain.prefixes else b""
     opening_bytes = chain.size_bytes
 
@@ -163,13 +154,39 @@ def _of_messages(chain: _Chain, request: Body) -> PromptHashes:
     )
 
 
+def _messages(request: Body) -> list[Message]:
+    given = request.input if request.messages is None else request.messages
+    if isinstance(given, str):
+        return [{"role": "user", "content": given}]
+    return given or []
+
+
+def _add_opening(chain: _Chain, messages: list[Message], *, has_tools: bool) -> None:
+    """Add the messages before the first answer, in blocks where that is possible."""
+    # Templates put the tools before or after the system prompt, so with tools no prefix ends inside that.
+    is_in_system = has_tools
+    for index, message in enumerate(messages):
+        text, size_bytes = _encoded(message)
+        is_in_system = is_in_system and message.get("role") in SYSTEM_ROLES
+        if not is_in_system and index == 0:
+            chain.add(b"", 0)
+        if is_in_system or size_bytes != len(text):
+            chain.add(text, size_bytes)
+        else:
+            chain.add_blocks(text)
+
+
 def _encoded(message: Message) -> tuple[bytes, int]:
     """A message as JSON that is the same in each turn, and its size."""
     if message.get("role") == "system":
         message = message | {"content": without_billing_line(message.get("content"))}
 
     is_text = not isinstance(message.get("content") or message.get("output"), list)
-    text = _sorted.encode(message if is_text and "cache_control" not in message else _plain(message))
+    if is_text and "cache_control" not in message:
+        text = _sorted.encode(message)
+        return text, len(text)
+
+    text = _sorted.encode(_plain(message))
     if not is_text and has_media(message):
         return text, CHARS_PER_TOKEN * estimated_tokens(message)
     return text, len(text)
@@ -183,7 +200,7 @@ def _plain(part: Message) -> Message:
 
 
 def _plain_content(content: Any) -> Any:
-    """Without ``cache_control``. Clients turn a text into a list of one part to give it that field."""
+    """The content without ``cache_control``. Clients turn a text into a list of one part to give it that field."""
     if not isinstance(content, list):
         return content
 
@@ -194,7 +211,7 @@ def _plain_content(content: Any) -> Any:
 
 
 def _is_from_user(message: Message) -> bool:
-    """In ``/v1/messages``, the results of tools have the user's role too."""
+    """Whether a person wrote a message. In ``/v1/messages``, tool results have the user's role too."""
     parts = parts_in(message.get("content"))
     has_only_results = bool(parts) and all(part.get("type") == "tool_result" for part in parts)
     return message.get("role") == "user" and not has_only_results

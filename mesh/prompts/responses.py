@@ -19,8 +19,10 @@ _CUSTOM_TOOL_SCHEMA: Final = {
 
 
 def messages_of(request: Body) -> list[Message]:
-    """An item of an unknown type stays as it is, and has no role."""
-    messages: list[Message] = [{"role": "system", "content": request.instructions}] if request.instructions else []
+    """The chat messages of a request. An item of an unknown type stays as it is, and has no role."""
+    messages: list[Message] = []
+    if request.instructions:
+        messages.append({"role": "system", "content": request.instructions})
     if isinstance(request.input, str):
         return [*messages, {"role": "user", "content": request.input}]
 
@@ -40,7 +42,8 @@ def messages_of(request: Body) -> list[Message]:
                 _add_to_answer(messages, "reasoning", "".join(texts[:1]))
             case _ if item.get("role") == "assistant":
                 given = item.get("content")
-                _add_to_answer(messages, "content", given if isinstance(given, str) else "".join(texts_in(given)[:1]))
+                text = given if isinstance(given, str) else "".join(texts_in(given)[:1])
+                _add_to_answer(messages, "content", text)
             case _ if "role" in item:
                 messages.append({"role": item["role"], "content": _chat_content(item.get("content"))})
             case _:
@@ -70,11 +73,10 @@ def is_unfinished(request: Body) -> bool:
     """Whether the model is to continue the last item instead of answering it."""
     if not (isinstance(request.input, list) and request.input):
         return False
+
     last = request.input[-1]
-    return last.get("type", "message") in ("message", "reasoning") and last.get("status") in (
-        "in_progress",
-        "incomplete",
-    )
+    is_text = last.get("type", "message") in ("message", "reasoning")
+    return is_text and last.get("status") in ("in_progress", "incomplete")
 
 
 def _add_call(messages: list[Message], call: Message) -> None:
@@ -91,13 +93,16 @@ def _add_to_answer(messages: list[Message], field: str, text: str) -> None:
 
 
 def _chat_content(content: Any) -> Any:
-    """``/tokenize`` refuses the text parts of this API."""
+    """Convert the text parts of this API, which ``/tokenize`` refuses."""
     if not isinstance(content, list):
         return content
-    return [
-        {"type": "text", "text": part.get("text")} if part.get("type") in ("input_text", "output_text") else part
-        for part in parts_in(content)
-    ]
+    return [_chat_part(part) for part in parts_in(content)]
+
+
+def _chat_part(part: Message) -> Message:
+    if part.get("type") in ("input_text", "output_text"):
+        return {"type": "text", "text": part.get("text")}
+    return part
 
 
 def _flat_name(namespace: Any, name: Any) -> Any:

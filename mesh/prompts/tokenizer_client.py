@@ -11,7 +11,7 @@ import aiohttp
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan, is_missing_route
 
 MISSING_ROUTE_S: Final = 60.0
-"""If an engine does not have a route, we try it again after this time."""
+"""A route that an engine lacks is tried again after this time."""
 MISSING_ROUTES_MAX: Final = 65_536
 BYTES_PER_S_MIN: Final = 1e6
 """An engine tokenizes 100,000 tokens, about 0.5 MB, in 0.2 s. One that takes much longer is busy."""
@@ -33,7 +33,8 @@ class TokenizerClient:
 
     async def tokens(self, engine: str, plan: TokenPlan, headers: Mapping[str, str]) -> PromptTokens | None:
         """The tokens of a prompt, or None if the engine has no route for them. Raises one of `NO_TOKENS`."""
-        if (given := plan.given_tokens()) is not None:
+        given = plan.given_tokens()
+        if given is not None:
             return given
 
         refusal = None
@@ -54,18 +55,22 @@ class TokenizerClient:
         return None
 
     async def _post(self, url: str, body: bytes, headers: Mapping[str, str]) -> bytes | None:
-        """The answer, or None if the engine does not have this route."""
-        now, for_key = time.monotonic(), hash((url, *headers.values()))
-        if max(self._missing_routes.get(one, now) for one in (url, for_key)) > now:
+        """The response's body, or None if the engine does not have this route."""
+        now = time.monotonic()
+        url_with_key = hash((url, *headers.values()))
+        if max(self._missing_routes.get(route, now) for route in (url, url_with_key)) > now:
             return None
+
         headers = {**headers, "Content-Type": "application/json"}
         timeout = aiohttp.ClientTimeout(total=min(self._timeout_s + len(body) / BYTES_PER_S_MIN, TIMEOUT_S_MAX))
         async with self._session.post(url, data=body, headers=headers, timeout=timeout, **self._options) as response:
-            answer = await response.read()
-            if is_missing_route(response.status, answer):
+            data = await response.read()
+            if is_missing_route(response.status, data):
                 if len(self._missing_routes) >= MISSING_ROUTES_MAX:
                     self._missing_routes.clear()
-                self._missing_routes[for_key if response.status == 403 else url] = now + MISSING_ROUTE_S
+                route = url_with_key if response.status == 403 else url
+                self._missing_routes[route] = now + MISSING_ROUTE_S
                 return None
+
             response.raise_for_status()
-            return answer
+            return data

@@ -1,4 +1,4 @@
-"""How to get the tokens of a prompt from an engine: the one way, for the router, the CLI, the HTTP API and ``warm``.
+"""How to get the tokens of a prompt from an engine. The router, the CLI, the HTTP API and ``warm`` all use this.
 
 Only an engine knows its tokenizer and its chat template. A caller sends the queries of a `TokenPlan` in their order,
 until one succeeds:
@@ -33,8 +33,8 @@ class PromptTokens(NamedTuple):
 
     token_ids: list[int]
     more_tokens: int = 0
-    """About how many more the engine has to prefill. With a short text before each image, all engines would seem idle
-    without them."""
+    """About how many more tokens the engine has to prefill. With a short text before each image, all engines would seem
+    idle without them."""
     is_whole: bool = True
 
 
@@ -58,7 +58,7 @@ _rendered: Final = msgspec.json.Decoder(_Rendered | list[_Rendered])
 
 
 class TokenPlan:
-    """For one request to `path`. `body`: the request as JSON, with all of its fields."""
+    """The queries for the tokens of one request to `path`. `body`: the request as JSON, with all of its fields."""
 
     def __init__(self, path: str, request: Body, body: bytes) -> None:
         self._path = path
@@ -95,7 +95,8 @@ class TokenPlan:
         elif self._texts:
             yield self._tokenize(self._conversation)
 
-        if self._path == MESSAGES and any(one.get("role") == "system" for one in self._conversation.messages[1:]):
+        later_messages = self._conversation.messages[1:]
+        if self._path == MESSAGES and any(message.get("role") == "system" for message in later_messages):
             yield self._tokenize(conversation_of(MESSAGES, request, merges_system=True))
 
     def read(self, query: TokenQuery, response: bytes) -> PromptTokens:
@@ -104,35 +105,40 @@ class TokenPlan:
             if query.path == TOKENIZE:
                 return self._prefix(_tokenized.decode(response).tokens)
             rendered = _rendered.decode(response)
-            return PromptTokens((rendered[0] if isinstance(rendered, list) else rendered).token_ids)
+            if isinstance(rendered, list):
+                rendered = rendered[0]
+            return PromptTokens(rendered.token_ids)
         except (msgspec.DecodeError, IndexError, RecursionError) as error:
             raise ValueError(f"the response of {query.path} has no tokens: {error}") from None
 
     def _tokenize(self, conversation: Conversation) -> TokenQuery:
         texts = _leading_texts(conversation)
-        is_whole = len(texts) == len(conversation.messages)
-        question = Body(
+        if len(texts) < len(conversation.messages):  # a prefix ends without a generation prompt
+            conversation = conversation._replace(add_generation_prompt=False, continue_final_message=None)
+
+        query = Body(
             self._request.model,
             messages=texts,
             tools=conversation.tools or None,
-            add_generation_prompt=conversation.add_generation_prompt if is_whole else False,
-            continue_final_message=conversation.continue_final_message if is_whole else None,
+            add_generation_prompt=conversation.add_generation_prompt,
+            continue_final_message=conversation.continue_final_message,
             add_special_tokens=self._request.add_special_tokens,
             chat_template=self._request.chat_template,
             chat_template_kwargs=conversation.keywords or None,
         )
-        return TokenQuery(TOKENIZE, msgspec.json.encode(question))
+        return TokenQuery(TOKENIZE, msgspec.json.encode(query))
 
     def _prefix(self, token_ids: list[int]) -> PromptTokens:
-        """What precedes the model's last answer was prefilled for that, so it does not count as more tokens."""
+        """The result for a tokenized prefix. The messages up to the model's last answer were already prefilled for that
+        answer, so they do not count as more tokens."""
         left_out = self._conversation.messages[len(self._texts) :]
         new = takewhile(lambda message: not is_answer(message), reversed(left_out))
         return PromptTokens(token_ids, sum(map(estimated_tokens, new)), is_whole=not left_out)
 
 
 def is_missing_route(status: int, response: bytes) -> bool:
-    """Whether an engine lacks the path of a query, or forbids it. vLLM also answers 404 for an unknown model, but then
-    its message contains "model"."""
+    """Whether an engine lacks the path of a query, or forbids it. vLLM also responds with 404 for an unknown model, but
+    then its message contains "model"."""
     return status in (403, 404, 405, 501) and b"model" not in response
 
 

@@ -67,14 +67,14 @@ def router(agents, **flags):
 
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_log_gives_every_cause_and_no_other(breaks, seed, path):
+def test_log_analysis_finds_exactly_the_planted_break_causes(breaks, seed, path):
     bodies, causes = zip(*log(seed), strict=True)
     found = json.loads(breaks([in_api(path, body) for body in bodies], "--json").out)["breaks"]
     assert [(one["request"], one["cause"]) for one in found] == [one for one in enumerate(causes, 1) if one[1]]
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_a_router_counts_and_logs_the_same(agents, capsys, monkeypatch, caplog, path):
+def test_router_counts_and_logs_the_same_breaks_as_log_analysis(agents, capsys, monkeypatch, caplog, path):
     with router(agents) as (node, post):
         for body, _ in log(1):
             post(path, in_api(path, body))
@@ -87,7 +87,7 @@ def test_a_router_counts_and_logs_the_same(agents, capsys, monkeypatch, caplog, 
 
 
 @pytest.mark.parametrize("how", ["key", "salt", "sort_tools", "off"])
-def test_nothing_is_counted_across_clients_or_with_sorted_tools(agents, how):
+def test_no_break_is_counted_across_clients_or_with_sorted_tools(agents, how):
     with router(agents, sort_tools=how == "sort_tools", analyses_breaks=how != "off") as (node, post):
         for turn, (body, _) in enumerate(log(1, ["shuffled tools"])):
             post(PATHS[0], body | {"cache_salt": str(turn * (how == "salt"))}, str(turn * (how == "key")))
@@ -122,7 +122,7 @@ def test_branches_regenerated_answers_and_few_shot_examples_are_no_breaks(breaks
     assert (found["breaks"], found["continued"] > 50) == ([], True)
 
 
-def test_memory_is_bounded_and_has_no_text(monkeypatch):
+def test_break_detector_memory_is_bounded_and_keeps_no_text(monkeypatch):
     monkeypatch.setattr(detector, "MEMORY_BYTES_MAX", 50_000)
     known = detector.BreakDetector()
     for body, _ in log(1) + log(2) + log(3):
@@ -132,7 +132,7 @@ def test_memory_is_bounded_and_has_no_text(monkeypatch):
 
 
 @pytest.mark.parametrize("form", ["lines", "gzip", "utf-16", "bom and crlf", "list", "indented"])
-def test_the_example_shows_both_texts_escaped(breaks, form):
+def test_break_example_shows_both_texts_escaped(breaks, form):
     bodies = [body for body, _ in log(1, ["clock"])]
     bodies[1]["messages"][0]["content"] = bodies[1]["messages"][0]["content"].replace(".", "\x1b[2J")
     content = {
@@ -149,6 +149,6 @@ def test_the_example_shows_both_texts_escaped(breaks, form):
 
 
 @pytest.mark.parametrize("line", [b"{", b"7", b'{"level": "info"}', b'{"messages": [], "tools": 1}', b"\xff"])
-def test_a_line_that_is_no_request_is_named(breaks, line):
+def test_invalid_log_line_is_named_in_the_error(breaks, line):
     ran = breaks(b'{"prompt": "x"}\n\n' + line, "--json")
     assert (ran.code, ran.out, "line 3" in ran.err) == (2, "", True)

@@ -76,7 +76,7 @@ def test_a_har_file_is_read_in_the_order_of_time(write, found, path):
     assert found(write(har(entries[::-1]))) == [(4, "tools_reordered")]
 
 
-def test_warm_and_explain_read_these_logs_too(write):
+def test_warm_and_explain_read_gateway_logs(write):
     body = next(sessions.chat())
     for log in (write(litellm(CHAT, body), name="a"), write(har([har_entry(0, CHAT, body)]), name="b")):
         [request] = requests_in(log.read_text(), log).values()
@@ -94,7 +94,7 @@ def test_a_folder_is_read_in_the_order_of_its_names(write, found, run, tmp_path)
     assert "note: 2 files without readable requests skipped" in run(tmp_path / "logs").out
 
 
-def test_a_damaged_log_in_a_folder_and_an_empty_folder_are_errors(write, run, tmp_path):
+def test_corrupt_log_in_a_folder_and_empty_folder_are_errors(write, run, tmp_path):
     log = write(*sessions.chat(), name="logs/a.jsonl")
     log.write_text(log.read_text()[:-9])
     (tmp_path / "empty").mkdir()
@@ -115,7 +115,7 @@ UNSEEN = {
 
 
 @pytest.mark.parametrize("gap", UNSEEN)
-def test_it_never_says_that_unseen_parts_have_no_breaks(write, run, gap):
+def test_report_never_claims_that_unlogged_parts_have_no_breaks(write, run, gap):
     log = write(*UNSEEN[gap])
     [unseen] = json.loads(run(log, "--json").out)["unseen"]
     assert (unseen["gap"], unseen["requests"]) == (gap, 5)
@@ -143,7 +143,7 @@ def test_the_billing_line_is_no_break_in_chats_either(write, found):
 
 
 @pytest.mark.parametrize("changed", [1, 2], ids=["a namespace", "a custom tool"])
-def test_all_kinds_of_tools_of_responses_count(write, found, changed):
+def test_breaks_are_found_in_all_tool_kinds_of_the_responses_api(write, found, changed):
     bodies = json.loads(json.dumps(list(sessions.responses())))
     for body in bodies[3:]:
         tool = body["tools"][changed]

@@ -106,7 +106,7 @@ def for_template(config, content_format, messages, tools, request):
 
 @pytest.mark.parametrize("content_format", ["string", "openai"])
 @pytest.mark.parametrize("case", CASES)
-def test_the_template_gets_the_same(config, case, content_format):
+def test_conversion_gives_the_chat_template_the_same_input_as_vllm(config, case, content_format):
     path, body = CASES[case]
     body = body | {"model": "m", "max_tokens": 1}
     plan = TokenPlan(path, msgspec.convert(body, Body), b"")

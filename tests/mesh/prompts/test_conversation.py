@@ -61,7 +61,7 @@ def test_an_image_in_a_tools_result_ends_what_is_tokenized():
     assert (query["messages"], tokens.is_whole, tokens.more_tokens > 1000) == (CHAT[:4], False, True)
 
 
-def test_blocks_without_a_system_prompt_are_recognized():
+def test_anthropic_request_without_system_prompt_is_recognized_by_its_blocks():
     assert tokenized({"messages": anthropic()["messages"]})[0]["messages"] == CHAT[1:]
 
 

@@ -37,18 +37,18 @@ def test_other_conversations_have_other_tags(path):
         {"documents": [{"text": "x"}]},
     ],
 )
-def test_what_reaches_the_template_changes_every_hash(change):
+def test_template_inputs_change_every_prompt_hash(change):
     body = next(sessions.chat())
     assert set(hashes(body).prefixes).isdisjoint(hashes(body | change).prefixes)
 
 
 @pytest.mark.parametrize("other", [{"scope": b"salt"}, {"key": b"cluster"}])
-def test_so_do_the_scope_and_the_key(other):
+def test_scope_and_hash_key_change_every_prompt_hash(other):
     body = next(sessions.chat())
     assert set(hashes(body).prefixes).isdisjoint(hashes(body, **other).prefixes)
 
 
-def test_sampling_settings_and_the_order_of_keys_change_nothing():
+def test_sampling_settings_and_json_key_order_change_no_hash():
     *_, body = sessions.chat()
     reordered = [dict(reversed(message.items())) for message in body["messages"]]
     assert hashes(body | {"messages": reordered, "temperature": 0.3, "stream": True}) == hashes(body)
@@ -64,5 +64,5 @@ def test_two_questions_about_one_document_share_most_hashes():
 @pytest.mark.parametrize(
     "body", [{"prompt": "short"}, {"messages": []}, {"prompt": [-1] * 999}, {"prompt": [0.5] * 999}]
 )
-def test_short_and_invalid_prompts_have_none(body):
+def test_short_and_invalid_prompts_have_no_hashes(body):
     assert hashes(body) is None
