@@ -82,7 +82,9 @@ class RouteQueryHandler:
 
         loads = {name: loads[name] for name in _decoding(loads, loads)}
         prompt = self._with_set_bytes(prompt, loads)
-        _, document = self._document(lambda _: prompt, loads, will_send=query.will_send)
+        chosen, best, document = self._choose(lambda _: prompt, loads, loads)
+        if query.will_send:
+            _count_as_sent(chosen, best)
         return document
 
     async def select(
@@ -105,7 +107,13 @@ class RouteQueryHandler:
             node: _with_bookings(loads.get(node, assumed), reserved[node], running.get(node, 0))
             for node in _decoding(reserved, loads)
         }
-        return self._document(prompt_maker(request, length), booked, will_send=will_send, reported=loads)
+        chosen, best, document = self._choose(prompt_maker(request, length), booked, loads)
+
+        if will_send and loads.get(best.node, assumed).queue_tokens is None:
+            chosen.account.add_cached(chosen.prompt.for_account())  # the caller's booking is its load
+        elif will_send:
+            _count_as_sent(chosen, best)
+        return chosen.prompt, document
 
     def _with_set_bytes(self, prompt: ChunkedPrompt, loads: Mapping[str, NodeLoad]) -> ChunkedPrompt:
         """`prompt` with the chunk size of its whole namespace set, if the cluster index shows its namespace."""
@@ -122,15 +130,13 @@ class RouteQueryHandler:
                     return sized
         return prompt
 
-    def _document(
+    def _choose(
         self,
         prompt_for: Callable[[NodeLoad], ChunkedPrompt],
         loads: Mapping[str, NodeLoad],
-        *,
-        will_send: bool,
-        reported: Mapping[str, NodeLoad] | None = None,
-    ) -> tuple[ChunkedPrompt, dict[str, Any]]:
-        """Select a node. Returns the prompt in its namespace, and the response. `reported`: loads without bookings."""
+        reported: Mapping[str, NodeLoad],
+    ) -> tuple[Option, Cost, dict[str, Any]]:
+        """Select a node. Returns it, its cost and the response. `reported`: the loads without bookings."""
         now = time.monotonic()
         options = [
             Option(EngineId(node, "", 0), load, self._account_of(node, now), prompt_for(load))
@@ -138,25 +144,26 @@ class RouteQueryHandler:
         ]
         choice = self.routes.weigh(options, now)
 
-        chosen = options[choice.index]
         best = choice.best
-        if will_send:
-            chosen.account.add(SentRequest(chosen.prompt.for_account(), best.prefill_s, is_stream=False), now)
-
-        if reported is None:
-            reported = loads
         costs = sorted(choice.costs, key=lambda cost: (cost is not best, cost.score.total_s))
-        return chosen.prompt, {
+        document = {
             "node": best.node,
             "reason": reason(best),
             "candidates": [_candidate(cost, reported.get(cost.node, NodeLoad())) for cost in costs],
         }
+        return options[choice.index], best, document
 
     def _account_of(self, node: str, now: float) -> EngineAccount:
         account = self._accounts.get(node) or EngineAccount()
         self._accounts.put(node, account)
         account.end_overdue(now)
         return account
+
+
+def _count_as_sent(chosen: Option, cost: Cost) -> None:
+    """Count the prompt as load on the chosen node until its prefill is due to end."""
+    request = SentRequest(chosen.prompt.for_account(), cost.prefill_s, is_stream=False)
+    chosen.account.add(request, time.monotonic())
 
 
 def _with_live_engines(loads: Mapping[str, NodeLoad]) -> dict[str, NodeLoad]:

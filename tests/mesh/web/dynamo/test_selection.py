@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
 import pytest
 
-from kvmesh.routing import loads
+from kvmesh.routing import loads, route
 from kvmesh.web.dynamo.workers import BOOKED_S, AgentEndpoints, Booking, Worker, Workers, nodes_of
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put, range_of
@@ -102,7 +104,10 @@ def test_worker_with_cached_prefix_is_chosen_until_busy(router: Client) -> None:
     wait_until(lambda: router.worker("/select") == 1, 10, "the load is seen")
 
 
-def test_reservation_counts_as_load_until_prefill_completes(router: Client) -> None:
+def test_reservation_counts_as_load_until_prefill_completes(router: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = time.monotonic()
+    monkeypatch.setattr(route, "time", SimpleNamespace(monotonic=lambda: now))  # no prefill ends by itself
+
     first = router.worker("/select_and_reserve", selection_id="x")
     second = router.worker("/select_and_reserve", selection_id="y")
     assert {first, second} == {1, 2}
