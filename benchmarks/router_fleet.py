@@ -31,7 +31,8 @@ from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.router.engine import Attempt
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
-from kvmesh.routing.loads import EngineLoads, NodeLoad, ProcessId
+from kvmesh.routing.engine_loads import EngineLoads, ProcessId
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.prompt_router import PromptRouter
 

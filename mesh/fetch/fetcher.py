@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from kvmesh import limits_reached
 from kvmesh.discovery import Run
 from kvmesh.fetch.driver import FetchDriver, NamedHolders
-from kvmesh.fetch.durations import FetchDurations
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.flights import Flight, FlightTable
 from kvmesh.fetch.price import (
@@ -38,6 +37,7 @@ from kvmesh.fetch.rates import RATE_LAPSE_S
 from kvmesh.fetch.read import Reader, ReadRegistry
 from kvmesh.fetch.relay import Referrals
 from kvmesh.fetch.survey import NO_SURVEY, HolderMap, Reach, Survey, Surveyor
+from kvmesh.histogram import Histogram
 from kvmesh.keys.namespace import Namespace, part_key, with_parents
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.protocol.reasons import Reason
@@ -55,6 +55,10 @@ SETTLE_SHARE: Final = 1 / 4
 """See `Fetcher._estimated_at`."""
 SURVEYS_MAX: Final = 16
 """The most surveys that one estimate makes."""
+DURATION_BUCKETS_S: Final = (
+    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 60.0, 180.0,
+)  # fmt: skip
+"""The bounds of the fetch histogram, from a few chunks on the same host to a long prompt over a slow link."""
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +107,7 @@ class Fetcher:
         self._surveyor = Surveyor(holders, self.reads.rates, transport.backend, reach, shuffle, node)
         self._fetches: dict[FetchDriver, float] = {}
         """The running fetches, each with its start time."""
-        self._durations = FetchDurations()
+        self._durations = Histogram(DURATION_BUCKETS_S)
         self.is_closed = False
         """No further fetch starts."""
         self.unfenced: Callable[[bytes, Sequence[bytes]], Sequence[bytes]] = lambda _space_id, keys: keys

@@ -29,7 +29,7 @@ from kvmesh.keys.descriptions import namespace_from_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.prompts import with_salt
 from kvmesh.kv_events.gpu_cache import EngineCache, GpuChange
-from kvmesh.routing.loads import EngineLoads
+from kvmesh.routing.engine_loads import EngineLoads
 from kvmesh.settings import parse_engine_events
 from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S, MIB
 

@@ -52,7 +52,7 @@ from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
-from kvmesh.routing.loads import EngineLoads
+from kvmesh.routing.engine_loads import EngineLoads
 from kvmesh.routing.reported_prompts import ReportedPrompts
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.gpu_copies import GpuCopies

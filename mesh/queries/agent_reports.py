@@ -12,7 +12,7 @@ from kvmesh.discovery import Discovery
 from kvmesh.disk import OWN_DISK
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, NodeUsage
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 
 
 class AgentReports:

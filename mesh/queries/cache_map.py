@@ -20,7 +20,7 @@ from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.journal.tally import Totals
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
 from kvmesh.keys.descriptions import TAIL_LAYOUT, description_fields
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 
 SAMPLE_CHUNKS: Final = 20_000
 CHUNKS_PER_STEP: Final = 1000

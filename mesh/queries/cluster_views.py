@@ -28,7 +28,7 @@ from kvmesh.queries.cache_map import by_model, served_names
 from kvmesh.queries.explain import Explainer
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.top import Top
-from kvmesh.routing.loads import NO_LOAD, NodeLoad, common_slowdown
+from kvmesh.routing.node_load import NO_LOAD, NodeLoad, common_slowdown
 from kvmesh.routing.order import best_order
 from kvmesh.routing.route import RouteQueryHandler
 from kvmesh.transport.errors import CallerError

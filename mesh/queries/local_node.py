@@ -20,7 +20,7 @@ from kvmesh.purge.roster import Roster
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
-from kvmesh.routing.loads import EngineLoads
+from kvmesh.routing.engine_loads import EngineLoads
 from kvmesh.routing.reported_prompts import ReportedPrompts
 from kvmesh.tiers.catalog import NamespaceCatalog
 from kvmesh.tiers.held_chunks import HeldChunks

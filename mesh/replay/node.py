@@ -16,8 +16,8 @@ from kvmesh.replay.link import SimulatedLink
 from kvmesh.replay.spill import SimulatedSpiller
 from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.history import EngineId
-from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.memory_pressure import MemoryPressure
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.eviction import Eviction
 from kvmesh.store.quotas import TenantShares

@@ -4,9 +4,9 @@
 |---|---|---|---|
 | up | | requests | |
 | suspect | requests fail in a row, or it has work and makes no progress | probes | it generates output |
-| asleep | it says so, or has released its GPU memory | nothing | it wakes up |
+| asleep | it says so, or has released its GPU memory | requests if no other is awake | it wakes up |
 | leaving | it reports that it shuts down | nothing | it is down, or has restarted |
-| down | a health check or a connection fails | nothing | it passes a check |
+| down | a health check or a connection fails | requests if no other is up | it passes a check |
 | forgotten | it stays down, and nothing names it | | never: it leaves the pool |
 
 An engine that is known not to respond also loses the requests that it has (`EngineState.verdict`):

@@ -6,13 +6,13 @@ dropped when it leaves the pool. No I/O but the log.
 
 from __future__ import annotations
 
-import bisect
 import logging
 import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvmesh.histogram import Histogram
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.router.breaks import Analysis, BreakCounts
 from kvmesh.router.engine import Engine
@@ -63,23 +63,6 @@ class Record:
             on_accepted()
 
 
-class Histogram:
-    """Counts of durations."""
-
-    def __init__(self) -> None:
-        self._counts = [0] * (len(BUCKETS_S) + 1)
-        self._sum_s = 0.0
-
-    def add(self, seconds: float) -> None:
-        """Count one duration."""
-        self._counts[bisect.bisect_left(BUCKETS_S, seconds)] += 1
-        self._sum_s += seconds
-
-    def document(self) -> dict[str, Any]:
-        """The histogram, for *stats*. `counts` has one more bucket than `bounds_s`, and is not cumulative."""
-        return {"bounds_s": BUCKETS_S, "counts": [*self._counts], "sum_s": self._sum_s}
-
-
 class Statistics:
     """The counts of one router."""
 
@@ -91,8 +74,8 @@ class Statistics:
         self.retries = 0
 
         self._own_statuses = Counter(dict.fromkeys((429, 502, 503), 0))  # Prometheus needs a 0 to see the first one
-        self._ttft = Histogram()
-        self._duration = Histogram()
+        self._ttft = Histogram(BUCKETS_S)
+        self._duration = Histogram(BUCKETS_S)
         self._by_model: dict[str, tuple[Counter[int], Histogram]] = {}
         self._logs_access = logs_access
         if logs_access:
@@ -121,7 +104,7 @@ class Statistics:
         if name not in self._by_model and not (is_listed and len(self._by_model) < METRICS_MODELS_MAX):
             name = OTHER_MODELS
         if name not in self._by_model:
-            self._by_model[name] = Counter(), Histogram()
+            self._by_model[name] = Counter(), Histogram(BUCKETS_S)
 
         statuses, ttft = self._by_model[name]
         statuses[record.status] += 1

@@ -3,8 +3,6 @@
 Loads are not part of gossip: a process that routes queries the agents, each at most once in `LOAD_FRESH_S`. A node that
 does not respond is not a candidate, and is not queried again for `SILENT_S`, so that prompts do not wait for it. Runs
 on the loop.
-
-Other packages also import the report (`node_load`) and the agent's own table (`engine_loads`) from here.
 """
 
 from __future__ import annotations
@@ -16,23 +14,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvmesh.protocol import queries
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId, valid_rate
-from kvmesh.routing.node_load import NO_LOAD, NodeLoad, common_slowdown
-
-__all__ = [
-    "LOAD_FRESH_S",
-    "LOAD_TIMEOUT_S",
-    "MAP_DELAY_S",
-    "NO_LOAD",
-    "SILENT_S",
-    "AgentEndpoints",
-    "AgentLoads",
-    "EngineLoads",
-    "NodeLoad",
-    "ProcessId",
-    "common_slowdown",
-    "valid_rate",
-]
+from kvmesh.routing.node_load import NodeLoad
 
 LOAD_FRESH_S: Final = 0.5
 LOAD_TIMEOUT_S: Final = 0.25

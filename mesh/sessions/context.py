@@ -13,7 +13,7 @@ from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
-from kvmesh.routing.loads import EngineLoads, ProcessId
+from kvmesh.routing.engine_loads import EngineLoads, ProcessId
 from kvmesh.routing.reported_prompts import ReportedPrompts
 from kvmesh.sessions.gpu_copies import GpuCopies
 from kvmesh.store.arena import Arena

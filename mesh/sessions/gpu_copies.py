@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvmesh.protocol.messages import FallbackReport, RegisteredReport
-from kvmesh.routing.loads import ProcessId
+from kvmesh.routing.engine_loads import ProcessId
 
 
 class GpuCopies:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol import messages as protocol
-from kvmesh.routing.loads import ProcessId, valid_rate
+from kvmesh.routing.engine_loads import ProcessId, valid_rate
 from kvmesh.sessions.arguments import chain_of, slice_of
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.gets import get_record

@@ -15,7 +15,7 @@ from kvmesh.fetch.events import FetchRequest
 from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.protocol import messages as protocol
 from kvmesh.queries.misses import Miss
-from kvmesh.routing.loads import ProcessId
+from kvmesh.routing.engine_loads import ProcessId
 from kvmesh.sessions.arguments import chain_of, slice_of
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.gets import PendingGet, by_key, get_record, lease_local, progress_message

@@ -11,7 +11,7 @@ import time
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_checksums, unpack_keys
-from kvmesh.routing.loads import ProcessId
+from kvmesh.routing.engine_loads import ProcessId
 from kvmesh.sessions.context import AgentContext
 from kvmesh.transport.errors import ProtocolError
 

@@ -19,7 +19,7 @@ from kvmesh.protocol.messages import LoadReport, PromptReport, RequestReport
 from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss, MissReasons
 from kvmesh.queries.usage import GetRecord
-from kvmesh.routing.loads import ProcessId
+from kvmesh.routing.engine_loads import ProcessId
 from kvmesh.sessions.arguments import chain_of, served_space, slice_of
 from kvmesh.sessions.context import AgentContext
 from kvmesh.store.store import Store

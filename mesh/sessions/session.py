@@ -23,7 +23,7 @@ from kvmesh.limits import AGENT_HELLO_TIMEOUT_S
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.frames import FrameReader
-from kvmesh.routing.loads import ProcessId
+from kvmesh.routing.engine_loads import ProcessId
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.handshake import refusal, send_welcome
 from kvmesh.sessions.lookups import ChainRequest, lookup, prefetch

@@ -29,7 +29,7 @@ from kvmesh.protocol.reasons import SOURCES
 from kvmesh.queries.cache_map import served_names
 from kvmesh.queries.cluster_views import ClusterViews
 from kvmesh.queries.top import RouterUsage
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.web import history
 
 NODES_SHOWN_MAX: Final = 256

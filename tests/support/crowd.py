@@ -31,7 +31,7 @@ from kvmesh.protocol import queries
 from kvmesh.protocol.reasons import Reason
 from kvmesh.queries.misses import Miss
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, GetRecord, NodeUsage, Usage
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.settings import ControllerSettings
 from kvmesh.transport import CallHandler, ChunkSource, MemoryNetwork, Transport, open_zmq
 from kvmesh.transport.codec import encode

@@ -15,7 +15,7 @@ from kvmesh.keys.descriptions import describe, tag_of
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.prompts import with_salt
 from kvmesh.queries import cache_map
-from kvmesh.routing.loads import EngineLoads, ProcessId
+from kvmesh.routing.engine_loads import EngineLoads, ProcessId
 from tests.mesh.cli.fakes import SPACE, FakeClusterClient
 from tests.mesh.cli.test_explain import at, put
 from tests.support.ports import free_port

@@ -21,7 +21,7 @@ from kvmesh.client import warm as warming
 from kvmesh.client.mesh import Mesh
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.prompts.body import PATHS
-from kvmesh.routing.loads import ProcessId
+from kvmesh.routing.engine_loads import ProcessId
 from tests.mesh.cli.fakes import Cli
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE

@@ -79,7 +79,9 @@ def test_metrics_count_requests_decisions_and_engines():
 
 def test_the_manual_lists_the_metrics_and_the_causes_of_fallbacks():
     stats = {"epoch": 0, "router": statistics.Statistics().document(EnginePool(None, [("a", "u")]), 0)}
-    stats["router"]["models"] = {"m": {"statuses": {"200": 1}, "ttft": statistics.Histogram().document()}}
+    stats["router"]["models"] = {
+        "m": {"statuses": {"200": 1}, "ttft": statistics.Histogram(statistics.BUCKETS_S).document()}
+    }
     stats["router"]["prompts_read_by"] = {"history": 1}
     stats["router"]["breaks"] = [{"model": "m", "cause": "tools_changed", "requests": 1, "lost_tokens": 1}]
     names = re.findall(r"^# TYPE (kvmesh_router\w+)", metrics.exposition_text(stats, {}, "")[0].decode(), re.MULTILINE)

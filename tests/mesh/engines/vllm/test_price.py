@@ -30,7 +30,7 @@ from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.fetch.rates import PeerPath, Rates
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol import queries
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.node_selector import NodeSelector
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.route import prompt_maker

@@ -1,0 +1,24 @@
+"""Histograms of durations, in the form that *stats* has and `kvmesh.web.metrics` exports. No I/O."""
+
+from __future__ import annotations
+
+import bisect
+from typing import Any
+
+
+class Histogram:
+    """Counts durations in buckets. `bounds_s`: their upper bounds, in rising order."""
+
+    def __init__(self, bounds_s: tuple[float, ...]) -> None:
+        self._bounds_s = bounds_s
+        self._counts = [0] * (len(bounds_s) + 1)
+        self._sum_s = 0.0
+
+    def add(self, seconds: float) -> None:
+        """Count one duration."""
+        self._counts[bisect.bisect_left(self._bounds_s, seconds)] += 1
+        self._sum_s += seconds
+
+    def document(self) -> dict[str, Any]:
+        """The histogram for *stats*. `counts` has one more bucket than `bounds_s`, and is not cumulative."""
+        return {"bounds_s": self._bounds_s, "counts": [*self._counts], "sum_s": self._sum_s}
