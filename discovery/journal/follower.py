@@ -1,7 +1,7 @@
 """Follows the journal of one node, and keeps the node's replica in the map equal to it.
 
     mode      request        then
-    FOLLOW    entries        again, by long polls: the node answers late when it has nothing new
+    FOLLOW    entries        again, by long polls: the node delays its response when it has nothing new
       │ the entries are no longer in the ring, or the replica differs at the same seq
     COMPARE   fingerprints   as of seq S. Buckets that are equal are up to date as of S, the others are fetched
     DESCRIBE  descriptions   only when they differ
@@ -11,20 +11,17 @@ So the first snapshot is a repair of an empty replica. Entries between S and the
 already includes them (`snapshot`). A young journal is read from its first entry.
 
 Rules:
-- There is one request at a time. An answer to any other one is ignored.
+- There is one request at a time. A response to any other one is ignored.
 - A larger epoch empties the replica at once, even during a snapshot. Messages of a smaller epoch are ignored.
-- Each wait after a failure is longer, so a node that answers nonsense costs little.
+- Each wait after a failure is longer, so a node that sends malformed responses costs little.
 
-Sans-IO. It writes the replica directly: that is memory, and nothing else writes it.
+Sans-IO. The follower writes the replica directly, since the replica is only memory and has no other writer.
 """
 
 from __future__ import annotations
 
 import enum
-import itertools
-import operator
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -39,8 +36,9 @@ from kvmesh.discovery.events import (
     TimerFired,
 )
 from kvmesh.discovery.head import Head, newer, node_id
+from kvmesh.discovery.journal.entries import apply_entries
 from kvmesh.discovery.journal.map import JournalReplica
-from kvmesh.discovery.journal.snapshot import Snapshot, unpack_descriptions
+from kvmesh.discovery.journal.snapshot import Snapshot, apply_descriptions
 from kvmesh.discovery.limits import JOURNAL_BATCH_ENTRIES_MAX, LONG_POLL_S, SLOW_POLL_S
 from kvmesh.discovery.membership import HeadReceived
 from kvmesh.discovery.messages import (
@@ -59,19 +57,18 @@ from kvmesh.discovery.messages import (
     SnapshotRequest,
     Stale,
 )
-from kvmesh.discovery.packing import ADMIT, DESCRIBE, EVICT, EntryHeader, unpack
 from kvmesh.transport.errors import ProtocolError
 
 FOLLOW_TIMEOUT_S: Final = 3.0
 FOLLOW_BEHIND_S: Final = 0.5
-"""How long after a head with newer entries a request counts as lost. It grows when losses repeat."""
+"""A request counts as lost this long after a head has shown newer entries. The time grows when losses repeat."""
 FOLLOW_RETRY_S: Final = 0.1
 """The first wait after a lost request. It doubles up to the bound below."""
 FOLLOW_RETRY_S_MAX: Final = 5.0
 
 
 class Mode(enum.Enum):
-    """The next request: see the top of this module. IDLE: none before the first head."""
+    """Which request comes next: see the table at the top of this module. IDLE: no head has arrived yet."""
 
     IDLE = "idle"
     FOLLOW = "follow"
@@ -82,7 +79,7 @@ class Mode(enum.Enum):
 
 @dataclass(slots=True)
 class FollowerCounters:
-    """Since the start. One object may serve many followers."""
+    """The counters of journal replication since startup. Many followers may share one object."""
 
     entries: int = 0
     """Journal entries that were applied."""
@@ -93,22 +90,21 @@ class FollowerCounters:
     mismatches: int = 0
     """Times that a replica differed from the journal at the same seq."""
     lost: int = 0
-    """Requests without an answer."""
+    """Requests that got no response."""
     late: int = 0
-    """Answers to earlier requests, or of an old epoch."""
+    """Responses to earlier requests, and messages of an old epoch."""
     malformed: int = 0
-    """Answers that break the protocol, or come from another node."""
+    """Responses that violate the protocol, or come from another node."""
     busy: int = 0
     """Times that a node asked to retry later."""
 
 
-_LOSSES_BORNE = 3
+_LOSSES_UNTIL_SLOW = 3
 """After more lost requests in a row, the node is probably slow, and gets more time."""
-_ENTRY_KINDS = frozenset({ADMIT, EVICT, DESCRIBE})
 
 
 class Follower:
-    """Follows the node `name`, for the node `own_name`."""
+    """Replicates the journal of the node `name` on the node `own_name`."""
 
     def __init__(
         self,
@@ -120,42 +116,46 @@ class Follower:
         random: Callable[[], float],
         counters: FollowerCounters | None = None,
         batch_entries: int = JOURNAL_BATCH_ENTRIES_MAX,
-        next_poll_at: Callable[[float], float] = float,
+        next_poll_at: Callable[[float], float] = lambda now: now,
         polls_slowly: bool = False,
     ) -> None:
         """`next_poll_at`: see `PollPacer.next_at`. `polls_slowly`: the node has `SLOW_POLL_FEATURE`."""
         self.name = name
         self.polls_slowly = polls_slowly
         self.head = Head(node_id(name), 0, 0, 0, 0)
-        """The newest one, from gossip or from an answer."""
+        """The node's newest head, from gossip or from a response."""
         self._next_poll_at = next_poll_at
         self.mode = Mode.IDLE
         self.counters = counters or FollowerCounters()
         self.heard_at = -NEVER
-        """When the node last gave a valid answer."""
+        """When the node last sent a valid response."""
         self.head_epoch = 0
-        """The epoch of the last head. The replica may have a later one, from an answer."""
+        """The epoch of the last head. The replica may have a later one, from a response."""
+
         self._own_name = own_name
         self._node_id = node_id(name)
         self._replica = replica
         self._numbers = numbers
         self._random = random
         self._batch_entries = batch_entries
+
         self._request: int | None = None
-        """The number of the request that waits for its answer."""
+        """The number of the request in flight."""
         self._sent_at = 0.0
         self._newest_seq = 0
-        """The newest entry of which a head or an answer told."""
+        """The highest seq that a head or a response has reported."""
         self._behind_since = NEVER
         """When a head first showed entries that the current request should have returned."""
         self._wait_until: float | None = None
         self._wait_is_firm = False
+        """Whether the wait continues even if a head shows new entries."""
         self._failures = 0
-        """Requests in a row that failed."""
+        """Consecutive failed requests."""
         self._mismatches = 0
-        """Repairs in a row after which the replica still differed."""
+        """Consecutive repairs after which the replica still differed."""
+
         self._snapshot: Snapshot | None = None
-        """Kept until the replica is past the entries that its pages include."""
+        """The current snapshot. It is kept until the replica is past the entries that its pages include."""
         self._described_upto: bytes | None = None
         """The last namespace id whose description was fetched. The next page begins after it. None: no more pages."""
 
@@ -165,7 +165,7 @@ class Follower:
         return max(self.head.count - self._replica.holdings.count, 0)
 
     def handle(self, event: HeadReceived | CallAnswered | CallFailed | TimerFired, now: float) -> list[Action]:
-        """Take one event. The actions are `CallFollowedNode` and `SetTimer`."""
+        """Process one event. The actions are `CallFollowedNode` and `SetTimer`."""
         match event:
             case HeadReceived():
                 return self._on_head(event.head, now)
@@ -195,6 +195,7 @@ class Follower:
         if head.node_id != self._node_id:
             self.counters.malformed += 1
             return []
+
         self.head_epoch = head.epoch
         self.head = newer(self.head, head)
         if head.epoch < replica.epoch or (head.epoch == replica.epoch and self.mode is Mode.IDLE):
@@ -202,6 +203,7 @@ class Follower:
             return []
         if head.epoch > replica.epoch:
             return self._begin(head, now)
+
         self._newest_seq = max(self._newest_seq, head.seq)
         if self._request is not None:
             self._differs(head)
@@ -210,28 +212,32 @@ class Follower:
             return []
         if head.seq > replica.seq or self.mode is not Mode.FOLLOW:
             return self._send(now)
-        return self._repair(now) if self._differs(head) else []
+        if self._differs(head):
+            return self._repair(now)
+        return []
 
     def _resend_if_behind(self, now: float) -> list[Action]:
         """Send again if the request was probably lost.
 
-        A head shows that the node has new entries. If the node had our request, it would have answered by now. Gossip
+        A head shows that the node has new entries. If the node had our request, it would have responded already. Gossip
         brings each head only once, so this sets a timer to check again.
         """
         if self.mode is not Mode.FOLLOW or self._newest_seq <= self._replica.seq:
             return []
+
         self._behind_since = min(self._behind_since, now)
-        doublings = min(max(self._failures - _LOSSES_BORNE, 0), 16)
+        doublings = min(max(self._failures - _LOSSES_UNTIL_SLOW, 0), 16)
         patience_s = min(FOLLOW_BEHIND_S * 2.0**doublings, FOLLOW_TIMEOUT_S)
         if now < self._behind_since + patience_s:
             return [SetTimer(self._behind_since + patience_s)]
+
         self.counters.lost += 1
         self._failures += 1
         self._request = None
         return self._send(now)
 
     def _begin(self, head: Head, now: float) -> list[Action]:
-        """The node has restarted: forget everything of the old start."""
+        """Begin to follow a new epoch of the node, and forget everything about the previous one."""
         self._replica.clear(head.epoch)
         self._snapshot = self._described_upto = None
         self._failures = self._mismatches = 0
@@ -245,10 +251,16 @@ class Follower:
 
     def _send(self, now: float) -> list[Action]:
         assert self._request is None
-        self._wait_until, self._wait_is_firm = None, False
-        self._request, self._sent_at, self._behind_since = next(self._numbers), now, NEVER
+        self._wait_until = None
+        self._wait_is_firm = False
+        self._request = next(self._numbers)
+        self._sent_at = now
+        self._behind_since = NEVER
+
         request = self._next_request()
-        timeout_s = FOLLOW_TIMEOUT_S + (SLOW_POLL_S if isinstance(request, SlowEntriesRequest) else 0.0)
+        timeout_s = FOLLOW_TIMEOUT_S
+        if isinstance(request, SlowEntriesRequest):
+            timeout_s += SLOW_POLL_S
         call = CallFollowedNode(CallTag(self.name, self._request), request, timeout_s)
         return [call, *self._resend_if_behind(now)]
 
@@ -256,7 +268,7 @@ class Follower:
         epoch = self._replica.epoch
         match self.mode:
             case Mode.FOLLOW:
-                # Only an idle poll is slow: after a failure, or behind the node, a lost request must show soon.
+                # Only an idle poll is slow: after a failure, or while the replica lags, a loss must be noticed soon.
                 is_idle = self._replica.synced and not self._failures and self._replica.seq >= self.head.seq
                 kind = SlowEntriesRequest if self.polls_slowly and is_idle else EntriesRequest
                 return kind(self._own_name, epoch, self._replica.seq, self._batch_entries)
@@ -272,11 +284,12 @@ class Follower:
 
     def _wait(self, until: float, *, firm: bool) -> list[Action]:
         """Send the next request at `until`; earlier when a head shows new entries, unless the wait is firm."""
-        self._wait_until, self._wait_is_firm = until, firm
+        self._wait_until = until
+        self._wait_is_firm = firm
         return [SetTimer(until)]
 
     def _retry(self, now: float) -> list[Action]:
-        """The request failed: send it again after a wait, which doubles."""
+        """Send a failed request again, with exponential backoff."""
         self._failures += 1
         return self._wait(now + self._backoff_s(self._failures), firm=False)
 
@@ -284,7 +297,7 @@ class Follower:
         wait_s = min(FOLLOW_RETRY_S * 2.0 ** min(failures - 1, 16), FOLLOW_RETRY_S_MAX)
         return wait_s * (0.5 + self._random())
 
-    # --- answers -------------------------------------------------------------------------------------------------
+    # --- responses -----------------------------------------------------------------------------------------------
 
     def _on_answer(self, answer: Answer, now: float) -> list[Action]:
         if isinstance(answer, LinkedAnswer):
@@ -294,9 +307,11 @@ class Follower:
             return actions
         if not isinstance(answer, (Entries, Stale, Busy, Fingerprints, Descriptions, SnapshotPage)):
             return self._refuse(now)
+
         head = Head.from_bytes(answer.head)
         if head.node_id != self._node_id:
             return self._refuse(now)
+
         self.head = newer(self.head, head)
         if head.epoch > self._replica.epoch:
             self.heard_at = now
@@ -304,6 +319,7 @@ class Follower:
         if head.epoch < self._replica.epoch:
             self.counters.late += 1
             return self._retry(now)
+
         try:
             actions = self._take(answer, head, now)
         except ProtocolError:
@@ -312,7 +328,7 @@ class Follower:
         return actions
 
     def _refuse(self, now: float) -> list[Action]:
-        """The answer breaks the protocol: compare again after a firm wait."""
+        """Reject a response that violates the protocol, and compare fingerprints again after a firm wait."""
         self.counters.malformed += 1
         self._failures += 1
         if self.mode is not Mode.IDLE:
@@ -321,7 +337,9 @@ class Follower:
 
     def _take(self, answer: Answer, head: Head, now: float) -> list[Action]:
         if not self._replica.seq and head.seq:
-            self._replica.synced = False  # so far it was equal only to the empty head of a node that had sent none
+            # The replica has only matched the empty head that stands in until a node sends its first one.
+            self._replica.synced = False
+
         match self.mode, answer:
             case Mode.FOLLOW, Stale():
                 return self._repair(now)
@@ -340,56 +358,35 @@ class Follower:
                 raise ProtocolError(f"{type(answer).__name__} is not a valid response to the request")
 
     def _take_entries(self, answer: Entries, head: Head, now: float) -> list[Action]:
-        headers, index, keys = unpack(answer.packed, _ENTRY_KINDS)
-        seq = self._replica.seq
-        if keys and (answer.first_seq != seq + 1 or seq + len(keys) > head.seq):
-            raise ProtocolError("entries that were not requested")
-        if sum(headers[number].kind == DESCRIBE for number in index) != len(answer.descriptions):
-            raise ProtocolError("more or fewer descriptions than entries that take one")
-        self._apply([headers[number] for number in index], keys, iter(answer.descriptions))
+        entry_count = apply_entries(answer, head.seq, self._replica, self._snapshot)
+        self.counters.entries += entry_count
         self._failures = 0
-        if not keys:
+        if not entry_count:
             self._newest_seq = min(self._newest_seq, head.seq)  # the node has no more entries, whatever a head showed
         if self._snapshot is not None and self._replica.seq >= self._snapshot.seq:
             self._snapshot = None
+
         if self._differs(head):
             return self._repair(now)
-        if not keys and now - self._sent_at < LONG_POLL_S / 2:
-            # The node has no room for long polls now: poll at intervals instead.
+        if not entry_count and now - self._sent_at < LONG_POLL_S / 2:
+            # The node has reached its limit of long polls: poll at intervals instead.
             return self._wait(now + LONG_POLL_S * (0.5 + self._random()), firm=False)
-        if keys and self._replica.seq >= head.seq and (at := self._next_poll_at(now)) > now:
-            return self._wait(at, firm=True)
+        if entry_count and self._replica.seq >= head.seq:
+            poll_at = self._next_poll_at(now)
+            if poll_at > now:
+                return self._wait(poll_at, firm=True)
         return self._send(now)
-
-    def _apply(self, headers: list[EntryHeader], keys: list[bytes], descriptions: Iterator[bytes]) -> None:
-        """Write the entries after the replica's seq into it."""
-        replica, snapshot = self._replica, self._snapshot
-        changes = []
-        for seq, (header, key) in enumerate(zip(headers, keys, strict=True), replica.seq + 1):
-            if header.kind == DESCRIBE:
-                replica.descriptions.set(header.namespace_id, next(descriptions))
-            elif snapshot is None or not snapshot.includes(key, seq):
-                changes.append((header, key))
-        replica.seq += len(keys)
-        self.counters.entries += len(keys)
-        if len(changes) <= replica.room:
-            _write(replica, changes)
-            return
-        for _, run in itertools.groupby(changes, key=operator.itemgetter(0)):  # evictions make room for what follows
-            _write(replica, run)
 
     def _take_fingerprints(self, answer: Fingerprints, head: Head, now: float) -> list[Action]:
         replica = self._replica
-        replica.seq, replica.refused = head.seq, 0
+        replica.seq = head.seq
+        replica.refused = 0
         self._snapshot = Snapshot(replica.holdings.differing(answer.buckets), head.seq, is_first=not replica.holdings)
         self._described_upto = None if answer.descriptions == replica.descriptions.fingerprint else b""
         return self._next_part(head, now)
 
     def _take_descriptions(self, answer: Descriptions, head: Head, now: float) -> list[Action]:
-        table, after, last = self._replica.descriptions, self._described_upto or b"", answer.resume_after
-        removed = {one: b"" for one in table.past(after) if not last or one <= last}
-        for namespace_id, text in (removed | dict(unpack_descriptions(answer, after))).items():
-            table.set(namespace_id, text)
+        apply_descriptions(answer, self._described_upto or b"", self._replica.descriptions)
         self._described_upto = answer.resume_after or None
         return self._next_part(head, now)
 
@@ -399,9 +396,10 @@ class Follower:
         return self._next_part(head, now)
 
     def _next_part(self, head: Head, now: float) -> list[Action]:
-        """After a comparison, and after each page that follows from it: fetch what is still missing."""
+        """Request whatever is still missing after a comparison, or after a page that followed it."""
         assert self._snapshot is not None
         self._failures = 0
+
         if self._described_upto is not None:
             self.mode = Mode.DESCRIBE
         elif not self._snapshot.complete:
@@ -417,19 +415,26 @@ class Follower:
     # --- comparing -----------------------------------------------------------------------------------------------
 
     def _differs(self, head: Head) -> bool:
-        """Whether the replica differs from the journal of this head and can be repaired. False when their seqs differ:
-        then they cannot be compared. Notes in the replica that it is synced."""
-        replica, holdings = self._replica, self._replica.holdings
+        """Whether the replica differs from the journal of this head, and can be repaired.
+
+        False when their seqs differ, because they cannot be compared then. Marks a replica that matches as synced.
+        """
+        replica = self._replica
+        holdings = replica.holdings
         if head.seq != replica.seq or self.mode is not Mode.FOLLOW or self._snapshot is not None:
             return False
+
         if replica.refused:
-            # It differs because the map was full. A repair helps only when there is room for the rest.
+            # The replica differs because the map was full. A repair helps only when there is room for the rest.
             replica.synced = True
             return replica.room >= head.count - holdings.count
+
         if (head.count, head.fingerprint) != (holdings.count, holdings.fingerprint):
             self.counters.mismatches += 1
             return True
-        replica.synced, self._mismatches = True, 0
+
+        replica.synced = True
+        self._mismatches = 0
         return False
 
     def _repair(self, now: float) -> list[Action]:
@@ -440,21 +445,3 @@ class Follower:
         if self._mismatches == 1:
             return self._send(now)
         return self._wait(now + self._backoff_s(self._mismatches), firm=True)
-
-
-def _write(replica: JournalReplica, changes: Iterable[tuple[EntryHeader, bytes]]) -> None:
-    """Apply all admissions, then the evictions that no admission has followed. That gives the same replica as their
-    order would, with one call for each header instead of two for each put of a full node."""
-    admitted: defaultdict[EntryHeader, list[bytes]] = defaultdict(list)
-    evicted: defaultdict[int, dict[bytes, None]] = defaultdict(dict)
-    for header, key in changes:
-        if header.kind == ADMIT:
-            admitted[header].append(key)
-            evicted[header.tiers].pop(key, None)
-        else:
-            evicted[header.tiers][key] = None
-    for header, keys in admitted.items():
-        replica.admit(keys, header.namespace_id, header.size_bytes, header.tiers)
-    for tiers, gone in evicted.items():
-        if gone:
-            replica.evict(gone, tiers)

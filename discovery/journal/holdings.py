@@ -1,7 +1,7 @@
 """The chunks that one node holds: its part of an index, with a fingerprint for each of 256 buckets and one for all.
 
-The journal has its own chunks in this class, in an index of its own. The map has its replica of each node in it, in one
-common index. So both compute the fingerprint in the same way. Two sets are equal when fingerprint and count are equal.
+A journal keeps its node's chunks in a `Holdings` with a private index. The map keeps one for each replica, all in one
+shared index. So both compute the fingerprint in the same way. Two sets are equal when fingerprint and count are equal.
 
     fingerprint = xor over all (key, tier) of XXH3-64(key, seed=bit of the tier)   (any order; its own inverse)
 
@@ -42,9 +42,9 @@ class Holdings:
         self.tally = Tally()
         self._chunks = 0
         self.count = 0
-        """Copies: a chunk on two tiers counts twice."""
+        """The number of copies: a chunk on two tiers counts twice."""
         self.fingerprint = 0
-        """64 bits over all copies."""
+        """The 64-bit fingerprint of all copies."""
 
     def __len__(self) -> int:
         return self._chunks
@@ -58,9 +58,9 @@ class Holdings:
         return struct.pack(f"<{JOURNAL_BUCKETS}Q", *self._fingerprints)
 
     def differing(self, fingerprints: bytes) -> bytes:
-        """The buckets whose fingerprints differ from these."""
+        """The buckets whose fingerprints differ from `fingerprints`."""
         theirs = struct.unpack(f"<{JOURNAL_BUCKETS}Q", fingerprints)
-        return bytes(number for number, own in enumerate(self._fingerprints) if own != theirs[number])
+        return bytes(number for number, ours in enumerate(self._fingerprints) if ours != theirs[number])
 
     def get(self, key: bytes) -> Record | None:
         """The record of `key`, or None."""
@@ -68,14 +68,14 @@ class Holdings:
         return None if copies is None else self._record(copies)
 
     def on_tier(self, keys: Iterable[bytes], tier_bit: int) -> list[bytes]:
-        """Those of `keys` that have a copy on this tier."""
+        """The keys among `keys` that have a copy on this tier."""
         buckets = self._index.buckets
-        found = []
+        held_keys = []
         for key in keys:
             copies = buckets[key[0]].get(key)
             if copies is not None and copies.tiers(self._node) & tier_bit:
-                found.append(key)
-        return found
+                held_keys.append(key)
+        return held_keys
 
     def bucket(self, number: int) -> dict[bytes, Record]:
         """The chunks whose key starts with the byte `number`."""
@@ -87,12 +87,16 @@ class Holdings:
         return {key: record for key, copies in bucket.items() if (record := records[copies]) is not None}
 
     def keys_in(self, number: int) -> list[bytes]:
-        """The keys of `bucket`."""
-        node, bucket = self._node, self._index.buckets[number] if self._fingerprints[number] else {}
+        """The keys that start with the byte `number`."""
+        if not self._fingerprints[number]:
+            return []
+
+        node = self._node
+        bucket = self._index.buckets[number]
         return [key for key, (_, _, gpu, ram, disk) in bucket.items() if (gpu | ram | disk) & node]
 
     def items(self) -> Iterator[tuple[bytes, Record]]:
-        """Every chunk."""
+        """The key and record of every chunk."""
         for number in range(JOURNAL_BUCKETS):
             yield from self.bucket(number).items()
 
@@ -102,26 +106,26 @@ class Holdings:
         return record is not None and record.tiers & SHARED_TIERS > 0
 
     def runs(self, keys: Sequence[bytes], start: int, *, in_gpu: bool) -> list[Run]:
-        """As `ChunkIndex.runs`. Only for an index that has no other nodes."""
+        """This node's run from ``keys[start]`` on: see `ChunkIndex.runs`. Only for an index that has no other nodes."""
         return self._index.runs(keys, start, (), in_gpu=in_gpu)
 
     def admit(self, keys: Iterable[bytes], namespace_id: bytes, size_bytes: int, tiers: int) -> int:
-        """Add a copy of each on the tiers (a mask). Returns how many copies are new."""
+        """Add a copy of each key on the tiers (a mask). Returns how many copies are new."""
         return self._change(keys, HolderMasks(namespace_id, size_bytes, 0, 0, 0), tiers, 0)
 
     def evict(self, keys: Iterable[bytes], tiers: int, *, is_time_known: bool = True) -> int:
-        """Remove the copy of each on the tiers (a mask). Returns how many there were.
+        """Remove the copy of each key on the tiers (a mask). Returns how many there were.
 
-        `is_time_known` is False while a follower catches up: the node evicted them earlier, and nobody here knows when.
+        `is_time_known` is False while a follower catches up: the node evicted them earlier, at an unknown time.
         """
         return self._change(keys, None, 0, tiers, is_time_known=is_time_known)
 
     def log_departures(self, departures: DepartureLog | None) -> None:
-        """Log lost chunks there. Only for an index that has no other nodes."""
+        """Log lost chunks in `departures`. Only for an index that has no other nodes."""
         self._index.departures = departures
 
     def close(self) -> None:
-        """The node is gone. Do not use this object afterwards."""
+        """Remove the node from the index. Do not use this object afterwards."""
         self._index.leave(self._node, self._chunks)
         self.tally.rank_in(None)
 
@@ -130,63 +134,90 @@ class Holdings:
         return Record(copies.namespace_id, copies.size_bytes, tiers) if tiers else None
 
     def _change(
-        self, keys: Iterable[bytes], fresh: HolderMasks | None, come: int, go: int, *, is_time_known: bool = True
+        self,
+        keys: Iterable[bytes],
+        fresh: HolderMasks | None,
+        added_tiers: int,
+        removed_tiers: int,
+        *,
+        is_time_known: bool = True,
     ) -> int:
-        """Add copies on the tiers `come` and remove those on the tiers `go` (masks). `fresh` is the entry to begin with
-        when no node has the chunk. Returns how many copies changed."""
-        index, node, fingerprints = self._index, self._node, self._fingerprints
-        bits: tuple[int, ...] = ()
-        seen = new = before = after = None
-        mixed = changed = times = 0
+        """Add copies on `added_tiers` and remove those on `removed_tiers` (masks). Returns how many copies changed.
+
+        `fresh` is the index entry to begin with when no node has the chunk. This is a hot path, so it is one function:
+        most chunks of a chain share their entry, and the change is worked out once for each group of such keys.
+        """
+        index = self._index
+        node = self._node
+        fingerprints = self._fingerprints
+        fingerprint_change = changed = 0
         lost: defaultdict[HolderMasks, list[bytes]] = defaultdict(list)
-        losing: list[bytes] | None = None
+
+        # The current group: its entry and this node's record, both before and after the change.
+        group_entry = new = before = after = None
+        group_chunks = 0
+        changed_bits: tuple[int, ...] = ()
+        lost_keys: list[bytes] | None = None  # set if the group loses its last copy that others can read
+
         for number, key in enumerate(keys):
-            first = key[0]
-            bucket = index.buckets[first]
+            bucket_number = key[0]
+            bucket = index.buckets[bucket_number]
             old = bucket.get(key)
-            if old is not seen or not number:  # most chunks of a chain share their entry
-                self._recount(before, after, times)
-                seen, times = old, 0
-                base = old if old is not None and index.counts(old) else fresh
-                had = 0 if old is None or base is None else old.tiers(node)
-                has = (had | come) & ~go
-                bits = _TIER_BITS_IN[had ^ has]
-                if bits:
+
+            if old is not group_entry or not number:
+                self._recount(before, after, group_chunks)
+                group_entry = old
+                group_chunks = 0
+                base = old if old is not None and index.has_holder(old) else fresh
+                old_tiers = 0 if old is None or base is None else old.tiers(node)
+                new_tiers = (old_tiers | added_tiers) & ~removed_tiers
+                changed_bits = _TIER_BITS_IN[old_tiers ^ new_tiers]
+                if changed_bits:
                     assert base is not None
-                    new = index.altered(base, node, has)
-                    before, after = (Record(base.namespace_id, base.size_bytes, tiers) for tiers in (had, has))
-                    stays = new is not None and new.shared
-                    losing = None if old is None or not old.shared or stays else lost[old]
-            if not bits:
+                    new = index.altered(base, node, new_tiers)
+                    before = Record(base.namespace_id, base.size_bytes, old_tiers)
+                    after = Record(base.namespace_id, base.size_bytes, new_tiers)
+                    stays_shared = new is not None and new.shared
+                    lost_keys = None if old is None or not old.shared or stays_shared else lost[old]
+            if not changed_bits:
                 continue
+
             if new is None:
                 del bucket[key]
             else:
                 bucket[key] = new
-            if losing is not None:
-                losing.append(key)
-            for bit in bits:
-                copy = _hash(key, bit)
-                fingerprints[first] ^= copy
-                mixed ^= copy
-            times += 1
-            changed += len(bits)
-        self._recount(before, after, times)
+            if lost_keys is not None:
+                lost_keys.append(key)
+
+            for bit in changed_bits:
+                copy_hash = _hash(key, bit)
+                fingerprints[bucket_number] ^= copy_hash
+                fingerprint_change ^= copy_hash
+            group_chunks += 1
+            changed += len(changed_bits)
+
+        self._recount(before, after, group_chunks)
         if lost:
             index.log_lost(lost, node, self._name, is_time_known=is_time_known)
         index.sweep(changed)
-        self.fingerprint ^= mixed
-        self.count += changed if come else -changed
+        self.fingerprint ^= fingerprint_change
+        self.count += changed if added_tiers else -changed
         return changed
 
     def _recount(self, before: Record | None, after: Record | None, times: int) -> None:
-        """Count `times` chunks under the record `after`, and no longer under `before`. A record without tiers means
-        that the node has no copy."""
+        """Move `times` chunks in the totals from the record `before` to the record `after`. A record without tiers
+        means that the node has no copy."""
         if not times or before is None or after is None:
             return
-        new = times * ((after.tiers > 0) - (before.tiers > 0))
-        self._chunks += new
-        self._index.entries += new
+
+        added_chunks = 0
+        if after.tiers and not before.tiers:
+            added_chunks = times
+        elif before.tiers and not after.tiers:
+            added_chunks = -times
+        self._chunks += added_chunks
+        self._index.entries += added_chunks
+
         if after.tiers:
             self.tally.count(after, times)
         if before.tiers:

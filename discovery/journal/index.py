@@ -1,4 +1,4 @@
-"""Which nodes hold each chunk: one entry a chunk, however many nodes hold it.
+"""The index of which nodes hold each chunk: one entry per chunk, however many nodes hold it.
 
 An entry has a mask of nodes for each tier. Chunks with equal entries share one object, as most chunks of a chain do.
 Each node has one bit. When a node leaves, its bit no longer counts, so the node is out of the index at once. Later
@@ -17,17 +17,17 @@ import msgspec
 
 from kvmesh.discovery.journal.departures import Departure, DepartureCause, DepartureLog
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
-from kvmesh.discovery.packing import TIERS
 
 _EQUAL_MAX: Final = 1 << 16
-"""Entries that are remembered, so that equal ones share an object. Beyond it all are forgotten, which costs memory."""
+"""How many entries are interned, so that equal ones share an object. Beyond it the table is cleared, which costs
+memory."""
 _SWEPT_PER_CALL: Final = 256
 _SWEPT_PER_COPY: Final = 8
 """Entries that a sweep may look at, for each write and for each copy that it changes."""
 
 
 class Run(msgspec.Struct, frozen=True):
-    """The chunks from the start of a chain that one node holds."""
+    """The consecutive chunks that one node holds from the start of a chain: its cached prefix."""
 
     node: str
     run_chunks: int
@@ -35,17 +35,17 @@ class Run(msgspec.Struct, frozen=True):
     """The slowest tier that the run needs: each of its chunks is on this tier or a faster one."""
     size_bytes: int
     fast_chunks: int = 0
-    """If `tier` is "disk": how many of its chunks are on a faster tier. Memory evicts a chain from its end, so cost
-    models take these to be the first ones."""
+    """If `tier` is "disk": how many of its chunks are on a faster tier. A chain is evicted from memory from its end, so
+    cost models take these to be the first ones."""
 
     @property
     def disk_chunks(self) -> int:
-        """How many of its chunks are on disk only."""
+        """How many chunks of the run are on disk only."""
         return max(self.run_chunks - self.fast_chunks, 0) if self.tier == "disk" else 0
 
 
 class HolderMasks(NamedTuple):
-    """A chunk, and the nodes that hold it on each tier, as masks with one bit a node."""
+    """A chunk, and the nodes that hold it on each tier, as masks with one bit per node."""
 
     namespace_id: bytes
     size_bytes: int
@@ -54,46 +54,48 @@ class HolderMasks(NamedTuple):
     disk: int
 
     def tiers(self, node: int) -> int:
-        """The tiers on which the node (a bit) holds it, as a mask."""
+        """The tiers on which the node (a bit) holds the chunk, as a mask."""
         return (self.gpu & node > 0) | (self.ram & node > 0) << 1 | (self.disk & node > 0) << 2
 
     @property
     def nodes(self) -> int:
-        """The nodes that hold it on any tier."""
+        """The nodes that hold the chunk on any tier."""
         return self.gpu | self.ram | self.disk
 
     @property
     def shared(self) -> int:
-        """The nodes from which others can read it."""
+        """The nodes from which others can read the chunk."""
         return self.ram | self.disk
 
 
 class ChunkIndex:
-    """The copies that some nodes hold."""
+    """The chunks of a set of nodes, each with its holders."""
 
     def __init__(self) -> None:
         self.buckets: list[dict[bytes, HolderMasks]] = [{} for _ in range(JOURNAL_BUCKETS)]
         self.entries = 0
         """Chunks, each counted once for each node that holds it."""
         self.departures: DepartureLog | None = None
-        """Gets each chunk of which no copy is left that others can read."""
+        """The log for each chunk that loses its last copy that others can read."""
+
         self._equal: dict[HolderMasks, HolderMasks] = {}
         self._names: dict[int, str] = {}
         self._nodes = 0
-        """Bits that count: those in `_names`."""
+        """The bits of the current nodes, which are the keys of `_names`."""
+
         self._gone = 0
         """Bits of nodes that left. They are being removed from the entries, bucket by bucket."""
         self._next = 0
-        """The bucket that comes next."""
+        """The bucket that is swept next."""
         self._credit = 0
         """Entries that the sweep may look at."""
         self._gone_later = 0
-        """Bits of nodes that left since then. The next pass removes them."""
+        """Bits of nodes that left during the current pass of the sweep. The next pass removes them."""
         self._former: dict[int, Departure] = {}
-        """Which node had each of these bits, and when it left."""
+        """By bit of a node that left: its name, and when it left."""
 
     def join(self, name: str) -> int:
-        """The bit of a new node: the lowest free one."""
+        """Add a node, and return its bit: the lowest free one."""
         taken = self._nodes | self._gone | self._gone_later
         bit = ~taken & (taken + 1)
         self._nodes |= bit
@@ -101,7 +103,7 @@ class ChunkIndex:
         return bit
 
     def leave(self, node: int, chunks: int) -> None:
-        """The node is gone, and held so many chunks. If it held none, its bit is free at once."""
+        """Remove a node (a bit) that held `chunks` chunks. If it held none, its bit is free at once."""
         self._nodes &= ~node
         self.entries -= chunks
         name = self._names.pop(node)
@@ -110,14 +112,16 @@ class ChunkIndex:
             if self.departures is not None:
                 self._former[node] = Departure(name, DepartureCause.WITH_NODE, self.departures.clock())
 
-    def counts(self, copies: HolderMasks) -> bool:
-        """Whether a node that has not left holds one."""
+    def has_holder(self, copies: HolderMasks) -> bool:
+        """Whether a node that has not left holds the chunk."""
         return copies.nodes & self._nodes > 0
 
     def holders(self, key: bytes) -> list[str]:
         """The nodes that hold `key`."""
         copies = self.buckets[key[0]].get(key)
-        return [] if copies is None else [self._names[bit] for bit in _bits(copies.nodes & self._nodes)]
+        if copies is None:
+            return []
+        return [self._names[bit] for bit in _bits(copies.nodes & self._nodes)]
 
     def memory_mask(self, key: bytes) -> int:
         """The bits of the nodes that have `key` in memory."""
@@ -125,10 +129,16 @@ class ChunkIndex:
         return 0 if copies is None else copies.ram & self._nodes
 
     def departure(self, key: bytes) -> Departure | None:
-        """The end of the last copy of `key` that others could read; None when no such end is known."""
+        """How `key` lost its last copy that others could read; None if that is not known."""
         copies = self.buckets[key[0]].get(key)
-        former = None if copies is None else self._former_holder(copies)  # its bit is not removed yet
-        return former if former is not None or self.departures is None else self.departures.find(key)
+        if copies is not None:
+            former = self._former_holder(copies)  # the sweep has not removed its bit yet
+            if former is not None:
+                return former
+
+        if self.departures is None:
+            return None
+        return self.departures.find(key)
 
     def log_lost(
         self,
@@ -138,13 +148,14 @@ class ChunkIndex:
         *,
         is_time_known: bool = True,
     ) -> None:
-        """No copy of these chunks is left that others can read: log how the last one went.
+        """Log how these chunks lost their last copy that others could read.
 
         `chunks` groups the keys by their former entries. If `node` (a bit) had a copy, the node `name` has evicted it.
-        Otherwise the copy went with the last holder that left.
+        Otherwise the copy was lost with the last holder that left.
         """
         if self.departures is None:
             return
+
         for copies, keys in chunks.items():
             former = self._former_holder(copies)
             if copies.shared & node:
@@ -153,21 +164,26 @@ class ChunkIndex:
                 self.departures.add(keys, *former)
 
     def _former_holder(self, copies: HolderMasks) -> Departure | None:
-        """The last one to leave of the nodes that left with a copy."""
+        """The departure of the holder that left last; None if no holder of a readable copy has left."""
         left = [self._former[bit] for bit in _bits(copies.shared & ~self._nodes) if bit in self._former]
         return max(left, key=lambda departure: departure.at or 0.0, default=None)
 
     def sweep(self, written: int) -> None:
-        """So many copies were written. Remove the bits of nodes that left from one more bucket, if that is due."""
+        """Remove the bits of departed nodes from one more bucket, if `written` more copies make that due."""
         if not self._gone:
             if not self._gone_later:
                 return
-            self._gone, self._gone_later, self._next = self._gone_later, 0, 0
-        gone, bucket = self._gone, self.buckets[self._next]
+            self._gone = self._gone_later
+            self._gone_later = 0
+            self._next = 0
+
+        gone = self._gone
+        bucket = self.buckets[self._next]
         self._credit += _SWEPT_PER_CALL + _SWEPT_PER_COPY * written
         if self._credit < len(bucket):
             return
         self._credit = 0
+
         stale = [(key, old) for key, old in bucket.items() if old.nodes & gone]
         lost: defaultdict[HolderMasks, list[bytes]] = defaultdict(list)
         for key, old in stale:
@@ -179,65 +195,85 @@ class ChunkIndex:
             if old.shared and (new is None or not new.shared):
                 lost[old].append(key)
         self.log_lost(lost)
+
         self._next += 1
         if self._next == len(self.buckets):
             self._former = {bit: former for bit, former in self._former.items() if not bit & gone}
             self._gone = 0
 
     def altered(self, old: HolderMasks, node: int, tiers: int) -> HolderMasks | None:
-        """`old`, but with the node's copies on exactly these tiers. None when no node is left."""
+        """The entry `old`, with the node's copies on exactly these tiers. None when no holder is left."""
         others = self._nodes & ~node
         gpu, ram, disk = (mask & others | node * (tiers >> bit & 1) for bit, mask in enumerate(old[2:]))
         if not gpu | ram | disk:
             return None
+
         if len(self._equal) >= _EQUAL_MAX:
             self._equal.clear()
         new = HolderMasks(old.namespace_id, old.size_bytes, gpu, ram, disk)
         return self._equal.setdefault(new, new)
 
     def runs(self, keys: Sequence[bytes], start: int, exclude: Collection[str], *, in_gpu: bool = True) -> list[Run]:
-        """The run from ``keys[start]`` on of each node that holds this key and is not in `exclude`, in no order.
-        Without `in_gpu` only copies that other nodes can read count."""
-        buckets, nodes = self.buckets, self._nodes
-        for bit, name in self._names.items() if exclude else ():
-            if name in exclude:
-                nodes &= ~bit
+        """For each node that holds ``keys[start]`` and is not in `exclude`: its run from that key on, in no order.
+
+        Without `in_gpu`, only copies that other nodes can read count. This is a hot path.
+        """
+        buckets = self.buckets
+        nodes = self._nodes  # the nodes whose runs have not ended yet
+        if exclude:
+            for bit, name in self._names.items():
+                if name in exclude:
+                    nodes &= ~bit
         if not nodes:
             return []
-        found: list[Run] = []
-        chunks = size_bytes = each = on_ram = disk_only = 0
-        on_disk: dict[int, int] = {}  # nodes → chunks that just these have on disk only
-        seen = None
+
+        runs: list[Run] = []
+        chunks = size_bytes = chunk_bytes = on_ram = disk_only = 0
+        on_disk: dict[int, int] = {}  # mask of nodes → chunks that exactly these nodes have on disk only
+        previous = None
         # Callers move along a chain by `start`, so this must not pass over all keys before it, as islice would.
-        for key in map(keys.__getitem__, range(start, len(keys))) if start else keys:
+        remaining_keys = map(keys.__getitem__, range(start, len(keys))) if start else keys
+
+        for key in remaining_keys:
             copies = buckets[key[0]].get(key)
             if copies is None:
                 break
-            if copies is not seen:  # most chunks of a chain share their entry
-                seen = copies
-                _, each, gpu, ram, disk = copies
+            if copies is not previous:  # most chunks of a chain share their entry
+                previous = copies
+                _, chunk_bytes, gpu, ram, disk = copies
                 if not in_gpu:
                     gpu = 0
-                left = nodes & (gpu | ram | disk)
-                if left != nodes:
-                    found += self._ended(nodes ^ left, chunks, size_bytes, on_ram, on_disk)
-                    if not left:
-                        return found
-                    nodes = left
+                continuing = nodes & (gpu | ram | disk)
+                if continuing != nodes:
+                    runs += self._ended(nodes ^ continuing, chunks, size_bytes, on_ram, on_disk)
+                    if not continuing:
+                        return runs
+                    nodes = continuing
                 on_ram |= ram & ~gpu
                 disk_only = disk & ~(gpu | ram)
+
             if disk_only:
                 on_disk[disk_only] = on_disk.get(disk_only, 0) + 1
             chunks += 1
-            size_bytes += each
-        found += self._ended(nodes, chunks, size_bytes, on_ram, on_disk)
-        return found
+            size_bytes += chunk_bytes
+
+        runs += self._ended(nodes, chunks, size_bytes, on_ram, on_disk)
+        return runs
 
     def _ended(self, nodes: int, chunks: int, size_bytes: int, on_ram: int, on_disk: dict[int, int]) -> Iterator[Run]:
-        for bit in _bits(nodes) if chunks else ():
-            slow = sum(count for mask, count in on_disk.items() if mask & bit) if on_disk else 0
-            tier = TIERS[2 if slow else 1 if on_ram & bit else 0]
-            yield Run(self._names[bit], chunks, tier, size_bytes, chunks - slow if slow else 0)
+        """The runs of these nodes (a mask), which all end after `chunks` chunks."""
+        if not chunks:
+            return
+
+        for bit in _bits(nodes):
+            name = self._names[bit]
+            disk_chunks = sum(count for mask, count in on_disk.items() if mask & bit) if on_disk else 0
+            if disk_chunks:
+                yield Run(name, chunks, "disk", size_bytes, chunks - disk_chunks)
+            elif on_ram & bit:
+                yield Run(name, chunks, "ram", size_bytes)
+            else:
+                yield Run(name, chunks, "gpu", size_bytes)
 
 
 def _bits(mask: int) -> Iterator[int]:

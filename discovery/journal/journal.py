@@ -1,7 +1,7 @@
-"""The journal: a node's numbered log of the chunks that it admitted and evicted, and the chunks that it holds now.
+"""The journal: a node's numbered log of the chunks that it admitted and evicted, and the chunks that it holds.
 
 An entry is one change of one copy (a key on a tier). Entries are numbered by seq, from 1 at each start of the node (its
-epoch). The newest ones are in a ring of fixed size. A follower that asks for older ones compares fingerprints instead.
+epoch). The newest ones are in a ring of fixed size. A follower that requests older ones compares fingerprints instead.
 An admit of a copy that is held, or an evict of one that is not, makes no entry.
 
 `kvmesh.discovery.journal.publisher` answers the followers. No clock, no I/O. One thread: the loop that has the store.
@@ -44,13 +44,15 @@ class Journal:
         self.name = name
         self.epoch = epoch
         self.on_change: list[Callable[[], None]] = []
-        """Called after each entry, on the same thread."""
+        """Callbacks that run after each entry, on the same thread."""
         self.link_of: Callable[[bytes], bytes] = lambda _namespace_id: b""
-        """Returns the link of a salted namespace to its base, and nothing for any other namespace."""
+        """Returns the link of a salted namespace to its base, and empty bytes for any other namespace."""
+
         self._node_id = node_id(name)
         self._ring: list[Entry] = []
         """Entry `seq` is at ``(seq - 1) % ring_entries``: a list, since a deque is slow to read in its middle."""
         self._ring_entries = ring_entries
+
         self.seq = 0
         """The number of the newest entry. Only this class changes this field and the three below."""
         self.admitted_seq = 0
@@ -64,36 +66,40 @@ class Journal:
         return Head(self._node_id, self.epoch, self.seq, self.holdings.count, self.holdings.fingerprint)
 
     def admit(self, key: bytes, namespace_id: bytes, size_bytes: int, tier: str) -> bool:
-        """A copy of `key` is now on `tier` ("gpu", "ram" or "disk"). False when it was there already.
+        """Record a copy of `key` on `tier` ("gpu", "ram" or "disk"). False if it was there already.
 
         `namespace_id` has 16 bytes. `size_bytes` is the size of the chunk, the same on each tier.
         """
         return self.admit_all((key,), namespace_id, size_bytes, tier) > 0
 
     def admit_all(self, keys: Sequence[bytes], namespace_id: bytes, size_bytes: int, tier: str) -> int:
-        """The same for many different keys, which takes less time than one by one. Returns how many copies are new."""
+        """`admit` for many distinct keys, faster than one by one. Returns how many copies are new."""
         assert len(namespace_id) == NAMESPACE_ID_BYTES
         bit = TIER_BITS[tier]
-        new = []
+
+        new_keys = []
         for key in keys:
             assert len(key) == KEY_BYTES
             held = self.holdings.get(key)
-            assert held is None or held[:2] == (namespace_id, size_bytes), "a key names one content, so one size"
+            assert held is None or held[:2] == (namespace_id, size_bytes), (
+                "a key must always have the same namespace and size"
+            )
             if held is None or not held.tiers & bit:
-                new.append(key)
-        self.holdings.admit(new, namespace_id, size_bytes, bit)
+                new_keys.append(key)
+
+        self.holdings.admit(new_keys, namespace_id, size_bytes, bit)
         self.holdings.tally.link(namespace_id, self.link_of(namespace_id))
         header = EntryHeader(ADMIT, bit, namespace_id, size_bytes)
-        for key in new:
+        for key in new_keys:
             self._append(Entry(header, key))
-        return len(new)
+        return len(new_keys)
 
     def evict(self, key: bytes, tier: str) -> bool:
-        """The copy of `key` on `tier` is gone; copies on other tiers stay. False when there was none."""
+        """Record that the copy of `key` on `tier` is gone; copies on other tiers stay. False if there was none."""
         return self.evict_all((key,), tier) > 0
 
     def evict_all(self, keys: Sequence[bytes], tier: str) -> int:
-        """The same for many different keys, which takes less time than one by one. Returns how many had a copy."""
+        """`evict` for many distinct keys, faster than one by one. Returns how many had a copy."""
         bit = TIER_BITS[tier]
         held = self.holdings.on_tier(keys, bit)
         self.holdings.evict(held, bit)
@@ -107,7 +113,7 @@ class Journal:
         """Describe a namespace in at most 2 KiB of JSON; an empty description removes it.
 
         False when nothing changes, or when `DESCRIPTIONS_MAX` namespaces have one. Engines of equal tensor-parallel
-        size share without descriptions.
+        size share chunks without descriptions.
         """
         if not self.descriptions.set(namespace_id, description):
             return False
@@ -123,20 +129,21 @@ class Journal:
         assert self.reaches(seq)
         count = min(limit, self.seq - seq)
         start = seq % self._ring_entries
-        found = self._ring[start : start + count]
-        return found + self._ring[: count - len(found)]
+        entries = self._ring[start : start + count]
+        return entries + self._ring[: count - len(entries)]
 
     def evicted_since(self, seq: int) -> list[bytes] | None:
-        """The keys that other nodes could read at some moment after `seq`, and cannot read now. None when the ring does
+        """The keys that other nodes could read at some moment after `seq`, but not any more. None when the ring does
         not reach `seq`."""
         if not self.reaches(seq):
             return None
-        gone = dict.fromkeys(
+
+        evicted_keys = dict.fromkeys(
             entry.key
             for entry in self.since(seq, self.seq - seq)
             if entry.header.kind == EVICT and entry.header.tiers & SHARED_TIERS
         )
-        return [key for key in gone if not self.holdings.shares(key)]
+        return [key for key in evicted_keys if not self.holdings.shares(key)]
 
     def bucket(self, number: int) -> Mapping[bytes, Record]:
         """The chunks whose key starts with the byte `number`."""
@@ -152,11 +159,12 @@ class Journal:
             self._ring.append(entry)
         else:
             self._ring[index] = entry
+
         self.seq += 1
         if entry.header.kind != EVICT:
             self.admitted_seq = self.seq
-        for call in self.on_change:
-            call()
+        for callback in self.on_change:
+            callback()
 
 
 class DescriptionTable:
@@ -171,7 +179,7 @@ class DescriptionTable:
         return len(self._texts)
 
     def get(self, namespace_id: bytes) -> bytes | None:
-        """The description, or None."""
+        """The description of a namespace, or None."""
         return self._texts.get(namespace_id)
 
     def items(self) -> ItemsView[bytes, bytes]:
@@ -179,16 +187,19 @@ class DescriptionTable:
         return self._texts.items()
 
     def set(self, namespace_id: bytes, text: bytes) -> bool:
-        """Record a description; an empty one removes it. False when it is known or too long, or the table is full."""
+        """Record a description; an empty one removes it. False if it is unchanged or too long, or the table is full."""
         old = self._texts.get(namespace_id)
         if not text:
             if old is not None:
                 self.fingerprint ^= xxhash.xxh3_64_intdigest(namespace_id + old)
-                del self._texts[namespace_id], self._order[bisect.bisect_left(self._order, namespace_id)]
+                del self._texts[namespace_id]
+                del self._order[bisect.bisect_left(self._order, namespace_id)]
             return old is not None
+
         full = old is None and len(self._texts) >= DESCRIPTIONS_MAX
         if old == text or full or len(text) > DESCRIPTION_BYTES_MAX or len(namespace_id) != NAMESPACE_ID_BYTES:
             return False
+
         if old is None:
             bisect.insort(self._order, namespace_id)
         else:

@@ -1,10 +1,11 @@
-"""The map: which node holds which chunk, as far as this process has read the journals.
+"""The map, or cluster index: which node holds which chunk, as far as this process has read the journals.
 
 It has a replica of the journal of each followed node. Only the follower of that node writes the replica, and it is
-dropped when the node fails, leaves or restarts. So an answer is a hint: a node may have evicted the chunk since. All
-replicas share one index, so a chunk takes one entry however many nodes hold it, and a lookup reads each key once.
+dropped when the node fails, leaves or restarts. So the result of a lookup is a hint: a node may have evicted the chunk
+since. All replicas share one index, so a chunk takes one entry however many nodes hold it, and a lookup reads each key
+once.
 
-The process's own journal is in the map too (`attach`), not as a copy.
+The process's own journal is in the map too (`attach`), by reference.
 No clock, no I/O. One thread: the loop of discovery. Totals are updated with each change, so none needs a scan.
 """
 
@@ -36,7 +37,7 @@ class NodeSummary:
     epoch: int
     seq: int
     fingerprint: int
-    """Over all copies. Equal to that in the node's head when the map is up to date."""
+    """The fingerprint of all copies. It equals that in the node's head when the map is up to date."""
     totals: Totals
 
 
@@ -52,7 +53,7 @@ class NamespaceSummary:
     held: Mapping[str, int] = field(default_factory=dict)
     """Chunks by node."""
     tag: str = ""
-    """Of a salted namespace: the tag of its tenant and salt. `description` is then that of its base."""
+    """For a salted namespace, the tag of its tenant and salt. `description` is then that of its base."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +62,7 @@ class MapSummary:
 
     complete: bool
     entries: int
-    """Chunks, counted once for each node that holds them; the own journal included."""
+    """Chunks, counted once for each node that holds them; this process's journal included."""
     nodes: list[NodeSummary]
     namespaces: list[NamespaceSummary]
 
@@ -78,21 +79,25 @@ class JournalReplica:
         self.epoch = 0
         self.seq = 0
         self.synced = False
-        """Whether it has been equal to the node's journal in this epoch."""
+        """Whether the replica has matched the node's journal at least once in this epoch."""
         self.refused = 0
-        """Chunks that the map had no room for since this was last complete."""
+        """Chunks that the map had no room for since the replica was last complete."""
 
     def clear(self, epoch: int) -> None:
-        """Forget everything: the node has restarted with this epoch."""
+        """Empty the replica, because the node has restarted with this epoch."""
         self.holdings.close()
         self.holdings = Holdings(self._name, self._map.index)
         self.holdings.tally.rank_in(self._map.sizes)
         self.descriptions = DescriptionTable()
-        self.epoch, self.seq, self.synced, self.refused = epoch, 0, False, 0
+
+        self.epoch = epoch
+        self.seq = 0
+        self.synced = False
+        self.refused = 0
 
     @property
     def is_complete(self) -> bool:
-        """Whether it has all that the node holds."""
+        """Whether the replica has all chunks that the node holds."""
         return self.synced and not self.refused
 
     @property
@@ -101,30 +106,33 @@ class JournalReplica:
         return self._map.room
 
     def admit(self, keys: Sequence[bytes], namespace_id: bytes, size_bytes: int, tiers: int) -> None:
-        """Add a copy of each on the tiers (a mask)."""
+        """Add a copy of each key on the tiers (a mask). Chunks that do not fit are counted in `refused`."""
         room = max(self.room, 0)
         if len(keys) > room:
-            new = dict.fromkeys(key for key in keys if key not in self.holdings)
-            refused = set(islice(new, room, None))
+            new_keys = dict.fromkeys(key for key in keys if key not in self.holdings)
+            refused = set(islice(new_keys, room, None))
             self.refused += len(refused)
             keys = [key for key in keys if key not in refused]
         self.holdings.admit(keys, namespace_id, size_bytes, tiers)
 
     def evict(self, keys: Iterable[bytes], tiers: int = ALL_TIERS) -> int:
-        """Remove the copy of each on the tiers (a mask). Returns how many there were."""
+        """Remove the copy of each key on the tiers (a mask). Returns how many there were."""
         return self.holdings.evict(keys, tiers, is_time_known=self.synced)
 
     def replace(self, buckets: bytes, after: bytes, upto: bytes, pairs: Sequence[tuple[bytes, Record]]) -> None:
-        """In these buckets, between the key `after` and `upto` (inclusive; empty: to the end), the node holds exactly
-        `pairs`."""
+        """Replace the chunks of a key range in these buckets by `pairs`.
+
+        The range begins after the key `after` and ends with `upto` (inclusive; empty: no upper bound).
+        """
         for number in buckets:
             if (after and number < after[0]) or (upto and number > upto[0]):
                 continue
             self.evict([key for key in self.holdings.keys_in(number) if key > after and (not upto or key <= upto)])
-        alike: defaultdict[Record, list[bytes]] = defaultdict(list)
+
+        keys_by_record: defaultdict[Record, list[bytes]] = defaultdict(list)
         for key, record in pairs:
-            alike[record].append(key)
-        for record, keys in alike.items():
+            keys_by_record[record].append(key)
+        for record, keys in keys_by_record.items():
             self.admit(keys, *record)
 
 
@@ -134,7 +142,7 @@ class ClusterMap:
     def __init__(
         self, *, random: Random, entries_max: int = MAP_ENTRIES_MAX, departures: DepartureLog | None = None
     ) -> None:
-        """`departures` gets each chunk of which no copy is left."""
+        """`departures` logs each chunk that loses its last copy."""
         self._random = random
         self._entries_max = entries_max
         self.index = ChunkIndex()
@@ -155,7 +163,7 @@ class ClusterMap:
         journal.holdings.log_departures(self.index.departures)
 
     def open(self, node: str) -> JournalReplica:
-        """An empty replica for `node`, in place of any earlier one."""
+        """Create an empty replica for `node`, in place of any earlier one."""
         self.drop(node)
         replica = self._replicas[node] = JournalReplica(node, self)
         return replica
@@ -169,8 +177,8 @@ class ClusterMap:
             replica.holdings.close()
 
     def forget(self, node: str, key: bytes) -> bool:
-        """`node` answered that it has no `key` to read. If it has one after all, the next fingerprint differs, and the
-        repair adds it again."""
+        """Remove the copies of `key` that `node` has reported missing on a read. If it has one after all, the next
+        fingerprint differs, and the repair adds it again."""
         replica = self._replicas.get(node)
         return replica is not None and replica.evict([key], SHARED_TIERS) > 0
 
@@ -179,11 +187,11 @@ class ClusterMap:
         return self._replicas.get(node)
 
     table = replica
-    """Its earlier name, for programs that use it."""
+    """An alias of `replica`, for backward compatibility."""
 
     @property
     def entries(self) -> int:
-        """Chunks of followed nodes, each counted once for each of them. This is what `entries_max` bounds."""
+        """Chunks of followed nodes, counted once for each holder. `entries_max` bounds this number."""
         return self.index.entries
 
     @property
@@ -217,66 +225,75 @@ class ClusterMap:
 
     def holders(self, key: bytes) -> dict[str, Record]:
         """Each node that holds `key`, with its record."""
-        found = {name: self._replicas[name].holdings.get(key) for name in self.index.holders(key)}
+        records = {name: self._replicas[name].holdings.get(key) for name in self.index.holders(key)}
         if self._own is not None:
-            found[self._own.name] = self._own.holdings.get(key)
-        return {node: record for node, record in found.items() if record is not None}
+            records[self._own.name] = self._own.holdings.get(key)
+        return {node: record for node, record in records.items() if record is not None}
 
     def memory_mask(self, key: bytes) -> int:
         """The other nodes that have `key` in memory, with one bit for each."""
         return self.index.memory_mask(key)
 
     def departure(self, key: bytes) -> Departure | None:
-        """The end of the last copy of `key` that others could read; None when no such end is known."""
+        """How `key` lost its last copy that others could read; None if that is not known."""
         return self.index.departure(key)
 
     def damaged(self, node: str, key: bytes) -> None:
-        """The copy of `key` on `node` is damaged. The node evicts it soon, or already has."""
+        """Log that the copy of `key` on `node` is corrupt. The node evicts it soon, or already has."""
         if self.index.departures is not None:
             self.index.departures.add([key], node, DepartureCause.DAMAGED)
 
     def runs(
         self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = (), in_gpu: bool = False
     ) -> list[Run]:
-        """The run from ``keys[start]`` on of each node that holds this key and is not in `exclude`, in no order.
+        """For each node that holds ``keys[start]`` and is not in `exclude`: its run from that key on, in no order.
 
         Only copies that other nodes can read count; with `in_gpu` also those that only the node's engine can read.
         """
-        found = self.index.runs(keys, start, exclude, in_gpu=in_gpu)
+        runs = self.index.runs(keys, start, exclude, in_gpu=in_gpu)
         if self._own is not None and self._own.name not in exclude:
-            found += self._own.holdings.runs(keys, start, in_gpu=in_gpu)
-        return found
+            runs += self._own.holdings.runs(keys, start, in_gpu=in_gpu)
+        return runs
 
     def locate(self, chain: Sequence[bytes]) -> list[Run]:
-        """The holders of the start of the chain: the longest run first, then the faster tier. Equal ones are in random
-        order."""
-        found = self.runs(chain, in_gpu=True)
-        self._random.shuffle(found)
-        found.sort(key=lambda run: (-run.run_chunks, run.disk_chunks, TIERS.index(run.tier)))
-        return found
+        """The runs of all nodes that hold a prefix of `chain`: the longest first, then the faster tier. Ties are in
+        random order."""
+        runs = self.runs(chain, in_gpu=True)
+        self._random.shuffle(runs)
+        runs.sort(key=lambda run: (-run.run_chunks, run.disk_chunks, TIERS.index(run.tier)))
+        return runs
 
     def summary(self, namespace_ids: Iterable[bytes] | None = None) -> MapSummary:
-        """Totals by node, and those of these namespaces. The default is all of them, which is too slow for an event
-        loop if there is a salt for each user."""
-        journals, nodes = self._journals(), []
+        """The totals of each node, and of the namespaces `namespace_ids`. The default is all namespaces, which is too
+        slow for an event loop if each user has a salt."""
+        journals = self._journals()
+        nodes = []
         for name, journal in sorted(journals.items()):
-            complete, held = isinstance(journal, Journal) or journal.is_complete, journal.holdings
-            totals = Totals.of([held.tally.total])
-            nodes.append(NodeSummary(name, complete, journal.epoch, journal.seq, held.fingerprint, totals))
+            complete = isinstance(journal, Journal) or journal.is_complete
+            holdings = journal.holdings
+            totals = Totals.of([holdings.tally.total])
+            nodes.append(NodeSummary(name, complete, journal.epoch, journal.seq, holdings.fingerprint, totals))
+
         ids = sorted(self.sizes.sizes if namespace_ids is None else namespace_ids)
         namespaces = [_namespace_summary(namespace_id, journals) for namespace_id in ids]
         return MapSummary(self.complete, sum(node.totals.chunks for node in nodes), nodes, namespaces)
 
     def described(self) -> dict[bytes, tuple[bytes, bytes]]:
-        """By id, each described namespace of which some node holds chunks, with any salt or none: its description, and
-        the id of one such held namespace. The cost does not grow with the salts."""
-        found: dict[bytes, tuple[bytes, bytes]] = {}
+        """The described namespaces of which some node holds chunks, with any salt or none.
+
+        Maps the id of each to its description and the id of one such held namespace. The cost does not grow with the
+        number of salts.
+        """
+        described: dict[bytes, tuple[bytes, bytes]] = {}
         for journal in self._journals().values():
             tally = journal.holdings.tally
             for base, text in journal.descriptions.items():
-                if base not in found and base not in tally.links and (example := tally.example(base)):
-                    found[base] = text, example
-        return found
+                if base in described or base in tally.links:
+                    continue
+                example = tally.example(base)
+                if example:
+                    described[base] = text, example
+        return described
 
     def base_of(self, namespace_id: bytes) -> bytes:
         """The id of a held namespace without its salt; the same id if no node has linked it."""
@@ -285,7 +302,8 @@ class ClusterMap:
 
     def chunks_by_node(self, base: bytes) -> Counter[str]:
         """How many chunks of a namespace each of its holders has, with any salt or none."""
-        return +Counter({name: one.holdings.tally.with_salts(base)[0] for name, one in self._journals().items()})
+        chunks = {name: journal.holdings.tally.with_salts(base)[0] for name, journal in self._journals().items()}
+        return +Counter(chunks)  # the plus drops nodes without chunks
 
     def totals_by_base(self) -> Iterator[tuple[str, dict[bytes, Totals]]]:
         """Each node, with its chunks by described namespace, salts included. The map may change between two nodes."""
@@ -297,25 +315,44 @@ class ClusterMap:
     def copies_in(self, bucket: int) -> Iterator[tuple[bytes, int]]:
         """For each chunk of a bucket: its base namespace and its number of holders. The map may change meanwhile."""
         journals = self._journals()
-        own = {} if self._own is None else dict.fromkeys(self._own.holdings.keys_in(bucket), self._own.name)
-        for key in self.index.buckets[bucket].keys() | own.keys():
-            holders = self.index.holders(key) + ([own[key]] if key in own else [])
-            if holders and (journal := journals.get(holders[0])) and (record := journal.holdings.get(key)):
-                link = journal.holdings.tally.links.get(record.namespace_id, record.namespace_id)
+        local_holder: dict[bytes, str] = {}
+        if self._own is not None:
+            local_holder = dict.fromkeys(self._own.holdings.keys_in(bucket), self._own.name)
+
+        for key in self.index.buckets[bucket].keys() | local_holder.keys():
+            holders = self.index.holders(key)
+            if key in local_holder:
+                holders.append(local_holder[key])
+            if not holders or holders[0] not in journals:
+                continue
+
+            holdings = journals[holders[0]].holdings
+            record = holdings.get(key)
+            if record is not None:
+                link = holdings.tally.links.get(record.namespace_id, record.namespace_id)
                 yield link[:NAMESPACE_ID_BYTES], len(holders)
 
     def _journals(self) -> dict[str, Journal | JournalReplica]:
-        return {**({} if self._own is None else {self._own.name: self._own}), **self._replicas}
+        """This process's journal and all replicas, by node."""
+        if self._own is None:
+            return {**self._replicas}
+        return {self._own.name: self._own, **self._replicas}
 
 
 def _namespace_summary(namespace_id: bytes, journals: Mapping[str, Journal | JournalReplica]) -> NamespaceSummary:
-    description, link, held = b"", b"", {}
+    description = link = b""
+    counts_by_node = {}
     for name, journal in journals.items():
         tally = journal.holdings.tally
-        if counts := tally.by_namespace.get(namespace_id):
-            held[name] = counts
-            if not description:
-                link = tally.links.get(namespace_id, b"")
-                description = journal.descriptions.get(link[:NAMESPACE_ID_BYTES] or namespace_id) or b""
-    chunks, tag = {name: counts[0] for name, counts in held.items()}, link[NAMESPACE_ID_BYTES:].hex()
-    return NamespaceSummary(namespace_id, description, len(held), Totals.of(held.values()), chunks, tag)
+        counts = tally.by_namespace.get(namespace_id)
+        if not counts:
+            continue
+        counts_by_node[name] = counts
+        if not description:
+            link = tally.links.get(namespace_id, b"")
+            description = journal.descriptions.get(link[:NAMESPACE_ID_BYTES] or namespace_id) or b""
+
+    chunks = {name: counts[0] for name, counts in counts_by_node.items()}
+    totals = Totals.of(counts_by_node.values())
+    tag = link[NAMESPACE_ID_BYTES:].hex()
+    return NamespaceSummary(namespace_id, description, len(counts_by_node), totals, chunks, tag)

@@ -1,4 +1,4 @@
-"""Bounds the work that following many journals causes at once: snapshots take turns, and polls share a rate.
+"""Bounds the work that following many journals causes at once: snapshots take turns, and polls share a rate limit.
 
 Sans-IO.
 """
@@ -12,16 +12,16 @@ from typing import Final
 from kvmesh.discovery.events import CallFollowedNode
 
 SNAPSHOTS_READ_MAX: Final = 2
-"""Large snapshots that one node reads at once: one page is applied while the other is on its way."""
+"""Large snapshots that one node reads at once: one page is applied while the other is in flight."""
 SMALL_SNAPSHOT_COPIES: Final = 4096
-"""A snapshot or a repair of at most so many missing copies does not wait for its turn."""
+"""A snapshot or a repair of at most this many missing copies does not wait for its turn."""
 POLLS_PER_S: Final = 125.0
-"""Polls that follow new entries, of all followers together. Each costs a fraction of a millisecond besides its entries.
-31 busy nodes stay below it; of 256, each is read every 2 s."""
+"""The rate limit on polls that come after new entries, for all followers together. A poll costs a fraction of a
+millisecond besides its entries. 31 busy nodes stay below the limit; with 256, each is read every 2 s."""
 POLL_BURST_S: Final = 1.0
 POLL_DELAY_S_MAX: Final = 4.0
 POLL_TICK_S: Final = 0.05
-"""Delayed polls are sent together at multiples of it, which saves wake-ups."""
+"""Delayed polls are sent together at multiples of this time, which saves wake-ups."""
 
 
 class PollPacer:
@@ -31,9 +31,11 @@ class PollPacer:
         self._free_at = -math.inf
 
     def next_at(self, now: float) -> float:
-        """When a follower that has just got new entries may ask again."""
+        """When a follower that has just received new entries may poll again."""
         self._free_at = min(max(self._free_at, now - POLL_BURST_S) + 1 / POLLS_PER_S, now + POLL_DELAY_S_MAX)
-        return now if self._free_at <= now else math.ceil(self._free_at / POLL_TICK_S) * POLL_TICK_S
+        if self._free_at <= now:
+            return now
+        return math.ceil(self._free_at / POLL_TICK_S) * POLL_TICK_S
 
 
 class SnapshotQueue:
@@ -53,6 +55,6 @@ class SnapshotQueue:
         return self.waiting.pop(name)
 
     def remove(self, name: str) -> None:
-        """The node neither reads nor waits."""
+        """Take a node out of the queue, whether its snapshot is being read or is waiting."""
         self.reading.discard(name)
         self.waiting.pop(name, None)

@@ -1,4 +1,4 @@
-"""Answers the followers of one journal. A follower sends one request at a time, so a slow one costs the node nothing.
+"""Builds the responses to a journal's followers. Each sends one request at a time, so a slow one costs nothing.
 
 The node keeps no state for a follower, except while it reads a snapshot. A snapshot is fuzzy: each page is what the
 node holds when the page is requested, and contains the seq of that moment. Nothing is frozen for it. Pages go
@@ -6,7 +6,7 @@ through the requested buckets in the order of the keys. So a page ends at one ke
 
 A large snapshot costs seconds of CPU time, so followers that join together share one (`_SharedSnapshot`).
 
-Sans-IO. `kvmesh.discovery.core` keeps the long polls.
+Sans-IO. `kvmesh.discovery.journal.server` keeps the long polls.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from kvmesh.transport.limits import KEY_BYTES, MIB
 SNAPSHOTS_AT_ONCE_MAX: Final = 8
 """Followers that read a snapshot of one node at once."""
 SNAPSHOT_IDLE_S: Final = 5.0
-"""A follower that requests no page for so long has given up its snapshot."""
+"""A follower that requests no page for this long has given up its snapshot."""
 SNAPSHOT_RETRY_S: Final = 0.5
-"""When a follower that found no room for its snapshot is to try again."""
+"""How long a follower waits before it retries, if too many others are reading snapshots."""
 DESCRIPTIONS_PAGE_BYTES_MAX: Final = 1 * MIB
 SHARED_LAG_ENTRIES_MAX: Final = 16_384
 """No follower joins a shared snapshot that is further behind the journal: the ring must still reach it at its end."""
@@ -49,7 +49,7 @@ SHARED_LAG_ENTRIES_MAX: Final = 16_384
 
 @dataclass(slots=True)
 class _SharedSnapshot:
-    """A comparison, and the pages that followed it.
+    """A comparison of fingerprints and the pages that followed it, cached for several followers.
 
     A follower accepts no page that is older than its comparison. So one that joins later gets the same comparison as
     the first, then the same pages, and reads from the journal what has changed since.
@@ -57,26 +57,26 @@ class _SharedSnapshot:
 
     fingerprints: Fingerprints
     seq: int
-    """Of the comparison."""
+    """The seq of the comparison."""
     until: float
-    """It is dropped if no page is requested by then."""
+    """The snapshot is dropped if no page is requested by this time."""
     followers: set[str] = field(default_factory=set)
     pages: dict[tuple[bytes, bytes], SnapshotPage] = field(default_factory=dict)
-    """By the buckets and the last key in their request."""
+    """The cached pages, by `buckets` and `after` of their request."""
     key_bytes: int = 0
-    """In all pages."""
+    """The size of the keys in all pages."""
 
 
 class Publisher:
-    """The answers to followers, without the long polls."""
+    """Builds the responses to followers. It holds no long polls."""
 
     def __init__(self, journal: Journal, *, page_entries: int = SNAPSHOT_PAGE_ENTRIES_MAX) -> None:
         self._journal = journal
         self._page_entries = page_entries
         self._readers: dict[str, float] = {}
-        """Followers that read a snapshot, and when each is removed from here."""
+        """Followers that read a snapshot, and when each one's slot expires."""
         self._last: tuple[tuple[int, int, int], Entries] | None = None
-        """The newest answer with entries, and the seqs and the limit that it belongs to."""
+        """The latest response with entries, after its cache key: (journal seq, requested seq, limit)."""
         self._shared: _SharedSnapshot | None = None
         self.snapshots_served = 0
         self.snapshots_refused = 0
@@ -84,7 +84,7 @@ class Publisher:
     def answer(
         self, request: JournalRequest, now: float
     ) -> Entries | Stale | Busy | Fingerprints | Descriptions | SnapshotPage | None:
-        """The answer at this moment; None when the follower has all entries."""
+        """The current response to `request`; None when the follower has all entries."""
         journal = self._journal
         if request.epoch != journal.epoch:
             return Stale(journal.head.to_bytes())
@@ -102,14 +102,16 @@ class Publisher:
                 return self._page(request, now)
 
     def with_links(self, answer: Answer) -> Answer:
-        """`answer` for a follower that has sent a `LinksRequest`."""
-        known = self._journal.holdings.tally.links
-        if not known or not isinstance(answer, Entries | SnapshotPage):
+        """Add the links of salted namespaces to `answer`, for a follower that has sent a `LinksRequest`."""
+        links = self._journal.holdings.tally.links
+        if not links or not isinstance(answer, Entries | SnapshotPage):
             return answer
-        return LinkedAnswer(answer, {one: known[one] for one in namespace_ids(answer.packed) if one in known})
+
+        space_ids = namespace_ids(answer.packed)
+        return LinkedAnswer(answer, {space_id: links[space_id] for space_id in space_ids if space_id in links})
 
     def nothing_new(self) -> Entries:
-        """The answer at the end of a long poll."""
+        """The empty response to a long poll that ends without new entries."""
         head = self._journal.head
         return Entries(head.to_bytes(), head.seq + 1, NO_ENTRIES, [])
 
@@ -117,9 +119,11 @@ class Publisher:
         journal = self._journal
         if not journal.reaches(request.seq):
             return Stale(journal.head.to_bytes())
-        asked = (journal.seq, request.seq, request.limit)
-        if self._last is not None and self._last[0] == asked:
-            return self._last[1]  # followers are answered together, and most of them have the same entries
+
+        cache_key = (journal.seq, request.seq, request.limit)
+        if self._last is not None and self._last[0] == cache_key:
+            return self._last[1]  # followers are answered together, and most of them need the same entries
+
         entries = _within_bytes(journal.since(request.seq, request.limit))
         if not entries:
             return None
@@ -129,7 +133,7 @@ class Publisher:
             pack((entry.header, entry.key) for entry in entries),
             [entry.description for entry in entries if entry.header.kind == DESCRIBE],
         )
-        self._last = asked, answer
+        self._last = cache_key, answer
         return answer
 
     def _fingerprints(self, follower: str, now: float) -> Fingerprints:
@@ -157,20 +161,22 @@ class Publisher:
         ids: list[bytes] = []
         texts: list[bytes] = []
         size_bytes = 0
-        waiting = table.past(request.after)
-        for namespace_id in waiting[:SPACES_MAX]:
+
+        remaining_ids = table.past(request.after)
+        for namespace_id in remaining_ids[:SPACES_MAX]:
             text = table.get(namespace_id) or b""
             size_bytes += len(text)
             if ids and size_bytes > DESCRIPTIONS_PAGE_BYTES_MAX:
                 break
             ids.append(namespace_id)
             texts.append(text)
-        resume_after = ids[-1] if len(ids) < len(waiting) else b""
+
+        resume_after = ids[-1] if len(ids) < len(remaining_ids) else b""
         return Descriptions(self._journal.head.to_bytes(), resume_after, b"".join(ids), texts)
 
     def _page(self, request: SnapshotRequest, now: float) -> SnapshotPage | Busy:
         if list(request.buckets) != sorted(set(request.buckets)):
-            raise ProtocolError("the buckets of a request must ascend")
+            raise ProtocolError("the buckets of a snapshot request must be in ascending order")
         if not self._admit_reader(request.follower, now):
             self.snapshots_refused += 1
             return Busy(self._journal.head.to_bytes(), int(SNAPSHOT_RETRY_S * 1000))
@@ -182,7 +188,7 @@ class Publisher:
         return page
 
     def _shared_page(self, request: SnapshotRequest, now: float) -> SnapshotPage | None:
-        """None if the follower has no part in the shared snapshot."""
+        """The requested page of the shared snapshot; None if the follower does not use that snapshot."""
         shared = self._shared
         if shared is None or request.follower not in shared.followers:
             return None
@@ -225,12 +231,16 @@ class Publisher:
                 pairs.append((headers[record], key))
 
             # A namespace costs the follower's loop several times as much as a chunk.
-            room = room - len(keys) if len(spaces) < SPACES_MAX else 0
+            if len(spaces) < SPACES_MAX:
+                room -= len(keys)
+            else:
+                room = 0
             if resume_after:
                 break
         return SnapshotPage(self._journal.head.to_bytes(), resume_after, pack(pairs))
 
     def _admit_reader(self, follower: str, now: float) -> bool:
+        """Give the follower a slot for reading a snapshot, or renew its slot. False if none is free."""
         for reader in [reader for reader, until in self._readers.items() if until <= now]:
             del self._readers[reader]
         if follower not in self._readers and len(self._readers) >= SNAPSHOTS_AT_ONCE_MAX:
@@ -240,10 +250,10 @@ class Publisher:
 
 
 def _within_bytes(entries: list[Entry]) -> list[Entry]:
-    """The entries from the start whose descriptions fit into one message together."""
-    taken = 0
+    """The longest prefix of `entries` whose descriptions fit into one message."""
+    size_bytes = 0
     for number, entry in enumerate(entries):
-        taken += len(entry.description)
-        if taken > DESCRIPTIONS_PAGE_BYTES_MAX:
+        size_bytes += len(entry.description)
+        if size_bytes > DESCRIPTIONS_PAGE_BYTES_MAX:
             return entries[:number]
     return entries

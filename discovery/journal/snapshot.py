@@ -1,10 +1,10 @@
-"""The follower's end of a snapshot: checks its pages, and remembers the seq of each.
+"""The follower's side of a snapshot: checks and applies its pages, and remembers the seq of each.
 
 Each page covers a range of keys, and has its own seq. Afterwards the follower reads the journal from the seq S of the
 comparison on. A page already includes the entries about its keys up to its own seq, so these are skipped. The result
-would be the same without that, but copies that are long gone would show up meanwhile.
+would be the same without that, but copies that are long gone would reappear meanwhile.
 
-Plain data and checks. Only `kvmesh.discovery.journal.follower` uses it.
+No clock, no I/O. Only followers use this module.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import bisect
 from collections.abc import Iterable
 from itertools import pairwise
 
+from kvmesh.discovery.journal.journal import DescriptionTable
 from kvmesh.discovery.journal.map import JournalReplica
 from kvmesh.discovery.journal.tally import Record
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
@@ -26,14 +27,14 @@ _PAGE_KINDS = frozenset({HELD})
 
 
 class Snapshot:
-    """The buckets that are being fetched."""
+    """The progress of fetching some buckets of a node's chunks."""
 
     def __init__(self, buckets: bytes, seq: int, *, is_first: bool = False) -> None:
         """`is_first`: the replica is empty, so no page replaces anything."""
         self._is_first = is_first
         self.buckets = buckets
         self.seq = seq
-        """Of the comparison at first, then of the newest page."""
+        """The seq of the newest page; before the first page, that of the comparison."""
         self.after = b""
         """The last key of the newest page. The next page begins after it."""
         self.complete = not buckets
@@ -46,18 +47,23 @@ class Snapshot:
         `ProtocolError`."""
         headers, index, keys = unpack(page.packed, _PAGE_KINDS)
         if seq < self.seq:
-            raise ProtocolError("a page is older than the one before it")
+            raise ProtocolError("a snapshot page is older than the previous one")
         if page.resume_after and (not keys or page.resume_after != keys[-1]):
-            raise ProtocolError("a page does not end with its last key")
+            raise ProtocolError("resume_after of a snapshot page is not its last key")
         _check_ascending(self.after, keys)
         if not {key[0] for key in keys} <= set(self.buckets):
-            raise ProtocolError("a page has keys of other buckets")
+            raise ProtocolError("a snapshot page has keys of buckets that were not requested")
+
         records = [Record(header.namespace_id, header.size_bytes, header.tiers) for header in headers]
         pairs = [(key, records[number]) for number, key in zip(index, keys, strict=True)]
-        replica.replace(b"" if self._is_first else self.buckets, self.after, page.resume_after, pairs)
+        replaced_buckets = b"" if self._is_first else self.buckets
+        replica.replace(replaced_buckets, self.after, page.resume_after, pairs)
+
         self._last_keys.append(page.resume_after or _LAST_KEY)
         self._seqs.append(seq)
-        self.seq, self.after, self.complete = seq, page.resume_after, not page.resume_after
+        self.seq = seq
+        self.after = page.resume_after
+        self.complete = not page.resume_after
         return len(keys)
 
     def includes(self, key: bytes, seq: int) -> bool:
@@ -68,14 +74,23 @@ class Snapshot:
         return index < len(self._seqs) and seq <= self._seqs[index]
 
 
-def unpack_descriptions(page: Descriptions, after: bytes) -> list[tuple[bytes, bytes]]:
+def apply_descriptions(page: Descriptions, after: bytes, table: DescriptionTable) -> None:
+    """Make `table` equal to a page that begins after the id `after`, within the page's range. Raises
+    `ProtocolError`."""
+    last_id = page.resume_after
+    removals = {namespace_id: b"" for namespace_id in table.past(after) if not last_id or namespace_id <= last_id}
+    for namespace_id, text in (removals | dict(_unpack_descriptions(page, after))).items():
+        table.set(namespace_id, text)
+
+
+def _unpack_descriptions(page: Descriptions, after: bytes) -> list[tuple[bytes, bytes]]:
     """The pairs (namespace id, description) of a page that begins after the id `after`. Raises `ProtocolError`."""
     blob = page.namespace_ids
     ids = [blob[start : start + NAMESPACE_ID_BYTES] for start in range(0, len(blob), NAMESPACE_ID_BYTES)]
     if len(blob) % NAMESPACE_ID_BYTES or len(ids) != len(page.texts):
         raise ProtocolError("a page of descriptions is incomplete")
     if page.resume_after and (not ids or page.resume_after != ids[-1]):
-        raise ProtocolError("a page does not end with its last description")
+        raise ProtocolError("resume_after of a page of descriptions is not its last namespace id")
     _check_ascending(after, ids)
     return list(zip(ids, page.texts, strict=True))
 

@@ -1,4 +1,4 @@
-"""The running totals of one node's chunks: in all, by namespace, and by base namespace.
+"""The running totals of one node's chunks: overall, by namespace, and by base namespace.
 
 Each ``cache_salt`` has namespaces of its own, so a node may hold hundreds of thousands. Only their *base*, the same
 namespace without the salt, is described. A *link* names the base of a salted namespace, and lasts as long as the node
@@ -27,7 +27,7 @@ class Record(NamedTuple):
     namespace_id: bytes
     size_bytes: int
     tiers: int
-    """A mask: `kvmesh.discovery.packing.TIER_BITS`."""
+    """A mask of `kvmesh.discovery.packing.TIER_BITS`."""
 
 
 @dataclass(slots=True)
@@ -69,25 +69,34 @@ class Tally:
         self._ranking: Ranking[bytes] | None = None
 
     def count(self, record: Record, times: int) -> None:
-        """Add `times` chunks of this record; remove them if it is negative."""
+        """Add `times` chunks of this record; remove them if `times` is negative."""
         space_id, size_bytes, tiers = record
-        pair, none = (times, times * size_bytes), (0, 0)
-        change = pair + (pair if tiers & 1 else none) + (pair if tiers & 2 else none) + (pair if tiers & 4 else none)
+        pair = (times, times * size_bytes)
+        on_gpu = pair if tiers & 1 else (0, 0)
+        on_ram = pair if tiers & 2 else (0, 0)
+        on_disk = pair if tiers & 4 else (0, 0)
+        change = pair + on_gpu + on_ram + on_disk
+
         self.total = tuple(map(add, self.total, change))
         _add(self.by_namespace, space_id, change)
         if self._ranking is not None:
             self._ranking.add(space_id, _weight(change))
-        if (link := self.links.get(space_id)) is not None:
-            _add(self._salted_counts, base := link[:NAMESPACE_ID_BYTES], change)
+
+        link = self.links.get(space_id)
+        if link is not None:
+            base = link[:NAMESPACE_ID_BYTES]
+            _add(self._salted_counts, base, change)
             if space_id not in self.by_namespace:
-                del self.links[space_id], self.salted[base][space_id]
+                del self.links[space_id]
+                del self.salted[base][space_id]
                 if not self.salted[base]:
                     del self.salted[base]
 
     def link(self, space_id: bytes, link: bytes) -> None:
         """Record the link of a namespace, if it has one and the node holds a chunk of it."""
         if link and space_id in self.by_namespace and space_id not in self.links:
-            self.links[space_id], base = link, link[:NAMESPACE_ID_BYTES]
+            self.links[space_id] = link
+            base = link[:NAMESPACE_ID_BYTES]
             self.salted.setdefault(base, {})[space_id] = None
             _add(self._salted_counts, base, self.by_namespace[space_id])
 
@@ -97,7 +106,9 @@ class Tally:
 
     def example(self, base: bytes) -> bytes | None:
         """`base` if the node holds a chunk of it, else its newest salted namespace, else None."""
-        return base if base in self.by_namespace else next(reversed(self.salted.get(base, {})), None)
+        if base in self.by_namespace:
+            return base
+        return next(reversed(self.salted.get(base, {})), None)
 
     def rank_in(self, ranking: Ranking[bytes] | None) -> None:
         """Count the namespaces' sizes in `ranking`, instead of the previous one."""
@@ -110,12 +121,13 @@ class Tally:
 
 
 def _weight(counts: Counts) -> int:
-    """Bytes, and one more for each chunk: a peer may report chunks without bytes."""
+    """A namespace's size in the ranking: its bytes, plus one per chunk, since a peer may report empty chunks."""
     return counts[0] + counts[1]
 
 
 def _add(table: dict[bytes, Counts], name: bytes, change: Counts) -> None:
-    known = table.get(name)
-    table[name] = counts = change if known is None else tuple(map(add, known, change))
+    old = table.get(name)
+    counts = change if old is None else tuple(map(add, old, change))
+    table[name] = counts
     if not counts[0]:
         del table[name]

@@ -8,7 +8,13 @@ from random import Random
 
 from hypothesis import given
 
-from kvmesh.discovery.journal.departures import DAMAGE_TOLD_S, DEPARTURES_MAX, Departure, DepartureCause, DepartureLog
+from kvmesh.discovery.journal.departures import (
+    CORRUPT_EVICTION_WINDOW_S,
+    DEPARTURES_MAX,
+    Departure,
+    DepartureCause,
+    DepartureLog,
+)
 from kvmesh.discovery.journal.holdings import Holdings
 from kvmesh.discovery.journal.index import ChunkIndex
 from kvmesh.discovery.journal.map import ClusterMap
@@ -94,7 +100,7 @@ def test_a_damaged_copy_is_taken_out_and_was_damaged() -> None:
     time = Time()
     departures = DepartureLog(time)
     departures.add(CHAIN, "a", DepartureCause.DAMAGED)
-    time.now += DAMAGE_TOLD_S - 1
+    time.now += CORRUPT_EVICTION_WINDOW_S - 1
     departures.add(CHAIN[:1], "a", DepartureCause.EVICTED)
     time.now += 1
     departures.add(CHAIN[1:2], "a", DepartureCause.EVICTED)
