@@ -5,16 +5,16 @@
       └───────────────── a message comes: an answer, a ping, an answer to its follower ─────────────────────────┘
     any ──(it leaves)──▶ left ──(a message with a larger epoch)──▶ alive
 
-A ping contains the identity of its sender, so both ends learn of each other. An answer has addresses of other members.
+A ping contains the identity of its sender, so both ends learn of each other. A response lists other members.
 Rules:
 
-1. A member is its name; an address is only the way to it. A newer epoch of a name replaces the old address. An older
-   epoch is ignored. If its messages go on, that is reported as a conflict of names.
+1. A member is identified by its name, not by its address. A newer epoch of a name replaces the old address. An older
+   epoch is ignored. If its messages continue, that is reported as a name conflict.
 2. Any message shows that its sender is alive. So a member that reaches this node but cannot be reached stays alive.
 3. After a pause of this process (SIGSTOP, a sleeping laptop) lost pings do not count: all members are pinged again
    before one is suspected.
 
-Sans-IO. `kvmesh.discovery.static.pings` chooses when to ping which address; this module evaluates the answers.
+Sans-IO. `kvmesh.discovery.static.pings` chooses when to ping which address; this module evaluates the responses.
 """
 
 from __future__ import annotations
@@ -60,23 +60,23 @@ from kvmesh.discovery.static.table import PeerTable, StaticPeer
 
 PINGS_LOST_UNTIL_SUSPECT: Final = 1
 SUSPICION_S: Final = 3.0
-"""From suspect to failed."""
+"""How long a member is suspect before it counts as failed."""
 PAUSE_S: Final = 2.0
-"""A process that did nothing for so long was paused. Answers that seem lost may wait in its own queues."""
+"""A process that did nothing for this long was paused. Responses that seem lost may wait in its own queues."""
 NAME_CONFLICT_S: Final = 5.0
-"""If a message of an older epoch comes so long after the newer one, it is not a late packet: two processes have one
+"""If a message of an older epoch arrives this long after the newer one, it is not a late packet: two processes have one
 name."""
 
 
 _PINGS_LOST_UNTIL_FAILED = 2
-"""At least so many lost pings after the suspicion. Pings may have to queue, so time alone is not enough."""
+"""Lost pings needed for a suspect member to fail. Pings may have to queue, so time alone is not enough."""
 _SWEEP_S = 60.0
-"""How often members that are gone for a day are removed."""
+"""How often members that have been gone for a day are removed."""
 
 
 @dataclass(slots=True)
 class PingCounters:
-    """Since the start."""
+    """The counters of a static membership since startup."""
 
     pings_sent: int = 0
     pings_lost: int = 0
@@ -88,13 +88,13 @@ class PingCounters:
     """Messages of an older epoch."""
     conflicts: int = 0
     refused: int = 0
-    """Processes and addresses beyond `PEERS_MAX`."""
+    """Processes and addresses that were ignored because of `PEERS_MAX`."""
     malformed: int = 0
-    """Answers of another kind than the request wants."""
+    """Responses of the wrong type for their request."""
 
 
 class StaticMembership:
-    """`kvmesh.discovery.membership.Membership` for a list of peers."""
+    """Implements `kvmesh.discovery.membership.Membership` for a list of peers."""
 
     def __init__(
         self, identity: Identity, seeds: Sequence[str], *, head: Callable[[], Head | None], random: Random
@@ -105,6 +105,7 @@ class StaticMembership:
         self._peers = PeerTable()
         self._conflicts = ConflictTable()
         self._schedule = PingSchedule(seeds, identity.address, self._pace, random)
+
         self._started_at = self._swept_at = 0.0
         self._last_at: float | None = None
         self._stopping = False
@@ -116,14 +117,16 @@ class StaticMembership:
         return [peer.member() for peer in self._peers]
 
     def member(self, name: str) -> Member | None:
-        """One of them."""
+        """The member with this name; None if it is unknown."""
         peer = self._peers.get(name)
         return None if peer is None else peer.member()
 
     def reach(self, name: str) -> tuple[str, float | None] | None:
-        """The address of a live one, and the smoothed round trip to it."""
+        """The address of a live member, and the smoothed round-trip time to it."""
         peer = self._peers.get(name)
-        return (peer.address, peer.rtt_s) if peer is not None and peer.state is MemberState.ALIVE else None
+        if peer is None or peer.state is not MemberState.ALIVE:
+            return None
+        return peer.address, peer.rtt_s
 
     def conflicts(self) -> list[Conflict]:
         """Names that two processes use."""
@@ -132,14 +135,16 @@ class StaticMembership:
     # --- events --------------------------------------------------------------------------------------------------
 
     def handle(self, event: Event, now: float) -> list[Action]:
-        """Take one event. The actions are `SendCall`, `Reply`, `Notify` and `SetTimer`."""
+        """Process one event. The actions are `SendCall`, `Reply`, `Notify` and `SetTimer`."""
         if isinstance(event, JournalChanged):
             return []  # each ping carries the head
+
         if self._last_at is not None and now - self._last_at > PAUSE_S:
             self._resume(now)
         self._last_at = now
         if isinstance(event, Stopping):
             return self._leave()
+
         events: list[MembershipEvent] = []
         replies: list[Action] = []
         match event:
@@ -163,21 +168,22 @@ class StaticMembership:
             case CallFailed(tag):
                 events = self._on_lost(tag.number, now)
             case MemberSeen(name, epoch):
-                peer = self._peers.get(name)
-                if peer is not None and peer.identity.epoch == epoch and peer.state is not MemberState.LEFT:
-                    events = self._revive(peer, now)
+                events = self._on_seen(name, epoch, now)
             case _:
                 self._sweep(now)
+
         return [*map(Notify, events), *replies, *self._ping_due(now)]
 
     def _ping_due(self, now: float) -> list[Action]:
         if self._stopping:
             return []
+
         actions: list[Action] = []
         for number, address in self._schedule.due(now):
             self.counters.pings_sent += 1
             ping = MeshPing(self.identity, self._head_bytes())
             actions.append(SendCall(CallTag("", number), address, ping, PING_TIMEOUT_S))
+
         # A timer at least every interval, so that a pause is noticed.
         actions.append(SetTimer(min(self._schedule.wake_at(), now + PING_INTERVAL_S)))
         return actions
@@ -192,44 +198,56 @@ class StaticMembership:
         ]
 
     def _resume(self, now: float) -> None:
-        """This process was paused, so the pings that were lost meanwhile do not count."""
+        """Recover from a pause of this process: the pings that were lost meanwhile do not count."""
         self.counters.pauses += 1
         for peer in self._peers:
-            peer.lost, peer.epoch_since = 0, now
+            peer.lost = 0
+            peer.epoch_since = now
             if not peer.is_gone:
                 peer.heard_at = now
             if peer.state is MemberState.SUSPECT:
                 peer.changed_at = now
         self._schedule.start(now)
 
-    # --- answers -------------------------------------------------------------------------------------------------
+    # --- responses -----------------------------------------------------------------------------------------------
 
     def _on_pong(self, number: int, pong: MeshPong, now: float) -> list[MembershipEvent]:
         ping = self._schedule.answered(number, now)
         if ping is None:
             return []
-        address, sent_at, before = ping
+        address, sent_at, previous_name = ping
         if (pong.identity.name, pong.identity.epoch) == (self.identity.name, self.identity.epoch):
             self._schedule.drop_own(address)
             return []
+
         name = pong.identity.name
         events: list[MembershipEvent] = []
-        if before != name and (peer := self._peers.get(before)) and peer.address == address and not peer.is_gone:
-            # Another process has this address now, so the earlier one is gone.
-            peer.state, peer.changed_at = MemberState.FAILED, now
-            events.append(MemberFailed(peer.member()))
+        previous = self._peers.get(previous_name)
+        if previous_name != name and previous is not None and previous.address == address and not previous.is_gone:
+            # Another process has taken over this address, so the previous one is gone.
+            previous.set_state(MemberState.FAILED, now)
+            events.append(MemberFailed(previous.member()))
+
         self._schedule.set_name(address, name)
         events += self._learn(pong, address, now)
         peer = self._peers.get(name)
         if peer is not None and peer.address == address:
             peer.measured(max(now - sent_at, 0.0))
+
         self._schedule.settle(address, now)
         for known in pong.known:
             self._on_known_address(known, now)
         return events
 
+    def _on_seen(self, name: str, epoch: int, now: float) -> list[MembershipEvent]:
+        """Take a member's response to its follower as a sign of life."""
+        peer = self._peers.get(name)
+        if peer is None or peer.identity.epoch != epoch or peer.state is MemberState.LEFT:
+            return []
+        return self._revive(peer, now)
+
     def _on_known_address(self, address: str, now: float) -> None:
-        """According to another member, a live one has this address."""
+        """Try an address at which another member sees a live process."""
         peer = self._peers.by_address(address)
         if peer is not None and not peer.is_gone:
             return
@@ -245,25 +263,30 @@ class StaticMembership:
         ping = self._schedule.lost(number, now)
         if ping is None:
             return []
+
         self.counters.pings_lost += 1
         address, _, name = ping
         peer = self._peers.get(name)
-        return self._missed(peer, now) if peer is not None and peer.address == address else []
+        if peer is None or peer.address != address:
+            return []
+        return self._missed(peer, now)
 
     def _missed(self, peer: StaticPeer, now: float) -> list[MembershipEvent]:
-        """A ping to `peer` was lost."""
+        """Count a lost ping to `peer`, which may make it suspect or failed."""
         peer.lost += 1
         silent_s = now - peer.heard_at
+
         if peer.state is MemberState.ALIVE:
             if peer.lost >= PINGS_LOST_UNTIL_SUSPECT and silent_s >= PING_INTERVAL_S + PING_TIMEOUT_S:
-                peer.state, peer.changed_at, peer.lost = MemberState.SUSPECT, now, 0
+                peer.set_state(MemberState.SUSPECT, now)
+                peer.lost = 0
                 return [MemberChanged(peer.member())]
         elif (
             peer.state is MemberState.SUSPECT
             and peer.lost >= _PINGS_LOST_UNTIL_FAILED
             and now - peer.changed_at >= SUSPICION_S
         ):
-            peer.state, peer.changed_at = MemberState.FAILED, now
+            peer.set_state(MemberState.FAILED, now)
             self._conflicts.solve(peer.identity.name)
             return [MemberFailed(peer.member())]
         return []
@@ -271,45 +294,72 @@ class StaticMembership:
     # --- names and epochs ----------------------------------------------------------------------------------------
 
     def _learn(self, message: MeshPing | MeshPong, answered_at: str | None, now: float) -> list[MembershipEvent]:
-        """Take the identity of a process from its ping, or from its answer at the address `answered_at`."""
-        identity, name = message.identity, message.identity.name
+        """Learn the identity of a process from its ping, or from its response at the address `answered_at`."""
+        identity = message.identity
         head = _head_of(message)
-        if name == self.identity.name:
-            if identity.epoch == self.identity.epoch:
-                return []
-            # A ping just after this start may be a late one of the earlier start. An answer cannot.
-            is_running = answered_at is not None or now - self._started_at > NAME_CONFLICT_S
-            return self._conflict(name, self.identity.address, answered_at or identity.address) if is_running else []
-        peer = self._peers.get(name)
+        if identity.name == self.identity.name:
+            return self._on_own_name(identity, answered_at, now)
+
+        peer = self._peers.get(identity.name)
         address = answered_at or identity.address
         if peer is None:
             return self._joined(StaticPeer(identity, address, head, MemberState.ALIVE, now, now, now), now)
-        known = peer.identity
-        if identity.epoch < known.epoch:
-            self.counters.stale += 1
-            # At the same address: its clock was set back before it started again.
-            if peer.is_gone or answered_at == peer.address:
-                return self._on_older_start(peer, identity, answered_at, head, now)
-            lasting = now - peer.epoch_since > NAME_CONFLICT_S and address != peer.address
-            return self._conflict(name, peer.address, address) if lasting else []
-        if identity.epoch > known.epoch:
+
+        if identity.epoch < peer.identity.epoch:
+            return self._on_older_epoch(peer, identity, answered_at, head, now)
+        if identity.epoch > peer.identity.epoch:
             return self._restarted(peer, identity, address, head, now)
         if peer.state is MemberState.LEFT:
             return []
-        if identity.address != known.address:
-            return self._conflict(name, known.address, identity.address)
+        if identity.address != peer.identity.address:
+            return self._conflict(identity.name, peer.identity.address, identity.address)
+
         if answered_at is not None and answered_at != peer.address and peer.lost:
             self._move(peer, answered_at, now)
         if head is not None and (peer.head is None or head.seq >= peer.head.seq):
             peer.head = head
         return [*self._revive(peer, now), *_head_event(peer)]
 
+    def _on_own_name(self, identity: Identity, answered_at: str | None, now: float) -> list[MembershipEvent]:
+        """Report a conflict if another running process has the name of this one."""
+        if identity.epoch == self.identity.epoch:
+            return []
+
+        # A ping just after startup may be a late one from this node's previous run. A response cannot be.
+        is_running = answered_at is not None or now - self._started_at > NAME_CONFLICT_S
+        if not is_running:
+            return []
+        return self._conflict(identity.name, self.identity.address, answered_at or identity.address)
+
+    def _on_older_epoch(
+        self, peer: StaticPeer, identity: Identity, answered_at: str | None, head: Head | None, now: float
+    ) -> list[MembershipEvent]:
+        """Handle a message with an older epoch than the known one of its name.
+
+        The older epoch takes over if the newer one is gone (two processes had this name), or if it responds at the same
+        address (the peer's clock was set back before it restarted). Only a response to a ping proves that it runs. Any
+        other message may be late, so its address is pinged first.
+        """
+        self.counters.stale += 1
+        if peer.is_gone or answered_at == peer.address:
+            if answered_at is not None:
+                return self._restarted(peer, identity, answered_at, head, now)
+            self._try_address(identity.address, now)
+            return []
+
+        address = answered_at or identity.address
+        if now - peer.epoch_since > NAME_CONFLICT_S and address != peer.address:
+            return self._conflict(identity.name, peer.address, address)
+        return []
+
     def _joined(self, peer: StaticPeer, now: float) -> list[MembershipEvent]:
-        if (gone := self._peers.to_replace()) is not None:
-            self._forget(gone)
+        replaced = self._peers.to_replace()
+        if replaced is not None:
+            self._forget(replaced)
         if self._peers.is_full:
             self.counters.refused += 1
             return []
+
         self._peers.add(peer)
         self._schedule.watch(peer.address, peer.identity.name, now)
         return [MemberJoined(peer.member()), *_head_event(peer)]
@@ -317,47 +367,45 @@ class StaticMembership:
     def _restarted(
         self, peer: StaticPeer, identity: Identity, address: str, head: Head | None, now: float
     ) -> list[MembershipEvent]:
-        was_there = not peer.is_gone
+        was_gone = peer.is_gone
         self._peers.restart(peer, identity)
+        peer.set_state(MemberState.ALIVE, now)
         peer.head = head
-        peer.state, peer.heard_at, peer.epoch_since, peer.changed_at = MemberState.ALIVE, now, now, now
-        peer.lost, peer.rtt_s = 0, None
+        peer.heard_at = peer.epoch_since = now
+        peer.lost = 0
+        peer.rtt_s = None
         self._move(peer, address, now)
-        member = peer.member()
-        return [MemberChanged(member) if was_there else MemberJoined(member), *_head_event(peer)]
 
-    def _on_older_start(
-        self, peer: StaticPeer, identity: Identity, answered_at: str | None, head: Head | None, now: float
-    ) -> list[MembershipEvent]:
-        """The newest start of a name is gone, and a message of an older one came from another address: two processes
-        had this name. An answer to a ping shows that the older one runs. Any other message may be late, so the address
-        is pinged first."""
-        if answered_at is not None:
-            return self._restarted(peer, identity, answered_at, head, now)
-        self._try_address(identity.address, now)
-        return []
+        member = peer.member()
+        event = MemberJoined(member) if was_gone else MemberChanged(member)
+        return [event, *_head_event(peer)]
 
     def _move(self, peer: StaticPeer, address: str, now: float) -> None:
-        """`peer` now has this address."""
+        """Change the address at which `peer` is reached."""
         if address != peer.address:
             self._schedule.unwatch(peer.address, peer.identity.name)
         peer.address = address
         self._schedule.watch(address, peer.identity.name, now)
 
     def _revive(self, peer: StaticPeer, now: float) -> list[MembershipEvent]:
-        before = peer.state
-        peer.state, peer.heard_at, peer.lost = MemberState.ALIVE, now, 0
-        if before is MemberState.ALIVE:
+        previous_state = peer.state
+        peer.heard_at = now
+        peer.lost = 0
+        if previous_state is MemberState.ALIVE:
             return []
-        peer.changed_at = now
+
+        peer.set_state(MemberState.ALIVE, now)
         self._schedule.watch(peer.address, peer.identity.name, now)
-        return [MemberChanged(peer.member()) if before is MemberState.SUSPECT else MemberJoined(peer.member())]
+        if previous_state is MemberState.SUSPECT:
+            return [MemberChanged(peer.member())]
+        return [MemberJoined(peer.member())]
 
     def _on_leave(self, leave: Leave, now: float) -> list[MembershipEvent]:
         peer = self._peers.get(leave.name)
         if peer is None or leave.epoch < peer.identity.epoch or peer.state is MemberState.LEFT:
             return []
-        peer.state, peer.changed_at = MemberState.LEFT, now
+
+        peer.set_state(MemberState.LEFT, now)
         self._conflicts.solve(leave.name)
         self._schedule.unwatch(peer.address, leave.name)
         return [MemberLeft(peer.member())]
@@ -376,7 +424,9 @@ class StaticMembership:
         peer = self._peers.get(name)
         if peer is None or peer.is_gone:
             return PingPace.SLOW
-        return PingPace.QUICK if peer.lost or peer.state is MemberState.SUSPECT else PingPace.STEADY
+        if peer.lost or peer.state is MemberState.SUSPECT:
+            return PingPace.QUICK
+        return PingPace.STEADY
 
     def _head_bytes(self) -> bytes:
         head = self._head()
@@ -398,9 +448,11 @@ def _head_of(message: MeshPing | MeshPong) -> Head | None:
     if not message.head:
         return None
     head = Head.from_bytes(message.head)
-    own = head.node_id == node_id(message.identity.name) and head.epoch == message.identity.epoch
-    return head if own else None
+    is_senders = head.node_id == node_id(message.identity.name) and head.epoch == message.identity.epoch
+    return head if is_senders else None
 
 
 def _head_event(peer: StaticPeer) -> list[MembershipEvent]:
-    return [] if peer.head is None else [HeadReceived(peer.identity.name, peer.head)]
+    if peer.head is None:
+        return []
+    return [HeadReceived(peer.identity.name, peer.head)]

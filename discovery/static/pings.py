@@ -2,11 +2,11 @@
 
     pace      address of                                              interval between two pings
     STEADY    a member that answers                                   PING_INTERVAL_S, varied by a tenth
-    QUICK     a member that missed a ping, or is suspect              PING_RETRY_S; several pings may be under way
-    SLOW      a failed member; an address of the list without one     grows up to FAILED_PING_INTERVAL_S
+    QUICK     a member that missed a ping, or is suspect              PING_RETRY_S; several pings may be in flight
+    SLOW      a failed member; a seed address without a member        grows up to FAILED_PING_INTERVAL_S
 
-There are three kinds of addresses: those of the list (for ever), those of members, and those that another member sent
-(for a few pings). Addresses are bounded by `PEERS_MAX`, pings under way by `PINGS_AT_ONCE_MAX`. Sans-IO.
+There are three kinds of addresses: seeds (kept forever), members' addresses, and hearsay that another member sent
+(kept for a few pings). Addresses are bounded by `PEERS_MAX`, pings in flight by `PINGS_AT_ONCE_MAX`. Sans-IO.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ PINGS_AT_ONCE_MAX: Final = 64
 PING_RETRY_S: Final = 0.25
 """The interval of pings to a member that missed one. Several fit into the time from suspect to failed."""
 FAILED_PING_INTERVAL_S: Final = 5.0
-"""The longest interval of pings to a failed member, or to an address of the list that does not answer."""
+"""The longest interval of pings to a failed member, or to a seed that does not respond."""
 HEARSAY_PINGS_MAX: Final = 4
 """Lost pings after which an address that another member sent is dropped."""
 
 
-_UNDER_WAY_PER_ADDRESS_MAX = 4
+_IN_FLIGHT_PER_ADDRESS_MAX = 4
 
 
 class PingPace(enum.Enum):
@@ -46,27 +46,28 @@ class PingPace(enum.Enum):
 class _Target:
     address: str
     listed: bool
+    """Whether the address is a seed."""
     name: str | None = None
-    """Of the process that last answered there."""
+    """The name of the process that last responded at this address."""
     watched: bool = False
-    """Whether it is the address of a member."""
+    """Whether this is the address of a member."""
     lost: int = 0
-    """Pings in a row without an answer."""
+    """Consecutive pings without a response."""
     next_at: float = 0.0
-    under_way: set[int] = field(default_factory=set)
+    in_flight: set[int] = field(default_factory=set)
 
 
 class PingResult(NamedTuple):
-    """A ping that ended."""
+    """A ping that was answered or lost."""
 
     address: str
     sent_at: float
     name: str | None
-    """Of the process that answered at that address before."""
+    """The name of the process that previously responded at that address."""
 
 
 class PingSchedule:
-    """The addresses, and the pings under way."""
+    """The addresses to ping, when each is due, and the pings in flight."""
 
     def __init__(
         self, listed: Sequence[str], own_address: str, pace: Callable[[str | None], PingPace], random: Random
@@ -77,9 +78,10 @@ class PingSchedule:
         self._own = {own_address}
         """Addresses of this process."""
         self._queue: list[tuple[float, str]] = []
-        """(time, address). An entry is outdated when the target has another time."""
-        self._under_way: dict[int, tuple[str, float]] = {}
+        """A heap of (time, address). An entry is outdated if its target has another `next_at`."""
+        self._in_flight: dict[int, tuple[str, float]] = {}
         self._next_number = 0
+
         for address in listed:
             if address not in self._own:
                 self._targets[address] = _Target(address, listed=True)
@@ -90,17 +92,17 @@ class PingSchedule:
         return self._next_number
 
     def start(self, now: float) -> None:
-        """Forget all pings under way, and ping all addresses: members within half an interval, others at once."""
-        self._under_way.clear()
+        """Forget all pings in flight, and ping all addresses: members within half an interval, others at once."""
+        self._in_flight.clear()
         for target in self._targets.values():
-            target.under_way.clear()
+            target.in_flight.clear()
             target.lost = 0
             spread_s = self._random.random() * PING_INTERVAL_S / 2 if target.watched else 0.0
             self._put(target, now + spread_s)
 
     def due(self, now: float) -> Iterator[tuple[int, str]]:
         """The pings to send now: (number, address)."""
-        while self._queue and len(self._under_way) < PINGS_AT_ONCE_MAX:
+        while self._queue and len(self._in_flight) < PINGS_AT_ONCE_MAX:
             at, address = self._queue[0]
             target = self._targets.get(address)
             if target is None or target.next_at != at:
@@ -108,23 +110,25 @@ class PingSchedule:
                 continue
             if at > now:
                 return
+
             heapq.heappop(self._queue)
             self._put(target, now + self._interval_s(target))
-            if len(target.under_way) >= _UNDER_WAY_PER_ADDRESS_MAX:
+            if len(target.in_flight) >= _IN_FLIGHT_PER_ADDRESS_MAX:
                 continue
+
             number = self.number()
-            target.under_way.add(number)
-            self._under_way[number] = (address, now)
+            target.in_flight.add(number)
+            self._in_flight[number] = (address, now)
             yield number, address
 
     def wake_at(self) -> float:
         """When the next ping is due; `NEVER` when none can be sent before another one ends."""
-        if not self._queue or len(self._under_way) >= PINGS_AT_ONCE_MAX:
+        if not self._queue or len(self._in_flight) >= PINGS_AT_ONCE_MAX:
             return NEVER
         return self._queue[0][0]
 
     def answered(self, number: int, now: float) -> PingResult | None:
-        """A ping was answered. None when the ping no longer counts."""
+        """Record the response to a ping. None if the ping has been forgotten."""
         ping = self._end(number)
         if ping is not None:
             target = self._targets[ping.address]
@@ -133,27 +137,30 @@ class PingSchedule:
         return ping
 
     def lost(self, number: int, now: float) -> PingResult | None:
-        """A ping was lost. None when the ping no longer counts."""
+        """Record the loss of a ping. None if the ping has been forgotten."""
         ping = self._end(number)
-        if ping is not None:
-            target = self._targets[ping.address]
-            target.lost += 1
-            if not target.listed and not target.watched and target.lost >= HEARSAY_PINGS_MAX:
-                del self._targets[ping.address]
-            else:
-                is_steady = self._pace(target.name if target.watched else None) is PingPace.STEADY
-                self._put(target, min(target.next_at, now + (PING_RETRY_S if is_steady else self._interval_s(target))))
+        if ping is None:
+            return None
+
+        target = self._targets[ping.address]
+        target.lost += 1
+        if not target.listed and not target.watched and target.lost >= HEARSAY_PINGS_MAX:
+            del self._targets[ping.address]
+            return ping
+
+        is_steady = self._pace_of(target) is PingPace.STEADY
+        retry_s = PING_RETRY_S if is_steady else self._interval_s(target)
+        self._put(target, min(target.next_at, now + retry_s))
         return ping
 
     def set_name(self, address: str, name: str) -> None:
-        """`name` answered at `address`."""
+        """Record that `name` responded at `address`."""
         target = self._targets.get(address)
         if target is not None:
             target.name = name
 
     def settle(self, address: str, now: float) -> None:
-        """The answer from `address` was evaluated. If it is not the address of a member, ping it rarely or not at
-        all."""
+        """Reschedule `address` after its response. Unless it is a member's address, ping it rarely or not at all."""
         target = self._targets.get(address)
         if target is not None and not target.watched:
             if target.listed:
@@ -162,15 +169,16 @@ class PingSchedule:
                 del self._targets[address]
 
     def watch(self, address: str, name: str, now: float) -> None:
-        """`address` is that of the member `name`: ping it regularly."""
+        """Ping `address` regularly, as the address of the member `name`."""
         target = self._targets.get(address)
         if target is None:
             target = self._targets[address] = _Target(address, listed=False)
             self._put(target, now)
-        target.name, target.watched = name, True
+        target.name = name
+        target.watched = True
 
     def unwatch(self, address: str, name: str) -> None:
-        """`address` is no longer that of the member `name`."""
+        """Stop treating `address` as the address of the member `name`."""
         target = self._targets.get(address)
         if target is None or target.name != name:
             return
@@ -187,26 +195,30 @@ class PingSchedule:
             target = self._targets[address] = _Target(address, listed=False)
             self._put(target, now)
         elif target is not None and target.lost:
-            # Another member reaches it, so do not wait as long as for other lost ones.
+            # Another member reaches it, so do not wait as long as for other unresponsive addresses.
             self._put(target, min(target.next_at, now + PING_INTERVAL_S))
         return True
 
     def drop_own(self, address: str) -> None:
-        """`address` is this process."""
+        """Stop pinging `address`, because it belongs to this process."""
         if len(self._own) < PEERS_MAX:
             self._own.add(address)
         self._targets.pop(address, None)
 
     def _end(self, number: int) -> PingResult | None:
-        address, sent_at = self._under_way.pop(number, ("", 0.0))
+        address, sent_at = self._in_flight.pop(number, ("", 0.0))
         target = self._targets.get(address)
         if target is None:
             return None
-        target.under_way.discard(number)
+        target.in_flight.discard(number)
         return PingResult(address, sent_at, target.name)
 
+    def _pace_of(self, target: _Target) -> PingPace:
+        member_name = target.name if target.watched else None
+        return self._pace(member_name)
+
     def _interval_s(self, target: _Target) -> float:
-        match self._pace(target.name if target.watched else None):
+        match self._pace_of(target):
             case PingPace.STEADY:
                 return PING_INTERVAL_S * self._random.uniform(0.9, 1.1)
             case PingPace.QUICK:

@@ -1,4 +1,4 @@
-"""The peers of a static membership by name, each with its newest start. A bounded table.
+"""The peers of a static membership by name, each with its newest epoch. A bounded table.
 
 `kvmesh.discovery.static.membership` decides how a message changes a peer. No I/O, no clock.
 """
@@ -17,7 +17,7 @@ from kvmesh.transport.limits import PEERS_MAX
 
 @dataclass(slots=True)
 class StaticPeer:
-    """One peer."""
+    """The state of one peer of a static membership."""
 
     identity: Identity
     address: str
@@ -28,19 +28,24 @@ class StaticPeer:
     epoch_since: float
     """When the first message of this epoch came."""
     changed_at: float
-    """When its state last changed."""
+    """When `state` last changed."""
     lost: int = 0
-    """Pings lost since its last message, or since it is suspect."""
+    """Pings lost since the peer's last message, or since it became suspect."""
     rtt_s: float | None = None
 
     @property
     def is_gone(self) -> bool:
-        """Failed or left."""
+        """Whether the peer has failed or left."""
         return self.state in (MemberState.FAILED, MemberState.LEFT)
 
     def measured(self, rtt_s: float) -> None:
-        """Add a measured round trip."""
+        """Add a sample to the smoothed round-trip time."""
         self.rtt_s = smoothed_rtt_s(self.rtt_s, rtt_s)
+
+    def set_state(self, state: MemberState, now: float) -> None:
+        """Change the state, and record when."""
+        self.state = state
+        self.changed_at = now
 
     def member(self) -> Member:
         """The peer as a `Member`."""
@@ -60,14 +65,14 @@ class StaticPeer:
 
 
 class PeerTable:
-    """Name → peer."""
+    """The peers by name, at most `PEERS_MAX`."""
 
     def __init__(self) -> None:
         self._peers: dict[str, StaticPeer] = {}
         self._names_by_address: dict[str, str] = {}
-        """By the address in the peer's identity."""
+        """Each peer's name, by the address in its identity."""
         self._order: list[str] = []
-        """The names, from which `some_addresses` takes the next ones each time."""
+        """The names, through which `some_addresses` rotates."""
         self._next = 0
 
     def __iter__(self) -> Iterator[StaticPeer]:
@@ -82,7 +87,7 @@ class PeerTable:
         return self.get(self._names_by_address.get(address))
 
     def add(self, peer: StaticPeer) -> None:
-        """Add a new name. There must be room."""
+        """Add a peer with a new name. The table must not be full."""
         assert len(self._peers) < PEERS_MAX
         name = peer.identity.name
         self._peers[name] = peer
@@ -90,20 +95,20 @@ class PeerTable:
         self._names_by_address[peer.identity.address] = name
 
     def restart(self, peer: StaticPeer, identity: Identity) -> None:
-        """The peer has restarted, with this identity."""
+        """Replace the identity of a peer that has restarted."""
         self._drop_address(peer)
         peer.identity = identity
         self._names_by_address[identity.address] = identity.name
 
     def remove(self, peer: StaticPeer) -> None:
-        """Forget the name."""
+        """Forget a peer."""
         self._drop_address(peer)
         del self._peers[peer.identity.name]
         self._order.remove(peer.identity.name)
 
     def to_replace(self) -> StaticPeer | None:
-        """The peer to forget so that another name fits: the one that is gone longest. None when there is room, or when
-        no peer is gone."""
+        """The peer to forget so that another name fits: the one that has been gone longest. None when there is room, or
+        when no peer is gone."""
         if len(self._peers) < PEERS_MAX:
             return None
         gone = [peer for peer in self._peers.values() if peer.is_gone]
@@ -119,17 +124,19 @@ class PeerTable:
         return [peer for peer in self._peers.values() if peer.is_gone and now - peer.changed_at >= FAILED_FORGOTTEN_S]
 
     def some_addresses(self) -> list[str]:
-        """Addresses of live peers for an answer, others each time. They are those of the identities: the addresses that
-        work here may not work on another host."""
-        found: list[str] = []
+        """Addresses of live peers for a `MeshPong`, different ones each time.
+
+        They come from the peers' identities, because the addresses that work here may not work on another host.
+        """
+        addresses: list[str] = []
         for _ in range(min(len(self._order), 2 * PEERS_TOLD_MAX)):
             self._next = (self._next + 1) % len(self._order)
             peer = self._peers[self._order[self._next]]
             if peer.state is MemberState.ALIVE:
-                found.append(peer.identity.address)
-            if len(found) == PEERS_TOLD_MAX:
+                addresses.append(peer.identity.address)
+            if len(addresses) == PEERS_TOLD_MAX:
                 break
-        return found
+        return addresses
 
     def _drop_address(self, peer: StaticPeer) -> None:
         if self._names_by_address.get(peer.identity.address) == peer.identity.name:
