@@ -1,27 +1,26 @@
-"""Discovery as one sans-IO machine: a membership, a follower for each member with a journal, the map, and the publisher
+"""Discovery as one sans-IO machine: a membership, a follower for each member with a journal, the map, and the server
 of this node's journal.
 
-    requests ──▶ membership (MeshPing, Leave), publisher (all others)
-    answers  ──▶ membership, or the follower that sent the request
+    requests  ──▶ membership (MeshPing, Leave), journal server (all others)
+    responses ──▶ membership, or the follower that sent the request
     events of the membership ──▶ start and stop followers, and give them new heads
 
 The caller (`kvmesh.discovery.driver` on asyncio, tests/sim in virtual time) performs `SendCall`, `Reply`, `Refuse` and
-the actions of gossip, reports `Notify`, and sends `TimerFired` at `wake_at()`. Long polls of followers are open here
-until the journal changes, at most LONG_POLLS_MAX.
+the actions of gossip, reports `Notify`, and sends `TimerFired` at `wake_at()`.
 
-The map has a node whole or not at all: snapshots come in the order of the keys, so a part of a node has hardly any
-whole prompt. A node that does not fit, or outgrows the map, is *omitted* until there is room for all of it.
+The map has all chunks of a node or none: snapshots come in key order, so a partial replica would have hardly any
+complete prefix. A node that does not fit, or outgrows the map, is *omitted* until there is room for all of it.
 """
 
 from __future__ import annotations
 
-import heapq
 import itertools
 import math
 from collections.abc import Iterable
 from random import Random
-from typing import Final, Generic, TypeVar
+from typing import Final
 
+from kvmesh.discovery.alarms import Alarms
 from kvmesh.discovery.events import (
     NEVER,
     Action,
@@ -33,7 +32,6 @@ from kvmesh.discovery.events import (
     MemberSeen,
     Notify,
     Refuse,
-    Reply,
     RequestCancelled,
     RequestReceived,
     SendCall,
@@ -46,8 +44,8 @@ from kvmesh.discovery.journal.follower import Follower, FollowerCounters, Mode
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.journal.pacing import SMALL_SNAPSHOT_COPIES, PollPacer, SnapshotQueue
-from kvmesh.discovery.journal.publisher import Publisher
-from kvmesh.discovery.limits import LONG_POLL_S, SETS_FEATURE, SLOW_POLL_FEATURE, SLOW_POLL_S
+from kvmesh.discovery.journal.server import JournalServer
+from kvmesh.discovery.limits import SETS_FEATURE, SLOW_POLL_FEATURE
 from kvmesh.discovery.membership import (
     HeadReceived,
     MemberChanged,
@@ -59,142 +57,80 @@ from kvmesh.discovery.membership import (
 )
 from kvmesh.discovery.messages import (
     Busy,
-    Entries,
     EntriesRequest,
-    JournalRequest,
     Leave,
     LinksRequest,
     MeshPing,
-    SlowEntriesRequest,
     SnapshotRequest,
 )
-from kvmesh.transport.errors import ProtocolError
-from kvmesh.transport.limits import CALLS_SERVED_MAX, KEY_BYTES
 
-LONG_POLLS_MAX: Final = CALLS_SERVED_MAX // 2
-"""Long polls that one node has open at once. A further one is answered at once, and the follower sends it again later.
-So pings and snapshots always find a free call."""
-ANSWER_DELAY_PER_FOLLOWER_S: Final = 0.001
-"""After a change, wait this long for each long poll that is open, then answer them all together. New entries collect
-meanwhile. Otherwise a busy journal with many followers would answer each of them for each entry."""
-ANSWER_DELAY_S_MAX: Final = 0.25
-ANSWER_INTERVAL_S: Final = 0.25
-"""The time between two rounds of answers while the journal keeps changing. Each answer costs CPU time on both ends,
-which the chunks that arrive then lack, and every node answers every other one. With five nodes that read, 0.02 s took a
-fifth of the time of the bytes, and 0.1 s still took some percent."""
-QUICK_ANSWERS: Final = 16
-"""A node with few followers sends more rounds: a token bucket of so many answers, which refills in a second. So each
-put of a sequence reaches the peers at once. With more than half as many followers, only `ANSWER_INTERVAL_S` applies."""
-FOLLOW_GATHER_ENTRIES: Final = 256
-"""So many new entries are sent at once: a follower that catches up does not wait."""
 MAP_SPARE_SHARE: Final = 50
-"""A node is followed only if this part (1/n) of the map stays free, since the others go on storing."""
+"""A node is followed only if this part (1/n) of the map stays free, since the other nodes keep storing chunks."""
 TICK_RETRY_S: Final = 1.0
-"""When a part of discovery gets its next `TimerFired` after it raised an error."""
-
-
-OwnerT = TypeVar("OwnerT", str, int)
-
-
-class _Alarms(Generic[OwnerT]):
-    """When each part wants its next `TimerFired`: a heap, in which outdated entries are skipped."""
-
-    def __init__(self) -> None:
-        self._heap: list[tuple[float, OwnerT]] = []
-        self._at: dict[OwnerT, float] = {}
-
-    def set(self, owner: OwnerT, at: float) -> None:
-        if at == NEVER:
-            self._at.pop(owner, None)  # a follower that ended leaves nothing behind
-        elif self._at.get(owner) != at:
-            self._at[owner] = at
-            heapq.heappush(self._heap, (at, owner))
-
-    def next_at(self) -> float:
-        while self._heap and self._at.get(self._heap[0][1]) != self._heap[0][0]:
-            heapq.heappop(self._heap)
-        return self._heap[0][0] if self._heap else NEVER
-
-    def due(self, now: float) -> list[OwnerT]:
-        owners = []
-        while self.next_at() <= now:
-            owner = heapq.heappop(self._heap)[1]
-            del self._at[owner]
-            owners.append(owner)
-        return owners
+"""The delay until the next `TimerFired` for the membership or a follower that has raised an error."""
 
 
 class Core:
-    """One process's discovery. In alarms and tags, the membership has the empty name."""
+    """One process's discovery. The owner of an alarm or a call tag is a followed node, or empty for the membership."""
 
     def __init__(
         self, own_name: str, membership: Membership, cluster: ClusterMap, journal: Journal | None, random: Random
     ) -> None:
         self.membership = membership
         self.map = cluster
-        self.publisher = None if journal is None else Publisher(journal)
+        self._server = JournalServer(journal, lambda: len(self._followers))
+        self.publisher = self._server.publisher
         self.follower_counters = FollowerCounters()
         self._own_name = own_name
         self._random = random
+
         self._followers: dict[str, Follower] = {}
         self._numbers = itertools.count(1)
-        self._alarms = _Alarms[str]()
+        self._alarms = Alarms[str]()
         self._pacer = PollPacer()
         self._snapshots = SnapshotQueue(self._distance_s)
         self._omitted_heads: dict[str, Head] = {}
-        """The newest head of each omitted node. Its answers may have told a newer one than gossip."""
-        self._long_polls: dict[int, EntriesRequest] = {}
-        """By token, oldest first."""
-        self._wants_links: set[int] = set()
-        """The long polls that came in a `LinksRequest`."""
-        self._poll_ends = _Alarms[int]()
-        self._gather_until = NEVER
-        """When to answer all long polls with the entries that were collected."""
-        self._refilled_at = -NEVER
-        """When the bucket of `QUICK_ANSWERS` is full again."""
-        self._journal = journal
+        """The newest head of each omitted node. One from its responses may be newer than the one from gossip."""
+
         self._stopping = False
         if journal is not None:
             cluster.attach(journal)
 
     @property
     def followers(self) -> int:
-        """Nodes that are followed."""
+        """The number of followed nodes."""
         return len(self._followers)
 
     def wake_at(self) -> float:
         """When the next `TimerFired` is due."""
-        return min(self._alarms.next_at(), self._poll_ends.next_at(), self._gather_until)
+        return min(self._alarms.next_at(), self._server.wake_at())
 
     def handle(self, event: Event, now: float) -> list[Action]:
-        """Take one event. The actions are `SendCall`, `Reply`, `Refuse`, `Notify`, and those of gossip."""
+        """Process one event. The actions are `SendCall`, `Reply`, `Refuse`, `Notify`, and those of gossip."""
         match event:
             case JournalChanged():
-                self._gather(now)
+                self._server.journal_changed(now)
                 return self._member_event(event, now)
             case TimerFired():
                 return self._tick(now)
             case RequestCancelled(token):
-                self._long_polls.pop(token, None)
-                self._wants_links.discard(token)
-                self._poll_ends.set(token, NEVER)
+                self._server.cancel(token)
                 return []
-            case RequestReceived(token, message):
-                return self._requested(event, token, message, now)
+            case RequestReceived():
+                return self._on_request(event, now)
             case CallAnswered(tag, _) | CallFailed(tag):
-                return self._member_event(event, now) if not tag.owner else self._follower_event(event, now)
+                if tag.owner:
+                    return self._follower_event(event, now)
+                return self._member_event(event, now)
             case Stopping():
                 self._stopping = True
-                return self._answer_long_polls(now, everyone=True) + self._member_event(event, now)
+                return self._server.answer_all(now) + self._member_event(event, now)
             case _:
                 return self._member_event(event, now)
 
     def _tick(self, now: float) -> list[Action]:
-        are_due = now >= self._gather_until
-        if are_due:
-            self._gather_until = NEVER
-            self._count_round(now)
-        actions = self._answer_long_polls(now, everyone=are_due)
+        actions = self._server.tick(now)
+
         owners = self._alarms.due(now)
         owner = ""
         try:
@@ -202,83 +138,22 @@ class Core:
                 owner = owners.pop(0)
                 if not owner:
                     actions += self._member_event(TimerFired(), now)
-                elif (follower := self._followers.get(owner)) is not None:
-                    actions += self._perform(owner, follower.handle(TimerFired(), now), now)
+                elif owner in self._followers:
+                    actions += self._perform(owner, self._followers[owner].handle(TimerFired(), now), now)
         except Exception:
-            # The other parts get their event a moment later, and this one gets its next.
+            # No timer may be lost: the owner that failed is retried later, and the remaining ones at once.
             self._alarms.set(owner, now + TICK_RETRY_S)
             for other in owners:
                 self._alarms.set(other, now)
             raise
         return actions
 
-    # --- this node's journal -------------------------------------------------------------------------------------
-
-    def _requested(self, event: RequestReceived, token: int, message: object, now: float) -> list[Action]:
+    def _on_request(self, event: RequestReceived, now: float) -> list[Action]:
         if self._stopping:
-            return [Refuse(token, "this node is stopping")]
-        if isinstance(message, (MeshPing, Leave)):
+            return [Refuse(event.token, "this node is stopping")]
+        if isinstance(event.message, (MeshPing, Leave)):
             return self._member_event(event, now)
-        wants_links = isinstance(message, LinksRequest)
-        message = message.request if isinstance(message, LinksRequest) else message
-        assert isinstance(message, JournalRequest)
-        if self.publisher is None:
-            return [Refuse(token, "this process has no journal")]
-        try:
-            answer = self.publisher.answer(message, now)
-        except ProtocolError as error:
-            return [Refuse(token, str(error))]
-        next_at = self._next_round_at(message.seq, now) if isinstance(message, EntriesRequest) else now
-        few = isinstance(answer, Entries) and len(answer.packed.keys) < FOLLOW_GATHER_ENTRIES * KEY_BYTES
-        if (answer is None or (few and now < next_at)) and len(self._long_polls) < LONG_POLLS_MAX:
-            assert isinstance(message, EntriesRequest)
-            self._long_polls[token] = message
-            if wants_links:
-                self._wants_links.add(token)
-            self._poll_ends.set(token, now + (SLOW_POLL_S if isinstance(message, SlowEntriesRequest) else LONG_POLL_S))
-            if answer is not None:
-                self._gather_until = min(self._gather_until, next_at)
-            return []
-        if answer is None:
-            return [Reply(token, self.publisher.nothing_new())]
-        self._count_round(now)
-        return [Reply(token, self.publisher.with_links(answer) if wants_links else answer)]
-
-    def _gather(self, now: float) -> None:
-        """Answer the long polls soon after the first change, then at intervals while changes go on."""
-        if self._long_polls:
-            request = next(iter(self._long_polls.values()))
-            gathered_at = now + min(ANSWER_DELAY_PER_FOLLOWER_S * len(self._long_polls), ANSWER_DELAY_S_MAX)
-            self._gather_until = min(self._gather_until, max(gathered_at, self._next_round_at(request.seq, now)))
-
-    def _next_round_at(self, seq: int, now: float) -> float:
-        """When a follower may get the entries after `seq`. Evictions alone wait: in a full arena they precede each put,
-        and would use up the round that its chunks need."""
-        if self._journal is not None and self._journal.admitted_seq <= seq:
-            return now + ANSWER_INTERVAL_S
-        rounds, interval_s = self._bucket()
-        return self._refilled_at - (rounds - 1) * interval_s
-
-    def _count_round(self, now: float) -> None:
-        rounds, interval_s = self._bucket()
-        self._refilled_at = min(max(self._refilled_at, now) + interval_s, now + rounds * interval_s)
-
-    def _bucket(self) -> tuple[int, float]:
-        """The rounds that may follow each other at once, and the time in which one is refilled."""
-        followers = max(len(self._long_polls), len(self._followers), 1)  # the nodes that it follows also follow it
-        return max(QUICK_ANSWERS // followers, 1), min(followers / QUICK_ANSWERS, ANSWER_INTERVAL_S)
-
-    def _answer_long_polls(self, now: float, *, everyone: bool) -> list[Action]:
-        """Answer the long polls that end now, or all of them."""
-        actions: list[Action] = []
-        for token in list(self._long_polls) if everyone else self._poll_ends.due(now):
-            assert self.publisher is not None
-            request = self._long_polls.pop(token)
-            self._poll_ends.set(token, NEVER)
-            answer = self.publisher.answer(request, now) or self.publisher.nothing_new()
-            actions.append(Reply(token, self.publisher.with_links(answer) if token in self._wants_links else answer))
-            self._wants_links.discard(token)
-        return actions
+        return self._server.serve(event.token, event.message, now)
 
     # --- members and followers -----------------------------------------------------------------------------------
 
@@ -290,24 +165,27 @@ class Core:
         follower = self._followers.get(name)
         if follower is None:
             return []
-        wanted = follower.handle(event, now)
+
+        requested = follower.handle(event, now)
         if isinstance(event, CallFailed) or isinstance(event.message, Busy) or follower.mode is Mode.FOLLOW:
             self._snapshots.reading.discard(name)
+
         replica = self.map.replica(name)
         assert replica is not None
         if replica.refused:
             self._omit(name, follower.head)
-            wanted = []
-        actions = self._perform(name, wanted, now)
+            requested = []
+
+        actions = self._perform(name, requested, now)
         if isinstance(event, CallAnswered) and follower.heard_at == now:
             actions += self._member_event(MemberSeen(name, replica.epoch), now)
         return actions
 
-    def _perform(self, owner: str, wanted: list[Action], now: float) -> list[Action]:
+    def _perform(self, owner: str, requested: list[Action], now: float) -> list[Action]:
         """Set alarms, add addresses to the calls of followers, and start and stop followers. Returns the other
         actions."""
         actions: list[Action] = []
-        for action in wanted:
+        for action in requested:
             match action:
                 case SetTimer(at):
                     self._alarms.set(owner, at)
@@ -323,6 +201,7 @@ class Core:
                         actions += self._follow_omitted(now)
                 case _:
                     actions.append(action)
+
         while (call := self._snapshots.take()) is not None:
             if self._room(self._snapshots.reading) < 0:
                 self._omit(call.tag.owner, self._followers[call.tag.owner].head)
@@ -331,7 +210,7 @@ class Core:
         return actions
 
     def _is_large_snapshot(self, name: str) -> bool:
-        """Whether the next request to this node begins one."""
+        """Whether the next request to this node begins a large snapshot, which must wait for its turn."""
         follower = self._followers[name]
         is_large = follower.mode is not Mode.FOLLOW and follower.missing > SMALL_SNAPSHOT_COPIES
         return is_large and name not in self._snapshots.reading
@@ -340,6 +219,7 @@ class Core:
         member = self.membership.member(call.tag.owner)
         if member is None:
             return []
+
         message = call.message
         if isinstance(message, EntriesRequest | SnapshotRequest) and member.has_feature(SETS_FEATURE):
             message = LinksRequest(message)
@@ -362,12 +242,14 @@ class Core:
         member = self.membership.member(name)
         if member is None or member.state not in (MemberState.ALIVE, MemberState.SUSPECT) or self._stopping:
             return []
+
         follower = self._followers.get(name)
         if follower is not None and head.epoch < follower.head_epoch:
             # The node has restarted with its clock set back, so its new epoch is smaller. A follower ignores smaller
-            # epochs, and would keep the chunks of the old start for ever. So a new follower begins.
+            # epochs, and would keep the chunks of the old epoch forever. So replace the follower.
             self._unfollow(name)
             follower = None
+
         if follower is None and head.count > max(self._room(self._snapshots.reading), 0):
             self._omit(name, head)
             return []
@@ -382,16 +264,17 @@ class Core:
                 counters=self.follower_counters,
                 next_poll_at=self._pacer.next_at,
             )
+
         follower.polls_slowly = member.has_feature(SLOW_POLL_FEATURE)
         return self._perform(name, follower.handle(HeadReceived(name, head), now), now)
 
     def _room(self, unread: Iterable[str]) -> int:
-        """Copies that a further node may have, beside those that the map still lacks of these nodes."""
+        """How many more copies fit into the map, after reserving room for the missing ones of the nodes `unread`."""
         spare = (self.map.room + self.map.entries) // MAP_SPARE_SHARE
         return self.map.room - spare - sum(self._followers[name].missing for name in unread)
 
     def _distance_s(self, name: str) -> float:
-        """The round trip to a member; infinite before it was measured."""
+        """The round-trip time to a member; infinite until it is measured."""
         member = self.membership.member(name)
         return math.inf if member is None or member.rtt_s is None else member.rtt_s
 
@@ -407,7 +290,7 @@ class Core:
         return actions
 
     def missing_for_room(self) -> int:
-        """Copies that a full map lacks."""
+        """How many copies of other nodes a full map lacks."""
         followed = sum(follower.missing for follower in self._followers.values())
         return followed + sum(head.count for head in self._omitted_heads.values())
 

@@ -1,14 +1,13 @@
 """Runs discovery on asyncio: over the calls of a transport, and over a gossip network if there is one.
 
-It owns timers, tasks and bytes, and decides nothing: `Core` does. Everything runs on the loop that called `start`; the
-journal must be changed on that loop, too. An error of a peer is counted, and stops nothing here.
+The driver owns timers, tasks and encoding. `Core` makes all decisions. Everything runs on the loop that called `start`;
+the journal must be changed on that loop, too. A peer's error is counted, and never stops discovery.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -52,9 +51,11 @@ from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.limits import LEAVE_ROUND_S, LEAVE_ROUNDS, MAP_ENTRIES_MAX, PING_TIMEOUT_S
 from kvmesh.discovery.membership import Conflict, Member, MemberState
 from kvmesh.discovery.messages import Identity, decode_answer, decode_request
-from kvmesh.discovery.reports import DiscoveryStats, GossipStats, log_event
+from kvmesh.discovery.reports import DiscoveryStats, gossip_stats, log_event
+from kvmesh.discovery.seeds import UnreachedSeeds, explain_refusal
 from kvmesh.discovery.static.membership import StaticMembership
 from kvmesh.discovery.view import ClusterView, ViewGap
+from kvmesh.discovery.waiters import PendingAnswers, Watchers
 from kvmesh.transport.codec import encode
 from kvmesh.transport.errors import PeerError, ProtocolError
 from kvmesh.transport.limits import KIB
@@ -65,35 +66,33 @@ if TYPE_CHECKING:
 
 JOIN_CALLS_UNTIL_WARNED: Final = 3
 """Failed calls to an address of ``--join`` before the log warns of it."""
-
-
 CALL_PREFIX = b"D"
 """The first byte of a call that belongs to discovery."""
 _TIMER_S_MIN = 0.001
-_REFUSAL_ADVICE: Final = "compare --key-file and --label"
 LARGE_ANSWER_BYTES: Final = 32 * KIB
-"""A thousand entries. Larger answers are applied one in each turn of the loop, so clients and gossip get in between."""
+"""About a thousand entries. Larger responses are applied one per loop iteration, so clients and gossip can run in
+between."""
 
 _log = logging.getLogger("kvmesh.discovery")
 
 
 class TransportCall(Protocol):
-    """`kvmesh.transport.Transport.call`."""
+    """The signature of `kvmesh.transport.Transport.call`."""
 
     def __call__(self, address: str, request: bytes, *, timeout_s: float) -> Awaitable[bytes]: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Gossip:
-    """What a membership by gossip needs."""
+    """The network, settings and keys for membership by gossip."""
 
     network: GossipNetwork
     profile: Profile = KVMESH_LAN
     known: Sequence[Endpoint] = ()
-    """Members of the last run."""
+    """The gossip addresses of the members of the previous run."""
     public_key: bytes = b""
     keyring: Keyring | None = None
-    """The one that `network` encrypts with."""
+    """The keyring that `network` encrypts with."""
     save_keys: Callable[[], None] = lambda: None
 
 
@@ -101,10 +100,11 @@ class Discovery:
     """The members of the mesh and the chunks that they hold, kept up to date in the background.
 
     `transport_call` is the `call` of this process's transport. The transport's handler must pass calls that begin with
-    `CALL_PREFIX` to `handle`, without that byte. `journal` is None for a process that holds nothing. `peers` are
-    addresses; one of a running process is enough. With `gossip` they are gossip addresses, or names that stand for
-    several. Without it the membership is static, and they are addresses of the transport. `former_peers`:
-    `peers_to_expect` of the previous run.
+    `CALL_PREFIX` to `handle`, without that byte. `journal` is None for a process that holds nothing.
+
+    `peers` are the seed addresses; one running process among them is enough. With `gossip` they are gossip addresses,
+    or host names that resolve to several. Without it the membership is static, and they are transport addresses.
+    `former_peers` is the result of `peers_to_expect` in the previous run.
     """
 
     def __init__(
@@ -124,13 +124,14 @@ class Discovery:
         random = random or SystemRandom()
         self.identity = identity
         self.journal = journal
-        """This process's own; None for a controller."""
+        """This process's journal; None for a controller."""
         self.map = ClusterMap(random=random, entries_max=map_entries, departures=DepartureLog(clock))
         self._map_entries = map_entries
         self._warned_of_full_map = False
         self._call = transport_call
         self._peers = tuple(peers)
         self._clock = clock
+
         self._network = None if gossip is None else gossip.network
         self._gossip: GossipMembership | None = None
         self._membership: StaticMembership | GossipMembership
@@ -150,27 +151,25 @@ class Discovery:
                 keyring=gossip.keyring,
                 save_keys=gossip.save_keys,
             )
+
         self._core = Core(identity.name, self._membership, self.map, journal, random)
         self._view = ClusterView(former_peers, clock(), has_seeds=bool(peers))
-        self._failed_joins = dict.fromkeys(peers, 0)
-        """By address of `peers` that has not answered yet: failed calls."""
-        self._static_refusals: dict[str, str] = {}
+        self._seeds = UnreachedSeeds(peers)
+
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
-        self._tokens = itertools.count(1)
-        self._awaited: dict[int, asyncio.Future[Any]] = {}
-        """By token: answers to peers, and results of operations on the gossip keys."""
-        self._watchers: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
+        self._answers = PendingAnswers()
+        self._watchers = Watchers()
         self._running = self._leaving = self._change_due = False
         self._left = asyncio.Event()
         self._applying = asyncio.Lock()
         self._calls_failed = self._protocol_errors = self._unexpected_errors = 0
 
-    # --- life ----------------------------------------------------------------------------------------------------
+    # --- lifecycle -----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Begin to look for peers. Returns at once; `wait_for` waits until something is seen."""
+        """Start looking for peers. Returns at once; use `wait_for` to wait for a member or a chunk."""
         assert not self._running
         self._running = True
         if self.journal is not None:
@@ -183,32 +182,37 @@ class Discovery:
         """Tell the members that this process leaves, and end every task. A second call does nothing."""
         if not self._running or self._leaving:
             return
+
         self._leaving = True
         if self.journal is not None:
             self.journal.on_change.remove(self._journal_changed)
-        earlier = set(self._tasks)
+
+        earlier_tasks = set(self._tasks)
         self._attempt(Stopping())
         if self._network is not None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._left.wait(), 2 * LEAVE_ROUNDS * LEAVE_ROUND_S)
             await self._network.forget_members(self._peers)
             await self._network.close()
+
         self._running = False
         if self._timer is not None:
             self._timer.cancel()
-        for task in earlier:
+        for task in earlier_tasks:
             task.cancel()
-        leaving = self._tasks - earlier
-        if leaving:
-            await asyncio.wait(leaving, timeout=PING_TIMEOUT_S)
-        for task in leaving:
+
+        leave_calls = self._tasks - earlier_tasks
+        if leave_calls:
+            await asyncio.wait(leave_calls, timeout=PING_TIMEOUT_S)
+        for task in leave_calls:
             task.cancel()
-        await asyncio.gather(*earlier, *leaving, return_exceptions=True)
-        for future in [*self._awaited.values(), *(future for _, future in self._watchers)]:
-            future.cancel()
+        await asyncio.gather(*earlier_tasks, *leave_calls, return_exceptions=True)
+
+        self._answers.cancel_all()
+        self._watchers.cancel_all()
 
     async def handle(self, request: bytes) -> bytes:
-        """The answer to a peer's call, without its prefix. Raises `ProtocolError`; may wait (a long poll)."""
+        """Respond to a peer's call, given without its prefix. Raises `ProtocolError`; may wait (a long poll)."""
         if not self._running:
             raise ProtocolError("this node is not running")
         try:
@@ -216,38 +220,30 @@ class Discovery:
         except ProtocolError:
             self._protocol_errors += 1
             raise
+
         answer: bytes = await self._answer_to(lambda token: RequestReceived(token, message))
         return answer
 
     async def _answer_to(self, event: Callable[[int], Event]) -> Any:
         """Dispatch the event with a new token, and wait for the answer to that token."""
-        token = next(self._tokens)
-        answer = self._awaited[token] = asyncio.get_running_loop().create_future()
+        token, answer = self._answers.add()
         try:
             self._dispatch(event(token))
             return await answer
         finally:
-            del self._awaited[token]
+            self._answers.remove(token)
             if answer.cancelled():
                 self._attempt(RequestCancelled(token))
 
-    def _answer(self, token: int, answer: object) -> None:
-        future = self._awaited.get(token)
-        if future is None or future.done():
-            return
-        if isinstance(answer, Exception):
-            future.set_exception(answer)
-        else:
-            future.set_result(answer)
-
     def move(self, ip: str) -> None:
-        """Tell everyone that this process is reached at another IP address. Only with gossip."""
+        """Announce that this process has a new IP address. Requires gossip."""
         assert self._network is not None
-        endpoint = self._network.endpoint = Endpoint(ip_address(ip).packed, self._network.endpoint.port)
+        endpoint = Endpoint(ip_address(ip).packed, self._network.endpoint.port)
+        self._network.endpoint = endpoint
+
         mesh_port = int(self.identity.address.rpartition(":")[2])
-        self.identity = msgspec.structs.replace(
-            self.identity, address=format_endpoint(endpoint._replace(port=mesh_port))
-        )
+        mesh_address = format_endpoint(endpoint._replace(port=mesh_port))
+        self.identity = msgspec.structs.replace(self.identity, address=mesh_address)
         self._attempt(AddressChanged(endpoint.ip))
 
     # --- state ---------------------------------------------------------------------------------------------------
@@ -259,19 +255,20 @@ class Discovery:
 
     def members(self) -> list[Member]:
         """All members, this process first, failed and left ones included."""
-        own = self.identity
+        identity = self.identity
         member = Member(
-            name=own.name,
-            role=own.role,
+            name=identity.name,
+            role=identity.role,
             state=MemberState.ALIVE,
-            address=own.address,
-            epoch=own.epoch,
-            protocol_version=own.protocol_version,
+            address=identity.address,
+            epoch=identity.epoch,
+            protocol_version=identity.protocol_version,
             last_seen=self._clock(),
             rtt_s=0.0,
             head=self.local_head,
-            meta=own.meta,
+            meta=identity.meta,
         )
+
         if self._network is not None and self._gossip is not None:
             member = replace(
                 member,
@@ -283,22 +280,22 @@ class Discovery:
 
     @property
     def is_joining(self) -> bool:
-        """Whether its `peers` name other processes, and it has met none yet. Then it knows nothing of the mesh."""
+        """Whether this process has seeds other than itself, but has met no peer yet, and so knows nothing of the
+        mesh."""
         if self._gossip is not None:
             return self._gossip.swim.is_joining
         return any(peer != self.identity.address for peer in self._peers) and not self._membership.members()
 
     @property
     def join_refusal(self) -> str:
-        """Why the cluster at its `peers` refuses this process, and what to do; empty if it does not. One refusing seed
-        does not outweigh the members that it has found."""
+        """Why the cluster at the seed addresses refuses this process, and what to do; empty if it does not. Once the
+        process has found members, one refusing seed does not count."""
         if self._gossip is None:
             return self._seed_refusal if self.is_joining else ""
         if self._gossip.swim.has_namesake:
             return f"another node already has the name {self.identity.name}: change --name"
 
-        reason = self._gossip.swim.join_refusal
-        return reason and f"the cluster at --join refuses this node ({reason}): {_REFUSAL_ADVICE}"
+        return explain_refusal(self._gossip.swim.join_refusal)
 
     @property
     def view_gap(self) -> ViewGap | None:
@@ -314,14 +311,10 @@ class Discovery:
 
     @property
     def _seed_refusal(self) -> str:
-        """Why one of its `peers` refuses this process; empty if none does."""
+        """Why a seed refuses this process; empty if none does."""
         if self._gossip is None:
-            reasons = [self._static_refusals.get(address, "") for address in self._failed_joins]
-        else:
-            reasons = self._gossip.swim.seed_refusals
-
-        reason = max(reasons, default="")
-        return reason and f"the cluster at --join refuses this node ({reason}): {_REFUSAL_ADVICE}"
+            return explain_refusal(max(self._seeds.refusals(), default=""))
+        return explain_refusal(max(self._gossip.swim.seed_refusals, default=""))
 
     def agents(self) -> dict[str, str]:
         """The addresses of the agents that are alive, by name."""
@@ -332,11 +325,11 @@ class Discovery:
         }
 
     def member(self, name: str) -> Member | None:
-        """Another process, by name."""
+        """The member with this name, other than this process; None if it is unknown."""
         return self._membership.member(name)
 
     def reach(self, name: str) -> tuple[str, float | None] | None:
-        """The address of a live member, and the smoothed round trip to it (None before the first measurement)."""
+        """The address of a live member, and the smoothed round-trip time to it (None until it is measured)."""
         return self._membership.reach(name)
 
     def missing(self) -> int:
@@ -350,9 +343,15 @@ class Discovery:
     def stats(self) -> DiscoveryStats:
         """A copy of the counters."""
         publisher = self._core.publisher
+        pings = gossip = None
+        if isinstance(self._membership, StaticMembership):
+            pings = replace(self._membership.counters)
+        elif self._network is not None:
+            gossip = gossip_stats(self._membership, self._network)
+
         return DiscoveryStats(
-            pings=replace(self._membership.counters) if isinstance(self._membership, StaticMembership) else None,
-            gossip=self._gossip_stats(),
+            pings=pings,
+            gossip=gossip,
             following=replace(self._core.follower_counters),
             followers=self._core.followers,
             map_entries=self.map.entries,
@@ -366,21 +365,8 @@ class Discovery:
             map_entries_missing=self.missing(),
         )
 
-    def _gossip_stats(self) -> GossipStats | None:
-        if self._network is None or self._gossip is None:
-            return None
-        swim = self._gossip.swim
-        return GossipStats(
-            protocol=replace(swim.counters),
-            members=replace(self._gossip.counters),
-            network=self._network.counters,
-            keys=replace(self._gossip.keys.counters),
-            rumours=swim.rumours,
-            health=swim.health,
-        )
-
     async def keys(self, operation: Operation, key: bytes = b"") -> KeysResult:
-        """List the gossip keys of all nodes, or change them on all. Ends after some seconds at the latest."""
+        """List the gossip keys of all nodes, or change them on all. Returns within a few seconds."""
         if self._gossip is None:
             return KeysResult(operation, "", (), "key rotation needs gossip: this node's membership is static")
         if not self._running or self._leaving:
@@ -391,29 +377,20 @@ class Discovery:
     async def wait_for(self, seen: Callable[[], bool], *, timeout_s: float) -> bool:
         """Wait until `seen()` is true; it is called after each event. False if it is not true within `timeout_s`.
         Raises what `seen` raises."""
-        if seen():
-            return True
-        watcher = (seen, asyncio.get_running_loop().create_future())
-        self._watchers.append(watcher)
-        try:
-            async with asyncio.timeout(timeout_s):
-                await watcher[1]
-        except TimeoutError:
-            return seen()
-        finally:
-            self._watchers = [other for other in self._watchers if other is not watcher]
-        return True
+        return await self._watchers.wait_for(seen, timeout_s)
 
     # --- events and actions --------------------------------------------------------------------------------------
 
     def _dispatch(self, event: Event) -> None:
         if not self._running:
             return
+
         try:
             for action in self._core.handle(event, self._clock()):
                 self._perform(action)
         finally:
             self._set_timer()
+
         if self.map.omitted and not self._warned_of_full_map:
             self._warned_of_full_map = True
             _log.warning(
@@ -421,18 +398,11 @@ class Discovery:
                 "raise --map-entries",
                 self._map_entries,
             )
-        for seen, watcher in self._watchers:
-            if watcher.done():
-                continue
-            try:
-                if seen():
-                    watcher.set_result(None)
-            except Exception as error:  # noqa: BLE001 - it belongs to the caller of `wait_for`, not to this event
-                watcher.set_exception(error)
+        self._watchers.check()
 
     def _attempt(self, event: Event) -> None:
-        """Dispatch an event of this process itself. A timer, the journal or a call can do nothing about an error of the
-        protocol. So the error is counted, and discovery goes on."""
+        """Dispatch an event that originates in this process, and count and log any error instead of raising it. The
+        caller (a timer, the journal or a finished call) could do nothing about the error."""
         try:
             self._dispatch(event)
         except Exception:  # noqa: BLE001 - see the docstring
@@ -444,12 +414,12 @@ class Discovery:
             case SendCall():
                 spawn(self._make_call(action), self._tasks)
             case Reply(token, message):
-                self._answer(token, encode(message))
+                self._answers.resolve(token, encode(message))
             case Refuse(token, reason):
                 self._protocol_errors += 1
-                self._answer(token, ProtocolError(reason))
+                self._answers.resolve(token, ProtocolError(reason))
             case Notify(KeyOperationFinished(token, result)):
-                self._answer(token, result)
+                self._answers.resolve(token, result)
             case Notify(event):
                 log_event(event)
             case LeaveFinished():
@@ -470,7 +440,7 @@ class Discovery:
                 async with self._applying:
                     await asyncio.sleep(_TIMER_S_MIN)
             event = CallAnswered(call.tag, decode_answer(answer))
-            self._failed_joins.pop(call.address, None)
+            self._seeds.reached(call.address)
         except ProtocolError as error:
             self._protocol_errors += 1
             _log.debug("%s refused a call or sent a malformed response: %r", call.address, error)
@@ -478,22 +448,19 @@ class Discovery:
         except PeerError as error:
             self._calls_failed += 1
             self._count_failed_join(call.address, error)
-        except Exception:  # noqa: BLE001 - any error of a transport is a failed call; discovery goes on
+        except Exception:  # noqa: BLE001 - any error of a transport is a failed call; discovery continues
             self._unexpected_errors += 1
             _log.exception("internal error in a call to %s", call.address)
+
         self._attempt(event)
 
-    def _count_failed_join(self, address: str, why: PeerError) -> None:
-        """Warn once of an address in `peers` that never answers: most likely it is wrong."""
-        if address in self._failed_joins:
-            self._failed_joins[address] += 1
-            # The transport has one error for all failed connections. Those of its handshake name the key.
-            self._static_refusals[address] = f"{address}: {why}" if "cluster key" in str(why) else ""
-            if self._failed_joins[address] == JOIN_CALLS_UNTIL_WARNED:
-                _log.warning("cannot join %s: %s; retrying", address, why)
+    def _count_failed_join(self, address: str, error: PeerError) -> None:
+        """Warn once about a seed that never responds: most likely its address is wrong."""
+        if self._seeds.count_failure(address, error) == JOIN_CALLS_UNTIL_WARNED:
+            _log.warning("cannot join %s: %s; retrying", address, error)
 
     def _journal_changed(self) -> None:
-        """Many chunks arrive at once: all changes in one turn of the loop are one event."""
+        """Merge all journal changes of one loop iteration into one event, since chunks arrive in batches."""
         if not self._change_due:
             self._change_due = True
             asyncio.get_running_loop().call_soon(self._dispatch_change)
@@ -507,6 +474,7 @@ class Discovery:
         at = self._core.wake_at()
         if at == self._timer_at or not self._running:
             return
+
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -516,5 +484,6 @@ class Discovery:
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, NEVER
+        self._timer = None
+        self._timer_at = NEVER
         self._attempt(TimerFired())

@@ -13,16 +13,16 @@ import msgspec
 from kvmesh.discovery.messages import Answer, Request
 
 NEVER: Final = float("inf")
-"""The time of a timer that is not set. `-NEVER` is longer ago than any bound."""
+"""The time of a timer that is not set. `-NEVER` is the infinitely distant past."""
 
 
 class CallTag(NamedTuple):
-    """Names one call."""
+    """Identifies one call."""
 
     owner: str
     """The followed node, for a call of its follower; empty for a call of the membership."""
     number: int
-    """Used once."""
+    """A number that the owner uses for only one call."""
 
 
 class GossipEvent(msgspec.Struct, frozen=True):
@@ -37,15 +37,15 @@ class GossipAction(msgspec.Struct, frozen=True):
 
 
 class Started(msgspec.Struct, frozen=True):
-    """The first event."""
+    """Discovery starts. This is the first event."""
 
 
 class Stopping(msgspec.Struct, frozen=True):
-    """The last event, except for answers to calls."""
+    """Discovery stops. Only the results of calls follow this event."""
 
 
 class TimerFired(msgspec.Struct, frozen=True):
-    """The time of the latest `SetTimer` has come. It may also come earlier."""
+    """The time of the latest `SetTimer` has come. The event may also arrive early."""
 
 
 class JournalChanged(msgspec.Struct, frozen=True):
@@ -53,40 +53,40 @@ class JournalChanged(msgspec.Struct, frozen=True):
 
 
 class RequestReceived(msgspec.Struct, frozen=True):
-    """A request of a peer. The answer is a `Reply` with the same token, now or later."""
+    """A peer sent a request. The response is a `Reply` with the same token, at once or later."""
 
     token: int
     message: Request
 
 
 class RequestCancelled(msgspec.Struct, frozen=True):
-    """The peer no longer waits for the answer to this token."""
+    """The peer has stopped waiting for the response to the request with this token."""
 
     token: int
 
 
 class CallAnswered(msgspec.Struct, frozen=True):
-    """The answer to a `SendCall`."""
+    """The response to a `SendCall` has arrived."""
 
     tag: CallTag
     message: Answer
 
 
 class CallFailed(msgspec.Struct, frozen=True):
-    """No answer came, or it could not be read."""
+    """A `SendCall` got no response, or one that could not be decoded."""
 
     tag: CallTag
 
 
 class MemberSeen(msgspec.Struct, frozen=True):
-    """A member answered its follower, so it is alive."""
+    """A member responded to this node's follower, so it is alive."""
 
     name: str
     epoch: int
 
 
 class KeyOperationRequested(msgspec.Struct, frozen=True):
-    """A user of this node wants an operation on the gossip keys of all nodes (`kvmesh.discovery.gossip.keys`)."""
+    """A user of this node requests an operation on the gossip keys of all nodes (`kvmesh.discovery.gossip.keys`)."""
 
     token: int
     operation: Literal["list", "use", "install", "remove"]

@@ -32,26 +32,26 @@ class Head:
 
     node_id: bytes
     epoch: int
-    """The node's start: larger at each start."""
+    """Identifies one run of the node: larger at each start."""
     seq: int
     """The number of the newest entry; 0 before the first."""
     count: int
     """Copies that the node holds: a chunk on two tiers counts twice."""
     fingerprint: int
-    """64 bits over all copies, independent of their order (`kvmesh.discovery.journal.holdings`)."""
+    """A 64-bit hash of all copies, independent of their order (`kvmesh.discovery.journal.holdings`)."""
 
     def to_bytes(self) -> bytes:
-        """The 48 bytes."""
+        """The head in its 48-byte wire format."""
         return _HEAD.pack(self.node_id, self.epoch, self.seq, self.count, self.fingerprint)
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Head:
-        """The head in `data`. Raises `ProtocolError` unless it has 48 bytes."""
+        """Decode a head. Raises `ProtocolError` unless `data` has 48 bytes."""
         if len(data) != HEAD_BYTES:
-            raise ProtocolError(f"a head has {HEAD_BYTES} bytes, not {len(data)}")
+            raise ProtocolError(f"a journal head must have {HEAD_BYTES} bytes, not {len(data)}")
         return cls(*_HEAD.unpack(data))
 
 
-def newer(one: Head, other: Head) -> Head:
+def newer(first: Head, second: Head) -> Head:
     """The later of two heads of one node."""
-    return one if (one.epoch, one.seq) > (other.epoch, other.seq) else other
+    return first if (first.epoch, first.seq) > (second.epoch, second.seq) else second

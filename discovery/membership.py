@@ -22,10 +22,9 @@ import msgspec
 from kvmesh.discovery.events import Action, Event
 from kvmesh.discovery.head import Head
 from kvmesh.discovery.limits import FEATURES
+from kvmesh.transport.bounded import BoundedDict
 
 CONFLICTS_MAX: Final = 64
-
-
 _RTT_SMOOTHING = 0.2
 
 
@@ -48,26 +47,26 @@ class Member:
     own."""
     state: MemberState
     address: str
-    """Of its transport, as this process reaches it."""
+    """The address of the member's transport, as this process reaches it."""
     epoch: int
     protocol_version: int
     last_seen: float
-    """In seconds on the monotonic clock of this process."""
+    """When the member was last heard from, in seconds on this process's monotonic clock."""
     rtt_s: float | None
-    """A smoothed round trip; None before the first answer."""
+    """The smoothed round-trip time; None before the first response."""
     head: Head | None
     """The newest head of its journal; None when it has no journal."""
     meta: Mapping[str, str]
     head_at: float | None = None
-    """When this head came, on the clock of this process. None: it has sent no head yet."""
+    """When `head` arrived, on this process's clock; None if the member has sent no head yet."""
     gossip_address: str = ""
-    """Empty in a static membership."""
+    """The address of the member's gossip port; empty in a static membership."""
     incarnation: int = 0
-    """memberlist's: raised by the member itself, to refute a suspicion. Always 0 in a static membership."""
+    """memberlist's incarnation number, which the member raises to refute a suspicion. 0 in a static membership."""
     public_key: bytes = b""
 
     def has_feature(self, name: str) -> bool:
-        """Whether it advertises this in `FEATURES`. It refuses the messages of any other feature."""
+        """Whether the member advertises this feature in `FEATURES`. It refuses the messages of any other feature."""
         return name in self.meta.get(FEATURES, "").split(",")
 
 
@@ -96,18 +95,18 @@ class MemberLeft(msgspec.Struct, frozen=True):
 
 
 class HeadReceived(msgspec.Struct, frozen=True):
-    """A newer head of a member's journal came."""
+    """A newer head of a member's journal has arrived."""
 
     name: str
     head: Head
 
 
 class Conflict(msgspec.Struct, frozen=True):
-    """Two processes use one name at the same time. The newer start counts; the older one must get another name."""
+    """Two processes use one name at the same time. The one that started later wins; the other must be renamed."""
 
     name: str
     address: str
-    """Of the process that counts."""
+    """The address of the process that wins."""
     other_address: str
 
 
@@ -115,32 +114,34 @@ MembershipEvent = MemberJoined | MemberChanged | MemberFailed | MemberLeft | Hea
 
 
 class ConflictTable:
-    """The conflicts of names that are not known to be over: at most CONFLICTS_MAX, the last ones."""
+    """The name conflicts that are not known to be resolved: the latest `CONFLICTS_MAX`."""
 
     def __init__(self) -> None:
-        self._found: dict[Conflict, None] = {}
+        self._conflicts = BoundedDict[Conflict, None](CONFLICTS_MAX)
 
     def add(self, conflict: Conflict) -> bool:
-        """Whether the conflict is new."""
-        if conflict in self._found:
+        """Record a conflict. Returns whether it is new."""
+        if conflict in self._conflicts:
             return False
-        if len(self._found) >= CONFLICTS_MAX:
-            del self._found[next(iter(self._found))]
-        self._found[conflict] = None
+        self._conflicts.put(conflict, None)
         return True
 
     def solve(self, name: str) -> None:
-        """A process of this name has ended. If there are still two, they are noticed again."""
-        self._found = {conflict: None for conflict in self._found if conflict.name != name}
+        """Forget the conflicts of a name whose process has ended. If two still run, they are detected again."""
+        for conflict in self.all():
+            if conflict.name == name:
+                del self._conflicts[conflict]
 
     def all(self) -> list[Conflict]:
-        """The oldest first."""
-        return list(self._found)
+        """All conflicts, oldest first."""
+        return list(self._conflicts)
 
 
 def smoothed_rtt_s(before_s: float | None, measured_s: float) -> float:
-    """The smoothed round trip after another one that took `measured_s`."""
-    return measured_s if before_s is None else before_s + _RTT_SMOOTHING * (measured_s - before_s)
+    """The smoothed round-trip time, updated with the sample `measured_s`."""
+    if before_s is None:
+        return measured_s
+    return before_s + _RTT_SMOOTHING * (measured_s - before_s)
 
 
 class Membership(Protocol):
@@ -150,14 +151,14 @@ class Membership(Protocol):
         """All members except this process, failed and left ones included."""
 
     def member(self, name: str) -> Member | None:
-        """One of them."""
+        """The member with this name; None if it is unknown."""
 
     def reach(self, name: str) -> tuple[str, float | None] | None:
-        """The address of a live member's mesh port, and the smoothed round trip to it; None for all others. This is
-        called for each fetch: `member` would take much longer."""
+        """The address of a live member's mesh port, and the smoothed round-trip time to it; None for all others. This
+        is called for each fetch: `member` would take much longer."""
 
     def conflicts(self) -> Sequence[Conflict]:
         """Names that two processes use."""
 
     def handle(self, event: Event, now: float) -> list[Action]:
-        """Take one event. The caller performs the actions in order. `Notify` has a `MembershipEvent`."""
+        """Process one event. The caller performs the actions in order. `Notify` has a `MembershipEvent`."""

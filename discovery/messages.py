@@ -1,14 +1,14 @@
 """The messages by which nodes find each other (without gossip) and follow each other's journals.
 
-    request                answer
+    request                response
     MeshPing               MeshPong
     Leave                  LeaveAck
     EntriesRequest         Entries | Stale
-    SlowEntriesRequest     the same
+    SlowEntriesRequest     Entries | Stale
     FingerprintsRequest    Fingerprints | Stale
     DescriptionsRequest    Descriptions | Stale
     SnapshotRequest        SnapshotPage | Stale | Busy
-    LinksRequest           LinkedAnswer, or the answer to the request in it
+    LinksRequest           LinkedAnswer, or the response to the wrapped request
 
 Plain values: no I/O, no clock. `kvmesh.transport.codec` encodes them.
 """
@@ -45,7 +45,7 @@ Address = Annotated[str, msgspec.Meta(min_length=1, max_length=ADDRESS_CHARS_MAX
 Number = Annotated[int, msgspec.Meta(ge=0)]
 HeadBytes = Annotated[bytes, msgspec.Meta(min_length=HEAD_BYTES, max_length=HEAD_BYTES)]
 HeadBytesOrNone = Annotated[bytes, msgspec.Meta(max_length=HEAD_BYTES)]
-"""Empty for a process without a journal (a controller)."""
+"""An encoded head; empty for a process without a journal (a controller)."""
 Description = Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)]
 Role = Literal["agent", "controller", "router"]
 
@@ -68,14 +68,14 @@ class Identity(WireMessage, frozen=True):
 
 
 class MeshPing(WireMessage, frozen=True, tag=1):
-    """The sender and its head. The receiver answers with its own."""
+    """A liveness probe with the sender's identity and head. The receiver responds with its own."""
 
     identity: Identity
     head: HeadBytesOrNone
 
 
 class MeshPong(WireMessage, frozen=True, tag=2):
-    """The answering node, its head, and addresses of members that are alive as far as it knows."""
+    """The response to `MeshPing`: the responder's identity and head, and addresses of members that it sees alive."""
 
     identity: Identity
     head: HeadBytesOrNone
@@ -83,19 +83,18 @@ class MeshPong(WireMessage, frozen=True, tag=2):
 
 
 class Leave(WireMessage, frozen=True, tag=3):
-    """The sender stops now, on purpose."""
+    """Announces that the sender is shutting down."""
 
     name: Name
     epoch: Number
 
 
 class LeaveAck(WireMessage, frozen=True, tag=4):
-    """The answer to `Leave`."""
+    """The response to `Leave`."""
 
 
 class EntriesRequest(WireMessage, frozen=True, tag=5):
-    """Asks for the entries after `seq`, at most `limit`. A long poll: when there are none, the answer may come
-    later."""
+    """Requests at most `limit` entries after `seq`. A long poll: if there are none, the response may be delayed."""
 
     follower: Name
     epoch: Number
@@ -104,7 +103,7 @@ class EntriesRequest(WireMessage, frozen=True, tag=5):
 
 
 class Entries(WireMessage, frozen=True, tag=6):
-    """The entries `first_seq`, `first_seq + 1`, … There may be none. Each DESCRIBE has the next of `descriptions`."""
+    """The entries `first_seq`, `first_seq + 1`, … There may be none. `descriptions` has one per DESCRIBE, in order."""
 
     head: HeadBytes
     first_seq: Number
@@ -126,14 +125,14 @@ class Busy(WireMessage, frozen=True, tag=8):
 
 
 class FingerprintsRequest(WireMessage, frozen=True, tag=9):
-    """Asks for the fingerprints of all buckets."""
+    """Requests the fingerprints of all buckets."""
 
     follower: Name
     epoch: Number
 
 
 class Fingerprints(WireMessage, frozen=True, tag=10):
-    """256 fingerprints of 8 bytes as of the head's seq, and one over the descriptions."""
+    """The 8-byte fingerprints of the 256 buckets as of the head's seq, and one of all descriptions."""
 
     head: HeadBytes
     buckets: Annotated[bytes, msgspec.Meta(min_length=8 * JOURNAL_BUCKETS, max_length=8 * JOURNAL_BUCKETS)]
@@ -141,7 +140,7 @@ class Fingerprints(WireMessage, frozen=True, tag=10):
 
 
 class DescriptionsRequest(WireMessage, frozen=True, tag=11):
-    """Asks for the descriptions in the order of the namespace ids, from the first one after `after`."""
+    """Requests the descriptions in the order of the namespace ids, from the first one after `after`."""
 
     follower: Name
     epoch: Number
@@ -158,7 +157,7 @@ class Descriptions(WireMessage, frozen=True, tag=12):
 
 
 class SnapshotRequest(WireMessage, frozen=True, tag=13):
-    """Asks for the chunks in these buckets (ascending), in the order of the keys, from the first one after `after`."""
+    """Requests the chunks in these buckets (ascending), in the order of the keys, from the first one after `after`."""
 
     follower: Name
     epoch: Number
@@ -180,13 +179,13 @@ class SlowEntriesRequest(EntriesRequest, frozen=True, tag=15):
 
 
 class LinksRequest(WireMessage, frozen=True, tag=16):
-    """`request`, of a follower that takes links. Only for nodes that have `SETS_FEATURE`."""
+    """Wraps the request of a follower that supports links. Only for nodes that have `SETS_FEATURE`."""
 
     request: EntriesRequest | SlowEntriesRequest | SnapshotRequest
 
 
 class LinkedAnswer(WireMessage, frozen=True, tag=17):
-    """`answer`, with the links of the salted namespaces in it (`kvmesh.discovery.journal.tally`)."""
+    """Wraps a response, and adds the links of the salted namespaces in it (`kvmesh.discovery.journal.tally`)."""
 
     answer: Entries | SnapshotPage
     links: Annotated[

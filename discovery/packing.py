@@ -1,14 +1,14 @@
 """Packs journal entries for messages: as columns of bytes, not as one object each.
 
 A *header* is an entry without its key: kind, tiers, namespace, size. A cache has few different ones (one for each
-namespace and tier). So a batch contains each header once, and then 34 bytes an entry: a 16-bit index and a 32-byte key.
-The reader shares the header objects, and needs no Python work for each field.
+namespace and tier). So a batch contains each header once, and then 34 bytes per entry: a 16-bit index and a 32-byte
+key. The reader shares the header objects, and needs no Python work for each field.
 
     headers  kind u8 | tiers u8 | namespace 16 | size u64                 (26 bytes each, little-endian)
     index    u16 for each entry, into headers
     keys     32 bytes for each entry
 
-Data of peers is checked here: lengths first, then values. This module knows nothing of journals or messages.
+Data from peers is checked here: lengths first, then values. This module knows nothing of journals or messages.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ ADMIT: Final = 1
 EVICT: Final = 2
 DESCRIBE: Final = 3
 HELD: Final = 4
-"""In a page of a snapshot: the node holds the key on all tiers of the header."""
+"""The kind of a snapshot's entries: the node holds the key on all tiers of the header."""
 
 NO_KEY: Final = bytes(KEY_BYTES)
 NO_NAMESPACE: Final = bytes(NAMESPACE_ID_BYTES)
@@ -79,6 +79,7 @@ def pack(entries: Iterable[tuple[EntryHeader, bytes]]) -> PackedEntries:
     for header, key in entries:
         index.append(numbers.setdefault(header, len(numbers)))
         keys.append(key)
+
     assert len(keys) <= _ENTRIES_MAX
     return PackedEntries(
         b"".join(_HEADER.pack(*header) for header in numbers), np.array(index, dtype="<u2").tobytes(), b"".join(keys)
@@ -86,18 +87,22 @@ def pack(entries: Iterable[tuple[EntryHeader, bytes]]) -> PackedEntries:
 
 
 def unpack(packed: PackedEntries, kinds: frozenset[int]) -> tuple[list[EntryHeader], list[int], list[bytes]]:
-    """(headers, index of each entry, key of each entry). Raises `ProtocolError` when a field is wrong."""
+    """Returns the headers, each entry's index into them, and each entry's key. Raises `ProtocolError` if invalid."""
     if len(packed.keys) % KEY_BYTES or len(packed.headers) % _HEADER.size:
-        raise ProtocolError("packed entries end within an entry")
-    count, header_count = len(packed.keys) // KEY_BYTES, len(packed.headers) // _HEADER.size
+        raise ProtocolError("packed entries are truncated")
+    count = len(packed.keys) // KEY_BYTES
+    header_count = len(packed.headers) // _HEADER.size
     if len(packed.index) != 2 * count or header_count > count:
         raise ProtocolError("packed entries have columns of different lengths")
+
     headers = [EntryHeader(*fields) for fields in _HEADER.iter_unpack(packed.headers)]
     for header in headers:
         _check(header, kinds)
+
     index = np.frombuffer(packed.index, dtype="<u2")
     if count and int(index.max()) >= header_count:
-        raise ProtocolError("a packed entry names a header that is not there")
+        raise ProtocolError("a packed entry refers to a header that does not exist")
+
     blob = packed.keys
     keys = [blob[start : start + KEY_BYTES] for start in range(0, len(blob), KEY_BYTES)]
     return headers, index.tolist(), keys
@@ -118,8 +123,8 @@ _TIERS_ALLOWED: Final[dict[int, Container[int]]] = {
 
 def _check(header: EntryHeader, kinds: frozenset[int]) -> None:
     if header.kind not in kinds:
-        raise ProtocolError(f"an entry of kind {header.kind} does not belong here")
+        raise ProtocolError(f"an entry of kind {header.kind} is not allowed in this message")
     if header.size_bytes > CHUNK_BYTES_MAX:
         raise ProtocolError(f"an entry has {header.size_bytes} bytes: a chunk has at most {CHUNK_BYTES_MAX}")
     if header.tiers not in _TIERS_ALLOWED[header.kind]:
-        raise ProtocolError(f"an entry of kind {header.kind} has the tiers {header.tiers:#x}")
+        raise ProtocolError(f"an entry of kind {header.kind} has the invalid tier mask {header.tiers:#x}")

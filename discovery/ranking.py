@@ -1,4 +1,4 @@
-"""Sizes by name, of which the largest are found without a scan."""
+"""Tracks a size for each name, and finds the largest without a scan."""
 
 from __future__ import annotations
 
@@ -14,16 +14,19 @@ class Ranking(Generic[NameT]):
 
     def __init__(self) -> None:
         self.sizes: dict[NameT, int] = {}
-        """Without those of 0."""
+        """The size of each name. Names of size 0 are left out."""
         self._names: dict[int, dict[NameT, None]] = {}
 
     def add(self, name: NameT, change: int) -> None:
-        """Change the size of `name`."""
-        if old := self.sizes.get(name, 0):
+        """Add `change` to the size of `name`."""
+        old = self.sizes.get(name, 0)
+        if old:
             del self._names[old][name]
             if not self._names[old]:
                 del self._names[old]
-        if new := old + change:
+
+        new = old + change
+        if new:
             self.sizes[name] = new
             self._names.setdefault(new, {})[name] = None
         else:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from kvmesh.discovery.gossip.keys import KeyCounters
-from kvmesh.discovery.gossip.membership import GossipCounters
+from kvmesh.discovery.gossip.membership import GossipCounters, GossipMembership
 from kvmesh.discovery.gossip.swim.context import SwimCounters
 from kvmesh.discovery.gossip.swim.probes import UdpBlocked
 from kvmesh.discovery.gossip.swim.push_pull import JoinFailed
@@ -17,7 +17,7 @@ from kvmesh.discovery.static.membership import PingCounters
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 
 if TYPE_CHECKING:
-    from kvmesh.discovery.gossip.network import NetworkCounters
+    from kvmesh.discovery.gossip.network import GossipNetwork, NetworkCounters
 
 _log = logging.getLogger("kvmesh.discovery")
 
@@ -41,11 +41,11 @@ class DiscoveryStats:
     """A copy of the counters of discovery."""
 
     pings: PingCounters | None
-    """Of a static membership."""
+    """The counters of a static membership; None with gossip."""
     gossip: GossipStats | None
     following: FollowerCounters
     followers: int
-    """Nodes that are followed now."""
+    """The number of followed nodes."""
     map_entries: int
     map_entries_refused: int
     """Chunks that the map had no room for."""
@@ -53,15 +53,28 @@ class DiscoveryStats:
     snapshots_refused: int
     """Times that a follower was told to request its snapshot later."""
     calls_failed: int
-    """Calls to peers that got no answer in time."""
+    """Calls to peers that got no response in time."""
     protocol_errors: int
-    """Requests and answers that could not be read, and refused calls."""
+    """Requests and responses that could not be decoded, and refused calls."""
     unexpected_errors: int
     """Undocumented exceptions, of a transport or of discovery itself."""
     join_refusal: str = ""
-    """See `Discovery.join_refusal`."""
+    """Why the cluster refuses this process, or empty: see `Discovery.join_refusal`."""
     map_entries_missing: int = 0
-    """See `Discovery.missing`."""
+    """About how many chunks the map lacks because it is full: see `Discovery.missing`."""
+
+
+def gossip_stats(membership: GossipMembership, network: GossipNetwork) -> GossipStats:
+    """Collect the counters of membership by gossip."""
+    swim = membership.swim
+    return GossipStats(
+        protocol=replace(swim.counters),
+        members=replace(membership.counters),
+        network=network.counters,
+        keys=replace(membership.keys.counters),
+        rumours=swim.rumours,
+        health=swim.health,
+    )
 
 
 def log_event(event: object) -> None:
@@ -69,11 +82,13 @@ def log_event(event: object) -> None:
     match event:
         case MemberJoined(member):
             _log.info("%s %s joined at %s", member.role, member.name, member.address)
-            theirs, ours = member.protocol_version, MESH_PROTOCOL_VERSION
-            if theirs != ours:
-                versions = theirs, ours, min(theirs, ours)
+            if member.protocol_version != MESH_PROTOCOL_VERSION:
                 _log.warning(
-                    "%s speaks mesh protocol %d and this node %d: upgrade the side with %d", member.name, *versions
+                    "%s speaks mesh protocol %d and this node %d: upgrade the side with %d",
+                    member.name,
+                    member.protocol_version,
+                    MESH_PROTOCOL_VERSION,
+                    min(member.protocol_version, MESH_PROTOCOL_VERSION),
                 )
         case MemberFailed(member):
             _log.warning(

@@ -19,15 +19,16 @@ BINARY_FORMATS: Final = {
     b"%PDF-": "a PDF: extract its text, for example with pdftotext",
     b"PAR1\x15": "a Parquet file: export it as JSON lines",
 }
-"""By their first bytes."""
+"""What to tell the user about each binary format, by its magic bytes."""
 
 
 def decode_text(data: bytes) -> str:
     """The text of a file, without its byte-order mark. Raises `ValueError` with a message that tells the user what to
     do."""
-    for magic, what in BINARY_FORMATS.items():
+    for magic, advice in BINARY_FORMATS.items():
         if data.startswith(magic):
-            raise ValueError(f"it is {what}")
+            raise ValueError(f"it is {advice}")
+
     encoding = json.detect_encoding(data)  # by the byte-order mark, or by the zero bytes of the first characters
     try:
         return data.decode(encoding).removeprefix("\ufeff")

@@ -1,4 +1,4 @@
-"""Whether a node's view of the cluster is whole. Purges, `kvmesh map`, `kvmesh top` and the web UI all ask here.
+"""Decides whether a node sees the whole cluster, for purges, `kvmesh map`, `kvmesh top` and the web UI.
 
 A node cannot tell from its members alone: being alone, or among few, may mean that it has not found the others. No
 clock and no I/O.
@@ -17,7 +17,7 @@ if TYPE_CHECKING:  # clients import this module, and start faster without the pr
     from kvmesh.discovery.membership import Member
 
 FORMER_PEERS_WAIT_S: Final = SEED_RETRY_S + 15.0
-"""By then, each node that has this one among its seeds has tried it again."""
+"""How long a restarted node waits for its former peers. By then, each node that has it as a seed has retried it."""
 NAMES_SHOWN_MAX: Final = 3
 
 
@@ -27,7 +27,7 @@ class ViewGap(msgspec.Struct, frozen=True):
     reason: str
     """A sentence for operators, about "this node"."""
     absent: list[str] | None = None
-    """If the gap is about known nodes: those that a purge must be told are gone. None: it may hide any node."""
+    """The nodes that a purge must be told are gone, if the gap is about known nodes. None: it may hide any node."""
 
     def is_closed_by(self, gone: Collection[str]) -> bool:
         """Whether the gap hides no node if these are gone for good."""
@@ -43,14 +43,17 @@ class ClusterView:
         self._has_seeds = has_seeds
 
     def gap(self, peers: Sequence[Member], now: float, *, is_joining: bool, refusal: str) -> ViewGap | None:
-        """None if the view is whole. `refusal`: why a seed refuses this node, if one does."""
+        """Why the view is incomplete; None if it is complete. `refusal`: why a seed refuses this node, if one does."""
         if refusal:
             return ViewGap(refusal)
         if is_joining:
             return ViewGap("this node has not reached a peer at --join: its log says why")
 
-        if awaited := self.awaited(peers, now):
-            names = ", ".join(awaited[:NAMES_SHOWN_MAX]) + (" and others" if len(awaited) > NAMES_SHOWN_MAX else "")
+        awaited = self.awaited(peers, now)
+        if awaited:
+            names = ", ".join(awaited[:NAMES_SHOWN_MAX])
+            if len(awaited) > NAMES_SHOWN_MAX:
+                names += " and others"
             reason = (
                 f"this node has restarted, and its former peers ({names}) have not found it yet: "
                 f"wait up to {self._awaited_until - now:.0f} s"

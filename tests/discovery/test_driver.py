@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from kvmesh.discovery import CALL_PREFIX, Discovery, Identity, Journal, Member, MemberState
-from kvmesh.discovery.core import LONG_POLLS_MAX
+from kvmesh.discovery.journal.server import LONG_POLLS_MAX
 from kvmesh.discovery.messages import Entries, EntriesRequest, decode_answer
 from kvmesh.transport.codec import encode
 from kvmesh.transport.errors import ProtocolError, UnreachableError

@@ -1,0 +1,169 @@
+"""Serves this node's journal: decides when each request of a follower gets its response.
+
+A request for entries is a long poll. It stays open until the journal changes, and the open polls are then answered
+together, in a *round*. Rounds are rate-limited. `kvmesh.discovery.journal.publisher` builds the responses.
+
+Sans-IO. `kvmesh.discovery.core` feeds it the events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvmesh.discovery.alarms import Alarms
+from kvmesh.discovery.events import NEVER, Action, Refuse, Reply
+from kvmesh.discovery.journal.journal import Journal
+from kvmesh.discovery.journal.publisher import Publisher
+from kvmesh.discovery.limits import LONG_POLL_S, SLOW_POLL_S
+from kvmesh.discovery.messages import Answer, Entries, EntriesRequest, JournalRequest, LinksRequest, SlowEntriesRequest
+from kvmesh.transport.errors import ProtocolError
+from kvmesh.transport.limits import CALLS_SERVED_MAX, KEY_BYTES
+
+LONG_POLLS_MAX: Final = CALLS_SERVED_MAX // 2
+"""Long polls that one node has open at once. A further one is answered at once, and the follower sends it again later.
+So pings and snapshots always find a free call."""
+ANSWER_DELAY_PER_FOLLOWER_S: Final = 0.001
+"""After a change, wait this long for each long poll that is open, then answer them all together. New entries collect
+meanwhile. Otherwise a busy journal with many followers would answer each of them for each entry."""
+ANSWER_DELAY_S_MAX: Final = 0.25
+ANSWER_INTERVAL_S: Final = 0.25
+"""The time between two rounds while the journal keeps changing. Each response takes CPU time from chunk transfers on
+both ends, and every node responds to every other one. With five reading nodes, an interval of 0.02 s cost a fifth of
+the transfer time, and 0.1 s still cost a few percent."""
+QUICK_ANSWERS: Final = 16
+"""A node with few followers sends more rounds: a token bucket of this many responses, which refills in a second. So
+each put of a sequence reaches the peers at once. With more than half as many followers, only `ANSWER_INTERVAL_S`
+applies."""
+FOLLOW_GATHER_ENTRIES: Final = 256
+"""A batch of at least this many entries is sent at once, so a follower that is catching up does not wait."""
+
+
+class JournalServer:
+    """The open long polls, and the rate limit on their responses. Without a journal, it refuses every request.
+
+    `count_followed` returns the number of nodes that this one follows.
+    """
+
+    def __init__(self, journal: Journal | None, count_followed: Callable[[], int]) -> None:
+        self.publisher = None if journal is None else Publisher(journal)
+        self._journal = journal
+        self._count_followed = count_followed
+
+        self._long_polls: dict[int, EntriesRequest] = {}
+        """The open long polls by token, oldest first."""
+        self._wants_links: set[int] = set()
+        """The tokens of the long polls that came in a `LinksRequest`."""
+        self._poll_ends = Alarms[int]()
+        self._gather_until = NEVER
+        """When to answer all long polls with the entries that were collected."""
+        self._refilled_at = -NEVER
+        """When the token bucket of `QUICK_ANSWERS` is full again."""
+
+    def wake_at(self) -> float:
+        """When `tick` is due next."""
+        return min(self._poll_ends.next_at(), self._gather_until)
+
+    def serve(self, token: int, message: JournalRequest | LinksRequest, now: float) -> list[Action]:
+        """Answer a request, or hold it open as a long poll."""
+        wants_links = isinstance(message, LinksRequest)
+        request = message.request if isinstance(message, LinksRequest) else message
+        assert isinstance(request, JournalRequest)
+        if self.publisher is None:
+            return [Refuse(token, "this process has no journal")]
+
+        try:
+            answer = self.publisher.answer(request, now)
+        except ProtocolError as error:
+            return [Refuse(token, str(error))]
+
+        if isinstance(request, EntriesRequest) and len(self._long_polls) < LONG_POLLS_MAX:
+            if answer is None:
+                self._hold(token, request, now, wants_links=wants_links)
+                return []
+            round_at = self._next_round_at(request.seq, now)
+            if now < round_at and _is_small_batch(answer):
+                self._hold(token, request, now, wants_links=wants_links)
+                self._gather_until = min(self._gather_until, round_at)
+                return []
+
+        if answer is None:
+            return [Reply(token, self.publisher.nothing_new())]
+        self._count_round(now)
+        if wants_links:
+            return [Reply(token, self.publisher.with_links(answer))]
+        return [Reply(token, answer)]
+
+    def cancel(self, token: int) -> None:
+        """Forget a long poll whose follower has stopped waiting."""
+        self._long_polls.pop(token, None)
+        self._wants_links.discard(token)
+        self._poll_ends.set(token, NEVER)
+
+    def journal_changed(self, now: float) -> None:
+        """Schedule a round: soon after the first change, then at intervals while changes continue."""
+        if not self._long_polls:
+            return
+
+        oldest = next(iter(self._long_polls.values()))
+        gathered_at = now + min(ANSWER_DELAY_PER_FOLLOWER_S * len(self._long_polls), ANSWER_DELAY_S_MAX)
+        round_at = max(gathered_at, self._next_round_at(oldest.seq, now))
+        self._gather_until = min(self._gather_until, round_at)
+
+    def tick(self, now: float) -> list[Action]:
+        """Answer all long polls if a round is due, and otherwise those that have timed out."""
+        if now < self._gather_until:
+            return self._answer(self._poll_ends.due(now), now)
+
+        self._gather_until = NEVER
+        self._count_round(now)
+        return self.answer_all(now)
+
+    def answer_all(self, now: float) -> list[Action]:
+        """Answer every open long poll."""
+        return self._answer(list(self._long_polls), now)
+
+    def _hold(self, token: int, request: EntriesRequest, now: float, *, wants_links: bool) -> None:
+        self._long_polls[token] = request
+        if wants_links:
+            self._wants_links.add(token)
+        timeout_s = SLOW_POLL_S if isinstance(request, SlowEntriesRequest) else LONG_POLL_S
+        self._poll_ends.set(token, now + timeout_s)
+
+    def _answer(self, tokens: list[int], now: float) -> list[Action]:
+        actions: list[Action] = []
+        for token in tokens:
+            assert self.publisher is not None
+            request = self._long_polls.pop(token)
+            self._poll_ends.set(token, NEVER)
+
+            answer: Answer = self.publisher.answer(request, now) or self.publisher.nothing_new()
+            if token in self._wants_links:
+                answer = self.publisher.with_links(answer)
+                self._wants_links.remove(token)
+            actions.append(Reply(token, answer))
+        return actions
+
+    def _next_round_at(self, seq: int, now: float) -> float:
+        """When a follower may get the entries after `seq`.
+
+        A batch of only evictions waits. In a full arena they precede each put, and would use up the round that the
+        put's chunks need.
+        """
+        if self._journal is not None and self._journal.admitted_seq <= seq:
+            return now + ANSWER_INTERVAL_S
+        rounds, interval_s = self._bucket()
+        return self._refilled_at - (rounds - 1) * interval_s
+
+    def _count_round(self, now: float) -> None:
+        rounds, interval_s = self._bucket()
+        self._refilled_at = min(max(self._refilled_at, now) + interval_s, now + rounds * interval_s)
+
+    def _bucket(self) -> tuple[int, float]:
+        """The token bucket's capacity in rounds, and the time in which it refills by one round."""
+        followers = max(len(self._long_polls), self._count_followed(), 1)  # following is mutual
+        return max(QUICK_ANSWERS // followers, 1), min(followers / QUICK_ANSWERS, ANSWER_INTERVAL_S)
+
+
+def _is_small_batch(answer: Answer) -> bool:
+    return isinstance(answer, Entries) and len(answer.packed.keys) < FOLLOW_GATHER_ENTRIES * KEY_BYTES
