@@ -66,7 +66,7 @@ class FullNode:
 
 
 @pytest.mark.parametrize("followers", [1, 4, 30])
-def test_the_evictions_of_a_put_do_not_delay_its_chunks(followers: int) -> None:
+def test_evictions_before_a_put_do_not_delay_publishing_its_chunks(followers: int) -> None:
     node = FullNode(followers)
     node.put(writing_s=0.05)
     node.wait(0.035)
@@ -75,7 +75,7 @@ def test_the_evictions_of_a_put_do_not_delay_its_chunks(followers: int) -> None:
 
 
 @pytest.mark.parametrize(("followers", "puts"), [(1, 32), (2, 8), (4, 4)])
-def test_each_put_of_a_sequence_is_known_at_once(followers: int, puts: int) -> None:
+def test_consecutive_puts_reach_followers_at_once(followers: int, puts: int) -> None:
     node = FullNode(followers)
     for _ in range(puts):
         node.put(writing_s=0.03)
@@ -83,7 +83,7 @@ def test_each_put_of_a_sequence_is_known_at_once(followers: int, puts: int) -> N
         assert node.is_known
 
 
-def test_an_eviction_alone_is_known_after_an_interval() -> None:
+def test_lone_eviction_reaches_followers_within_one_interval() -> None:
     node = FullNode(2)
     node.evict()
     node.wait(ANSWER_INTERVAL_S)
@@ -91,7 +91,7 @@ def test_an_eviction_alone_is_known_after_an_interval() -> None:
 
 
 @pytest.mark.parametrize("followers", [1, 2, 4, 9, 100])
-def test_the_rate_of_answers_is_bounded(followers: int) -> None:
+def test_long_poll_responses_are_rate_limited(followers: int) -> None:
     node, seconds = FullNode(followers), 4
     for _ in range(100 * seconds):
         node.put(writing_s=0.005)

@@ -68,7 +68,7 @@ class Nodes:
         return {node.name: node.totals.chunks for node in self.map.summary().nodes if node.totals.chunks}
 
 
-def test_a_node_that_does_not_fit_is_left_out_whole() -> None:
+def test_node_that_does_not_fit_in_the_map_is_omitted_entirely() -> None:
     nodes = Nodes(entries_max=10)
     nodes.tell("f", 8, rtt_s=0.05)
     nodes.tell("n", 8, rtt_s=0.001)
@@ -78,7 +78,7 @@ def test_a_node_that_does_not_fit_is_left_out_whole() -> None:
     assert (nodes.map.omitted, nodes.core.missing_for_room(), nodes.map.complete) == ({"n"}, 8, False)
 
 
-def test_nodes_that_are_as_near_keep_their_room() -> None:
+def test_followed_node_is_not_displaced_by_a_similarly_near_one() -> None:
     nodes = Nodes(entries_max=10)
     nodes.tell("a", 10, rtt_s=0.0015)
     nodes.tell("b", 5, rtt_s=0.001)
@@ -87,7 +87,7 @@ def test_nodes_that_are_as_near_keep_their_room() -> None:
     assert (nodes.map.omitted, nodes.core.missing_for_room()) == ({"b", "c"}, 10)
 
 
-def test_a_node_that_was_left_out_is_followed_when_there_is_room() -> None:
+def test_omitted_node_is_followed_once_the_map_has_capacity() -> None:
     nodes = Nodes(entries_max=10)
     nodes.tell("a", 10, rtt_s=0.001)
     nodes.tell("b", 5, rtt_s=0.001)

@@ -36,7 +36,7 @@ class Time:
 
 
 @given(STEPS)
-def test_the_last_copy_that_others_could_read_is_remembered(steps: list[tuple[str, str, int, int, int]]) -> None:
+def test_loss_of_last_readable_copy_is_logged(steps: list[tuple[str, str, int, int, int]]) -> None:
     time, index = Time(), ChunkIndex()
     index.departures = DepartureLog(time)
     nodes = {name: Holdings(name, index) for name in "abcd"}
@@ -96,7 +96,7 @@ def test_eviction_time_is_recorded_only_for_synced_node() -> None:
     ]  # fmt: skip
 
 
-def test_a_damaged_copy_is_taken_out_and_was_damaged() -> None:
+def test_eviction_soon_after_corruption_is_logged_as_corruption() -> None:
     time = Time()
     departures = DepartureLog(time)
     departures.add(CHAIN, "a", DepartureCause.DAMAGED)
@@ -109,7 +109,7 @@ def test_a_damaged_copy_is_taken_out_and_was_damaged() -> None:
     ]  # fmt: skip
 
 
-def test_the_memory_is_bounded() -> None:
+def test_departure_log_memory_is_bounded() -> None:
     """In chunks, in nodes and in time."""
     time = Time()
     departures = DepartureLog(time)

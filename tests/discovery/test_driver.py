@@ -102,7 +102,7 @@ def test_nodes_find_each_other_and_follow_each_other() -> None:
     run(scene)
 
 
-def test_the_own_chunks_are_in_the_own_map() -> None:
+def test_local_chunks_appear_in_the_local_map() -> None:
     async def scene(network: MemoryNetwork) -> None:
         a = Node(network, "a", [])
         async with running(a):
@@ -131,7 +131,7 @@ def test_stopped_node_is_marked_left_at_once() -> None:
 
 
 @pytest.mark.parametrize("is_noticed", [True, False])
-def test_a_crash_and_restart_drop_the_old_entries(is_noticed: bool) -> None:
+def test_peer_crash_and_restart_drop_its_old_map_entries(is_noticed: bool) -> None:
     async def scene(network: MemoryNetwork) -> None:
         a, b = Node(network, "a", ["b:1"]), Node(network, "b", ["a:1"])
         async with running(a, b):
@@ -181,7 +181,7 @@ def test_discovery_survives_any_peer_error(error: Exception) -> None:
     run(scene)
 
 
-def test_requests_that_cannot_be_read_or_answered_are_errors_and_counted() -> None:
+def test_malformed_or_unservable_requests_raise_and_are_counted() -> None:
     async def scene(network: MemoryNetwork) -> None:
         c = Node(network, "c", [], role="controller")
         async with running(c):
@@ -193,7 +193,7 @@ def test_requests_that_cannot_be_read_or_answered_are_errors_and_counted() -> No
     run(scene)
 
 
-def test_questions_without_an_answer_yet_are_held_up_to_a_bound_and_forgotten_when_withdrawn() -> None:
+def test_long_polls_are_bounded_and_cancelling_one_frees_its_slot() -> None:
     async def scene(network: MemoryNetwork) -> None:
         a = Node(network, "a", [])
         question = encode(EntriesRequest("x", 1, 0, 100))
@@ -218,7 +218,7 @@ def test_questions_without_an_answer_yet_are_held_up_to_a_bound_and_forgotten_wh
     run(scene)
 
 
-def test_stopping_answers_the_questions_that_are_held() -> None:
+def test_stop_answers_open_long_polls() -> None:
     async def scene(network: MemoryNetwork) -> None:
         a = Node(network, "a", [])
         async with running(a):
@@ -254,7 +254,7 @@ def test_stopping_ends_every_task_even_when_a_peer_hangs() -> None:
     run(scene)
 
 
-def test_an_address_to_join_that_never_answers_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_unreachable_seed_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     async def scene(network: MemoryNetwork) -> None:
         b = Node(network, "b", [])
         a = Node(network, "a", ["b:1", "nobody:1"])

@@ -37,7 +37,7 @@ def following(count: int = 5, **bounds: int) -> Pair:
     return pair
 
 
-def test_a_young_journal_is_read_from_its_first_entry() -> None:
+def test_short_journal_is_replayed_from_its_first_entry() -> None:
     pair = Pair()
     pair.fill(5)
     pair.tell_head()
@@ -48,7 +48,7 @@ def test_a_young_journal_is_read_from_its_first_entry() -> None:
     assert isinstance(pair.asks[-1].message, EntriesRequest)
 
 
-def test_a_node_that_has_told_no_head_is_not_taken_for_empty() -> None:
+def test_placeholder_head_does_not_leave_replica_marked_synced() -> None:
     pair = Pair(batch_entries=4)
     pair.fill(8)
     pair.feed(HeadReceived("a", Head(node_id("a"), pair.epoch, 0, 0, 0)))  # as gossip has it until one is told
@@ -59,7 +59,7 @@ def test_a_node_that_has_told_no_head_is_not_taken_for_empty() -> None:
     assert pair.table.synced
 
 
-def test_an_older_journal_is_read_from_a_snapshot_of_many_pages() -> None:
+def test_journal_beyond_the_ring_is_read_from_a_paged_snapshot() -> None:
     pair = Pair(ring_entries=4)
     pair.fill(7)
     pair.fill(4, first=200)
@@ -74,7 +74,7 @@ def test_an_older_journal_is_read_from_a_snapshot_of_many_pages() -> None:
     assert pair.publisher.snapshots_served == 1
 
 
-def test_only_one_question_is_under_way() -> None:
+def test_follower_has_one_request_in_flight() -> None:
     pair = Pair()
     pair.tell_head()
     pair.tell_head()
@@ -82,7 +82,7 @@ def test_only_one_question_is_under_way() -> None:
     assert len(pair.asks) == 1
 
 
-def test_entries_flow_while_the_node_changes() -> None:
+def test_follower_applies_new_admit_evict_and_describe_entries() -> None:
     pair = following(2)
     pair.journal.admit(key(7), SPACE, SIZE, "gpu")
     pair.journal.evict(key(0), "ram")
@@ -105,7 +105,7 @@ def test_a_gap_beyond_the_ring_refetches_only_what_differs() -> None:
     assert pair.follower.counters.snapshot_chunks - chunks_before == 25  # bucket 0 alone
 
 
-def test_an_entry_that_its_page_has_already_brings_nothing_back() -> None:
+def test_entries_included_in_a_snapshot_page_are_skipped() -> None:
     """A chunk admitted and evicted while the snapshot is read must not show up when the entries are read again."""
     pair = Pair(page_entries=1, ring_entries=6)
     pair.fill(8)
@@ -127,7 +127,7 @@ def test_an_entry_that_its_page_has_already_brings_nothing_back() -> None:
     assert pair.is_equal()
 
 
-def test_another_fingerprint_at_equal_seq_is_repaired_bucket_by_bucket() -> None:
+def test_fingerprint_mismatch_at_equal_seq_is_repaired_by_bucket() -> None:
     pair = following(4)
     pair.table.evict([key(2)])  # as if a bit had flipped
     pair.table.admit([key(9, first=3)], SPACE, SIZE, 1)
@@ -137,7 +137,7 @@ def test_another_fingerprint_at_equal_seq_is_repaired_bucket_by_bucket() -> None
     assert pair.follower.counters.mismatches == 1
 
 
-def test_a_journal_that_never_adds_up_is_compared_ever_more_rarely() -> None:
+def test_persistent_mismatch_backs_off_comparisons() -> None:
     pair = following(4)
     waits = []
     for number in range(12):
@@ -169,7 +169,7 @@ def test_a_new_epoch_drops_the_old_entries_at_once() -> None:
     assert pair.is_equal()
 
 
-def test_an_answer_of_the_old_epoch_is_ignored() -> None:
+def test_response_from_old_epoch_is_ignored() -> None:
     """Fault 10: old packets in flight."""
     pair = following(5)
     old_ask, old = pair.asks[-1], pair.journal
@@ -193,7 +193,7 @@ def test_an_answer_of_the_old_epoch_is_ignored() -> None:
     assert pair.is_equal()
 
 
-def test_a_new_epoch_is_noticed_in_an_answer_too() -> None:
+def test_new_epoch_is_detected_from_a_response() -> None:
     pair = following(5)
     pair.restart()
     pair.fill(2, first=4)
@@ -201,7 +201,7 @@ def test_a_new_epoch_is_noticed_in_an_answer_too() -> None:
     assert pair.is_equal()
 
 
-def test_a_lost_question_is_asked_again_later_and_later() -> None:
+def test_lost_request_is_retried_with_backoff() -> None:
     pair = following()
     waits = []
     for _ in range(10):
@@ -221,7 +221,7 @@ def test_a_lost_question_is_asked_again_later_and_later() -> None:
     assert len(pair.asks) == 1
 
 
-def test_a_head_that_is_ahead_ends_a_wait() -> None:
+def test_head_with_new_entries_ends_retry_backoff() -> None:
     pair = following()
     pair.feed(CallFailed(pair.asks.pop().tag))
     pair.tell_head()
@@ -232,7 +232,7 @@ def test_a_head_that_is_ahead_ends_a_wait() -> None:
     assert pair.is_equal()
 
 
-def test_a_question_that_a_head_shows_to_be_lost_is_asked_again() -> None:
+def test_request_is_resent_when_a_head_shows_it_was_lost() -> None:
     pair = following()
     lost = pair.asks[-1]
     pair.journal.admit(key(9), SPACE, SIZE, "ram")
@@ -249,7 +249,7 @@ def test_a_question_that_a_head_shows_to_be_lost_is_asked_again() -> None:
     assert pair.follower.counters.late == 1
 
 
-def test_a_slow_node_is_given_the_whole_time_in_the_end() -> None:
+def test_resend_delay_grows_to_the_full_timeout_for_a_slow_node() -> None:
     pair = following()
     pair.journal.admit(key(9), SPACE, SIZE, "ram")
     patience = []
@@ -262,7 +262,7 @@ def test_a_slow_node_is_given_the_whole_time_in_the_end() -> None:
     assert patience[-1] == pytest.approx(FOLLOW_TIMEOUT_S, abs=0.2)
 
 
-def test_a_busy_node_is_left_alone_for_the_time_it_asks_for() -> None:
+def test_follower_honours_retry_after_of_busy_node() -> None:
     pair = Pair(ring_entries=2)
     pair.fill(20)
     pair.tell_head()
@@ -279,7 +279,7 @@ def test_a_busy_node_is_left_alone_for_the_time_it_asks_for() -> None:
     assert pair.is_equal()
 
 
-def test_a_node_that_holds_no_question_is_asked_at_intervals() -> None:
+def test_follower_polls_at_intervals_when_node_holds_no_long_poll() -> None:
     pair = following()
     nothing = pair.publisher.nothing_new()
     pair.feed(CallAnswered(pair.asks.pop().tag, nothing))
@@ -315,7 +315,7 @@ DESCRIBE_ONE = pack([(EntryHeader(DESCRIBE, 0, SPACE, 0), bytes(32))])
     ],
     ids=repr,
 )
-def test_an_answer_that_makes_no_sense_is_counted_and_changes_nothing(answer: Answer) -> None:
+def test_malformed_response_is_counted_and_leaves_replica_unchanged(answer: Answer) -> None:
     pair = following(5)
     pair.feed(CallAnswered(pair.asks.pop().tag, answer))
     assert pair.follower.counters.malformed == 1
@@ -345,7 +345,7 @@ def held(*keys: bytes) -> msgspec.Struct:
         (b"", (key(1),), 2),  # older than the comparison
     ],
 )
-def test_a_page_that_makes_no_sense_is_counted(upto: bytes, keys: tuple[bytes, ...], seq: int) -> None:
+def test_malformed_snapshot_page_is_counted_and_not_applied(upto: bytes, keys: tuple[bytes, ...], seq: int) -> None:
     pair = Pair(ring_entries=2)
     pair.fill(20)
     pair.tell_head()
@@ -360,7 +360,7 @@ def test_a_page_that_makes_no_sense_is_counted(upto: bytes, keys: tuple[bytes, .
     ("upto", "ids", "texts"),
     [(b"", SPACE, []), (SPACE, OTHER_SPACE, [b""]), (b"", OTHER_SPACE + SPACE, [b"", b""]), (b"", b"short", [b""])],
 )
-def test_descriptions_that_make_no_sense_are_counted(upto: bytes, ids: bytes, texts: list[bytes]) -> None:
+def test_malformed_descriptions_are_counted_and_not_applied(upto: bytes, ids: bytes, texts: list[bytes]) -> None:
     pair = Pair(ring_entries=2)
     pair.fill(20)
     pair.journal.describe(SPACE, b"{}")
@@ -371,7 +371,7 @@ def test_descriptions_that_make_no_sense_are_counted(upto: bytes, ids: bytes, te
     assert len(pair.table.descriptions) == 0
 
 
-def test_stale_answers_without_end_do_not_make_a_busy_loop() -> None:
+def test_repeated_stale_responses_do_not_cause_a_busy_loop() -> None:
     pair = following()
     for _ in range(3):
         ask = pair.asks.pop()
@@ -384,7 +384,7 @@ def test_stale_answers_without_end_do_not_make_a_busy_loop() -> None:
     assert pair.follower.counters.malformed == 1
 
 
-def test_a_head_of_another_node_or_of_no_epoch_is_ignored() -> None:
+def test_head_of_another_node_or_epoch_zero_is_ignored() -> None:
     pair = Pair()
     pair.feed(HeadReceived("a", Head(node_id("c"), 9, 0, 0, 0)))
     pair.feed(HeadReceived("a", Head(node_id("a"), 0, 0, 0, 0)))
@@ -392,7 +392,7 @@ def test_a_head_of_another_node_or_of_no_epoch_is_ignored() -> None:
     assert pair.follower.mode is Mode.IDLE
 
 
-def test_a_full_map_is_filled_up_when_there_is_room() -> None:
+def test_refused_chunks_are_fetched_once_the_map_has_capacity() -> None:
     pair = Pair(entries_max=6)
     other = pair.map.open("other")
     for number in range(4):

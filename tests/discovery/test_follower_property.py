@@ -93,7 +93,7 @@ class Wire:
 
 
 @given(st.lists(STEPS, max_size=80))
-def test_the_table_equals_the_journal_once_all_is_calm(steps: list[tuple[str, int, str]]) -> None:
+def test_replica_converges_to_the_journal_after_faults_stop(steps: list[tuple[str, int, str]]) -> None:
     wire = Wire()
     for step in steps:
         wire.step(*step)

@@ -40,7 +40,7 @@ def expected(truth: dict[str, dict[bytes, int]], start: int) -> dict[str, Run]:
 
 
 @given(STEPS)
-def test_runs_are_those_of_each_node_by_itself(steps: list[tuple[str, str, int, int, int]]) -> None:
+def test_shared_index_runs_match_a_per_node_model(steps: list[tuple[str, str, int, int, int]]) -> None:
     index = ChunkIndex()
     nodes = {name: Holdings(name, index) for name in "abcd"}
     truth: dict[str, dict[bytes, int]] = {name: {} for name in "abcd"}
@@ -76,7 +76,7 @@ def test_later_writes_sweep_entries_of_lost_node() -> None:
     assert index.join("next") == 1, "the number of the lost node is free again"
 
 
-def test_the_chunks_of_a_chain_share_what_is_known_of_them() -> None:
+def test_chunks_with_equal_holders_share_one_index_entry() -> None:
     index = ChunkIndex()
     for name in ("one", "two"):
         Holdings(name, index).admit(CHAIN, SPACE, SIZE, 2)

@@ -15,7 +15,7 @@ from tests.discovery.support import OTHER_SPACE, SIZE, SPACE, key
 CHANGES = st.lists(st.tuples(st.booleans(), st.integers(0, 7), st.integers(0, 1), st.sampled_from(TIERS)), max_size=60)
 
 
-def test_entries_are_numbered_from_one_and_say_what_changed() -> None:
+def test_journal_entries_are_numbered_from_one_and_record_the_change() -> None:
     journal = Journal("a", 5)
     assert journal.head.seq == 0
     assert journal.admit(key(1), SPACE, SIZE, "ram")
@@ -43,7 +43,7 @@ def test_no_op_change_adds_no_journal_entry() -> None:
     assert len(calls) == 2
 
 
-def test_many_keys_at_once_give_the_entries_of_each() -> None:
+def test_batch_changes_add_one_journal_entry_per_key() -> None:
     one, many = Journal("a", 1), Journal("a", 1)
     for journal in (one, many):
         journal.admit(key(3), SPACE, SIZE, "disk")
@@ -55,7 +55,7 @@ def test_many_keys_at_once_give_the_entries_of_each() -> None:
     assert many.head == one.head
 
 
-def test_a_removal_on_one_tier_is_not_a_removal_from_the_node() -> None:
+def test_eviction_from_one_tier_keeps_copies_on_other_tiers() -> None:
     journal = Journal("a", 1)
     for tier in TIERS:
         journal.admit(key(1), SPACE, SIZE, tier)
@@ -93,7 +93,7 @@ def test_descriptions_are_bounded_and_may_change() -> None:
 
 
 @given(CHANGES)
-def test_fingerprints_and_totals_depend_on_what_is_held_alone(changes: list[tuple[bool, int, int, str]]) -> None:
+def test_fingerprints_and_totals_depend_only_on_held_chunks(changes: list[tuple[bool, int, int, str]]) -> None:
     holdings, truth = Holdings(), set[tuple[bytes, str]]()
     for admitted, number, first, tier in changes:
         copy = (key(number, first), tier)

@@ -23,7 +23,7 @@ def filled(**runs: int) -> ClusterMap:
     return cluster
 
 
-def test_the_longest_run_comes_first() -> None:
+def test_locate_returns_the_longest_run_first() -> None:
     cluster = filled(a=1, b=3, c=2, d=0)
     assert [(run.node, run.run_chunks) for run in cluster.locate(CHAIN)] == [("b", 3), ("c", 2), ("a", 1)]
     assert cluster.locate(CHAIN)[0].size_bytes == 3 * SIZE
@@ -41,7 +41,7 @@ def test_a_run_ends_at_the_first_gap_and_may_start_later() -> None:
     assert not cluster.forget("nobody", CHAIN[2])
 
 
-def test_a_run_is_found_without_a_look_at_what_stands_before_it_or_is_excluded() -> None:
+def test_run_lookup_does_not_scan_keys_before_start_or_for_excluded_nodes() -> None:
     """Whoever asks from each place of a long chain would keep the loop for seconds."""
 
     class Looked(list[bytes]):
@@ -53,7 +53,7 @@ def test_a_run_is_found_without_a_look_at_what_stands_before_it_or_is_excluded()
     assert cluster.runs(Looked(CHAIN), exclude={"a"}) == []
 
 
-def test_a_run_is_as_slow_as_its_slowest_chunk_and_takes_the_fastest_copy_of_each() -> None:
+def test_run_tier_is_the_slowest_of_each_chunks_fastest_copy() -> None:
     cluster = filled(a=2, b=2)
     table = cluster.replica("a")
     assert table is not None
@@ -64,7 +64,7 @@ def test_a_run_is_as_slow_as_its_slowest_chunk_and_takes_the_fastest_copy_of_eac
     assert [(run.node, run.tier) for run in cluster.locate(CHAIN)] == [("a", "gpu"), ("b", "ram")]
 
 
-def test_equals_are_in_random_order() -> None:
+def test_locate_orders_equal_runs_randomly() -> None:
     """Otherwise a cold start would send all requests to the first node."""
     cluster = filled(a=2, b=2, c=2)
     assert {cluster.locate(CHAIN)[0].node for _ in range(50)} == {"a", "b", "c"}
@@ -78,7 +78,7 @@ def test_map_reports_holders_of_key() -> None:
     assert not cluster.has("nobody", CHAIN[0])
 
 
-def test_a_dropped_node_is_gone_with_all_it_had() -> None:
+def test_dropping_a_node_removes_all_its_chunks() -> None:
     cluster = filled(a=3, b=1)
     cluster.drop("a")
     cluster.drop("a")
@@ -88,7 +88,7 @@ def test_a_dropped_node_is_gone_with_all_it_had() -> None:
     assert cluster.entries == 0
 
 
-def test_the_own_journal_is_in_the_map_as_it_is_now() -> None:
+def test_attached_local_journal_is_reflected_live_in_the_map() -> None:
     cluster, journal = filled(a=1), Journal("me", 9)
     cluster.attach(journal)
     assert not cluster.has("me", CHAIN[0])
@@ -118,7 +118,7 @@ def test_the_summary_adds_up_by_node_and_by_namespace() -> None:
     assert (spaces[OTHER_SPACE].nodes, spaces[OTHER_SPACE].totals.size_bytes) == (1, 10)
 
 
-def test_a_full_map_refuses_counts_and_says_so() -> None:
+def test_full_map_counts_refused_chunks_and_reports_incomplete() -> None:
     cluster = ClusterMap(random=Random(1), entries_max=3)
     table = cluster.open("a")
     table.synced = True
@@ -141,7 +141,7 @@ def test_a_full_map_refuses_counts_and_says_so() -> None:
     assert (cluster.entries, cluster.entries_refused, cluster.complete) == (0, 2, True)
 
 
-def test_a_replaced_range_leaves_its_neighbours_alone() -> None:
+def test_replacing_a_key_range_keeps_keys_outside_it() -> None:
     cluster = ClusterMap(random=Random(1))
     table = cluster.open("a")
     for first in range(3):

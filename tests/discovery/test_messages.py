@@ -72,7 +72,7 @@ ANSWERS = [
 ]
 
 
-def test_a_head_is_48_bytes_and_comes_back() -> None:
+def test_head_round_trips_in_48_bytes() -> None:
     assert HEAD_BYTES == 48
     assert Head.from_bytes(HEAD.to_bytes()) == HEAD
     for length in (0, 47, 49):
@@ -81,14 +81,14 @@ def test_a_head_is_48_bytes_and_comes_back() -> None:
 
 
 @pytest.mark.parametrize("message", REQUESTS, ids=lambda message: type(message).__name__)
-def test_a_request_comes_back(message: MeshPing) -> None:
+def test_request_round_trips(message: MeshPing) -> None:
     assert decode_request(encode(message)) == message
     with pytest.raises(ProtocolError):
         decode_answer(encode(message))
 
 
 @pytest.mark.parametrize("message", ANSWERS, ids=lambda message: type(message).__name__)
-def test_an_answer_comes_back(message: LeaveAck) -> None:
+def test_response_round_trips(message: LeaveAck) -> None:
     assert decode_answer(encode(message)) == message
     with pytest.raises(ProtocolError):
         decode_request(encode(message))
@@ -136,19 +136,19 @@ def test_malformed_request_raises_protocol_error(data: bytes) -> None:
         decode_request(data)
 
 
-def test_another_version_is_named() -> None:
+def test_version_mismatch_error_names_the_version() -> None:
     data = bytes([MESH_PROTOCOL_VERSION + 1]) + encode(LeaveAck())[1:]
     with pytest.raises(ProtocolError, match=f"version {MESH_PROTOCOL_VERSION + 1}, this node {MESH_PROTOCOL_VERSION}"):
         decode_answer(data)
 
 
-def test_no_more_addresses_than_allowed() -> None:
+def test_pong_with_too_many_addresses_is_rejected() -> None:
     with pytest.raises(ProtocolError):
         decode_answer(encode(MeshPong(IDENTITY, b"", ["h:1"] * (PEERS_TOLD_MAX + 1))))
 
 
 @given(st.binary(max_size=200))
-def test_random_bytes_are_a_protocol_error_or_a_message(data: bytes) -> None:
+def test_random_bytes_decode_or_raise_protocol_error(data: bytes) -> None:
     for decode in (decode_request, decode_answer):
         with contextlib.suppress(ProtocolError):
             decode(bytes([MESH_PROTOCOL_VERSION]) + data)
@@ -172,7 +172,7 @@ ENTRIES = st.lists(
 
 
 @given(ENTRIES)
-def test_packed_entries_come_back(entries: list[tuple[EntryHeader, bytes]]) -> None:
+def test_packed_entries_round_trip(entries: list[tuple[EntryHeader, bytes]]) -> None:
     packed = pack(entries)
     headers, index, keys = unpack(packed, frozenset({ADMIT, EVICT, DESCRIBE}))
     assert [(headers[number], key) for number, key in zip(index, keys, strict=True)] == entries
@@ -206,12 +206,12 @@ def header_bytes(kind: int, tiers: int, size_bytes: int = SIZE) -> bytes:
         PackedEntries(header_bytes(ADMIT, 1, CHUNK_BYTES_MAX + 1), PACKED.index, PACKED.keys),
     ],
 )
-def test_packed_nonsense_is_a_protocol_error(packed: PackedEntries) -> None:
+def test_malformed_packed_entries_raise_protocol_error(packed: PackedEntries) -> None:
     with pytest.raises(ProtocolError):
         unpack(packed, frozenset({ADMIT, EVICT, DESCRIBE}))
 
 
 @pytest.mark.parametrize("tiers", [0, 8])
-def test_a_page_names_tiers_that_exist(tiers: int) -> None:
+def test_snapshot_page_with_invalid_tiers_is_rejected(tiers: int) -> None:
     with pytest.raises(ProtocolError):
         unpack(PackedEntries(header_bytes(HELD, tiers), PACKED.index, PACKED.keys), frozenset({HELD}))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import kvmesh.discovery
 
 
-def test_the_public_names() -> None:
+def test_discovery_public_names_are_pinned_and_documented() -> None:
     assert kvmesh.discovery.__all__ == [
         "CALL_PREFIX", "HEAD_BYTES", "TIERS", "ClusterMap", "Conflict", "Discovery", "DiscoveryStats",
         "FollowerCounters", "Gossip", "GossipMembership", "GossipStats", "Head", "Identity", "Journal", "MapSummary",

@@ -33,7 +33,7 @@ def journal(count: int = 0, *, ring_entries: int = 64) -> Journal:
     return made
 
 
-def test_a_question_of_another_epoch_or_out_of_reach_is_stale() -> None:
+def test_request_with_wrong_epoch_or_seq_outside_the_ring_is_stale() -> None:
     publisher = Publisher(journal(10, ring_entries=4))
     for question in (
         EntriesRequest("b", 4, 10, 1),
@@ -49,7 +49,7 @@ def test_a_question_of_another_epoch_or_out_of_reach_is_stale() -> None:
     assert isinstance(publisher.answer(SnapshotRequest("b", 4, b"\0", b""), 0.0), Stale)
 
 
-def test_entries_come_in_order_up_to_the_limit_and_then_the_question_is_held() -> None:
+def test_entries_are_served_in_order_up_to_the_limit_until_none_are_new() -> None:
     publisher = Publisher(journal(10))
     answer = publisher.answer(EntriesRequest("b", 5, 3, 4), 0.0)
     assert isinstance(answer, Entries)
@@ -60,7 +60,7 @@ def test_entries_come_in_order_up_to_the_limit_and_then_the_question_is_held() -
     assert (nothing.first_seq, nothing.packed.keys) == (11, b"")
 
 
-def test_pages_go_through_the_buckets_in_the_order_of_the_keys() -> None:
+def test_snapshot_pages_cover_the_buckets_in_key_order() -> None:
     made = journal(9)
     publisher = Publisher(made, page_entries=2)
     seen: list[bytes] = []
@@ -77,7 +77,7 @@ def test_pages_go_through_the_buckets_in_the_order_of_the_keys() -> None:
     assert publisher.snapshots_served == 1
 
 
-def test_a_page_that_ends_with_its_bucket_still_says_where() -> None:
+def test_snapshot_page_ending_at_a_bucket_boundary_has_a_resume_key() -> None:
     made = journal()
     for first in range(3):
         for number in range(2):
@@ -93,12 +93,12 @@ def test_a_page_that_ends_with_its_bucket_still_says_where() -> None:
     assert uptos == [key(1, 0), key(1, 1), b""]
 
 
-def test_buckets_must_ascend() -> None:
+def test_snapshot_request_with_unsorted_buckets_is_rejected() -> None:
     with pytest.raises(ProtocolError):
         Publisher(journal()).answer(SnapshotRequest("b", 5, b"\1\0", b""), 0.0)
 
 
-def test_snapshots_at_once_are_bounded_and_a_place_is_free_again_in_time() -> None:
+def test_concurrent_snapshots_are_bounded_and_slots_are_released() -> None:
     publisher = Publisher(journal(9), page_entries=2)
     question = bytes([0, 1])
     for number in range(SNAPSHOTS_AT_ONCE_MAX):
@@ -115,7 +115,7 @@ def test_snapshots_at_once_are_bounded_and_a_place_is_free_again_in_time() -> No
     assert isinstance(publisher.answer(SnapshotRequest("later", 5, question, b""), SNAPSHOT_IDLE_S), SnapshotPage)
 
 
-def test_many_long_descriptions_fit_into_messages() -> None:
+def test_long_descriptions_are_split_to_fit_the_message_limit() -> None:
     made = Journal("a", 5)
     for number in range(1000):
         made.describe(number.to_bytes(16, "big"), bytes(DESCRIPTION_BYTES_MAX))
@@ -136,7 +136,7 @@ def test_many_long_descriptions_fit_into_messages() -> None:
     assert count == 1000
 
 
-def test_fingerprints_are_those_of_the_holdings() -> None:
+def test_published_fingerprints_match_the_holdings() -> None:
     made = journal(5)
     answer = Publisher(made).answer(FingerprintsRequest("b", 5), 0.0)
     assert isinstance(answer, Fingerprints)
@@ -166,7 +166,7 @@ def test_followers_that_join_together_share_one_snapshot_of_a_busy_journal(monke
 
 
 @pytest.mark.parametrize("why", ["it is over", "it is far behind", "the follower compares again"])
-def test_a_comparison_is_current_if_no_shared_snapshot_suits(monkeypatch, why) -> None:
+def test_current_fingerprints_are_served_if_shared_snapshot_is_unusable(monkeypatch, why) -> None:
     made = journal(40)
     publisher = Publisher(made, page_entries=4)
     publisher.answer(FingerprintsRequest("first", 5), 0.0)

@@ -10,7 +10,7 @@ from kvmesh.transport.limits import MESH_PROTOCOL_VERSION as OURS
 
 
 @pytest.mark.parametrize(("theirs", "older"), [(OURS, None), (OURS + 1, OURS), (OURS - 1, OURS - 1)])
-def test_the_log_says_which_node_is_to_be_upgraded(
+def test_protocol_mismatch_warning_names_the_version_to_upgrade(
     theirs: int, older: int | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     log_event(MemberJoined(Member("b", "agent", MemberState.ALIVE, "10.0.0.2:7950", 1, theirs, 0.0, None, None, {})))

@@ -31,7 +31,7 @@ def joined(*names: str) -> Table:
     return table
 
 
-def test_an_address_of_the_list_becomes_a_member_when_it_answers() -> None:
+def test_seed_becomes_a_member_when_it_responds() -> None:
     table = Table("a:1")
     table.run(3.0)
     assert table.membership.members() == []
@@ -66,13 +66,13 @@ def test_a_controller_has_no_head() -> None:
     assert member.head is None
 
 
-def test_a_head_of_somebody_else_is_no_head() -> None:
+def test_head_that_does_not_belong_to_its_sender_is_ignored() -> None:
     table = Table()
     table.feed(RequestReceived(1, MeshPing(peer("c"), head(peer("d")))))
     assert [type(event) for event in table.events] == [MemberJoined]
 
 
-def test_one_address_is_enough_to_find_the_others() -> None:
+def test_one_seed_is_enough_to_discover_all_members() -> None:
     table = Table("a:1")
     table.answering = {"a:1": peer(), "b:1": peer("b"), "c:1": peer("c"), "me:1": ME}
     table.known = ["b:1", "c:1", "me:1", "a:1"]
@@ -81,7 +81,7 @@ def test_one_address_is_enough_to_find_the_others() -> None:
     assert "me:1" not in table.pinged
 
 
-def test_members_are_told_in_turn_by_the_addresses_that_they_gave() -> None:
+def test_pongs_rotate_through_members_advertised_addresses() -> None:
     table = Table()
     count = 2 * PEERS_TOLD_MAX + 10
     for number in range(count):
@@ -97,7 +97,7 @@ def test_members_are_told_in_turn_by_the_addresses_that_they_gave() -> None:
     assert told == {f"p{number}:1" for number in range(count)}
 
 
-def test_hearsay_that_nobody_confirms_is_dropped() -> None:
+def test_unresponsive_address_learned_from_a_peer_is_dropped() -> None:
     table = joined("a")
     table.known = ["gone:1"]
     table.run(PING_INTERVAL_S)
@@ -106,7 +106,7 @@ def test_hearsay_that_nobody_confirms_is_dropped() -> None:
     assert table.pinged.count("gone:1") <= HEARSAY_PINGS_MAX + 1
 
 
-def test_an_address_that_is_this_process_is_dropped() -> None:
+def test_own_address_is_dropped_from_the_ping_schedule() -> None:
     table = Table("me:1", "localhost:1", "a:1")
     table.answering = {"localhost:1": ME, "a:1": peer()}
     table.run(10.0)
@@ -115,7 +115,7 @@ def test_an_address_that_is_this_process_is_dropped() -> None:
     assert [member.name for member in table.membership.members()] == ["a"]
 
 
-def test_a_second_name_for_an_address_is_not_pinged_for_ever() -> None:
+def test_alias_address_of_a_member_is_not_pinged_forever() -> None:
     """The list says localhost, the node calls itself by its host's name: told by others, it must not count twice."""
     table = Table("localhost:9")
     table.answering = {"localhost:9": peer(), "a:1": peer(), "b:1": peer("b")}
@@ -128,7 +128,7 @@ def test_a_second_name_for_an_address_is_not_pinged_for_ever() -> None:
     assert len(table.membership.members()) == 2
 
 
-def test_silence_makes_suspect_then_failed_and_an_answer_brings_back() -> None:
+def test_silent_member_becomes_suspect_then_failed_and_recovers_on_response() -> None:
     table = joined("a")
     (member,) = table.membership.members()
     assert table.membership.reach("a") == ("a:1", member.rtt_s)
@@ -157,7 +157,7 @@ def test_a_suspect_that_answers_is_alive_again() -> None:
     assert table.kinds() == ["MemberChanged", "MemberChanged"]
 
 
-def test_a_ping_lost_soon_after_a_sign_of_life_is_no_suspicion() -> None:
+def test_ping_lost_soon_after_a_message_does_not_make_member_suspect() -> None:
     table = joined("a")
     for _ in range(20):
         table.answering.clear()
@@ -170,7 +170,7 @@ def test_a_ping_lost_soon_after_a_sign_of_life_is_no_suspicion() -> None:
 
 
 @pytest.mark.slow  # a whole day passes, second by second
-def test_a_failed_member_is_pinged_more_slowly_and_forgotten_in_the_end() -> None:
+def test_failed_member_is_pinged_less_often_and_eventually_forgotten() -> None:
     table = Table()
     table.hear_ping(peer())
     table.run(20.0)
@@ -197,7 +197,7 @@ def test_a_member_that_reaches_us_stays_alive_and_does_not_flap(sign: str) -> No
     assert table.kinds() == []
 
 
-def test_a_sign_of_another_epoch_or_name_is_no_sign() -> None:
+def test_member_seen_with_wrong_epoch_or_name_is_ignored() -> None:
     table = joined("a")
     table.answering.clear()
     for _ in range(8):
@@ -207,7 +207,7 @@ def test_a_sign_of_another_epoch_or_name_is_no_sign() -> None:
     assert table.state() is MemberState.FAILED
 
 
-def test_a_pause_of_our_own_fails_nobody() -> None:
+def test_local_process_pause_fails_no_member() -> None:
     """Fault 2: SIGSTOP for 30 s. What timed out meanwhile is told first, as a real loop would."""
     table = joined("a", "b")
     table.answering.clear()
@@ -223,7 +223,7 @@ def test_a_pause_of_our_own_fails_nobody() -> None:
     assert table.membership.counters.pauses == 1
 
 
-def test_a_pause_during_a_suspicion_begins_it_again() -> None:
+def test_local_process_pause_restarts_the_suspicion_timer() -> None:
     table = joined("a")
     table.answering.clear()
     table.run_while(MemberState.ALIVE)
@@ -274,7 +274,7 @@ def test_an_older_epoch_is_ignored_and_a_late_packet_is_no_conflict() -> None:
     assert table.membership.conflicts() == []
 
 
-def test_an_older_epoch_that_goes_on_speaking_is_a_conflict_of_names() -> None:
+def test_continued_messages_of_an_older_epoch_are_a_name_conflict() -> None:
     table = joined("a")
     table.run(NAME_CONFLICT_S)
     for _ in range(3):
@@ -284,7 +284,7 @@ def test_an_older_epoch_that_goes_on_speaking_is_a_conflict_of_names() -> None:
     assert table.membership.counters.conflicts == 1
 
 
-def test_one_start_at_two_addresses_is_a_conflict() -> None:
+def test_same_epoch_at_two_addresses_is_a_name_conflict() -> None:
     table = joined("a")
     table.hear_ping(peer(address="copy:1"))
     assert table.membership.conflicts() == [Conflict("a", "a:1", "copy:1")]
@@ -302,7 +302,7 @@ def test_another_process_with_our_name_is_a_conflict_and_no_member() -> None:
     assert table.membership.members() == []
 
 
-def test_conflicts_are_remembered_up_to_a_bound() -> None:
+def test_name_conflict_table_is_bounded() -> None:
     table = joined("a")
     for number in range(100):
         table.hear_ping(peer(address=f"copy:{number}"))
@@ -310,7 +310,7 @@ def test_conflicts_are_remembered_up_to_a_bound() -> None:
     assert table.membership.counters.conflicts == 100
 
 
-def test_another_name_at_a_members_address_is_another_member() -> None:
+def test_new_name_at_a_members_address_replaces_that_member() -> None:
     table = joined("a")
     table.answering["a:1"] = peer("b", address="a:1")
     table.run(10.0)
@@ -328,7 +328,7 @@ def test_a_member_that_answers_at_another_of_its_addresses_is_reached_there() ->
     assert (member.state, member.address) == (MemberState.ALIVE, "nat:1")
 
 
-def test_a_leave_counts_at_once_and_only_a_new_start_undoes_it() -> None:
+def test_leave_applies_at_once_and_only_a_new_epoch_rejoins() -> None:
     table = joined("a")
     table.feed(RequestReceived(2, Leave("a", 9)))
     assert table.state() is MemberState.ALIVE
@@ -346,7 +346,7 @@ def test_a_leave_counts_at_once_and_only_a_new_start_undoes_it() -> None:
     assert table.kinds() == ["MemberJoined"]
 
 
-def test_leaving_tells_everyone_who_is_there_and_ends_the_pings() -> None:
+def test_stopping_sends_leave_to_live_members_and_ends_pings() -> None:
     table = joined("a", "b")
     table.feed(RequestReceived(2, Leave("b", 10)))
     table.calls.clear()
@@ -359,7 +359,7 @@ def test_leaving_tells_everyone_who_is_there_and_ends_the_pings() -> None:
     assert table.membership.counters.malformed == 0
 
 
-def test_an_answer_that_is_no_pong_is_a_lost_ping() -> None:
+def test_non_pong_response_counts_as_a_lost_ping() -> None:
     table = joined("a")
     table.answering.clear()
     while not table.calls:
@@ -370,7 +370,7 @@ def test_an_answer_that_is_no_pong_is_a_lost_ping() -> None:
     assert (counters.malformed, counters.pings_lost) == (1, before + 1)
 
 
-def test_pings_under_way_are_bounded_and_each_address_has_its_turn() -> None:
+def test_pings_in_flight_are_bounded_and_every_address_is_pinged() -> None:
     table = Table(*(f"p{number}:1" for number in range(3 * PINGS_AT_ONCE_MAX)))
     assert len(table.calls) == PINGS_AT_ONCE_MAX
     table.run(3.0)
@@ -379,7 +379,7 @@ def test_pings_under_way_are_bounded_and_each_address_has_its_turn() -> None:
 
 
 @pytest.mark.slow  # 4,096 members are the bound that is tested
-def test_members_are_bounded_and_the_longest_gone_makes_way() -> None:
+def test_full_member_table_evicts_the_longest_gone_member() -> None:
     table = Table()
     for number in range(PEERS_MAX):
         table.hear_ping(peer(f"p{number}"))
@@ -393,7 +393,7 @@ def test_members_are_bounded_and_the_longest_gone_makes_way() -> None:
     assert len(table.membership.members()) == PEERS_MAX
 
 
-def test_events_carry_the_member() -> None:
+def test_membership_events_carry_the_member() -> None:
     table = joined("a")
     table.answering.clear()
     table.run(10.0)
@@ -430,7 +430,7 @@ def test_older_node_gets_its_name_back_when_the_newer_one_is_gone(end: str) -> N
     assert (member.state, member.epoch, member.address) == (MemberState.ALIVE, 10, "a:1")
 
 
-def test_a_late_ping_of_an_earlier_start_brings_nobody_back() -> None:
+def test_late_ping_from_an_older_epoch_does_not_revive_a_member() -> None:
     table = Table("a:1")
     table.answering = {"a:1": peer(epoch=20, address="a:1")}
     table.run(2)

@@ -24,6 +24,6 @@ def test_text_encoding_is_detected(data: bytes):
     assert decode_text(data) == TEXT
 
 
-def test_a_code_page_is_refused_with_the_line():
+def test_legacy_code_page_is_rejected_with_the_line_number():
     with pytest.raises(ValueError, match="line 2 is not utf-8 text: save the file as UTF-8"):
         decode_text(b"# settings\n" + TEXT.encode("cp1252"))
