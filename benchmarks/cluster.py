@@ -33,7 +33,8 @@ from kvmesh.cli import replay as defaults
 from kvmesh.cli.bench import GBIT_BYTES, MODELS
 from kvmesh.cli.traces import read_trace
 from kvmesh.replay.baselines import POLICIES
-from kvmesh.replay.replay import Machine, Replay
+from kvmesh.replay.model import Machine
+from kvmesh.replay.replay import Replay
 from tests.support.ports import free_port
 
 TITLE = "cluster: pooled memory, hot prefixes, drains and large meshes"

@@ -17,8 +17,10 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from kvmesh.cli import replay as defaults
+from kvmesh.cli import traces
 from kvmesh.replay.baselines import POLICIES
-from kvmesh.replay.replay import Machine, Replay, TracedRequest, unbounded
+from kvmesh.replay.model import Machine, TracedRequest
+from kvmesh.replay.replay import Replay, unbounded
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 
 REQUESTS: Final = 3000
@@ -82,9 +84,11 @@ def ttft_s(requests: list[TracedRequest], case: Case, parameters: RoutingParamet
     return {name: fmean(one[name] for one in results) for name in ("mean", "p90")}
 
 
-def read_trace(path: Path, name: str) -> list[TracedRequest]:
+def read_trace(path: Path) -> list[TracedRequest]:
     """Its first `REQUESTS` requests."""
-    requests, _ = defaults._understand(path, CHUNK_TOKENS[name], "ms", {"chunk_tokens", "time_unit"})  # noqa: SLF001
+    requests = traces.read_trace(path)
+    traces.separate_tenants(requests)
+    traces.chain_ids(requests)
     return requests[:REQUESTS]
 
 
@@ -97,14 +101,14 @@ def main() -> None:
     parser.add_argument("--without", nargs="*", choices=WITHOUT, default=list(WITHOUT), metavar="PARAMETER")
     arguments = parser.parse_args()
 
-    traces = {name: read_trace(getattr(arguments, name), name) for name in CHUNK_TOKENS}
+    requests = {name: read_trace(getattr(arguments, name)) for name in CHUNK_TOKENS}
     seeds = range(1, arguments.seeds + 1)
     for case in CASES:
-        whole = ttft_s(traces[case.trace], case, DEFAULT, seeds)
+        whole = ttft_s(requests[case.trace], case, DEFAULT, seeds)
         print(json.dumps(case._asdict() | {"ttft_s": whole}), flush=True)
 
         for name in arguments.without:
-            found = ttft_s(traces[case.trace], case, WITHOUT[name], seeds)
+            found = ttft_s(requests[case.trace], case, WITHOUT[name], seeds)
             ratios = {figure: round(found[figure] / whole[figure], 3) for figure in whole}
             print(json.dumps(case._asdict() | {"without": name, "ttft_ratio": ratios}), flush=True)
 

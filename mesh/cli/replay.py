@@ -27,7 +27,7 @@ from kvmesh.settings import DISK_WRITES, parse_size
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
-    from kvmesh.replay.replay import Machine, TracedRequest
+    from kvmesh.replay.model import Machine, TracedRequest
 
 MODEL = "Llama-3.1-70B"
 PREFILL_TOKENS_PER_S = 12_300.0
@@ -146,7 +146,7 @@ def replay(
     """
     from kvmesh.keys.quotas import parse_quotas
     from kvmesh.replay.baselines import POLICIES
-    from kvmesh.replay.replay import Machine
+    from kvmesh.replay.model import Machine
 
     if policy not in POLICIES:
         raise SettingsError(f"--policy {policy!r}: use one of {', '.join(POLICIES)}")

@@ -15,7 +15,7 @@ import msgspec
 
 from kvmesh.cli.files import json_items, read_text
 from kvmesh.cli.output import human_age
-from kvmesh.replay.replay import TracedRequest
+from kvmesh.replay.model import TracedRequest
 from kvmesh.transport.errors import SettingsError
 
 FORM: Final = "a trace is JSON lines with timestamp, input_length, output_length and hash_ids, which name prefixes"

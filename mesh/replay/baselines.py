@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvmesh.replay.replay import Job, Policy, Replay
+from kvmesh.replay.model import Job
+from kvmesh.replay.replay import Policy, Replay
 from kvmesh.routing.score import Cost
 
 SGLANG_CACHE_THRESHOLD: Final = 0.3

@@ -7,7 +7,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from kvmesh.replay.replay import TracedRequest
+    from kvmesh.replay.model import TracedRequest
 
 WRONG_SHARE: Final = 0.1
 """The share of hints after which no turn follows."""

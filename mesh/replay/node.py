@@ -5,14 +5,14 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvmesh.discovery import ClusterMap
-from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.replay.disk import SimulatedDisk
 from kvmesh.replay.link import SimulatedLink
+from kvmesh.replay.model import SPACE_ID, Job, Machine
 from kvmesh.replay.spill import SimulatedSpiller
 from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.history import EngineId
@@ -23,12 +23,8 @@ from kvmesh.store.eviction import Eviction
 from kvmesh.store.quotas import TenantShares
 from kvmesh.store.store import Store
 
-if TYPE_CHECKING:
-    from kvmesh.replay.replay import Job, Machine
-
 _RAM: Final = TIER_BITS["ram"]
 _DISK: Final = TIER_BITS["disk"]
-SPACE_ID: Final = bytes(NAMESPACE_ID_BYTES)
 
 
 class Node:

@@ -14,7 +14,8 @@ from kvmesh.cli.traces import read_trace
 from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.hints import followed, hints
 from kvmesh.replay.link import SimulatedLink
-from kvmesh.replay.replay import Machine, Replay, TracedRequest, unbounded
+from kvmesh.replay.model import Machine, TracedRequest
+from kvmesh.replay.replay import Replay, unbounded
 from kvmesh.transport.errors import SettingsError
 from tests.mesh.cli.fakes import Cli
 

@@ -7,7 +7,8 @@ import pytest
 
 from benchmarks.eviction import SegmentedLruOrder
 from kvmesh.replay.baselines import POLICIES
-from kvmesh.replay.replay import Machine, Replay, TracedRequest
+from kvmesh.replay.model import Machine, TracedRequest
+from kvmesh.replay.replay import Replay
 from kvmesh.store import order
 from kvmesh.store.eviction import IDLE_S
 from kvmesh.web.metrics import exposition_text

@@ -1,0 +1,70 @@
+"""The data of a replay: the requests of a trace, the machine that each node is, and a request in progress."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
+from kvmesh.fetch.price import PrefillCost
+from kvmesh.keys.quotas import Quotas
+from kvmesh.routing.account import SentRequest
+
+SPACE_ID: Final = bytes(NAMESPACE_ID_BYTES)
+"""The namespace of chunks without a tenant."""
+
+
+class TracedRequest(msgspec.Struct):
+    """One row of a trace. If two requests begin with the same ids, they have the same prefix."""
+
+    timestamp: Annotated[float, msgspec.Meta(ge=0, le=1e20)]
+    """Milliseconds."""
+    input_length: Annotated[int, msgspec.Meta(ge=1)]
+    output_length: Annotated[int, msgspec.Meta(ge=0)]
+    hash_ids: Annotated[list[Annotated[int, msgspec.Meta(ge=0)]], msgspec.Meta(min_length=1)]
+    tenant: Any = None
+    """The tenant's name. The ids of different tenants must differ: see `kvmesh.cli.traces.separate_tenants`."""
+
+
+class Machine(msgspec.Struct, frozen=True):
+    """The speed of each node, and the size of a chunk."""
+
+    prefill_tokens_per_s: float
+    output_token_s: float
+    link_bytes_per_s: float
+    chunk_tokens: int
+    chunk_bytes: int
+    disk_chunks: int = 0
+    disk_bytes_per_s: float = 1.0
+    disk_writes_all: bool = False
+    evicts_duplicates: bool = True
+    """Whether duplicates that a peer has fetched are evicted early, as on agents. False is for comparisons."""
+    cache_nodes: int = 0
+    cache_chunks: int = 0
+    """The memory of each cache node."""
+    quotas: Quotas | None = None
+    """The quotas of memory. Simulated disks have none."""
+    prefill_slowdown: float = 0.0
+
+    @property
+    def prefill(self) -> PrefillCost:
+        """The cost of a prefill on each node."""
+        return PrefillCost(self.prefill_tokens_per_s, self.prefill_slowdown)
+
+
+class Job(msgspec.Struct, eq=False):
+    """A request on its way through the cluster."""
+
+    request: TracedRequest
+    arrived_s: float
+    keys: list[bytes]
+    sent: SentRequest
+    space_id: bytes = SPACE_ID
+    """The tag of its tenant, padded."""
+    have: int = 0
+    """The length in chunks of the prefix that its node holds."""
+    keeps: bool = False
+    """Whether its client sends a retention hint."""
+    has_leased: bool = False
+    """Whether its turn has come, and it has leased the chunks on its node."""
