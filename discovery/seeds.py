@@ -8,7 +8,7 @@ from kvmesh.transport.errors import PeerError
 
 
 class UnreachedSeeds:
-    """The failed calls to each seed, until its first response."""
+    """Counts the failed calls to each seed address until that seed first responds."""
 
     def __init__(self, addresses: Iterable[str]) -> None:
         self._failures = dict.fromkeys(addresses, 0)
@@ -35,7 +35,7 @@ class UnreachedSeeds:
 
 
 def explain_refusal(reason: str) -> str:
-    """The message for an operator whose node a seed refuses for `reason`; empty if `reason` is empty."""
+    """The operator-facing message for a seed that rejects this node for `reason`; empty if `reason` is empty."""
     if not reason:
         return ""
     return f"the cluster at --join refuses this node ({reason}): compare --key-file and --label"

@@ -1,7 +1,7 @@
 """Decides whether a node sees the whole cluster, for purges, `kvmesh map`, `kvmesh top` and the web UI.
 
-A node cannot tell from its members alone: being alone, or among few, may mean that it has not found the others. No
-clock and no I/O.
+The member list is not enough to tell: an empty or short list may mean that the node has not discovered the others yet.
+This module reads no clock and does no I/O.
 """
 
 from __future__ import annotations
@@ -25,17 +25,21 @@ class ViewGap(msgspec.Struct, frozen=True):
     """Why a node may not see the whole cluster."""
 
     reason: str
-    """A sentence for operators, about "this node"."""
+    """The explanation shown to operators. It refers to the node as "this node"."""
     absent: list[str] | None = None
-    """The nodes that a purge must be told are gone, if the gap is about known nodes. None: it may hide any node."""
+    """The missing nodes, which the operator must declare gone before a purge can count as complete. None if it is
+    unknown which nodes are missing."""
 
     def is_closed_by(self, gone: Collection[str]) -> bool:
-        """Whether the gap hides no node if these are gone for good."""
+        """Whether the view is complete, assuming that the nodes in `gone` have left the cluster permanently."""
         return self.absent is not None and all(name in gone for name in self.absent)
 
 
 class ClusterView:
-    """The view of a node that started at `now`. `former_peers`: the names of the members of its previous run."""
+    """Tracks whether a node that started at `now` has discovered the whole cluster.
+
+    `former_peers` are the names of the members that the node knew before it restarted.
+    """
 
     def __init__(self, former_peers: Collection[str], now: float, *, has_seeds: bool) -> None:
         self._awaited = sorted(former_peers)
@@ -61,13 +65,14 @@ class ClusterView:
             return ViewGap(reason, awaited)
 
         if {peer.state.value for peer in peers} - {"left"} == {"failed"}:
-            # A purge names failed members by itself.
+            # `absent` is empty because a purge already reports failed members separately.
             return ViewGap("this node has lost all of its peers: check them, and its network", absent=[])
         return None
 
     def awaited(self, peers: Sequence[Member], now: float) -> list[str]:
-        """The former peers, as long as none is back and they may not have tried this node yet."""
-        # A node with seeds finds the cluster by itself. One without may first be joined by a newcomer.
+        """The pre-restart peers that this node still waits for; empty once it finds the cluster or the wait expires."""
+        # With seeds, any peer shows that this node has found the cluster. Without seeds, only a former peer does,
+        # because the first peer to connect may be a new node that does not know the cluster either.
         has_found_cluster = any(self._has_seeds or peer.name in self._awaited for peer in peers)
         if has_found_cluster or now >= self._awaited_until:
             self._awaited = []

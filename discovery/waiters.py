@@ -1,4 +1,4 @@
-"""The futures on which callers of `kvmesh.discovery.driver` wait. Everything runs on the loop of discovery."""
+"""The futures on which callers of `kvmesh.discovery.driver` wait. Everything runs on discovery's event loop."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 class PendingAnswers:
-    """The results that `Core` still owes, by token: responses to peers, and results of operations on gossip keys."""
+    """Futures for pending results from `Core`, by token: responses to peers, and results of gossip-key operations."""
 
     def __init__(self) -> None:
         self._tokens = itertools.count(1)
@@ -27,7 +27,7 @@ class PendingAnswers:
         del self._futures[token]
 
     def resolve(self, token: int, answer: object) -> None:
-        """Pass a result to the caller, if it still waits. An exception is raised in the caller."""
+        """Complete the future of `token`, if it is still pending. If `answer` is an exception, the future raises it."""
         future = self._futures.get(token)
         if future is None or future.done():
             return
@@ -67,7 +67,7 @@ class Watchers:
         return True
 
     def check(self) -> None:
-        """Wake each caller whose condition is true, or raises an error."""
+        """Wake each waiter whose condition is true. If a condition raises, its waiter receives the exception."""
         for condition, future in self._watchers:
             if future.done():
                 continue

@@ -51,7 +51,7 @@ async def _run(threads: ThreadPoolExecutor, call: Callable[P, T], *args: P.args,
 
 
 async def _run_to_end(threads: ThreadPoolExecutor, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """As `_run`, for a call that uses the caller's memory: if this is cancelled, it first waits for the thread."""
+    """Like `_run`, but cancellation waits until the worker thread is done. For calls that use the caller's buffers."""
     work = threads.submit(call, *args, **kwargs)
     try:
         return await asyncio.wrap_future(work)
@@ -65,7 +65,10 @@ async def _run_to_end(threads: ThreadPoolExecutor, call: Callable[P, T], *args: 
 def _as_coroutine(
     method: Callable[Concatenate[client.Mesh, P], T], *, to_end: bool = False
 ) -> Callable[Concatenate[AsyncMesh, P], Coroutine[Any, Any, T]]:
-    """The method with the same parameters and docstring, as a coroutine of `AsyncMesh`. `to_end`: see `_run_to_end`."""
+    """Wrap a `Mesh` method as a coroutine method of `AsyncMesh`, with the same signature and docstring.
+
+    With `to_end`, cancellation waits until the method has returned (see `_run_to_end`).
+    """
     run = _run_to_end if to_end else _run
 
     @functools.wraps(method)
@@ -141,13 +144,13 @@ class AsyncMesh:
                 verify=verify,
             )
             try:
-                hit.count  # noqa: B018 - waits for the last report, in this thread
+                hit.count  # noqa: B018 - blocks this worker thread until the get has finished
             except BaseException:
                 hit.close()
                 raise
             return hit
 
-        # The thread is not cancelled, so it may return a hit that nobody receives. Close that, or it keeps its leases.
+        # Cancellation does not stop the worker thread, which may still return a hit. Close it, or its leases leak.
         task = asyncio.ensure_future(_run(self._threads, get_all))
         try:
             hit = await asyncio.shield(task)
@@ -159,7 +162,8 @@ class AsyncMesh:
 
     async def close(self) -> None:
         """Disconnect from the agent."""
-        loop = asyncio.get_running_loop()  # in other threads: all of this pool may be waiting for peers
+        # Use the default executor: every thread of the client's own pool may be blocked waiting for peers.
+        loop = asyncio.get_running_loop()
         await loop.run_in_executor(None, self._mesh.close)
         await loop.run_in_executor(None, self._threads.shutdown)
 

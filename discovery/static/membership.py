@@ -1,8 +1,8 @@
-"""Membership from a list of addresses. Each node pings all others, and finds all of them from one address of the list.
+"""Static membership: all-to-all pings over a list of addresses. One reachable address suffices to discover all nodes.
 
     alive ──(a ping lost, and silent for an interval and a timeout)──▶ suspect ──(silent for SUSPICION_S)──▶ failed
       ▲                                                                   │                                     │
-      └───────────────── a message comes: an answer, a ping, an answer to its follower ─────────────────────────┘
+      └───────────────── it sends a ping, a ping response or a journal-sync response ───────────────────────────┘
     any ──(it leaves)──▶ left ──(a message with a larger epoch)──▶ alive
 
 A ping contains the identity of its sender, so both ends learn of each other. A response lists other members.
@@ -62,14 +62,16 @@ PINGS_LOST_UNTIL_SUSPECT: Final = 1
 SUSPICION_S: Final = 3.0
 """How long a member is suspect before it counts as failed."""
 PAUSE_S: Final = 2.0
-"""A process that did nothing for this long was paused. Responses that seem lost may wait in its own queues."""
+"""If this process handles no event for this long, assume that it was paused (for example by SIGSTOP). Responses that
+seem lost may then still be waiting in its receive queues."""
 NAME_CONFLICT_S: Final = 5.0
-"""If a message of an older epoch arrives this long after the newer one, it is not a late packet: two processes have one
-name."""
+"""If a message with an older epoch arrives this long after the newer epoch was first seen, it is treated as a name
+conflict (two processes use the same name) rather than as a delayed packet."""
 
 
 _PINGS_LOST_UNTIL_FAILED = 2
-"""Lost pings needed for a suspect member to fail. Pings may have to queue, so time alone is not enough."""
+"""How many pings to a suspect member must be lost before it is marked failed. Elapsed time alone is not enough, because
+pings can be delayed in the send queue."""
 _SWEEP_S = 60.0
 """How often members that have been gone for a day are removed."""
 
@@ -85,7 +87,7 @@ class PingCounters:
     pauses: int = 0
     """Times that this process was paused."""
     stale: int = 0
-    """Messages of an older epoch."""
+    """Messages whose epoch is older than the newest one known for their sender's name."""
     conflicts: int = 0
     refused: int = 0
     """Processes and addresses that were ignored because of `PEERS_MAX`."""
@@ -129,7 +131,7 @@ class StaticMembership:
         return peer.address, peer.rtt_s
 
     def conflicts(self) -> list[Conflict]:
-        """Names that two processes use."""
+        """The current name conflicts: node names that are in use by two processes."""
         return self._conflicts.all()
 
     # --- events --------------------------------------------------------------------------------------------------
@@ -137,7 +139,7 @@ class StaticMembership:
     def handle(self, event: Event, now: float) -> list[Action]:
         """Process one event. The actions are `SendCall`, `Reply`, `Notify` and `SetTimer`."""
         if isinstance(event, JournalChanged):
-            return []  # each ping carries the head
+            return []  # nothing to send: every ping already carries the journal head
 
         if self._last_at is not None and now - self._last_at > PAUSE_S:
             self._resume(now)
@@ -184,7 +186,7 @@ class StaticMembership:
             ping = MeshPing(self.identity, self._head_bytes())
             actions.append(SendCall(CallTag("", number), address, ping, PING_TIMEOUT_S))
 
-        # A timer at least every interval, so that a pause is noticed.
+        # Wake up at least once per ping interval, so that a longer gap between events reveals a process pause.
         actions.append(SetTimer(min(self._schedule.wake_at(), now + PING_INTERVAL_S)))
         return actions
 
@@ -240,14 +242,14 @@ class StaticMembership:
         return events
 
     def _on_seen(self, name: str, epoch: int, now: float) -> list[MembershipEvent]:
-        """Take a member's response to its follower as a sign of life."""
+        """Mark a member alive because it responded to this node's journal follower."""
         peer = self._peers.get(name)
         if peer is None or peer.identity.epoch != epoch or peer.state is MemberState.LEFT:
             return []
         return self._revive(peer, now)
 
     def _on_known_address(self, address: str, now: float) -> None:
-        """Try an address at which another member sees a live process."""
+        """Ping an address that another member reports as alive, unless it is already a current member's."""
         peer = self._peers.by_address(address)
         if peer is not None and not peer.is_gone:
             return
@@ -337,8 +339,8 @@ class StaticMembership:
         """Handle a message with an older epoch than the known one of its name.
 
         The older epoch takes over if the newer one is gone (two processes had this name), or if it responds at the same
-        address (the peer's clock was set back before it restarted). Only a response to a ping proves that it runs. Any
-        other message may be late, so its address is pinged first.
+        address (the peer's clock was set back before it restarted). Only a response to a ping proves that the older
+        epoch is still running. Any other message may have been delayed, so the sender's address is pinged first.
         """
         self.counters.stale += 1
         if peer.is_gone or answered_at == peer.address:
@@ -444,7 +446,7 @@ class StaticMembership:
 
 
 def _head_of(message: MeshPing | MeshPong) -> Head | None:
-    """The head in a message. None when there is none, or when it belongs to another process than the sender."""
+    """The journal head in a message. None if it is absent, or if its node id or epoch is not the sender's."""
     if not message.head:
         return None
     head = Head.from_bytes(message.head)

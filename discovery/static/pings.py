@@ -1,12 +1,13 @@
 """Chooses when to ping which address, for `kvmesh.discovery.static.membership`.
 
     pace      address of                                              interval between two pings
-    STEADY    a member that answers                                   PING_INTERVAL_S, varied by a tenth
+    STEADY    a member that answers                                   PING_INTERVAL_S, with 10 % jitter
     QUICK     a member that missed a ping, or is suspect              PING_RETRY_S; several pings may be in flight
     SLOW      a failed member; a seed address without a member        grows up to FAILED_PING_INTERVAL_S
 
-There are three kinds of addresses: seeds (kept forever), members' addresses, and hearsay that another member sent
-(kept for a few pings). Addresses are bounded by `PEERS_MAX`, pings in flight by `PINGS_AT_ONCE_MAX`. Sans-IO.
+There are three kinds of addresses: seeds (kept forever), members' addresses, and unverified addresses reported by
+another member ("hearsay", dropped after a few lost pings). `PEERS_MAX` bounds the number of addresses, and
+`PINGS_AT_ONCE_MAX` the number of pings in flight. Sans-IO.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from kvmesh.transport.limits import PEERS_MAX
 
 PINGS_AT_ONCE_MAX: Final = 64
 PING_RETRY_S: Final = 0.25
-"""The interval of pings to a member that missed one. Several fit into the time from suspect to failed."""
+"""The retry interval after a lost ping. Short enough for several retries before a suspect member is marked failed."""
 FAILED_PING_INTERVAL_S: Final = 5.0
 """The longest interval of pings to a failed member, or to a seed that does not respond."""
 HEARSAY_PINGS_MAX: Final = 4
-"""Lost pings after which an address that another member sent is dropped."""
+"""An unverified address that another member reported is dropped after this many lost pings."""
 
 
 _IN_FLIGHT_PER_ADDRESS_MAX = 4
@@ -78,7 +79,7 @@ class PingSchedule:
         self._own = {own_address}
         """Addresses of this process."""
         self._queue: list[tuple[float, str]] = []
-        """A heap of (time, address). An entry is outdated if its target has another `next_at`."""
+        """A min-heap of (due time, address). An entry is stale if its time is not its target's `next_at`."""
         self._in_flight: dict[int, tuple[str, float]] = {}
         self._next_number = 0
 
@@ -87,7 +88,7 @@ class PingSchedule:
                 self._targets[address] = _Target(address, listed=True)
 
     def number(self) -> int:
-        """A new number for a call."""
+        """Allocate the next sequence number, which matches a call with its response."""
         self._next_number += 1
         return self._next_number
 
@@ -122,7 +123,7 @@ class PingSchedule:
             yield number, address
 
     def wake_at(self) -> float:
-        """When the next ping is due; `NEVER` when none can be sent before another one ends."""
+        """When the next ping is due; `NEVER` if none is scheduled or the limit of in-flight pings is reached."""
         if not self._queue or len(self._in_flight) >= PINGS_AT_ONCE_MAX:
             return NEVER
         return self._queue[0][0]
@@ -187,7 +188,7 @@ class PingSchedule:
             del self._targets[address]
 
     def try_address(self, address: str, now: float) -> bool:
-        """Ping `address`, where a member may be. False when there is no room for it."""
+        """Ping `address`, where a member may be. Returns False if the address table is full."""
         target = self._targets.get(address)
         if target is None and address not in self._own:
             if len(self._targets) >= 2 * PEERS_MAX:
@@ -195,7 +196,7 @@ class PingSchedule:
             target = self._targets[address] = _Target(address, listed=False)
             self._put(target, now)
         elif target is not None and target.lost:
-            # Another member reaches it, so do not wait as long as for other unresponsive addresses.
+            # Another member can reach this address, so shorten its backoff to at most one ping interval.
             self._put(target, min(target.next_at, now + PING_INTERVAL_S))
         return True
 

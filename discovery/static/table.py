@@ -26,7 +26,7 @@ class StaticPeer:
     state: MemberState
     heard_at: float
     epoch_since: float
-    """When the first message of this epoch came."""
+    """When the first message with the peer's current epoch arrived."""
     changed_at: float
     """When `state` last changed."""
     lost: int = 0
@@ -72,7 +72,7 @@ class PeerTable:
         self._names_by_address: dict[str, str] = {}
         """Each peer's name, by the address in its identity."""
         self._order: list[str] = []
-        """The names, through which `some_addresses` rotates."""
+        """The peer names in insertion order; `some_addresses` goes through them round-robin."""
         self._next = 0
 
     def __iter__(self) -> Iterator[StaticPeer]:
@@ -107,8 +107,10 @@ class PeerTable:
         self._order.remove(peer.identity.name)
 
     def to_replace(self) -> StaticPeer | None:
-        """The peer to forget so that another name fits: the one that has been gone longest. None when there is room, or
-        when no peer is gone."""
+        """The peer to evict from a full table: the one that failed or left longest ago.
+
+        None if the table is not full, or if no peer has failed or left.
+        """
         if len(self._peers) < PEERS_MAX:
             return None
         gone = [peer for peer in self._peers.values() if peer.is_gone]
@@ -116,7 +118,7 @@ class PeerTable:
 
     @property
     def is_full(self) -> bool:
-        """Whether no further name fits."""
+        """Whether the table has reached `PEERS_MAX` peers."""
         return len(self._peers) >= PEERS_MAX
 
     def long_gone(self, now: float) -> list[StaticPeer]:
@@ -124,9 +126,10 @@ class PeerTable:
         return [peer for peer in self._peers.values() if peer.is_gone and now - peer.changed_at >= FAILED_FORGOTTEN_S]
 
     def some_addresses(self) -> list[str]:
-        """Addresses of live peers for a `MeshPong`, different ones each time.
+        """A rotating subset of the live peers' addresses, to include in a ping response (`MeshPong`).
 
-        They come from the peers' identities, because the addresses that work here may not work on another host.
+        These are the addresses that the peers advertise, because the ones that this node uses to reach them may not
+        work from another host.
         """
         addresses: list[str] = []
         for _ in range(min(len(self._order), 2 * PEERS_TOLD_MAX)):

@@ -1,8 +1,9 @@
-"""Takes requests in order, and finds those that continue a conversation but have changed its prefix.
+"""Detects prefix-cache breaks: requests that continue an earlier conversation but change its prefix.
 
-A false alarm is worse than a missed break. So a request *continues* an earlier one only if they share a long message,
-and it has that one's last message with an answer after it. A regenerated answer, an edited question, a parallel branch
-and another request with the same few-shot examples all lack that.
+Requests are added in order. False positives are worse than false negatives, so a request *continues* an earlier one
+only if the two share a long message, and the new request contains the earlier one's last message followed by an
+assistant reply. This excludes regenerated answers, edited questions, parallel branches, and unrelated requests with the
+same few-shot examples.
 
 Only keyed hashes and lengths are kept, within `MEMORY_BYTES_MAX`. No I/O, no clock.
 """
@@ -40,21 +41,23 @@ ADVICE: Final = {
 """The remedy for each cause."""
 MEMORY_BYTES_MAX = 32 << 20
 LONG_BYTES: Final = 200
-"""Unrelated conversations share shorter messages, such as "go on"."""
+"""The minimum size of a message that identifies a conversation. Shorter ones ("go on") also occur in unrelated ones."""
 ANCHORS_MAX: Final = 4
-"""A request is found by this many of its last long messages."""
+"""Each request is indexed by the hashes of up to this many of its most recent long messages."""
 BLOCK_BYTES: Final = 512
 COMPACTED_SHARE_MAX: Final = 0.5
-"""A history is compacted if fewer, other messages have replaced it, and are at most this share of its size."""
+"""A changed history counts as compacted (summarized) if the replacement has fewer messages, and at most this fraction
+of the size of the messages that it replaces."""
 
 
 class Break(NamedTuple):
-    """A request that has changed the prefix of a `previous` one. Requests are numbered from 1."""
+    """A prefix-cache break: `request` continues `previous` but changes its prefix. Both are 1-based request numbers."""
 
     request: int
     cause: str
     part: str
-    """"model", "settings", "system", "tool N" or "message N" (from 1, after the system prompt)."""
+    """Where the requests differ: "model", "settings", "system", "tool N" or "message N". N is 1-based, and does not
+    count the system prompt."""
     previous: int
     lost_tokens: int
     """The previous request's tokens that could have been reused. This is a lower bound, estimated from bytes: a
@@ -68,7 +71,7 @@ class _Hashed(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Fingerprint:
-    """What is kept of one request."""
+    """The hashes and sizes that the detector keeps of one request, in place of its text."""
 
     number: int
     model: int
@@ -83,7 +86,7 @@ class Fingerprint:
     tag: bytes = b""
     """The caller's name for the request."""
     previous_tag: bytes = b""
-    """The tag of the earlier request whose prefix it has changed."""
+    """The `tag` of the earlier request whose prefix this request has changed."""
     size_bytes: int = 0
 
 
@@ -97,7 +100,7 @@ class BreakDetector:
         self._by_key: dict[int, Fingerprint] = {}
 
     def add(self, scope: bytes, parts: Parts, tag: bytes = b"") -> tuple[Fingerprint, Break | None]:
-        """Add the next request. Returns its fingerprint, and its break if it has one."""
+        """Add the next request. Returns its fingerprint, and the prefix-cache break that it causes, if any."""
         self.requests += 1
         seed = keyed_hash(scope, self._secret)
         new = _fingerprint(self.requests, parts, seed, tag)
@@ -128,7 +131,7 @@ class BreakDetector:
             if old is None or hashes[index] not in old.messages.hashes:
                 continue
 
-            last = index + old.messages.hashes[::-1].index(hashes[index])  # where its last message should be
+            last = index + old.messages.hashes[::-1].index(hashes[index])  # expected index of old's last message
             if parts.roles[last + 1 : last + 2] != ["assistant"]:
                 if index + 1 < len(hashes):
                     return None
@@ -170,8 +173,11 @@ def _fingerprint(number: int, parts: Parts, seed: int, tag: bytes) -> Fingerprin
 
 
 def _continues(old: Fingerprint, new: Fingerprint, last: int, text: bytes, seed: int) -> bool:
-    """Whether `new` continues `old`. Its message `last`, with this `text`, should be the last message of `old`."""
-    # A message is shortened if, for example, retrieved text is sent only once.
+    """Whether `new` is a later turn of the same conversation as `old`.
+
+    `last` is the index in `new` at which the last message of `old` is expected; `text` is the message found there.
+    """
+    # Clients may resend a message in shortened form, for example without the retrieved (RAG) text of its first turn.
     is_much_shorter = new.messages.sizes[last] + LONG_BYTES <= old.messages.sizes[-1]
     is_shortened = is_much_shorter and any(end in old.last_ends for end in _ends(text, seed)[-2:])
     if new.messages.hashes[last] != old.messages.hashes[-1] and not is_shortened:
@@ -182,7 +188,7 @@ def _continues(old: Fingerprint, new: Fingerprint, last: int, text: bytes, seed:
     shared_messages = len({*new.messages.hashes} & {*old.messages.hashes})
     if is_shortened:
         shared_messages += 1
-    return shared_messages >= 2  # with fewer, these are two conversations with one document
+    return shared_messages >= 2  # a single shared message may be the same document in two unrelated conversations
 
 
 def _break(old: Fingerprint, new: Fingerprint, last: int) -> Break | None:
@@ -220,7 +226,7 @@ def _break(old: Fingerprint, new: Fingerprint, last: int) -> Break | None:
 
 
 def _history_change(before: _Hashed, now: _Hashed, same: int) -> str:
-    """The cause if the messages `before` have become `now`, of which the first `same` are equal."""
+    """Classify how the message history changed from `before` to `now`. The first `same` messages are unchanged."""
     dropped = len(before.hashes) - len(now.hashes)
     if dropped > 0 and now.hashes[same:] == before.hashes[same + dropped :]:
         return "history_truncated"
@@ -230,8 +236,10 @@ def _history_change(before: _Hashed, now: _Hashed, same: int) -> str:
 
 
 def _appended_system(old: Fingerprint, new: Fingerprint, roles: list[str]) -> Break | None:
-    """The break if `new` has only appended to `old`. That loses the history if a new system message is moved to the
-    front."""
+    """For a request `new` that only appends to `old`: a break if it appends a system message, otherwise None.
+
+    The engine may move that system message to the front of the prompt, which invalidates the cached history.
+    """
     appended = range(len(old.messages.hashes), len(roles))
     index = next((index for index in appended if roles[index] in SYSTEM_ROLES), None)
     if index is None:

@@ -1,4 +1,6 @@
-"""Analyses a log of requests: its prefix breaks, an example of each cause, and what it cannot show. No I/O."""
+"""Finds the prefix-cache breaks in a request log, with an example of each cause.
+
+It also reports what could not be analysed because the log lacks the data. No I/O."""
 
 from __future__ import annotations
 
@@ -28,11 +30,14 @@ GAPS: Final = {
     "no_system": "LiteLLM does not log the system prompt of /v1/messages, so changes of it are not seen",
     "no_settings": "LiteLLM does not log cache_salt and chat_template_kwargs, so changes of them are not seen",
 }
-"""For each kind of gap in a log, what the analysis misses."""
+"""For each kind of data that a log may lack, a message that says what the analysis cannot detect as a result."""
 
 
 def analyse(read: Callable[[], Iterable[Logged]], on_break: Callable[[Break], object]) -> dict[str, Any]:
-    """The result as JSON. It reads the log a second time for the texts of the examples. Raises `SettingsError`."""
+    """Analyse a request log and return a JSON-serializable report. Raises `SettingsError`.
+
+    `read` is called twice: the second pass collects the texts of the examples.
+    """
     detector = BreakDetector()
     requests = Counter[str]()
     tokens = Counter[str]()
@@ -69,7 +74,7 @@ def analyse(read: Callable[[], Iterable[Logged]], on_break: Callable[[Break], ob
 
 
 def _own_gap(logged: Logged) -> str:
-    """Why even a whole request cannot be compared, if it cannot."""
+    """The `GAPS` key for a request that cannot be compared even if it is fully logged; otherwise empty."""
     request = logged.request
     if request is None:
         return ""

@@ -1,7 +1,7 @@
-"""The parts of a chat request that reach its tokens, as text, in one form for all three APIs.
+"""Extracts the parts of a chat request that affect its prompt tokens, as text normalized across the three chat APIs.
 
-Left out is what usually does not: sampling settings, ``cache_control``, ids, the order of a message's keys, and
-reasoning, which a template may or may not show.
+Fields that usually do not affect the tokens are omitted: sampling settings, ``cache_control``, ids, the order of a
+message's keys, and reasoning, which a chat template may or may not render.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from kvmesh.prompts.conversation import conversation_of
 
 
 class Parts(NamedTuple):
-    """The parts of one request."""
+    """The parts of one chat request that affect its prompt tokens."""
 
     model: bytes
     settings: bytes
     system: bytes
     tools: list[bytes]
     sorted_tools: bytes
-    """The tools in a form that is the same whatever the order of the tools, and of the keys in their schemas."""
+    """The tools in canonical form: independent of the order of the tools and of the keys in their schemas."""
     roles: list[str]
     messages: list[bytes]
     """The messages after the system prompt."""
 
     def text(self, part: str) -> str:
-        """The text of a `Break.part`."""
+        """The text of the part named as in `Break.part`, such as "system" or "message 3"."""
         name, _, number = part.partition(" ")
         text: bytes
         if number:  # a tool or a message, which this request may lack
@@ -43,7 +43,7 @@ class Parts(NamedTuple):
 
 
 def parts_of(path: str, request: Body) -> Parts:
-    """The parts of a request to `path`. Raises `UnicodeError` or `RecursionError` for text that no engine takes."""
+    """The parts of a request to `path`. Raises `UnicodeError` or `RecursionError` for input that engines reject too."""
     messages, tools, keywords, *_ = conversation_of(path, request)
     system = [*itertools.takewhile(lambda message: message.get("role") in SYSTEM_ROLES, messages)]
     functions = [_fields(tool, "name", "description", "parameters", "strict", "defer_loading") for tool in tools]
@@ -75,7 +75,7 @@ def _text(message: Message) -> bytes:
 
 
 def _part(part: Any) -> str:
-    """The text of a part. An image is hashed, and not decoded."""
+    """The text of one content part of a message. Non-text parts, such as images, are hashed without being decoded."""
     if not isinstance(part, dict):
         return str(part)
     if "text" in part:

@@ -42,7 +42,7 @@ class AgentCommand(TyperCommand):
     """Lists the flags under the headings of `AGENT_FLAG_GROUPS`."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        """Flags without a group come last."""
+        """Write the flags' help by group. Flags without a group come last, under "Other"."""
         records = {flag.name: record for flag in self.get_params(ctx) if (record := flag.get_help_record(ctx))}
         groups = {heading: [*map(records.pop, names.split())] for heading, names in AGENT_FLAG_GROUPS.items()}
 
@@ -84,7 +84,7 @@ def _version(wanted: bool) -> None:
         raise typer.Exit
 
 
-# Plain help: rich's help takes 0.15 s longer, and has the same content.
+# Use plain-text help: formatting it with `rich` takes 0.15 s longer for the same content.
 app = typer.Typer(
     cls=GroupedCommands,
     rich_markup_mode=None,

@@ -42,7 +42,7 @@ KNOWN_TIMEOUT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class ModelShape:
-    """The sizes that decide how much KV a token has: `head_dim` for a key and a value, for each KV head and layer."""
+    """The model dimensions that determine the KV cache size per token."""
 
     layers: int
     kv_heads: int
@@ -69,7 +69,7 @@ MODELS = {
 MODELS_DEFAULT = ["Llama-3.1-8B", "Llama-3.1-70B"]
 MODEL_HELP = f"A built-in model: {', '.join(MODELS)}. Repeatable. Or give --layers, --kv-heads and --head-dim."
 
-# Plain help, as for the other commands.
+# Use plain-text help (no `rich` formatting), like the other commands.
 app = typer.Typer(add_completion=False, rich_markup_mode=None, epilog="Every command takes --json.")
 
 
@@ -175,7 +175,7 @@ def _print_rows(rows: list[dict[str, Any]], rates: list[float], rtt_ms: float, c
 
 
 def _link_line(cells: list[dict[str, Any]]) -> list[str]:
-    """The line of one link. `cells`: its results for each prefill throughput."""
+    """The table row for one network link. `cells` holds the link's result for each prefill throughput."""
     first = cells[0]
     bandwidth = f"{first['bytes_per_s'] / GBIT_BYTES:.3g} Gbit/s"
     if first["link"] == MEASURED:
@@ -231,8 +231,11 @@ def _measured_bytes_per_s(peer: str) -> float:
 
 
 def loopback_bytes_per_s(chunks: int = MEASURE_CHUNKS, rounds: int = MEASURE_ROUNDS) -> float:
-    """The bandwidth between two agents on this machine over TCP, as between two machines: the median for a get of
-    `chunks` chunks of 1 MiB. It takes some seconds, and leaves nothing behind."""
+    """Measure the bandwidth, in bytes/s, between two temporary agents on this machine.
+
+    The agents use TCP, as they would between machines. The result is the median over `rounds` gets of `chunks` chunks
+    of 1 MiB each. It takes a few seconds, and cleans up the agents and their files.
+    """
     import torch
 
     from kvmesh import connect
@@ -252,12 +255,12 @@ def loopback_bytes_per_s(chunks: int = MEASURE_CHUNKS, rounds: int = MEASURE_ROU
             if wait_for(lambda: _is_known(reader, chain), KNOWN_TIMEOUT_S) is None:
                 raise DemoError("the two agents did not find each other")
 
-            times_s = [_get_s(reader, space, chain) for _ in range(rounds + 1)][1:]  # the first one warms up
+            times_s = [_get_s(reader, space, chain) for _ in range(rounds + 1)][1:]  # round 0 is a warm-up
     return chunks * space.chunk_bytes / statistics.median(times_s)
 
 
 def start_agent(children: Children, name: str, *flags: str) -> tuple[str, str]:
-    """The socket and the gossip address of a new agent."""
+    """Start a temporary agent as a child process. Returns its Unix socket path and its gossip address."""
     socket = str(children.folder / f"{name}.sock")
     ports = ("--mesh-port", "0", "--gossip-port", "0", "--http-port", "off", "--transports", "zmq")
     files = ("--socket", socket, "--state-dir", str(children.folder), "--memory", "256MiB")

@@ -1,7 +1,8 @@
-"""``kvmesh bench wire``: how fast two hosts read from each other, and what limits them.
+"""``kvmesh bench wire``: measures the bandwidth between two hosts, and identifies the bottleneck.
 
-It runs on both hosts at the same time, each with an agent of one mesh. Each puts known chunks into its agent, gets
-those of the other, and deletes its own when the other has them. Whatever is left after a failure expires.
+The command runs on both hosts at the same time, and their agents must be in the same cluster. Each side stores chunks
+with predictable keys in its agent, fetches the other side's chunks, and deletes its own once the other side is done.
+The chunks have a TTL, so any that a failed run leaves behind expire.
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ def _fetch_s(mesh: Mesh, space: Namespace, chain: list[bytes]) -> float:
 
 
 def _wait_until_both_done(mesh: Mesh, peer: str) -> None:
-    """Put a marker chunk, and wait for the peer's marker: until then, the peer may still read our chunks."""
+    """A barrier: store a "done" marker chunk and wait for the peer's, so that our chunks outlive the peer's reads."""
     import torch
 
     our_space = _space(mesh.node, "done", 4096)
@@ -146,8 +147,9 @@ def _holds(mesh: Mesh, chain: Sequence[bytes], node: str) -> bool:
 def _result(
     node: str, peer: str, size_bytes: int, seconds: Sequence[float], before: dict[str, Any], after: dict[str, Any]
 ) -> dict[str, Any]:
-    """The JSON document. The agent also sends meanwhile, so its CPU time is for a GB in each direction.
+    """The benchmark result, as a JSON document.
 
+    The agent sends and receives at the same time, so its CPU time per GB covers one GB in each direction.
     `before` and `after`: the agent's process statistics. ``after["busy"]`` is the CPU utilization of the host.
     """
     moved_gb = len(seconds) * size_bytes / 1e9

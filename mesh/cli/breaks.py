@@ -1,4 +1,4 @@
-"""``kvmesh breaks``: why the prefixes of conversations change, in a log of requests or at the routers."""
+"""``kvmesh breaks``: shows the causes of prefix-cache breaks, from a request log or from the routers' counters."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def _analyse_logs(paths: list[Path], *, as_json: bool) -> None:
 
     with ExitStack() as stack:
         logs = [RequestLog(path, stack) for path in paths]
-        listed = stack.enter_context(tempfile.TemporaryFile("w+"))  # the breaks may not fit in memory
+        listed = stack.enter_context(tempfile.TemporaryFile("w+"))  # the list of breaks may exceed memory
 
         def note(prefix_break: Break) -> None:
             if as_json:

@@ -23,13 +23,13 @@ from kvmesh.cli.output import (
 )
 
 ROWS_SHOWN = 6
-"""The rows in each table of the overview, so that it fits one screen."""
+"""The maximum number of rows per table in the overview, chosen so that the overview fits on one screen."""
 NAMESPACE_DIGITS = 12
-"""The digits of a namespace's id in a table. The JSON document has all 32."""
+"""How many hex digits of a namespace id a table shows. The JSON document has all 32."""
 
 
 class By(enum.StrEnum):
-    """The views of *map*."""
+    """The groupings that ``kvmesh map --by`` accepts."""
 
     MODEL = "model"
     NODE = "node"
@@ -48,7 +48,7 @@ def map_(
     """Show which models are cached, how much, and on which nodes.
 
     "tokens" and "distinct" count a chunk once, however many nodes hold it; "copies" is how many do on average. "memory"
-    and "disk" count every copy. Shards, layer kinds, tails and salts are part of their model's row.
+    and "disk" count every copy. A model's row includes all of its shards, layer kinds, tails and cache salts.
     """
     from kvmesh.keys.descriptions import tag_of
 
@@ -110,7 +110,7 @@ def _print_models(document: Document, by: By | None, tenant_names: Mapping[str, 
 
 
 def _named_models(document: Document) -> list[Document]:
-    """The models, each with a "name". Models that share a name get a tag of their revision after it."""
+    """The models, each with a "name". Duplicate names get a short hash of the model's revision as a suffix."""
     from kvmesh.keys.descriptions import tag_of
 
     names = [model["served_as"] or model["model"] or "unknown" for model in document["models"]]

@@ -162,7 +162,7 @@ def _print_verdict(verdict: Verdict, time_share: float) -> None:
 
 
 def _questions(path: Path) -> list[Question]:
-    """Read --questions. Field names may have capitals, as from a spreadsheet; "answers" is a list, as in SQuAD."""
+    """Read --questions. Field names are case-insensitive (spreadsheet exports); SQuAD's "answers" list works too."""
     from kvmesh.engines.transformers.splice.check import Question
 
     questions = []

@@ -1,11 +1,11 @@
 """Reads and writes chunks as safetensors files, the usual format, so that shell scripts can use the mesh.
 
-For each whole chunk i of a prompt, from 0 on, a file has the tensors ``chunk.<i>.<tensor name>``. Its metadata has
-``namespace``, ``keys`` and ``chunks``. These may be missing in a file of another program.
+For each complete chunk i of a prompt, counted from 0, the file has the tensors ``chunk.<i>.<tensor name>``. The file's
+metadata has the fields ``namespace``, ``keys`` and ``chunks``; a file written by another program may omit them.
 
-All names, dtypes and shapes are checked by the file's header before the first chunk is stored. Chunks are written
-directly from the arena: the library's `save_file` would copy each of them first. A file gets its name only when it is
-complete. The module needs no agent, and runs on the caller's thread.
+All names, dtypes and shapes in the file's header are validated before the first chunk is stored. Chunks are written
+directly from the arena (the agent's shared memory), because safetensors' `save_file` would copy each of them first.
+Writes are atomic: a temporary file is renamed when complete. The module needs no agent and runs on the caller's thread.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ DTYPES = {
     "F8_E4M3": "float8_e4m3fn", "F8_E5M2": "float8_e5m2",
     "I64": "int64", "I32": "int32", "I16": "int16", "I8": "int8", "U8": "uint8", "BOOL": "bool",
 }  # fmt: skip
-"""safetensors' names of dtypes, and torch's."""
+"""Maps safetensors dtype codes to torch dtype names."""
 CODES = {dtype: code for code, dtype in DTYPES.items()}
 TENSOR_NAME = re.compile(r"chunk\.(0|[1-9]\d*)\.(.+)", re.DOTALL)
 
 
 class ChunkFile:
-    """An open safetensors file. Its chunks match the namespace and the chain."""
+    """An open safetensors file whose chunks have been validated against a namespace and a prompt's chunk keys."""
 
     def __init__(self, path: Path, handle: Any, space: Namespace, chain: Sequence[bytes]) -> None:
         self._path = path
@@ -111,7 +111,8 @@ def open_chunks(path: Path, space: Namespace, chain: Sequence[bytes]) -> Iterato
     from safetensors import SafetensorError, safe_open
 
     try:
-        path.open("rb").close()  # the library's messages repeat the path, and for a directory say "No such device"
+        # Open it first for a clear error: safetensors repeats the path, and says "No such device" for a directory.
+        path.open("rb").close()
         handle = safe_open(path, framework="pt")
     except OSError as error:
         raise SettingsError(f"cannot read {path}: {error.strerror or error}") from None
@@ -129,8 +130,8 @@ def by_name(space: Namespace, views: Views) -> Mapping[str, torch.Tensor]:
 
 
 def save_chunks(path: Path, space: Namespace, keys: Sequence[bytes], chunks: Sequence[Views]) -> int:
-    """Write the chunks, and return the file's size. An old file with this name stays until the new one is complete."""
-    # Larger elements first, as in the library: then each tensor starts at a multiple of its element's size.
+    """Write the chunks, and return the file's size. An existing file at `path` is replaced atomically."""
+    # Widest dtypes first, as safetensors does, so that every tensor is aligned to its element size.
     order = sorted(
         ((index, name) for index in range(len(keys)) for name in space.tensors),
         key=lambda tensor: (-DTYPE_BYTES[space.tensors[tensor[1]].dtype], tensor),
@@ -153,7 +154,7 @@ def save_chunks(path: Path, space: Namespace, keys: Sequence[bytes], chunks: Seq
 
 
 def _header(space: Namespace, keys: Sequence[bytes], order: Sequence[tuple[int, str]]) -> bytes:
-    """The file's bytes before the first tensor: a length, and JSON padded to a multiple of 8."""
+    """The safetensors header: an 8-byte length, followed by JSON that is padded to a multiple of 8 bytes."""
     metadata = {"namespace": space.id, "keys": " ".join(key.hex() for key in keys), "chunks": str(len(keys))}
     entries: dict[str, Any] = {"__metadata__": metadata}
     offset = 0

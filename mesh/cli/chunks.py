@@ -1,4 +1,4 @@
-"""``kvmesh put``, ``get``, ``pin``, ``unpin`` and ``evict``: they store, read and change chunks of the local node."""
+"""``kvmesh put``, ``get``, ``pin``, ``unpin`` and ``evict``: manage the chunks of the local node."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def get(
 
 @dataclass(frozen=True)
 class LocalChunks:
-    """Chunks of the local node that a command changes."""
+    """The flags shared by pin, unpin and evict, which select chunks on the local node."""
 
     tokens: TokensFile = None
     space: SpaceFile = None
@@ -139,8 +139,9 @@ class LocalChunks:
     def change(self, done: str, do: Callable[[Mesh, list[bytes]], tuple[int, str]], *, shown: str = "") -> int:
         """Apply `do` to the selected chunks, print the result, and return the exit code.
 
-        `do` returns how many chunks it changed, and an error message or "". `done` is the JSON field of that count, and
-        also the verb in the text output unless `shown` is given.
+        `done`: the name of the count's field in the JSON output, such as "pinned".
+        `do`: the operation. It returns the number of chunks that it changed, and an error message or "".
+        `shown`: the verb for the text output; `done` by default.
         """
         select = options.read_chunks(self.tokens, self.space, self.key, self.model, changes=True)
         with options.open_mesh(self.agent) as mesh:

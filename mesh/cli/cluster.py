@@ -63,8 +63,8 @@ def nodes(
 
 
 def _nodes(cluster: ClusterFlags) -> Document:
-    """The response to *nodes*. The queried process comes first. The others are sorted by name, so that the rows of
-    ``--watch`` stay in order."""
+    """Query the node list. The queried node comes first; the others are sorted by name, so that the row order of
+    ``--watch`` is stable."""
     with cluster.open() as client:
         document = client.nodes()
 
@@ -73,7 +73,7 @@ def _nodes(cluster: ClusterFlags) -> Document:
 
 
 def _warnings(document: Document) -> list[str]:
-    """A sentence if the node is cut off, for each engine that is not up, and for each duplicate name."""
+    """Warning messages: one if the queried node is isolated, one per unhealthy engine, and one per duplicate name."""
     warnings = []
     cut_off = isolation(document)
     if cut_off:
@@ -122,7 +122,7 @@ def _rate(bytes_per_s: float | None) -> str:
 
 
 def _host(meta: Mapping[str, str]) -> str:
-    """The facts of a host from `HostFacts.to_meta`. A peer may have written anything there."""
+    """Summarize a node's host metadata (from `HostFacts.to_meta`). The values come from a peer and may be malformed."""
     cpus = meta.get("cpus", "")
     memory = meta.get("memory_bytes", "")
 
@@ -188,7 +188,7 @@ def route(*, prompt: PromptFlags, cluster: ClusterFlags) -> int:
 
     The estimate is the queue time at the node's engines, plus fetching the cached prefix, plus prefill of the rest.
     "~" marks values that are assumed because nothing has been measured yet. The lowest score in the second table wins:
-    it also counts what the request costs others.
+    the score also includes the delay that the request causes for other requests.
 
     vLLM and SGLang report their namespace to the agent. For other engines, pass --space.
     """
@@ -227,7 +227,7 @@ SCORE_TERMS = {
 
 
 def _nodes_for(model: str, client: ClusterClient) -> list[str]:
-    """The nodes except those whose engines all serve other models. Empty: all nodes."""
+    """The routing candidates for `model`: all nodes except those that serve only other models. Empty means any node."""
     served = client.cluster_models()
     names = {entry.name for entry in served if entry.space.model == model}
     other_names = {entry.name for entry in served} - names

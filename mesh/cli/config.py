@@ -56,7 +56,7 @@ def load(context: typer.Context, path: Path | None) -> Path | None:
 
 
 def _types(flags: Sequence[Any]) -> Types:
-    """The settings of a command: its flags that have an environment variable. Those of `NodeSettings` come first."""
+    """The settings of a command: its flags that have an environment variable. `NodeSettings` fields come first."""
     types: Types = {}
     for flag in flags:
         if isinstance(flag, TyperOption) and flag.envvar and flag.name != "config":
@@ -94,7 +94,10 @@ def _read(path: Path, command: str, types: dict[str, Types]) -> dict[str, Any]:
 
 
 def _checked(path: Path, where: str, table: dict[str, Any], types: Types) -> dict[str, Any]:
-    """The settings of one table, as typer takes them. `where`: the table's heading for errors; empty at the top."""
+    """Validate the settings of one TOML table, and convert them to the form that typer expects for defaults.
+
+    `where` is the table's heading, for error messages; it is empty for the top level.
+    """
     settings: dict[str, Any] = {}
     unknown: dict[str, Any] = {}
     for written, value in table.items():
@@ -128,7 +131,7 @@ def _has_type(value: Any, allowed: tuple[type, ...]) -> bool:
 
 
 def _describe_unknown(unknown: dict[str, Any], types: Types, *, is_top_level: bool) -> str:
-    """Name the unknown settings, with a correction for each, or else with all valid names."""
+    """The error message for unknown settings: a "did you mean" for each if possible, else a list of all valid names."""
     corrections = [_closest(name, types, is_table=isinstance(value, dict)) for name, value in unknown.items()]
     if all(corrections):
         return f"{', '.join(unknown)}: did you mean {', '.join(corrections)}?"

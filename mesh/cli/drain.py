@@ -42,9 +42,9 @@ def drain(
 ) -> int:
     """Move the local node's chunks to its peers, and stop its agent.
 
-    Pinned and kept chunks go first, then the most recently used, with their TTLs and labels. No peer evicts anything
-    hotter for them, or ends a retention. The exit code is 1 if a pin or a retention was lost. Ctrl-C does not stop the
-    drain.
+    Pinned and kept chunks go first, then the most recently used, with their TTLs and labels. Peers never evict hotter
+    or retained chunks to make room for them. The exit code is 1 if a pin or a retention was lost. Ctrl-C does not stop
+    the drain.
     """
     from rich.console import Console
     from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
@@ -95,7 +95,8 @@ def _preview(agent: Path | None, *, as_json: bool) -> int:
         store = mesh.stats()["store"]
         nodes = mesh.top()["nodes"]
 
-    # Second copies are not moved, and peers evict theirs to make room. Earlier releases do not report their bytes.
+    # Second copies (spare replicas of long sessions) are not moved, and peers evict their own to make room, so those
+    # count as free space. Agents of earlier releases do not report the size of their second copies.
     chunks = local["chunks"] - store.get("second_copies", 0)
     size_bytes = local["bytes"] - store.get("second_copies_held_bytes", 0)
     peers = [node for node in nodes if node["answers"] and node["name"] != local["name"]]

@@ -1,8 +1,8 @@
 """Runs a command and returns its exit code. For an error, it prints one sentence on stderr.
 
-The exit codes are those of grep: 0 found (or done), 1 nothing found, 2 an error. After a closed pipe or Ctrl-C, a
-command ends silently, with the shell's codes for these. There is a traceback only for a bug of kvmesh, and only with
-``KVMESH_DEBUG``.
+The exit codes are those of grep: 0 found (or done), 1 nothing found, 2 an error. After a broken pipe or Ctrl-C, a
+command exits silently with the shell's usual code, 128 + the signal number. A traceback is printed only for a bug in
+kvmesh, and only if ``KVMESH_DEBUG`` is set.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from kvmesh.transport.errors import KVMeshError
 INTERRUPTED = 128 + signal.SIGINT
 PIPE_CLOSED = 128 + signal.SIGPIPE
 HELP_COLUMNS_MAX = 120
-"""The greatest width of a help text."""
+"""The maximum width of help output, in terminal columns."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command (default: the process's own arguments) and return its exit code."""
     given = list(sys.argv[1:] if arguments is None else arguments)
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # the locale may lack characters of a name
+        sys.stdout.reconfigure(errors="replace")  # names may have characters that the locale cannot encode
 
     try:
         code = _run(given)
@@ -57,7 +57,7 @@ def _run(arguments: list[str]) -> int:
         command.main(arguments, prog_name="kvmesh")
 
     try:
-        # Not command.main(): it prints usage errors in its own style, and hides a closed pipe.
+        # Avoid command.main(), which prints usage errors in its own format and swallows BrokenPipeError.
         with command.make_context("kvmesh", arguments[:] or ["--help"], max_content_width=HELP_COLUMNS_MAX) as context:
             code: int = command.invoke(context)
     except typer.Exit as exit_:
@@ -69,8 +69,10 @@ def _run(arguments: list[str]) -> int:
 
 
 def _drop_service_variables() -> None:
-    """Remove environment variables that Kubernetes sets for Services, and that look like those of our flags. For a
-    Service named kvmesh-http, it sets ``KVMESH_HTTP_PORT=tcp://10.0.0.1:80``."""
+    """Remove the environment variables that Kubernetes injects for Services if they collide with kvmesh's own.
+
+    For example, for a Service named kvmesh-http, Kubernetes sets ``KVMESH_HTTP_PORT=tcp://10.0.0.1:80``.
+    """
     for name, value in list(os.environ.items()):
         if name.startswith("KVMESH_") and name.endswith("_PORT") and "://" in value:
             del os.environ[name]

@@ -220,7 +220,7 @@ def _sum(chunks: list[Document], name: str) -> str:
 
 
 def _miss_reason(miss: Document, chunks: str = "") -> str:
-    """A miss reason with its details. `chunks`: the number of chunks that have it, as text."""
+    """Format a miss reason with its details. `chunks` is an optional suffix with the chunk count, such as ":12"."""
     details = [f"{name} is {value} there" for name, value in miss["differs"].items()]
     if miss["node"] is not None:
         details.append(miss["node"])
@@ -270,13 +270,13 @@ REQUEST_COLUMNS = (
     Column("load", lambda request: human_duration(request["took_s"] or None), number=True),
     GET_COLUMNS[-1],
 )
-"""The prompt tokens of each request by source."""
+"""The columns of ``explain --last`` for requests: each request's prompt tokens, split by where their KV came from."""
 
 
 def _miss_reasons(get: Document) -> str:
     if not get["model"]:
         return "the engine has no namespace yet: see its log"
-    if not get["chunks"] and "chunk_tokens" in get:  # an older agent does not send it
+    if not get["chunks"] and "chunk_tokens" in get:  # older agents do not send "chunk_tokens"
         return f"shorter than a chunk of {get['chunk_tokens']} tokens"
 
     is_divided = get.get("new_chunks") is not None

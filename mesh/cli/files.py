@@ -43,13 +43,13 @@ def read_text(path: Path, flag: str) -> str:
 
 
 def json_items(text: str, source: str) -> list[tuple[str, Any]]:
-    """The values of JSON lines or of a JSON list, or one JSON value, each with its location for error messages."""
+    """Parse JSON lines, a JSON list or a single JSON value into (location for error messages, value) pairs."""
     try:
         whole = json.loads(text)
     except RecursionError:
         raise SettingsError(f"{source}: its JSON is nested too deeply") from None
     except ValueError as error:
-        if text.lstrip().partition("\n")[0].strip() in ("[", "{"):  # one value in many lines
+        if text.lstrip().partition("\n")[0].strip() in ("[", "{"):  # pretty-printed JSON, not JSON lines
             raise SettingsError(f"{source}: invalid JSON: {error}") from None
         return _json_lines(text, source)
 
@@ -112,7 +112,7 @@ def read_space(path: Path) -> Namespace:
 
 
 def _tensor_specs(value: Any) -> dict[str, dict[str, Any]]:
-    """The field `tensors` as arguments of `TensorSpec`."""
+    """Convert the `tensors` field of a namespace file to `TensorSpec` keyword arguments, by tensor name."""
     if not isinstance(value, dict):
         raise NamespaceError('field \'tensors\' must be an object: {"NAME": {"dtype": …, "shape": […]}, …}')
 
@@ -125,7 +125,7 @@ def _tensor_specs(value: Any) -> dict[str, dict[str, Any]]:
 
 
 def read_tokens(path: Path) -> list[int]:
-    """The token ids in a T.json, or on stdin for ``-``. Their range is checked later, when the keys are computed."""
+    """The token ids in a JSON file, or on stdin for ``-``. Their range is checked later, when the keys are computed."""
     if path == STDIN:
         data = sys.stdin.buffer.read()
         source = "the tokens on stdin"
@@ -137,7 +137,7 @@ def read_tokens(path: Path) -> list[int]:
     if not isinstance(document, list):
         raise SettingsError(f"{source} must be a JSON list of token ids, for example [1, 2, 3]")
     for index, token in enumerate(document):
-        if type(token) is not int:  # true and false are 1 and 0 for Python
+        if type(token) is not int:  # not isinstance(): bool is a subclass of int
             raise SettingsError(f"{source}: {json.dumps(token)} at position {index} is not a token id: use integers")
     return document
 
@@ -166,7 +166,7 @@ def chain_of_tokens(namespace: Namespace, token_ids: Sequence[int], source: str,
 
 
 def read_chain(tokens: Path | None, space: Path | None, keys: Sequence[str] | None) -> list[bytes]:
-    """The keys from a command's flags: those of a prompt in a namespace, or those given by ``--key``."""
+    """The chunk keys that a command's flags select: computed from ``--tokens`` and ``--space``, or from ``--key``."""
     if keys and (tokens or space):
         raise SettingsError("--key excludes --tokens and --space: select the chunks in one way only")
     if keys:
@@ -177,7 +177,7 @@ def read_chain(tokens: Path | None, space: Path | None, keys: Sequence[str] | No
 
 
 def parse_key(text: str) -> bytes:
-    """32 bytes from 64 hex digits."""
+    """Parse a 32-byte chunk key from 64 hex digits."""
     try:
         key = bytes.fromhex(text)
     except ValueError:
@@ -204,7 +204,7 @@ def _number(text: str) -> float | int:
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """A JSON object. Raises `ValueError` if two fields have the same name, where Python would take the last one."""
+    """Build a JSON object. Raises `ValueError` on a duplicate key, where `json` would silently keep the last value."""
     values = dict(pairs)
     if len(values) < len(pairs):
         names = [name for name, _ in pairs]

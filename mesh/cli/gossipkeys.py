@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 DONE = {"use": "used by", "install": "installed on", "remove": "removed from"}
 NODES_NAMED_MAX = 20
-"""How many nodes a message names. The JSON document has all."""
+"""The maximum number of node names listed in a message. The JSON output lists all of them."""
 
 
 def keygen(
@@ -161,7 +161,7 @@ def keys(
 
 
 def _failed_nodes(client: ClusterClient) -> list[str]:
-    """The names of kvmesh's nodes that have failed. They may come back with their old keys."""
+    """The names of the failed kvmesh nodes. They miss a key rotation, and may come back with their old keys."""
     return sorted(node["name"] for node in client.nodes()["nodes"] if node["state"] == "failed" and node["epoch"])
 
 
@@ -201,13 +201,13 @@ def _key(operation: str, text: str | None) -> bytes:
 
 
 def _key_from_stdin(operation: str) -> bytes:
-    """The only key on stdin, which may be a key file with comments."""
+    """Read exactly one key from stdin. Comment lines are skipped, so the input may be a key file."""
     from kvmesh.discovery.gossip.wire.keyring import key_fingerprint, key_from_text
 
     try:
         lines = [line.strip() for line in decode_text(sys.stdin.buffer.read()).splitlines()]
         texts = [line for line in lines if line and not line.startswith("#")]
-        given = [key_from_text(text) for text in texts or [""]]  # no key at all fails like an empty one
+        given = [key_from_text(text) for text in texts or [""]]  # empty input raises like an empty key
     except ValueError as error:
         raise SettingsError(f"the key on stdin: {error}") from None
 

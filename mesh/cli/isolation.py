@@ -15,7 +15,7 @@ def isolation(view: Document) -> str:
     if "view_gap" in view:
         return str(view["view_gap"])
 
-    # A node of release 0.3 or before does not judge its own view.
+    # Nodes of release 0.3 and earlier do not report "view_gap", so derive it from the rest of their response.
     if refusal := view.get("join_refusal"):
         return str(refusal)
     if view.get("joining"):

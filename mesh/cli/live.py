@@ -17,8 +17,11 @@ INTERVAL_S = 1.0
 
 
 def follow(draw: Callable[[int], RenderableType], *, flag: str) -> int:
-    """Show the result of `draw(columns)` again and again. The first call must succeed; later ones may fail while a
-    process restarts. `flag`: the flag or command to name in the error message."""
+    """Redraw the result of `draw(terminal_width)` every second, until Ctrl-C.
+
+    The first call of `draw` must succeed. A later `KVMeshError`, as while a node restarts, is shown below the last
+    result. `flag` is the flag or command to name in the error if stdout is not a terminal.
+    """
     from rich.console import Group
     from rich.live import Live
     from rich.text import Text

@@ -1,4 +1,4 @@
-"""The log of an agent, a controller or a router on stderr: lines for people, or one JSON object a line."""
+"""Logging to stderr for agents, controllers and routers, as human-readable text or as JSON lines."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ LOG_FORMATS: Final = ("text", "json")
 
 
 class TextFormatter(logging.Formatter):
-    """Formats a record as text. Names that peers or clients chose can neither forge a line nor send an escape code."""
+    """Formats a record as text. Prevents log injection and terminal escapes by names from peers or clients."""
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)-7s %(name)s: %(message)s", "%Y-%m-%d %H:%M:%S")
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - the name is logging's
-        """The record without its traceback."""
+        """Format the record without its traceback: replace control characters, and indent continuation lines."""
         return "\n    ".join(map(printable, super().formatMessage(record).split("\n")))
 
 

@@ -35,8 +35,8 @@ class _Config(msgspec.Struct):
 def kv_bytes_per_token(path: Path, kv_dtype: str) -> int:
     """The KV cache bytes per token of all attention layers, without sharding. Raises `SettingsError`.
 
-    `path`: the file, or its folder. `kv_dtype`: a key of `VALUE_BYTES`, or "auto": fp8 if the checkpoint quantizes its
-    KV cache, else 16 bits.
+    `path`: the model's config.json, or its directory.
+    `kv_dtype`: a key of `VALUE_BYTES`, or "auto": fp8 if the checkpoint quantizes its KV cache, otherwise 16 bits.
     """
     if path.is_dir():
         path /= "config.json"
@@ -70,7 +70,7 @@ def _attention_layers(config: _Config) -> int | None:
 
 
 def _values_per_layer(config: _Config) -> int:
-    """The numbers that one layer caches for one token."""
+    """The number of KV cache elements (scalars) per layer and token."""
     if config.kv_lora_rank:  # MLA: one latent vector for all heads
         return config.kv_lora_rank + config.qk_rope_head_dim
 

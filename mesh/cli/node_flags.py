@@ -156,7 +156,7 @@ class NodeFlags:
     map_entries: MapEntries = CONTROLLER_MAP_ENTRIES
 
     def settings(self, suffix: str = "") -> dict[str, Any]:
-        """The fields of `NodeSettings`. `suffix`: the end of the default name."""
+        """The keyword arguments for `NodeSettings`. `suffix` is appended to the default node name, as in "-router"."""
         return {field.name: getattr(self, field.name) for field in fields(self)} | {
             "name": self.name or f"{name_default()}{suffix}",
             "mesh_port": parse_port(self.mesh_port),
@@ -191,7 +191,7 @@ class OutputFlags:
     def __post_init__(self) -> None:
         if self.log_format not in LOG_FORMATS:
             raise SettingsError(f"--log-format {self.log_format!r}: use {' or '.join(LOG_FORMATS)}")
-        object.__setattr__(self, "log_level", self.log_level.lower())  # many programs write ERROR
+        object.__setattr__(self, "log_level", self.log_level.lower())  # accept upper case too, such as ERROR
 
     def run(self, run: Callable[[Any, Callable[[dict[str, Any]], None]], None], settings: NodeSettings) -> int:
         """Run the process until a signal ends it."""
@@ -212,7 +212,7 @@ def split_addresses(texts: Sequence[str] | None) -> tuple[str, ...]:
 
 
 def print_ready(facts: dict[str, Any], *, as_json: bool) -> None:
-    """Print that a process is ready: one line with its addresses, at once even into a pipe."""
+    """Print one line that announces that the process is ready, with its addresses. It is flushed even into a pipe."""
     if as_json:
         print_json(facts, one_line=True)
         return

@@ -1,7 +1,7 @@
-"""The flags that several commands share, and the connections that they lead to.
+"""The flags that several commands share, and the functions that connect to agents and controllers.
 
-A command may take several flags as one value, a dataclass: `with_flag_groups` makes a flag of each of its fields.
-Commands connect to agents and controllers only by `open_cluster_client` and `open_mesh`, so tests replace these.
+A command can take a group of flags as one dataclass parameter: `with_flag_groups` turns each field into a flag.
+Commands connect only through `open_cluster_client` and `open_mesh`, so tests can mock these two functions.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ def with_flag_groups(command: Command) -> Command:
 
 
 def open_cluster_client(agent: Path | None, controller: str | None, key_file: Path | None = None) -> ClusterClient:
-    """Connect to the given agent or controller. Without one, to the agent or else the controller of this host."""
+    """Connect to the given agent or controller. By default, try this host's agent, then this host's controller."""
     if agent is not None and controller is not None:
         raise SettingsError("--agent and --controller exclude each other: pass only one")
     if controller is not None:
@@ -121,14 +121,14 @@ def open_cluster_client(agent: Path | None, controller: str | None, key_file: Pa
 
 
 def open_mesh(agent: Path | None) -> Mesh:
-    """Connect to the local agent, to move or mark chunks."""
+    """Connect to the local agent, for commands that read, store, pin or delete chunks."""
     import kvmesh
 
     return kvmesh.connect(agent)
 
 
 def served(models: Mapping[str, Namespace], wanted: str | None) -> tuple[str, Namespace]:
-    """The name and the namespace of the model `wanted`, or of the only one."""
+    """The name and namespace of the served model `wanted`; if that is None, of the only model that is served."""
     if not models:
         raise SettingsError(
             "no engine on the node reports its namespace, as vLLM and SGLang do: pass --space SPACE.json"
@@ -147,8 +147,8 @@ def read_chunks(
 ) -> Callable[[ClusterClient], list[bytes]]:
     """Read the flags that select chunks, and return a function that gives their keys.
 
-    Without --space, that function uses the namespace that an engine reports. `changes`: the command modifies the
-    chunks, so it fails if the model has further namespaces that it would miss.
+    Without --space, that function uses the namespace that an engine reports. Set `changes` if the command modifies the
+    chunks: the function then raises if the model has other namespaces too, whose chunks the command would miss.
     """
     if tokens is None or space is not None or keys:
         chain = read_chain(tokens, space, keys)
@@ -171,8 +171,11 @@ def read_chunks(
 
 
 def _has_sibling_namespaces(namespace: Namespace, known: Sequence[Mapping[str, Any]]) -> bool:
-    """Whether `known`, the namespaces in the cluster index, include other layers of the same model. A layout of vLLM
-    ends with the layers that it is for; SGLang has a layout for each pool and pipeline stage."""
+    """Whether `known`, the namespaces in the cluster index, include one for other layers of the same model.
+
+    This compares the layout strings: vLLM's ends with the layers that it covers, and SGLang has a separate one for
+    each memory pool and pipeline stage.
+    """
     from kvmesh.keys.descriptions import describe
     from kvmesh.keys.prompts import SGLANG_LAYOUT
 

@@ -24,11 +24,11 @@ ERROR = 2
 GAP = 2
 """Spaces between two columns of a table."""
 NAME_CELLS_MIN = 12
-"""The least width of a name, if there is room for it. Names that are wrapped to less are hard to read."""
+"""The minimum width, in terminal cells, to which a name column is wrapped. Narrower ones are hard to read."""
 NAME_PART_CELLS_MAX = 32
-"""A longer part of a name is broken inside if the terminal is narrow."""
+"""Names wrap at separators (see `_parts`). On a narrow terminal, a part longer than this may also be split mid-word."""
 PIPE_COLUMNS = 4096
-"""The width for a pipe: nothing is wrapped."""
+"""The console width when stdout is a pipe: large enough that nothing wraps."""
 
 Document = Mapping[str, Any]
 """A decoded JSON response about the cluster."""
@@ -50,7 +50,7 @@ def print_json(document: Any, *, one_line: bool = False) -> None:
     indent = None if one_line else 2
     text = json.dumps(document, ensure_ascii=is_ascii, indent=indent)
 
-    # json leaves DEL and the C1 control characters as they are, and terminals obey them.
+    # Escape DEL and the C1 control characters: `json` does not, and terminals interpret them.
     typer.echo(re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", text))
     sys.stdout.flush()
 
@@ -61,20 +61,20 @@ class Column:
 
     title: str
     cell: Callable[[Any], str] | None = None
-    """The text for a row. None: the row is a list of texts."""
+    """Returns this column's cell text for a row. If None, each row is a list of strings, indexed by column."""
     number: bool = False
-    """Aligned to the right."""
+    """Whether the column is numeric, and therefore right-aligned."""
     name: bool = False
-    """May be wrapped if the terminal is narrow. Other columns are not."""
+    """Whether the column holds names, which may wrap on a narrow terminal. Other columns never wrap."""
     wide: bool = False
-    """Left out if the table would be wider than the terminal."""
+    """Whether the column is only for wide terminals: it is dropped first if the unwrapped table does not fit."""
     spare: bool = False
-    """Left out if names would have less than `NAME_CELLS_MIN` even without all wide columns. All others follow, if that
-    is not enough."""
+    """Whether the column is dropped next, if the table does not fit even with names wrapped and the `wide` columns
+    dropped. If that is still not enough, ordinary columns are dropped too."""
 
 
 def console() -> Console:
-    """A console of rich for stdout: with colours and the terminal's width, or plain text for a pipe."""
+    """A `rich` console for stdout: with colours and the terminal's width, or plain text for a pipe."""
     from rich.console import Console
 
     is_unlimited = not sys.stdout.isatty() and not os.environ.get("COLUMNS")
@@ -145,7 +145,7 @@ def _drop_order(columns: Sequence[Column], shown: Sequence[int]) -> list[int]:
 
 
 def _least(column: Column, width: int, texts: Sequence[str]) -> int:
-    """The least width of a column. For names it is that of their longest part, up to `NAME_PART_CELLS_MAX`."""
+    """The minimum width of a column. A name column needs room for its longest part, up to `NAME_PART_CELLS_MAX`."""
     if not column.name:
         return width
 
@@ -158,7 +158,7 @@ def _least(column: Column, width: int, texts: Sequence[str]) -> int:
 def _widths(
     columns: Sequence[Column], rows: Sequence[Sequence[str]], shown: Sequence[int], columns_wide: int
 ) -> dict[int, int]:
-    """The widths of the columns that are shown. Columns of names shrink, the longest first."""
+    """The widths of the columns that are shown. Name columns shrink to fit, the one with the most slack first."""
     from rich.cells import cell_len
 
     widths = {i: max(map(cell_len, (columns[i].title, *(row[i] for row in rows)))) for i in shown}
@@ -173,12 +173,12 @@ def _widths(
 
 
 def _parts(name: str) -> list[str]:
-    """The parts of a name, each with the dot or the dash behind it."""
+    """Split a name at the places where it may wrap: after a dash, dot, underscore, slash or space."""
     return re.findall(r"[^-._/ ]*[-._/ ]+|[^-._/ ]+", name)
 
 
 def _in_lines(name: str, width: int) -> str:
-    """The name in lines of this width, if possible without a break inside a part."""
+    """Wrap a name to `width`, breaking lines only after separators (see `_parts`)."""
     lines = [""]
     for part in _parts(name):
         if lines[-1] and len(lines[-1] + part) > width:
@@ -201,7 +201,7 @@ def printable(text: str) -> str:
 
 
 def human_bytes(count: int | None) -> str:
-    """``4.0 GiB``."""
+    """Format a size in binary units, such as ``4.0 GiB``."""
     if count is None:
         return NOTHING
 
@@ -214,7 +214,7 @@ def human_bytes(count: int | None) -> str:
 
 
 def human_count(count: int | None) -> str:
-    """``12,345``."""
+    """Format a count with thousands separators, such as ``12,345``."""
     return NOTHING if count is None else f"{count:,}"
 
 
@@ -245,5 +245,5 @@ def human_duration(seconds: float | None) -> str:
 
 
 def counted(count: int, noun: str) -> str:
-    """``1 chunk``, ``12 chunks``."""
+    """Format a count with its noun in the singular or plural: ``1 chunk``, ``12 chunks``."""
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"

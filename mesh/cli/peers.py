@@ -1,4 +1,4 @@
-"""Finds the node that ``--peer`` means. It may look up a host name, which blocks."""
+"""Resolves the value of ``--peer`` to a node. This may block on a DNS lookup."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvmesh.transport.errors import SettingsError
 
 
 def find_peer(peer: str, nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """The other agent that has this name, or is at HOST or HOST:PORT, with its mesh port or its gossip port.
+    """Find the live peer agent that matches `peer`: a node name, HOST, or HOST:PORT (its mesh or gossip port).
 
     `nodes`: as `Mesh.nodes` lists them, the queried node first. Raises `SettingsError` unless exactly one matches.
     """

@@ -41,7 +41,7 @@ HugePages = Annotated[
 
 
 def _whole_quotas(context: typer.Context, given: list[str] | None) -> list[str] | None:
-    """Rejoin the quotas of ``KVMESH_QUOTA``: typer splits it at every space, but only one after ``%`` ends a quota."""
+    """Undo typer's splitting of ``KVMESH_QUOTA`` at every space: only a space after ``%`` separates two quotas."""
     if given and getattr(context.get_parameter_source("quota"), "name", "") == "ENVIRONMENT":
         return [re.sub(r"(?<=%)[\s,]+", ",", " ".join(given))]
     return given

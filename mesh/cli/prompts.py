@@ -1,4 +1,4 @@
-"""The prompt of ``kvmesh locate``, ``route`` and ``explain``. An engine tokenizes it, or else a local tokenizer."""
+"""Reads the prompt for ``kvmesh locate``, ``route`` and ``explain``, and tokenizes it on an engine or locally."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class TokenizedPrompt(NamedTuple):
-    """A prompt, and the namespace of its model. `source` names it in errors."""
+    """A prompt's token ids and its model's namespace. `source` describes the prompt's origin, for error messages."""
 
     space: Namespace
     token_ids: list[int]
@@ -31,13 +31,13 @@ class TokenizedPrompt(NamedTuple):
     salt: str
 
     def chain(self) -> list[bytes]:
-        """The keys of its chunks. Raises `SettingsError` if it has none."""
+        """The prompt's chunk keys. Raises `SettingsError` if the prompt is shorter than one chunk."""
         return chain_of_tokens(*self)
 
 
 @dataclass(frozen=True)
 class PromptFlags:
-    """One prompt, in any of three forms."""
+    """The flags that specify one prompt: as a request, as text, or as token ids."""
 
     request: Annotated[
         Path | None,
@@ -64,12 +64,14 @@ class PromptFlags:
 
     @property
     def given(self) -> list[str]:
-        """The flags that name a prompt."""
+        """Which of --tokens, --text and --request the user has passed."""
         return [f"--{name}" for name in ("tokens", "text", "request") if getattr(self, name) is not None]
 
     def read(self, alternative: str = "") -> Callable[[ClusterClient], TokenizedPrompt]:
-        """Read the files, and return a function that asks the cluster for the rest. `alternative`: ends the
-        error message if no prompt is given."""
+        """Read the input files, and return a function that gets any missing namespace or token ids from the cluster.
+
+        `alternative` is appended to the error message for a missing prompt.
+        """
         if len(self.given) > 1:
             raise SettingsError(f"{self.given[0]} and {self.given[1]} exclude each other: pass only one")
         if not self.given:
@@ -121,7 +123,7 @@ class PromptFlags:
 
 
 def read_request(path: Path) -> dict[str, Any]:
-    """The one request in a file."""
+    """Read a file that must contain exactly one request."""
     from kvmesh.cli.request_files import requests_in
 
     by_location = requests_in(read_text(path, "--request"), path, "requests") or {}
@@ -169,7 +171,7 @@ def tokens_of(request: dict[str, Any], engines: Sequence[str], tokenizer: str | 
 
 
 def _encoded(text: str, tokenizer: str | None) -> list[int]:
-    """The tokens of a text, as in an engine that serves the model."""
+    """Tokenize `text` locally with transformers, the way an engine that serves the model would."""
     if tokenizer is None:
         raise SettingsError("--text with --space needs --tokenizer: the model's directory or name")
     try:

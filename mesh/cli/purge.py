@@ -80,7 +80,7 @@ def purge(
 
 
 def _selector(flags: dict[str, Any]) -> dict[str, Any]:
-    """The only one of `flags` that was given. Raises `SettingsError` if there are more or none, or if it is empty."""
+    """The selection flag that was given. Raises `SettingsError` unless there is exactly one, with a non-empty value."""
     given = {name: value for name, value in flags.items() if value is not None}
     if len(given) != 1:
         raise SettingsError("select the chunks with exactly one of --model, --tenant, --salt, --label and --all")

@@ -32,15 +32,16 @@ if TYPE_CHECKING:
 MODEL = "Llama-3.1-70B"
 PREFILL_TOKENS_PER_S = 12_300.0
 OUTPUT_TOKEN_MS = 38.75
-"""Llama 3.3 70B, FP8, on two H100: 5,000 tokens in 0.407 s, and the time between two tokens of 25 requests at once.
+"""The default prefill rate and time per output token are those of Llama 3.3 70B, FP8, on two H100s: a prefill of 5,000
+tokens in 0.407 s, and the inter-token latency with 25 concurrent requests.
 Source: NVIDIA NIM for LLMs, "Performance" (docs.nvidia.com/nim/benchmarking/llm/1.0.0/performance)."""
 LINK_GBIT = 100.0
-"""One port of a typical NIC in such hosts."""
+"""The default link bandwidth: one port of a typical NIC in an H100 server."""
 DISK_GB_PER_S = 7.0
-"""One PCIe 4 NVMe drive."""
+"""The default disk read bandwidth: that of one PCIe 4 NVMe drive."""
 TENANTS_SHOWN_MAX = 10
 TRACE_CHUNK_TOKENS = 512
-"""The tokens of one id in the traces that Mooncake has published."""
+"""The number of tokens per hash id in Mooncake's published traces."""
 
 
 def replay(
@@ -286,7 +287,10 @@ def _is_given(context: typer.Context, name: str) -> bool:
 def _read_requests(
     context: typer.Context, path: Path, chunk_tokens: int, time_unit: str
 ) -> tuple[list[TracedRequest], int]:
-    """The requests with their times in milliseconds, and the tokens per hash id. Notes where the flags seem wrong."""
+    """Read the trace. Returns its requests, with timestamps in milliseconds, and the number of tokens per hash id.
+
+    Prints a warning if --chunk-tokens or --time-unit does not seem to match the trace.
+    """
     from kvmesh.cli import traces
 
     if time_unit not in ("ms", "s"):

@@ -1,4 +1,4 @@
-"""Tells requests from documents in the files of ``warm``, ``explain`` and ``breaks``, by their content.
+"""Reads the input files of ``warm``, ``explain`` and ``breaks``, and detects if they hold requests or plain documents.
 
 Requests are one JSON object, a JSON list or JSON lines: bodies for OpenAI's or Anthropic's API, lines of their batch
 files, conversations in ShareGPT's form, or a gateway's log (`kvmesh.prompts.gateway_logs`).
@@ -27,7 +27,7 @@ from kvmesh.prompts.gateway_logs import Logged, Request, gateway_requests
 from kvmesh.transport.errors import SettingsError
 
 LINES: Final = (".jsonl", ".ndjson")
-"""A file with such a suffix is never taken for a document."""
+"""The suffixes of JSON lines files. Such a file is always parsed as requests, never as a plain document."""
 ENVELOPES: Final = ("body", "params", "request")
 """The fields in which batch files and logs wrap a request."""
 PROMPT_PATHS: Final = ("/completions", "/responses", "/messages")
@@ -67,7 +67,7 @@ def requests_in(text: str, path: Path, form: str = "auto") -> dict[str, Request]
 
 
 def _by_location(logged: dict[str, list[Logged] | None]) -> dict[str, Request]:
-    """Flatten `logged`. A value that is not a request becomes an empty one, which `Mesh.warm` reports as failed."""
+    """Flatten `logged` to one request per location. Non-requests become ``{}``, which `Mesh.warm` reports as failed."""
     by_location: dict[str, Request] = {}
     for where, entries in logged.items():
         if entries is None:
@@ -84,8 +84,11 @@ def _check_not_mixed(logged: dict[str, list[Logged] | None]) -> None:
 
 
 class RequestLog:
-    """Iterates, repeatably, over the requests of a file, of stdin, or of the files in a folder. JSON lines in UTF-8 are
-    streamed, gzipped or not. `stack` closes it. Raises `SettingsError`."""
+    """The requests in a file, on stdin, or in the files of a folder. Can be iterated more than once.
+
+    UTF-8 JSON lines, gzipped or not, are streamed instead of loaded whole. Stdin and pipes are buffered in a temporary
+    file, which `stack` closes. Raises `SettingsError`.
+    """
 
     def __init__(self, path: Path, stack: ExitStack) -> None:
         self.skipped: list[Path] = []
@@ -142,7 +145,7 @@ def _copied(path: Path, name: str, stack: ExitStack) -> IO[bytes]:
 
 
 def _read(path: Path, name: str, copy: IO[bytes] | None) -> Iterator[Logged]:
-    """Yield a file's requests. Raises `NoRequestsError` if its first value is no request or gateway log entry."""
+    """Yield a file's requests. Raises `NoRequestsError` unless it starts with a request or a gateway log entry."""
     is_log = has_requests = False
     try:
         with nullcontext(copy) if copy else path.open("rb") as file:
@@ -188,7 +191,7 @@ def _items(raw: IO[bytes], name: str) -> Iterator[tuple[str, Any]]:
 
 
 def _logged(where: str, item: Any) -> list[Logged] | None:
-    """The requests in one JSON value. None: it is no request, and no entry of a gateway's log."""
+    """The requests in one JSON value; None if the value is neither a request nor a gateway log entry."""
     entries = gateway_requests(where, item)
     if entries is not None:
         return entries

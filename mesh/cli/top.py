@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 KEY_DIGITS = 12
-"""The digits of a prefix's key in a table. The JSON document has all 64."""
+"""How many hex digits of a prefix's chunk key a table shows. The JSON document has all 64."""
 SUMMED = (
     "requests", "local_chunks", "fetched_chunks", "bytes_in", "bytes_out", "held_bytes", "memory_bytes",
     "saved_prefill_s",
@@ -46,7 +46,7 @@ SUMMED = (
 
 
 class By(enum.StrEnum):
-    """The kinds of rows that *top* has."""
+    """The views that ``kvmesh top --by`` accepts."""
 
     NODE = "node"
     SOURCE = "source"
@@ -79,8 +79,9 @@ def top(
     view. "saved" is the prefill time that loads saved. With --by disk, "pending" counts chunks not yet written, and
     "writes/day" is full drive writes per day (DWPD).
 
-    With a router, a last line has the prompts that it routed by load only (blind), by other chunk keys than their
-    engine computed (mispredicted), or without a report of those keys (unreported).
+    With a router, an extra line shows the fraction of prompts that were routed by load only (blind), routed by chunk
+    keys that differ from those that the engine computed (mispredicted), or for which the engine reported no keys
+    (unreported).
     """
     from kvmesh.keys.descriptions import tag_of
 
@@ -147,7 +148,7 @@ def _follow(by: By, read: Callable[[], Document]) -> int:
 
 
 def _routing_lines(by: By, document: Document) -> list[str]:
-    """An empty line, then the shares of recent prompts that routers routed blind, mispredicted or unreported."""
+    """The lines about routing quality (see the help of `top`) and the routers' warnings, preceded by a blank line."""
     routing = document.get("routing")
     if by is not By.NODE or not routing:
         return []
@@ -226,7 +227,10 @@ PREFIX_COLUMNS = (
 def _table(
     by: By, document: Document, before: Mapping[str, Document] | None = None, seconds: float = 0.0
 ) -> tuple[tuple[Column, ...], Sequence[Any]]:
-    """The columns and rows. `before`: the nodes as they were `seconds` ago, to show rates in place of sums."""
+    """The columns and rows of the view `by`.
+
+    `before` holds each node's counters from `seconds` ago. If it is given, traffic is shown as a rate, not as a total.
+    """
     if by is By.SAVED:
         return PREFIX_COLUMNS, document["prefixes"]
     if by is By.TENANT:
@@ -256,7 +260,7 @@ def _node_rows(nodes: Sequence[Document], before: Mapping[str, Document] | None,
 
     total = _total(responding)
     if before:
-        # A node that did not respond before adds no traffic.
+        # A node that did not respond to the previous poll is its own baseline, so it adds 0 to the total rate.
         responded = {name: node for name, node in before.items() if node.get("answers")}
         before = {total["name"]: _total([responded.get(node["name"], node) for node in responding])}
     return [*rows, _node_row(total, before, seconds)]

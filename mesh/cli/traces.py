@@ -26,8 +26,11 @@ EPOCH_S: Final = (1e9, 1e10)
 
 
 def read_trace(path: Path) -> list[TracedRequest]:
-    """The requests of a trace, sorted by their time. Exports write whole numbers as 27.0. Raises `SettingsError` with
-    the number of an invalid line."""
+    """The requests of a trace, sorted by timestamp.
+
+    Integer fields may be written as floats (27.0), as some exporters do. Raises `SettingsError`, with the line number,
+    for an invalid line.
+    """
     text = read_text(path, "TRACE")
     if text.strip() and not text.lstrip().startswith(("{", "[")):
         is_csv = any(mark in text.lstrip().partition("\n")[0] for mark in ",;\t")
@@ -46,7 +49,10 @@ def read_trace(path: Path) -> list[TracedRequest]:
 
 
 def fits(requests: Sequence[TracedRequest], chunk_tokens: int) -> bool:
-    """Whether the lengths agree with the numbers of ids, with or without an id for a partial chunk."""
+    """Whether `chunk_tokens` tokens per hash id is consistent with the `input_length` of most requests.
+
+    A trailing partial chunk may or may not have an id.
+    """
     fitting = sum(abs(request.input_length / chunk_tokens - len(request.hash_ids)) <= 1 for request in requests)
     return fitting >= FITTING_SHARE_MIN * len(requests)
 
@@ -74,7 +80,7 @@ def chain_ids(requests: Sequence[TracedRequest]) -> bool:
 
 
 def separate_tenants(requests: Sequence[TracedRequest]) -> None:
-    """If requests name tenants, make these names text, and give each tenant ids of its own: tenants share no chunk."""
+    """If the trace has tenants, convert their names to strings and renumber hash ids so that tenants share no chunk."""
     if any(request.tenant is not None for request in requests):
         ids: dict[tuple[str, int], int] = {}
         for request in requests:
@@ -83,7 +89,7 @@ def separate_tenants(requests: Sequence[TracedRequest]) -> None:
 
 
 def doubt_of_milliseconds(requests: Sequence[TracedRequest]) -> str:
-    """Why the timestamps may be seconds. Empty if nothing suggests it."""
+    """A reason to suspect that the timestamps are in seconds rather than milliseconds; empty if there is none."""
     first = requests[0].timestamp
     span_s = (requests[-1].timestamp - first) / 1000
     if EPOCH_S[0] < first < EPOCH_S[1]:

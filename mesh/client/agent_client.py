@@ -42,9 +42,11 @@ class AgentClient(ClusterClient):
         return self._pool.arena_bytes
 
     def drain(self, *, timeout_s: float = 600.0, progress: Callable[[int, int], None] | None = None) -> dict[str, Any]:
-        """Hand the agent's chunks to its peers and shut it down, like `kvmesh drain --json`. `progress(bytes,
-        total_bytes)` is called meanwhile. Raises `CallerError` if no peer can take any: then the agent keeps
-        running."""
+        """Move the agent's chunks to its peers and shut it down, like `kvmesh drain --json`.
+
+        `progress(bytes, total_bytes)` is called periodically during the drain. Raises `CallerError` if no peer can
+        accept chunks; the agent then keeps running.
+        """
         while True:
             document = self._ask(queries.DrainQuery(timeout_s))
             if document["done"]:
@@ -65,7 +67,7 @@ class AgentClient(ClusterClient):
             connection.spaces.add(space)
 
     def _take_connection(self, space: Namespace) -> AgentSocket:
-        """A connection on which `space` is open, for a get. The caller puts it back into the pool."""
+        """Take a pooled connection for a get, and open the namespace `space` on it. The caller must put it back."""
         connection = self._pool.take()
         try:
             self._open(connection, space)
@@ -76,10 +78,12 @@ class AgentClient(ClusterClient):
 
     @contextmanager
     def _connection(self, space: Namespace | None = None) -> Iterator[AgentSocket]:
-        """A connection for one call, on which `space` is open."""
+        """Borrow a pooled connection for one call, with the namespace `space` opened on it if one is given."""
         connection = self._pool.take()
         self.node = connection.welcome.node  # a restarted agent may have another name
-        connection.retain()  # if another thread closes it, the extents must stay reserved while this one writes
+        # Keep the socket open even if another thread closes the connection: closing it would free the reserved arena
+        # memory while this thread is still writing to it.
+        connection.retain()
         try:
             if space is not None:
                 self._open(connection, space)

@@ -42,7 +42,7 @@ def check_label(label: str) -> None:
 
 
 def slice_numbers(part: Part | None) -> tuple[int, int, int, int] | None:
-    """The slice of `part` as messages encode it; None for whole chunks."""
+    """The byte slice of `part` in its wire form, (offset, run length, stride, count); None for whole chunks."""
     if part is None:
         return None
     byte_slice = part.slice

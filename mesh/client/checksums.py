@@ -1,7 +1,7 @@
 """Computes the checksums of several chunks in parallel, while other chunks are copied.
 
-One core computes about 10 GB/s from memory, a fifth of what the bus of a GPU moves. So where there are cores to spare,
-other threads do this. The GIL is released meanwhile.
+One core checksums about 10 GB/s from main memory, a fifth of a GPU's bus bandwidth. So on hosts with spare cores, the
+work runs in a thread pool. The checksum function releases the GIL.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvmesh.transport.checksum import checksum
 CHECKSUM_THREADS: Final = min(8, (os.cpu_count() or 1) // 4)
 """Threads for checksums, in addition to the thread that copies."""
 CHECKSUM_THREAD_BYTES_MIN: Final = 1024 * 1024
-"""The checksum of a smaller chunk takes less time than waking another thread."""
+"""Smaller chunks are checksummed in the calling thread, because that takes less time than waking a worker thread."""
 
 
 def checksum_threads(size_bytes: int) -> int:
@@ -26,8 +26,10 @@ def checksum_threads(size_bytes: int) -> int:
 
 
 def start_checksum(buffer: memoryview) -> Callable[[], int]:
-    """Begin to compute the checksum of `buffer`, in another thread if there is one for it. Returns a function that
-    waits for the result."""
+    """Start computing the checksum of `buffer`, and return a function that waits for the result.
+
+    Large buffers go to the thread pool, if this host has one; all others are checksummed before this returns.
+    """
     if checksum_threads(buffer.nbytes):
         return _threads(os.getpid()).submit(checksum, buffer).result
     value = checksum(buffer)
@@ -36,5 +38,5 @@ def start_checksum(buffer: memoryview) -> Callable[[], int]:
 
 @functools.cache
 def _threads(pid: int) -> ThreadPoolExecutor:
-    """The thread pool of the process `pid`. A forked child has none of its parent's threads."""
+    """The checksum thread pool. It is cached by `pid` because a forked child does not inherit its parent's threads."""
     return ThreadPoolExecutor(CHECKSUM_THREADS, thread_name_prefix="kvmesh-checksums")

@@ -52,7 +52,8 @@ class ClusterClient(ABC):
         "total_s", "score", "assumed", …}]}`. `total_s` is the expected TTFT, and the lowest `score["total_s"]` wins.
         `node` is None if no agent responds.
 
-        `tokens`: the prompt length, by default that of `chain`. `nodes`: the candidates, by default all agents.
+        `tokens`: the prompt length; by default, the number of tokens that `chain` covers.
+        `nodes`: the candidate nodes; by default, all agents.
         `will_send`: you will send the prompt to that node, so later routing counts it as load.
         """
         chain_tokens = max(len(chain) * space.chunk_tokens, 1)
@@ -92,7 +93,8 @@ class ClusterClient(ABC):
     def order(self, space: Namespace, front: Tokens, documents: Sequence[Tokens], *, keep_last: int = 0) -> list[int]:
         """Order RAG documents for the longest cached prefix. Returns indexes into `documents` (token ids).
 
-        `front`: the tokens before them. `keep_last`: this many documents stay at the end, where models read best.
+        `front`: the token ids that precede the documents, such as the system prompt.
+        `keep_last`: this many documents keep their place at the end of the prompt, where models attend to them best.
         """
         if len(documents) > queries.ORDERED_DOCUMENTS_MAX:
             raise CallerError(f"{len(documents)} documents are too many: pass at most {queries.ORDERED_DOCUMENTS_MAX}")
@@ -110,8 +112,11 @@ class ClusterClient(ABC):
         return self._ask(queries.InspectQuery(pack_keys(chain), label))
 
     def count_retained(self, chain: Sequence[bytes], *, timeout_s: float = 30.0) -> int:
-        """How many chunks of `chain` are really pinned or retained on this node: hints hold only within `--keep-share`.
-        Waits up to `timeout_s` seconds for those that are on their way to a disk."""
+        """How many chunks of `chain` are actually pinned or retained on this node.
+
+        This may be fewer than requested, because retention hints are honoured only up to the agent's `--keep-share`.
+        Waits up to `timeout_s` seconds for chunks whose write to disk is still pending.
+        """
         ends_s = time.monotonic() + timeout_s
         while chain:
             chunks = self.inspect(chain)["chunks"]
@@ -130,7 +135,7 @@ class ClusterClient(ABC):
 
     def cluster_models(self) -> list[ServedModel]:
         """The models of all nodes, those of this node's running engines first: `(name, space, engine_urls)`."""
-        if "engines" not in self.nodes()["nodes"][0]:  # an older node
+        if "engines" not in self.nodes()["nodes"][0]:  # an older node, which lacks `ModelsQuery`
             urls = self.engine_urls()
             return [ServedModel(name, space, urls) for name, space in self.models().items()]
 
@@ -158,7 +163,7 @@ class ClusterClient(ABC):
         return self._ask(queries.NodesQuery())
 
     def map(self) -> dict[str, Any]:
-        """The cluster index in totals: `{"complete", "entries", "missing", "models", "namespaces", "nodes"}`."""
+        """A summary of the cluster index: `{"complete", "entries", "missing", "models", "namespaces", "nodes"}`."""
         return self._ask(queries.MapQuery())
 
     def stats(self) -> dict[str, Any]:
@@ -176,7 +181,7 @@ class ClusterClient(ABC):
         tenant: str | None = None,
         salt: str | None = None,
         label: str | None = None,
-        all: bool = False,  # noqa: A002 - as the flag is called
+        all: bool = False,  # noqa: A002 - named after the --all flag
         unattributed: bool = False,
         dry_run: bool = False,
         timeout_s: float = 3600.0,
@@ -186,8 +191,10 @@ class ClusterClient(ABC):
         erase them from disk: `{"complete", "chunks", "bytes", "nodes": [{"name", "chunks", "bytes", "unattributed",
         "problem"}]}`. Unless `complete` is true, some node may still have matches.
 
-        `unattributed`: also delete chunks whose owner is unknown. `dry_run`: only count. `timeout_s`: for the erasing.
-        `gone`: the names of absent agents that will not come back with chunks. The cluster remembers that.
+        `unattributed`: also delete chunks whose owner is unknown.
+        `dry_run`: only count the matching chunks.
+        `timeout_s`: how long to wait for the chunks to be erased from disk.
+        `gone`: the names of absent agents that will not come back with their chunks. The cluster remembers these names.
         """
         given: dict[Any, Any] = {"model": model, "tenant": tenant, "salt": salt, "label": label, "all": all or None}
         chosen = [(name, value) for name, value in given.items() if value is not None]

@@ -1,9 +1,9 @@
-"""One connection of a client to its agent: requests one at a time, and notes (messages without a reply) from any
-thread.
+"""A client's connection to its agent. It carries one request at a time, plus one-way notifications from any thread.
 
-The thread that made a request also reads its replies. There is no reader thread between, so a reply costs one wake-up.
-Any thread may send notes (`ReleaseLeasesRequest`) at any time, even a finaliser that the garbage collector runs in the
-middle of a send. So notes go through a queue, and the thread that uses the socket sends them.
+The thread that made a request also reads its replies. There is no reader thread, so a reply costs only one wake-up.
+Any thread may send a notification (such as `ReleaseLeasesRequest`) at any time, even a finaliser that the garbage
+collector runs in the middle of a send. Notifications are therefore queued, and sent by whichever thread holds the send
+lock.
 """
 
 from __future__ import annotations
@@ -27,21 +27,22 @@ from kvmesh.protocol.frames import FrameReader
 from kvmesh.store.arena import Arena
 from kvmesh.transport.errors import AgentUnavailableError, ProtocolError, VersionMismatchError
 
-# Enough for the reply to a get of thousands of chunks. From 128 KiB on, the C library would map the memory anew for
-# each reply, which takes 17 µs.
+# The receive buffer size: enough for the reply to a get of thousands of chunks. At 128 KiB or more, malloc would mmap a
+# new buffer for each reply, which takes 17 µs.
 _RECEIVE_BYTES = 32 * 1024
-_WAIT_S_MAX = 3600.0  # poll accepts at most 24 days, and a deadline may be any number
-_AWAKE_S = 0.00015  # an agent that has all chunks replies within this time
-_BUSY_S = 0.0005  # a yield that takes longer shows that other processes need the CPU
+_WAIT_S_MAX = 3600.0  # caps each poll(): its timeout is limited to 24 days, but a deadline can be arbitrarily large
+_AWAKE_S = 0.00015  # how long to spin for a reply; the agent answers a get of locally cached chunks within this time
+_BUSY_S = 0.0005  # if sched_yield() takes longer than this, other processes are competing for the CPU
 _RESTS = 20
 
 
 class _SpinWait:
-    """Waits by polling instead of sleeping, because a wake-up takes a sixth of the time of a local get.
+    """Busy-waits for a reply, because waking up from a blocking wait accounts for a sixth of a local get's latency.
 
-    After each poll it yields the CPU, which the agent may need. If other processes compute, a yield costs a time
-    slice of some milliseconds. Then all threads sleep as usual for `_RESTS` times as long, so this takes at most a
-    twentieth of the time. Only one thread of a process polls; more would only take turns.
+    It yields the CPU between polls, since the agent may need that core. Under CPU contention, a yield costs a whole
+    time slice of several milliseconds. After such a slow yield, all threads use blocking waits for `_RESTS` times its
+    duration, which limits this overhead to a twentieth of the time. Only one thread per process spins; more would only
+    compete with each other.
     """
 
     def __init__(self) -> None:
@@ -49,7 +50,10 @@ class _SpinWait:
         self._rests_until_s = 0.0
 
     def wait(self, readable: select.poll, until_s: float) -> bool:
-        """Whether there was something to read before `until_s`. False may also mean that it is time to sleep."""
+        """Spin until the socket is readable (True) or until the monotonic time `until_s` (False).
+
+        Returns False at once if spinning is suspended or another thread is spinning; the caller then blocks instead.
+        """
         now = time.monotonic()
         if now < self._rests_until_s or now >= until_s or not self._polling.acquire(blocking=False):
             return False
@@ -80,7 +84,7 @@ class SupportsForget(Protocol):
 
 forget_in_child: weakref.WeakSet[SupportsForget] = weakref.WeakSet()
 """The connections and pools that a forked child must drop. The child gets a copy of every socket and arena. If it kept
-a socket open, the agent could not see that the parent was killed, and would keep all that the parent had reserved."""
+a socket open, the agent would not notice the parent's death, and would never free the parent's reservations."""
 
 
 _process_id = uuid.uuid4().hex
@@ -97,14 +101,14 @@ os.register_at_fork(after_in_child=_forget_all)
 
 
 class Mappings(NamedTuple):
-    """An agent's arena as a client maps it."""
+    """A client's three memory mappings of the agent's arena (its shared-memory cache)."""
 
     writable: Arena
-    """For the views of reserved chunks."""
+    """The read-write mapping, through which a put fills its reserved chunks."""
     readable: Arena
-    """For the views of hits."""
+    """The read-only mapping, which backs the tensors that a get returns."""
     pinned: Arena
-    """For copies to and from a GPU (`kvmesh.client.cuda`). Until the first copy it takes only address space."""
+    """The mapping for GPU copies (`kvmesh.client.cuda`). It uses only address space until the first copy."""
 
 
 class AgentSocket:
@@ -119,7 +123,7 @@ class AgentSocket:
         self._counting = threading.RLock()  # re-entrant: a finaliser may run in the middle of anything
         self._notes: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._next_id = 1
-        # On a single core, polling would only keep the agent from working.
+        # Do not spin on a single core: that would only take CPU time away from the agent.
         self._awake_s = _AWAKE_S if len(os.sched_getaffinity(0)) > 1 else 0.0
         self._asked_s = 0.0
 
@@ -127,20 +131,20 @@ class AgentSocket:
         self.arenas: Mappings
         """The mappings of the agent's arena, which the pool sets."""
         self.closed = False
-        """The connection cannot be used for another call."""
+        """Whether the connection is closed to further calls."""
         self.is_lost = False
-        """The agent has disconnected, or did not respond."""
+        """Whether the agent has disconnected or timed out."""
         self.welcome: protocol.Welcome
         self.arena_fd: int
         self._socket: socket.socket
         self._readable: select.poll
         self._pid = os.getpid()
-        self._torn = False  # a frame was sent in part, so nothing can follow it
-        self._holds = 0  # hits and puts whose leases and reservations belong to this connection
+        self._torn = False  # True after a partial write of a frame; no further frame can be sent then
+        self._holds = 0  # reference count: the hits and puts that hold leases or reservations on this connection
 
         try:
             self._open(AGENT_PROTOCOL_VERSION, timeout_s)
-        except VersionMismatchError:  # an agent of the first supported version accepts no other version
+        except VersionMismatchError:  # an agent with the oldest supported protocol requires an exact version match
             self._frames = []
             self._reader = FrameReader()
             self.closed = False
@@ -165,7 +169,10 @@ class AgentSocket:
         self._asked_s = time.monotonic()
 
     def notify(self, message: protocol.Message) -> None:
-        """Send a note, now or after the next frame. Waits for no lock and never raises, so finalisers may call it."""
+        """Send a one-way message, or queue it if another send is in progress.
+
+        It never waits for a lock and never raises, so finalisers may call it.
+        """
         if self._pid != os.getpid():
             return  # a forked child that frees its copies of the parent's views must not release the parent's leases
         self._notes.put(protocol.frame(message))
@@ -197,13 +204,16 @@ class AgentSocket:
         return reply
 
     def close(self) -> None:
-        """No call will use this connection again. Closing the socket ends its leases and reservations, and a living
-        view would then see another chunk. So the socket is closed only when none of them is left."""
+        """Mark the connection closed, and close its socket once no leases or reservations depend on it.
+
+        Closing the socket earlier would make the agent release them, and a live tensor view could then see the data of
+        another chunk.
+        """
         self.closed = True
         self._close_when_free()
 
     def forget(self) -> None:
-        """See `forget_in_child`."""
+        """In a forked child, drop the socket and the arena mappings inherited from the parent."""
         self.closed = True
         self._socket.close()
         self.__dict__.pop("arenas", None)
@@ -255,9 +265,9 @@ class AgentSocket:
         fds: list[int] = []
         try:
             _wait(self._socket, select.POLLIN, timeout_s)
-            # The descriptor comes with the first byte of the welcome, which is far smaller than the buffer.
+            # The arena's file descriptor arrives with the first byte of the `Welcome`, which easily fits the buffer.
             data, fds, flags, _ = socket.recv_fds(self._socket, _RECEIVE_BYTES, 1)
-            if flags & socket.MSG_CTRUNC:  # this process has no descriptor left for it
+            if flags & socket.MSG_CTRUNC:  # the descriptor was dropped: this process is at its open-file limit
                 raise AgentUnavailableError(exhausted(OSError(errno.EMFILE, os.strerror(errno.EMFILE))))
             self._frames.extend(self._reader.feed(data))
             reply = self.receive(timeout_s)
@@ -291,7 +301,7 @@ class AgentSocket:
         self._torn = False
 
     def _flush(self) -> None:
-        """Send the waiting notes. If another thread is sending, it sends them when it is done."""
+        """Send the queued notifications. If another thread holds the send lock, that thread sends them afterwards."""
         while not self._notes.empty() and self._sending.acquire(blocking=False):
             try:
                 self._write(self._notes.get_nowait())
@@ -325,8 +335,8 @@ def _connect(path: Path, timeout_s: float) -> socket.socket:
             why = f"no agent responds at {path} ({error.strerror or error}): start `kvmesh agent`"
         raise AgentUnavailableError(why) from None
 
-    # From here on the socket does not block. A timeout would apply to the whole socket, and two threads use it: one
-    # waits for a reply, and any thread may send a note.
+    # Use non-blocking mode rather than a socket timeout, which all threads would share: one thread may be waiting for a
+    # reply while another sends a notification.
     sock.setblocking(False)
     return sock
 
@@ -350,7 +360,7 @@ def _forbidden(path: Path) -> str:
 
 
 def exhausted(error: OSError) -> str:
-    """The error message for a process that cannot connect because it lacks a resource of its own."""
+    """The error message for a process that cannot connect because it has run out of a resource, such as descriptors."""
     if error.errno == errno.EMFILE:
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         return f"this process has reached its limit of {limit} file descriptors: raise it (ulimit -n, LimitNOFILE=)"

@@ -29,9 +29,11 @@ from kvmesh.transport.limits import CALL_TIMEOUT_S
 def open_cluster_client(
     agent: str | None = None, controller: str | None = None, key_file: Path | None = None
 ) -> ClusterClient:
-    """A client of the agent at a socket, or of the controller at ``HOST:PORT``. If neither is given: of the default
-    agent, or else of the default controller. `key_file`: the cluster key or a read-only key, for a controller that
-    has a key.
+    """Connect to an agent or a controller. If neither is given, try the default agent, then the default controller.
+
+    `agent`: the path of the agent's Unix socket.
+    `controller`: the controller's address, as ``HOST:PORT``.
+    `key_file`: the cluster key or a read-only key, for a controller that requires one.
 
     Raises `AgentUnavailableError` if none responds.
     """
@@ -103,7 +105,7 @@ class ControllerClient(ClusterClient):
         return document
 
     def _wrong_key(self, why: str) -> str:
-        """The error message: what is wrong with the key, as far as the transport's error says it, and what to do."""
+        """The user-facing message for a cluster key mismatch, with its fix. `why` is the transport's error text."""
         if self._key_file is None:
             return "requires the cluster key: pass --key-file"
         if "the peer has none" in why:

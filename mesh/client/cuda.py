@@ -1,19 +1,20 @@
-"""Copies chunks between the arena and a GPU: through pinned memory if that has passed a self-test, else as pageable.
+"""Copies chunks between the arena and a GPU, using pinned memory if a self-test passes and pageable memory otherwise.
 
-A client maps the arena a third time, and registers that mapping with CUDA in steps (`registration`). Only this module
-uses it, and cuts each copy at the steps. The views that callers get are of the other two mappings, so their own copies
-never span two registrations. While the agent still allocates its arena, chunks behind the registered part are copied
-as pageable, through those two.
+Besides its read-only and writable mappings of the arena (the agent's shared memory), a client has a third, pinned one,
+which it registers with CUDA in regions of `STEP_BYTES` (see `registration`). Only this module copies through it, and it
+splits each copy at region boundaries. Callers get views of the other two mappings, so their own copies never span two
+registered regions. While the agent is still allocating its arena, chunks beyond the registered part use pageable copies
+through those two mappings.
 
-A `CopyPath` is one way to copy: its calls, streams and staging buffers. Before it uses the pinned mapping, it copies
-random bytes up and down across a step, in an extent that is reserved and never published. If they differ, or if a copy
-raises later, the GPU falls back to blocking pageable copies for the life of the process. That costs speed, and never a
-chunk.
+A `CopyPath` is one copy method, with its CUDA calls, streams and staging buffers. Before it uses the pinned mapping, it
+runs a self-test: it copies random bytes to the GPU and back across a region boundary, in a scratch reservation that is
+never published as a chunk. If the bytes differ, or if a later copy raises, that GPU falls back to blocking pageable
+copies for the life of the process. The fallback is slower, but loses no chunk.
 
-The network never writes into GPU memory, though NIXL could. A chunk counts only after the CPU has verified its
-checksum, and other gets and nodes could not use the copy.
+Network transfers never write directly into GPU memory, although NIXL could: a chunk is valid only after the CPU has
+verified its checksum, and a GPU-only copy could not serve other gets or nodes.
 
-Any thread may call it.
+This module is thread-safe.
 """
 
 from __future__ import annotations
@@ -39,15 +40,16 @@ from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import MIB
 
 STEP_BYTES = 8 * MIB
-"""The size of one registration. It takes some milliseconds."""
+"""The size of each region that is registered with CUDA. Registering one takes a few milliseconds."""
 FIRST_BYTES = 1024 * MIB
-"""The self-test is tried when this much is registered, and again at each doubling."""
+"""The self-test is first attempted once this many bytes are registered. If it cannot run yet, it is attempted again
+each time the registered size doubles."""
 SELF_TEST_RETRY_S: Final = 10.0
-"""The delay before a self-test is retried that found no free space in the arena, or no agent."""
+"""The retry delay for a self-test that could not run because the arena was full or the agent was unavailable."""
 REGISTER_AGAIN_S = 1.0
-"""The delay before more is registered of an arena that the agent is still allocating."""
+"""The delay before registration resumes, while the agent is still allocating its arena."""
 ALLOCATION_STALL_S = 10.0
-"""A wait for the agent's allocation is given up after so long without progress."""
+"""Stop waiting for the agent to allocate its arena after this long without progress."""
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +69,7 @@ class HostBytes(NamedTuple):
     pieces: list[torch.Tensor]
     sizes: list[int]
     is_pinned: bool
-    """Copies return before they are done: wait for their stream."""
+    """Whether the memory is pinned. If so, copies are asynchronous, and the caller must synchronize their stream."""
 
     def upload(self, into: torch.Tensor) -> None:
         """Copy to flat bytes on a GPU, in the current stream."""
@@ -81,16 +83,19 @@ class HostBytes(NamedTuple):
 
 
 class CopyPath:
-    """Copies flat bytes in the caller's current stream. A subclass that copies in another way overrides `scratch`,
-    `upload` and `download`, so that the self-test covers that way."""
+    """Copies 1-D byte tensors between the arena and one GPU, in the caller's current CUDA stream.
+
+    A subclass with a different copy method overrides `scratch`, `upload` and `download`, so that the self-test
+    exercises that method.
+    """
 
     def __init__(self, device: torch.device, test_bytes: int = MIB) -> None:
         self.device = device
         self._test_bytes = test_bytes
         self.is_paused = False
-        """The engine sleeps, so the GPU's free memory does not show how much may be registered."""
+        """True while the engine is in sleep mode. Free GPU memory then overstates how much registration may use."""
         self._passed: weakref.WeakKeyDictionary[Arena, Arena] = weakref.WeakKeyDictionary()
-        """For the mappings of each arena that has passed the self-test, its pinned one."""
+        """Maps an arena's writable and read-only mappings to its pinned mapping, once the self-test has passed."""
         self._tests: weakref.WeakKeyDictionary[Arena, threading.Thread] = weakref.WeakKeyDictionary()
         self._retry_at = 0.0
 
@@ -100,8 +105,11 @@ class CopyPath:
         return _errors.get(self.device.index, "")
 
     def run(self, views: Sequence[torch.Tensor], copy: Callable[[HostBytes], T]) -> T:
-        """Call `copy` with the bytes of `views`, contiguous parts of chunks. If it raises, call it once more, with
-        pageable memory. `copy` leaves nothing in flight when it raises."""
+        """Call `copy` with the bytes of `views`, which are contiguous parts of chunks, in pinned memory if possible.
+
+        If `copy` raises `RuntimeError`, this GPU falls back to pageable memory and `copy` is retried once. `copy` must
+        leave no transfer in flight when it raises.
+        """
         try:
             return copy(self._pinned(views) or _pageable(views))
         except RuntimeError as error:
@@ -109,7 +117,7 @@ class CopyPath:
             return copy(_pageable(views))
 
     def start(self, mappings: Mappings, reserve: Reserve, on_end: Callable[[], None]) -> threading.Thread | None:
-        """Register what is allocated of the arena, and run the self-test once. Returns the thread that does it."""
+        """Start a thread that registers the allocated part of the arena and runs the self-test once, and return it."""
         with _lock:
             if mappings.pinned in self._tests or self.error or time.monotonic() < self._retry_at:
                 return self._tests.get(mappings.pinned)
@@ -129,7 +137,7 @@ class CopyPath:
 
     @contextmanager
     def scratch(self) -> Iterator[torch.Tensor]:
-        """Flat bytes on the GPU for the self-test."""
+        """Yield a 1-D byte tensor on the GPU, as the self-test's scratch buffer."""
         yield torch.empty(self._test_bytes, dtype=torch.uint8, device=self.device)
 
     def upload(self, host: HostBytes, into: torch.Tensor) -> None:
@@ -173,7 +181,10 @@ class CopyPath:
         on_end()
 
     def _register(self, mappings: Mappings, reserve: Reserve) -> str:
-        """Register what is allocated, and use it from the first self-test on. Returns the error of either."""
+        """Register the allocated part of the arena, and enable pinned copies as soon as the self-test passes.
+
+        Returns the error message of the registration or the self-test; empty on success.
+        """
         pinned = mappings.pinned
         allocated = pinned.allocated_bytes()
         doublings = (allocated // FIRST_BYTES).bit_length()
@@ -214,7 +225,8 @@ class CopyPath:
 
         pattern = np.random.default_rng().integers(0, 256, size_bytes, dtype=np.uint8)
         with reserve(mappings, size_bytes + spare_bytes) as offset, self.scratch() as on_gpu:
-            offset += min(-(offset + size_bytes // 2) % STEP_BYTES, spare_bytes)  # a step begins in the middle
+            # Shift the test buffer so that it straddles the boundary between two registered regions.
+            offset += min(-(offset + size_bytes // 2) % STEP_BYTES, spare_bytes)
             if offset + size_bytes > registered_bytes:
                 raise KVMeshError("the agent has not allocated the free part of its memory yet")
 
@@ -223,7 +235,8 @@ class CopyPath:
             try:
                 memory[:] = pattern
                 self.upload(host, on_gpu)
-                np.invert(pattern, out=memory)  # a copy that is still in flight takes these bytes
+                # Overwrite the source, so that an upload that returned too early fails the comparison.
+                np.invert(pattern, out=memory)
                 if not np.array_equal(on_gpu.cpu().numpy(), pattern):
                     return "the self-test found corrupt data after a copy to the GPU"
 
@@ -237,7 +250,7 @@ class CopyPath:
 
 @functools.cache
 def default_path(device: torch.device) -> CopyPath:
-    """The path of `copy_to_chunk` and `copy_to_gpu` for this GPU."""
+    """The `CopyPath` that `copy_to_chunk` and `copy_to_gpu` use for this GPU."""
     return CopyPath(device)
 
 
@@ -257,7 +270,7 @@ def copy_to_gpu(view: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 
 def wait_until_allocated(mappings: Mappings) -> bool:
-    """Wait for the agent to allocate its whole arena. False if it has stopped before the end."""
+    """Wait for the agent to allocate its whole arena. Returns False if the allocation stalls."""
     arena = mappings.pinned
     last_allocated = 0
     progress_at = time.monotonic()
@@ -273,8 +286,10 @@ def wait_until_allocated(mappings: Mappings) -> bool:
 
 
 def register_views(mappings: Mappings) -> bool:
-    """Register the two mappings that callers get views of. Each is one registration, since callers do not cut their
-    copies. Returns whether both are registered."""
+    """Register the writable and read-only mappings, which back callers' tensors, with CUDA. True if both succeed.
+
+    Each mapping is registered as a single region, because callers do not split their copies at region boundaries.
+    """
     wanted = {
         mappings.writable: registration.PORTABLE,
         mappings.readable: registration.PORTABLE | registration.READ_ONLY,
@@ -323,8 +338,10 @@ def _pageable(views: Sequence[torch.Tensor]) -> HostBytes:
 
 
 def _pieces(pinned: Arena, spans: Sequence[tuple[int, int]], base: int = 0) -> HostBytes:
-    """The bytes of `spans` in the pinned mapping, cut at its steps. Each span is an address and a size, in a mapping of
-    the same arena at `base`."""
+    """The bytes of `spans` in the pinned mapping, split at the boundaries of its registered regions (`STEP_BYTES`).
+
+    Each span is an (address, size) in another mapping of the same arena, which starts at the address `base`.
+    """
     memory = flat_bytes(pinned)
     cuts: list[tuple[int, int]] = []
     for address, size_bytes in spans:
@@ -335,7 +352,7 @@ def _pieces(pinned: Arena, spans: Sequence[tuple[int, int]], base: int = 0) -> H
 
 
 def flat_bytes(arena: Arena) -> torch.Tensor:
-    """A whole mapping, which stays mapped and registered as long as the tensor lives."""
+    """A whole mapping as a 1-D byte tensor. The tensor keeps the mapping alive and registered."""
     memory = (ctypes.c_char * arena.size_bytes).from_address(arena.address)
     memory.arena = arena  # type: ignore[attr-defined]
     return torch.frombuffer(memory, dtype=torch.uint8)

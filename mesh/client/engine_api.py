@@ -56,7 +56,7 @@ class Engine:
             raise UnreachableError(f"the engine at {self.url} does not respond ({why})") from None
 
     def tokens(self, plan: TokenPlan) -> PromptTokens:
-        """The tokens of a prompt. Raises as `ask`."""
+        """Have the engine tokenize a prompt, unless it is already given as token ids. Raises the errors of `ask`."""
         given = plan.given_tokens()
         if given is not None:
             return given
@@ -103,7 +103,7 @@ class Engine:
                 with error:
                     is_asleep = says_asleep(path, error.code, error.read())
             except (OSError, http.client.HTTPException):
-                continue  # the next request says why
+                continue  # connection error: the caller's next request reports it
             if is_asleep:
                 raise UnreachableError(f"the engine at {self.url} sleeps or is paused: wake it")
             if is_asleep is None:

@@ -31,13 +31,13 @@ if TYPE_CHECKING:
     from kvmesh.protocol.reasons import Reason
 
 REPORT_KEYS_MAX: Final = 120_000
-"""The chunk keys in one message of a request's report: nearly all that a frame holds."""
+"""The maximum number of chunk keys in one `RequestReport` message; slightly below the frame size limit."""
 
 log = logging.getLogger(__name__)
 
 
 class EngineClient(AgentClient):
-    """The part of `Mesh` that engines use beside put and get. It has no state of its own."""
+    """The methods of `Mesh` that only engines use, in addition to put and get. It has no state of its own."""
 
     def tell_load(
         self,
@@ -54,12 +54,16 @@ class EngineClient(AgentClient):
     ) -> None:
         """Report this engine's load, for `route`. Reports expire in 10 s: repeat it often, and after large changes.
 
-        `queue_tokens`: tokens left to prefill, in running and waiting requests. `prefill_tokens_per_s`: also learned
-        from each `get`. `serves`: the namespace of each served model, by its name in requests, for routers. `url`: the
-        engine's URL, if the agent has no `--engine`. `open_requests`: requests that wait, prefill or decode.
-        `serves_all`: false if a hit needs other chunks than a prompt's chain in each shard of `serves`, as with hybrid
-        models; `warm` then skips nothing. `role`: "prefill", "decode" or "both", for `kvmesh router`.
-        `namespaces`: all that a hit needs, which routers look up and prefetch; by default the shards of `serves`.
+        `queue_tokens`: the tokens left to prefill, in running and waiting requests.
+        `prefill_tokens_per_s`: the engine's prefill throughput. The agent also learns it from each `get`.
+        `serves`: the namespace of each served model, by its name in requests, for routers.
+        `url`: the engine's URL, if the agent has no `--engine`.
+        `open_requests`: the number of requests that are queued, prefilling or decoding.
+        `serves_all`: False if a cache hit needs other chunks than the prompt's chunks in each shard of `serves`, as
+            with hybrid models. `warm` then never skips a document as already cached.
+        `role`: "prefill", "decode" or "both", for `kvmesh router`.
+        `namespaces`: all namespaces that a cache hit needs, which routers look up and prefetch; by default the shards
+            of `serves`.
         `report`: a `kvmesh.protocol.engine_report.EngineReport`, with slots, KV blocks and health.
         """
         if not isinstance(open_requests, int) or open_requests < 0:
@@ -117,11 +121,15 @@ class EngineClient(AgentClient):
         """For engines: report a request once, when its prefill starts. It appears in `kvmesh top`,
         `kvmesh explain --last` and the metrics, and ends the `until_used` retention hints of its chunks (see `keep`).
 
-        `chains`: the prompt's chunk keys in `space`, then those of other shards and layer types. The first
-        `engine_tokens` hit the engine's own prefix cache; the next `loaded_tokens` were loaded in `load_s` seconds, as
-        this `part` of their chunks. `reason`: the miss reason, as in `Hit.missing`; if empty, the agent determines it.
-        `is_warm_up`: list the request, but do not count it. `is_handover`: another engine has prefilled and counted it,
-        so count it only if chunks are missing. `label`: for `purge`; all of `chains` get it, also when stored later.
+        `chains`: the prompt's chunk keys in `space`, followed by its keys in other shards and layer types.
+        `engine_tokens`: how many leading tokens hit the engine's own prefix cache.
+        `loaded_tokens`: how many tokens after those were loaded from kvmesh.
+        `load_s`: how long that load took.
+        `reason`: the miss reason, as in `Hit.missing`; if empty, the agent determines it.
+        `part`: the part of each chunk that was loaded; None for whole chunks.
+        `is_warm_up`: list the request, but leave it out of the counters.
+        `is_handover`: another engine has prefilled and counted the request, so count it only if chunks are missing.
+        `label`: a label for `purge`. It applies to all chunks of `chains`, including those that are stored later.
         """
         first, *further = _in_frames([pack_keys(chain) for chain in chains])
         with self._connection(space) as connection:
@@ -152,7 +160,7 @@ class EngineClient(AgentClient):
     def _report_prompt(
         self, tag: PromptTag, tokens: int, chains: Mapping[bytes, Sequence[bytes]], *, is_prefill: bool = False
     ) -> None:
-        """Send a `PromptReport`, unless the agent is too old for it. `chains`: by the id of their namespace."""
+        """Send a `PromptReport`, unless the agent is too old for it. `chains` maps namespace ids to chunk keys."""
         chunks_max = min(CHAINS_BYTES_MAX // KEY_BYTES // len(chains), CHAIN_CHUNKS_MAX)
         packed = [(space_id, pack_keys(keys[:chunks_max])) for space_id, keys in chains.items()]
 
@@ -166,8 +174,10 @@ class EngineClient(AgentClient):
         return rate
 
     def _peers_prefill_cost(self, space: Namespace) -> tuple[float | None, float]:
-        """The peers' prefill throughput and slowdown, as the fields of a `PrefillCost`. An older agent reports one
-        throughput for all positions."""
+        """The peers' prefill throughput at the start of a prompt, and its slowdown with position (see `PrefillCost`).
+
+        An older agent reports a single throughput for all positions, so the slowdown is 0.
+        """
         document = self._ask(queries.PeersRateQuery(space.id_bytes))
         start_tokens_per_s = document.get("start_tokens_per_s", document["prefill_tokens_per_s"])
         return start_tokens_per_s, document.get("prefill_slowdown", 0.0)
@@ -175,9 +185,12 @@ class EngineClient(AgentClient):
     def await_chunks(
         self, node: str, keys: Sequence[bytes], *, known: int = 0, wait_s: float = 0.0
     ) -> list[int] | None:
-        """Which of the chunk keys `keys` the agent `node` holds (by index), as soon as they are more than `known`, or
-        after `wait_s` (at most 2). Gets here then find them at once, before the cluster index has them. None if `node`
-        is not a live agent, does not respond, or is draining and has no more."""
+        """Long-poll the agent `node` for the chunk keys `keys`, and return the indexes of those that it holds.
+
+        Returns as soon as `node` holds more than `known` of them, or after `wait_s` seconds (at most 2). Gets on the
+        local node can then fetch those chunks immediately, even before they appear in the cluster index.
+        Returns None if `node` is not a live agent, does not respond, or is draining and has no further chunks.
+        """
         held: list[int] | None = self._ask(queries.AwaitQuery(node, pack_keys(keys), known, wait_s))["held"]
         return held
 
@@ -187,7 +200,7 @@ class EngineClient(AgentClient):
             self._ask(queries.EndHandoverQuery(node, handover_id, end))
 
     def _handover_signals(self, node: str, cursor: int, wait_s: float) -> queries.Signals:
-        """The ends of prefills on `node` since `cursor`: see `SignalsQuery`."""
+        """Long-poll the agent `node` for the handovers whose prefill has ended since `cursor` (see `SignalsQuery`)."""
         if not self._speaks(protocol.SIGNALS_VERSION):
             return queries.Signals("unsupported")
         return msgspec.convert(self._ask(queries.SignalsQuery(node, cursor, wait_s)), queries.Signals)
@@ -199,14 +212,17 @@ class EngineClient(AgentClient):
         return list(self._ask(queries.ModelSpacesQuery(model, revision))["namespaces"])
 
     def changes(self, keys: Sequence[bytes], since: tuple[int, int] = (0, 0)) -> dict[str, Any]:
-        """Which of the chunk keys `keys` this node has (by index), and which chunks it has evicted: `{"epoch", "seq",
-        "held", "evicted"}`. `since`: the epoch and seq of the previous result. `evicted` is None if the agent has
-        restarted or too much has changed."""
+        """Poll this node for changes to its cache. Returns `{"epoch", "seq", "held", "evicted"}`.
+
+        `since`: the "epoch" and "seq" of the previous result.
+        "held": the indexes into `keys` of the chunks that this node has.
+        "evicted": the chunks evicted since then; None if the agent has restarted or too much has changed.
+        """
         return self._ask(queries.ChangesQuery(pack_keys(keys), *since))
 
 
 def checked_label(connection: AgentSocket, label: str) -> str:
-    """`label`, after a warning if the agent is too old to store it with the chunks."""
+    """Return `label` unchanged, but log a warning if the agent is too old to store labels together with the chunks."""
     if label and connection.welcome.version < protocol.LABELS_VERSION:
         _warn_of_late_labels(connection.welcome.node)
     return label
@@ -232,7 +248,7 @@ def _warn_of_long_reports(node: str) -> None:
 
 
 def _in_frames(chains: Sequence[bytes]) -> list[list[bytes]]:
-    """Packed chains in groups that each fit into one message. There is at least one group."""
+    """Split packed lists of chunk keys into batches that each fit in one message. Returns at least one batch."""
     groups: list[list[bytes]] = [[]]
     for chain in chains:
         if sum(map(len, groups[-1])) + len(chain) > REPORT_KEYS_MAX * KEY_BYTES:

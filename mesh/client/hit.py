@@ -4,8 +4,8 @@ The agent reports the chunks of a chain in prompt order, as they arrive. A hit r
 thread: `for chunk in hit` gives each chunk as soon as it is there, `hit.count` waits for the end (limited by the
 deadline).
 
-When a chunk is first used, it is verified against the checksum of its put. So an engine never gets bytes that a fault
-of memory has changed. The agent is told, and removes the copy.
+On first use, each chunk is verified against the checksum computed when it was stored, so an engine never receives
+bytes corrupted by a memory fault. On a mismatch, the agent is notified and removes its copy.
 
 A view never outlives its lease. At the end of the ``with`` block the hit becomes unusable (`LeaseError`), and returns
 the leases of all chunks without a view. If a tensor still uses a chunk, the lease is returned with the last such
@@ -54,8 +54,11 @@ class Hit:
         part: Part | None = None,
         verify: bool = True,
     ) -> None:
-        """Made by `Mesh.get`. `report_s`: the longest time between two reports. `on_settled` takes the connection back
-        after the last report."""
+        """Created by `Mesh.get`.
+
+        `report_s`: the maximum time to wait for each progress report from the agent, before a grace period is added.
+        `on_settled`: called with the connection after the final report, to return it to the pool.
+        """
         self.space = space
         self.part = part
         """The requested part of each chunk, or None for whole chunks."""
@@ -74,9 +77,9 @@ class Hit:
         self._wholes: set[int] = set()  # offsets that hold a whole chunk although a part was requested
         self._verify_all = verify
         self._watched = False
-        self._verified: set[int] = set()  # offsets
+        self._verified: set[int] = set()  # arena offsets of the chunks whose checksum has been verified
         self._started: dict[int, Callable[[], int]] = {}
-        """Checksums that other threads compute, by offset."""
+        """The checksums started in worker threads, by arena offset. Each function waits for its result."""
 
         self._leases = leases
         self._final: protocol.GetProgress | None = None
@@ -117,7 +120,8 @@ class Hit:
     def missing(self) -> tuple[str, ...]:
         """The miss reason of each chunk from `count` on: "absent", "evicted", "other_namespace", "holder_gone" (the
         peer is down), "slower_than_computing", "deadline", "no_room" (the host memory cache is full) or "damaged"
-        (corrupt). A chunk that a peer has is useless after a missing one, and has the reason of the first miss."""
+        (corrupt). A chunk after the first miss is unusable even if a peer has it, and then gets the reason of that
+        first miss."""
         return tuple(reason for reason, chunks in self._settle().misses for _ in range(chunks))
 
     def __len__(self) -> int:
@@ -168,8 +172,8 @@ class Hit:
         self._closed = True
 
         if self._final is None and self._failed is None:
-            # The agent still works for this get, and its next reports would be mistaken for other replies. So this
-            # closes the connection. Its socket stays open only for the chunks that views still use.
+            # The get is still in progress, and its remaining reports would be mistaken for replies to later requests.
+            # So close the connection. Its socket stays open only as long as tensor views still use its chunks.
             self._connection.notify(protocol.StopGetRequest(0, self._leases.get, len(self._offsets)))
             self._abort(LeaseError("this hit was released while its chunks were in transit"))
         self._leases.end(self._offsets)
@@ -187,7 +191,8 @@ class Hit:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
-        # Check after another kvmesh error too: the chunks copied before that error are valid only if the leases were.
+        # Check the leases even if the block raised another kvmesh error: the chunks copied before that error are valid
+        # only if their leases had not expired.
         if self._offsets and (kind is None or (issubclass(kind, KVMeshError) and not issubclass(kind, LeaseError))):
             self._leases.check()
 
@@ -202,8 +207,10 @@ class Hit:
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _batches(self, chunks_max: int) -> Iterator[list[Any]]:
-        """The verified bytes of the chunks that have arrived, as flat tensors that are valid only until `close`. A part
-        must be contiguous."""
+        """Yield the verified chunks as they arrive, in batches of at most `chunks_max` 1-D byte tensors.
+
+        The tensors are valid only until `close`. If only a `part` of each chunk was requested, it must be contiguous.
+        """
         from kvmesh.client import cuda
 
         memory = cuda.flat_bytes(self._arena)
@@ -239,16 +246,16 @@ class Hit:
             first += len(batch)
 
     def _wait_for(self, index: int) -> None:
-        """Wait until the chunk `index` is there, or until the last report."""
+        """Block until chunk `index` has arrived or the get has finished."""
         while self._final is None and (index < 0 or index >= len(self._offsets)):
-            # The first report comes anyway. Without this message the agent would then report only the end.
+            # By default the agent sends only a first and a final report. Subscribe to the progress reports in between.
             if self._offsets and index >= 0 and not self._watched:
                 self._watched = True
                 self._connection.notify(protocol.WatchRequest(0, self._leases.get))
             self._receive()
 
     def _receive(self) -> None:
-        """Read the next report."""
+        """Read the agent's next progress report for this get."""
         if self._failed is not None:
             raise self._failed
 
@@ -279,7 +286,7 @@ class Hit:
         self._on_settled(self._connection)
 
     def _start_verifying(self, first: int, chunks_min: int = 0) -> None:
-        """Have other threads verify the next chunks that are there, while the caller uses the one before them."""
+        """Checksum the next received chunks, from `first` on, in worker threads while the caller uses earlier ones."""
         if not self._verify_all:
             return
         size_bytes = self.part.slice.bytes if self.part else self._chunk_bytes
@@ -292,9 +299,10 @@ class Hit:
                 self._started[offset] = start_checksum(self._stored(offset))
 
     def _stored(self, offset: int) -> memoryview:
-        """The bytes that are stored at `offset`: a whole chunk, or only the part of it."""
+        """The bytes that are stored at `offset`: a whole chunk, or only its requested part."""
         size_bytes = self._chunk_bytes if self.part is None or offset in self._wholes else self.part.slice.bytes
-        is_mapped = offset + size_bytes <= self._pinned.registered_bytes  # else each 64 KiB take a page fault
+        # Prefer the pinned mapping, whose pages are already mapped; the other one takes a page fault every 64 KiB.
+        is_mapped = offset + size_bytes <= self._pinned.registered_bytes
         mapping = self._pinned if is_mapped else self._arena
         return mapping.view(offset, size_bytes)
 
@@ -317,7 +325,7 @@ class Hit:
         self._verified.add(offset)
 
     def _settle(self) -> protocol.GetProgress:
-        """Wait for the last report, and return it."""
+        """Block until the get has finished, and return the agent's final progress report."""
         while self._final is None:
             self._receive()
         return self._final

@@ -1,4 +1,4 @@
-"""The checks of ``kvmesh doctor`` that follow from an agent's flags: its key file, HTTP port, disks and seeds."""
+"""The checks of ``kvmesh doctor`` that validate an agent's flags: its key file, HTTP port, disks and seeds."""
 
 from __future__ import annotations
 

@@ -49,9 +49,9 @@ from kvmesh.transport.nixl.settings import rdma_cards
 
 INDEX_HEADROOM = 1.25
 INDEX_ENTRY_BYTES = 130
-"""The size in the cluster index of a chunk that one node holds."""
+"""The memory that one cluster index entry takes, for a chunk with a single holder."""
 DISK_WRITES_A_DAY_MAX = 1.0
-"""Many drives are rated for one full write a day over five years."""
+"""The warning threshold in drive writes per day (DWPD). Many SSDs are rated for 1 DWPD over five years."""
 
 
 class AgentConnection(Protocol):
@@ -182,7 +182,10 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
 
 
 def _other_quotas(members: Sequence[dict[str, Any]]) -> Iterator[Finding]:
-    """Warn of agents with other quotas than this one, the first of `members`. Agents before 0.3 advertise none."""
+    """Warn about agents whose quotas differ from those of the local agent, which is the first of `members`.
+
+    Agents older than 0.3 do not advertise their quotas, and are skipped.
+    """
     agents = [member for member in members if member.get("role") == "agent" and member["state"] == "alive"]
     digests = {
         agent["name"]: agent["meta"].get(QUOTAS_META)
@@ -239,7 +242,10 @@ def _check_fallback(fallback: dict[str, Any]) -> Finding:
 
 
 def _check_registered(processes: list[dict[str, Any]], fallbacks: list[dict[str, Any]]) -> list[Finding]:
-    """Report the process that has pinned the least memory. Processes that fell back get a finding of their own."""
+    """Report the engine process that has pinned (page-locked) the smallest fraction of the agent's memory.
+
+    Processes that fell back to pageable copies are skipped, because `_check_fallback` reports them.
+    """
     fallen_back = {fallback["pid"] for fallback in fallbacks}
     pinning = [process for process in processes if process["pid"] not in fallen_back]
     lowest = min(pinning, key=lambda process: process["ratio"], default=None)

@@ -21,8 +21,10 @@ class Addresses:
 
 
 def check_socket_directory(path: Path, uid: int, *, agent_runs: bool = False) -> Finding:
-    """Whether an agent can use the directory of its socket, and only this user can enter it. If an agent runs there, it
-    may allow other users on purpose."""
+    """Check that an agent can use its socket's directory, and that the directory is private to this user.
+
+    The check passes if an agent is already running there, because that agent may allow other users on purpose.
+    """
     name = "socket directory"
     if agent_runs:
         return Finding(name, "ok", f"{path}, in use by the agent")
@@ -36,7 +38,7 @@ def check_socket_directory(path: Path, uid: int, *, agent_runs: bool = False) ->
 
     if not stat.S_ISDIR(info.st_mode):
         return Finding(name, "problem", f"{path} is not a directory", "use --socket with a path in a directory")
-    is_shared = bool(info.st_mode & stat.S_ISVTX)  # like /tmp, which the agent also uses
+    is_shared = bool(info.st_mode & stat.S_ISVTX)  # a sticky directory such as /tmp, which the agent accepts
     if info.st_uid not in (uid, 0) and not is_shared:
         return Finding(name, "problem", f"{path} belongs to user {info.st_uid}", "use --socket with a path of your own")
 
@@ -49,7 +51,10 @@ def check_socket_directory(path: Path, uid: int, *, agent_runs: bool = False) ->
 
 
 def check_mesh_port(host: str, port: int, agent: Addresses | None) -> Finding:
-    """Whether the port is free. A running agent's port passes: no second agent could start on the same socket."""
+    """Check that the mesh port is free.
+
+    The check passes if an agent is already running, because no second agent could start on the same Unix socket.
+    """
     name = "mesh port"
     if agent is not None:
         return Finding(name, "ok", f"{agent.mesh} is in use by the agent")
@@ -62,7 +67,7 @@ def check_mesh_port(host: str, port: int, agent: Addresses | None) -> Finding:
 
 
 def check_gossip_port(host: str, port: int, agent: Addresses | None) -> Finding:
-    """Whether the port is free for UDP and TCP. A running agent's port passes."""
+    """Check that the gossip port is free for both UDP and TCP. The check passes if an agent is already running."""
     name = "gossip port"
     if agent is not None:
         if agent.gossip is None:
@@ -87,12 +92,12 @@ def check_other_hosts(agent: Addresses | None) -> Finding:
 
 
 def why_taken(host: str, port: int, kind: socket.SocketKind) -> str | None:
-    """Why an agent cannot use the port. None: it can."""
+    """Try to bind the port. Returns the error message, or None if the port is available."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, kind) as probe:
         try:
             if kind == socket.SOCK_STREAM:
-                # As the agent does it: old connections in TIME_WAIT do not block the port.
+                # Set SO_REUSEADDR like the agent, so that old connections in TIME_WAIT do not block the port.
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind((host, port))
             if kind == socket.SOCK_STREAM:

@@ -1,5 +1,7 @@
-"""``kvmesh doctor --gpu``: copies between each GPU and an agent's memory as vLLM's connector does, compares the bytes,
-and measures the bandwidth. It starts a small agent of its own, so a running one loses no chunk."""
+"""``kvmesh doctor --gpu``: verifies and benchmarks copies between each GPU and an agent's memory.
+
+The copies are made the same way as in the vLLM connector. The check starts a small temporary agent, so that it evicts
+nothing from an agent that is already running."""
 
 from __future__ import annotations
 
@@ -21,14 +23,15 @@ from kvmesh.transport.errors import KVMeshError
 from kvmesh.version import __version__
 
 SHAPE = Shape("70B, tensor-parallel 8", 80, 1, 512)
-"""Chunks of 10 MiB: each spans two registrations."""
+"""Gives chunks of 10 MiB, so that each chunk spans two separately registered (pinned) regions of host memory."""
 FORMS: Final = (("LBNHC", torch.bfloat16), ("BLHNC", torch.uint8))
 """The KV cache layouts to check: layers outermost, and blocks outermost."""
 TIMED_CHUNKS: Final = 18
-"""Enough chunks for three batches."""
+"""The number of chunks in the bandwidth test: enough for three copy batches."""
 ROUNDS: Final = 3
 MEMORY = "2GiB"
-"""The agent's memory. The driver allocates GPU memory in 2 MiB units, so less would hide the cost of registering."""
+"""The temporary agent's --memory. Registering host memory uses GPU memory, which the driver allocates in 2 MiB units,
+so that overhead could not be measured with a smaller size."""
 _REPORT = "please report this output, with that of nvidia-smi"
 
 
@@ -43,7 +46,7 @@ def examine_gpus() -> list[Finding]:
     with Children() as children:
         socket = start_agent(children, "gpu-check", "--memory", MEMORY)[0]
         for index in range(torch.cuda.device_count()):
-            with connect(socket) as mesh:  # a mapping for each GPU, as workers have
+            with connect(socket) as mesh:  # map the agent's memory once per GPU, as engine workers do
                 findings += _examine(mesh, index)
     return findings
 

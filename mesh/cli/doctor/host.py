@@ -103,7 +103,10 @@ def check_memlock(limit_bytes: int, arena_bytes: int) -> Finding:
 
 
 def check_descriptors(hard_limit: int) -> Finding:
-    """Whether enough files may be open: each client and peer takes some. A node raises its limit to `hard_limit`."""
+    """Check that the file descriptor limit is high enough for the connections to clients and peers.
+
+    Only the hard limit matters, because a node raises its soft limit to `hard_limit`.
+    """
     if hard_limit == resource.RLIM_INFINITY:
         return Finding("open files", "ok", "unlimited")
     if hard_limit >= DESCRIPTORS_WANTED:
@@ -130,7 +133,8 @@ def check_gpus(facts: HostFacts, torch_version: str | None) -> Finding:
 def check_nixl(missing: str | None, cards: dict[str, str]) -> Finding:
     """Whether NIXL is installed and has a usable NIC, if the host has RDMA.
 
-    `missing`: why NIXL cannot be used, or None. `cards`: for each NIC, why it cannot be used, or an empty string.
+    `missing`: why NIXL cannot be used, or None.
+    `cards`: for each NIC, why it cannot be used, or an empty string.
     """
     if not cards:
         state = "not installed" if missing else "installed"

@@ -32,11 +32,11 @@ from kvmesh.transport.zmq.zmtp import Mechanism, RefusedError, ZmtpConnection, Z
 
 TIMEOUT_S: Final = 2.0
 PACKETS_TRIED: Final = 3
-"""A single packet may get lost in any network."""
+"""How many times a UDP probe is sent before it counts as failed; any network can lose a single packet."""
 NODES_ASKED_MAX: Final = 64
-"""How many nodes of the peer's state are pinged, to find out which of them is the peer."""
+"""The maximum number of names from the peer's member list to try in pings, to find out which member is the peer."""
 PINGS_IN_A_FULL_PACKET: Final = 70
-"""About 1,350 bytes, the largest packet of gossip."""
+"""This many pings in one datagram take about 1,350 bytes, the maximum size of a gossip packet."""
 CLOCKS_APART_S: Final = 60.0
 OPEN: Final = "open the port in that host's firewall and any in between"
 START: Final = "start the agent there, or correct the port"
@@ -48,11 +48,11 @@ RESOLVE: Final = "use the peer's IP address, or fix DNS"
 KEY_OR_LABEL: Final = "cluster key or label mismatch"
 NOTHING_KNOWN: Final = PushPull(False, ())
 ZMTP: Final = b"\xff"
-"""The first byte from a mesh port."""
+"""The first byte of ZeroMQ's greeting. It shows that the probed port is a mesh port rather than a gossip port."""
 
 
 def probe(host: str, port: int, keyring: Keyring | None, label: str = "") -> list[Finding]:
-    """The findings about the peer with the gossip address (host, port)."""
+    """Run all connectivity checks against the peer with the gossip address (host, port)."""
     resolved = _resolve(host, port)
     if isinstance(resolved, Finding):
         return [resolved]
@@ -75,7 +75,7 @@ def probe(host: str, port: int, keyring: Keyring | None, label: str = "") -> lis
 
 
 def probe_seed(host: str, port: int, keyring: Keyring | None, label: str) -> Finding:
-    """Whether a node could join there. A seed that is down is only a warning: some node must be the first."""
+    """Check that a node could join through this seed. A seed that is down is only a warning: it may start later."""
     resolved = _resolve(host, port)
     if isinstance(resolved, Finding):
         finding = resolved
@@ -101,7 +101,7 @@ def _resolve(host: str, port: int) -> tuple[int, tuple[object, ...]] | Finding:
 def _stream(
     family: int, address: tuple[object, ...], keyring: Keyring | None, label: str
 ) -> tuple[Finding, NodeMeta | None]:
-    """Exchange states with the peer over TCP. Returns the finding, and the peer's metadata if it is known."""
+    """Do a gossip push-pull with the peer over TCP. Returns the finding, and the peer's metadata if it is known."""
     name = "gossip, TCP"
     target = join_host_port(str(address[0]), int(str(address[1])))
     codec = StreamCodec(keyring, label)
@@ -125,7 +125,8 @@ def _stream(
         return Finding(name, "problem", f"{target} is a mesh port", "give the gossip port: 7951 by default"), None
 
     knows = f"responds and knows {len(answer.nodes)} nodes"
-    # All nodes may use this port. Try the node with this IP address first, but the peer may advertise another one.
+    # Identify the peer in its own member list. The port is not enough, because all nodes may use the same one. Try
+    # members with the probed IP address first, then the others, because the peer may advertise a different address.
     probed_ip = ip_address(str(address[0]).partition("%")[0]).packed
     nodes = sorted(answer.nodes, key=lambda node: (node.ip != probed_ip, node.port != address[1]))
     for node in nodes[:NODES_ASKED_MAX]:
@@ -160,7 +161,10 @@ def _is_at(family: int, address: tuple[object, ...], codec: StreamCodec, name: s
 def _ask(
     family: int, address: tuple[object, ...], codec: StreamCodec, message: Message = NOTHING_KNOWN
 ) -> Message | None:
-    """Send an empty state or a ping, and return the response. None: the address is a mesh port."""
+    """Send a gossip message over TCP (by default an empty push-pull) and return the response.
+
+    Returns None if the address turns out to be a mesh port.
+    """
     with socket.socket(family, socket.SOCK_STREAM) as stream:
         stream.settimeout(TIMEOUT_S)
         stream.connect(address)
@@ -181,7 +185,7 @@ def _refused(name: str, reason: str, keyring: Keyring | None) -> Finding:
         return Finding(name, "problem", f"label mismatch: {reason}", "use the same --label")
     if keyring is None and "encrypted" in reason:
         return Finding(name, "problem", "the peer has a cluster key, but none was given here", "give --key-file")
-    if "opens" in reason or "encrypted" in reason:  # "opens": in the message of 0.2.0
+    if "opens" in reason or "encrypted" in reason:  # kvmesh 0.2.0 words this error with "opens"
         return Finding(name, "problem", KEY_OR_LABEL, f"{COPY}, and compare --label")
     return Finding(name, "problem", f"refused: {reason}", "compare the versions of kvmesh")
 
@@ -189,7 +193,10 @@ def _refused(name: str, reason: str, keyring: Keyring | None) -> Finding:
 def _packets(
     family: int, address: tuple[object, ...], keyring: Keyring | None, label: str, *, has_answered: bool
 ) -> Finding:
-    """Send a small and a full packet. `has_answered`: the key is right, so lost packets are the network's fault."""
+    """Check UDP gossip with a small packet and with a maximum-size one.
+
+    `has_answered`: the peer responded over TCP, so the cluster key matches and any loss is due to the network.
+    """
     name = "gossip, UDP"
     codec = PacketCodec(keyring, label)
 
@@ -223,7 +230,7 @@ def _echoed(family: int, address: tuple[object, ...], codec: PacketCodec, pings:
 
 
 def _clock(started_s: float, now_s: float) -> Finding:
-    """Compare the clocks: a node sends the time of its start by its own clock."""
+    """Warn of clock skew if the peer's start time `started_s`, taken from its own clock, lies in this host's future."""
     ahead_s = started_s - now_s
     if ahead_s < CLOCKS_APART_S:
         return Finding("clock", "ok", "that host's clock is not ahead of this one")
@@ -241,7 +248,7 @@ def _versions(peer: NodeMeta) -> Finding:
 
 # --- the mesh port ---------------------------------------------------------------------------------------------------
 def _mesh_port(address: tuple[object, int], keyring: Keyring | None) -> Finding:
-    """Make a complete handshake, as before a transfer."""
+    """Check the mesh port with a full ZMTP handshake, the same one that precedes a transfer."""
     name = "mesh port"
     target = f"{address[0]}:{address[1]}"
     mechanism: Callable[[], Mechanism] = Null

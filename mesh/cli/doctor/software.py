@@ -55,7 +55,7 @@ def check_package(name: str, oldest: str, needed: bool, version_of: VersionOf) -
 
 
 def check_compiled(is_in_use: bool, *, wanted: bool) -> Finding:
-    """Whether the C extension is in use. `wanted`: ``KVMESH_PLAIN`` does not disable it."""
+    """Whether the C extension is in use. `wanted` is False if ``KVMESH_PLAIN`` is set to disable it."""
     if is_in_use:
         return Finding("compiled part", "ok", "in use")
 
@@ -66,6 +66,6 @@ def check_compiled(is_in_use: bool, *, wanted: bool) -> Finding:
 
 
 def _numbers(text: str) -> tuple[int, ...]:
-    """``5.19.0rc1`` as (5, 19, 0)."""
+    """Parse the numeric part of a version: ``5.19.0rc1`` gives (5, 19, 0)."""
     match = re.match(r"\d+(?:\.\d+)*", text)
     return tuple(int(part) for part in match[0].split(".")) if match else ()
