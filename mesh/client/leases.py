@@ -1,9 +1,9 @@
-"""The leases of a client's hits: which of them must still be returned, and the thread that renews them.
+"""Tracks the leases that a client's hits hold on chunks, and renews them in a background thread.
 
 A lease lasts some seconds (`connect(lease_s=…)`), and this thread renews it three times within that. The agent takes a
 renewal as a sign of life. A stopped process sends none, so its leases end. When it continues, its own clock tells it so
-before it uses a chunk again (`HitLeases.check`). The client counts from the moment when it asked, the agent from the
-later moment when it received the request. So a lease always ends for the client first.
+before it uses a chunk again (`HitLeases.check`). The client times a lease from sending the request, and the agent from
+receiving it. So a lease always expires on the client first.
 
 The thread starts with the first lease, and ends when there has been none for a while. It has a connection of its own,
 so it never waits for a get.
@@ -27,14 +27,14 @@ from kvmesh.transport.supervisor import supervised_thread
 
 RENEWALS_PER_LEASE = 3
 RETRIES_PER_LEASE = 30
-"""After a renewal without a reply, the next one comes sooner: a busy agent must not cost the leases."""
+"""Attempts per lease period after a renewal got no reply. Faster retries keep the leases alive if the agent is busy."""
 
 
 class Renewable(Protocol):
-    """The leases of one get."""
+    """The leases granted for one get request, as `LeaseRenewer` sees them."""
 
     epoch: int
-    """The epoch of the agent that gave them."""
+    """The epoch of the agent that granted the leases. It changes when the agent restarts."""
     session: int
     get: int
     begun: bool
@@ -45,8 +45,8 @@ class Renewable(Protocol):
 
 
 Exchange = Callable[[list[tuple[int, int]]], tuple[int, list[bool]] | None]
-"""Asks the agent to renew gets, (session, get) each. Returns its epoch, and whether each lease continues; None if the
-agent did not respond."""
+"""A function that asks the agent to renew the leases of the given (session id, get id) pairs. It returns the agent's
+epoch and, for each pair, whether the leases are still valid; or None if the agent did not respond."""
 
 
 class RenewalConnection:
@@ -95,7 +95,7 @@ class LeaseRenewer:
     """Renews all leases of one client."""
 
     def __init__(self, lease_s: float, exchange: Exchange, end: Callable[[], None]) -> None:
-        """`end` is called in the thread when the thread ends."""
+        """`end` is a cleanup callback, which the renewal thread calls just before it exits."""
         self._lease_s = lease_s
         self._exchange = exchange
         self._end = end
@@ -120,7 +120,7 @@ class LeaseRenewer:
             self._wake.set()
 
     def close(self) -> None:
-        """End the thread when no leases are left. Waits for it, unless there are still views."""
+        """Stop the renewal thread once no leases are left. Joins it, unless tensor views still hold leases."""
         self._closed = True
         self._wake.set()
         thread = self._thread
@@ -167,12 +167,12 @@ class LeaseRenewer:
         begun = [leases.begun for leases in living]
         reply = self._exchange([(leases.session, leases.get) for leases in living])
         if reply is None:
-            return False  # the leases end by the clock, unless a later reply comes in time
+            return False  # the leases will expire, unless a later renewal succeeds in time
 
         epoch, lasting = reply
         for leases, known, lasts in zip(living, begun, lasting, strict=True):
             if leases.epoch != epoch:
-                # The agent that gave them has exited, and nobody writes to its arena any more. So the bytes stay.
+                # The agent that granted the leases has exited. Nothing writes to its arena, so the data stays valid.
                 leases.last_until(float("inf"))
             elif lasts:
                 leases.last_until(asked_s + self._lease_s)
@@ -182,14 +182,16 @@ class LeaseRenewer:
 
 
 class HitLeases:
-    """The leases of one hit: which of them must still be returned, and which of them views need. Safe in any thread and
-    finaliser."""
+    """Reference-counts the tensor views of one `Hit`, to release each chunk's lease when it is not in use any more.
+
+    Thread-safe, and safe to call from a finaliser."""
 
     def __init__(
         self, connection: AgentSocket, get: int, expires_s: float, on_over: Callable[[HitLeases], None] = lambda _: None
     ) -> None:
-        """The leases of the get `get` on `connection`, which last until `expires_s`. `on_over` is called once all are
-        returned."""
+        """`get`: the id of the get request, which was sent on `connection`.
+        `expires_s`: when the leases expire, on the monotonic clock.
+        `on_over`: called once all leases are released."""
         self.epoch = connection.welcome.epoch
         self.session = connection.welcome.session
         self.get = get
@@ -225,7 +227,8 @@ class HitLeases:
         return functools.partial(self._gone, [offset])
 
     def end(self, offsets: list[int]) -> None:
-        """The hit is closed. Return the leases of chunks without a view, and the others with their last view."""
+        """Release the leases at `offsets` when the hit is closed. If a chunk still has views, its release is deferred
+        until the last of them is freed."""
         with self._lock:
             has_views = bool(self._views)  # otherwise there are no views, and there will be none
             if has_views:
@@ -240,7 +243,7 @@ class HitLeases:
     def _gone(self, view: list[int]) -> None:
         with self._lock:
             if not view:
-                return  # called a second time, after the view could not be made
+                return  # ignore a second call, which happens if creating the view failed
             offset = view.pop()
             self._views[offset] -= 1
             if self._views[offset]:
@@ -257,7 +260,7 @@ class HitLeases:
             is_over = self._held and not self._views and not self._ended
             if is_over:
                 self._held = False
-                # Decided before the agent is told: from then on it answers a renewal in flight with "expired".
+                # Record this before notifying the agent, which then answers any in-flight renewal with "expired".
                 self._was_returned_in_time = time.monotonic() < self._expires_s
 
         if offsets:

@@ -74,7 +74,8 @@ def connect(
 ) -> Mesh:
     """Connect to the local agent at `socket` (default: the environment variable `KVMESH_SOCKET`, else the default
     path), and return a `Mesh`. `timeout_s`: seconds to wait for the agent.
-    `lease_s`: seconds for which a stopped process keeps its leases on chunks; a running process renews them.
+    `lease_s`: the lease duration in seconds. A running process renews its leases on chunks automatically, so this only
+    limits how long a suspended process can block their eviction.
 
     Raises `AgentUnavailableError` if no agent responds, and `VersionMismatchError` if it is too old.
     """
@@ -111,11 +112,14 @@ class Mesh(EngineClient, PinningClient):
 
         A value is a tensor of the namespace's shape and dtype (on any device), a mapping of its named tensors, or a
         function that fills the writable view(s) passed to it. The function is called only for new chunks.
-        `pin`: protect the chunks from eviction until `unpin` or `delete`. `ttl_s`: seconds until they expire on this
-        node; peers keep their copies. Both also apply to chunks that are already cached, and the longer time wins.
-        `label`: for `purge`; it is stored with each chunk. With `is_whole`, the chunks end a prompt, and `label` is
-        also that prompt's display name. `beside`: if a prompt has several chains, as with tensor parallelism, pass the
-        same one with each, up to the position of the last of `chunks`. They then do not evict each other's prefixes.
+        `pin`: protect the chunks from eviction until `unpin` or `delete`.
+        `ttl_s`: seconds until they expire on this node; peers keep their copies. Like `pin`, it also applies to chunks
+            that are already cached, and the longer lifetime wins.
+        `label`: a name by which `purge` can select the chunks; it is stored with each chunk.
+        `is_whole`: the chunks end a prompt, so `label` also becomes that prompt's display name.
+        `beside`: for a prompt with several key chains, as with tensor parallelism. Choose one of the chains, and pass
+            it in every put, up to the position of the last of `chunks`. The chains then do not evict each other's
+            prefixes.
 
         Raises `TensorError` or `ChunkTooLargeError`. If a function raises, so does `put`, and its chunk is not stored.
         """
@@ -170,10 +174,11 @@ class Mesh(EngineClient, PinningClient):
         `prefill_tokens_per_s`: your prefill throughput. Chunks that are faster to recompute are not fetched.
         `verify`: check each chunk's checksum before returning its view (about 25 GB/s).
         `is_reported`: you will call `report_request` for this request, so the statistics do not count the get too.
-        `stall_s`: end earlier if the peers that have the next chunk send nothing for this many seconds.
+        `stall_s`: an inactivity timeout. Stop if the peers that have the next chunk send nothing for this many seconds.
 
-        To load a long prompt in pieces, pass the key before each piece as `parent`, so that the prefix is evicted last.
-        For pieces that will not fit into memory, pass `is_transient` instead: once released, they are evicted first.
+        `parent`: when loading a long prompt in pieces, the key that precedes this piece, so the prefix is evicted last.
+        `is_transient`: use instead of `parent` for pieces that will not fit in memory. Once released, their chunks are
+            evicted first.
         """
         check_terms(deadline_s, prefill_tokens_per_s, stall_s)
         if parent:
@@ -204,7 +209,7 @@ class Mesh(EngineClient, PinningClient):
             )
             connection.send(request)
 
-            # The hit is built while the agent works.
+            # Build the `Hit` without waiting for the reply, to overlap with the agent's work.
             arena = connection.arenas.readable
             leases = HitLeases(connection, get_id, now + self._lease_s, self._renewals.discard)
             report_s = stall_s or deadline_s
@@ -238,9 +243,10 @@ class Mesh(EngineClient, PinningClient):
         """Estimate the result of the same `get` from the local cluster index, without querying peers or moving data.
 
         `decides`: you will get only the chunks that this lookup finds, so count the other chunks as misses, with their
-        reasons. `each`: also report for each chunk whether any node has it, and its fetch time.
+        reasons.
+        `each`: also report for each chunk whether any node has it, and its fetch time.
         `node`: estimate for a get on this other node, whose own chunks need no fetch.
-        `shards`: with `each`, you add up the times of this many gets that run together; by default, one for each shard.
+        `shards`: with `each`, the number of concurrent gets whose fetch times you will sum (default: one per shard).
         """
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
@@ -289,8 +295,12 @@ class Mesh(EngineClient, PinningClient):
 
     def pin(self, chain: Sequence[bytes], *, keep_s: float | None = None, label: str = "") -> int:
         """Protect this node's copies of `chain` from eviction and expiry until `unpin` or `delete`. Returns how many of
-        the chunks it has. `keep_s`: instead set a retention hint of this many seconds, which counts against the agent's
-        `--keep-share` (see `keep`). `label`: a display name."""
+        the chunks this node has.
+
+        `keep_s`: instead of pinning, set a retention hint of this many seconds, which counts against the agent's
+            `--keep-share` (see `keep`).
+        `label`: a display name.
+        """
         if keep_s == 0:
             raise CallerError("keep_s is 0: use seconds, more than 0, or call unpin")
 
@@ -334,9 +344,13 @@ class Mesh(EngineClient, PinningClient):
         for which this node cannot know that (`unverified`).
 
         `documents`: texts or request bodies, by name. A text is sent as a user message after the system prompt
-        `system`, so only prompts that start with both hit. `model`: by default the engine's first. `label`: a display
-        name, by default the document's. `api_key`: the engine's API key. `on_change` gets the record after each
-        document. Documents that are certainly cached are skipped, so a second call resumes an interrupted one.
+        `system`, so a later prompt hits the cache only if it starts with both.
+        `model`: by default the first model that the engine lists.
+        `label`: a display name, by default the document's name.
+        `api_key`: the engine's API key.
+        `on_change`: a progress callback, called with the record after each document.
+
+        Documents that are certainly cached are skipped, so a second call resumes an interrupted one.
         """
         from kvmesh.client.engine_api import Engine
         from kvmesh.client.warm import Warmer
@@ -360,7 +374,7 @@ class Mesh(EngineClient, PinningClient):
 
     def delete(self, chain: Sequence[bytes]) -> int:
         """Delete this node's copies of `chain`, even pinned ones, from memory and disk. Open hits keep their bytes.
-        Returns how many. A disk that is unavailable may still have them: that is logged as a warning."""
+        Returns the number deleted. Logs a warning if a disk is unavailable, because it may still hold the chunks."""
         deleted, away = self.delete_checked(chain)
         if away:
             log.warning("the chunks may still be on the disk %s of %s, which is away", ", ".join(away), self.node)
@@ -436,7 +450,10 @@ class Mesh(EngineClient, PinningClient):
 
 
 def _times_for(connection: AgentSocket, deadline_s: float, stall_s: float | None) -> tuple[float, float | None]:
-    """The deadline and stall time to send. An older agent does not watch progress, so it gets the shorter of both."""
+    """The (deadline, stall timeout) to send to the agent, in seconds.
+
+    An older agent does not support stall timeouts, so it gets the shorter of the two as its deadline.
+    """
     if stall_s is None or stall_s >= deadline_s:
         return deadline_s, None
     if connection.welcome.version < protocol.STREAMS_VERSION:

@@ -1,6 +1,6 @@
 """The calls of a `Mesh` that pin (page-lock) the arena for GPU copies, and report the outcome to the agent.
 
-The state is the process's, in `kvmesh.client.cuda` and `kvmesh.client.registration`. Both need torch, so they are
+The state is process-wide, in `kvmesh.client.cuda` and `kvmesh.client.registration`. Both need torch, so they are
 imported on first use.
 """
 
@@ -37,8 +37,12 @@ class PinningClient(AgentClient):
 
     def start_pinning(self, *paths: CopyPath, wait: bool = False, whole: bool = False) -> None:
         """Like `pin_memory`, but in the background, with a self-test of the copy `paths` (default: that of `put`, on
-        the current GPU). It registers what the agent has allocated so far, so repeat it: that is cheap. Do not call it
-        during CUDA graph capture. `wait`: block until done. `whole`: first wait while the agent allocates."""
+        the current GPU). It registers only the memory that the agent has allocated so far, so call it repeatedly;
+        repeated calls are cheap. Do not call it during CUDA graph capture.
+
+        `wait`: block until the registration is done.
+        `whole`: first wait for the agent to finish allocating its memory.
+        """
         import torch
 
         from kvmesh.client import cuda

@@ -1,4 +1,4 @@
-"""The connections of one client to its agent, and the mapped arenas.
+"""A client's connection pool to the local agent, and its mappings of the agent's shared memory (the arena).
 
 Each call takes a connection for itself, so a get that waits for peers never delays the call of another thread. An agent
 that was restarted has a new arena. The old one is unmapped as soon as no view uses it.
@@ -20,12 +20,12 @@ from kvmesh.transport.errors import AgentUnavailableError, CallerError, KVMeshEr
 
 
 class Pool:
-    """At most `CLIENT_CONNECTIONS_MAX` connections. Thread-safe."""
+    """A pool of at most `CLIENT_CONNECTIONS_MAX` connections to the agent. Thread-safe."""
 
     def __init__(self, path: Path, *, timeout_s: float) -> None:
         self.arena_bytes = 0
         """The size of the agent's arena; known after the first connection."""
-        self._arenas: dict[tuple[int, int], Mappings] = {}  # of the agent's last start
+        self._arenas: dict[tuple[int, int], Mappings] = {}  # by (epoch, inode); only the latest agent process
         # A finaliser returns the connection of a forgotten hit. It may run in the middle of any line here. So these two
         # have no lock: their operations are atomic and re-entrant.
         self._slots: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -35,7 +35,7 @@ class Pool:
         self._socket = path
         self._timeout_s = timeout_s
         self._is_responsive = False
-        """The agent has responded, and has not failed since. If it is slow to greet a connection, it is only busy."""
+        """Whether the agent has responded and not failed since. If so, a slow handshake only means that it is busy."""
         self._mapping = threading.Lock()
         self._watch: Watchdog | None = None  # while an arena is mapped
         self._closed = False
@@ -43,7 +43,7 @@ class Pool:
         forget_in_child.add(self)
 
     def take(self) -> AgentSocket:
-        """A connection for this call alone. If all are in use, waits for one, as long as for a reply."""
+        """Check out a connection for exclusive use. If all are in use, waits for one, up to the reply timeout."""
         if self._closed or self._pid != os.getpid():
             raise AgentUnavailableError("this mesh was closed, or belongs to the parent process: call kvmesh.connect()")
 
@@ -119,8 +119,8 @@ class Pool:
         welcome = connection.welcome
         try:
             with self._mapping:
-                # Two starts within a millisecond, or after the clock was set back, may have one epoch. So compare the
-                # file, too.
+                # Two agent processes may have the same epoch if they start within a millisecond, or if the clock was
+                # set back. So also compare the inode of the arena's file.
                 start = (welcome.epoch, os.fstat(connection.arena_fd).st_ino)
                 arenas = self._arenas.get(start)
                 if arenas is None:
@@ -129,7 +129,7 @@ class Pool:
                     readable = Arena(connection.arena_fd, welcome.arena_bytes, writable=False)
                     pinned = Arena(connection.arena_fd, welcome.arena_bytes, writable=True, tracks_allocation=True)
                     arenas = Mappings(writable, readable, pinned)
-                    self._arenas = {} if self._closed else {start: arenas}  # `close` may have overtaken this call
+                    self._arenas = {} if self._closed else {start: arenas}  # `close` may have run concurrently
                     self.arena_bytes = welcome.arena_bytes
 
                 connection.arenas = arenas
@@ -153,7 +153,7 @@ class Pool:
             try:
                 connection = self._idle.popleft()
             except IndexError:
-                break  # calls have taken the others
+                break  # other threads have checked out the remaining connections
             if connection.gone():
                 connection.close()
                 dead.append(connection.arenas)
@@ -169,13 +169,13 @@ class Pool:
         this process has it mapped. Returns whether to keep watching."""
         dead = self._close_dead()
         with self._mapping:
-            # In this order: a call returns its connection before its slot.
+            # Read `_slots` before `_idle`, because `put_back` returns the connection first and the slot second.
             is_in_use = self._slots.qsize() < CLIENT_CONNECTIONS_MAX
             if self._idle:
                 return True
             self._arenas = {start: kept for start, kept in self._arenas.items() if kept not in dead}
             if is_in_use:
-                return True  # that connection has an arena, too, and may come back dead
+                return True  # a checked-out connection also keeps an arena mapped, and its agent may exit
             if not self._arenas:
                 self._watch = None
                 return False

@@ -1,15 +1,15 @@
-"""Deletes chunks on every node, and reports success only on evidence.
+"""Deletes chunks on every node, and reports success only if every node confirms it. The steps, in order:
 
-    roster    the agents that any node knows of, present or not
-    find      what any node knows: the chunks of a label, the models behind a name
-    delete    on each node. Engines may store matches meanwhile, so both steps repeat until a round finds nothing
-    erase     the free ranges of all disks; then `wait` until that is done
-    forget    the label's keys, unless some node may still have chunks of it. Also after each round: a prefix that
-              others store anew is theirs
+    roster    list the agents that any node knows of, whether online or not
+    find      ask all nodes to resolve the selection: a label to its chunk keys, a served name to its models
+    delete    delete on each node. Engines may store new matches, so find and delete repeat until nothing is found
+    erase     erase the free ranges of all disks; the step `wait` polls until that is done
+    forget    drop the label's key list, unless some node may still have its chunks. This also runs after each round,
+              so that a prefix that other users store again does not count as the label's
 
-A purge is complete only on evidence: the node that was asked knows agents, it and they see the whole cluster, and each
-has given its roster and confirmed the last step. A node that fails, restarts or misses a disk at any step may still
-have matches.
+A purge is complete only if the queried node knows at least one agent, that node and the agents all see the whole
+cluster, and each agent has sent its roster and confirmed the last step. A node that fails, restarts or has an
+unavailable disk at any step may still have matching chunks.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 ROUNDS_MAX: Final = 10
-"""If chunks still match after this many rounds, an engine keeps storing them."""
+"""The most delete rounds. If chunks still match after that, the purge reports that an engine keeps storing them."""
 NAMES_SHOWN_MAX: Final = 20
 SIMILAR_SHOWN_MAX: Final = 3
 POLL_S: Final = 0.05
@@ -50,7 +50,7 @@ SILENT: Final = "it does not respond: repeat the purge when `kvmesh nodes` shows
 
 @dataclass(slots=True)
 class NodePurge:
-    """What happened on one node."""
+    """The result of a purge on one node."""
 
     name: str
     chunks: int = 0
@@ -72,12 +72,12 @@ class Purge:
     nodes: list[NodePurge] = field(default_factory=list)
     given_up: set[str] = field(default_factory=set)
     doubts: dict[str, str] = field(default_factory=dict)
-    """For nodes that take part: why their confirmation proves nothing."""
+    """By node name: why the node's confirmation cannot be trusted, although the node takes part in the purge."""
     confirmed: set[str] = field(default_factory=set)
     epochs: dict[str, int] = field(default_factory=dict)
 
     def run(self, view: dict[str, Any], *, gone: Collection[str], dry_run: bool, timeout_s: float) -> dict[str, Any]:
-        """The document of `ClusterClient.purge`. `view`: the document of `ClusterClient.nodes`."""
+        """Run the purge, and return the result of `ClusterClient.purge`. `view`: the result of its `nodes` method."""
         self._find_nodes(view, gone, dry_run=dry_run)
         ends_s = time.monotonic() + timeout_s
 
@@ -129,7 +129,10 @@ class Purge:
     def _list_nodes(
         self, view: dict[str, Any], live: dict[str, dict[str, Any]], expected: dict[str, KnownAgent]
     ) -> None:
-        """Fill `nodes`, each with the problem that is known before the first step. `expected`: the agents not gone."""
+        """Fill `self.nodes` with one entry per node, noting any problem that is known before the first step.
+
+        `expected`: the known agents that have not been declared permanently gone.
+        """
         states = {member["name"]: member["state"] for member in view["nodes"]}
         for name in sorted(live.keys() | expected.keys()):
             if name in live:
@@ -151,7 +154,10 @@ class Purge:
     def _read_rosters(
         self, members: list[dict[str, Any]], asked: Collection[str]
     ) -> tuple[dict[str, KnownAgent], dict[str, ViewGap]]:
-        """The newest record of each agent that any node knows, and the gaps in the views of those that were asked."""
+        """Collect and merge the rosters (lists of known agents) of the nodes `asked`.
+
+        Returns the newest record of each agent, and a `ViewGap` for each node that does not see the whole cluster.
+        """
         heard = [
             KnownAgent.of_member(member["name"], member["epoch"], member["state"], member["meta"])
             for member in members
@@ -195,7 +201,7 @@ class Purge:
             node.problem = node.problem or "new chunks keep arriving: stop the requests that store them"
 
     def _count_again(self) -> list[str]:
-        """Similar names, in case the selection is misspelt."""
+        """Run the count step on all nodes. Returns names similar to the selected one, in case it is misspelt."""
         answers = {node.name: self._step(node, "count") for node in self.nodes}
         self.confirmed.update(name for name, answer in answers.items() if answer.epoch)
 
@@ -203,7 +209,7 @@ class Purge:
         return list(similar)[:SIMILAR_SHOWN_MAX]
 
     def _forget(self) -> bool:
-        """Make all nodes drop the keys of the label, unless a node has a problem. Returns whether they have."""
+        """Make all nodes drop the keys of the label, unless a node has a problem. Returns True on success."""
         for node in self.nodes:
             if not self._has_problem():
                 self._step(node, "forget")
@@ -261,8 +267,11 @@ class Purge:
         return served
 
     def _keys(self, label: str) -> dict[bytes, None]:
-        """The keys with this label. Each node is asked twice: a chunk may move to one that was asked before, and be
-        evicted from its source. The keys stay in the nodes' order, in which their disks erase adjacent ranges."""
+        """Collect the chunk keys with this label from all nodes.
+
+        Each node is asked twice, because a chunk may move to a node that was already asked, and be evicted from its
+        source. The order in which the nodes list the keys is preserved, so that their disks erase adjacent ranges.
+        """
         keys: dict[bytes, None] = {}
         for node in self.nodes * 2:
             offset = 0
@@ -284,7 +293,7 @@ class Purge:
                 self.confirmed.add(node.name)
 
     def _step(self, node: NodePurge, step: str, **fields: Any) -> PurgeAnswer:
-        """Send one step to a node, and note its problems. A node that misses a disk still takes part."""
+        """Send one step to a node, and note its problems. A node with an unavailable disk still takes part."""
         if node.name in self.given_up:
             return PurgeAnswer()
 
@@ -328,7 +337,7 @@ def _gap_problem(gap: ViewGap) -> str:
 
 
 def _entry_problem(view: dict[str, Any], *, knows_agents: bool) -> str | None:
-    """Why the view of the controller or router that was asked proves nothing."""
+    """Why the membership view of the queried controller or router cannot be trusted; None if it can."""
     if view.get("view_gap"):
         return str(view["view_gap"])
     if view.get("joining"):
@@ -341,7 +350,7 @@ def _has_roster(member: dict[str, Any]) -> bool:
 
 
 def _absence(agent: KnownAgent, state: str | None) -> str:
-    """The problem of an agent that is absent. `state`: as the node that was asked first sees it, if at all."""
+    """The error message for an offline agent. `state`: its membership state on the queried node; None if unknown."""
     what = "come back with its disks" if agent.has_disks else "still run behind a network fault"
     wiped = " and its disks are wiped" if agent.has_disks else ""
     status = f"has {state}" if state else "is away"

@@ -17,7 +17,7 @@ from kvmesh.keys.namespace import Namespace
 
 
 class PutValues:
-    """The values of one put."""
+    """The tensors or fill functions passed to one `Mesh.put`. Validates them, and writes them into the arena."""
 
     def __init__(self, space: Namespace, chunks: Mapping[bytes, tensors.Value | tensors.BatchWriter]) -> None:
         """Raises `TensorError` if a value does not fit the chunks of `space`."""

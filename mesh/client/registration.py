@@ -6,9 +6,10 @@ GPU does not end it. The rules of CUDA that matter here:
 - A refused call is reported once more, by the thread's next kernel launch. So registering and unregistering run in
   threads that launch nothing afterwards.
 - A thread that has chosen no GPU makes a context on GPU 0 with its first call, which takes some 500 MiB there.
-- Registering holds up the process's other calls, and one call fails from 512 GiB on. So it is done in steps.
-- A copy must not span two registrations. `kvmesh.client.cuda` cuts its copies at the steps.
-- Registering spoils a CUDA graph that another thread captures. Engines start it after their capture.
+- Registering holds up the process's other calls, and one call fails from 512 GiB on. So the mapping is
+  registered in fixed-size segments, called steps.
+- A copy must not span two registrations. `kvmesh.client.cuda` splits its copies at step boundaries.
+- Registering invalidates a CUDA graph that another thread captures. Engines start it after their capture.
 - Registering allocates the pages that are missing, and Linux charges them to the engine's cgroup. So only steps that
   the agent has allocated (`kvmesh.node.prefault`) are registered, and later calls add the others.
 - Registering takes GPU memory for page tables, 8 bytes for each 4 KiB (NVIDIA's driver 595.45, ``uvm_mmu.c``), after
@@ -17,7 +18,7 @@ GPU does not end it. The rules of CUDA that matter here:
   memory. So registering pauses then, counts on the least free memory that it has seen, and ignores outliers of the
   cost.
 
-Knows nothing of chunks. Any thread may call it.
+This module is independent of chunks, and can be called from any thread.
 """
 
 from __future__ import annotations
@@ -53,20 +54,21 @@ GPU_RESERVE_SHARE: Final = 0.1
 FREE_BYTES_MIN: Final = 256 * MIB
 COST_SHARE_ASSUMED: Final = 8 / 4096
 COST_SHARE_PLAUSIBLE: Final = 8 * COST_SHARE_ASSUMED
-"""A higher cost counts only if most measurements show it."""
+"""Measured costs (GPU bytes per registered byte) are clipped to this value, unless their median is higher."""
 MEDIAN_SAMPLES_MIN: Final = 3
 STEPS_MEASURED = 128
-"""Steps between two measurements. They are used as soon as all of them are registered."""
+"""The number of segments to register between two measurements of GPU memory use. Copies can use such a batch of
+segments as soon as all of it is registered."""
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class _Registration:
-    """The part of a mapping that is registered, in steps at these `addresses`."""
+    """The CUDA registration state of one mapping. `addresses` has the start address of each registered segment."""
 
     cost_shares: list[float] = field(default_factory=list)
-    """For each measurement: the GPU memory that a registered byte has taken."""
+    """The measured costs, in bytes of GPU memory per registered byte of host memory."""
     spare_bytes: float = math.inf
     """The least free GPU memory seen so far, counting the page tables as free."""
     is_capped: bool = False
@@ -102,8 +104,11 @@ def register(
     *,
     is_paused: Callable[[], bool] = lambda: False,
 ) -> str:
-    """Register the steps of a mapping that lie in its first `allocated_bytes`, for as long as it lives. Returns CUDA's
-    error; empty if there was none. Call it in a thread of `start_thread`. It returns early once `is_paused`."""
+    """Register the first `allocated_bytes` of `arena` with CUDA, in segments of `step_bytes`, until the arena is freed.
+
+    Returns CUDA's error message, or "" if there was none. Returns early once `is_paused()` is true. Call it in a thread
+    started by `start_thread`.
+    """
     with _lock:
         state = _registrations.get(arena)
         if state is None:
@@ -131,7 +136,7 @@ def register(
 
 
 def cost_share(arena: Arena) -> float:
-    """The GPU memory that registering takes for each byte: as measured, once something is registered."""
+    """The bytes of GPU memory used per registered byte: the measured value, or a default before any measurement."""
     shares = _registrations.get(arena, _Registration()).cost_shares
     if not shares:
         return COST_SHARE_ASSUMED
@@ -181,7 +186,7 @@ def _has_room(state: _Registration, taken_bytes: float, needed_bytes: float) -> 
 
 
 def _outside_torch() -> int:
-    """The GPU memory in use, without that of torch, which the running model changes."""
+    """The bytes of GPU memory in use, excluding torch's allocator, whose usage fluctuates while the model runs."""
     free_bytes, total_bytes = torch.cuda.mem_get_info()
     return total_bytes - free_bytes - torch.cuda.memory_reserved()
 

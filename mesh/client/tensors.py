@@ -56,8 +56,10 @@ class BatchWriter(NamedTuple):
 def part_view(
     arena: Arena, offset: int, space: Namespace, part: Part, whole: bool, on_end: Callable[[], None] | None = None
 ) -> torch.Tensor:
-    """The part of the chunk at `offset`. It is a view into the `whole` chunk if that is stored there, else the part is
-    stored alone."""
+    """A zero-copy tensor over the slice `part` of a chunk.
+
+    `whole`: whether the entire chunk is stored at `offset`. If False, only the slice is stored there.
+    """
     size_bytes = space.chunk_bytes if whole else part.slice.bytes
     keeper = (ctypes.c_char * size_bytes).from_address(arena.address + offset)
     weakref.finalize(keeper, _ended, arena, on_end).atexit = False

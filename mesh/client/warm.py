@@ -37,7 +37,8 @@ WARM_TOKENS_AT_ONCE: Final = 8192
 WARM_AT_ONCE_MAX: Final = 16
 WARM_POLL_S: Final = 0.1
 WARM_SETTLE_S: Final = 3.0
-"""An engine saves and retains chunks after its response. Their count is final once it has not risen for this time."""
+"""The count of retained chunks is taken as final once it has not risen for this many seconds. The wait is needed
+because an engine saves and retains chunks only after it has responded."""
 WARM_DISK_WAIT_S: Final = 30.0
 """How long to wait for retained chunks that are being written to a disk."""
 COUNTED_KEYS_MAX: Final = 1024
@@ -107,8 +108,12 @@ class Warmer:
         label: str = "",
         closed: Future[None],
     ) -> None:
-        """`serves`: see `EngineLoads.served_at`. `set_label` sets the display name of a chain. `closed`: done when
-        `mesh` is closed, which ends the warming. The others: see `Mesh.warm`."""
+        """`serves`: the engine's namespace as JSON, by model name (see `EngineLoads.served_at`).
+        `set_label`: sets the display name of a chain.
+        `closed`: completes when `mesh` is closed, which stops the warm-up.
+
+        For the other parameters, see `Mesh.warm`.
+        """
         self.done = Warmed()
         self._closed = closed
         self._mesh = mesh
@@ -130,7 +135,7 @@ class Warmer:
         for name, document in documents:
             try:
                 job = self._prepare(name, document)
-            except (CallerError, ValueError, TypeError, RecursionError) as error:  # a log may have anything
+            except (CallerError, ValueError, TypeError, RecursionError) as error:  # logs may be malformed
                 self.done.failed[name] = str(error)
                 job = None
             if job is not None:
@@ -183,7 +188,7 @@ class Warmer:
         chains = _shard_chains(space, tokens, body.get("cache_salt") or "")
         keys = [key for chain in chains for key in chain]
         is_stored = bool(keys) and all(map(self._is_stored, chains))
-        if is_stored and not self._keep_s:  # to retain it, the engine has to save it on this node
+        if is_stored and not self._keep_s:  # with `keep_s`, the engine must still save it on this node
             for chain in chains:
                 self._set_label(chain, label)
             self.done.skipped += 1
@@ -191,7 +196,10 @@ class Warmer:
         return _Job(name, path, body, len(tokens), len(keys) * space.chunk_bytes, is_stored, keys)
 
     def _model_for(self, body: Mapping[str, Any]) -> Any:
-        """The model that the request names, unless the caller has given one and the engine does not serve that."""
+        """The model to send: the one in the request body, or the default model if the body names none.
+
+        If the caller passed `model` explicitly, it also replaces a model that the engine does not serve.
+        """
         model = body.get("model") or self._model
         if self._is_model_given and model != self._model and model not in self._served:
             return self._model
@@ -207,8 +215,8 @@ class Warmer:
         return any(holder.get("shared_chunks", holder["run_chunks"]) >= len(chain) for holder in holders)
 
     def _count_kept(self) -> int:
-        """How many of the chunks that were asked for are retained, once the engine has saved them."""
-        keys = list(reversed(self._asked))  # the newest first: while they arrive, they displace older ones
+        """Poll until the engine has finished saving, and return how many of the warmed chunks this node retains."""
+        keys = list(reversed(self._asked))  # newest first, because arriving chunks displace older ones
         batches = [keys[at : at + COUNTED_KEYS_MAX] for at in range(0, len(keys), COUNTED_KEYS_MAX)]
 
         most = 0
@@ -250,7 +258,7 @@ class Warmer:
             time.sleep(WARM_POLL_S)
 
     def _collect(self, on_change: Callable[[Warmed], object]) -> None:
-        """Wait until a document is computed."""
+        """Wait until at least one in-flight request finishes, and record the results."""
         ends: list[Future[Any]] = [*self._running, self._closed]
         done = wait(ends, return_when=FIRST_COMPLETED).done
         self._check_open()
@@ -293,8 +301,10 @@ def _shard_chains(space: Namespace, tokens: list[int], salt: str) -> list[Sequen
 
 
 def _one_token(request: Mapping[str, Any], system: str) -> tuple[str, dict[str, Any]]:
-    """The path for a request, and its body for one token, with `system` if it has no system prompt. Raises
-    `ValueError`."""
+    """Rewrite `request` to generate a single token, and return its API path and new body.
+
+    Adds `system` if the request has no system prompt. Raises `ValueError` if the request does not contain its prompt.
+    """
     body = {key: value for key, value in request.items() if key not in UNWANTED}
     if body.get("previous_response_id"):
         raise ValueError("it continues a stored response, whose prompt is not in the request")

@@ -1,7 +1,8 @@
 """The thread that periodically checks whether the agent of an idle client is still running.
 
-A call notices this by itself. But an engine may make no call for hours. If its agent has exited, the kernel keeps all
-memory of the arena as long as the engine has it mapped. Knows nothing of connections: it only calls a function.
+Any client call detects an exited agent. But an engine may make no call for hours. If its agent has exited,
+the kernel cannot free the arena's memory while the engine has it mapped. The check itself is a callback, so this module
+is independent of connections.
 """
 
 from __future__ import annotations
@@ -19,12 +20,15 @@ WATCH_INTERVAL_S: Final = 2.0
 
 
 class Watchdog:
-    """Calls a method of an object until it returns False, the object is gone, or `close` is called."""
+    """Periodically calls the bound method `check` in a background thread.
+
+    Stops when `check` returns False, its object is garbage-collected, or `close` is called.
+    """
 
     def __init__(self, check: Callable[[], bool]) -> None:
         self._end = threading.Event()
         self._thread = supervised_thread("kvmesh-watch", functools.partial(_run, weakref.WeakMethod(check), self._end))
-        with contextlib.suppress(RuntimeError):  # no thread can be started: then the next call notices
+        with contextlib.suppress(RuntimeError):  # out of threads; the next client call still detects an exit
             self._thread.start()
 
     def close(self) -> None:

@@ -11,8 +11,10 @@ from __future__ import annotations
 def run(*, json: bool = False, model: str | None = None) -> int:
     """Run the demo and return the exit code: 0 for success, 1 for an error, 130 after Ctrl-C.
 
-    `json`: print only the figures, as one JSON document. `model`: the folder of a transformers model, in place of
-    SmolLM2-135M-Instruct. Raises `SettingsError` if the model is missing or cannot be used.
+    `json`: print only the figures, as one JSON document.
+    `model`: the folder of a transformers model to use in place of SmolLM2-135M-Instruct.
+
+    Raises `SettingsError` if the model is missing or cannot be used.
     """
     from kvmesh.demo.main import run as run_
 

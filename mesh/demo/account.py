@@ -22,7 +22,7 @@ BAR_CELLS = 40
 
 
 class UnderWay:
-    """The current step: a progress bar, and then perhaps the text of the answer so far."""
+    """The live display of the current step: a progress bar, replaced by the model's answer once that streams in."""
 
     def __init__(self, console: Console, what: str, live: Live | None) -> None:
         columns = (
@@ -38,7 +38,7 @@ class UnderWay:
             live.update(self._progress)
 
     def step(self, done: int, of: int, what: str) -> None:
-        """`done` of `of` steps are done. `what`: the current one."""
+        """Set the progress bar to `done` out of `of` steps, with the description `what`."""
         self._progress.update(self._task, completed=done, total=of, description=_cut(what, self._description_cells))
 
     def text(self, text: str) -> None:
@@ -58,17 +58,17 @@ class Narrator:
         self.console.print(Text(text, style))
 
     def chapter(self, title: str) -> None:
-        """Print the title of a new part."""
+        """Print a section heading."""
         self.console.print()
         self.console.print(Text(title, "bold"))
 
     def note(self, text: str, style: str = "") -> None:
-        """Print a sentence within a part."""
+        """Print an indented sentence under the current heading."""
         self.console.print(Padding(Text(text, style), (0, 0, 0, INDENT)))
 
     @contextlib.contextmanager
     def under_way(self, what: str) -> Iterator[UnderWay]:
-        """Show a long step. The value shows its progress."""
+        """Show a progress bar during the block, if the output is a terminal. Yields an `UnderWay` to update it."""
         if not self.console.is_terminal:
             yield UnderWay(self.console, what, None)
             return
@@ -86,7 +86,7 @@ class Narrator:
         self.console.print(_hanging("", Text.assemble((f"{first}; ", "bold cyan"), (facts, "cyan"))))
 
     def times(self, rows: Sequence[tuple[str, float]]) -> None:
-        """Print times to first token as bars. The others are compared with the first."""
+        """Print (name, TTFT in seconds) rows as a bar chart, with each row's speedup over the first row."""
         table = Table(box=None, show_header=False, padding=(0, 2, 0, 0), pad_edge=False)
         baseline_s = rows[0][1]
         longest_s = max(ttft_s for _, ttft_s in rows)
@@ -124,7 +124,7 @@ class Narrator:
 
 
 def _hanging(mark: str, text: Text) -> Padding:
-    """A mark and the text, with all lines of the text indented alike."""
+    """Lay out `text` with a hanging indent after the one-character `mark`, such as "Q" or "A"."""
     grid = Table.grid(padding=(0, 1, 0, 0))
     grid.add_column(width=1, style="dim")
     grid.add_column()

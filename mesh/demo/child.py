@@ -16,7 +16,7 @@ PR_SET_PDEATHSIG = 1
 
 
 def main() -> None:
-    """Request the signal, then execute the program."""
+    """Ask the kernel for SIGTERM on the parent's death, then exec the program."""
     parent = int(sys.argv[1])
     command = sys.argv[2:]
 

@@ -39,7 +39,7 @@ class DemoError(KVMeshError):
 
 
 class Child:
-    """One child process that prints JSON documents, one a line."""
+    """One child process that prints JSON documents, one per line."""
 
     def __init__(self, name: str, command: Sequence[str], log: Path) -> None:
         self.name = name
@@ -61,7 +61,7 @@ class Child:
         self._reader.start()
 
     def send(self, document: dict[str, Any]) -> None:
-        """Write one document to its stdin."""
+        """Write one JSON line to the child's stdin."""
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(json.dumps(document).encode() + b"\n")
@@ -70,7 +70,7 @@ class Child:
             raise self._ended() from None
 
     def receive(self, timeout_s: float) -> dict[str, Any] | None:
-        """The next document that it prints, or None after `timeout_s`. Raises `DemoError` if it has exited."""
+        """The child's next JSON document, or None after `timeout_s`. Raises `DemoError` if the child has exited."""
         try:
             document = self._documents.get(timeout=timeout_s)
         except queue.Empty:
@@ -109,7 +109,7 @@ class Child:
         self._process.wait(timeout_s)
         self._reader.join(timeout_s)
         assert self._process.stdin is not None
-        with contextlib.suppress(OSError):  # unsent data for a process that has ended
+        with contextlib.suppress(OSError):  # flushing buffered input fails if the child has exited
             self._process.stdin.close()
 
     def _read(self) -> None:
@@ -167,7 +167,7 @@ class Children:
 
 @contextlib.contextmanager
 def handle_signals(numbers: Sequence[signal.Signals], handler: Any) -> Iterator[None]:
-    """Handle these signals by `handler` within the block. Outside the main thread, it does nothing."""
+    """Install `handler` for these signals during the block. Outside the main thread, it does nothing."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

@@ -15,18 +15,19 @@ from kvmesh.demo.children import POLL_S, Child, Children, DemoError, wait_for
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 
 CHUNK_TOKENS = 128
-"""Half of the default, so that less of the document's end is recomputed. That matters for so short a document."""
+"""Half the default chunk size. Tokens after the last full chunk are recomputed, which matters in a short document."""
 MEMORY = "512MiB"
 DEADLINE_S = 5.0
-"""The deadline of each load. By default an engine prefills if that is faster, and a step would not show its fetch."""
+"""A fixed deadline for each KV cache load, so that the demo always shows a fetch. By default an engine would prefill
+instead if that were faster."""
 READY_S = 60.0
 LOAD_SILENCE_S = 300.0
 ANSWER_SILENCE_S = 300.0
-"""The longest time between two events of an engine. During a prefill there is one for each layer."""
+"""The timeout in seconds for an engine's next event while it answers. A prefill emits one event per layer."""
 
 
 class Cluster:
-    """The running processes. `agents` and `engines` are by the name of their node."""
+    """The demo's running processes. `agents` and `engines` are keyed by node name."""
 
     def __init__(self, children: Children) -> None:
         self._children = children
@@ -79,7 +80,7 @@ class Cluster:
                 under_way.text(event["text"])
 
     def prefetch(self, node: str, document: str, question: str, *, by: str) -> int:
-        """Let the engine of `by` ask the agent of `node` to fetch a prompt's chunks. Returns their number."""
+        """Have the engine on node `by` tell the agent of `node` to prefetch a prompt. Returns the chunk count."""
         self.engines[by].send(
             {"do": "prefetch", "socket": str(self.socket(node)), "document": document, "question": question}
         )
@@ -103,7 +104,7 @@ class Cluster:
             wait_for(lambda: mesh.stats()["disk"]["disks"][0]["loaded"], READY_S)
 
     def _start_agent(self, node: str) -> None:
-        """Start a node's agent. That of B also has a disk."""
+        """Start a node's agent. Node B's agent also gets a disk tier."""
         flags = ["--memory", MEMORY, "--socket", str(self.socket(node)), "--join", self._join]
         if node == "B":
             flags += ["--disk", f"{self._children.folder}:{MEMORY}", "--disk-write", "all"]

@@ -26,7 +26,7 @@ STEPS = ("importing torch and transformers", "loading the model", "measuring")
 
 
 class Events:
-    """Writes events as JSON, one on each line."""
+    """Writes events as JSON lines."""
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
@@ -127,14 +127,14 @@ class DemoEngine:
 
 
 class _Streamer:
-    """Gets the prompt and then each token from ``generate``."""
+    """A streamer for transformers' ``generate``, which forwards the answer so far to the `DemoEngine`."""
 
     def __init__(self, engine: DemoEngine) -> None:
         self._engine = engine
         self._answer: list[int] | None = None
 
     def put(self, tokens: Any) -> None:
-        """The prompt comes first, then one token at a time."""
+        """Receive tokens from ``generate``. The first call has the prompt, which is skipped; later ones a new token."""
         if self._answer is None:
             self._answer = []
         else:

@@ -1,4 +1,4 @@
-"""Runs the demo, prints the figures, and stops all processes, also after Ctrl-C or SIGTERM.
+"""Runs the demo, prints the figures, and stops all processes, even after Ctrl-C or SIGTERM.
 
 It must run in the main thread, because the children exit with the thread that started them.
 """
@@ -81,7 +81,10 @@ def _show(children: Children, account: Narrator, given: Path | None) -> dict[str
 
 
 def _console(as_json: bool) -> Console:
-    """The console for the texts. With ``--json``, stdout is for the document, so it is stderr if that is a terminal."""
+    """The console for the narration.
+
+    With ``--json``, stdout is reserved for JSON: narration goes to stderr if that is a terminal, and is muted if not.
+    """
     if as_json:
         return Console(stderr=True, quiet=not sys.stderr.isatty(), highlight=False)
     return Console(highlight=False)
@@ -93,5 +96,5 @@ def _print_json(figures: dict[str, Any]) -> None:
 
 
 def _stop(number: int, _frame: object) -> None:
-    """Raise `Stopped` where the program is, so that each ``finally`` runs."""
+    """A signal handler that raises `Stopped` in the main thread, so that all ``finally`` blocks run."""
     raise Stopped(number)

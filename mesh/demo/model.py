@@ -44,7 +44,7 @@ def given_model(folder: str) -> Path:
 
 
 def kept_model() -> Path | None:
-    """The folder of the demo's own model, if it is complete."""
+    """The folder of the default model in kvmesh's or Hugging Face's cache; None if it is not fully downloaded."""
     folder = cache_folder() / NAME
     if all((folder / name).is_file() for name in FILES):
         return folder

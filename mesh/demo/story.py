@@ -19,7 +19,7 @@ from kvmesh.demo.cluster import CHUNK_TOKENS, Cluster
 
 NEW_TOKENS = 24
 SEEN_S = 10.0
-"""How long the demo waits until the mesh knows of a copy, or of a failed node."""
+"""The timeout in seconds for the controller to see a new copy of chunks, or to detect a failed node."""
 
 
 class Story:
@@ -104,7 +104,7 @@ class Story:
         self.figures["map"] = document
 
     def _kill(self, notice_of_a: Sequence[int]) -> None:
-        """A is killed. B answers from its own memory, and then with the copy of C."""
+        """Kill node A. Node B answers one question from its own cache, and another from chunks fetched from node C."""
         account = self._account
         account.chapter("6  Node A is killed (kill -9, agent and engine). Node B keeps serving")
         self._cluster.kill("A")
@@ -128,7 +128,7 @@ class Story:
         }
 
     def _restart(self) -> None:
-        """The agent of B is killed, and has its chunks on disk when it starts again."""
+        """Kill and restart node B's agent, and show that B's KV cache is then loaded from disk."""
         account = self._account
         account.chapter("8  Node B's agent is killed and restarted: the KV cache is loaded from disk")
         self._cluster.restart_agent("B")
@@ -162,7 +162,7 @@ class Story:
 
 
 def facts_of(answer: dict[str, Any]) -> str:
-    """The reused tokens and the moved bytes of an answer, in one line."""
+    """A one-line summary of how many prompt tokens an answer reused, and how many bytes were fetched for it."""
     reused = answer["tokens_reused"]
     prompt = answer["prompt_tokens"]
     moved = answer["bytes_moved"]

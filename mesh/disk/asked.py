@@ -4,8 +4,9 @@ A chunk that only one prompt has needed is rarely needed again. Writing everythi
 but wears a drive out in months.
 
 Keys are remembered as one-byte fingerprints in a fixed-size table: a key has one slot, and overwrites its previous
-content. So a long prompt always has some forgotten keys, and one key in 255 is mistaken for another. Neither decides
-alone. A key is the hash of its whole prefix, so a run of known keys proves that all keys before it were requested too.
+content. So a long prompt always has some forgotten keys, and one key in 255 is mistaken for another. So no single
+key decides. A key is the hash of its whole prefix, so several known keys in a row prove that all keys before them were
+requested too.
 That prefix is admitted as a whole, since a hit ends at the first missing chunk.
 """
 
@@ -19,11 +20,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 PLACES: Final = 1 << 24
-"""Slots of one byte each. Most of 1 M keys are still remembered when the last of them is added."""
+"""The number of one-byte slots in the fingerprint table. After 1 M inserts, most of those keys are still present."""
 PROVING_RUN: Final = 4
-"""Known keys in a row that prove their prefix. In a full table, 1 in 100,000 new prompts of 1M tokens has one."""
+"""How many consecutive keys must be in the table for their prefix to be admitted. With a saturated table, 1 in 100,000
+unseen prompts of 1M tokens is a false positive."""
 WANTED_MAX: Final = 1 << 18
-"""Admitted keys that wait for their chunks: eight prompts of 1M tokens at TP 8. Older ones need another request."""
+"""The most admitted keys to remember while their chunks are not in memory yet: eight prompts of 1M tokens at TP 8.
+Beyond that the oldest are dropped, and need another request to be admitted again."""
 
 
 class AskedKeys:
@@ -34,7 +37,7 @@ class AskedKeys:
         self._wanted: OrderedDict[bytes, None] = OrderedDict()
 
     def add(self, chain: Sequence[bytes]) -> Sequence[bytes]:
-        """Count one request for `chain`. Returns its prefix that an earlier request has also needed."""
+        """Count one request for `chain`. Returns the prefix of `chain` that has been requested before."""
         places, marks = _fingerprints(chain)
         is_known = self._table[places] == marks
         self._table[places] = marks
@@ -42,7 +45,7 @@ class AskedKeys:
         return chain[: _proven_length(is_known)]
 
     def want(self, keys: Iterable[bytes]) -> None:
-        """Remember admitted keys whose chunks cannot be written yet. Unlike the table, this forgets none by chance."""
+        """Remember admitted keys whose chunks cannot be written yet. Exact, unlike the lossy fingerprint table."""
         for key in keys:
             self._wanted[key] = None
             self._wanted.move_to_end(key)
@@ -62,7 +65,10 @@ def _fingerprints(chain: Sequence[bytes]) -> tuple[NDArray[np.uint32], NDArray[n
 
 
 def _proven_length(is_known: NDArray[np.bool_]) -> int:
-    """The end of the last run of known keys that is long enough, or that begins the chain."""
+    """The length of the prefix to admit, given which keys of a chain are in the table.
+
+    The prefix ends with the last run of `PROVING_RUN` known keys. Without such a run, it is the leading known keys.
+    """
     flags = is_known.tobytes()
     last_run = flags.rfind(b"\1" * PROVING_RUN)
     if last_run >= 0:

@@ -1,4 +1,4 @@
-"""The batches of reads and writes that a disk's threads run. Handing work to a thread and back costs the agent's loop
+"""The batches of reads and writes that a disk's threads run. Handing work to a thread and back costs the event loop
 more than the bookkeeping of a chunk, so each call takes several chunks."""
 
 from __future__ import annotations
@@ -17,18 +17,19 @@ from kvmesh.transport.slices import extract_slice
 WRITE_CHUNKS_MAX: Final = 64
 WRITE_BYTES_MAX: Final = 64 * MIB
 WRITE_SHARE_MAX: Final = 1 / 16
-"""A batch of writes blocks its extents in memory and on the disk, so it takes at most this share of either."""
+"""The largest write batch, as a fraction of the memory cache or the disk, whichever is smaller. The extents of a batch
+cannot be evicted from either while it is being written."""
 READ_CHUNKS_MAX: Final = 16
 READ_BYTES_MAX: Final = 32 * MIB
-"""A batch of reads lands as a whole, and cannot be cancelled once it has begun."""
+"""The size limit of a read batch. A batch delivers its chunks only at its end, and cannot be cancelled once started."""
 
 T = TypeVar("T")
 Found = int | OSError | None
-"""The checksum of the bytes read; None if the chunk is corrupt on disk."""
+"""The result of reading a chunk: the checksum of the bytes read, the I/O error, or None if it is corrupt on disk."""
 
 
 def batched(items: Iterable[T], size_of: Callable[[T], int], items_max: int, bytes_max: float) -> Iterator[list[T]]:
-    """`items` in order, in batches within both bounds. An item larger than `bytes_max` is a batch of its own."""
+    """Split `items` into batches of at most `items_max` items and `bytes_max` bytes. A larger item goes alone."""
     batch: list[T] = []
     batch_bytes = 0
     for item in items:
@@ -45,7 +46,7 @@ def batched(items: Iterable[T], size_of: Callable[[T], int], items_max: int, byt
 
 
 def write_chunks(volume: Volume, writes: Sequence[tuple[int, memoryview]]) -> tuple[int, OSError | None]:
-    """Write each view to its offset. Returns how many were written, and the error that the next one had."""
+    """Write each view to its offset, stopping at the first error. Returns the number written, and the error or None."""
     for count, (offset, view) in enumerate(writes):
         try:
             volume.write(offset, view)
@@ -55,7 +56,7 @@ def write_chunks(volume: Volume, writes: Sequence[tuple[int, memoryview]]) -> tu
 
 
 def read_chunks(volume: Volume, reads: Sequence[tuple[Chunk, Want]]) -> list[Found]:
-    """Read each chunk, or its wanted part, into the want's buffer."""
+    """Read each chunk, or the requested slice of it, into the destination buffer of its `Want` (read request)."""
     results: list[Found] = []
     for chunk, want in reads:
         try:

@@ -1,10 +1,10 @@
 """One disk of a node: which chunks it has, and the threads that read and write them.
 
 The index is a `Store` whose extents lie in the disk's file instead of the arena, so it evicts as memory does. A chunk
-that is being read has a lease there. Its records are the saved copy of the node's `RetentionTable`.
+that is being read has a lease there. The disk's records (per-chunk metadata) persist the node's `RetentionTable`.
 
-The index belongs to the loop. Several threads read. One thread writes, in call order: a record is cleared before its
-chunk's extent is reused (`record_writer`). No chunk is written while ranges wait to be erased (`eraser`).
+Only the event loop accesses the index. Several threads read. One thread writes, in call order: a record is cleared
+before its chunk's extent is reused (`record_writer`). No chunk is written while ranges wait to be erased (`eraser`).
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ DISK_WAIT_S: Final = 0.5
 DISK_END_S: Final = 5.0
 """How long a stopping agent waits for a disk's pending calls."""
 LOADED_AT_ONCE: Final = 1000
-"""Chunks that enter the index in one turn of the loop, at startup."""
+"""How many chunks to add to the index at startup before yielding to the event loop."""
 CLOCK_STEP_S: Final = 1.0
-"""After a larger step of the wall clock, the records that have times are written again."""
+"""If the wall clock jumps by more than this many seconds, records with a TTL or retention deadline are rewritten."""
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ class Disk:
         self.on_change: Callable[[Sequence[Chunk], bool], None] = lambda _chunks, _admitted: None
         """Called with chunks that were added to the disk (True) or removed from it (False)."""
         self.on_out: Callable[[], None] = lambda: None
-        """Called when the disk is put out of use."""
+        """Called when the disk is taken out of service."""
 
         self._retention = retention
         self._keep_share = keep_share
@@ -98,14 +98,14 @@ class Disk:
         """Deletes and unpins that came before the disk was loaded, and are applied then."""
         self._written: list[bytes] = []
         self._read: list[bytes] = []
-        """Chunks that were written or read since the last `touch`."""
+        """`_written` and `_read`: the keys of the chunks written and read since the last `touch`."""
         self._removed: list[Chunk] | None = None
         """Collects the chunks of a running delete, for one call of `on_change`."""
 
         self._checking: Future[bool] | None = None
         self._has_refused = False
         self._has_remains = True
-        """Free ranges may have bytes of evicted chunks."""
+        """Whether the disk's free ranges may still contain data of evicted chunks."""
         self._began_s = time.monotonic()
         self._clock_offset_s = time.time() - self._began_s
 
@@ -117,17 +117,17 @@ class Disk:
 
     @property
     def is_out(self) -> bool:
-        """The disk could not be loaded, was removed, or returned corrupt chunks too often."""
+        """Whether the disk is out of service: it failed to load, was removed, or returned corrupt chunks too often."""
         return bool(self.health.reason)
 
     @property
     def is_loading(self) -> bool:
-        """The disk is loading and not hung, so its chunks will soon be known."""
+        """Whether the disk is loading and not hung, so that its chunks will soon be known."""
         return self.state == "loading" and not is_hung(self.writer.busy_s())
 
     @property
     def is_away(self) -> bool:
-        """Whether the disk may have chunks that a delete does not reach."""
+        """Whether deleted chunks may survive on this disk: it is unavailable, or a delete or erasure has failed."""
         if self.state not in ("used", "read only"):
             return True
         return self._files.records.has_failed_delete or self._files.eraser.has_failed
@@ -139,16 +139,16 @@ class Disk:
 
     @property
     def takes_chunks(self) -> bool:
-        """Whether it may be written to."""
+        """Whether the disk currently accepts writes."""
         return self.state == "used"
 
     def has(self, key: bytes) -> bool:
-        """Whether a chunk can be read from it."""
+        """Whether the disk holds the chunk `key` and can currently serve it."""
         health = self.health
         return key in self.index.order.chunks and health.is_loaded and not (health.reason or health.hangs)
 
     def stats(self) -> dict[str, Any]:
-        """Its state, and its counters since the start."""
+        """The disk's state, and its counters since the agent started."""
         held = self.index.stats()
         return {
             "path": str(self.path),
@@ -253,9 +253,11 @@ class Disk:
         return existing | {chunk.key for chunk in written}
 
     def read(self, wants: Sequence[Want], done: Callable[[list[tuple[Outcome, int]]], None]) -> Future[None]:
-        """Read a batch of chunks, or parts of them, in a thread. Then `done` is called on the loop, with the outcome of
-        each and the checksum of what was read. The result can be cancelled until a thread begins; `done` is not called
-        then."""
+        """Read a batch of chunks, or slices of them, in a reader thread.
+
+        `done` is then called on the event loop, with an (outcome, checksum) pair for each chunk. The returned future
+        can be cancelled until a thread starts the batch; in that case `done` is not called.
+        """
         loop = asyncio.get_running_loop()
         leases = [self._lease(want) for want in wants]
         reads = [(lease, want) for lease, want in zip(leases, wants, strict=True) if isinstance(lease, Chunk)]
@@ -275,7 +277,7 @@ class Disk:
             if future.cancelled():
                 loop.call_soon_threadsafe(release)
 
-        if not reads:  # the threads may hang
+        if not reads:  # nothing to read, so bypass the reader threads, which may be hung
             future = Future[None]()
             future.set_result(None)
             loop.call_soon(end, [])
@@ -286,7 +288,10 @@ class Disk:
         return future
 
     def touch(self, keys: Sequence[bytes], *, is_hit: bool = False) -> None:
-        """As `Store.touch_piece`. The next sweeps save the new times in the records."""
+        """Mark `keys`, and the chunks written or read since the last call, as recently used (`Store.touch_piece`).
+
+        Later calls of `sweep` persist the new last-use times in the records.
+        """
         finished = self._retention.finished
         written = [key for key in reversed(self._written) if key not in finished]
         read = [key for key in reversed(self._read) if key not in finished]
@@ -305,7 +310,7 @@ class Disk:
         self.save_records(keys)
 
     def save_records(self, keys: Sequence[bytes]) -> None:
-        """Rewrite the records of these chunks. The next sweeps do it if they are very many, or the disk hangs."""
+        """Rewrite the records of these chunks. Deferred to `sweep` if there are very many, or the disk is hung."""
         if self._opened is None:
             return
 
@@ -332,17 +337,17 @@ class Disk:
             self.on_change(removed, False)
 
     def flush(self, *, syncs: bool) -> Future[Any]:
-        """A future that is done when all record changes so far are written. `syncs`: and synced to the device."""
+        """A future that completes once all record changes so far are written and, if `syncs`, synced to the device."""
         return self._files.records.flush(syncs=syncs)
 
     def erase_free(self) -> None:
-        """Erase all ranges that no chunk has: evicted chunks have left their bytes there."""
+        """Zero all free ranges of the disk, because they may still contain the data of evicted chunks."""
         if self._has_remains and not self.is_away:
             self._has_remains = False
             self._files.eraser.add((offset, size_bytes, None) for offset, size_bytes in self.index.extents.holes())
 
     def sweep(self) -> None:
-        """Check that the disk responds, still has its files, and has the right times in its records."""
+        """Periodic maintenance: detect a hung disk, removed files and clock jumps, and rewrite outdated records."""
         if not self.health.is_loaded:
             return
 
@@ -412,7 +417,7 @@ class Disk:
         self.save_records(outdated)
 
     def _check_files(self) -> None:
-        """Act on the last check whether the disk's files were removed, and begin the next."""
+        """Take the disk out of service if the last background check found its files removed. Start the next check."""
         checking = self._checking
         if self.is_out or (checking is not None and not checking.done()):
             return
@@ -430,7 +435,10 @@ class Disk:
         return round(self.counts["written_bytes"] / days / self.size_bytes, 3)
 
     def _reserve(self, chunk: Chunk, places: set[int]) -> int:
-        """An extent for a chunk, or a `ReserveRefusal`. `places`: those of its batch so far."""
+        """Reserve a disk extent for `chunk`. Returns its offset, or a `ReserveRefusal`.
+
+        `places`: the prompt positions (`Chunk.place`) of this write batch so far. This call adds the one of `chunk`.
+        """
         is_retained = chunk.key in self._retention.pinned or chunk.key in self._retention.kept
         places.add(chunk.place)
         offset = self.index.reserve(
@@ -453,7 +461,10 @@ class Disk:
         return offset
 
     def _commit(self, chunk: Chunk, offset: int, *, is_written: bool) -> Chunk | None:
-        """End the reservation of a chunk in memory. Returns its copy on the disk, whose record is not written yet."""
+        """Commit the disk extent that was reserved for the in-memory `chunk`, or abandon it if the write failed.
+
+        Returns the index entry of the disk copy, whose record is not written yet; None if the extent was abandoned.
+        """
         key = chunk.key
         if not is_written or chunk.doomed:  # it was deleted meanwhile, or is corrupt
             self.index.abandon(self, key)
@@ -485,7 +496,7 @@ class Disk:
             self._removed.append(chunk)
 
     def _lease(self, want: Want) -> Chunk | Outcome:
-        """Lease the chunk that is wanted, or say why it cannot be read."""
+        """Lease the requested chunk for a read, or return the `Outcome` that says why it cannot be read."""
         chunk = self.index.lease(self, want.key, time.monotonic())
         if chunk is None:
             return Outcome.NOT_HELD
@@ -512,7 +523,7 @@ class Disk:
         return Outcome.CORRUPT if chunk.corrupt else Outcome.NOT_HELD, 0
 
     def _save_spaces(self, spaces: dict[str, Any]) -> None:
-        """In the writer's thread. The descriptions are only for display."""
+        """Save the namespace descriptions, in the writer thread. Errors are only logged: they are just for display."""
         try:
             self._files.volume.save_spaces(spaces)
         except OSError as error:

@@ -1,5 +1,8 @@
-"""Overwrites ranges of one disk with zeros, piece by piece, so that records are written in between. The disk writes no
-chunk meanwhile, so the ranges stay free. Runs on the agent's loop; the disk's writer thread does the I/O."""
+"""Overwrites byte ranges of one disk with zeros.
+
+It works in small batches, so that writes of records (per-chunk metadata) can interleave. Chunk writes wait meanwhile,
+so the ranges stay free. Runs on the agent's event loop; the disk's writer thread does the I/O.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ Range = tuple[int, int, int | None]
 
 
 class Eraser:
-    """The erasures of one disk."""
+    """The queue of ranges to be zeroed on one disk, and the background task that drains it."""
 
     def __init__(
         self, volume: Volume, writer: Executor, records: RecordWriter, on_error: Callable[[OSError], None]
@@ -36,13 +39,13 @@ class Eraser:
         self._ranges: deque[Range] = deque()
 
     def add(self, ranges: Iterable[Range]) -> None:
-        """Erase these ranges soon."""
+        """Queue these ranges for erasure in the background."""
         self._ranges.extend(ranges)
         if self._ranges and self.task is None:
             self.task = asyncio.create_task(self._run())
 
     async def close(self, within_s: float) -> None:
-        """Wait up to `within_s` for the erasing to finish. The next start erases the rest."""
+        """Wait up to `within_s` for the erasing to finish. The rest is erased when the agent next starts."""
         if (task := self.task) is not None:
             await asyncio.wait([task], timeout=within_s)
             task.cancel()
@@ -52,11 +55,11 @@ class Eraser:
             while self._ranges:
                 await self._erase([self._ranges.popleft() for _ in range(min(len(self._ranges), RANGES_AT_ONCE))])
         except OSError as error:
-            self._ranges.clear()  # the next start tries again
+            self._ranges.clear()  # retried when the agent next starts
             self.has_failed = True
             self._on_error(error)
         except Exception:
-            self.has_failed = True  # so that no purge counts on the range
+            self.has_failed = True  # so that a purge does not report the range as erased
             raise
         finally:
             self.task = None

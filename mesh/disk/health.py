@@ -1,5 +1,5 @@
 """Whether a disk can be used. After an I/O error it is read-only for a while. While it hangs, it is not used. Repeated
-checksum errors put it out of use until the next start. Runs on the agent's loop."""
+checksum errors take it out of service until the agent restarts. Runs on the agent's event loop."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from pathlib import Path
 from typing import Final
 
 DISK_REST_S: Final = 60.0
-"""How long a disk takes no chunks after an error."""
+"""For how many seconds writes to a disk are paused after an I/O error."""
 DISK_HANG_S: Final = 30.0
 """A disk with a call pending for this long counts as hung, and is not used until the call returns."""
 DISK_CORRUPT_MAX: Final = 3
-"""After so many wrong checksums within `DISK_REST_S` a disk is not used until the next start."""
+"""This many checksum mismatches within `DISK_REST_S` take a disk out of service until the agent restarts."""
 
 log = logging.getLogger(__name__)
 
 
 class DiskHealth:
-    """The state of the disk at `path`. `on_out` is called when the disk is put out of use."""
+    """The state of the disk at `path`. `on_out` is called when the disk is taken out of service."""
 
     def __init__(self, path: Path, on_out: Callable[[], None]) -> None:
         self.is_loaded = False
@@ -39,7 +39,7 @@ class DiskHealth:
 
     @property
     def state(self) -> str:
-        """What `kvmesh top` shows."""
+        """The disk's state, as `kvmesh top` shows it. "used" means healthy; "waits" means waiting for its file lock."""
         if self.reason:
             return "out of use"
         if not self.is_loaded:
@@ -56,7 +56,7 @@ class DiskHealth:
         self._on_out()
 
     def note_error(self, error: OSError) -> None:
-        """A read or a write has failed."""
+        """Record a failed read or write, and pause writes for `DISK_REST_S`."""
         self.errors += 1
         now = time.monotonic()
         if now >= self._rests_until_s:
@@ -64,7 +64,7 @@ class DiskHealth:
         self._rests_until_s = now + DISK_REST_S
 
     def note_corrupt_chunk(self) -> None:
-        """A chunk did not match its checksum."""
+        """Record a checksum mismatch, and take the disk out of service if mismatches are frequent."""
         self.corrupt_chunks += 1
         log.warning("--disk %s: dropped a corrupt chunk", self._path)
 
@@ -78,7 +78,7 @@ class DiskHealth:
             )
 
     def note_busy(self, busy_s: float) -> None:
-        """`busy_s`: how long the disk's oldest pending call has taken so far."""
+        """Update whether the disk counts as hung. `busy_s`: seconds that its oldest pending call has taken so far."""
         hangs = self.is_loaded and is_hung(busy_s)
         if hangs and not self.hangs:
             self.errors += 1
@@ -93,5 +93,5 @@ class DiskHealth:
 
 
 def is_hung(busy_s: float) -> bool:
-    """Whether a call that has taken so long counts as hung."""
+    """Whether an I/O call that has been running for `busy_s` seconds counts as hung."""
     return busy_s > DISK_HANG_S

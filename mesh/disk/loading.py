@@ -1,7 +1,8 @@
-"""Loads a disk: validates its records, and makes its chunks. Runs in the disk's writer thread.
+"""Loads a disk: validates its records, and builds `Chunk` objects from them. Runs in the disk's writer thread.
 
-A disk may have millions of records. So they stay packed in their table, and only what outlasts the load is an object:
-freed objects between those would keep their memory. numpy sorts them, since Python's sort would hold the GIL.
+A disk may have millions of records. So they stay packed in their table, and only data that outlives the load is kept as
+Python objects: temporary objects in between would fragment the heap, and their memory would not be released. numpy
+sorts the records, since Python's sort would hold the GIL.
 """
 
 from __future__ import annotations
@@ -26,30 +27,30 @@ T = TypeVar("T")
 
 
 class Contents(NamedTuple):
-    """What a disk has."""
+    """The contents of a disk, as found at startup."""
 
     table: memoryview
-    """All records."""
+    """The packed table of all records."""
     chunks: list[Chunk]
-    """The coldest first, and each before its parent."""
+    """The valid chunks in eviction order: least recently used first, and each chunk before its parent."""
     free_records: list[int]
-    """The unused numbers within the table, ascending."""
+    """The numbers of the unused record slots in the table, ascending."""
     to_erase: list[Range]
-    """Of deleted and expired chunks."""
+    """The byte ranges of deleted and expired chunks, which must still be zeroed."""
 
 
 class _Records(NamedTuple):
-    """The numbers of a table's records."""
+    """The record numbers of a table, classified as live, dead or invalid."""
 
     live: dict[bytes, int]
-    """By key, in the order of their offsets."""
+    """The record number of each valid chunk, by chunk key, in order of disk offset."""
     dead: array[int]
-    """Deleted or expired: their bytes are still to be erased."""
+    """The records of deleted or expired chunks, whose data must still be erased."""
     invalid: list[int]
 
 
 class _Interned(dict[T, T]):
-    """Maps each value to the first equal one that was looked up."""
+    """An interning table: `table[value]` returns one shared object for all equal values."""
 
     def __missing__(self, value: T) -> T:
         self[value] = value
@@ -57,7 +58,7 @@ class _Interned(dict[T, T]):
 
 
 def load(volume: Volume, extents: ExtentAllocator) -> Contents:
-    """Read the records, give the disk its size, and allocate the chunks in `extents`. Raises `SettingsError`."""
+    """Read the records, resize the data file, and allocate the chunks in `extents`. Raises `SettingsError`."""
     table, old_bytes = volume.load()
     live, dead, invalid = _classify(table, old_bytes)
 
@@ -80,7 +81,10 @@ def load(volume: Volume, extents: ExtentAllocator) -> Contents:
 
 
 def _classify(table: memoryview, data_bytes: int) -> _Records:
-    """Of records that overlap or have the same key, the first is valid. `data_bytes`: the size of the data file."""
+    """Classify the records of `table` as live, dead or invalid. `data_bytes`: the size of the data file.
+
+    If records overlap or have the same key, only the one with the lowest offset (then the most recently used) is live.
+    """
     wall = time.time()
     found = _Records({}, array("q"), [])
     numbers = array("q")
@@ -116,13 +120,16 @@ def _shrink(volume: Volume, table: memoryview, live: dict[bytes, int]) -> dict[b
 
 
 def _chunks_coldest_first(table: memoryview, live: dict[bytes, int]) -> list[Chunk]:
-    """Empties `live`. A prefix counts as used when its hottest continuation was."""
+    """Build the `Chunk` objects for the records in `live`, least recently used first. Empties `live`.
+
+    Each chunk inherits the last-use time of its most recently used descendant, so a prefix is evicted after them.
+    """
     numbers = array("q", live.values())
     wall = time.time()
     now = time.monotonic()
     ages = array("d", (max(0.0, wall - record_at(table, number).used_s) for number in numbers))
 
-    # Equal values get one object: each further one would take 32 to 80 bytes for a chunk.
+    # Intern equal values: each duplicate object would cost 32 to 80 bytes per chunk.
     ids = _Interned[bytes]()
     sizes = _Interned[int]()
     times = _Interned[float]()
@@ -155,7 +162,7 @@ def _chunks_coldest_first(table: memoryview, live: dict[bytes, int]) -> list[Chu
 
 
 def _to_erase(table: memoryview, dead: array[int], extents: ExtentAllocator) -> Iterator[Range]:
-    """The range of each dead record, as far as it is free: it may be in use again."""
+    """The range to erase for each dead record, clipped to free space because a live chunk may have reused it."""
     holes = extents.holes() if dead else []  # ascending, since they were just restored
     for number in dead:
         record = record_at(table, number)

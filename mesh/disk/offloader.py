@@ -4,8 +4,8 @@ An eviction from memory cannot wait for a disk. So chunks are written ahead of i
 prompt from its start. A chunk that is evicted before it is written is lost, and counted.
 
 A chunk goes to the disk of its parent, so a conversation stays on one disk and survives the loss of any other. Where a
-chain begins or branches, it goes to the disk that has been given least, counting the prefix that it would need there.
-That prefix is copied, so a shared system prompt is on each disk. Runs on the agent's loop.
+chain begins or branches, it goes to the disk with the fewest bytes assigned relative to its size, counting the prefix
+that it would need there. That prefix is copied, so a shared system prompt is on each disk. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ from kvmesh.store.store import Store
 
 COLDEST_LOOKED_AT: Final = 64
 PLACED_AT_ONCE: Final = 2048
-"""Chunks that are assigned to disks in one turn of the loop. All of memory may wait while a disk loads or rests."""
+"""How many chunks to assign to disks before yielding to the event loop. The backlog can be the whole memory cache,
+after a disk was loading or had its writes paused."""
 RETAINED_AT_ONCE: Final = 4096
-"""At the latest after this many retained chunks are written, the retention of their prefixes is renewed."""
+"""The most retained chunks to write before renewing the retention of their prefixes (see `_retain_prefixes`)."""
 RETRY_S: Final = 0.1
-"""How often waiting chunks are retried on the writable disks."""
+"""The interval in seconds between attempts to assign waiting chunks to a writable disk."""
 
 log = logging.getLogger(__name__)
 
@@ -58,12 +59,12 @@ class Offloader:
 
     @property
     def unwritten(self) -> int:
-        """Chunks that wait or are being written. Once there are none, a crash loses no chunk that was due."""
+        """The number of chunks queued or being written. At 0, every chunk selected for offloading survives a crash."""
         return self.waiting + sum(map(len, self._writing.values()))
 
     @property
     def waiting(self) -> int:
-        """Chunks whose write has not begun."""
+        """The number of queued chunks whose write has not started."""
         return len(self._unplaced) + sum(map(len, self._queues.values()))
 
     def __contains__(self, key: bytes) -> bool:
@@ -77,7 +78,7 @@ class Offloader:
                 self._timer = asyncio.get_running_loop().call_soon(self._place_all)
 
     def discard(self, key: bytes) -> bool:
-        """Do not write a chunk. Returns whether it was waiting."""
+        """Remove a chunk from all write queues. Returns whether it was queued."""
         self._refused_by.pop(key, None)
         was_waiting = False
         for queue in (self._unplaced, *self._queues.values()):
@@ -87,7 +88,7 @@ class Offloader:
         return was_waiting
 
     async def finish(self, keys: Sequence[bytes], within_s: float) -> bool:
-        """Write `keys`, the most valuable first, for at most `within_s` seconds. Returns whether the time sufficed."""
+        """At shutdown, write `keys` (most valuable first) for up to `within_s` seconds. Returns False on timeout."""
         self._ends_s = time.monotonic() + within_s
         for key in keys:
             self.discard(key)
@@ -150,7 +151,7 @@ class Offloader:
             self._refused_by.pop(chunk.key, None)
             return
 
-        # In memory, the chunk itself is one follower of its parent.
+        # The chain branches if the parent has another child. The count in memory includes `chunk` itself, hence > 1.
         is_branch = self._store.order.followers(chunk.parent) > 1 or any(
             disk.index.order.followers(chunk.parent) for disk in self._disks
         )
@@ -169,7 +170,10 @@ class Offloader:
         self._queues[target].update(dict.fromkeys(queued.key for queued in reversed(writes[target])))
 
     def _with_prefix(self, chunk: Chunk, disk: Disk) -> list[Chunk]:
-        """`chunk`, and the part of its prefix that other disks have and `disk` lacks. Empty if memory lacks some."""
+        """The chunks to write if `chunk` goes to `disk`: itself, then its ancestors that only other disks have.
+
+        Returns an empty list if one of these ancestors is not in memory, and so cannot be copied.
+        """
         chunks = [chunk]
         for before in lineage(self._store.order.chunks, chunk.parent, {chunk.key}):
             if self._has(before.key, disk) or not any(self._has(before.key, other) for other in self._disks):
@@ -202,8 +206,11 @@ class Offloader:
             del self._workers[disk]
 
     def _most_urgent(self, queue: dict[bytes, None]) -> list[Chunk]:
-        """The next chunks to write, each after its prefix: those that memory evicts soon, else the longest waiting."""
-        looked_at_max = COLDEST_LOOKED_AT if self._ends_s is None else 0  # at shutdown, the queue has the order
+        """The next chunks of `queue` to write, each preceded by its queued ancestors.
+
+        Prefers chunks that are about to be evicted from memory. If there are none, takes the oldest in the queue.
+        """
+        looked_at_max = COLDEST_LOOKED_AT if self._ends_s is None else 0  # at shutdown, keep the queue's order
         coldest = self._store.order.victims(looked_at_max=looked_at_max)
         keys = [chunk.key for chunk in coldest if chunk.key in queue] or itertools.islice(queue, WRITE_CHUNKS_MAX)
 
@@ -235,7 +242,10 @@ class Offloader:
             self.add(chunk.key)
 
     def _prefix_first(self, key: bytes, among: dict[bytes, None], met: set[bytes]) -> list[Chunk]:
-        """The chunk `key` in memory and its prefix, as far as they are in `among` and not in `met`, in prompt order."""
+        """The in-memory chunk `key` and its ancestors, in prompt order.
+
+        The walk towards the root stops at the first chunk that is not in `among`, or is already in `met` (visited).
+        """
         line = itertools.takewhile(lambda chunk: chunk.key in among, lineage(self._store.order.chunks, key, met))
         return list(line)[::-1]
 
@@ -260,7 +270,10 @@ def _size_of(chunk: Chunk) -> int:
 
 
 def _retain_prefixes(disk: Disk, written: Sequence[Chunk]) -> None:
-    """Renew the retention of the prefixes of new chunks: over --keep-share, a prompt's last chunks lose it first."""
+    """Renew the retention of the prefixes of newly written chunks.
+
+    If retained chunks exceed --keep-share, a prompt's last chunks then lose their retention before its prefix does.
+    """
     parents = {chunk.parent for chunk in written}
     for end in (chunk.key for chunk in written if chunk.key not in parents):
         line = [chunk.key for chunk in lineage(disk.index.order.chunks, end, set())]

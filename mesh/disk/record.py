@@ -1,5 +1,6 @@
-"""The records of the chunks on a disk, and its header: version 1 of the format. docs/disk-format.md describes it. Later
-releases must be able to open it.
+"""Serializes a disk's header and its records (per-chunk metadata), in version 1 of the on-disk format.
+
+docs/disk-format.md describes the format. Later releases must be able to read it.
 
 Pure functions.
 """
@@ -25,7 +26,7 @@ _SUM = struct.Struct("<Q")
 
 
 class Record(NamedTuple):
-    """All that is known of a chunk on disk."""
+    """The persistent metadata of one chunk on disk."""
 
     key: bytes
     parent: bytes
@@ -49,13 +50,13 @@ class Record(NamedTuple):
 
 
 def pack(record: Record) -> bytes:
-    """The record as its 256 bytes."""
+    """Serialize a record to 256 bytes, including its checksum."""
     fields = _FIELDS.pack(*record)
     return fields + _SUM.pack(checksum(fields))
 
 
 def record_at(table: bytes | memoryview, number: int) -> Record:
-    """The record `number` of a table, without a check."""
+    """Deserialize the record in slot `number` of `table`, without verifying its checksum."""
     return Record._make(_FIELDS.unpack_from(table, number * RECORD_BYTES))
 
 

@@ -1,10 +1,11 @@
-"""Keeps the records of one disk up to date: their numbers, and their writes.
+"""Keeps the records (per-chunk metadata) of one disk up to date: allocates their slots, and writes their changes.
 
-Changes collect for one turn of the loop, and go to the disk's writer thread in one call. That thread works in call
-order. So whoever needs a record written before other I/O, as before its chunk's extent is reused, calls `flush` first.
+Changes are batched for one event loop iteration, and submitted to the disk's writer thread in one call. That thread
+runs calls in order. So to have a record written before other I/O, such as the reuse of its chunk's extent, call `flush`
+first.
 
 The record of a deleted chunk is first marked expired, and cleared once the bytes are erased. So after a crash the next
-start erases them. Runs on the agent's loop.
+start erases them. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -26,22 +27,26 @@ from kvmesh.store.retention import RetentionTable
 RECORDS_AT_ONCE: Final = 2000
 """How many outdated records are rewritten per second."""
 DELETED_S: Final = 1.0
-"""The expiry in the record of a deleted chunk: long ago."""
+"""The expiry time that marks a record as deleted: a Unix timestamp far in the past."""
 CLEARED: Final = bytes(RECORD_BYTES)
 
 log = logging.getLogger(__name__)
 
 
 class RecordWriter:
-    """The records of `volume`. Those with the numbers `free`, ascending, and from `table_length` on are unused."""
+    """Allocates and writes the records of `volume`.
+
+    `free`: the numbers of the unused record slots, ascending.
+    `table_length`: the number of slots in the table. All slots beyond it are unused too.
+    """
 
     def __init__(
         self, volume: Volume, writer: Executor, retention: RetentionTable, free: list[int], table_length: int
     ) -> None:
         self.has_failed_delete = False
-        """A deleted chunk may come back at the next start."""
+        """Whether persisting a delete has failed, so that a deleted chunk may reappear after a restart."""
         self.outdated: dict[Chunk, None] = {}
-        """Chunks whose records are rewritten by and by."""
+        """Chunks whose records are stale. `save_some` rewrites them gradually."""
 
         self._volume = volume
         self._writer = writer
@@ -52,7 +57,7 @@ class RecordWriter:
         self._has_pending_delete = False
 
     def add(self, chunk: Chunk) -> None:
-        """Give a new chunk its record."""
+        """Allocate the lowest free record slot to a new chunk."""
         if self._free:
             chunk.record = heapq.heappop(self._free)
         else:
@@ -60,13 +65,13 @@ class RecordWriter:
             self._table_length += 1
 
     def save(self, chunks: Iterable[Chunk]) -> None:
-        """Write the records of these held chunks."""
+        """Queue a write of the records of these chunks, which must be on the disk."""
         for chunk in chunks:
             self.outdated.pop(chunk, None)
             self._queue(chunk.record, pack(record_of(chunk, self._retention)))
 
     def save_later(self, chunks: Iterable[Chunk]) -> None:
-        """Mark the records of these held chunks as outdated."""
+        """Mark the records of these on-disk chunks as outdated, for `save_some` to rewrite."""
         self.outdated.update(dict.fromkeys(chunks))
 
     def save_some(self) -> None:
@@ -91,7 +96,10 @@ class RecordWriter:
             self._queue(number, CLEARED)
 
     def flush(self, *, syncs: bool = False) -> Future[OSError | None]:
-        """Hand the collected changes to the thread. The result is their first error. `syncs`: also sync the device."""
+        """Submit the pending changes to the writer thread. Returns a future for the first I/O error, or None.
+
+        `syncs`: also sync the device.
+        """
         records = self._pending
         confirms_delete = self._has_pending_delete or syncs
         self._pending = {}
@@ -109,7 +117,10 @@ class RecordWriter:
         self._pending[number] = packed
 
     def _write(self, records: dict[int, bytes], *, confirms_delete: bool, syncs: bool) -> OSError | None:
-        """In the writer's thread. A record that cannot be written costs a chunk at most, so the others follow."""
+        """Write `records`, in the writer thread. Returns the first error, or None.
+
+        Continues after an error, because a record that cannot be written loses at most one chunk.
+        """
         errors = []
         for first, packed in _adjacent(records):
             try:

@@ -14,8 +14,11 @@ log = logging.getLogger(__name__)
 
 
 def shrink(volume: Volume, records: dict[int, Record]) -> dict[int, Record]:
-    """Move pinned, then retained chunks, with their prefixes, from beyond the new size, evicting others as needed.
-    `records` and the result are by number, in the order of their offsets."""
+    """Fit a disk's chunks into its new, smaller size, and return the records that remain.
+
+    Of the chunks beyond the new end, pinned and then retained ones are relocated with their prefixes, evicting others
+    as needed. The rest are dropped. `records` and the result are keyed by record number, in order of disk offset.
+    """
     wall = time.time()
     wanted = _most_valuable(records, volume.size_bytes, wall)
     left = {number: record for number, record in records.items() if record.end <= volume.size_bytes}
@@ -51,7 +54,7 @@ def shrink(volume: Volume, records: dict[int, Record]) -> dict[int, Record]:
 
 
 def _most_valuable(records: dict[int, Record], room_bytes: int, wall: float) -> dict[int, None]:
-    """The numbers of the pinned, then the retained chunks, each after its prefix, as far as they fit."""
+    """The record numbers to preserve within `room_bytes`: pinned chunks, then retained ones, each after its prefix."""
     numbers = {record.key: number for number, record in records.items()}
     pinned = [number for number, record in records.items() if record.is_pinned]
     retained = [number for number, record in records.items() if record.kept_until_s > wall]

@@ -28,11 +28,11 @@ class SpaceDescriptions:
         """Merge the descriptions that were read from the file."""
         self.by_id = saved | self.by_id
         self._is_loaded = True
-        self._size_max += len(saved)  # the agent does not know these yet
+        self._size_max += len(saved)  # the agent does not know these namespaces yet, so do not prune them
         self.flush()
 
     def add(self, space_id: str, description: Any, known: Container[bytes]) -> None:
-        """Remember the published description of a namespace. Those that are not among `known` may be dropped."""
+        """Remember the published description of a namespace. When full, drops those whose ids are not in `known`."""
         if self.by_id.get(space_id) == description:
             return
 
@@ -46,7 +46,7 @@ class SpaceDescriptions:
             self.flush()
 
     def flush(self) -> None:
-        """Save the descriptions, if the file lacks some."""
+        """Save the descriptions if there are unsaved changes and the file has been loaded."""
         if self._unsaved and self._is_loaded:
             self._unsaved = 0
             self._save(dict(self.by_id))

@@ -1,6 +1,6 @@
-"""Translates between a disk's records and the node's `RetentionTable`, whose saved copy they are.
+"""Converts between the node's `RetentionTable` (pins, TTLs, hints, labels) and the disk records that persist it.
 
-Records have wall-clock times, and the table has monotonic ones. Runs on the agent's loop.
+Records have wall-clock times, and the table has monotonic ones. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvmesh.store.retention import Keep, RetentionTable
 
 
 def record_of(chunk: Chunk, table: RetentionTable) -> Record:
-    """The record of a chunk on disk, as of now."""
+    """Build the record of an on-disk chunk from its current retention state, with the current time as its last use."""
     wall = time.time()
     now = time.monotonic()
     key = chunk.key

@@ -1,5 +1,6 @@
-"""Daemon threads for the I/O of one disk. On a failing disk a call may never return, so neither the loop nor the
-exiting process may wait for these threads. The process would wait for those of `ThreadPoolExecutor`."""
+"""Daemon threads for the I/O of one disk. On a failing disk a call may never return, so neither the event loop
+nor process exit may wait for these threads. `ThreadPoolExecutor` is unsuitable, because it joins its threads at
+exit."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ from kvmesh.transport.supervisor import supervised_thread
 
 
 class DiskThreads(Executor):
-    """`count` threads that take calls in their order."""
+    """An executor with `count` daemon threads, which start the submitted calls in FIFO order."""
 
     def __init__(self, count: int, name: str) -> None:
         self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any] | None]] = queue.SimpleQueue()

@@ -7,7 +7,7 @@ of a transport (`start`, `backend`). A chunk that is read goes into the arena, a
 ``--disk-write asked`` writes only chunks that two requests have needed, on whichever nodes, and those that are pinned
 or retained; ``all`` writes every chunk. `offloader` does the writing. A node without a disk has an empty tier.
 
-Runs on the agent's loop.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEn
 from kvmesh.turns import in_turns
 
 SUMS: Final = ("size_bytes", "chunk_bytes", "written", "read", "corrupt", "errors", "pinned_bytes")
-"""The counters of a disk that are also summed up."""
+"""The per-disk counters that `DiskTier.stats` also reports as totals over all disks."""
 STATES: Final = ("used", "read only", "loading", "waits", "hangs", "out of use")
 TOLD_AT_ONCE: Final = 2000
-"""Chunks of a whole disk that are published to peers, or withdrawn, in one turn of the loop."""
+"""The batch size, in chunks per event loop iteration, for publishing a disk's contents to peers or withdrawing them."""
 ROOM_WAIT_S: Final = 0.01
 """How long a read for a peer pauses if memory is full of chunks in use. The transport then retries."""
 
@@ -148,7 +148,7 @@ class DiskTier:
         return read.cancel
 
     def bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
-        """See `BringingSource.bring`."""
+        """Read the chunks of `keys` that are only on disk into memory, for a peer. See `BringingSource.bring`."""
         if not self.disks:
             return None
 
@@ -190,7 +190,8 @@ class DiskTier:
         if not proven:
             return
 
-        # The last keys of the piece before this one may have been too few to prove anything.
+        # A long chain is requested in pieces. The previous piece may have ended with too few known keys to be admitted
+        # (`PROVING_RUN`), so offload its last chunks too.
         before = itertools.islice(lineage(self._store.order.chunks, proven[0], set()), 1, 2 * PROVING_RUN)
         self.want([*reversed([chunk.key for chunk in before]), *proven])
 
@@ -245,7 +246,7 @@ class DiskTier:
 
         await asyncio.gather(*map(load, self.disks))
         if sum(disk.counts["loaded"] for disk in self.disks) > TOLD_AT_ONCE:
-            await asyncio.to_thread(syscalls.trim_heap)  # the growing tables have left their smaller versions behind
+            await asyncio.to_thread(syscalls.trim_heap)  # release the memory that resizing the tables has freed
 
     async def _publish(self, disk: Disk, loaded: Sequence[Chunk]) -> None:
         """Assign the chunks that were loaded from a disk to their tenants, and publish them."""
@@ -289,14 +290,14 @@ class DiskTier:
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _is_wanted(self, key: bytes) -> bool:
-        """Whether a chunk is worth writing."""
+        """Whether the admission policy selects this chunk for offloading to disk."""
         table = self._retention
         if key in table.pinned or (key in table.kept and any(disk.index.kept.room_bytes for disk in self.disks)):
             return True
         return key not in table.finished and (self._asked is None or self._asked.is_wanted(key))
 
     def _batches(self, keys: Sequence[bytes]) -> Iterator[tuple[Disk, list[int]]]:
-        """The indexes of `keys` in batches for the disks' threads. A short read is spread over all threads."""
+        """Group `keys` into read batches, as (disk, indexes into `keys`). Even a few keys are spread over threads."""
         chunks_max = min(READ_CHUNKS_MAX, -(-len(keys) // DISK_READ_THREADS))
         by_disk: dict[Disk, dict[int, int]] = {}
         for index, key in enumerate(keys):

@@ -4,7 +4,7 @@ Chunks bypass the page cache (direct I/O), straight from and into the arena: buf
 much CPU, and evicts other programs' pages. Where the file system has no direct I/O, chunks go through the page cache,
 and are dropped from it at once.
 
-Every file is opened relative to the folder, and never through a link. Each call blocks, so threads make them.
+Every file is opened relative to the folder, and never through a symlink. All calls block, so they run in threads.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ FOLDER: Final = "kvmesh"
 BYTES_PER_RECORD: Final = 64 * KIB
 """Space for one record is reserved per this many bytes, which adds 0.4 %. With smaller chunks the table grows."""
 SPARE_BYTES: Final = 256 * KIB
-"""A disk is refused unless it leaves this much beside its records, for its other files."""
+"""The free space that the file system must still have after the data and records, for the disk's other files."""
 ERASED_AT_ONCE_BYTES: Final = 4 * MIB
 
 
@@ -48,7 +48,7 @@ class Volume:
         self.path = path
         self.size_bytes = size_bytes // PAGE * PAGE
         self.is_direct = False
-        """Chunks bypass the page cache (``O_DIRECT``)."""
+        """Whether chunk I/O bypasses the page cache (``O_DIRECT``)."""
         self._files: list[int] = []
         with self.explained():
             self._open()
@@ -94,8 +94,10 @@ class Volume:
             os.posix_fadvise(self._data, offset, len(chunk), os.POSIX_FADV_DONTNEED)
 
     def erase(self, offset: int, size_bytes: int) -> int:
-        """Overwrite the first part of a range with zeros, unless it is zero already. Returns how many bytes of it are
-        done. Raises `OSError`."""
+        """Zero up to `ERASED_AT_ONCE_BYTES` at the start of a range, skipping file holes and data that is zero already.
+
+        Returns how many bytes from `offset` on are known to be zero; call it again for the rest. Raises `OSError`.
+        """
         try:
             hole_bytes = (os.lseek(self._data, offset, os.SEEK_DATA) - offset) // PAGE * PAGE
             if hole_bytes:
@@ -113,7 +115,7 @@ class Volume:
             return len(view)
 
     def write_record(self, number: int, packed: bytes) -> None:
-        """Replace the records from `number` on. Raises `OSError`."""
+        """Write one or more consecutive packed records, starting at slot `number`. Raises `OSError`."""
         _write(self._records, number * record.RECORD_BYTES, memoryview(packed))
 
     def clear_record(self, number: int) -> None:
@@ -144,7 +146,7 @@ class Volume:
             os.fdatasync(file)
 
     def close(self) -> None:
-        """Free the folder for another agent."""
+        """Close all files, which releases the lock so that another agent can use the folder."""
         while self._files:
             with contextlib.suppress(OSError):
                 os.close(self._files.pop())

@@ -24,10 +24,10 @@ from kvmesh.settings import state_dir_default
 from kvmesh.transport.limits import KIB, MIB
 
 FILE_BYTES_MIN: Final = 1 * MIB
-"""A smaller file is read as fast as its digest is looked up."""
+"""Smaller files bypass the cache: hashing them is as fast as looking up their digest."""
 AGE_NS_MIN: Final = 3 * 10**9
-"""A file that changed within the current tick of its file system's clock can change again, and keep its timestamps
-(git's "racy" files). The longest tick is 2 s."""
+"""Files changed less than this long ago bypass the cache. Within one tick of the file system's clock, a file can change
+again and keep its timestamps (git's "racy" files). The longest tick is 2 s."""
 ENTRIES_MAX: Final = 4096
 """Beyond this many entries, the least recently used digests are evicted."""
 WAIT_S_MIN: Final = 30.0
@@ -67,14 +67,20 @@ def _entry_name(status: os.stat_result) -> str:
 
 
 def _has_reliable_times(status: os.stat_result) -> bool:
-    """Whether other content would have other timestamps. A ctime in whole seconds may be made up: images such as
-    SquashFS can give all files one time, and two of them can have the same device and inodes."""
+    """Whether the file's timestamps can be trusted to change whenever its content does.
+
+    A ctime in whole seconds may be synthetic: images such as SquashFS can give all files the same time, and two images
+    can have the same device and inode numbers.
+    """
     is_old = time.time_ns() - max(status.st_mtime_ns, status.st_ctime_ns) >= AGE_NS_MIN
     return is_old and status.st_ctime_ns % 10**9 != 0
 
 
 def _lock_entry(stack: contextlib.ExitStack, name: str, wait_s: float) -> int:
-    """The descriptor of an entry, which is locked until `stack` ends. Raises `OSError`, also after `wait_s`."""
+    """Open or create the cache entry `name`, lock it until `stack` exits, and return its file descriptor.
+
+    Raises `OSError` on failure, including when the lock is not acquired within `wait_s` seconds.
+    """
     path = state_dir_default() / "digests"
     for directory in (path.parent, path):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -82,7 +88,7 @@ def _lock_entry(stack: contextlib.ExitStack, name: str, wait_s: float) -> int:
     folder = _open_private(stack, str(path), os.O_RDONLY, stat.S_IFDIR)
     entry = _open_private(stack, name, os.O_RDWR | os.O_CREAT, stat.S_IFREG, folder)
     os.utime(entry)
-    with contextlib.suppress(FileNotFoundError):  # another process evicts, too
+    with contextlib.suppress(FileNotFoundError):  # another process may be evicting the same entries
         _evict(folder)
 
     ends_s = time.monotonic() + wait_s

@@ -1,4 +1,4 @@
-"""Names the extra of kvmesh to install if an engine's own package is missing."""
+"""Turns the import error for a missing engine package into a message that says which pip extra to install."""
 
 from __future__ import annotations
 

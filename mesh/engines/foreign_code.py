@@ -17,7 +17,7 @@ from kvmesh.engines.weights import local_model_path
 
 
 def code_fingerprint(files: Iterable[Path]) -> str:
-    """16 hex digits for the content of Python files, whatever their paths; "" if there are none. Raises `OSError`."""
+    """A 16-digit hex hash of the contents of `files`, ignoring their paths; "" for no files. Raises `OSError`."""
     contents = sorted({hashlib.blake2b(file.read_bytes()).digest() for file in files})
     if not contents:
         return ""
@@ -57,7 +57,10 @@ def _auto_classes(config: Path) -> Iterator[str]:
 
 
 def package_code(module: str, known: str) -> set[Path]:
-    """All Python files of the package that has `module`. Empty for the package `known`: its release identifies it."""
+    """All Python files of the top-level package that contains `module`.
+
+    Empty if that package is `known` (the engine itself), because its version already identifies its code.
+    """
     package = module.partition(".")[0]
     if package == known:
         return set()
@@ -73,7 +76,7 @@ def package_code(module: str, known: str) -> set[Path]:
 
 
 def class_code(cls: type, known: str) -> set[Path]:
-    """`package_code` of a class, or of its nearest base in another package than `known`.
+    """The Python files of the first package in the MRO of `cls` that is neither `known` nor in the standard library.
 
     vLLM derives backends at run time, as for chunked attention. Such a class names `abc` as its module.
     """

@@ -1,4 +1,4 @@
-"""The environment variables with which vLLM and SGLang store other bytes in a KV cache of the same shape.
+"""The environment variables of vLLM and SGLang that change the contents of the KV cache without changing its shape.
 
 Nothing in an engine's configuration shows them, so those that differ from their defaults go into the namespace's
 layout. An engine with default settings keeps its chunk keys. ``make test-releases`` fails if a file that writes the
@@ -46,7 +46,7 @@ SGLANG: Final[Defaults] = {
     "SGLANG_NPU_USE_FLASH_MLA": "0",
     "SGLANG_NPU_GLM_DSPARK_APPLY_QUAROT_TO_DRAFT": "0",
     "ASCEND_USE_FIA": "0",
-    # Approximate attention, and weights that are quantized at the start: later layers get other keys and values.
+    # Approximate attention, and weights that are quantized at the start: they change later layers' KV values.
     "SGLANG_MINIMAX_M3_INDEX_TOPK_FREQ": "1",
     "SGLANG_MINICPM_DENSE_AS_SPARSE": "0",
     "SGLANG_SKIP_SOFTMAX_PREFILL_THRESHOLD_SCALE_FACTOR": "",
@@ -60,7 +60,8 @@ SGLANG_V4: Final[Defaults] = {"SGLANG_HACK_FLASHMLA_BACKEND": "auto"}
 """On AMD GPUs, this variable decides which layouts DeepSeek V4's pools can have."""
 
 SGLANG_AITER: Final[Defaults] = {"SGLANG_USE_AITER": "0"}
-"""On AMD GPUs, this variable decides whether the others take effect, and which kernel writes an indexer's keys."""
+"""On AMD GPUs, this variable decides whether the other variables take effect, and which kernel writes an indexer's
+keys."""
 
 VLLM: Final[Defaults] = {
     # The unified attention backend shuffles its blocks without saying so in its cache's spec.
@@ -78,7 +79,7 @@ _SWITCHES: Final = dict.fromkeys(("true", "yes", "y"), "1") | dict.fromkeys(("fa
 
 
 def changed_variables(defaults: Defaults) -> str:
-    """`` NAME=value`` for each of these variables that does not have its default; empty if all have."""
+    """A string with `` NAME=value`` for each variable in `defaults` that is set to a non-default value; else ""."""
     text = ""
     for name, default in defaults.items():
         value = os.environ.get(name, "").strip().lower()

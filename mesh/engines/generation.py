@@ -1,4 +1,4 @@
-"""The result of one call of the transformers engine: a plain value."""
+"""Defines `Generation`, the plain-data result of a `MeshModel.generate` call in the transformers integration."""
 
 from __future__ import annotations
 

@@ -22,15 +22,17 @@ class Hint(msgspec.Struct, forbid_unknown_fields=True):
     """A retention hint, which covers the prompt and the output."""
 
     keep_s: Annotated[float, msgspec.Meta(ge=0, le=KEEP_S_MAX)] | None = None
-    """0: the conversation is over."""
+    """How many seconds to retain the chunks. 0 means that the conversation is over, so they are evicted first."""
     label: Annotated[str, msgspec.Meta(max_length=LABEL_CHARS_MAX)] = ""
     until_used: bool = True
     """True: the next turn ends the retention. False: it lasts for all of `keep_s`, as for a popular document."""
 
 
 def hint_in(params: object, field: str, log: logging.Logger) -> Hint | None:
-    """The hint in `params`, which is the request's `field`. Of an invalid hint only the label is kept, since a purge
-    relies on it."""
+    """Parse the retention hint in `params`; None if there is none. `field` names that request field in warnings.
+
+    An invalid hint is ignored except for its label, which a later purge needs to find the chunks.
+    """
     given = params.get("kvmesh") if isinstance(params, dict) else None
     if given is None:
         return None
@@ -49,7 +51,7 @@ def hint_in(params: object, field: str, log: logging.Logger) -> Hint | None:
 
 
 def marks_warm_up(params: object) -> bool:
-    """Whether ``kvmesh warm`` has sent the request with these parameters."""
+    """Whether a request's `params` mark it as a warm-up request from ``kvmesh warm``."""
     return isinstance(params, dict) and params.get("kvmesh_warm") is True
 
 

@@ -26,14 +26,15 @@ if TYPE_CHECKING:
     from kvmesh.keys.namespace import Namespace
 
 ENGINE_CONNECT_TIMEOUT_S: Final = 0.5
-"""How long a request may wait for the handshake when the agent is back."""
+"""The connect timeout in seconds: the longest that a request waits for the handshake with the agent."""
 ENGINE_RECONNECT_INTERVAL_MIN_S: Final = 1.0
-"""How long an engine goes without the mesh after the first failure."""
+"""The initial backoff in seconds: how long an engine bypasses the mesh after the first failure."""
 ENGINE_RECONNECT_INTERVAL_MAX_S: Final = 4.0
-"""The longest backoff. It is short, so that a restarted agent is soon used. A hung agent costs an eighth of the
-time."""
+"""The longest backoff. It is short, so that a restarted agent is used again soon. While an agent hangs, the engine
+spends about an eighth of its time in connect timeouts."""
 CACHED_SHARE: Final = 3 / 4
-"""A load may fill this share of the agent's memory. Its further chunks are evicted as soon as they were copied."""
+"""The fraction of the agent's memory that one load may fill. Chunks beyond that are transient: they are evicted as
+soon as the engine has copied them."""
 
 
 @dataclass(slots=True)
@@ -54,8 +55,10 @@ class LoadedChunks:
 
 
 class AgentLink:
-    """The connection to one agent. `connect` opens it, or raises `AgentUnavailableError`; `mesh` is one that is open
-    already.
+    """An engine's connection to its agent, with exponential backoff after failures.
+
+    `connect`: opens a connection, or raises `AgentUnavailableError`.
+    `mesh`: an already open connection to use, if there is one.
     """
 
     def __init__(
@@ -85,7 +88,7 @@ class AgentLink:
 
     @contextmanager
     def use(self, *, has_reply: bool = True) -> Iterator[Mesh]:
-        """The connection, for one exchange with the agent. A failure starts the backoff.
+        """Yield the connected `Mesh` for one exchange with the agent. A failure in the block starts the backoff.
 
         Raises `AgentUnavailableError`, immediately during the backoff.
         """
@@ -97,7 +100,10 @@ class AgentLink:
 
     @contextmanager
     def watching(self, *, has_reply: bool = True) -> Iterator[None]:
-        """Start the backoff if the agent fails in this block. Success resets it only if the block `has_reply`."""
+        """Start the backoff if the block raises `AgentUnavailableError`.
+
+        `has_reply`: the block waits for a reply from the agent. Only then does success reset the backoff interval.
+        """
         try:
             yield
         except AgentUnavailableError as error:
@@ -163,7 +169,7 @@ class AgentLink:
             return mesh
 
     def _confirm_return(self, mesh: Mesh) -> None:
-        """Wait for a reply, which alone proves that the agent is back. Not every use waits for one."""
+        """Confirm with a round trip that the agent is back, and log it. Callers of `use` may not wait for a reply."""
         mesh.changes(())
         with self._lock:
             if self._is_lost:
@@ -183,7 +189,7 @@ class AgentLink:
 
 
 class OpenLoad:
-    """A get that has begun, or the error that kept it from beginning. Copy its chunks once, or `close` it."""
+    """An in-flight get, or the error with which it failed to start. Either copy its chunks once, or `close` it."""
 
     def __init__(self, link: AgentLink, hit: Hit | KVMeshError) -> None:
         self._link = link
@@ -196,13 +202,16 @@ class OpenLoad:
             for view in hit:
                 copy(loaded.count, view)
                 loaded.count += 1
-                del view  # its lease ends with it
+                del view  # freeing the view releases the chunk's lease
 
         return self._take(take)
 
     def copy_batches(self, chunks_max: int, copy: Callable[[int, Any], Callable[[], object]]) -> LoadedChunks:
-        """As `copy`, but `copy` gets the flat bytes of up to `chunks_max` chunks. It returns a function that waits for
-        its copy, which is called only after the next copy has begun."""
+        """Like the method `copy`, but pipelined, in batches of up to `chunks_max` chunks.
+
+        The callback `copy` gets the index of a batch's first chunk and the flat bytes of its chunks. It starts copying,
+        and returns a function that waits for completion. That is called only after the next batch, if any, has started.
+        """
 
         def take(hit: Hit, loaded: LoadedChunks) -> None:
             waits: list[Callable[[], object]] = []
@@ -253,7 +262,7 @@ class OpenLoad:
 
 
 def connect_to(socket: str | os.PathLike[str] | None) -> Callable[[], Mesh]:
-    """A function that connects to the agent at `socket` within the time that a request can spare."""
+    """Return a function that connects to the agent at `socket`, with a timeout short enough for the request path."""
 
     def connect() -> Mesh:
         import kvmesh

@@ -11,7 +11,8 @@ from typing import Final
 
 START_S: Final = 5.0
 START_SHARE: Final = 0.1
-"""A load's pace is not judged in its first seconds, nor in this share of its time: new connections start slowly."""
+"""The grace period before a load can be aborted as too slow, because new connections start slowly. It is `START_S`
+seconds (at most the prefill time), or this fraction of the prefill time if that is longer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,18 +20,19 @@ class LoadPace:
     """The time limits of one load."""
 
     prefill_s: float
-    """The time to prefill its tokens."""
+    """The seconds that it would take to prefill the tokens instead of loading them."""
     stall_s: float
     """The load is aborted after this long without progress."""
     growth: float = 1.0
-    """How many times as long the prefill of its last token takes as that of its first."""
+    """The prefill time of the load's last token, divided by that of its first token."""
     weight: float = 1.0
-    """See `PrefillRate.load_weight`."""
+    """A multiplier for the allowed time, above 1 when requests are queued. See `PrefillRate.load_weight`."""
 
     def due_s(self, done: float, wanted: float, rivals: float = 1.0) -> float:
-        """The time since its start by which a load that has the fraction `done` of its bytes must have `wanted`.
+        """The deadline, in seconds since the load started, for it to have received the fraction `wanted` of its bytes.
 
-        `rivals`: how many such loads share the link. Their prefills would share the GPU, too.
+        `done`: the fraction of its bytes that the load has received so far.
+        `rivals`: how many such loads share the network link. Their prefills would share the GPU, too.
         """
         rest_factor = (1 + (self.growth - 1) * done + self.growth) / (1 + self.growth)
         start_s = max(min(self.prefill_s, START_S), START_SHARE * self.prefill_s)

@@ -9,13 +9,17 @@ from typing import Final
 STREAK: Final = 3
 """This many consecutive failures begin an outage, and as many successes end it."""
 STREAK_MAX: Final = 96
-"""The streak doubles after each outage, so that a failure which comes and goes does not fill the log."""
+"""The upper bound of the streak length, which doubles after each outage so that flapping does not flood the log."""
 NO_ROOM: Final = "the agent is draining, or has no memory that it may evict: see `kvmesh top`"
 """Why an agent refuses a put."""
 
 
 class Outage:
-    """Tracks one kind of failure. `begun` and `ended` are its log lines; the first gets the cause. Thread-safe."""
+    """Tracks one kind of failure, and logs when an outage begins and ends. Thread-safe.
+
+    `begun`: the log message for the start of an outage; the cause is appended to it.
+    `ended`: the log message for the recovery.
+    """
 
     def __init__(self, log: logging.Logger, begun: str, ended: str) -> None:
         self.is_active = False

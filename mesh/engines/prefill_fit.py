@@ -17,15 +17,17 @@ SAMPLES_PER_RANGE: Final = 8
 SAMPLES_MIN: Final = 4
 STEP_TOKENS_MIN: Final = 256
 STEP_SHARE_MIN: Final = 1 / 4
-"""Smaller steps, in tokens or relative to the largest step, are ignored: their fixed cost would pass for attention."""
+"""Prefill steps with fewer than `STEP_TOKENS_MIN` tokens, or less than this fraction of the largest step's tokens, are
+ignored: their fixed overhead would be mistaken for attention cost."""
 SPAN_TOKENS_MIN: Final = 8192
-"""The least distance between the positions of the samples. The fit is extrapolated to a hundred times that."""
+"""The samples must span at least this many token positions, because the fit is extrapolated 100 times as far."""
 OUTLIER_FACTOR: Final = 2.0
-"""A step that is this much slower or faster than the trend had another cause, such as a kernel's compilation."""
+"""A step slower or faster than the trend by more than this factor is an outlier, e.g. due to kernel compilation."""
 SIGNIFICANCE: Final = 3.0
-"""The slope must be so many standard errors above 0."""
+"""The fitted slope is used only if it is more than this many standard errors above 0."""
 SLOWDOWN_MAX: Final = 1 / 2048
-"""Even in a model of 0.5B parameters, attention takes less than the rest of a token up to this position."""
+"""The upper bound of the fitted slowdown. Even in a model of 0.5B parameters, attention is less than half of a token's
+prefill time up to position 2048."""
 
 
 class _Sample(NamedTuple):
@@ -41,10 +43,10 @@ class SlowdownFit:
         self._samples: defaultdict[int, deque[_Sample]] = defaultdict(lambda: deque(maxlen=SAMPLES_PER_RANGE))
         self._tokens_max = 0
         self.slowdown: float | None = None
-        """None: the samples are too few, or show no slowdown."""
+        """The fitted ``b / a`` (see the module docstring); None if samples are too few, or show no slowdown."""
 
     def add(self, tokens: int, seconds: float, position: float) -> None:
-        """A step has prefilled `tokens` tokens, whose mean position in their prompts is `position`."""
+        """Record a step that prefilled `tokens` tokens in `seconds`, at a mean prompt position `position`; refit."""
         self._tokens_max = max(self._tokens_max, tokens)
         tokens_min = max(STEP_TOKENS_MIN, STEP_SHARE_MIN * self._tokens_max)
         if tokens < tokens_min:

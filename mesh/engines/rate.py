@@ -21,22 +21,24 @@ from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
 ENGINE_FIRST_DEADLINE_S: Final = 5.0
-"""The least time that a load gets before the first prefill was measured."""
+"""The minimum deadline of a load, in seconds, until a prefill rate is known."""
 FIRST_TOKENS_PER_S: Final = 5000.0
-"""A longer load then gets the time of a prefill at this rate. Loading Llama 70B as fast takes 13 Gbit/s."""
+"""The prefill rate assumed for load deadlines until one is known. Loading the KV cache of Llama 70B at this rate takes
+13 Gbit/s."""
 WAITING_WEIGHT_MAX: Final = 4
-"""With a queue, a load may take up to this many times the prefill: see `PrefillRate.load_weight`."""
+"""When requests are queued, a load may take up to this many times the prefill time: see `PrefillRate.load_weight`."""
 HANDOVER_LOAD_S_MIN: Final = 2.0
 HANDOVER_LOAD_FACTOR: Final = 2.0
-"""A handover's load may take longer than a prefill, which would stall every stream of a decode engine."""
+"""The deadline multiplier for a handover from a prefill engine to a decode engine. Such a load gets more time, because
+falling back to prefill would stall every output stream of the decode engine."""
 _PROBE_TOKENS = 32
-"""The length of the forward pass that gives the first estimate."""
+"""The number of tokens in the forward pass with which `probe_rate` gets a first estimate of the prefill rate."""
 _RATE_SAMPLE_TOKENS_MIN = 64
 """Shorter prefills are not counted: their time is mostly fixed cost."""
 _MEASURED_TOKENS_MIN = 512
 """Until this many tokens were timed, no throughput is reported to routers, and that of peers is used if known."""
 _RATE_NEW_SHARE = 0.3
-"""The weight of a new sample in the average, if no longer prefill was seen."""
+"""The weight of a new sample in the moving average. It is scaled down for prefills shorter than the longest so far."""
 
 
 class PrefillRate:
@@ -50,7 +52,7 @@ class PrefillRate:
         """`tokens_per_s`: a first estimate. `deadline_s`: the user's deadline for all loads."""
         self.tokens_per_s = tokens_per_s
         self._position = 0.0
-        """The position in a prompt at which `tokens_per_s` holds."""
+        """The token position in a prompt for which `tokens_per_s` is valid."""
         self._deadline_s = deadline_s
         self._is_handover = False
         self._tokens_longest = 0
@@ -76,7 +78,7 @@ class PrefillRate:
 
     @property
     def has_own_slowdown(self) -> bool:
-        """Whether the engine has prefilled at positions that are far enough apart."""
+        """Whether this engine's own measurements give a fit of how prefill slows down at later token positions."""
         return self._fit.slowdown is not None
 
     @property
@@ -92,7 +94,7 @@ class PrefillRate:
         return PrefillCost.measured_at(self._position, self.tokens_per_s, slowdown)
 
     def add_to(self, report: EngineReport) -> EngineReport:
-        """`report` with the rate, and with how well that is measured."""
+        """A copy of `report` with the measured prefill rate, plus its token count, age, position and slowdown."""
         age_s = max(time.monotonic() - self._measured_at, 0.0) if self._tokens else 0.0
         return msgspec.structs.replace(
             report,
@@ -112,8 +114,10 @@ class PrefillRate:
             self._position = 0.0
 
     def observe(self, tokens: int, seconds: float, position: float | None = None) -> None:
-        """A prefill of `tokens` tokens took `seconds`, up to the first new token. `position`: their mean position in
-        their prompts, if it is known."""
+        """Update the moving average with a prefill of `tokens` tokens that took `seconds` until the first output token.
+
+        `position`: the mean position of these tokens in their prompts, if it is known.
+        """
         if tokens < _RATE_SAMPLE_TOKENS_MIN or seconds <= 0:
             return
 
@@ -148,7 +152,7 @@ class PrefillRate:
         return rate
 
     def deadline_s(self, tokens: int, first: int = 0) -> float:
-        """How long loading `tokens` tokens may take, which begin at position `first`."""
+        """The deadline in seconds for loading `tokens` tokens that start at prompt position `first`."""
         if self._deadline_s is not None:
             return self._deadline_s
 
@@ -172,14 +176,17 @@ class PrefillRate:
 
     @property
     def load_weight(self) -> int:
-        """How many times as long as its prefill a load may take. A prefill would hold up every request that waits,
-        whereas a load lets them be prefilled meanwhile."""
+        """The multiplier for load deadlines: the number of waiting requests, from 1 to `WAITING_WEIGHT_MAX`.
+
+        A prefill would delay every waiting request, whereas a load lets the engine prefill them meanwhile. The
+        multiplier is 1 if `break_even` is None.
+        """
         if self.break_even is None:
             return 1
         return min(max(self.waiting_requests, 1), WAITING_WEIGHT_MAX)
 
     def load_deadline_s(self, tokens: int, first: int = 0) -> float:
-        """`deadline_s` at the current `load_weight`."""
+        """The load's deadline in seconds, extended if requests are queued: `deadline_s` times `load_weight`."""
         return min(self.deadline_s(tokens, first) * self.load_weight, DEADLINE_MAX_S)
 
     def load_pace(self, tokens: int, first: int = 0) -> LoadPace | None:
@@ -193,16 +200,16 @@ class PrefillRate:
 
     @property
     def break_even(self) -> PrefillCost | None:
-        """The prefill that fetching has to beat. None: the mesh must not compare.
+        """The prefill cost model that a fetch must beat to be worthwhile; None if fetches skip that comparison.
 
-        If the user has set a deadline, all that meets it is fetched. Only a derived deadline lets the mesh choose.
+        With a user-set deadline, or for a handover, every chunk that can arrive in time is fetched.
         """
         if self._deadline_s is not None or self._is_handover:
             return None
         return self.cost
 
     def break_even_at(self, position: float) -> float | None:
-        """The throughput of `break_even` at `position`."""
+        """The prefill rate, in tokens/s at token `position`, that a fetch must beat; None if `break_even` is None."""
         cost = self.break_even
         return None if cost is None else cost.tokens_per_s_at(position)
 

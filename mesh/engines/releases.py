@@ -10,7 +10,7 @@ from typing import Final
 NEWEST_TESTED: Final = {"vLLM": (0, 36, 0), "SGLang": (1, 0, 1)}
 
 
-@functools.cache  # once in a process, which may have several connectors
+@functools.cache  # warn once per process, which may have several connectors
 def warn_if_untested(engine: str, version: str, log: logging.Logger) -> None:
     """Warn about a newer release, which may have a setting that changes the KV cache but no chunk key."""
     newest = NEWEST_TESTED[engine]

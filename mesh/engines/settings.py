@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 Kinds = dict[str, type | tuple[type, ...]]
-"""The type of each setting."""
+"""The allowed type or types of each setting, by its name."""
 COMMON: Kinds = {"socket": str, "model": str, "revision": str, "tenant": str, "deadline_s": (int, float)}
 
 

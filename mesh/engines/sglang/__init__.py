@@ -15,7 +15,7 @@ Each process of SGLang makes one backend, and calls it from threads of its own.
     memory.py        copies pages between a host pool and the arena
     page_index.py    where pages are in a host pool, to save them again
     spaces.py        the namespaces, and when they change
-    clears.py        how often the storage was cleared on this node
+    clears.py        counts how many times the storage was cleared on this node
     identity.py      what a page's bytes depend on
     updates.py       notices that the engine's weights were replaced
     steps.py         watches the scheduler's queue and requests
@@ -35,7 +35,7 @@ __all__ = ["MeshStorage"]
 
 
 def __getattr__(name: str) -> Any:
-    # Not at import, so that the other modules can be tested without SGLang.
+    # Import lazily, so that the other modules can be tested without SGLang.
     if name != "MeshStorage":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     with needs("sglang"):

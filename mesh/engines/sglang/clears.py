@@ -1,5 +1,5 @@
-"""How often SGLang's storage was cleared on this node, by model. The count is part of the namespace, so a restarted
-engine does not find what was cleared.
+"""Persists how many times SGLang's storage was cleared on this node, per model. The count is part of the namespace, so
+a restarted engine does not find the cleared pages.
 
 The file ``sglang-clears/DIGEST.json`` in kvmesh's state folder has ``{"version": 1, "clears": N}``. DIGEST is a hash of
 the model's name, its revision and the tenant. All ranks of an engine get each clear, so a process raises the stored
@@ -26,13 +26,13 @@ class _Stored(msgspec.Struct):
 
 
 def path_of(name: str, revision: str, tenant: str) -> Path:
-    """The file of one model."""
+    """The path of the file that holds the clear count for this model name, revision and tenant."""
     digest = hashlib.blake2b(json.dumps([name, revision, tenant]).encode(), digest_size=16).hexdigest()
     return state_dir_default() / "sglang-clears" / f"{digest}.json"
 
 
 def read(path: Path) -> int:
-    """The count; 0 if there is no file. Raises `OSError`, or `ValueError` if the file is corrupt."""
+    """The stored clear count; 0 if there is no file. Raises `OSError`, or `ValueError` if the file is corrupt."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=_Stored).clears
     except (FileNotFoundError, NotADirectoryError):
@@ -42,7 +42,7 @@ def read(path: Path) -> int:
 
 
 def raise_to(path: Path, clears: int) -> None:
-    """Store this count, unless a higher one is there. Raises as `read` does."""
+    """Atomically raise the stored count to `clears`, if it is lower. Raises the same errors as `read`."""
     for directory in (path.parent.parent, path.parent):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 

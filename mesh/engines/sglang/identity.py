@@ -1,9 +1,9 @@
-"""Reads from SGLang's configuration what the bytes of an engine's pages depend on.
+"""Derives an SGLang engine's namespaces from its configuration: everything but the tokens that affects its KV pages.
 
 SGLang's name of a page is a hash of its tokens, of the tokens before them and of the request's `cache_salt`. All else
 is in the namespace: weights and configuration by their content (so equal models share, whatever their folders are
-called), the settings that change the computation, and the format of the pool. A field too many costs hits between
-engines that could have shared. A missing field would give wrong outputs.
+called), the settings that change the computation, and the format of the pool. An unnecessary field only causes
+cache misses between compatible engines. A missing field would give wrong outputs.
 
 This module reads SGLang's objects and never imports them, so that tests can replace them.
 """
@@ -37,7 +37,7 @@ KV = "kv"
 """SGLang's name of the pool that every model has. There may be others: for the keys of an indexer, the cache of a draft
 model, or the states of a hybrid model."""
 EXTRA_CONFIG = "the storage backend's extra config"
-"""What messages call ``--hicache-storage-backend-extra-config``."""
+"""The wording that error and log messages use for ``--hicache-storage-backend-extra-config``."""
 PAGE = "page"
 """The name of the one tensor in each of SGLang's chunks."""
 
@@ -55,7 +55,7 @@ _COMPUTE_FIELDS = ("quantization", "kv_cache_dtype", "rl_quant_profile", "json_m
 _RARE_FIELDS = ("modelopt_quant", "enable_precise_embedding_interpolation")
 """More arguments like `_COMPUTE_FIELDS`, which most engines do not set."""
 _FROM_ELSEWHERE = ("modelopt_checkpoint_restore_path", "kt_weight_path", "forward_hooks")
-"""The arguments by which weights or code come from elsewhere than the model's files."""
+"""The server arguments that load weights or code from outside the model's files."""
 _NOT_FROM_FILES = frozenset({"dummy", "jax", "private", "rdma", "remote", "remote_instance"})
 """The load formats whose weights do not come from the model's files."""
 _REPLICATED = DEEPSEEK_V4 | {"MLATokenToKVPoolHost", "DSAIndexerPoolHost", "QSAIndexerPoolHost"}
@@ -111,8 +111,8 @@ def check_ranks(config: Any) -> None:
 def model_of(args: Any, *, name: str | None = None, revision: str | None = None) -> ServedModel:
     """The model in SGLang's server arguments. `name` and `revision`: as the user has set them.
 
-    A `revision` stands for the weights, and for code that is not SGLang's. Without one, one rank of the host reads
-    their files while the others wait, which may take minutes at the first start. Raises `OSError` if they are not
+    A `revision` identifies the weights, and any code that is not SGLang's. Without it, one rank per host hashes their
+    files while the others wait, which may take minutes at the first start. Raises `OSError` if the files are not
     found, and `UnsupportedModelError` if the cache cannot be shared safely.
     """
     try:
@@ -165,7 +165,7 @@ def _computation(args: Any, config: Mapping[str, Any]) -> dict[str, Any]:
 
     implementation = str(getattr(args, "model_impl", "auto")).lower()
     if implementation not in ("auto", "sglang"):
-        computation["implementation"] = implementation  # nothing promises that it computes what SGLang's own does
+        computation["implementation"] = implementation  # its KV cache may differ from SGLang's native model's
     is_fused = getattr(args, "enable_dsa_fused_indexer", None)
     if is_fused is not None:
         computation["fused indexer"] = is_fused  # on gfx950 it decides whether the indexer's keys are rotated
@@ -187,9 +187,13 @@ def _computation(args: Any, config: Mapping[str, Any]) -> dict[str, Any]:
 def space_of(
     config: Any, version: str, pages: HostPages, pool_name: str, model: ServedModel, *, tenant: str, key_tokens: int = 0
 ) -> Namespace:
-    """The namespace of the pages of one pool. `config`: SGLang's `HiCacheStorageConfig`. `version`: SGLang's.
-    `key_tokens`: the tokens that a key stands for, if that is not the pool's page size. A recurrent state has one
-    slot."""
+    """Build the namespace for the pages of one host pool.
+
+    `config`: SGLang's `HiCacheStorageConfig`.
+    `version`: SGLang's version string.
+    `key_tokens`: the number of tokens that one key covers, if that differs from the pool's page size. For example, a
+        recurrent state takes a single slot in its pool.
+    """
     pool = pages.pool
     replicated = getattr(config, "is_rank_replicated", config.is_mla_model) and pages.kind in _REPLICATED
     layers = pool.layer_num if hasattr(pool, "layer_num") else pool.num_mamba_layers
@@ -233,7 +237,7 @@ def _layout(config: Any, version: str, pages: HostPages, pool_name: str) -> str:
         text += f" states {state_dtype}"
     device_dtype = str(getattr(getattr(pool, "device_pool", None), "dtype", ""))
     if "float8" in device_dtype:
-        text += f" {device_dtype}"  # only the pools of indexers know it
+        text += f" {device_dtype}"  # only indexer pools expose the fp8 dtype
     if torch.version.hip and pool.dtype.itemsize == 1:
         text += f" rocm {_rocm_fp8_dtype()}"
 
@@ -307,7 +311,7 @@ def _foreign_code(args: Any) -> set[Path]:
 
 
 def _draft(args: Any, revision: str | None) -> str:
-    """Identifies the draft model; empty if there is none. `revision`: the user's name for all weights."""
+    """Identifies the draft model; empty if there is none. `revision`: user-set; replaces the weights' hash."""
     if not args.speculative_algorithm:
         return ""
 

@@ -1,8 +1,8 @@
 """Copies pages between a host pool of SGLang and the arena.
 
-SGLang itself says where a page is in memory (`get_page_buffer_meta`, made for zero-copy storage). By the pool's layout
-it is one range, or one for K and one for V, or as many for each layer. In a chunk they have the order of SGLang's
-`get_data_page`, so a page that came through the plain interface has the same bytes.
+SGLang itself says where a page is in memory (`get_page_buffer_meta`, made for zero-copy storage). Depending on the
+pool's layout, a page is one address range, or one for K and one for V, or such ranges for each layer. A chunk stores
+them in the order of SGLang's `get_data_page`, so a page saved through the non-zero-copy interface has the same bytes.
 
 DeepSeek V4's KV pool holds no bytes: all of its data is in its other pools. Each of its pages is stored as a short
 marker, so that routers, `top` and `explain` have a chain to follow.

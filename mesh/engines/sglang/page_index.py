@@ -1,4 +1,4 @@
-"""Where pages are in a host pool, so that they can be saved again. SGLang gives a backend each page only once.
+"""Tracks where pages are in a host pool, so that they can be saved again: SGLang passes each to a backend only once.
 
 SGLang does not say when it reuses a slot, and may do so at any moment. So each page is recorded with a checksum, and a
 copy counts only if it has that checksum. A page is also recorded with the weights that computed it: its name is the
@@ -54,7 +54,7 @@ class PageIndex:
                 self._names[place.first_token] = name
 
     def find(self, name: str, weights: str) -> Place | None:
-        """The place of a page of these weights, if it is still there."""
+        """The pool location of page `name`; None if it is unknown, overwritten, or not computed with `weights`."""
         place = self._places.get(name)
         if place is None or place.weights != weights:
             return None

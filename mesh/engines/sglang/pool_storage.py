@@ -45,7 +45,7 @@ _STOP_S_PER_TOKEN = 0.25 / 1024
 _TRANSFERS_KEPT = 1024
 
 Copy = Callable[[int, torch.Tensor], None]
-"""Copies the page with an index from or to its chunk."""
+"""A callback (page index, chunk tensor) that copies one page from or to its chunk."""
 TransferSample = tuple[int, float, int]
 """(pages, seconds, bytes)"""
 
@@ -58,13 +58,13 @@ class TransferStats:
         self.saves: deque[TransferSample] = deque(maxlen=_TRANSFERS_KEPT)
 
     def take(self) -> tuple[list[TransferSample], list[TransferSample]]:
-        """The loads and the saves. Another thread may add some meanwhile."""
+        """Remove and return the recorded (loads, saves). Safe while another thread appends samples."""
         return _drain(self.loads), _drain(self.saves)
 
 
 @dataclass(slots=True)
 class Backend:
-    """What the pools of one process have in common."""
+    """The agent connection, settings and statistics that all `PoolStorage` objects of one process share."""
 
     link: AgentLink
     deadline_s: float | None = None
@@ -78,8 +78,11 @@ class Backend:
 
 
 class PoolStorage:
-    """The pages of one pool. `space` gives their namespace, or None while there is none. `pages`: None for a pool that
-    is not shared."""
+    """Looks up, loads and saves the pages of one SGLang host pool.
+
+    `pages`: the pool's memory; None for a pool that is not shared.
+    `space`: returns the pool's namespace, or None while it has none.
+    """
 
     def __init__(self, backend: Backend, pages: HostPages, space: Callable[[], Namespace | None]) -> None:
         self.pages = pages
@@ -87,7 +90,7 @@ class PoolStorage:
         self.load_s_per_token = 0.0
         """The seconds per token of the last load."""
         self.window = AttentionWindow()
-        """The pages that a hit needs, as of the last lookup."""
+        """How much of a prefix a hit needs from this pool (all of it, or a trailing window), as of the last lookup."""
         self._dropping = Outage(log, "kvmesh drops this worker's saves", "kvmesh saves this worker's KV cache again")
         self._backend = backend
         self._link = backend.link
@@ -152,13 +155,16 @@ class PoolStorage:
         return self._save(names, lambda index, chunk: copy_page(buffers()[index], chunk, to_pool=False), before)
 
     def save_again(self, names: Sequence[str], *, on_this_node: bool = False) -> None:
-        """Save those pages of a prefix that no node has, if they are still in the pool."""
+        """Save the pages of a prefix that no node has, if they are still in the pool.
+
+        `on_this_node`: instead save the pages that this node lacks, even if a peer has them.
+        """
         with self._no_errors("a save"):
             space = self.space() if names else None
             if space is None:
                 return
 
-            weights = self._backend.weights()  # after the namespace: pages of old weights must not get a new one
+            weights = self._backend.weights()  # read after `space`, so old pages never get a new namespace
             chain = list[bytes](with_parents(_keys(space, names)))
             with self._link.use() as mesh:
                 missing = _missing(mesh, space, chain, on_this_node=on_this_node)
@@ -171,7 +177,7 @@ class PoolStorage:
                             mesh.put(space, copies)
 
     def load_flat(self, names: Sequence[str], targets: Sequence[torch.Tensor | None]) -> list[torch.Tensor | None]:
-        """As `load`, into tensors of a page's size. Where the target is None, a new one has the pool's dtype.
+        """Like `load`, but into page-sized tensors. For a target of None, allocates a tensor of the pool's dtype.
 
         Returns these tensors, and None for each page that is not there.
         """
@@ -207,7 +213,10 @@ class PoolStorage:
         return _STOP_S + _STOP_S_PER_TOKEN * pages * self.pages.page_tokens
 
     def _page_buffers(self, names: Sequence[str], host_indices: torch.Tensor) -> Callable[[], list[PageBuffers]]:
-        """A function that finds the memory of these pages. It may raise, so only a copy calls it."""
+        """Return a memoized function that looks up the address ranges of these pages.
+
+        The lookup may raise, so it is deferred until the copy, where errors are caught.
+        """
 
         @functools.cache
         def find() -> list[PageBuffers]:
@@ -287,7 +296,10 @@ class PoolStorage:
 
 
 def _missing(mesh: Mesh, space: Namespace, chain: list[bytes], *, on_this_node: bool) -> list[int]:
-    """The indexes of the chunks that no node has, or with `on_this_node`, of all after this node's prefix."""
+    """The indexes of the chunks in `chain` to save again.
+
+    These are the chunks that no node has; with `on_this_node`, all chunks after the locally cached prefix.
+    """
     if on_this_node:
         return list(range(mesh.lookup(space, chain).local, len(chain)))
 

@@ -53,7 +53,7 @@ class EngineLoad(NamedTuple):
 
 
 class Prompt(NamedTuple):
-    """What the names of a request's pages depend on."""
+    """The inputs from which SGLang computes the names (hashes) of a request's pages."""
 
     tokens: Sequence[int]
     extra_key: str = ""
@@ -71,7 +71,7 @@ class Prompt(NamedTuple):
 
 
 class StartedRequest(NamedTuple):
-    """The prefill of a request begins. See `Mesh.report_request`."""
+    """The event that a request's prefill has started. See `Mesh.report_request`."""
 
     prompt: Prompt
     engine_tokens: int
@@ -81,14 +81,14 @@ class StartedRequest(NamedTuple):
 
 
 class TaggedRequest(NamedTuple):
-    """A request that a router has tagged enters the queue. See `PromptReport`."""
+    """The event that a request tagged by a router has entered the scheduler's queue. See `PromptReport`."""
 
     prompt: Prompt
     tag: PromptTag
 
 
 class FinishedRequest(NamedTuple):
-    """A request with a retention hint has ended."""
+    """The event that a request with a retention hint has finished."""
 
     prompt: Prompt
     hint: Hint
@@ -98,7 +98,7 @@ Report = EngineLoad | TaggedRequest | StartedRequest | FinishedRequest
 
 
 class Serving(NamedTuple):
-    """What routers learn of an engine."""
+    """How an engine is advertised to routers: its served model name, its URL, and its number of pipeline stages."""
 
     name: Callable[[], str]
     """Returns the model's name in requests."""
@@ -107,7 +107,11 @@ class Serving(NamedTuple):
 
 
 class Reporter:
-    """Handles the reports of one process. `pools`: those that are shared. `serving`: None on all ranks but one."""
+    """Processes the scheduler events of one SGLang process in a background thread.
+
+    `pools`: returns the host pools that are shared through the mesh, by name.
+    `serving`: how to advertise the engine to routers; None on every rank but the first, which alone reports.
+    """
 
     def __init__(
         self, link: AgentLink, pools: Callable[[], Mapping[str, PoolStorage]], serving: Serving | None
@@ -223,7 +227,7 @@ class Reporter:
     def _report_request(self, request: StartedRequest, names: list[str], space: Namespace, pool: PoolStorage) -> None:
         tokens = len(request.prompt.tokens)
         _, shards = space.shard
-        # SGLang computes at least the last token, so the page that ends with it is no miss.
+        # SGLang computes at least the last token, so a page that ends with that token does not count as a miss.
         whole = [name.encode() for name in names[: (tokens - 1) // space.chunk_tokens]]
         chains = [list(map(replace(space, shard=(rank, shards)).key_of, whole)) for rank in range(shards)]
 

@@ -26,7 +26,7 @@ log = logging.getLogger("sglang.kvmesh")
 
 
 class PoolSpaces:
-    """Makes and keeps the namespaces of an engine's pools. `find` reads which model it serves: `identity.model_of`."""
+    """Builds and caches the namespaces of an engine's pools. `find` identifies its model (`identity.model_of`)."""
 
     def __init__(self, find: Callable[[], ServedModel], tenant: str = "") -> None:
         self.weights = ""
@@ -43,7 +43,7 @@ class PoolSpaces:
         )
 
     def of(self, pool: str, make: Callable[[ServedModel], Namespace]) -> Namespace | None:
-        """The namespace of a pool, which `make` makes the first time.
+        """The current namespace of `pool`. It is built with `make` on first use, and then cached.
 
         None while the weights are being read, and if the model's cache cannot be shared.
         """
@@ -66,14 +66,17 @@ class PoolSpaces:
         self._known.clear()
 
     def clear(self) -> None:
-        """Hide all pages saved so far. Engines that were cleared equally often share with each other."""
+        """Hide all pages saved so far. Engines with the same clear count still share pages."""
         with self._lock:
             self._clears += 1
             self._store_clears()
         self._known.clear()
 
     def _with_clears(self, model: ServedModel, tenant: str) -> ServedModel:
-        """Add the clears of earlier processes to those that came while the weights were read."""
+        """Add the persisted clear count of earlier processes to the clears received while the weights were hashed.
+
+        Returns `model`, with a unique revision if the persisted count is unreadable.
+        """
         path = clears.path_of(model.name, model.revision, tenant)
         try:
             earlier = clears.read(path)

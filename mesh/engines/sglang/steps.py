@@ -35,7 +35,7 @@ class StepWatcher:
 
     def __init__(self, reporter: Reporter) -> None:
         self.is_active = False
-        """The hooks are in place and work."""
+        """Whether the scheduler hooks are installed and have not failed."""
         self._reporter = reporter
         self._tag_header = _routing_key_header()
         self._queued: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -47,8 +47,11 @@ class StepWatcher:
         self._waiting_since: dict[str, float] = {}
 
     def queue(self, scheduler: Any, request: Any) -> None:
-        """`request` is about to enter the queue. If a router has tagged it, it gets its client's routing key back
-        before the scheduling policy reads that."""
+        """Called just before `request` enters the scheduler's queue.
+
+        If a router has tagged the request, reports the tag, and restores the client's original routing key before the
+        scheduling policy reads it.
+        """
         if not self.is_active or request in self._queued:  # it enters again after a retraction
             return
 
@@ -63,7 +66,7 @@ class StepWatcher:
             self._give_up(error)
 
     def step(self, scheduler: Any, batch: Any) -> None:
-        """`batch` is about to run. None: the scheduler has nothing to run."""
+        """Called just before the scheduler runs `batch`, or with None when the scheduler is idle."""
         if not self.is_active:
             return
 

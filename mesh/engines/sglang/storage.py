@@ -44,13 +44,17 @@ _PAGE_TOKENS_GOOD = 16
 class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
     """Shares the engine's KV cache through the local agent of kvmesh.
 
-    Settings, all optional, in ``--hicache-storage-backend-extra-config``: `socket`, the agent's; `model`, `revision`,
-    `tenant`, which name what is shared; `deadline_s`, the longest time that loading up to 128 pages may take;
-    `engine_url`, this server's URL, for routers.
+    Settings, all optional, in ``--hicache-storage-backend-extra-config``:
+
+    `socket`: the path of the agent's socket.
+    `model`, `revision`, `tenant`: part of the namespace; only engines with equal values share their cache.
+    `deadline_s`: the deadline for loading one batch of up to 128 pages.
+    `engine_url`: this server's URL, for routers.
     """
 
     rank_keyed_mha_drafts = True
-    """Tells SGLang 1.0 to save a draft model's own heads on each rank, also where one rank saves an MLA model."""
+    """Tells SGLang 1.0 that each rank saves its own heads of a draft model, even if a single rank saves the KV cache
+    of the MLA target model."""
 
     def __init__(self, storage_config: Any, kwargs: dict[str, Any] | None = None) -> None:
         """Called by SGLang. Raises `ValueError` for a wrong setting."""
@@ -111,7 +115,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         """Store pages of the pool. Returns False for each that the agent has refused."""
         if not self._config.is_storage_writer:
             return [True] * len(keys)  # another rank stores the same pages
-        if not self._steps.is_active:  # else the start of each request does so
+        if not self._steps.is_active:  # otherwise `Reporter` saves the prefix again when a request starts
             self._pool(KV).save_again(getattr(extra_info, "prefix_keys", None) or ())
         return self._pool(KV).save(keys, host_indices, _before(extra_info))
 
@@ -155,7 +159,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         return self._each(transfers, PoolStorage.load)
 
     def batch_set_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
-        """As `batch_set_v1`, for several pools. SGLang does not call it on ranks that have only copies."""
+        """As `batch_set_v1`, for several pools. SGLang skips it on ranks whose pages are only replicas."""
         before = _before(extra_info)
         return self._each(transfers, lambda pool, keys, host_indices: pool.save(keys, host_indices, before))
 
@@ -234,8 +238,10 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         return self._no_pool if self._is_off else self._pools.get(name, self._no_pool)
 
     def _usable_lengths(self, keys: Sequence[str], transfers: Iterable[Any]) -> list[int]:
-        """The lengths of a prefix that all pools have, up to the one that saves most time. `keys`: the pages that the
-        KV pool has. SGLang takes the shortest result of all ranks."""
+        """The prefix lengths, in pages, that all pools can serve, up to the length that saves the most time.
+
+        `keys`: the pages that the KV pool has. SGLang takes the shortest result of all ranks.
+        """
         pools = [(self._pool(KV), AttentionWindow())]
         for transfer in transfers:
             pool = self._pool(str(transfer.name))
@@ -256,7 +262,10 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
     def _lengths_worth_loading(
         self, keys: Sequence[str], pools: Sequence[tuple[PoolStorage, AttentionWindow]]
     ) -> list[int]:
-        """The prefix lengths whose windows can be fetched, up to the one that saves most time against prefill."""
+        """The prefix lengths, in pages, for which every pool can fetch the pages that its attention window needs.
+
+        Lengths beyond the one that saves the most time compared with prefill are left out.
+        """
         prefill = self._reporter.rate.break_even if self._backend.deadline_s is None else None
         times = [(window, pool.fetch_times(keys)) for pool, window in pools if prefill or window.reach]
         costs_s = [self._config.pp_size * cost_s for cost_s in prefix_costs_s(times, len(keys), self._key_tokens())]
@@ -292,6 +301,6 @@ def _served_name() -> str:
 
 
 def _before(extra_info: Any) -> str | None:
-    """The page before those of a call, if SGLang passes it (``hicache_storage_pass_prefix_keys``)."""
+    """The name of the page before this call's pages, if SGLang passes it (``hicache_storage_pass_prefix_keys``)."""
     names = getattr(extra_info, "prefix_keys", None)
     return names[-1] if names else None

@@ -2,8 +2,8 @@
 
 SGLang lets plug-ins hook any of its functions (``sglang/srt/plugins``). These are hooked:
 
-- The last function of each way to replace weights. Most ways have just flushed the cache. So pages saved before belong
-  to the old weights, and pages saved later to the new ones.
+- The last function of each code path that replaces weights. Most paths have just flushed the cache at that point. So
+  pages saved earlier belong to the old weights, and pages saved later to the new ones.
 - The function that flushes the cache. If weights are written without SGLang (RDMA), the cache may be flushed later.
   Until then pages of the old weights are still saved.
 """
@@ -24,11 +24,11 @@ _EMPTIED = "sglang.srt.managers.cache_controller.HiCacheController.reset"
 
 
 class _Updates:
-    """The updates of this process."""
+    """The process-wide state of weight update detection: whether an update was seen, and whom to notify."""
 
     def __init__(self) -> None:
         self.seen = False
-        """Weights were replaced."""
+        """Whether the weights have been replaced in this process."""
         self.hooked = False
         self.listeners: list[weakref.WeakMethod[Callable[[], None]]] = []
 
@@ -51,8 +51,8 @@ _updates = _Updates()
 
 
 def call_after_updates(listener: Callable[[], None]) -> bool:
-    """Call the method `listener`, as long as its object lives, when saved pages may belong to other weights than the
-    engine's.
+    """Register the bound method `listener`, by weak reference, to be called whenever saved pages may be stale: after a
+    weight update, and after each later cache flush.
 
     Returns whether weights were already replaced since this was first called in this process.
     """

@@ -1,4 +1,4 @@
-"""Describes a batch of prompts as a cache has them: rows of tokens, each after its own padding.
+"""Index arithmetic for a left-padded batch of prompts, as laid out in a transformers KV cache: one row per prompt.
 
 A cache has *columns*, the same number for all rows. `generate` pads on the left, so that all prompts end together:
 
@@ -6,10 +6,11 @@ A cache has *columns*, the same number for all rows. `generate` pads on the left
     row 0    a   b   c   d   e   f   g   h       padding 0
     row 1    ·   ·   ·   a   b   c   d   x       padding 3
 
-Positions count from a row's first real token. So a row has the same chunks as its prompt alone, in other columns. A
-forward pass computes the same columns of all rows, so it can skip only columns that *every* row can fill from the left.
-One uncached prompt thus makes the chunks of all others useless. If that costs much, the prompts are first prefilled one
-by one (`plan_separate_prefills`), each from where its chunks end. A shared prefix is prefilled once.
+Positions count from a row's first real token. So a row has the same chunks as its prompt would have unbatched, only
+shifted by the padding. A forward pass computes the same columns of all rows, so it can skip only the leading columns
+that *every* row has cached. One uncached prompt thus makes the chunks of all others useless. If that costs much, the
+prompts are first prefilled one by one (`plan_separate_prefills`), each from where its chunks end. A shared prefix is
+prefilled once.
 
 Pure arithmetic: this module uses neither the mesh nor a model.
 """
@@ -66,10 +67,10 @@ class PromptPart:
 def plan_separate_prefills(
     rows: Sequence[Row], chains: Sequence[Sequence[bytes]], keys: Set[bytes], columns: int, chunk_tokens: int
 ) -> list[PromptPart]:
-    """What to prefill, in this order, to fill the first `columns` columns if the chunks `keys` are available.
+    """Plan the single-prompt prefills, in order, that fill the first `columns` columns, given the cached chunks `keys`.
 
-    The rows after a part can use the chunks that it completes. The longest prompt comes first, since it completes most
-    of the shared prefixes.
+    Later prefills reuse the chunks that earlier ones have computed. The longest prompt comes first, since it covers
+    the most of any shared prefix.
     """
     known = set(keys)
     parts = []
@@ -88,9 +89,9 @@ def prefix_length(chain: Sequence[bytes], keys: Set[bytes]) -> int:
 
 
 def without_filling(tokens: torch.Tensor, pad_token_id: int | None) -> torch.Tensor:
-    """`tokens`, ``[tokens]``, without the padding that `generate` adds to a row whose output ends before the others'.
+    """Strip from the 1-D `tokens` the trailing padding that `generate` adds to a row that finishes early.
 
-    If the EOS token is the pad token, too, one of them stays.
+    The first trailing pad token is kept, because the pad token may also be the EOS token.
     """
     if pad_token_id is None:
         return tokens

@@ -40,14 +40,14 @@ _FREE = frozenset(
         "transformers_version",
     }
 )  # fmt: skip
-"""Options that may have any value."""
+"""The generate() options that are compatible with the mesh, whatever their value."""
 _ONE_VALUE = {
     "use_cache": True, "num_beams": 1, "num_beam_groups": 1, "num_return_sequences": 1, "diversity_penalty": 0,
     "cache_implementation": CACHE_OF_OLD_FILES,
 }  # fmt: skip
-"""Options that may have only this value. All options in neither list must be off."""
+"""Options that are compatible with the mesh only at this value. Those neither here nor in `_FREE` must be off."""
 _EVERY_POSITION = ("output_hidden_states", "output_attentions")
-"""Options that need all positions of the prompt."""
+"""Options that return outputs for every prompt position, and so require a full prefill."""
 
 
 def bypass_reason(model: Any, input_ids: Any, kwargs: Mapping[str, Any]) -> str | None:

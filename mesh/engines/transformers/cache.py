@@ -1,7 +1,7 @@
-"""Copies chunks between the mesh and a cache of transformers, into and out of the columns where a batch has them.
+"""Copies chunks between the mesh and a transformers KV cache, at each row's offset in a left-padded batch.
 
 Each chunk is requested, copied out of the arena, computed and stored once, even if several rows have it: equal prompts,
-or prompts with a common prefix. The chunks of a batch are those of its prompts alone.
+or prompts with a common prefix. A prompt has the same chunks in a batch as on its own.
 
 The columns of padding are masked, so their content does not matter. But 0 times NaN is NaN, so they are filled with 0.
 Runs in the thread that calls `generate`. Errors of the mesh are recorded in the result, and never raised.
@@ -51,7 +51,7 @@ class LoadResult:
     """The tokens in those chunks that came from another node for this call."""
     bytes_moved: int = 0
     states: dict[bytes, dict[str, torch.Tensor]] = field(default_factory=dict)
-    """The states of recurrent layers that were computed for this call, to be published, by the chunk before them."""
+    """The recurrent-layer states computed in this call, to be published. Keyed by the chunk that precedes the state."""
     is_useless: bool = False
     """True if some prompts of the batch are cached, but uncached ones prevent their reuse."""
     errors: list[str] = field(default_factory=list)
@@ -62,8 +62,9 @@ class PrefixLoader:
     cheaper to prefill prompt by prompt.
 
     `chains`: for each row the keys of the chunks that may be reused.
-    `deadline_s`: for all rows together. `prefill_tokens_per_s`, `stall_s`: as for `Mesh.get`. `is_reported`: the rows
-    are requests, and `report` will be called.
+    `deadline_s`: the time limit for loading all rows together.
+    `prefill_tokens_per_s`, `stall_s`: as for `Mesh.get`.
+    `is_reported`: the caller will call `report`, which counts each row as a request in the agent's statistics.
     """
 
     def __init__(
@@ -90,9 +91,9 @@ class PrefixLoader:
         self._stall_s = stall_s or None
         self._buffer: torch.Tensor | None = None
         self._columns: defaultdict[bytes, list[tuple[int, int]]] = defaultdict(list)
-        """For each chunk the rows that have it, with the column where it begins."""
+        """By chunk key: the (row, first column) of each place in the batch where the chunk occurs."""
         self._absent: dict[bytes, str] = {}
-        """The first chunk that each get did not return, and why."""
+        """The miss reason of the first chunk that each get did not return, by chunk key."""
 
     def load(self, link: AgentLink) -> None:
         """Copy the chunks that the agent behind `link` has, or can fetch in time."""
@@ -108,7 +109,7 @@ class PrefixLoader:
     def fill(self, model: Any, cache: Any) -> int:
         """Put the prefixes of the batch into `cache`, which is empty.
 
-        Returns how many tokens were computed for that or are left to `generate`, in all rows and with padding.
+        Returns the number of tokens prefilled here plus those left for `generate`, over all rows, including padding.
         """
         size = self.space.chunk_tokens
         keys = self.loaded.keys
@@ -176,7 +177,10 @@ class PrefixLoader:
         return common
 
     def _rounded(self, columns: int) -> int:
-        """How many of `columns` to fill. With a 16-bit model, `generate` has to compute some more: see `rounding`."""
+        """How many of the `columns` reusable columns to fill from the cache.
+
+        Possibly fewer for a 16-bit model, where `generate` has to recompute some extra tokens: see `rounding`.
+        """
         if not columns or self._geometry.dtype.itemsize > 2:
             return columns
         columns = self._width - tokens_to_compute(self._width - columns, self._width)
@@ -207,12 +211,12 @@ class PrefixLoader:
         return max(self._until - time.monotonic(), 0.0)
 
     def _get(self, link: AgentLink, chain: Sequence[bytes]) -> None:
-        """Copy the chunks of `chain` that no row before it had."""
+        """Load the chunks of `chain` that have not already been loaded for an earlier row."""
         rest = chain[prefix_length(chain, self.loaded.keys) :]
         if not rest or rest[0] in self._absent:
             return
 
-        # The chunks of one get stay in the agent's memory until its end, so a long prompt takes several.
+        # A get holds all its chunks in the agent's memory until it ends, so split a long prompt into several gets.
         arena_chunks = link.arena_bytes / self.space.chunk_bytes
         size = max(int((1 - CACHED_SHARE) * arena_chunks), 1)
         for first in range(0, len(rest), size):
@@ -253,7 +257,7 @@ class PrefixLoader:
 
         for row, column in self._columns[key]:
             into = buffer[:, :, row, :, column : column + self.space.chunk_tokens]
-            if into.data_ptr() != view.data_ptr():  # it is there already in the row where it was computed
+            if into.data_ptr() != view.data_ptr():  # skip the row in which the chunk was computed
                 into.copy_(source[..., : into.shape[-2], :])
 
     def _allocated(self) -> torch.Tensor:
@@ -278,7 +282,7 @@ class PrefixLoader:
 
 
 def chain_of(space: Namespace, tokens: torch.Tensor) -> list[bytes]:
-    """The keys of `tokens`, ``[tokens]``, up to the longest chain. Tokens after that are computed each time."""
+    """The chunk keys of the 1-D `tokens`, at most `CHAIN_CHUNKS_MAX`. Tokens beyond that limit are never cached."""
     if len(tokens) // space.chunk_tokens > CHAIN_CHUNKS_MAX:
         limits_reached.reached("prompt_chunks", CHAIN_CHUNKS_MAX, log)
     return space.chain(tokens[: CHAIN_CHUNKS_MAX * space.chunk_tokens])
@@ -296,9 +300,11 @@ def publish(
 ) -> int:
     """Store the whole chunks of `rows`, prompts with their outputs, that are in `cache` and did not come from the mesh.
 
-    Returns how many tokens are in chunks that the agent did not have. `began_with`: the model's namespace when the call
-    began. If the weights have changed since then, nothing is published, since it is unknown which weights computed the
-    chunks. `space_of` makes the chunks' namespace from that of the model.
+    Returns how many tokens are in chunks that the agent did not have.
+
+    `began_with`: the model's namespace when the call began. If the weights have changed since then, nothing is
+        published, since it is unknown which weights computed the chunks.
+    `space_of`: derives the chunks' namespace from the model's.
     """
     space = space_of(began_with)
     new = _new_chunks(space, rows, cache, loaded.keys)
@@ -308,7 +314,7 @@ def publish(
     try:
         if not (new or loaded.states) or identity.update_if_weights_changed():
             return 0
-        if identity.space is not began_with:  # the call of another thread has noticed the change
+        if identity.space is not began_with:  # another thread has already detected a weight change
             return 0
 
         with link.use() as mesh:
@@ -320,7 +326,7 @@ def publish(
     except KVMeshError as error:
         loaded.errors.append(str(error))
         return 0
-    finally:  # after the copies, so that a fallback is reported; also for an engine that only loads
+    finally:  # even if nothing was stored; after the copies, so that a fallback to pageable memory is reported
         if identity.geometry.device.type == "cuda":
             with contextlib.suppress(KVMeshError), link.use() as mesh:
                 mesh.start_pinning(cuda.default_path(identity.geometry.device))

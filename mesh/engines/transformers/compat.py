@@ -43,10 +43,10 @@ __all__ = [
     "ALL_ATTENTION_FUNCTIONS", "ALL_MASK_ATTENTION_FUNCTIONS", "DynamicLayer", "GenerationConfig", "GenerationMixin",
     "LinearAttentionLayer", "ModelOutput", "StoppingCriteria", "StoppingCriteriaList",
 ]  # fmt: skip
-"""What other modules import from here and transformers defines."""
+"""The names from transformers that this module re-exports."""
 
 CACHE_OF_OLD_FILES: Final = "hybrid"
-"""The `cache_implementation` in Gemma's files. generate() ignores it."""
+"""A legacy `cache_implementation` value, found in Gemma's config files. generate() ignores it."""
 
 
 def cache_argument(function: Callable[..., Any]) -> str | None:
@@ -58,7 +58,7 @@ def cache_argument(function: Callable[..., Any]) -> str | None:
 def new_cache(model: Any) -> Any:
     """An empty cache for `model`. Layers with a sliding window keep all tokens in it, as the others do.
 
-    They compute the same, since the mask hides the tokens before the window.
+    Their output is unchanged, since the attention mask hides the tokens before the window.
     """
     # A vision-language model remembers how far the images of its last prompt shifted the positions. It would apply
     # that shift to any cache that has tokens already.
@@ -112,8 +112,8 @@ def set_keys_and_values(cache: Any, buffer: torch.Tensor) -> None:
 def cache_in_place(model: Any, buffer: torch.Tensor, columns: torch.Tensor) -> Any:
     """A cache whose next pass writes its keys and values to these `columns` of `buffer`. Later passes append as always.
 
-    `buffer` is as in `set_keys_and_values`. That pass needs a mask and positions of its own. Until then the cache lacks
-    the last column, so generate() sees one token that is left to compute.
+    `buffer` is as in `set_keys_and_values`. That forward pass needs an explicit attention mask and position ids. Until
+    it has run, the cache omits the last column, so that generate() sees one token left to compute.
     """
     cache = new_cache(model)
     set_keys_and_values(cache, buffer[..., :-1, :])

@@ -3,8 +3,8 @@
 A chunk's tensors must depend only on the namespace and on the tokens of the prefix. `inspect_model` refuses a model,
 with the reason, if this does not hold, or if its cache does not fit into a chunk. It tests the model: it computes a few
 tokens and inspects the cache. Every layer must be exactly a `DynamicLayer` of one shape, or a `LinearAttentionLayer`
-that can continue from a stored state. And later tokens must not change the keys of earlier ones. The configuration has
-what so few tokens cannot show.
+that can continue from a stored state. And later tokens must not change the keys of earlier ones. Problems that such a
+short test cannot reveal are detected from the model's configuration.
 
 Runs in the caller's thread.
 """
@@ -38,10 +38,10 @@ _ROPES = frozenset({"default", "linear", "llama3", "yarn", "proportional"})
 prompt."""
 _PREFIX = (0, 1, 1, 0, 1, 0, 0, 1)
 _ENDS = ((1, 1, 0, 1, 0, 0, 0, 1), (0, 0, 1, 0, 1, 1, 1, 0))
-"""With `_PREFIX`, these make two test prompts. Every vocabulary has their tokens."""
+"""Two suffixes that are appended to `_PREFIX` to make two test prompts. Token ids 0 and 1 are in every vocabulary."""
 _ROUNDING = 0.01
-"""Keys that should be equal may differ by this share of their norm. Without a causal mask they differed by 4 % and
-more, without the stored state by 7 %."""
+"""The relative tolerance (by norm) for KV tensors that should be equal. For comparison, the measured error is 4 % or
+more without a causal mask, and 7 % if the stored recurrent state is ignored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,7 +215,7 @@ def _first_state(cache: Any) -> list[torch.Tensor]:
 def _check_layers(model: Any, cache: Any) -> None:
     """Raise an error unless all layers are exactly `DynamicLayer` or `LinearAttentionLayer`.
 
-    Subclasses keep something else or less: quantized or indexed keys, or both keys and a state.
+    Subclasses are rejected because they store different data: quantized or indexed keys, or both keys and a state.
     """
     others = {type(layer).__name__ for layer in cache.layers} - {DynamicLayer.__name__, LinearAttentionLayer.__name__}
     if others:

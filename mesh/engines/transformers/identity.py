@@ -1,6 +1,6 @@
 """Makes the namespace of a transformers model's cache, and notices when it has to change.
 
-All that changes the cache must change the namespace. So only known things are shared:
+Anything that affects the KV cache must change the namespace. So a model shares its cache only if it can be identified:
 
 - *Weights* are compared by their bytes, since PyTorch does not notice every way to write them (`parameter.data`, numpy,
   a broadcast of new weights). This reads them once, as a forward pass does: while chunks are loaded, and again before
@@ -41,9 +41,11 @@ _SUM_WORDS = 1024
 
 
 class ModelIdentity:
-    """The namespace and the geometry of a model's cache, which follow its changes.
+    """Tracks the namespace and the geometry of a model's KV cache, and updates them when the model changes.
 
-    `revision`: the user's, or None. Raises `UnsupportedModelError` if the model's cache cannot be shared.
+    `revision`: the user's name for the weights and code, or None to fingerprint them.
+
+    Raises `UnsupportedModelError` if the model's cache cannot be shared.
     """
 
     def __init__(self, model: Any, *, name: str | None, revision: str | None, tenant: str, chunk_tokens: int) -> None:
@@ -129,8 +131,8 @@ def default_name(model: Any) -> str:
 
 
 def form_of(model: Any) -> Any:
-    """All of a model but its weights, for comparisons: configuration, modules with their settings, functions that were
-    replaced, dtypes, devices."""
+    """A snapshot of everything in a model except its weights, for detecting changes: configuration, modules with their
+    settings, monkey-patched functions, dtypes and devices."""
     tensors = {(type(tensor), tensor.dtype, tensor.device) for tensor in model.parameters()}
     return _config_text(model), tensors, _modules(model), replaced_functions(model)
 
@@ -158,7 +160,7 @@ def _settings(module: Any) -> list[tuple[str, Any]]:
 
 # --- the weights ---
 def fingerprint(model: Any) -> str:
-    """32 hex digits for the code, the settings and all bytes of the weights of `model`.
+    """A 32-digit hex hash of the code, the settings and all bytes of the weights of `model`.
 
     All bytes count, since a merged adapter changes few of them. Names of folders do not count.
     """
@@ -179,7 +181,7 @@ def fingerprint(model: Any) -> str:
 
 
 def settings_fingerprint(model: Any) -> str:
-    """16 hex digits for what a user's revision does not stand for: the configuration, the settings, and the buffers
+    """A 16-digit hex hash of what a user-set revision does not cover: the configuration, the settings, and the buffers
     that the model computes from them."""
     digest = hashlib.blake2b(_settings_text(model).encode(), digest_size=8, person=b"kvmesh-settings")
     for name, module in model.named_modules():
@@ -213,7 +215,7 @@ def weights_digest(model: Any) -> tuple[Any, ...]:
 def _rounded(tensor: torch.Tensor) -> torch.Tensor:
     """Round a buffer that the model computes itself, such as the frequencies of RoPE.
 
-    Other hardware may round it differently, which must not count. But a conversion to 16 bits must count.
+    Rounding differences between hardware must not change the fingerprint, but a cast to 16 bits must.
     """
     if not tensor.is_floating_point():
         return tensor
@@ -236,9 +238,9 @@ def _digest(tensor: torch.Tensor) -> str:
 
 
 def _sums(tensor: torch.Tensor) -> torch.Tensor:
-    """Two numbers for the bytes of a tensor on an accelerator: sums of the rows and of the columns of a table.
+    """A cheap checksum of a tensor, computed on its accelerator: two sums over its bytes, viewed as an int64 matrix.
 
-    Each sum is weighted by its index, so that swapped elements are noticed.
+    One combines the row sums, the other the column sums. Each is weighted by its index, to detect swapped elements.
     """
     data = _bytes(tensor)
     if len(data) % 8 or data.storage_offset() % 8:
