@@ -2,7 +2,7 @@
 
 A process creates one `Discovery` over its transport's `call`, and passes it the calls that begin with `CALL_PREFIX`. A
 node also has a `Journal`, in which it records each chunk that it admits or evicts. Each process follows the journals of
-all nodes: the result is the `ClusterMap`. Names are loaded when they are first used, because ``kvmesh --help`` imports
+all nodes: the result is the `ClusterMap`. The exports are imported lazily, because ``kvmesh --help`` imports
 `kvmesh.discovery.limits`, and needs neither numpy nor asyncio.
 """
 

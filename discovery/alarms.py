@@ -1,4 +1,4 @@
-"""Many timers for a sans-IO class, which itself has only one."""
+"""Multiplexes many deadlines onto the single timer that a sans-IO class gets from its driver."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Alarms(Generic[OwnerT]):
     def set(self, owner: OwnerT, at: float) -> None:
         """Replace the deadline of `owner`. `NEVER` removes it."""
         if at == NEVER:
-            self._at.pop(owner, None)  # a follower that ended leaves nothing behind
+            self._at.pop(owner, None)  # remove the key, so that owners that are gone do not leak memory
         elif self._at.get(owner) != at:
             self._at[owner] = at
             heapq.heappush(self._heap, (at, owner))

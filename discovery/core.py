@@ -1,5 +1,5 @@
-"""Discovery as one sans-IO machine: a membership, a follower for each member with a journal, the map, and the server
-of this node's journal.
+"""Discovery as one sans-IO state machine. It combines the membership protocol, a `Follower` that replicates each
+member's journal, the resulting cluster index (the map), and the server of this node's own journal.
 
     requests  ──▶ membership (MeshPing, Leave), journal server (all others)
     responses ──▶ membership, or the follower that sent the request
@@ -65,13 +65,18 @@ from kvmesh.discovery.messages import (
 )
 
 MAP_SPARE_SHARE: Final = 50
-"""A node is followed only if this part (1/n) of the map stays free, since the other nodes keep storing chunks."""
+"""Headroom in the cluster index, as a divisor: a node is indexed only if 1/n of the capacity remains free afterwards,
+since the other nodes keep storing chunks."""
 TICK_RETRY_S: Final = 1.0
-"""The delay until the next `TimerFired` for the membership or a follower that has raised an error."""
+"""The retry delay after the membership or a follower has raised an exception while handling `TimerFired`."""
 
 
 class Core:
-    """One process's discovery. The owner of an alarm or a call tag is a followed node, or empty for the membership."""
+    """The discovery state machine of one process.
+
+    Timers and RPCs are tagged with an owner: the name of the node whose journal is being followed, or "" for the
+    membership protocol.
+    """
 
     def __init__(
         self, own_name: str, membership: Membership, cluster: ClusterMap, journal: Journal | None, random: Random
@@ -90,7 +95,8 @@ class Core:
         self._pacer = PollPacer()
         self._snapshots = SnapshotQueue(self._distance_s)
         self._omitted_heads: dict[str, Head] = {}
-        """The newest head of each omitted node. One from its responses may be newer than the one from gossip."""
+        """The newest journal digest of each node that did not fit into the index. A digest from the node's own
+        responses may be newer than the one from gossip."""
 
         self._stopping = False
         if journal is not None:
@@ -98,7 +104,7 @@ class Core:
 
     @property
     def followers(self) -> int:
-        """The number of followed nodes."""
+        """The number of nodes whose journals this process replicates."""
         return len(self._followers)
 
     def wake_at(self) -> float:
@@ -182,8 +188,8 @@ class Core:
         return actions
 
     def _perform(self, owner: str, requested: list[Action], now: float) -> list[Action]:
-        """Set alarms, add addresses to the calls of followers, and start and stop followers. Returns the other
-        actions."""
+        """Carry out the internal actions among `requested`: set timers, resolve the addresses of followers' RPCs, and
+        start and stop followers. Returns the actions that are left for the driver."""
         actions: list[Action] = []
         for action in requested:
             match action:
@@ -269,7 +275,8 @@ class Core:
         return self._perform(name, follower.handle(HeadReceived(name, head), now), now)
 
     def _room(self, unread: Iterable[str]) -> int:
-        """How many more copies fit into the map, after reserving room for the missing ones of the nodes `unread`."""
+        """How many more chunk entries fit into the index, after reserving the headroom and the entries that are still
+        to be replicated from the nodes in `unread`."""
         spare = (self.map.room + self.map.entries) // MAP_SPARE_SHARE
         return self.map.room - spare - sum(self._followers[name].missing for name in unread)
 
@@ -279,7 +286,7 @@ class Core:
         return math.inf if member is None or member.rtt_s is None else member.rtt_s
 
     def _follow_omitted(self, now: float) -> list[Action]:
-        """Follow the nearest omitted nodes again, as far as they fit."""
+        """Resume replicating the nodes that were omitted from the full index and fit again, lowest RTT first."""
         actions: list[Action] = []
         room = max(self._room(self._followers), 0)
         fitting = {name: head for name, head in self._omitted_heads.items() if head.count <= room}
@@ -290,7 +297,7 @@ class Core:
         return actions
 
     def missing_for_room(self) -> int:
-        """How many copies of other nodes a full map lacks."""
+        """How many of the other nodes' chunk entries are missing from the index. Meaningful when the index is full."""
         followed = sum(follower.missing for follower in self._followers.values())
         return followed + sum(head.count for head in self._omitted_heads.values())
 

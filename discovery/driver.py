@@ -65,13 +65,13 @@ if TYPE_CHECKING:
     from kvmesh.discovery.gossip.network import GossipNetwork
 
 JOIN_CALLS_UNTIL_WARNED: Final = 3
-"""Failed calls to an address of ``--join`` before the log warns of it."""
+"""The number of failed RPCs to a ``--join`` address after which a warning is logged."""
 CALL_PREFIX = b"D"
-"""The first byte of a call that belongs to discovery."""
+"""The first byte of every discovery RPC, by which the transport's handler routes it here."""
 _TIMER_S_MIN = 0.001
 LARGE_ANSWER_BYTES: Final = 32 * KIB
-"""About a thousand entries. Larger responses are applied one per loop iteration, so clients and gossip can run in
-between."""
+"""Responses above this size (about a thousand journal entries) are applied one per event loop iteration, so that they
+do not starve clients and gossip."""
 
 _log = logging.getLogger("kvmesh.discovery")
 
@@ -89,7 +89,7 @@ class Gossip:
     network: GossipNetwork
     profile: Profile = KVMESH_LAN
     known: Sequence[Endpoint] = ()
-    """The gossip addresses of the members of the previous run."""
+    """The gossip addresses of the members that this process knew before it restarted."""
     public_key: bytes = b""
     keyring: Keyring | None = None
     """The keyring that `network` encrypts with."""
@@ -99,12 +99,14 @@ class Gossip:
 class Discovery:
     """The members of the mesh and the chunks that they hold, kept up to date in the background.
 
-    `transport_call` is the `call` of this process's transport. The transport's handler must pass calls that begin with
-    `CALL_PREFIX` to `handle`, without that byte. `journal` is None for a process that holds nothing.
-
-    `peers` are the seed addresses; one running process among them is enough. With `gossip` they are gossip addresses,
-    or host names that resolve to several. Without it the membership is static, and they are transport addresses.
-    `former_peers` is the result of `peers_to_expect` in the previous run.
+    Args:
+        transport_call: The `call` method of this process's transport. The transport's handler must pass requests that
+            begin with `CALL_PREFIX` to `handle`, without that byte.
+        journal: This node's journal; None for a process that caches no chunks.
+        peers: The seed addresses; one running process among them is enough. With `gossip` they are gossip addresses,
+            or host names that resolve to several. Without it they are transport addresses.
+        gossip: The gossip configuration; None for static membership.
+        former_peers: What `peers_to_expect` returned before this process restarted.
     """
 
     def __init__(
@@ -179,7 +181,7 @@ class Discovery:
         self._dispatch(Started())
 
     async def stop(self) -> None:
-        """Tell the members that this process leaves, and end every task. A second call does nothing."""
+        """Leave the cluster gracefully, and cancel all tasks. Idempotent."""
         if not self._running or self._leaving:
             return
 
@@ -225,7 +227,7 @@ class Discovery:
         return answer
 
     async def _answer_to(self, event: Callable[[int], Event]) -> Any:
-        """Dispatch the event with a new token, and wait for the answer to that token."""
+        """Dispatch `event(token)` with a new correlation token, and wait for the reply that carries that token."""
         token, answer = self._answers.add()
         try:
             self._dispatch(event(token))
@@ -250,7 +252,7 @@ class Discovery:
 
     @property
     def local_head(self) -> Head | None:
-        """The head of this process's journal."""
+        """The digest of this process's journal; None if it has no journal."""
         return None if self.journal is None else self.journal.head
 
     def members(self) -> list[Member]:
@@ -299,7 +301,7 @@ class Discovery:
 
     @property
     def view_gap(self) -> ViewGap | None:
-        """Why this process may not see the whole cluster; None if it does."""
+        """The reason why this process's view of the cluster may be incomplete; None if the view is complete."""
         refusal = self.join_refusal or self._seed_refusal
         return self._view.gap(self._membership.members(), self._clock(), is_joining=self.is_joining, refusal=refusal)
 
@@ -333,7 +335,7 @@ class Discovery:
         return self._membership.reach(name)
 
     def missing(self) -> int:
-        """About how many chunks of other nodes the map lacks because it is full."""
+        """An estimate of how many of the other nodes' chunks are missing from the index because it is full."""
         return self._core.missing_for_room() if self.map.is_full else 0
 
     def conflicts(self) -> list[Conflict]:
@@ -375,8 +377,8 @@ class Discovery:
         return result
 
     async def wait_for(self, seen: Callable[[], bool], *, timeout_s: float) -> bool:
-        """Wait until `seen()` is true; it is called after each event. False if it is not true within `timeout_s`.
-        Raises what `seen` raises."""
+        """Wait until the predicate `seen`, which is evaluated after each event, is true. Returns False on timeout.
+        Exceptions from `seen` propagate."""
         return await self._watchers.wait_for(seen, timeout_s)
 
     # --- events and actions --------------------------------------------------------------------------------------
@@ -425,7 +427,7 @@ class Discovery:
             case LeaveFinished():
                 self._left.set()
             case SaveMembers() if self._leaving:
-                pass  # see `GossipNetwork.forget_members`
+                pass  # `stop` removes the saved member list instead: see `GossipNetwork.forget_members`
             case GossipAction() if self._network is not None:
                 self._network.perform(action)
             case _:
@@ -460,7 +462,7 @@ class Discovery:
             _log.warning("cannot join %s: %s; retrying", address, error)
 
     def _journal_changed(self) -> None:
-        """Merge all journal changes of one loop iteration into one event, since chunks arrive in batches."""
+        """Coalesce the journal changes of one event loop iteration into one event, since chunks arrive in batches."""
         if not self._change_due:
             self._change_due = True
             asyncio.get_running_loop().call_soon(self._dispatch_change)

@@ -20,17 +20,17 @@ class CallTag(NamedTuple):
     """Identifies one call."""
 
     owner: str
-    """The followed node, for a call of its follower; empty for a call of the membership."""
+    """Who gets the result: the name of the node whose `Follower` made the call, or "" for the membership protocol."""
     number: int
-    """A number that the owner uses for only one call."""
+    """The call's id, unique among the calls of `owner`."""
 
 
 class GossipEvent(msgspec.Struct, frozen=True):
-    """An event of membership by gossip. The classes are in `kvmesh.discovery.gossip.swim.events`."""
+    """The base class of the gossip protocol's events. The subclasses are in `kvmesh.discovery.gossip.swim.events`."""
 
 
 class GossipAction(msgspec.Struct, frozen=True):
-    """An action of membership by gossip, performed by `GossipNetwork`."""
+    """The base class of the gossip protocol's actions, which are performed by `GossipNetwork`."""
 
 
 # --- events ----------------------------------------------------------------------------------------------------------
@@ -41,7 +41,7 @@ class Started(msgspec.Struct, frozen=True):
 
 
 class Stopping(msgspec.Struct, frozen=True):
-    """Discovery stops. Only the results of calls follow this event."""
+    """Discovery is shutting down. The only events after this one are the results of in-flight calls."""
 
 
 class TimerFired(msgspec.Struct, frozen=True):
@@ -79,7 +79,7 @@ class CallFailed(msgspec.Struct, frozen=True):
 
 
 class MemberSeen(msgspec.Struct, frozen=True):
-    """A member responded to this node's follower, so it is alive."""
+    """A member has responded to this node's request for its journal, which proves that it is alive."""
 
     name: str
     epoch: int
@@ -122,8 +122,8 @@ class SendCall(msgspec.Struct, frozen=True):
 
 
 class CallFollowedNode(msgspec.Struct, frozen=True):
-    """Like `SendCall`, to the node that the follower follows. The follower does not know the address: `Core` adds
-    it."""
+    """An RPC from a `Follower` to the node whose journal it replicates. The follower does not know the node's address,
+    so `Core` looks it up and turns this action into a `SendCall`."""
 
     tag: CallTag
     message: Request
@@ -145,7 +145,7 @@ class Refuse(msgspec.Struct, frozen=True):
 
 
 class SetTimer(msgspec.Struct, frozen=True):
-    """Send `TimerFired` at this time. A later `SetTimer` of the same class replaces it."""
+    """Deliver `TimerFired` at time `at`. A state machine has one timer, so its next `SetTimer` replaces this one."""
 
     at: float
 

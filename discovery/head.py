@@ -1,4 +1,4 @@
-"""The head of a journal: 48 bytes that summarize it.
+"""The head of a journal: a 48-byte digest of a node's log of admitted and evicted chunks.
 
     node id 16 | epoch u64 | seq u64 | count u64 | fingerprint u64        (little-endian)
 
@@ -22,21 +22,21 @@ HEAD_BYTES: Final = _HEAD.size
 
 @lru_cache(maxsize=8192)
 def node_id(name: str) -> bytes:
-    """The 16 bytes that stand for a node's name in a head: its BLAKE2b-128."""
+    """The 16-byte id of a node in journal digests: the BLAKE2b-128 hash of its name."""
     return hashlib.blake2b(name.encode(), digest_size=16).digest()
 
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The head of one journal at one moment."""
+    """A point-in-time digest of one node's journal, against which peers check their replicas."""
 
     node_id: bytes
     epoch: int
-    """Identifies one run of the node: larger at each start."""
+    """The generation number of the node's process, which increases with each restart."""
     seq: int
-    """The number of the newest entry; 0 before the first."""
+    """The sequence number of the newest journal entry; 0 if there is none yet."""
     count: int
-    """Copies that the node holds: a chunk on two tiers counts twice."""
+    """The number of chunk copies that the node holds: a chunk on two tiers counts twice."""
     fingerprint: int
     """A 64-bit hash of all copies, independent of their order (`kvmesh.discovery.journal.holdings`)."""
 
@@ -53,5 +53,5 @@ class Head:
 
 
 def newer(first: Head, second: Head) -> Head:
-    """The later of two heads of one node."""
+    """The newer of two journal digests of the same node, by epoch and then by sequence number."""
     return first if (first.epoch, first.seq) > (second.epoch, second.seq) else second

@@ -1,4 +1,4 @@
-"""Bounds that several modules of discovery share. A bound that only one module uses is defined there."""
+"""Limits and timeouts that several discovery modules share. One that only a single module uses is defined there."""
 
 from typing import Final
 
@@ -6,9 +6,10 @@ from kvmesh.transport.limits import KIB
 
 NAMESPACE_ID_BYTES: Final = 16
 SPACES_MAX: Final = 1024
-"""Namespaces in a cache, or in one page of descriptions or of a snapshot."""
+"""The maximum number of namespaces in a cache, in one page of namespace descriptions, or in one snapshot page."""
 LINK_BYTES: Final = NAMESPACE_ID_BYTES + 8
-"""The size of a link: the id of a salted namespace's base, and the tag of its tenant and salt."""
+"""The size of a link, which ties a namespace with a ``cache_salt`` to its unsalted base: the base's id, followed by an
+8-byte tag for the tenant and salt."""
 NAME_BYTES_MAX: Final = 128
 PING_INTERVAL_S: Final = 1.0
 PING_TIMEOUT_S: Final = 0.5
@@ -16,36 +17,41 @@ FAILED_FORGOTTEN_S: Final = 24 * 3600.0
 JOURNAL_BUCKETS: Final = 256
 JOURNAL_BATCH_ENTRIES_MAX: Final = 8192
 LONG_POLL_S: Final = 1.0
-"""How long a follower's request stays open when there are no new entries."""
+"""The long poll timeout: how long a peer's request for journal entries is held open if there are no new ones."""
 SLOW_POLL_S: Final = 20.0
-"""The long poll timeout with a node that has `SLOW_POLL_FEATURE`. The node's next head reveals a lost request
-sooner."""
+"""The extended long poll timeout, used with nodes that advertise `SLOW_POLL_FEATURE`. Detecting a lost poll need not
+take this long, because the node's next journal digest reveals it."""
 FEATURES: Final = "features"
-"""The key in a member's meta that lists, separated by commas, what it supports beyond its mesh protocol version."""
+"""The metadata key for a member's feature flags: a comma-separated list of what it supports beyond its mesh protocol
+version."""
 SLOW_POLL_FEATURE: Final = "poll"
 SETS_FEATURE: Final = "sets"
-"""The node supports links of salted namespaces, and prefetching a whole set of namespaces."""
+"""The feature flag of nodes that can report the base of each salted namespace (`LinksRequest`), and can prefetch a
+whole set of namespaces."""
 SNAPSHOT_PAGE_ENTRIES_MAX: Final = 16_384
-"""Chunks in one page of a snapshot: at most 1 MiB."""
+"""The maximum number of chunk entries in one snapshot page, which keeps a page within 1 MiB."""
 DESCRIPTIONS_MAX: Final = 8192
-"""Namespaces that one journal describes at a time: at TP 8 with tails, those of 512 models, adapters or tenants."""
+"""The maximum number of namespace descriptions in one journal. With tensor-parallel size 8 and tail chunks enabled,
+that is enough for 512 models, adapters or tenants."""
 DESCRIPTION_BYTES_MAX: Final = 2 * KIB
 MAP_ENTRIES_MAX: Final = 10_000_000
-"""Chunks in one map, over all nodes. Beyond it whole nodes are left out, and the map is not complete."""
+"""The default capacity of the cluster index, in chunks summed over all nodes. Beyond it, whole nodes are omitted, and
+the index is incomplete."""
 PEERS_TOLD_MAX: Final = 64
-"""Addresses of other members in one response to a ping."""
+"""The maximum number of member addresses that a node shares in one response to a ping."""
 META_ITEMS_MAX: Final = 32
 META_CHARS_MAX: Final = 512
-"""Characters in one value of a member's meta."""
+"""The maximum length of one value in a member's metadata."""
 PACKET_BYTES_MAX: Final = 65_535
-"""The size of a received gossip packet, before and after decompression. Sent packets stay far below it."""
+"""The maximum size of a received gossip packet, before and after decompression. Sent packets stay far below it."""
 LABEL_BYTES_MAX: Final = 255
-"""The size of a cluster's label. On the wire its length is one byte."""
+"""The maximum size of a cluster's name (``--label``), because the wire format has a one-byte length field."""
 INCARNATION_MAX: Final = (1 << 32) - 1
 MEMBERS_REMEMBERED_MAX: Final = 64
-"""Addresses of members that are saved for the next start."""
+"""The maximum number of member addresses that are saved to disk for rejoining after a restart."""
 SEED_RETRY_S: Final = 60.0
-"""How often a node that has peers retries a seed that is not a member. So two clusters that started apart merge."""
+"""How often a node that already has peers retries seeds that are not members, so that separately started clusters
+eventually merge."""
 STREAM_BACKLOG: Final = 128
 WIRE_WARNING_INTERVAL_S: Final = 60.0
 """The shortest time between two warnings of the same cause."""
@@ -55,8 +61,9 @@ FALLBACK_WINDOW_S: Final = 600.0
 LEAVE_ROUNDS: Final = 3
 LEAVE_ROUND_S: Final = 0.1
 NODE_META_BYTES_MAX: Final = 512
-"""The size of a node's meta in gossip: memberlist's own bound, which every peer enforces."""
+"""The maximum size of a node's gossiped metadata. This is memberlist's limit, which every peer enforces."""
 KEYS_ROUND_S: Final = 2.0
-"""How long nodes may take to answer one request about gossip keys. A change of keys takes two rounds."""
+"""The timeout for one round of key rotation requests to all nodes. A key change takes up to two rounds."""
 KEYS_PER_RING_MAX: Final = 16
-"""Gossip keys of one node. A rotation needs two, and each costs an attempt to decrypt every packet."""
+"""The maximum number of keys in a node's gossip keyring. A rotation needs two. Each key may cost one more decryption
+attempt per received packet."""

@@ -29,7 +29,7 @@ _RTT_SMOOTHING = 0.2
 
 
 class MemberState(enum.StrEnum):
-    """The states in the table at the top of this module."""
+    """A member's liveness, as this process sees it. The module docstring defines each state."""
 
     ALIVE = "alive"
     SUSPECT = "suspect"
@@ -55,7 +55,7 @@ class Member:
     rtt_s: float | None
     """The smoothed round-trip time; None before the first response."""
     head: Head | None
-    """The newest head of its journal; None when it has no journal."""
+    """The newest known digest of the member's journal; None if the member has no journal."""
     meta: Mapping[str, str]
     head_at: float | None = None
     """When `head` arrived, on this process's clock; None if the member has sent no head yet."""
@@ -66,7 +66,7 @@ class Member:
     public_key: bytes = b""
 
     def has_feature(self, name: str) -> bool:
-        """Whether the member advertises this feature in `FEATURES`. It refuses the messages of any other feature."""
+        """Whether the member advertises this feature in `FEATURES`. It refuses messages of features that it lacks."""
         return name in self.meta.get(FEATURES, "").split(",")
 
 
@@ -77,7 +77,7 @@ class MemberJoined(msgspec.Struct, frozen=True):
 
 
 class MemberChanged(msgspec.Struct, frozen=True):
-    """A live member has another state, epoch, address or meta."""
+    """The state, epoch, address or metadata of a live member has changed."""
 
     member: Member
 
@@ -89,13 +89,13 @@ class MemberFailed(msgspec.Struct, frozen=True):
 
 
 class MemberLeft(msgspec.Struct, frozen=True):
-    """A member stopped on purpose."""
+    """A member has left the cluster gracefully."""
 
     member: Member
 
 
 class HeadReceived(msgspec.Struct, frozen=True):
-    """A newer head of a member's journal has arrived."""
+    """A newer digest of a member's journal has arrived."""
 
     name: str
     head: Head
@@ -155,10 +155,10 @@ class Membership(Protocol):
 
     def reach(self, name: str) -> tuple[str, float | None] | None:
         """The address of a live member's mesh port, and the smoothed round-trip time to it; None for all others. This
-        is called for each fetch: `member` would take much longer."""
+        is a fast path for chunk fetches, for which `member` would be too slow."""
 
     def conflicts(self) -> Sequence[Conflict]:
         """Names that two processes use."""
 
     def handle(self, event: Event, now: float) -> list[Action]:
-        """Process one event. The caller performs the actions in order. `Notify` has a `MembershipEvent`."""
+        """Process one event. The caller performs the actions in order. A `Notify` wraps a `MembershipEvent`."""

@@ -45,13 +45,14 @@ Address = Annotated[str, msgspec.Meta(min_length=1, max_length=ADDRESS_CHARS_MAX
 Number = Annotated[int, msgspec.Meta(ge=0)]
 HeadBytes = Annotated[bytes, msgspec.Meta(min_length=HEAD_BYTES, max_length=HEAD_BYTES)]
 HeadBytesOrNone = Annotated[bytes, msgspec.Meta(max_length=HEAD_BYTES)]
-"""An encoded head; empty for a process without a journal (a controller)."""
+"""An encoded journal digest (`Head`); empty for a process without a journal (a controller)."""
 Description = Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)]
 Role = Literal["agent", "controller", "router"]
 
 
 class Identity(WireMessage, frozen=True):
-    """A process, as it describes itself. `epoch` is larger at each start. `address` is that of its transport."""
+    """The identity that a process advertises. `epoch` increases with each restart. `address` is where its mesh
+    transport listens."""
 
     name: Name
     role: Role
@@ -68,14 +69,15 @@ class Identity(WireMessage, frozen=True):
 
 
 class MeshPing(WireMessage, frozen=True, tag=1):
-    """A liveness probe with the sender's identity and head. The receiver responds with its own."""
+    """A liveness probe with the sender's identity and journal digest. The receiver responds with its own."""
 
     identity: Identity
     head: HeadBytesOrNone
 
 
 class MeshPong(WireMessage, frozen=True, tag=2):
-    """The response to `MeshPing`: the responder's identity and head, and addresses of members that it sees alive."""
+    """The response to `MeshPing`: the responder's identity and journal digest, and the addresses of members that it
+    considers alive."""
 
     identity: Identity
     head: HeadBytesOrNone
@@ -103,7 +105,10 @@ class EntriesRequest(WireMessage, frozen=True, tag=5):
 
 
 class Entries(WireMessage, frozen=True, tag=6):
-    """The entries `first_seq`, `first_seq + 1`, … There may be none. `descriptions` has one per DESCRIBE, in order."""
+    """A possibly empty batch of consecutive journal entries, starting at the sequence number `first_seq`.
+
+    `descriptions` has the namespace description of each DESCRIBE entry, in order.
+    """
 
     head: HeadBytes
     first_seq: Number
@@ -112,27 +117,28 @@ class Entries(WireMessage, frozen=True, tag=6):
 
 
 class Stale(WireMessage, frozen=True, tag=7):
-    """The request has another epoch, or its entries are no longer in the ring: compare fingerprints."""
+    """Tells a follower to resync: the node has restarted, or the requested entries are no longer in its ring buffer."""
 
     head: HeadBytes
 
 
 class Busy(WireMessage, frozen=True, tag=8):
-    """Too many followers read snapshots: try again later."""
+    """Backpressure: too many peers are downloading this node's snapshot. Retry after `retry_after_ms`."""
 
     head: HeadBytes
     retry_after_ms: Annotated[int, msgspec.Meta(ge=0, le=60_000)]
 
 
 class FingerprintsRequest(WireMessage, frozen=True, tag=9):
-    """Requests the fingerprints of all buckets."""
+    """Requests the checksum of each of the node's 256 key buckets, to find those in which a replica differs."""
 
     follower: Name
     epoch: Number
 
 
 class Fingerprints(WireMessage, frozen=True, tag=10):
-    """The 8-byte fingerprints of the 256 buckets as of the head's seq, and one of all descriptions."""
+    """The 8-byte checksum of each of the node's 256 key buckets, and one checksum of all its namespace descriptions,
+    as of the sequence number in `head`."""
 
     head: HeadBytes
     buckets: Annotated[bytes, msgspec.Meta(min_length=8 * JOURNAL_BUCKETS, max_length=8 * JOURNAL_BUCKETS)]
@@ -140,7 +146,7 @@ class Fingerprints(WireMessage, frozen=True, tag=10):
 
 
 class DescriptionsRequest(WireMessage, frozen=True, tag=11):
-    """Requests the descriptions in the order of the namespace ids, from the first one after `after`."""
+    """Requests a page of namespace descriptions, sorted by namespace id, starting after the id `after`."""
 
     follower: Name
     epoch: Number
@@ -148,7 +154,7 @@ class DescriptionsRequest(WireMessage, frozen=True, tag=11):
 
 
 class Descriptions(WireMessage, frozen=True, tag=12):
-    """A page of descriptions. The last page has no `resume_after`."""
+    """A page of namespace descriptions. `resume_after` is the cursor for the next page; empty on the last page."""
 
     head: HeadBytes
     resume_after: Annotated[bytes, msgspec.Meta(max_length=NAMESPACE_ID_BYTES)]
@@ -157,7 +163,10 @@ class Descriptions(WireMessage, frozen=True, tag=12):
 
 
 class SnapshotRequest(WireMessage, frozen=True, tag=13):
-    """Requests the chunks in these buckets (ascending), in the order of the keys, from the first one after `after`."""
+    """Requests a page of the node's chunk entries in `buckets`, sorted by key, starting after the key `after`.
+
+    `buckets` has one bucket number per byte, in ascending order.
+    """
 
     follower: Name
     epoch: Number
@@ -166,8 +175,8 @@ class SnapshotRequest(WireMessage, frozen=True, tag=13):
 
 
 class SnapshotPage(WireMessage, frozen=True, tag=14):
-    """All chunks after `after`, up to and including the key `resume_after`, as of the head. The last page has no
-    `resume_after`."""
+    """One page of a snapshot: the chunk entries after the request's `after` key, up to and including the key
+    `resume_after`, as of the journal digest `head`. `resume_after` is empty on the last page."""
 
     head: HeadBytes
     resume_after: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)]
@@ -179,13 +188,15 @@ class SlowEntriesRequest(EntriesRequest, frozen=True, tag=15):
 
 
 class LinksRequest(WireMessage, frozen=True, tag=16):
-    """Wraps the request of a follower that supports links. Only for nodes that have `SETS_FEATURE`."""
+    """Wraps a journal request, to also ask for the base namespace of each salted namespace in the response. Send it
+    only to nodes that advertise `SETS_FEATURE`."""
 
     request: EntriesRequest | SlowEntriesRequest | SnapshotRequest
 
 
 class LinkedAnswer(WireMessage, frozen=True, tag=17):
-    """Wraps a response, and adds the links of the salted namespaces in it (`kvmesh.discovery.journal.tally`)."""
+    """Wraps the response to a `LinksRequest`. `links` maps each salted namespace in the response to its base namespace
+    and its tag (see `kvmesh.discovery.journal.tally`)."""
 
     answer: Entries | SnapshotPage
     links: Annotated[

@@ -29,13 +29,13 @@ TIERS: Final = ("gpu", "ram", "disk")
 TIER_BITS: Final = {tier: 1 << bit for bit, tier in enumerate(TIERS)}
 ALL_TIERS: Final = (1 << len(TIERS)) - 1
 SHARED_TIERS: Final = ALL_TIERS & ~TIER_BITS["gpu"]
-"""The tiers that other nodes can read. Only its engine reads what is in a GPU."""
+"""The bitmask of the tiers that other nodes can fetch from. A copy in GPU memory is readable only by its own engine."""
 
 ADMIT: Final = 1
 EVICT: Final = 2
 DESCRIBE: Final = 3
 HELD: Final = 4
-"""The kind of a snapshot's entries: the node holds the key on all tiers of the header."""
+"""The entry kind used in snapshots. It states that the node holds the chunk on every tier in the header's bitmask."""
 
 NO_KEY: Final = bytes(KEY_BYTES)
 NO_NAMESPACE: Final = bytes(NAMESPACE_ID_BYTES)
@@ -61,7 +61,7 @@ class Entry(NamedTuple):
 
 
 class PackedEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Entries as columns of bytes: see the top of this module."""
+    """A batch of journal entries in the columnar wire format that the module docstring describes."""
 
     headers: Annotated[bytes, msgspec.Meta(max_length=_HEADER.size * _ENTRIES_MAX)]
     index: Annotated[bytes, msgspec.Meta(max_length=2 * _ENTRIES_MAX)]

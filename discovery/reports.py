@@ -24,14 +24,14 @@ _log = logging.getLogger("kvmesh.discovery")
 
 @dataclass(frozen=True, slots=True)
 class GossipStats:
-    """A copy of the counters of membership by gossip."""
+    """A point-in-time copy of the gossip protocol's counters."""
 
     protocol: SwimCounters
     members: GossipCounters
     network: NetworkCounters
     keys: KeyCounters
     rumours: int
-    """Rumours that wait to be sent."""
+    """The number of queued gossip broadcasts."""
     health: int
     """Lifeguard's local health of this process: 0 is healthy, larger is worse."""
 
@@ -45,10 +45,10 @@ class DiscoveryStats:
     gossip: GossipStats | None
     following: FollowerCounters
     followers: int
-    """The number of followed nodes."""
+    """The number of nodes whose journals this process replicates."""
     map_entries: int
     map_entries_refused: int
-    """Chunks that the map had no room for."""
+    """Chunk entries that were dropped because the cluster index was full."""
     snapshots_served: int
     snapshots_refused: int
     """Times that a follower was told to request its snapshot later."""
@@ -57,15 +57,15 @@ class DiscoveryStats:
     protocol_errors: int
     """Requests and responses that could not be decoded, and refused calls."""
     unexpected_errors: int
-    """Undocumented exceptions, of a transport or of discovery itself."""
+    """Internal errors: unexpected exceptions from the transport or from discovery itself."""
     join_refusal: str = ""
     """Why the cluster refuses this process, or empty: see `Discovery.join_refusal`."""
     map_entries_missing: int = 0
-    """About how many chunks the map lacks because it is full: see `Discovery.missing`."""
+    """An estimate of the chunks missing from the cluster index because it is full: see `Discovery.missing`."""
 
 
 def gossip_stats(membership: GossipMembership, network: GossipNetwork) -> GossipStats:
-    """Collect the counters of membership by gossip."""
+    """Collect the counters of all gossip layers: protocol, membership, network and key rotation."""
     swim = membership.swim
     return GossipStats(
         protocol=replace(swim.counters),

@@ -2,7 +2,8 @@
 
 A digest identifies its node by a 16-byte id, so it is accepted only if the node's name is known. A digest may arrive
 before the news of its node's restart; it is stored, and used once the node's epoch matches. Digests of the known epoch
-outrank all others, because after a restart with the clock set back, the old run has the larger epoch. No I/O, no clock.
+outrank all others, because after a restart with the clock set back, the old process has the larger epoch (start time).
+This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ KEYS_ERROR_CHARS_MAX: Final = 256
 
 
 PAYLOAD_PREFIX: Final = b"KK"
-"""The prefix of user messages about keys."""
+"""The prefix that marks a gossip user message (application payload) as part of key rotation."""
 Operation = Literal["list", "use", "install", "remove"]
 OPERATIONS: Final[tuple[Operation, ...]] = get_args(Operation)
 ID_BYTES: Final = 8
@@ -73,7 +73,7 @@ class KeysResult:
     """The fingerprint of the operation's key; empty for *list*."""
     nodes: tuple[NodeKeys, ...]
     error: str = ""
-    """Why nothing was changed anywhere, and what to do."""
+    """If the operation was aborted before any node changed: the reason and the remedy. Otherwise empty."""
 
     @property
     def is_done(self) -> bool:
@@ -134,7 +134,7 @@ class _Round:
     key: bytes
     members: Sequence[tuple[str, Endpoint]]
     checking: bool
-    """Whether this is the first of two rounds, which only lists the keys."""
+    """Whether this is the safety check before *use* or *remove*: a first round that only lists each node's keys."""
     id: bytes = b""
     deadline: float = NEVER
     waiting: dict[str, int] = field(default_factory=dict)
@@ -190,9 +190,8 @@ class KeyManager:
         elif self._keyring is None:
             error = f"{self._name}: {NO_KEYRING}"
         else:
-            error = _change_keyring(
-                Keyring(self._keyring.keys), operation, key
-            )  # a dry run on a copy: this node goes last
+            # Validate with a dry run on a copy, because this node changes its own keyring only after all the others.
+            error = _change_keyring(Keyring(self._keyring.keys), operation, key)
         if error:
             return [_finished_event(token, operation, key, (), error)]
 
@@ -308,7 +307,8 @@ class KeyManager:
         self._seen.put(request.id, None)
         self.counters.questions += 1
         if self._keyring is None:
-            # Legitimate requests are encrypted, so this one is not. Do not connect to an address that its sender chose.
+            # Without a keyring, this request arrived unencrypted, so it is not legitimate. Do not reply: that would
+            # open a connection to an address that an unauthenticated sender chose.
             self.counters.refused += 1
             return []
 
@@ -365,7 +365,7 @@ def _fingerprints(keyring: Keyring) -> tuple[str, ...]:
 
 
 def _check_ready(response: NodeKeys, operation: Operation, fingerprint: str) -> NodeKeys:
-    """Turn a node's key list into a failure if the operation would cut that node off."""
+    """Mark a node's response as failed if, given its keys, the operation would partition it from the cluster."""
     if response.status != "ok":
         return response
     if operation == "use" and fingerprint not in response.fingerprints:

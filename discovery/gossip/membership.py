@@ -63,19 +63,21 @@ from kvmesh.discovery.messages import Identity
 from kvmesh.transport.errors import ProtocolError
 
 HEAD_INTERVAL_S: Final = 1.0
-"""The minimum time between a node's digest broadcasts. Followers read the journal; digests only reveal gaps."""
+"""The minimum time between a node's broadcasts of its journal digest. Peers poll the journal itself for changes; a
+digest only lets them notice that they have fallen behind."""
 HEADS_PER_S_MAX: Final = 8.0
-"""The limit on digest broadcasts of the whole cluster. Each one reaches every node many times."""
+"""The cluster-wide rate limit on journal digest broadcasts, since gossip delivers each one to every node many times."""
 
 
 HEAD_PREFIX: Final = b"KH"
-"""The prefix of a user message with one digest. Serf logs it as an unknown type, and ignores it."""
+"""The prefix of a gossip user message that carries one journal digest. Serf agents log it as an unknown message type,
+and ignore it."""
 _STATES: Final = (MemberState.ALIVE, MemberState.SUSPECT, MemberState.FAILED, MemberState.LEFT)
 
 
 @dataclass(slots=True)
 class GossipCounters:
-    """Counters of the membership layer since startup. The protocol's are in `SwimCounters`."""
+    """Counters of the membership layer since startup. The SWIM protocol's counters are in `SwimCounters`."""
 
     heads_told: int = 0
     """Broadcasts of this node's journal digest."""
@@ -114,7 +116,7 @@ class GossipMembership:
         self._serf = SerfIntents(identity.name)
         self._conflicts = ConflictTable()
         self._events: list[MembershipEvent] = []
-        """The membership events caused by the event that is being handled."""
+        """The membership events collected during the current `handle` call, which returns them as `Notify` actions."""
         self._key_actions: list[Action] = []
         self._foreign_seen = False
         self._head_due = False
@@ -190,7 +192,7 @@ class GossipMembership:
                     node.seen_at = now
                 return []
             case JournalChanged() if self._head_timer_set:
-                return []  # the pending timer covers this change, so a put costs nothing here
+                return []  # a digest broadcast is already scheduled, and will include this change
             case JournalChanged() | Started():
                 self._head_due = True
             case Stopping() if self._foreign_seen:
@@ -268,7 +270,11 @@ class GossipMembership:
     # --- callbacks from SWIM (`swim.context.Application`) ------------------------------------------------------------
 
     def compare_starts(self, known: bytes, told: bytes) -> int | None:
-        """Compare two kvmesh nodes' metadata by epoch. An address change counts as a later run."""
+        """Order two versions of a node's metadata by start time (epoch), then by the number of address changes.
+
+        Returns a positive number if the received metadata `told` is newer than `known`, a negative one if it is older,
+        0 if they tie, and None if either is not kvmesh metadata.
+        """
         known_meta = _decode_cached(known)
         told_meta = _decode_cached(told)
         if not isinstance(known_meta, NodeMeta) or not isinstance(told_meta, NodeMeta):
@@ -301,7 +307,7 @@ class GossipMembership:
             self._events.append(HeadReceived(node.name, member.head))
 
     def _announce_to_serf(self, node: SwimNode, now: float) -> None:
-        """Broadcast a join intent when the first foreign member appears, since it may be a Serf agent."""
+        """Broadcast a Serf join intent when the first non-kvmesh member appears, since it may be a Serf agent."""
         if not self._foreign_seen and isinstance(_decode_cached(node.meta), Foreign):
             self._foreign_seen = True
             self._broadcast_intents([self._serf.join()], now)
@@ -410,9 +416,10 @@ def head_interval_s(nodes: int) -> float:
 
 
 def _first_incarnation(epoch: int) -> int:
-    """The initial incarnation: the epoch in seconds, which outranks every claim about the node's earlier runs.
+    """The initial SWIM incarnation number: the start time in seconds, so that it supersedes all pre-restart gossip.
 
-    If the clock was set back, the node has to refute those claims, as in memberlist. 32 bits last until 2106.
+    If the clock was set back, the node has to refute that gossip instead, as in memberlist. The 32-bit number wraps
+    around in the year 2106.
     """
     return max(1, epoch // 1000 % INCARNATION_MAX)
 

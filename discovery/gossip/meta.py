@@ -39,7 +39,7 @@ PUBLIC_KEY_BYTES: Final = 32
 
 ROLES: Final[tuple[Role, ...]] = get_args(Role)
 FOREIGN_ROLE: Final = "serf"
-"""The role shown for a foreign member whose own role tag is missing, unprintable, or one of kvmesh's roles."""
+"""The role shown for a non-kvmesh member whose own role tag is missing, unprintable, or one of kvmesh's roles."""
 _TAGS_MAGIC: Final = 255
 _RESERVED_TAGS: Final = frozenset({"role", "kvmesh", "mesh_port", "epoch", "key", "moves"})
 _FACTS_FIRST: Final = ("features", "purge", "disks", "cache", "host", "version", "gpus", "cpus", "memory_bytes", "boot")
@@ -106,7 +106,7 @@ def decode_meta(data: bytes) -> NodeMeta | Foreign:
     if len(data) > NODE_META_BYTES_MAX:
         raise ProtocolError(f"node metadata of {len(data)} bytes: the limit is {NODE_META_BYTES_MAX}")
     if not data.startswith(bytes([_TAGS_MAGIC])):
-        # Serf before protocol 3, or another application: the role as plain text, or nothing.
+        # Serf before protocol 3, or another application: the metadata is the role as plain text, or is empty.
         if not data:
             return Foreign({})
         return Foreign({"role": data.decode(errors="replace")})

@@ -12,7 +12,8 @@ def replace_private(path: Path, data: bytes) -> None:
 
     A symlink at `path` is itself replaced, not its target.
     """
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")  # two processes may write one key file at once
+    # The temporary name is random, because two processes may write the same key file concurrently.
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
     try:
         with open(descriptor, "wb") as file:

@@ -29,7 +29,8 @@ from kvmesh.transport.limits import MIB, PEERS_MAX
 SERF_STATE_BYTES_MAX: Final = 1 * MIB
 """The limit on the application state in one push/pull, kvmesh's or Serf's: about 20,000 journal digests."""
 SERF_NAMES_MAX: Final = PEERS_MAX
-"""For how many nodes the last intent is remembered. An evicted intent is rebroadcast if it arrives again."""
+"""The maximum number of nodes whose latest join or leave intent is remembered for deduplication. An evicted intent is
+rebroadcast if it arrives again."""
 LAMPORT_TIME_MAX: Final = 1 << 62
 """A larger Lamport time is rejected as an attempt to overflow every member's clock."""
 
@@ -44,7 +45,7 @@ _INTENT_BYTES_MAX: Final = NAME_BYTES_MAX + 128
 
 
 class SerfMessage(NamedTuple):
-    """A user message to broadcast. A later one about the same node replaces it."""
+    """A Serf message to broadcast. A later message about the same node replaces it in the broadcast queue."""
 
     node: str
     payload: bytes
@@ -97,7 +98,7 @@ class SerfIntents:
         """Merge a peer's state. Returns kvmesh's field, and the intents to broadcast. Raises `ProtocolError`."""
         state = decode_state(data)
         if state.lamport:
-            self._witness(state.lamport - 1)  # the peer has not used this time yet
+            self._witness(state.lamport - 1)  # the peer sends its next Lamport time, not the last one it used
 
         if self._name in state.left and not self._leaving:
             return state.own, [self.join()]

@@ -6,8 +6,8 @@ fails or restarts loses all that it held. Each departure is 8 bytes in a table o
     index: 19 bits of the key    entry: 28 bits of the key | cause (2) | node (12) | seconds (22)
 
 A new departure replaces an older one with the same index, so the table has about the last `DEPARTURES_MAX`. Keys are
-hashes, so two chunks hardly ever agree in these 47 bits. The clock is passed to the constructor. One thread: the loop
-of discovery.
+hashes, so two chunks hardly ever agree in these 47 bits. The clock is passed to the constructor. Not thread-safe: use
+it only on discovery's event loop.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 DEPARTURES_MAX: Final = 1 << 19
-"""The slots of the table: 4 MiB, allocated at the first departure."""
+"""The number of slots in the hash table of lost chunks. It takes 4 MiB, allocated when the first loss is recorded."""
 CORRUPT_EVICTION_WINDOW_S: Final = 60
-"""A node evicts a corrupt copy soon after it is detected. An eviction within this time is attributed to that."""
+"""An eviction within this time after a copy was found corrupt is attributed to the corruption, since a node evicts a
+corrupt copy soon after detecting it."""
 
 _CAUSE_BITS: Final = 2
 _NODE_BITS: Final = 12
 _TIME_BITS: Final = 22
 _UNKNOWN: Final = (1 << _TIME_BITS) - 1
-"""Stands for an unknown time. Seconds are counted modulo this."""
+"""The timestamp value that means "unknown". Real timestamps are stored in seconds modulo this value."""
 _STAMP_BITS: Final = _CAUSE_BITS + _NODE_BITS + _TIME_BITS
 _MARK_SHIFT: Final = 32 - (64 - _STAMP_BITS)
 _words = struct.Struct("<II").unpack_from
@@ -50,11 +51,12 @@ class Departure(NamedTuple):
     node: str
     how: DepartureCause
     at: float | None
-    """The time on the log's clock, to the second. None if the loss was before this process followed the node."""
+    """When the copy was lost, on `DepartureLog.clock`, with a resolution of one second. None if that was before this
+    process began to replicate the node's journal."""
 
 
 class DepartureLog:
-    """The last departures that one process has seen."""
+    """A fixed-size hash table of the most recent chunk losses that this process has seen, for explaining misses."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
@@ -74,7 +76,7 @@ class DepartureLog:
         """Record that `node` lost its copies of `keys` at the time `at` (default: the current time)."""
         number = self._nodes.setdefault(node, len(self._nodes))
         if not self._table or number >> _NODE_BITS:
-            # This is the first departure, or the node numbers are used up: start with an empty table.
+            # This is the first record, or the 12-bit node ids are exhausted: start with an empty table.
             self._table = array("Q", bytes(8 * DEPARTURES_MAX))
             self._nodes = {node: 0}
             number = 0
@@ -98,7 +100,7 @@ class DepartureLog:
                 table[index] = new
 
     def find(self, key: bytes) -> Departure | None:
-        """The last departure of a copy of `key`; None when the log has none."""
+        """Where, when and why the chunk `key` most recently lost a copy; None if the log has no record of it."""
         if not self._table:
             return None
         index, mark = _words(key)

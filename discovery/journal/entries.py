@@ -20,7 +20,7 @@ _ENTRY_KINDS = frozenset({ADMIT, EVICT, DESCRIBE})
 
 
 def apply_entries(batch: Entries, head_seq: int, replica: JournalReplica, snapshot: Snapshot | None) -> int:
-    """Write the entries after the replica's seq into it, except those that a page of `snapshot` already includes.
+    """Apply a batch of journal entries to `replica`, skipping those that a page of `snapshot` already reflects.
 
     Returns the number of entries in the batch. Raises `ProtocolError` for an invalid batch, before writing anything.
     """
@@ -43,17 +43,17 @@ def apply_entries(batch: Entries, head_seq: int, replica: JournalReplica, snapsh
     if len(changes) <= replica.room:
         _write(replica, changes)
     else:
-        # The map is nearly full: keep the order, so that evictions make room for the admissions after them.
+        # The index is nearly full: keep the order, so that evictions make room for the admissions after them.
         for _, run in itertools.groupby(changes, key=operator.itemgetter(0)):
             _write(replica, run)
     return len(keys)
 
 
 def _write(replica: JournalReplica, changes: Iterable[tuple[EntryHeader, bytes]]) -> None:
-    """Apply all admissions, then the evictions that no admission has followed.
+    """Apply `changes` in batches: all admissions first, then the evictions of chunks that were not readmitted later.
 
-    The result equals that of applying them in order. But it takes one call for each header, instead of two for each put
-    on a full node.
+    The result equals that of applying them in order. But batching takes one call per distinct entry header, whereas a
+    full node alternates evictions and admissions, which would take two calls per put.
     """
     admitted: defaultdict[EntryHeader, list[bytes]] = defaultdict(list)
     evicted: defaultdict[int, dict[bytes, None]] = defaultdict(dict)

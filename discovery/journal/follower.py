@@ -1,4 +1,4 @@
-"""Follows the journal of one node, and keeps the node's replica in the map equal to it.
+"""Replicates one node's journal, and so keeps that node's entries in the cluster index (its replica) up to date.
 
     mode      request        then
     FOLLOW    entries        again, by long polls: the node delays its response when it has nothing new
@@ -7,13 +7,15 @@
     DESCRIBE  descriptions   only when they differ
     FETCH     a snapshot     page by page, each as of its own seq ≥ S; then FOLLOW from S
 
-So the first snapshot is a repair of an empty replica. Entries between S and the seq of a page are skipped if the page
-already includes them (`snapshot`). A young journal is read from its first entry.
+So the initial snapshot is simply the repair of an empty replica. Entries between S and the seq (sequence number) of a
+page are skipped if the page already includes them (`snapshot`). A journal that is still short is replayed from its
+first entry instead.
 
 Rules:
-- There is one request at a time. A response to any other one is ignored.
-- A larger epoch empties the replica at once, even during a snapshot. Messages of a smaller epoch are ignored.
-- Each wait after a failure is longer, so a node that sends malformed responses costs little.
+- Only one request is in flight at a time. Responses to earlier requests are ignored.
+- A larger epoch (the node has restarted) empties the replica at once, even during a snapshot. Messages of a smaller
+  epoch are ignored.
+- Retries use exponential backoff, so a node that sends malformed responses costs little.
 
 Sans-IO. The follower writes the replica directly, since the replica is only memory and has no other writer.
 """
@@ -61,14 +63,16 @@ from kvmesh.transport.errors import ProtocolError
 
 FOLLOW_TIMEOUT_S: Final = 3.0
 FOLLOW_BEHIND_S: Final = 0.5
-"""A request counts as lost this long after a head has shown newer entries. The time grows when losses repeat."""
+"""A long poll is presumed lost if it is still unanswered this long after a journal digest has announced new entries.
+This timeout grows after repeated losses."""
 FOLLOW_RETRY_S: Final = 0.1
-"""The first wait after a lost request. It doubles up to the bound below."""
+"""The initial retry backoff after a lost request. It doubles up to `FOLLOW_RETRY_S_MAX`."""
 FOLLOW_RETRY_S_MAX: Final = 5.0
 
 
 class Mode(enum.Enum):
-    """Which request comes next: see the table at the top of this module. IDLE: no head has arrived yet."""
+    """The follower's state, which determines its next request: see the table at the top of this module. IDLE means that
+    no journal digest has arrived from the node yet."""
 
     IDLE = "idle"
     FOLLOW = "follow"
@@ -84,15 +88,16 @@ class FollowerCounters:
     entries: int = 0
     """Journal entries that were applied."""
     snapshot_chunks: int = 0
-    """Chunks that came in pages of a snapshot or a repair."""
+    """Chunk entries received in snapshot pages, during an initial sync or a repair."""
     compares: int = 0
-    """Comparisons of fingerprints: at the start, after a gap, and after a mismatch."""
+    """Comparisons of a replica's bucket fingerprints with the node's: on initial sync, after missing journal entries,
+    and after a mismatch."""
     mismatches: int = 0
-    """Times that a replica differed from the journal at the same seq."""
+    """Times that a replica had diverged: it differed from the node's journal at the same sequence number."""
     lost: int = 0
     """Requests that got no response."""
     late: int = 0
-    """Responses to earlier requests, and messages of an old epoch."""
+    """Stale messages that were ignored: responses to superseded requests, and messages from before a node's restart."""
     malformed: int = 0
     """Responses that violate the protocol, or come from another node."""
     busy: int = 0
@@ -100,7 +105,7 @@ class FollowerCounters:
 
 
 _LOSSES_UNTIL_SLOW = 3
-"""After more lost requests in a row, the node is probably slow, and gets more time."""
+"""After more consecutive lost requests than this, the node is probably just slow, so its timeout is extended."""
 
 
 class Follower:
@@ -119,18 +124,24 @@ class Follower:
         next_poll_at: Callable[[float], float] = lambda now: now,
         polls_slowly: bool = False,
     ) -> None:
-        """`next_poll_at`: see `PollPacer.next_at`. `polls_slowly`: the node has `SLOW_POLL_FEATURE`."""
+        """Create an idle follower, which starts when it receives the node's first journal digest.
+
+        Args:
+            next_poll_at: Given the current time, returns when the next poll may be sent (`PollPacer.next_at`).
+            polls_slowly: Whether the node supports long polls with a longer timeout (`SLOW_POLL_FEATURE`).
+        """
         self.name = name
         self.polls_slowly = polls_slowly
         self.head = Head(node_id(name), 0, 0, 0, 0)
-        """The node's newest head, from gossip or from a response."""
+        """The newest digest of the node's journal, from gossip or from a response."""
         self._next_poll_at = next_poll_at
         self.mode = Mode.IDLE
         self.counters = counters or FollowerCounters()
         self.heard_at = -NEVER
         """When the node last sent a valid response."""
         self.head_epoch = 0
-        """The epoch of the last head. The replica may have a later one, from a response."""
+        """The epoch in the last `HeadReceived` event. The replica's epoch may be newer, if a response revealed a
+        restart first."""
 
         self._own_name = own_name
         self._node_id = node_id(name)
@@ -143,12 +154,12 @@ class Follower:
         """The number of the request in flight."""
         self._sent_at = 0.0
         self._newest_seq = 0
-        """The highest seq that a head or a response has reported."""
+        """The highest journal sequence number that the node has reported, in a digest or a response."""
         self._behind_since = NEVER
-        """When a head first showed entries that the current request should have returned."""
+        """When a journal digest first announced entries that the in-flight long poll should have returned."""
         self._wait_until: float | None = None
         self._wait_is_firm = False
-        """Whether the wait continues even if a head shows new entries."""
+        """Whether the delay until `_wait_until` must elapse even if a journal digest announces new entries."""
         self._failures = 0
         """Consecutive failed requests."""
         self._mismatches = 0
@@ -161,7 +172,7 @@ class Follower:
 
     @property
     def missing(self) -> int:
-        """Copies that the node holds and the replica lacks."""
+        """How many more chunk copies the node reports than its replica contains."""
         return max(self.head.count - self._replica.holdings.count, 0)
 
     def handle(self, event: HeadReceived | CallAnswered | CallFailed | TimerFired, now: float) -> list[Action]:
@@ -217,10 +228,10 @@ class Follower:
         return []
 
     def _resend_if_behind(self, now: float) -> list[Action]:
-        """Send again if the request was probably lost.
+        """Resend the in-flight long poll if it was probably lost.
 
-        A head shows that the node has new entries. If the node had our request, it would have responded already. Gossip
-        brings each head only once, so this sets a timer to check again.
+        If a journal digest announces new entries, a node that had received the poll would have responded already.
+        Gossip delivers each digest only once, so if it is too early to resend, this sets a timer to check again.
         """
         if self.mode is not Mode.FOLLOW or self._newest_seq <= self._replica.seq:
             return []
@@ -237,7 +248,7 @@ class Follower:
         return self._send(now)
 
     def _begin(self, head: Head, now: float) -> list[Action]:
-        """Begin to follow a new epoch of the node, and forget everything about the previous one."""
+        """Start replicating from scratch because the node is new or has restarted: discard all earlier state."""
         self._replica.clear(head.epoch)
         self._snapshot = self._described_upto = None
         self._failures = self._mismatches = 0
@@ -268,7 +279,8 @@ class Follower:
         epoch = self._replica.epoch
         match self.mode:
             case Mode.FOLLOW:
-                # Only an idle poll is slow: after a failure, or while the replica lags, a loss must be noticed soon.
+                # Use the longer poll timeout only when idle: after a failure, or while the replica lags, a lost request
+                # must be noticed quickly.
                 is_idle = self._replica.synced and not self._failures and self._replica.seq >= self.head.seq
                 kind = SlowEntriesRequest if self.polls_slowly and is_idle else EntriesRequest
                 return kind(self._own_name, epoch, self._replica.seq, self._batch_entries)
@@ -283,7 +295,8 @@ class Follower:
                 raise AssertionError("no request is sent before the first head")
 
     def _wait(self, until: float, *, firm: bool) -> list[Action]:
-        """Send the next request at `until`; earlier when a head shows new entries, unless the wait is firm."""
+        """Delay the next request until `until`. Unless `firm` is set, a journal digest that announces new entries ends
+        the delay early."""
         self._wait_until = until
         self._wait_is_firm = firm
         return [SetTimer(until)]
@@ -328,7 +341,7 @@ class Follower:
         return actions
 
     def _refuse(self, now: float) -> list[Action]:
-        """Reject a response that violates the protocol, and compare fingerprints again after a firm wait."""
+        """Reject a response that violates the protocol, and resync by comparing fingerprints after a backoff."""
         self.counters.malformed += 1
         self._failures += 1
         if self.mode is not Mode.IDLE:
@@ -337,7 +350,8 @@ class Follower:
 
     def _take(self, answer: Answer, head: Head, now: float) -> list[Action]:
         if not self._replica.seq and head.seq:
-            # The replica has only matched the empty head that stands in until a node sends its first one.
+            # The node has entries and the replica has none. So far the replica has only matched the empty placeholder
+            # digest that is used until the node's real one arrives, so it is not in sync.
             self._replica.synced = False
 
         match self.mode, answer:
@@ -362,14 +376,14 @@ class Follower:
         self.counters.entries += entry_count
         self._failures = 0
         if not entry_count:
-            self._newest_seq = min(self._newest_seq, head.seq)  # the node has no more entries, whatever a head showed
+            self._newest_seq = min(self._newest_seq, head.seq)  # an empty response overrides any earlier digest
         if self._snapshot is not None and self._replica.seq >= self._snapshot.seq:
             self._snapshot = None
 
         if self._differs(head):
             return self._repair(now)
         if not entry_count and now - self._sent_at < LONG_POLL_S / 2:
-            # The node has reached its limit of long polls: poll at intervals instead.
+            # An early empty response means that the node is at its limit of open long polls: poll periodically instead.
             return self._wait(now + LONG_POLL_S * (0.5 + self._random()), firm=False)
         if entry_count and self._replica.seq >= head.seq:
             poll_at = self._next_poll_at(now)
@@ -396,7 +410,8 @@ class Follower:
         return self._next_part(head, now)
 
     def _next_part(self, head: Head, now: float) -> list[Action]:
-        """Request whatever is still missing after a comparison, or after a page that followed it."""
+        """Send the next request of a resync: for the remaining namespace descriptions, then for the remaining snapshot
+        pages, and finally for new journal entries."""
         assert self._snapshot is not None
         self._failures = 0
 
@@ -415,9 +430,10 @@ class Follower:
     # --- comparing -----------------------------------------------------------------------------------------------
 
     def _differs(self, head: Head) -> bool:
-        """Whether the replica differs from the journal of this head, and can be repaired.
+        """Whether the replica has diverged from the journal digest `head`, and a repair could fix that.
 
-        False when their seqs differ, because they cannot be compared then. Marks a replica that matches as synced.
+        Returns False if their sequence numbers differ, because they cannot be compared then. As a side effect, marks a
+        matching replica as synced.
         """
         replica = self._replica
         holdings = replica.holdings
@@ -425,7 +441,7 @@ class Follower:
             return False
 
         if replica.refused:
-            # The replica differs because the map was full. A repair helps only when there is room for the rest.
+            # Chunks were dropped because the index was full. A repair helps only when there is room for the rest.
             replica.synced = True
             return replica.room >= head.count - holdings.count
 
@@ -438,7 +454,8 @@ class Follower:
         return False
 
     def _repair(self, now: float) -> list[Action]:
-        """Compare fingerprints: at once the first time, then after a wait that grows until the replica is equal."""
+        """Start a repair by comparing fingerprints: immediately the first time, then with exponential backoff for as
+        long as the replica still differs."""
         self._mismatches += 1
         self.counters.compares += 1
         self.mode = Mode.COMPARE

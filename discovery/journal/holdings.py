@@ -1,13 +1,14 @@
-"""The chunks that one node holds: its part of an index, with a fingerprint for each of 256 buckets and one for all.
+"""The set of chunks that one node holds, stored in a `ChunkIndex`.
+
+The set has an overall fingerprint (checksum), and one for each of 256 buckets, selected by the first byte of the key.
 
 A journal keeps its node's chunks in a `Holdings` with a private index. The map keeps one for each replica, all in one
 shared index. So both compute the fingerprint in the same way. Two sets are equal when fingerprint and count are equal.
 
-    fingerprint = xor over all (key, tier) of XXH3-64(key, seed=bit of the tier)   (any order; its own inverse)
+    fingerprint = xor over all (key, tier) of XXH3-64(key, seed=bit of the tier)   (order-independent)
 
-A chunk may have a copy on several tiers. It leaves the node with its last copy.
-
-Plain data: no clock, no I/O, one thread.
+XOR is its own inverse, so the same operation adds and removes a copy. A chunk may have a copy on several tiers, and the
+node holds the chunk until its last copy is evicted. This module reads no clock, does no I/O, and is not thread-safe.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _hash = xxhash.xxh3_64_intdigest
 
 
 class Holdings:
-    """The chunks of the node `name`, in an index that may have those of others too."""
+    """The chunks that the node `name` holds: a per-node view of `index`, which other nodes may share."""
 
     def __init__(self, name: str = "", index: ChunkIndex | None = None) -> None:
         self._name = name
@@ -58,12 +59,12 @@ class Holdings:
         return struct.pack(f"<{JOURNAL_BUCKETS}Q", *self._fingerprints)
 
     def differing(self, fingerprints: bytes) -> bytes:
-        """The buckets whose fingerprints differ from `fingerprints`."""
+        """The numbers of the buckets, one byte each, whose fingerprints differ from a peer's packed `fingerprints`."""
         theirs = struct.unpack(f"<{JOURNAL_BUCKETS}Q", fingerprints)
         return bytes(number for number, ours in enumerate(self._fingerprints) if ours != theirs[number])
 
     def get(self, key: bytes) -> Record | None:
-        """The record of `key`, or None."""
+        """The namespace, size and tiers of the chunk `key` on this node; None if the node does not hold it."""
         copies = self._index.buckets[key[0]].get(key)
         return None if copies is None else self._record(copies)
 
@@ -83,7 +84,7 @@ class Holdings:
             return {}
 
         bucket = self._index.buckets[number]
-        records = {copies: self._record(copies) for copies in set(bucket.values())}  # most chunks share their entry
+        records = {copies: self._record(copies) for copies in set(bucket.values())}  # once per distinct index entry
         return {key: record for key, copies in bucket.items() if (record := records[copies]) is not None}
 
     def keys_in(self, number: int) -> list[bytes]:
@@ -106,22 +107,23 @@ class Holdings:
         return record is not None and record.tiers & SHARED_TIERS > 0
 
     def runs(self, keys: Sequence[bytes], start: int, *, in_gpu: bool) -> list[Run]:
-        """This node's run from ``keys[start]`` on: see `ChunkIndex.runs`. Only for an index that has no other nodes."""
+        """The consecutive chunks that this node holds from ``keys[start]`` on: see `ChunkIndex.runs`. Valid only if the
+        index is private to this node."""
         return self._index.runs(keys, start, (), in_gpu=in_gpu)
 
     def admit(self, keys: Iterable[bytes], namespace_id: bytes, size_bytes: int, tiers: int) -> int:
-        """Add a copy of each key on the tiers (a mask). Returns how many copies are new."""
+        """Add a copy of each key on each tier in the bitmask `tiers`. Returns how many copies are new."""
         return self._change(keys, HolderMasks(namespace_id, size_bytes, 0, 0, 0), tiers, 0)
 
     def evict(self, keys: Iterable[bytes], tiers: int, *, is_time_known: bool = True) -> int:
-        """Remove the copy of each key on the tiers (a mask). Returns how many there were.
+        """Remove each key's copies from the tiers in the bitmask `tiers`. Returns how many copies were removed.
 
         `is_time_known` is False while a follower catches up: the node evicted them earlier, at an unknown time.
         """
         return self._change(keys, None, 0, tiers, is_time_known=is_time_known)
 
     def log_departures(self, departures: DepartureLog | None) -> None:
-        """Log lost chunks in `departures`. Only for an index that has no other nodes."""
+        """Record chunks that lose their last copy in `departures`. Valid only if the index is private to this node."""
         self._index.departures = departures
 
     def close(self) -> None:
@@ -144,8 +146,9 @@ class Holdings:
     ) -> int:
         """Add copies on `added_tiers` and remove those on `removed_tiers` (masks). Returns how many copies changed.
 
-        `fresh` is the index entry to begin with when no node has the chunk. This is a hot path, so it is one function:
-        most chunks of a chain share their entry, and the change is worked out once for each group of such keys.
+        `fresh` is the initial index entry for a chunk that no node holds yet. This is a hot path, so it is kept in one
+        function. Most chunks of a prompt share one interned index entry, so the new entry is computed only once for
+        each group of consecutive keys with the same old entry.
         """
         index = self._index
         node = self._node
@@ -153,7 +156,7 @@ class Holdings:
         fingerprint_change = changed = 0
         lost: defaultdict[HolderMasks, list[bytes]] = defaultdict(list)
 
-        # The current group: its entry and this node's record, both before and after the change.
+        # For the current group of keys: the old and new index entry, and this node's old and new `Record`.
         group_entry = new = before = after = None
         group_chunks = 0
         changed_bits: tuple[int, ...] = ()

@@ -1,10 +1,10 @@
 """The index of which nodes hold each chunk: one entry per chunk, however many nodes hold it.
 
-An entry has a mask of nodes for each tier. Chunks with equal entries share one object, as most chunks of a chain do.
-Each node has one bit. When a node leaves, its bit no longer counts, so the node is out of the index at once. Later
-writes remove the bit from the entries, in about as much time as they take themselves.
+An entry has a bitmask of holders for each tier, with one bit per node. Equal entries are interned, so most chunks of a
+prompt share one object. When a node leaves, its bit is masked out of all lookups at once. The bit is then cleared from
+the entries by an incremental sweep, which is amortized over later writes and costs about as much time as they do.
 
-Plain data: no clock, no I/O, one thread. Each `Holdings` writes the bit of its own node.
+This module reads no clock, does no I/O, and is not thread-safe. Each `Holdings` writes the bit of its own node.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ from kvmesh.discovery.journal.departures import Departure, DepartureCause, Depar
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
 
 _EQUAL_MAX: Final = 1 << 16
-"""How many entries are interned, so that equal ones share an object. Beyond it the table is cleared, which costs
-memory."""
+"""The capacity of the interning table, through which equal index entries share one object. A full table is cleared,
+which only leads to some duplicate objects."""
 _SWEPT_PER_CALL: Final = 256
 _SWEPT_PER_COPY: Final = 8
-"""Entries that a sweep may look at, for each write and for each copy that it changes."""
+"""The work budget of the sweep that clears departed nodes from the index: each write lets it scan `_SWEPT_PER_CALL`
+entries, plus `_SWEPT_PER_COPY` for each chunk copy that the write changed."""
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -54,17 +55,17 @@ class HolderMasks(NamedTuple):
     disk: int
 
     def tiers(self, node: int) -> int:
-        """The tiers on which the node (a bit) holds the chunk, as a mask."""
+        """The bitmask of the tiers on which a node holds the chunk. `node` is that node's single-bit mask."""
         return (self.gpu & node > 0) | (self.ram & node > 0) << 1 | (self.disk & node > 0) << 2
 
     @property
     def nodes(self) -> int:
-        """The nodes that hold the chunk on any tier."""
+        """The bitmask of the nodes that hold the chunk on any tier."""
         return self.gpu | self.ram | self.disk
 
     @property
     def shared(self) -> int:
-        """The nodes from which others can read the chunk."""
+        """The bitmask of the nodes from which peers can fetch the chunk: those that hold it in RAM or on disk."""
         return self.ram | self.disk
 
 
@@ -74,9 +75,9 @@ class ChunkIndex:
     def __init__(self) -> None:
         self.buckets: list[dict[bytes, HolderMasks]] = [{} for _ in range(JOURNAL_BUCKETS)]
         self.entries = 0
-        """Chunks, each counted once for each node that holds it."""
+        """The size of the index, in (chunk, holder) pairs."""
         self.departures: DepartureLog | None = None
-        """The log for each chunk that loses its last copy that others can read."""
+        """Where to record each chunk that loses its last fetchable (RAM or disk) copy; None to record nothing."""
 
         self._equal: dict[HolderMasks, HolderMasks] = {}
         self._names: dict[int, str] = {}
@@ -88,11 +89,11 @@ class ChunkIndex:
         self._next = 0
         """The bucket that is swept next."""
         self._credit = 0
-        """Entries that the sweep may look at."""
+        """The sweep's accumulated work budget, in entries. A bucket is swept once the budget covers its size."""
         self._gone_later = 0
         """Bits of nodes that left during the current pass of the sweep. The next pass removes them."""
         self._former: dict[int, Departure] = {}
-        """By bit of a node that left: its name, and when it left."""
+        """Maps the bit of each departed node to its name and the time when it left."""
 
     def join(self, name: str) -> int:
         """Add a node, and return its bit: the lowest free one."""
@@ -103,7 +104,8 @@ class ChunkIndex:
         return bit
 
     def leave(self, node: int, chunks: int) -> None:
-        """Remove a node (a bit) that held `chunks` chunks. If it held none, its bit is free at once."""
+        """Remove the node whose bit is `node`, and which held `chunks` chunks. If it held none, its bit can be reused
+        at once; otherwise only after a sweep."""
         self._nodes &= ~node
         self.entries -= chunks
         name = self._names.pop(node)
@@ -129,10 +131,10 @@ class ChunkIndex:
         return 0 if copies is None else copies.ram & self._nodes
 
     def departure(self, key: bytes) -> Departure | None:
-        """How `key` lost its last copy that others could read; None if that is not known."""
+        """Where, when and why the chunk `key` lost its last fetchable (RAM or disk) copy; None if unknown."""
         copies = self.buckets[key[0]].get(key)
         if copies is not None:
-            former = self._former_holder(copies)  # the sweep has not removed its bit yet
+            former = self._former_holder(copies)  # a departed holder whose bit has not been swept yet
             if former is not None:
                 return former
 
@@ -148,10 +150,16 @@ class ChunkIndex:
         *,
         is_time_known: bool = True,
     ) -> None:
-        """Log how these chunks lost their last copy that others could read.
+        """Record why these chunks lost their last fetchable (RAM or disk) copy.
 
-        `chunks` groups the keys by their former entries. If `node` (a bit) had a copy, the node `name` has evicted it.
-        Otherwise the copy was lost with the last holder that left.
+        If the evicting node had such a copy, the cause is its eviction. Otherwise the cause is the departure of the
+        holder that left last.
+
+        Args:
+            chunks: The chunk keys, grouped by their index entry before the loss.
+            node: The bit of the evicting node; 0 if there is none.
+            name: The name of the evicting node.
+            is_time_known: False if the eviction happened earlier, at an unknown time.
         """
         if self.departures is None:
             return
@@ -169,7 +177,8 @@ class ChunkIndex:
         return max(left, key=lambda departure: departure.at or 0.0, default=None)
 
     def sweep(self, written: int) -> None:
-        """Remove the bits of departed nodes from one more bucket, if `written` more copies make that due."""
+        """Advance the incremental sweep after a write that changed `written` copies: add to its work budget and, if
+        that covers the next bucket, clear the bits of departed nodes from that bucket."""
         if not self._gone:
             if not self._gone_later:
                 return
@@ -202,7 +211,8 @@ class ChunkIndex:
             self._gone = 0
 
     def altered(self, old: HolderMasks, node: int, tiers: int) -> HolderMasks | None:
-        """The entry `old`, with the node's copies on exactly these tiers. None when no holder is left."""
+        """An interned copy of the entry `old` in which `node` holds the chunk on exactly `tiers`, and departed nodes
+        are cleared. None if no holder is left."""
         others = self._nodes & ~node
         gpu, ram, disk = (mask & others | node * (tiers >> bit & 1) for bit, mask in enumerate(old[2:]))
         if not gpu | ram | disk:
@@ -214,12 +224,14 @@ class ChunkIndex:
         return self._equal.setdefault(new, new)
 
     def runs(self, keys: Sequence[bytes], start: int, exclude: Collection[str], *, in_gpu: bool = True) -> list[Run]:
-        """For each node that holds ``keys[start]`` and is not in `exclude`: its run from that key on, in no order.
+        """Find how many consecutive chunks each node holds from ``keys[start]`` on.
+
+        Returns one `Run`, in arbitrary order, for each node that holds that key and is not in `exclude`.
 
         Without `in_gpu`, only copies that other nodes can read count. This is a hot path.
         """
         buckets = self.buckets
-        nodes = self._nodes  # the nodes whose runs have not ended yet
+        nodes = self._nodes  # the bitmask of the nodes that hold every key so far
         if exclude:
             for bit, name in self._names.items():
                 if name in exclude:
@@ -231,14 +243,14 @@ class ChunkIndex:
         chunks = size_bytes = chunk_bytes = on_ram = disk_only = 0
         on_disk: dict[int, int] = {}  # mask of nodes → chunks that exactly these nodes have on disk only
         previous = None
-        # Callers move along a chain by `start`, so this must not pass over all keys before it, as islice would.
+        # Callers call this repeatedly with a growing `start`, so index directly: islice would take O(start) each time.
         remaining_keys = map(keys.__getitem__, range(start, len(keys))) if start else keys
 
         for key in remaining_keys:
             copies = buckets[key[0]].get(key)
             if copies is None:
                 break
-            if copies is not previous:  # most chunks of a chain share their entry
+            if copies is not previous:  # fast path: consecutive chunks usually share one interned entry
                 previous = copies
                 _, chunk_bytes, gpu, ram, disk = copies
                 if not in_gpu:
@@ -261,7 +273,7 @@ class ChunkIndex:
         return runs
 
     def _ended(self, nodes: int, chunks: int, size_bytes: int, on_ram: int, on_disk: dict[int, int]) -> Iterator[Run]:
-        """The runs of these nodes (a mask), which all end after `chunks` chunks."""
+        """Yield a `Run` for each node in the bitmask `nodes`, whose cached prefixes all end after `chunks` chunks."""
         if not chunks:
             return
 

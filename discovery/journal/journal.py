@@ -2,9 +2,10 @@
 
 An entry is one change of one copy (a key on a tier). Entries are numbered by seq, from 1 at each start of the node (its
 epoch). The newest ones are in a ring of fixed size. A follower that requests older ones compares fingerprints instead.
-An admit of a copy that is held, or an evict of one that is not, makes no entry.
+Admitting a copy that is already held, or evicting one that is not, is a no-op and adds no entry.
 
-`kvmesh.discovery.journal.publisher` answers the followers. No clock, no I/O. One thread: the loop that has the store.
+`kvmesh.discovery.journal.publisher` answers the followers. This module reads no clock and does no I/O. It is not
+thread-safe: use it only on the event loop that owns the chunk store.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ JOURNAL_RING_ENTRIES: Final = 65_536
 
 
 class Journal:
-    """The journal of the node `name` since its start `epoch`, which must be larger than any before it."""
+    """The numbered log of the chunks that the node `name` has admitted and evicted since it started.
+
+    `epoch` identifies this start of the node, and must be larger than that of any earlier start.
+    """
 
     def __init__(self, name: str, epoch: int, *, ring_entries: int = JOURNAL_RING_ENTRIES) -> None:
         assert epoch > 0
@@ -46,7 +50,8 @@ class Journal:
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run after each entry, on the same thread."""
         self.link_of: Callable[[bytes], bytes] = lambda _namespace_id: b""
-        """Returns the link of a salted namespace to its base, and empty bytes for any other namespace."""
+        """For a namespace with a ``cache_salt``, returns its link: the id of the unsalted base namespace, followed by a
+        tag for the tenant and salt. Returns empty bytes for any other namespace."""
 
         self._node_id = node_id(name)
         self._ring: list[Entry] = []
@@ -54,15 +59,15 @@ class Journal:
         self._ring_entries = ring_entries
 
         self.seq = 0
-        """The number of the newest entry. Only this class changes this field and the three below."""
+        """The sequence number of the newest entry. This field and the three below are read-only outside this class."""
         self.admitted_seq = 0
-        """The number of the newest entry that is not an eviction."""
+        """The sequence number of the newest entry that is not an eviction."""
         self.holdings = Holdings(name)
         self.descriptions = DescriptionTable()
 
     @property
     def head(self) -> Head:
-        """The current head."""
+        """The journal's current digest, against which peers check their replicas."""
         return Head(self._node_id, self.epoch, self.seq, self.holdings.count, self.holdings.fingerprint)
 
     def admit(self, key: bytes, namespace_id: bytes, size_bytes: int, tier: str) -> bool:
@@ -110,10 +115,10 @@ class Journal:
         return len(held)
 
     def describe(self, namespace_id: bytes, description: bytes) -> bool:
-        """Describe a namespace in at most 2 KiB of JSON; an empty description removes it.
+        """Publish a namespace's description, at most 2 KiB of JSON. An empty description removes the current one.
 
-        False when nothing changes, or when `DESCRIPTIONS_MAX` namespaces have one. Engines of equal tensor-parallel
-        size share chunks without descriptions.
+        Returns False if nothing changes, or if `DESCRIPTIONS_MAX` namespaces are already described. Engines with the
+        same tensor-parallel size can share chunks even without a description.
         """
         if not self.descriptions.set(namespace_id, description):
             return False
@@ -125,7 +130,7 @@ class Journal:
         return self.seq - len(self._ring) <= seq <= self.seq
 
     def since(self, seq: int, limit: int) -> list[Entry]:
-        """The entries after `seq`, oldest first, at most `limit`. The ring must reach `seq`."""
+        """The entries after `seq`, oldest first, at most `limit`. Requires ``reaches(seq)``."""
         assert self.reaches(seq)
         count = min(limit, self.seq - seq)
         start = seq % self._ring_entries
@@ -133,8 +138,8 @@ class Journal:
         return entries + self._ring[: count - len(entries)]
 
     def evicted_since(self, seq: int) -> list[bytes] | None:
-        """The keys that other nodes could read at some moment after `seq`, but not any more. None when the ring does
-        not reach `seq`."""
+        """The keys that were evicted from RAM or disk after the entry `seq`, and that peers can no longer fetch from
+        this node. None if the ring buffer does not go back to `seq`."""
         if not self.reaches(seq):
             return None
 

@@ -6,7 +6,8 @@ since. All replicas share one index, so a chunk takes one entry however many nod
 once.
 
 The process's own journal is in the map too (`attach`), by reference.
-No clock, no I/O. One thread: the loop of discovery. Totals are updated with each change, so none needs a scan.
+This module reads no clock and does no I/O. It is not thread-safe: use it only on discovery's event loop. Totals are
+maintained incrementally, so reading them needs no scan.
 """
 
 from __future__ import annotations
@@ -29,36 +30,37 @@ from kvmesh.discovery.ranking import Ranking
 
 @dataclass(frozen=True, slots=True)
 class NodeSummary:
-    """One node in the map."""
+    """A summary of what the cluster index holds for one node."""
 
     name: str
     complete: bool
-    """False until its journal was read to the end, and while the map has no room for all of it."""
+    """Whether the index has all of the node's chunks. False during the initial sync, and while some do not fit."""
     epoch: int
     seq: int
     fingerprint: int
-    """The fingerprint of all copies. It equals that in the node's head when the map is up to date."""
+    """The checksum of the node's indexed chunk copies. It matches the node's journal digest if the index is current."""
     totals: Totals
 
 
 @dataclass(frozen=True, slots=True)
 class NamespaceSummary:
-    """One namespace in the map, over all nodes. A chunk that two nodes hold counts twice."""
+    """A summary of one namespace in the cluster index, over all nodes. A chunk that two nodes hold counts twice."""
 
     namespace_id: bytes
     description: bytes
-    """JSON from one of the nodes; empty when none describes it."""
+    """The namespace's JSON description, as published by one of its holders; empty if none has published one."""
     nodes: int
     totals: Totals
     held: Mapping[str, int] = field(default_factory=dict)
-    """Chunks by node."""
+    """How many chunks of the namespace each node holds, by node name."""
     tag: str = ""
-    """For a salted namespace, the tag of its tenant and salt. `description` is then that of its base."""
+    """For a namespace with a ``cache_salt``: a hex tag that identifies its tenant and salt. `description` then
+    describes the unsalted base namespace."""
 
 
 @dataclass(frozen=True, slots=True)
 class MapSummary:
-    """The totals of a map."""
+    """A summary of the cluster index: its totals by node and by namespace."""
 
     complete: bool
     entries: int
@@ -81,7 +83,7 @@ class JournalReplica:
         self.synced = False
         """Whether the replica has matched the node's journal at least once in this epoch."""
         self.refused = 0
-        """Chunks that the map had no room for since the replica was last complete."""
+        """The number of chunks dropped because the index was full, since the replica was last complete."""
 
     def clear(self, epoch: int) -> None:
         """Empty the replica, because the node has restarted with this epoch."""
@@ -102,11 +104,11 @@ class JournalReplica:
 
     @property
     def room(self) -> int:
-        """Chunks that may still be added to the map."""
+        """How many more chunk entries fit into the cluster index."""
         return self._map.room
 
     def admit(self, keys: Sequence[bytes], namespace_id: bytes, size_bytes: int, tiers: int) -> None:
-        """Add a copy of each key on the tiers (a mask). Chunks that do not fit are counted in `refused`."""
+        """Add a copy of each key on the `tiers` (a bitmask). Chunks that do not fit are counted in `refused`."""
         room = max(self.room, 0)
         if len(keys) > room:
             new_keys = dict.fromkeys(key for key in keys if key not in self.holdings)
@@ -116,7 +118,7 @@ class JournalReplica:
         self.holdings.admit(keys, namespace_id, size_bytes, tiers)
 
     def evict(self, keys: Iterable[bytes], tiers: int = ALL_TIERS) -> int:
-        """Remove the copy of each key on the tiers (a mask). Returns how many there were."""
+        """Remove each key's copies from the tiers in the bitmask `tiers`. Returns how many copies were removed."""
         return self.holdings.evict(keys, tiers, is_time_known=self.synced)
 
     def replace(self, buckets: bytes, after: bytes, upto: bytes, pairs: Sequence[tuple[bytes, Record]]) -> None:
@@ -137,7 +139,7 @@ class JournalReplica:
 
 
 class ClusterMap:
-    """The replicas of all nodes, by node and by chunk."""
+    """The cluster index: the replicas of all nodes' journals, which can be queried by node or by chunk key."""
 
     def __init__(
         self, *, random: Random, entries_max: int = MAP_ENTRIES_MAX, departures: DepartureLog | None = None
@@ -149,15 +151,15 @@ class ClusterMap:
         """The holdings of all replicas, by chunk."""
         self.index.departures = departures
         self.sizes = Ranking[bytes]()
-        """The held namespaces, by their size over all nodes."""
+        """The namespaces that have cached chunks, ranked by their total size over all nodes."""
         self._replicas: dict[str, JournalReplica] = {}
         self.omitted: set[str] = set()
-        """Nodes that are not followed because the map is full."""
+        """The nodes whose journals are not replicated because the index is full."""
         self._own: Journal | None = None
         self._refused_of_dropped = 0
 
     def attach(self, journal: Journal) -> None:
-        """Add this process's own journal. It does not count towards the bound."""
+        """Include this process's own journal in lookups. Its chunks do not count towards `entries_max`."""
         self._own = journal
         journal.holdings.tally.rank_in(self.sizes)
         journal.holdings.log_departures(self.index.departures)
@@ -177,13 +179,15 @@ class ClusterMap:
             replica.holdings.close()
 
     def forget(self, node: str, key: bytes) -> bool:
-        """Remove the copies of `key` that `node` has reported missing on a read. If it has one after all, the next
-        fingerprint differs, and the repair adds it again."""
+        """Unlist the RAM and disk copies of `key` on `node`, after a read missed there. Returns whether any was listed.
+
+        If the node does have the chunk, the next fingerprint check detects the mismatch, and a repair restores it.
+        """
         replica = self._replicas.get(node)
         return replica is not None and replica.evict([key], SHARED_TIERS) > 0
 
     def replica(self, node: str) -> JournalReplica | None:
-        """The replica of a followed node."""
+        """The replica of the journal of `node`; None if this process does not replicate that journal."""
         return self._replicas.get(node)
 
     table = replica
@@ -191,17 +195,17 @@ class ClusterMap:
 
     @property
     def entries(self) -> int:
-        """Chunks of followed nodes, counted once for each holder. `entries_max` bounds this number."""
+        """The number of (chunk, holder) pairs indexed for other nodes. It is at most `entries_max`."""
         return self.index.entries
 
     @property
     def entries_refused(self) -> int:
-        """Chunks that the map had no room for."""
+        """The number of chunk entries that were dropped because the index was full."""
         return self._refused_of_dropped + sum(replica.refused for replica in self._replicas.values())
 
     @property
     def room(self) -> int:
-        """Chunks that may still be added."""
+        """How many more chunk entries fit into the index."""
         return self._entries_max - self.entries
 
     @property
@@ -216,7 +220,7 @@ class ClusterMap:
 
     @property
     def unread(self) -> int:
-        """Followed nodes whose journals have not been read to the end yet."""
+        """The number of nodes whose journal replicas have not finished their initial sync."""
         return sum(not replica.synced for replica in self._replicas.values())
 
     def has(self, node: str, key: bytes) -> bool:
@@ -231,11 +235,11 @@ class ClusterMap:
         return {node: record for node, record in records.items() if record is not None}
 
     def memory_mask(self, key: bytes) -> int:
-        """The other nodes that have `key` in memory, with one bit for each."""
+        """The bitmask of the other nodes that hold `key` in RAM."""
         return self.index.memory_mask(key)
 
     def departure(self, key: bytes) -> Departure | None:
-        """How `key` lost its last copy that others could read; None if that is not known."""
+        """Where, when and why the chunk `key` lost its last fetchable (RAM or disk) copy; None if unknown."""
         return self.index.departure(key)
 
     def damaged(self, node: str, key: bytes) -> None:
@@ -246,9 +250,10 @@ class ClusterMap:
     def runs(
         self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = (), in_gpu: bool = False
     ) -> list[Run]:
-        """For each node that holds ``keys[start]`` and is not in `exclude`: its run from that key on, in no order.
+        """Find how many consecutive chunks each node holds from ``keys[start]`` on.
 
-        Only copies that other nodes can read count; with `in_gpu` also those that only the node's engine can read.
+        Returns one `Run`, in arbitrary order, for each node that holds that key and is not in `exclude`. Only copies in
+        RAM or on disk count, unless `in_gpu` also includes GPU copies, which only the node's own engine can read.
         """
         runs = self.index.runs(keys, start, exclude, in_gpu=in_gpu)
         if self._own is not None and self._own.name not in exclude:
@@ -256,16 +261,16 @@ class ClusterMap:
         return runs
 
     def locate(self, chain: Sequence[bytes]) -> list[Run]:
-        """The runs of all nodes that hold a prefix of `chain`: the longest first, then the faster tier. Ties are in
-        random order."""
+        """Each node's cached prefix of the chunk keys `chain`, sorted by length (longest first), then by tier (fastest
+        first). Ties are broken at random."""
         runs = self.runs(chain, in_gpu=True)
         self._random.shuffle(runs)
         runs.sort(key=lambda run: (-run.run_chunks, run.disk_chunks, TIERS.index(run.tier)))
         return runs
 
     def summary(self, namespace_ids: Iterable[bytes] | None = None) -> MapSummary:
-        """The totals of each node, and of the namespaces `namespace_ids`. The default is all namespaces, which is too
-        slow for an event loop if each user has a salt."""
+        """The totals of each node, and of the namespaces `namespace_ids`. The default is all namespaces, which would
+        block the event loop for too long if every user has their own ``cache_salt``."""
         journals = self._journals()
         nodes = []
         for name, journal in sorted(journals.items()):
@@ -279,10 +284,10 @@ class ClusterMap:
         return MapSummary(self.complete, sum(node.totals.chunks for node in nodes), nodes, namespaces)
 
     def described(self) -> dict[bytes, tuple[bytes, bytes]]:
-        """The described namespaces of which some node holds chunks, with any salt or none.
+        """The base namespaces that have a description and cached chunks, either unsalted or under any ``cache_salt``.
 
-        Maps the id of each to its description and the id of one such held namespace. The cost does not grow with the
-        number of salts.
+        Maps each base namespace's id to its description and to the id of one variant (salted or not) that has cached
+        chunks. The cost does not grow with the number of salts.
         """
         described: dict[bytes, tuple[bytes, bytes]] = {}
         for journal in self._journals().values():
@@ -296,24 +301,26 @@ class ClusterMap:
         return described
 
     def base_of(self, namespace_id: bytes) -> bytes:
-        """The id of a held namespace without its salt; the same id if no node has linked it."""
+        """The id of the unsalted base of a cached namespace; `namespace_id` itself if no node reports a base for it."""
         links = (journal.holdings.tally.links.get(namespace_id) for journal in self._journals().values())
         return next(filter(None, links), namespace_id)[:NAMESPACE_ID_BYTES]
 
     def chunks_by_node(self, base: bytes) -> Counter[str]:
-        """How many chunks of a namespace each of its holders has, with any salt or none."""
+        """How many chunks each node holds in the namespace `base` and all its salted variants."""
         chunks = {name: journal.holdings.tally.with_salts(base)[0] for name, journal in self._journals().items()}
         return +Counter(chunks)  # the plus drops nodes without chunks
 
     def totals_by_base(self) -> Iterator[tuple[str, dict[bytes, Totals]]]:
-        """Each node, with its chunks by described namespace, salts included. The map may change between two nodes."""
+        """Yield each node's name and its chunk totals for each described base namespace, salted variants included. The
+        index may be modified between iterations."""
         for name, journal in self._journals().items():
             tally = journal.holdings.tally
             held = {base: tally.with_salts(base) for base, _ in journal.descriptions.items() if base not in tally.links}
             yield name, {base: Totals.of([counts]) for base, counts in held.items() if counts[0]}
 
     def copies_in(self, bucket: int) -> Iterator[tuple[bytes, int]]:
-        """For each chunk of a bucket: its base namespace and its number of holders. The map may change meanwhile."""
+        """Yield the base namespace id and the number of holders of each chunk whose key starts with the byte `bucket`.
+        The index may be modified during the iteration."""
         journals = self._journals()
         local_holder: dict[bytes, str] = {}
         if self._own is not None:

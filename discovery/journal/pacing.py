@@ -1,4 +1,4 @@
-"""Bounds the work that following many journals causes at once: snapshots take turns, and polls share a rate limit.
+"""Throttles journal replication: limits how many snapshots are downloaded concurrently, and rate-limits polls.
 
 Sans-IO.
 """
@@ -12,12 +12,13 @@ from typing import Final
 from kvmesh.discovery.events import CallFollowedNode
 
 SNAPSHOTS_READ_MAX: Final = 2
-"""Large snapshots that one node reads at once: one page is applied while the other is in flight."""
+"""The maximum number of large snapshots that a node downloads concurrently. With two, a page of one is applied while a
+page of the other is in flight."""
 SMALL_SNAPSHOT_COPIES: Final = 4096
-"""A snapshot or a repair of at most this many missing copies does not wait for its turn."""
+"""A snapshot or a repair of at most this many missing chunk copies is exempt from `SNAPSHOTS_READ_MAX`."""
 POLLS_PER_S: Final = 125.0
-"""The rate limit on polls that come after new entries, for all followers together. A poll costs a fraction of a
-millisecond besides its entries. 31 busy nodes stay below the limit; with 256, each is read every 2 s."""
+"""The process-wide rate limit on polling journals again after they returned new entries. A poll's fixed overhead is a
+fraction of a millisecond. Up to 31 busy peers stay below the limit; with 256, each is polled every 2 s."""
 POLL_BURST_S: Final = 1.0
 POLL_DELAY_S_MAX: Final = 4.0
 POLL_TICK_S: Final = 0.05
@@ -39,7 +40,8 @@ class PollPacer:
 
 
 class SnapshotQueue:
-    """The nodes whose large snapshots are being read, and the first requests of those that wait."""
+    """Limits concurrent downloads of large snapshots. `reading` has the nodes being downloaded from, and `waiting` has
+    the deferred first request to each queued node."""
 
     def __init__(self, distance_s: Callable[[str], float]) -> None:
         self.reading: set[str] = set()
@@ -47,7 +49,10 @@ class SnapshotQueue:
         self._distance_s = distance_s
 
     def take(self) -> CallFollowedNode | None:
-        """The request of the nearest waiting node, if it is its turn. A full map thus has the near nodes."""
+        """Dequeue the request to the waiting node with the lowest RTT; None if none waits or no download slot is free.
+
+        With this order, an index that fills up contains the nearest nodes.
+        """
         if not self.waiting or len(self.reading) >= SNAPSHOTS_READ_MAX:
             return None
         name = min(self.waiting, key=self._distance_s)

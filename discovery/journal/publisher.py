@@ -1,4 +1,6 @@
-"""Builds the responses to a journal's followers. Each sends one request at a time, so a slow one costs nothing.
+"""Builds the responses to the peers that replicate this node's journal (its followers).
+
+Each follower pulls with one request at a time, so no backlog builds up here for a slow one.
 
 The node keeps no state for a follower, except while it reads a snapshot. A snapshot is fuzzy: each page is what the
 node holds when the page is requested, and contains the seq of that moment. Nothing is frozen for it. Pages go
@@ -37,27 +39,28 @@ from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import KEY_BYTES, MIB
 
 SNAPSHOTS_AT_ONCE_MAX: Final = 8
-"""Followers that read a snapshot of one node at once."""
+"""The maximum number of peers that may download this node's snapshot concurrently."""
 SNAPSHOT_IDLE_S: Final = 5.0
-"""A follower that requests no page for this long has given up its snapshot."""
+"""The idle timeout of a snapshot download: a peer that requests no page for this long loses its slot."""
 SNAPSHOT_RETRY_S: Final = 0.5
 """How long a follower waits before it retries, if too many others are reading snapshots."""
 DESCRIPTIONS_PAGE_BYTES_MAX: Final = 1 * MIB
 SHARED_LAG_ENTRIES_MAX: Final = 16_384
-"""No follower joins a shared snapshot that is further behind the journal: the ring must still reach it at its end."""
+"""A cached snapshot that lags the journal by more entries than this is not given to new followers: when a download
+ends, the entries written since the snapshot must still be in the journal's ring buffer."""
 
 
 @dataclass(slots=True)
 class _SharedSnapshot:
-    """A comparison of fingerprints and the pages that followed it, cached for several followers.
+    """A snapshot that is cached for several followers: a `Fingerprints` response and the pages built after it.
 
-    A follower accepts no page that is older than its comparison. So one that joins later gets the same comparison as
-    the first, then the same pages, and reads from the journal what has changed since.
+    A follower rejects pages that are older than the fingerprints it received. So a follower that arrives later gets the
+    same cached fingerprints as the first one, then the same pages, and catches up from the journal afterwards.
     """
 
     fingerprints: Fingerprints
     seq: int
-    """The seq of the comparison."""
+    """The journal's sequence number when `fingerprints` was computed."""
     until: float
     """The snapshot is dropped if no page is requested by this time."""
     followers: set[str] = field(default_factory=set)
@@ -68,15 +71,16 @@ class _SharedSnapshot:
 
 
 class Publisher:
-    """Builds the responses to followers. It holds no long polls."""
+    """Builds the responses to the peers that replicate this journal. `JournalServer` keeps their long polls open."""
 
     def __init__(self, journal: Journal, *, page_entries: int = SNAPSHOT_PAGE_ENTRIES_MAX) -> None:
         self._journal = journal
         self._page_entries = page_entries
         self._readers: dict[str, float] = {}
-        """Followers that read a snapshot, and when each one's slot expires."""
+        """The peers that are downloading a snapshot, and when each one's download slot expires."""
         self._last: tuple[tuple[int, int, int], Entries] | None = None
-        """The latest response with entries, after its cache key: (journal seq, requested seq, limit)."""
+        """A one-item cache of the latest `Entries` response, as (key, response). The key is (journal seq, requested
+        seq, limit)."""
         self._shared: _SharedSnapshot | None = None
         self.snapshots_served = 0
         self.snapshots_refused = 0
@@ -102,7 +106,7 @@ class Publisher:
                 return self._page(request, now)
 
     def with_links(self, answer: Answer) -> Answer:
-        """Add the links of salted namespaces to `answer`, for a follower that has sent a `LinksRequest`."""
+        """Add to `answer` the base namespace of each salted namespace in it. For followers that sent `LinksRequest`."""
         links = self._journal.holdings.tally.links
         if not links or not isinstance(answer, Entries | SnapshotPage):
             return answer
@@ -198,7 +202,8 @@ class Publisher:
         if page is not None:
             return page
 
-        if shared.key_bytes > 2 * KEY_BYTES * len(self._journal.holdings):  # repairs of other buckets have filled it
+        # Cap the page cache at twice the size of a full snapshot: repairs of differing bucket sets each add pages.
+        if shared.key_bytes > 2 * KEY_BYTES * len(self._journal.holdings):
             shared.followers.remove(request.follower)
             return None
 
@@ -230,7 +235,8 @@ class Publisher:
                     spaces.add(record.namespace_id)
                 pairs.append((headers[record], key))
 
-            # A namespace costs the follower's loop several times as much as a chunk.
+            # Also cap the namespaces per page: each one blocks the follower's event loop several times as long as a
+            # chunk does.
             if len(spaces) < SPACES_MAX:
                 room -= len(keys)
             else:

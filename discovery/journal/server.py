@@ -21,28 +21,28 @@ from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import CALLS_SERVED_MAX, KEY_BYTES
 
 LONG_POLLS_MAX: Final = CALLS_SERVED_MAX // 2
-"""Long polls that one node has open at once. A further one is answered at once, and the follower sends it again later.
-So pings and snapshots always find a free call."""
+"""The maximum number of long polls that a node holds open, which leaves RPC slots free for pings and snapshots. A poll
+beyond the limit is answered immediately, and the follower retries later."""
 ANSWER_DELAY_PER_FOLLOWER_S: Final = 0.001
 """After a change, wait this long for each long poll that is open, then answer them all together. New entries collect
 meanwhile. Otherwise a busy journal with many followers would answer each of them for each entry."""
 ANSWER_DELAY_S_MAX: Final = 0.25
 ANSWER_INTERVAL_S: Final = 0.25
-"""The time between two rounds while the journal keeps changing. Each response takes CPU time from chunk transfers on
-both ends, and every node responds to every other one. With five reading nodes, an interval of 0.02 s cost a fifth of
-the transfer time, and 0.1 s still cost a few percent."""
+"""How often the open long polls are answered while the journal keeps changing. Each response takes CPU time from chunk
+transfers on both ends, and every node responds to every other one. With five reading nodes, an interval of 0.02 s cost
+a fifth of the transfer time, and 0.1 s still cost a few percent."""
 QUICK_ANSWERS: Final = 16
-"""A node with few followers sends more rounds: a token bucket of this many responses, which refills in a second. So
-each put of a sequence reaches the peers at once. With more than half as many followers, only `ANSWER_INTERVAL_S`
-applies."""
+"""The burst size, in responses, of a token bucket that refills in one second. It lets a node with few followers answer
+more often than `ANSWER_INTERVAL_S`, so that peers learn of each of several consecutive puts immediately. If the number
+of followers exceeds half this value, only `ANSWER_INTERVAL_S` applies."""
 FOLLOW_GATHER_ENTRIES: Final = 256
 """A batch of at least this many entries is sent at once, so a follower that is catching up does not wait."""
 
 
 class JournalServer:
-    """The open long polls, and the rate limit on their responses. Without a journal, it refuses every request.
+    """Holds followers' long polls open, and rate-limits the responses. Without a journal, it refuses every request.
 
-    `count_followed` returns the number of nodes that this one follows.
+    `count_followed` returns the number of nodes whose journals this node replicates.
     """
 
     def __init__(self, journal: Journal | None, count_followed: Callable[[], int]) -> None:
@@ -101,7 +101,7 @@ class JournalServer:
         self._poll_ends.set(token, NEVER)
 
     def journal_changed(self, now: float) -> None:
-        """Schedule a round: soon after the first change, then at intervals while changes continue."""
+        """Schedule answering the open long polls: soon after the first change, then periodically while changes last."""
         if not self._long_polls:
             return
 
@@ -111,7 +111,7 @@ class JournalServer:
         self._gather_until = min(self._gather_until, round_at)
 
     def tick(self, now: float) -> list[Action]:
-        """Answer all long polls if a round is due, and otherwise those that have timed out."""
+        """Answer all long polls if the batching delay has ended; otherwise answer only those that have timed out."""
         if now < self._gather_until:
             return self._answer(self._poll_ends.due(now), now)
 
@@ -145,10 +145,10 @@ class JournalServer:
         return actions
 
     def _next_round_at(self, seq: int, now: float) -> float:
-        """When a follower may get the entries after `seq`.
+        """The earliest time at which the rate limit allows sending a follower the entries after `seq`.
 
-        A batch of only evictions waits. In a full arena they precede each put, and would use up the round that the
-        put's chunks need.
+        A batch of only evictions is delayed. In a full cache, evictions precede every put, and sending them at once
+        would spend the rate-limit token that is needed to announce the put's new chunks.
         """
         if self._journal is not None and self._journal.admitted_seq <= seq:
             return now + ANSWER_INTERVAL_S
@@ -160,8 +160,9 @@ class JournalServer:
         self._refilled_at = min(max(self._refilled_at, now) + interval_s, now + rounds * interval_s)
 
     def _bucket(self) -> tuple[int, float]:
-        """The token bucket's capacity in rounds, and the time in which it refills by one round."""
-        followers = max(len(self._long_polls), self._count_followed(), 1)  # following is mutual
+        """The token bucket's capacity, and the seconds it takes to refill one token. One token covers answering all
+        open long polls once."""
+        followers = max(len(self._long_polls), self._count_followed(), 1)  # nodes we follow also follow us
         return max(QUICK_ANSWERS // followers, 1), min(followers / QUICK_ANSWERS, ANSWER_INTERVAL_S)
 
 

@@ -1,8 +1,9 @@
 """The follower's side of a snapshot: checks and applies its pages, and remembers the seq of each.
 
-Each page covers a range of keys, and has its own seq. Afterwards the follower reads the journal from the seq S of the
-comparison on. A page already includes the entries about its keys up to its own seq, so these are skipped. The result
-would be the same without that, but copies that are long gone would reappear meanwhile.
+Each page covers a range of keys, and is taken at its own journal sequence number (seq). After the last page, the
+follower replays the journal from the seq at which it compared fingerprints. A page already reflects the entries for its
+keys up to its own seq, so the replay skips those. Replaying them would give the same final state, but long-evicted
+copies would temporarily reappear in the index.
 
 No clock, no I/O. Only followers use this module.
 """
@@ -27,14 +28,14 @@ _PAGE_KINDS = frozenset({HELD})
 
 
 class Snapshot:
-    """The progress of fetching some buckets of a node's chunks."""
+    """The progress of downloading a paginated snapshot of the chunks that a node holds in some key buckets."""
 
     def __init__(self, buckets: bytes, seq: int, *, is_first: bool = False) -> None:
-        """`is_first`: the replica is empty, so no page replaces anything."""
+        """Set `is_first` if the replica is empty: pages then skip the search for old entries to replace."""
         self._is_first = is_first
         self.buckets = buckets
         self.seq = seq
-        """The seq of the newest page; before the first page, that of the comparison."""
+        """The journal sequence number of the newest page; initially that at which the fingerprints were compared."""
         self.after = b""
         """The last key of the newest page. The next page begins after it."""
         self.complete = not buckets
@@ -67,7 +68,7 @@ class Snapshot:
         return len(keys)
 
     def includes(self, key: bytes, seq: int) -> bool:
-        """Whether a page already includes the entry `seq` about `key`."""
+        """Whether an applied page already reflects the journal entry number `seq`, which concerns the chunk `key`."""
         if key[0] not in self.buckets:
             return False
         index = bisect.bisect_left(self._last_keys, key)
@@ -75,8 +76,8 @@ class Snapshot:
 
 
 def apply_descriptions(page: Descriptions, after: bytes, table: DescriptionTable) -> None:
-    """Make `table` equal to a page that begins after the id `after`, within the page's range. Raises
-    `ProtocolError`."""
+    """Replace the descriptions in `table` with those of `page`, within the range of namespace ids that the page covers.
+    That range begins after the id `after`. Raises `ProtocolError`."""
     last_id = page.resume_after
     removals = {namespace_id: b"" for namespace_id in table.past(after) if not last_id or namespace_id <= last_id}
     for namespace_id, text in (removals | dict(_unpack_descriptions(page, after))).items():

@@ -2,7 +2,8 @@
 
 Each ``cache_salt`` has namespaces of its own, so a node may hold hundreds of thousands. Only their *base*, the same
 namespace without the salt, is described. A *link* names the base of a salted namespace, and lasts as long as the node
-holds a chunk of that namespace. No query here scans the namespaces. No clock, no I/O, one thread.
+holds a chunk of that namespace. No query here scans the namespaces. This module reads no clock, does no I/O, and is not
+thread-safe.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ from kvmesh.discovery.packing import TIERS
 from kvmesh.discovery.ranking import Ranking
 
 Counts = tuple[int, ...]
-"""Chunks and bytes, then the same for each tier. A plain tuple, which the garbage collector does not track."""
+"""A flat tuple of (chunks, bytes) overall, followed by (chunks, bytes) for each tier. It is a plain tuple so that the
+garbage collector does not track it."""
 NO_COUNTS: Final[Counts] = (0, 0) * (1 + len(TIERS))
 
 
 class Record(NamedTuple):
-    """A chunk on one node, without its key."""
+    """The metadata of a chunk on one node: its namespace, its size, and the tiers that hold it."""
 
     namespace_id: bytes
     size_bytes: int
@@ -32,7 +34,8 @@ class Record(NamedTuple):
 
 @dataclass(slots=True)
 class Totals:
-    """A sum over chunks. `tiers` has (chunks, bytes) for each tier: a chunk on two of them counts in both."""
+    """The count and total size of a set of chunks. `tiers` maps each tier to its (chunks, bytes); a chunk that is on
+    two tiers counts in both."""
 
     chunks: int = 0
     size_bytes: int = 0
@@ -46,7 +49,7 @@ class Totals:
         return cls(chunks, size_bytes, {tier: (count, size) for tier, count, size in pairs if count})
 
     def add(self, record: Record, times: int) -> None:
-        """Count `times` chunks of this record."""
+        """Add `times` chunks, each with the size and tiers in `record`."""
         self.chunks += times
         self.size_bytes += times * record.size_bytes
         for bit, tier in enumerate(TIERS):
@@ -56,20 +59,20 @@ class Totals:
 
 
 class Tally:
-    """The totals of one node."""
+    """Running totals of one node's chunks: overall, by namespace, and by unsalted base namespace."""
 
     def __init__(self) -> None:
         self.total = NO_COUNTS
         self.by_namespace: dict[bytes, Counts] = {}
         self.links: dict[bytes, bytes] = {}
-        """By salted namespace: the id of its base, then the tag of its tenant and salt."""
+        """Maps each salted namespace to its link: the id of its unsalted base, then a tag for its tenant and salt."""
         self.salted: dict[bytes, dict[bytes, None]] = {}
-        """By base: its salted namespaces, the newest last."""
+        """Maps each base namespace to the ordered set of its salted variants, the newest last."""
         self._salted_counts: dict[bytes, Counts] = {}
         self._ranking: Ranking[bytes] | None = None
 
     def count(self, record: Record, times: int) -> None:
-        """Add `times` chunks of this record; remove them if `times` is negative."""
+        """Add `times` chunks with the namespace, size and tiers in `record`. A negative `times` subtracts them."""
         space_id, size_bytes, tiers = record
         pair = (times, times * size_bytes)
         on_gpu = pair if tiers & 1 else (0, 0)
@@ -93,7 +96,8 @@ class Tally:
                     del self.salted[base]
 
     def link(self, space_id: bytes, link: bytes) -> None:
-        """Record the link of a namespace, if it has one and the node holds a chunk of it."""
+        """Associate the salted namespace `space_id` with the base namespace that `link` names. Does nothing if `link`
+        is empty or the node holds no chunk of `space_id`."""
         if link and space_id in self.by_namespace and space_id not in self.links:
             self.links[space_id] = link
             base = link[:NAMESPACE_ID_BYTES]
@@ -101,17 +105,19 @@ class Tally:
             _add(self._salted_counts, base, self.by_namespace[space_id])
 
     def with_salts(self, base: bytes) -> Counts:
-        """The chunks of a namespace and of all its salted ones."""
+        """The combined totals of the namespace `base` and all its salted variants."""
         return tuple(map(add, self.by_namespace.get(base, NO_COUNTS), self._salted_counts.get(base, NO_COUNTS)))
 
     def example(self, base: bytes) -> bytes | None:
-        """`base` if the node holds a chunk of it, else its newest salted namespace, else None."""
+        """The id of one variant of `base` in which the node holds chunks: preferably `base` itself, otherwise its
+        newest salted variant. None if there is none."""
         if base in self.by_namespace:
             return base
         return next(reversed(self.salted.get(base, {})), None)
 
     def rank_in(self, ranking: Ranking[bytes] | None) -> None:
-        """Count the namespaces' sizes in `ranking`, instead of the previous one."""
+        """Move this node's namespace sizes from the current ranking to `ranking`, and keep that one up to date. None
+        only detaches them."""
         for space_id, counts in self.by_namespace.items():
             if self._ranking is not None:
                 self._ranking.add(space_id, -_weight(counts))

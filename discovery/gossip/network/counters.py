@@ -20,7 +20,7 @@ ADVICE: Final = {
     Cause.ENCRYPTED: "is encrypted, but this node has no cluster key: check --key-file",
     Cause.WRONG_LABEL: "is from a cluster with a different --label",
 }
-"""Log messages for the causes that indicate a different cluster key or label."""
+"""The warning to log for each decoding error that indicates a peer with a different cluster key or label."""
 _BUFFER_FULL: Final = frozenset({errno.EAGAIN, errno.EINTR, errno.ENOBUFS, errno.ENOMEM})
 _NO_ROUTE: Final = frozenset({errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL})
 
@@ -38,17 +38,17 @@ class NetworkCounters:
     unreachable: int = 0
     """Packets without a route to their destination."""
     refused_by_host: int = 0
-    """Packets sent to a closed port, if the host reported it."""
+    """Packets that the destination host rejected because the port is closed (ECONNREFUSED)."""
     send_errors: int = 0
     """Packets that could not be sent for another reason, such as their size or an invalid address."""
     receive_errors: int = 0
     """Errors while receiving a packet or accepting a stream."""
     streams_opened: int = 0
     streams_failed: int = 0
-    """Outgoing streams without a usable response."""
+    """Outgoing TCP streams that failed or got no valid response."""
     streams_served: int = 0
     streams_refused: int = 0
-    """Incoming streams over the limit on connections or on buffered bytes."""
+    """Incoming TCP streams that were closed for exceeding the limit on connections or on buffered bytes."""
     streams_unread: int = 0
     """Incoming streams that closed or timed out before the request was complete or the response was sent."""
     stream_bytes_sent: int = 0

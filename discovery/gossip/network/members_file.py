@@ -72,7 +72,8 @@ def write_members_file(path: Path, members: Sequence[Endpoint]) -> None:
 
 
 def retire_members_file(path: Path, seeds: Sequence[str]) -> None:
-    """On a graceful leave, keep the file only for a restart with the same seeds."""
+    """On a graceful leave, rename the file so that only a restart with the same seeds finds it. If there are no seeds,
+    delete it."""
     with contextlib.suppress(OSError):
         if seeds:
             path.replace(_retired_path(path, seeds))
@@ -81,7 +82,8 @@ def retire_members_file(path: Path, seeds: Sequence[str]) -> None:
 
 
 def known_members(path: Path, seeds: Sequence[str]) -> list[Endpoint]:
-    """The members of the last run, if it crashed, or left and had the same seeds."""
+    """The member addresses that the previous process saved. If that process left gracefully rather than crashing, they
+    are returned only if it had the same `seeds`."""
     return read_members_file(path) or read_members_file(_retired_path(path, seeds))
 
 

@@ -1,8 +1,8 @@
 """`GossipNetwork`: performs the actions in `swim.events` on a `SocketCarrier`, and reports the events.
 
 Packets are encoded and decoded here, and streams in `streams`. DNS lookups go through the carrier. The members file is
-written in a thread. Invalid input and errors in the protocol are counted, and never stop the receiving. Runs on the
-event loop that calls `start`.
+written in a thread. Invalid input and exceptions from the protocol are counted, and never stop the receive loop. Runs
+on the event loop that calls `start`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
 from kvmesh.transport.tasks import spawn
 
 SEED_ADDRESSES_MAX: Final = 1024
-"""The most addresses that are used from one seed's lookup."""
+"""The maximum number of addresses to use from the DNS lookup of one seed."""
 RESOLVE_TIMEOUT_S: Final = 5.0
 
 
@@ -64,7 +64,7 @@ class GossipNetwork:
         self.endpoint = endpoint
         """The advertised address."""
         self.packet_overhead_bytes = overhead_bytes(keyring is not None, label)
-        """The most bytes that CRC, encryption and label add to a packet."""
+        """An upper bound on the bytes that the CRC, encryption and the cluster label add to a packet."""
         self._carrier = carrier
         self._faults = FaultLog()
         self._packet_codec = PacketCodec(keyring, label)
@@ -85,7 +85,7 @@ class GossipNetwork:
 
     @property
     def reached_at(self) -> str | None:
-        """The local IP address at which a member on another host first connected; None until one has."""
+        """The local IP address of the first incoming connection from a member on another host; None until then."""
         ip = self._streams.reached_at
         return None if ip is None else str(ip_address(ip))
 
@@ -195,7 +195,7 @@ class GossipNetwork:
             error = failure.strerror or str(failure)
         except ValueError as failure:
             error = f"it is not HOST:PORT: {failure}"
-        except Exception as failure:  # noqa: BLE001 - every lookup ends in an event
+        except Exception as failure:  # noqa: BLE001 - every lookup must emit `SeedResolved`
             self._faults.unexpected(failure, "a DNS lookup")
             error = "internal error"
 
@@ -233,7 +233,8 @@ class GossipNetwork:
             await self._writing
 
     async def forget_members(self, seeds: Sequence[str] = ()) -> None:
-        """On a graceful leave, stop saving members, and keep the file only for a restart with the same `seeds`."""
+        """On a graceful leave, stop saving the member list, and rename its file so that only a restart with the same
+        `seeds` finds it."""
         path = self._members_file
         self._members_file = None
         self._to_write = None

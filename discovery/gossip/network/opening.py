@@ -18,7 +18,7 @@ from kvmesh.discovery.limits import STREAM_BACKLOG
 from kvmesh.transport.errors import SettingsError
 
 PORT_TRIES_MAX: Final = 16
-"""Attempts to find a port that is free for both UDP and TCP."""
+"""The maximum number of attempts to find an ephemeral port that is free for both UDP and TCP."""
 
 
 async def open_network(

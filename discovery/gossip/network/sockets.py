@@ -88,12 +88,12 @@ class SocketCarrier:
                 data, address = self._udp.recvfrom(PACKET_BYTES_MAX + 1)
             except _WOULD_BLOCK:
                 return
-            except OSError as error:  # may concern a sent packet, so keep reading
+            except OSError as error:  # may be a delayed error for a packet that was sent earlier, so keep reading
                 self._on_error(error)
                 continue
 
             self._on_packet(data, endpoint_of(address))
-            if self._loop is None:  # the handler closed this carrier
+            if self._loop is None:  # the packet handler has closed the sockets
                 return
 
     # --- streams --------------------------------------------------------------------------------------------------
@@ -188,7 +188,7 @@ class SocketCarrier:
 
 
 class StreamConnection:
-    """One end of a TCP connection. Its receiver is responsible for closing it."""
+    """One end of a TCP connection. Whoever is handed this object must close it."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock

@@ -49,8 +49,8 @@ STREAMS_PER_SOURCE_MAX: Final = 32
 STREAMS_OPENED_MAX: Final = 1024
 """The limit on concurrent outgoing streams. A key rotation opens one to each member."""
 STREAM_BYTES_HELD_MAX: Final = 32 * MIB
-"""The limit on partly received and unsent bytes, for all incoming streams and separately for all outgoing ones. It fits
-four messages of the maximum size, or a hundred push/pulls of 1,000 nodes."""
+"""The limit on buffered bytes (partly received, or not yet sent), applied separately to all incoming streams and to all
+outgoing ones. It fits four messages of the maximum size, or a hundred push/pulls of 1,000 nodes."""
 STREAM_LINGER_S: Final = 0.5
 """How long a refused stream stays open, so that the peer can read the error."""
 
@@ -77,7 +77,7 @@ class Streams:
         self._sources: Counter[bytes] = Counter()
         """The number of incoming streams, by the peer's IP address."""
         self.reached_at: bytes | None = None
-        """The local IP address at which a member on another host first connected."""
+        """The local IP address of the first incoming connection from a member on another host; None until then."""
         self._opened: set[asyncio.Task[None]] = set()
         self._opened_bytes = _BufferedBytes()
 
@@ -101,7 +101,7 @@ class Streams:
         stream = _Stream(connection, self._codec, self._faults, self._served_bytes)
         task = spawn(self._serve(stream, source), self._served)
         self._sources[source.ip] += 1
-        task.add_done_callback(lambda _: self._on_served(stream, source))  # even if cancelled before it starts
+        task.add_done_callback(lambda _: self._on_served(stream, source))  # runs even if the task never starts
 
     def _on_served(self, stream: _Stream, source: Endpoint) -> None:
         stream.close()
@@ -205,7 +205,7 @@ class Streams:
             reason = f"open streams hold more than {STREAM_BYTES_HELD_MAX} bytes"
         except OSError as error:
             reason = error.strerror or repr(error)
-        except Exception as error:  # noqa: BLE001 - every action ends in an event
+        except Exception as error:  # noqa: BLE001 - every failure must emit `StreamFailed`
             self._faults.unexpected(error, "an outgoing stream")
             reason = "internal error"
 

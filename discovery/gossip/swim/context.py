@@ -85,14 +85,14 @@ class SwimCounters:
     relayed: int = 0
     """Indirect pings performed for other nodes."""
     pings_misdirected: int = 0
-    """Pings for another node name, which had this address before."""
+    """Received pings that were addressed to another node name, such as a previous owner of this address."""
     suspicions: int = 0
     refutations: int = 0
     """Times that this node refuted a message about itself."""
     deaths: int = 0
     """Nodes that this node declared dead because its own suspicion timed out."""
     stale: int = 0
-    """Messages about an earlier run of a node."""
+    """Stale messages, which describe a node as it was before its latest restart."""
     conflicts: int = 0
     """Messages from a process that uses another node's name."""
     refused: int = 0
@@ -107,7 +107,7 @@ class SwimCounters:
     pauses: int = 0
     """Detected pauses of this process."""
     unexpected: int = 0
-    """Messages of a type that is not valid in a packet."""
+    """Messages whose type is not allowed in a UDP packet."""
     rumours_dropped: int = 0
     """Broadcasts dropped because a queue was full."""
 
@@ -127,11 +127,11 @@ class SwimContext:
         self.awareness = Awareness(profile.awareness_max)
         self.counters = SwimCounters()
         self.rumours = RumourQueue(RUMOURS_MAX)
-        """Broadcasts about nodes."""
+        """The queued membership broadcasts: alive, suspect and dead messages."""
         self.user_messages = RumourQueue(RUMOURS_MAX)
-        """Broadcasts of the application. They get the packet space that `rumours` leave."""
+        """The application's queued broadcasts. They fill the packet space left over by membership broadcasts."""
         self.actions: list[Action] = []
-        """The actions of the event that is being handled."""
+        """The actions collected during the current `Swim.handle` call, which returns them."""
         self.leaving = False
         self._budget_bytes = profile.packet_bytes_max - packet_overhead_bytes - COMPOUND_HEADER_BYTES
         self._next_number = random.randrange(1 << 31)
@@ -192,7 +192,8 @@ class SwimContext:
 
         targets = self.table.random_nodes(self.profile.gossip_nodes, lambda node: self._is_gossip_target(node, now))
         if not targets:
-            # Count a transmission anyway: a node that joins later gets the full state by push/pull.
+            # There is no peer to send to. Count a transmission anyway, so that the queues drain: a node that joins
+            # later gets the full state by push/pull.
             self._take_broadcasts(self._budget_bytes)
 
         for node in targets:

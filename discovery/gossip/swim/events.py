@@ -10,9 +10,9 @@
     StreamFailed         a failed outgoing stream         SaveMembers      writes the members file
     AddressChanged       this host                        LeaveFinished    lets the driver stop
 
-Each outgoing stream has a unique number. Every action with a number ends in exactly one event with that number, except
-`SendUserMessage`, for which only a failure is reported. A simulator may break this rule, to prove that nothing depends
-on it. These are plain values, without sockets or clocks.
+Each outgoing stream has a unique id, `number`. Every action with a `number` results in exactly one event with the same
+`number`, except `SendUserMessage`, for which only a failure is reported. A simulator may break this rule, to prove that
+nothing depends on it. Events and actions are plain values, without sockets or clocks.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class SendPacket(GossipAction, frozen=True):
 
 
 class StartPushPull(GossipAction, frozen=True):
-    """Send this state over a stream, and report the peer's."""
+    """Send this node's state to `target` over TCP, and report the peer's state as `PushPullAnswered`."""
 
     number: int
     target: Endpoint
@@ -140,7 +140,7 @@ class ResolveSeed(GossipAction, frozen=True):
 
 
 class NamedEndpoint(Endpoint):
-    """A remembered address, with the name of the node that had it. Another process may have taken it since."""
+    """A saved peer address, with the name of the node that used it. The address may have been reassigned since."""
 
     name: str
 

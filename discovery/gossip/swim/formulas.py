@@ -28,7 +28,8 @@ def suspicion_after_s(confirmations: int, wanted: int, min_s: float, max_s: floa
 
 
 def confirmations_wanted(suspicion_mult: int, nodes: int) -> int:
-    """The confirmations that minimize the timeout: the multiplier minus 2, or 0 if there are too few other nodes."""
+    """How many independent confirmations reduce the suspicion timeout to its minimum: `suspicion_mult` - 2, or 0 if the
+    cluster has too few other nodes to supply that many."""
     wanted = suspicion_mult - 2
     return wanted if nodes - 2 >= wanted else 0
 

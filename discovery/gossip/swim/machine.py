@@ -53,7 +53,7 @@ from kvmesh.discovery.gossip.wire.messages import (
 from kvmesh.discovery.limits import LEAVE_ROUND_S, LEAVE_ROUNDS
 
 TIMER_LATE_S: Final = 1.0
-"""A timer that is later than this means that the process was paused, not merely busy."""
+"""If a timer fires more than this long after its deadline, assume that the process was paused, not just busy."""
 LEAVE_PACKETS_MAX: Final = 64
 """How many members a leaving node notifies directly in each round. They gossip to the rest."""
 
@@ -112,12 +112,12 @@ class Swim:
 
     @property
     def seed_refusals(self) -> list[str]:
-        """The reasons of the seeds that are not members and refused the last push/pull."""
+        """The error message of each seed that is not a known member and refused this node's last push/pull."""
         return self._push_pull.seed_refusals
 
     @property
     def join_refusal(self) -> str:
-        """Why seeds refuse this node, if they outnumber its live peers; otherwise empty."""
+        """The reason why seeds reject this node, if the rejecting seeds outnumber its live peers; otherwise empty."""
         return self._push_pull.join_refusal
 
     @property
@@ -131,7 +131,7 @@ class Swim:
         return len(self._context.rumours) + len(self._context.user_messages)
 
     def number(self) -> int:
-        """Allocate a number for a stream of the application."""
+        """Allocate a unique id for an outgoing TCP stream that the application opens."""
         return self._context.number()
 
     def queue_user_message(self, name: str, payload: bytes, now: float) -> None:
@@ -224,7 +224,7 @@ class Swim:
     def _refute_suspicions(self, messages: Sequence[Message], now: float) -> bool:
         """Refute the packet's suspect messages about this node, and return whether there were any.
 
-        They follow the ping in the packet, but are handled first so that the ack can carry the refutation.
+        They come after the ping in the packet, but are handled first so that the ack can carry the refutation.
         """
         accused = False
         for message in messages:
@@ -261,13 +261,14 @@ class Swim:
             self._send_leave(LEAVE_ROUNDS, now)
 
     def _send_leave(self, rounds_left: int, now: float) -> None:
-        """Send the leave to some members directly, in several rounds against packet loss. They gossip to the rest."""
+        """Send the leave message directly to some members, which gossip it to the rest. It is repeated for
+        `rounds_left` rounds, to tolerate packet loss."""
         context = self._context
         own = context.own
         members = context.table.random_nodes(LEAVE_PACKETS_MAX, lambda node: not node.is_gone)
         targets = {node.endpoint: node.reads_crc for node in members}
         for endpoint in self._push_pull.pending_targets():
-            targets.setdefault(endpoint, False)  # it may know this node before this node knows it
+            targets.setdefault(endpoint, False)  # a peer in mid push/pull may already list this node as a member
 
         if not targets or not rounds_left:
             context.actions.append(LeaveFinished())

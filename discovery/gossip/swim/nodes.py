@@ -43,7 +43,7 @@ class SwimNode:
     suspicion_timer_at: float = NEVER
     """When the suspicion's timer fires next."""
     namesake: tuple[Endpoint, float] | None = None
-    """Another address that sends pings under this node's name, and the time of the first one."""
+    """A possible name conflict: another address that sends pings under this node's name, and when the first arrived."""
     rtt_s: float | None = None
     """The smoothed round-trip time; None before the first sample."""
 
@@ -111,13 +111,14 @@ class NodeTable:
     def add(self, node: SwimNode) -> bool:
         """Insert a new node. Returns False if the table is full and has no dead or left node to evict.
 
-        The node gets a random position in the probe order: at the end, its crash would be detected late.
+        The node gets a random position in the probe order: if it were appended, its crash would be detected late.
         """
         if len(self._order) >= self._max:
             gone_count = len(self._order) - self.live_count
             if not gone_count:
                 return False
-            # Evict a sixteenth at once: a full scan for each new node would block this process for seconds.
+            # Evict the oldest 1/16 of the dead and left nodes in one batch: a full scan for each new node would block
+            # this process for seconds.
             oldest_gone = heapq.nsmallest(
                 1 + gone_count // 16,
                 (other for other in self._order if other.is_gone),

@@ -35,7 +35,7 @@ RELAYS_MAX: Final = 1024
 
 
 NAMESAKE_PINGS_MAX: Final = 8
-"""How many addresses are checked at once for another process with this node's name."""
+"""The limit on concurrent pings that check whether another process uses this node's name."""
 NAMESAKE_S: Final = 3.0
 """How long two processes must send under one name before it counts as a conflict. Packets from an earlier run may still
 arrive after a restart at another address."""
@@ -100,7 +100,7 @@ class Prober:
         self._context.timers.call_at(self._next_at, self._begin_probe)
 
     def discard_pending(self, now: float) -> None:
-        """Abandon all pending probes after a pause of this process: their timeouts mean nothing."""
+        """Abandon all pending probes after this process was paused: their timeouts say nothing about the targets."""
         self._relays.clear()
         self._suspect_pings.clear()
         if self._probe is not None:
@@ -137,7 +137,7 @@ class Prober:
         next_at = now + self._context.profile.ping_interval_s
         self._context.send(probe.node.endpoint, self._ping(probe.number, probe.node.name))
         if probe.is_indirect:
-            # Probably different helpers than before. Their nacks would arrive after the probe ends, so request none.
+            # Retry through newly chosen indirect probers. Request no nacks: they would arrive after the probe ends.
             self._send_indirect_pings(self._choose_helpers(probe.node), probe, nack=False)
 
         if next_at < probe.deadline:
@@ -211,7 +211,8 @@ class Prober:
     # --- acks and nacks ----------------------------------------------------------------------------------------------
 
     def on_ack(self, ack: Ack, now: float) -> None:
-        """Match an ack to the current probe, a relay, a ping to a suspect, or a namesake check."""
+        """Match an ack to the current probe, an indirect ping on behalf of a peer, a ping to a suspect, or a ping that
+        checks for a name conflict."""
         probe = self._probe
         if probe is not None and ack.seq == probe.number:
             self._on_probe_ack(probe, now)
@@ -227,7 +228,8 @@ class Prober:
     def _on_probe_ack(self, probe: _Probe, now: float) -> None:
         probe.node.seen_at = now
         if probe.is_indirect:
-            # A helper may know a newer address, so this ack does not prove that the old one is still in use.
+            # An indirect prober may know a newer address of the node, so this ack does not prove that the old address
+            # is still in use. Reset the evidence of a name conflict.
             probe.node.namesake = None
         if probe.is_single_ping:
             probe.node.record_rtt(max(now - probe.sent_at, 0.0))
@@ -243,7 +245,7 @@ class Prober:
             self._watch_namesake(now)
 
     def on_nack(self, nack: Nack) -> None:
-        """Count a nack: a helper got no ack either, so the fault is not with this node."""
+        """Count a nack: an indirect prober got no ack from the target either, so this node is not at fault."""
         if self._probe is not None and nack.seq == self._probe.number:
             self._probe.nacks += 1
 
@@ -252,13 +254,13 @@ class Prober:
         if self._probe is not None and number == self._probe.number:
             self._probe.acked_over_tcp = True
 
-    # --- namesakes ------------------------------------------------------------------------------------------------
+    # --- name conflicts -------------------------------------------------------------------------------------------
 
     def _ping_namesake(self, address: Endpoint, now: float) -> None:
         """Ping an address to check whether an older process with this node's name still runs there.
 
-        If two processes share a name, both accept the one that started later. To that one, gossip about the other looks
-        like gossip about its own previous run, so only a ping reveals the conflict.
+        If two processes share a name, the newer one wins. To the newer process, gossip about the older one looks like
+        stale gossip from before its own restart, so only a ping reveals the conflict.
         """
         if address in self._namesake_pings.values() or len(self._namesake_pings) >= NAMESAKE_PINGS_MAX:
             return
@@ -315,7 +317,8 @@ class Prober:
         self._suspect_pings.pop(number, None)
 
     def _on_suspect_ack(self, node: SwimNode, suspicion: Suspicion, now: float) -> None:
-        """Handle a suspect's ack. A kvmesh node refutes in the same packet; for others, a push/pull fetches it."""
+        """Handle an ack from a suspected node. A kvmesh node includes its refutation in the same packet. For other
+        memberlist implementations, the refutation is fetched by push/pull."""
         node.seen_at = now
         if node.suspicion is suspicion:
             suspicion.restart(now)
@@ -338,7 +341,7 @@ class Prober:
             return
 
         if ping.source_node == context.own.name:
-            self._namesake_pings.pop(ping.seq, None)  # that address also leads to this very process
+            self._namesake_pings.pop(ping.seq, None)  # our own ping came back, so there is no name conflict
 
         node = context.table.get(ping.source_node)
         if node is None:
@@ -356,8 +359,8 @@ class Prober:
     def _on_pinged_by(self, node: SwimNode, ping: Ping, source: Endpoint, now: float) -> None:
         """Record a ping under the name of `node`, and detect name conflicts.
 
-        A ping from another address may come from a new run that is not known yet, or be a late packet of an earlier
-        run. If both addresses keep sending, two processes share the name.
+        A ping from a different address may mean that the node has restarted there, or may be a delayed packet from
+        before a restart. Only if both addresses keep sending do two processes share the name.
         """
         claimed = Endpoint(ping.source_ip, ping.source_port)
         if claimed == node.endpoint:

@@ -30,10 +30,11 @@ class Profile:
     """A suspicion lasts this many times log10(N) probe intervals. That lets gossip, whose latency also grows with log
     N, reach the suspect and spread its refutation."""
     suspicion_min_s: float = 0.0
-    """A lower bound on the suspicion timeout. The log10(N) factor is 1 for up to ten nodes, and a process that gets no
-    CPU for two seconds is not dead."""
+    """A lower bound on the suspicion timeout. With up to ten nodes the log10(N) factor is only 1, so without this bound
+    a process that is starved of CPU for two seconds could be declared dead."""
     suspicion_max_timeout_mult: int = 6
-    """An unconfirmed suspicion lasts this many times longer: a node that suspects all others is itself unhealthy."""
+    """The suspicion timeout is multiplied by this if no other node confirms the suspicion, because a lone accuser may
+    itself be the unhealthy node."""
     suspect_ping_interval_s: float = 0.0
     """How often a node pings a suspect from halfway through the suspicion, to recover a lost refutation. 0 disables it.
     It costs packets only while a suspicion persists: a few per node after a real crash."""
@@ -62,11 +63,12 @@ class Profile:
     """The time between attempts to reach a failed node, as in Serf. They heal partitions that outlast
     `gossip_to_the_dead_s`."""
     dead_reclaim_s: float = 0.0
-    """After this time, another address may take a failed node's name even without epochs to compare. 0 means never."""
+    """How long after a node has failed a process at another address may take its name, even if their metadata has no
+    start times to compare. 0 means never."""
     stream_timeout_s: float = 10.0
     """The timeout for one request and its response over TCP."""
     packet_bytes_max: int = 1400
-    """The largest packet that is sent. Common networks do not fragment it, even with tunnel headers."""
+    """The maximum size of an outgoing UDP packet. It fits the MTU of common networks, even with tunnel headers."""
 
 
 LAN: Final = Profile("memberlist-lan")
@@ -79,8 +81,8 @@ WAN: Final = replace(
     probe_timeout_s=3.0,  # more time for acks
     suspicion_mult=6,  # more time for refutations
     push_pull_interval_s=60.0,
-    gossip_interval_s=0.5,  # fewer rounds
-    gossip_nodes=4,  # with a larger fanout
+    gossip_interval_s=0.5,  # less frequent gossip rounds than on a LAN
+    gossip_nodes=4,  # a larger fanout makes up for the less frequent rounds
     gossip_to_the_dead_s=60.0,
     stream_timeout_s=30.0,
 )
@@ -106,13 +108,15 @@ KVMESH_LAN: Final = replace(
     probe_interval_s=0.5,
     probe_timeout_s=0.25,
     suspicion_mult=3,  # at 100 nodes, a suspicion lasts 3 s once a single peer has confirmed it
-    suspicion_min_s=3.0,  # and no less in a smaller cluster
+    suspicion_min_s=3.0,  # smaller clusters get the same 3 s
     ping_interval_s=0.08,
     suspect_ping_interval_s=0.15,
     gossip_interval_s=0.1,
     gossip_at_once=True,
-    retransmit_mult=6,  # with 4, one broadcast in ten misses one of 30 nodes at 30 % loss
-    transmits_min=18,  # the limit at 100 nodes; with fewer, a small cluster misses one broadcast in a hundred
+    # With memberlist's value of 4, at 30 nodes and 30 % packet loss, one broadcast in ten fails to reach some node.
+    retransmit_mult=6,
+    # Retransmit as often as a 100-node cluster does. With fewer, a small cluster misses one broadcast in a hundred.
+    transmits_min=18,
     push_pull_interval_s=15.0,
     push_pull_linear=True,
     reconnect_interval_s=5.0,

@@ -1,13 +1,16 @@
 """Push/pull: two nodes exchange their full state over TCP. It serves three purposes:
 
-    join        While this node is alone: with the seeds, resolved anew each round, and the members of its last run.
-                Later, occasionally, with seeds that are not members, so that separately started clusters merge.
-                Retries are frequent while no seed is a member, as when all pods behind a DNS name were replaced.
-    repair      With a random alive node, to recover what gossip missed. The interval grows with the cluster size.
-    reconnect   With a random failed node, as in Serf, because a partition may outlast gossip to dead nodes.
+    join        While this node has no peers, it syncs with the seeds (resolved anew each round) and with the members
+                that it knew before its restart. Later, it occasionally syncs with seeds that are not members, so that
+                separately started clusters merge. It retries frequently while no seed is a member, as when all pods
+                behind a DNS name were replaced.
+    repair      It syncs with a random alive node, to recover what gossip missed (anti-entropy). The interval grows
+                with the cluster size.
+    reconnect   It syncs with a random failed node, as in Serf, because a partition may last longer than the period
+                during which dead nodes still receive gossip.
 
-A remembered address may since have gone to a pod of another cluster. So it is first pinged by node name, and only the
-expected node acks.
+A saved address may since have been reassigned to a pod of another cluster. So the push/pull is preceded by a ping that
+names the expected node, which only that node acks.
 
 The responder merges before it replies, so that its reply already refutes what the initiator claimed about it. An
 initiator that has to refute sends its alive message directly to the responder.
@@ -42,7 +45,8 @@ from kvmesh.discovery.gossip.wire.messages import Endpoint, Ping, PushedNode, Pu
 from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX, SEED_RETRY_S
 
 JOIN_DIALS_MAX: Final = 8
-"""How many addresses of a seed one join round tries. One success is enough, and a DNS name may have hundreds."""
+"""The maximum number of addresses that a join round tries per seed. One success is enough, and a DNS name may resolve
+to hundreds."""
 JOIN_RETRY_S: Final = 1.0
 """The initial delay after a failed join round. It doubles up to `JOIN_RETRY_S_MAX`."""
 JOIN_RETRY_S_MAX: Final = 30.0
@@ -59,7 +63,7 @@ class JoinFailed(msgspec.Struct, frozen=True):
 
 
 class _PendingExchange(NamedTuple):
-    """An outgoing push/pull, or the name check that precedes it."""
+    """An in-flight outgoing push/pull, or the ping before it that verifies which node has the target address."""
 
     target: Endpoint
     join: bool
@@ -68,7 +72,7 @@ class _PendingExchange(NamedTuple):
 
 
 class PushPullSync:
-    """Starts this node's push/pulls, responds to those of peers, and has the member list saved."""
+    """Starts this node's push/pulls, responds to those of peers, and schedules saves of the member list."""
 
     def __init__(
         self, context: SwimContext, merger: StateMerger, seeds: Sequence[str], known: Sequence[Endpoint]
@@ -92,7 +96,7 @@ class PushPullSync:
         self._was_alone = False
         """Whether this node had no live peer when the last join round began."""
         self._seed_endpoints: dict[str, Sequence[Endpoint]] = {}
-        """The result of each seed's last lookup."""
+        """The addresses from each seed's latest DNS lookup."""
         self._rejoin_at = NEVER
         self._had_seed = False
 
@@ -118,7 +122,7 @@ class PushPullSync:
 
     @property
     def seed_refusals(self) -> list[str]:
-        """The reasons of the seeds that are not members and refused the last push/pull."""
+        """The error message of each seed that is not a known member and refused this node's last push/pull."""
         if not self._refusals:
             return []
         members = {node.endpoint for node in self._context.table if not node.is_gone}
@@ -126,10 +130,11 @@ class PushPullSync:
 
     @property
     def join_refusal(self) -> str:
-        """Why seeds refuse this node, if they outnumber its live peers; otherwise empty.
+        """The reason why seeds reject this node, if the rejecting seeds outnumber its live peers; otherwise empty.
 
-        The comparison keeps a foreign process at one seed address from discrediting a working cluster, and a few nodes
-        with the same wrong key from passing as one.
+        Comparing the two counts avoids two mistakes: reporting an error in a working cluster because an unrelated
+        process listens at one seed address, and reporting none when a few nodes with the same wrong key have joined
+        only each other.
         """
         reasons = self.seed_refusals
         return reasons[-1] if len(reasons) >= max(self._context.table.live_count, 1) else ""
@@ -138,7 +143,8 @@ class PushPullSync:
         return self._context.table.live_count <= 1
 
     def _join(self, now: float) -> None:
-        """Run a join round: resolve all seeds and, while alone, also contact the members of the last run."""
+        """Run a join round: resolve all seeds and, if this node has no live peers, also contact the members that it
+        knew before its restart."""
         if not (self._seeds or self._last_run_members) or self._context.leaving:
             return
 
@@ -160,7 +166,7 @@ class PushPullSync:
         self._rejoin_by(now + delay_s)
 
     def _has_seed(self) -> bool:
-        """Whether an address of a seed is a member, this node included. True if there are no seeds."""
+        """Whether any seed resolves to a live member, which may be this node itself. True if there are no seeds."""
         seed_endpoints = self._all_seed_endpoints()
         return not self._seeds or any(
             node.endpoint in seed_endpoints for node in self._context.table if not node.is_gone
@@ -170,7 +176,7 @@ class PushPullSync:
         return {endpoint for endpoints in self._seed_endpoints.values() for endpoint in endpoints}
 
     def on_members_changed(self, now: float) -> None:
-        """Handle a change of the live count. If the last seed or the last peer is gone, rejoin soon."""
+        """Handle a change in the number of live members. If no seed or no peer is left among them, rejoin soon."""
         had_seed = self._had_seed
         self._had_seed = self._has_seed() and not self._is_alone()
         if had_seed and not self._had_seed:
@@ -192,18 +198,18 @@ class PushPullSync:
             self._retry_s = JOIN_RETRY_S if self._has_seed() else min(2 * self._retry_s, JOIN_RETRY_S_MAX)
         elif self._was_alone and not self._context.leaving and (self._join_failures or not self._has_pending_work()):
             self._retry_s = min(2 * self._retry_s, JOIN_RETRY_S_MAX)
-            if self._join_failures:  # otherwise every seed is this node, as on the first node of a shared seed list
+            if self._join_failures:  # no failures means that every seed resolves to this node itself
                 self._context.counters.joins_failed += 1
                 self._context.actions.append(Notify(JoinFailed(tuple(self._join_failures), self._retry_s)))
 
         self._join(now)
 
     def _has_pending_work(self) -> bool:
-        """Whether a lookup or a push/pull is still pending."""
+        """Whether a DNS lookup or a push/pull is still in flight."""
         return bool(self._pending or self._resolving)
 
     def on_resolved(self, event: SeedResolved, now: float) -> None:
-        """Handle the result of a seed's lookup: join those of its addresses that are not members yet."""
+        """Handle the result of a seed's DNS lookup: join those of its addresses that are not members yet."""
         self._resolving.discard(event.seed)
         if event.error:
             self._record_join_failure(f"{event.seed}: {event.error}")
@@ -217,7 +223,7 @@ class PushPullSync:
             self._start_exchange(endpoint, now, join=True, seed=event.seed)
 
     def _join_candidates(self, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
-        """The addresses of one seed that are worth a join."""
+        """Select the addresses to send a join request to, among the `endpoints` that one seed resolved to."""
         own = self._context.own.endpoint
         members = {node.endpoint for node in self._context.table if not node.is_gone}
         others = [endpoint for endpoint in endpoints if endpoint != own]
@@ -225,14 +231,15 @@ class PushPullSync:
         if len(non_members) == len(others):
             return non_members
 
-        # Some addresses are members. The rest may be gone, or be another cluster behind the same name, so the whole
-        # cluster tries about one of them per round.
+        # Some addresses are already members. The rest may be dead, or belong to another cluster behind the same DNS
+        # name. Try one with probability 1/N, so that the cluster as a whole makes about one attempt per round.
         if non_members and self._context.random.random() * self._context.table.live_count < 1:
             return self._context.random.sample(non_members, 1)
         return []
 
     def pending_targets(self) -> list[Endpoint]:
-        """The targets of pending push/pulls. They may already have this node's state without being known here."""
+        """The targets of in-flight push/pulls. They may already list this node as a member, although they are not in
+        this node's table yet."""
         return [
             exchange.target for exchange in self._pending.values() if not isinstance(exchange.target, NamedEndpoint)
         ]
@@ -240,7 +247,8 @@ class PushPullSync:
     def on_unknown_node(self, sender: Endpoint, now: float) -> None:
         """Handle a ping from an unknown node, which probably knows this node from before a restart.
 
-        A node that is alone joins the sender. Such joins are limited, because a packet's source is easy to forge.
+        If this node has no live peers, it joins the sender. The number of such concurrent joins is capped, because a
+        UDP source address is easy to spoof.
         """
         pending_joins = sum(exchange.join and not exchange.seed for exchange in self._pending.values())
         if self._is_alone() and sender != self._context.own.endpoint and pending_joins < 2 * JOIN_DIALS_MAX:
@@ -267,9 +275,9 @@ class PushPullSync:
     def _repair_soon(self, now: float) -> None:
         """Schedule an extra push/pull because another process seems to have this node's name.
 
-        That process may be this node's previous run, if the clock was set back since. Once it is declared dead, a
-        push/pull shows what to refute. So push/pulls repeat during the conflict instead of waiting for the next
-        periodic repair.
+        That process may be this node's own predecessor, which looks newer if the clock was set back across the restart.
+        Once peers declare it dead, a push/pull delivers the dead message that this node must refute. So push/pulls
+        repeat during the conflict instead of waiting for the next periodic sync.
         """
         if not self._repair_scheduled:
             self._repair_scheduled = True
@@ -288,7 +296,8 @@ class PushPullSync:
         context = self._context
         context.timers.call_at(now + context.profile.reconnect_interval_s, self._reconnect)
         failed = sum(node.state is DEAD for node in context.table)
-        # The cluster as a whole makes one attempt per interval and failed node, whatever its size.
+        # Attempt at random, so that the cluster as a whole, whatever its size, tries each failed node about once per
+        # interval.
         if failed and context.random.random() < failed / max(context.table.live_count, 1):
             for node in context.table.random_nodes(1, lambda node: node.state is DEAD):
                 self._start_exchange(NamedEndpoint.of(node.endpoint, node.name), now, join=False)
@@ -300,7 +309,8 @@ class PushPullSync:
     # --- requests and responses --------------------------------------------------------------------------------------
 
     def _start_exchange(self, target: Endpoint, now: float, *, join: bool, seed: str = "") -> None:
-        # A pending name check must not block joining a seed at the same address.
+        # Allow one exchange per target. The exception: a pending ping that verifies the node at a saved address must
+        # not block joining a seed at the same address.
         busy_targets = (
             exchange.target
             for exchange in self._pending.values()
@@ -321,7 +331,7 @@ class PushPullSync:
         self._context.timers.call_at(now + 2 * timeout_s, partial(self._abandon, number))
 
     def on_name_confirmed(self, number: int, now: float) -> None:
-        """Start the push/pull with a remembered address after the expected node has acked the name check."""
+        """Start the push/pull with a saved address, once an ack has confirmed that the expected node is still there."""
         checked = self._pending.pop(number, None)
         if checked is not None:
             self._start_exchange(Endpoint(*checked.target), now, join=checked.join)
@@ -380,7 +390,11 @@ class PushPullSync:
         self._context.actions.append(AnswerPushPull(event.token, msgspec.structs.replace(state, nodes=nodes)))
 
     def _displaced_by(self, state: PushPull) -> dict[str, PushedNode]:
-        """The live node whose name a joining node takes. The response lists it, so that the joiner can check on it."""
+        """The live node, if any, that has the joining node's name but another address, keyed by that name.
+
+        The merge may overwrite its entry. The response lists it anyway, so that the joiner can ping it to detect a name
+        conflict.
+        """
         if not state.join or len(state.nodes) != 1:
             return {}
 

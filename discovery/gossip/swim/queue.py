@@ -34,7 +34,7 @@ class RumourQueue:
         """Indexed by transmit count. Each tier maps names to broadcasts, the newest last."""
         self._tier_of: dict[str, int] = {}
         self._smallest_bytes = 1 << 30
-        """The size of the smallest broadcast ever queued. With less space left, a packet is full."""
+        """The size of the smallest broadcast ever queued. Filling a packet stops once less space than this remains."""
 
     def __len__(self) -> int:
         return len(self._tier_of)
@@ -78,7 +78,7 @@ class RumourQueue:
                         break
 
         messages = [rumour.message for _, rumour in taken]
-        taken.reverse()  # keeps the newest last in the next tier, too
+        taken.reverse()  # reinsert oldest first, so that each tier stays ordered by age
         for transmits, rumour in taken:
             del self._tiers[transmits][rumour.name]
             if transmits + 1 < transmit_limit:

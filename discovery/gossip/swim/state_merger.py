@@ -7,7 +7,7 @@ same view, incarnations never decrease, and an old broadcast cannot revive a nod
 the same rules, except in two cases that depend on the order of arrival: there, *dead* followed by *left* stays dead,
 and a suspicion with a newer incarnation does not revive a dead node.
 
-A name keeps its address until that process is gone, or a later run of it announces itself
+A node name stays bound to its address until that process is gone, or a process with a later start time claims the name
 (`Application.compare_starts`). Any other process that uses the name is a conflict, and changes nothing.
 """
 
@@ -48,7 +48,8 @@ class StateMerger:
         self.on_namesake: Callable[[float], None] = _ignore
         """Called when another process has this node's name, or had it and has not been declared dead yet."""
         self.on_earlier_start: Callable[[Endpoint, float], None] = _ignore
-        """Called when a peer reports an earlier run of this node at another address, which may still be running."""
+        """Called when a peer reports an older process with this node's name at another address. That process may still
+        be running."""
         self._own = context.own
         self._counters = context.counters
 
@@ -93,7 +94,8 @@ class StateMerger:
             if node.state is LEFT or 0 < reclaim_s < now - node.changed_at:
                 return True
         elif order is not None and order < 0 and node.is_gone:
-            # The clock was set back before a restart, or the newest of several processes with this name went first.
+            # The claim has an earlier start time than the dead or left entry. Either the clock was set back before a
+            # restart, or several processes shared this name and the newest one exited first.
             return claim.incarnation > node.incarnation
 
         if order is not None and order < 0 and claim.incarnation <= node.incarnation:
@@ -142,7 +144,7 @@ class StateMerger:
             return
         if claim.incarnation == own.incarnation and (claim.meta, claim.versions) == (own.meta, own.versions):
             return
-        self._refute(claim.incarnation, now)  # the claim is from an earlier run of this node
+        self._refute(claim.incarnation, now)  # the claim is left over from before this node restarted
 
     # --- suspect and dead -----------------------------------------------------------------------------------------
 
@@ -169,7 +171,8 @@ class StateMerger:
         self._start_suspicion(node, claim, now)
         if old_state >= DEAD:
             self._context.app.on_change(node, NodeChange.JOINED, now)
-        if old_state is not SUSPECT:  # otherwise this node missed a refutation, and only the timeout starts over
+        # If the node was already suspect, we missed a refutation in between: only the timeout restarts.
+        if old_state is not SUSPECT:
             self._context.app.on_change(node, NodeChange.SUSPECTED, now)
 
     def _start_suspicion(self, node: SwimNode, claim: Suspect, now: float) -> None:
@@ -196,7 +199,7 @@ class StateMerger:
     def _schedule_timeout(self, node: SwimNode, suspicion: Suspicion, now: float) -> None:
         """Set a timer for the suspicion's deadline, unless an earlier one is pending, which will check again.
 
-        That bounds the timers when suspicions and refutations alternate. A past deadline is scheduled for `now`,
+        That bounds the number of timers if the node keeps flapping. A past deadline is scheduled for `now`,
         because an overdue timer would look like a pause of this process.
         """
         at = max(now, suspicion.deadline)
@@ -318,7 +321,8 @@ class StateMerger:
             self.on_suspect(Suspect(incarnation, name, self._own.name), now)
 
     def _adopt_later_run(self, node: SwimNode | None, pushed: PushedNode) -> None:
-        """Update a gone node's entry if it restarted and went away again before this node learned of the restart."""
+        """Update the address and metadata of a dead or left node, if the peer's entry shows that it restarted and
+        stopped again without this node noticing."""
         if node is None or node is self._own or not node.is_gone or pushed.incarnation < node.incarnation:
             return
 

@@ -27,7 +27,7 @@ class Timers:
         return self._heap[0][0] if self._heap else NEVER
 
     def run(self, now: float) -> None:
-        """Run the due callbacks. Those that they schedule wait for the next call, so a timer cannot loop forever."""
+        """Run the due callbacks. Callbacks scheduled meanwhile wait for the next `run`, so this cannot loop forever."""
         due: deque[Callable[[float], None]] = deque()
         while self._heap and self._heap[0][0] <= now:
             due.append(heapq.heappop(self._heap)[2])

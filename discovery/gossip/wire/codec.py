@@ -1,8 +1,9 @@
 """Encodes and decodes single messages: a type byte (`Kind`), then a msgpack map with memberlist's field names.
 
 A user message has its raw payload instead of the map. This module owns the table of types and fields. `encode` and
-`decode` handle the messages of packets. Most messages look the same on a stream, but push/pulls and user messages have
-several parts there, which `stream_codec` assembles. No envelopes, no I/O, no clock.
+`decode` handle the messages in UDP packets. Most messages look the same on a TCP stream, but push/pulls and user
+messages have several parts there, which `stream_codec` assembles. This module does no I/O, reads no clock, and leaves
+the outer layers (compound, compression, CRC, encryption, label) to the packet and stream codecs.
 
 Field names and types: hashicorp/memberlist, net.go. The output is byte-identical to Go's: fields in the table's order,
 nil for empty bytes, and no source fields if they are empty. Decoding accepts any field order.
@@ -106,9 +107,10 @@ PACKET_KINDS: Final[dict[int, type[Message]]] = {
     Kind.DEAD: Dead,
     Kind.NACK: Nack,
 }
-"""The message types of packets, other than user messages."""
+"""The message class for each type byte that is valid in a UDP packet. User messages are handled separately."""
 STREAM_KINDS: Final[dict[int, type[Message]]] = {Kind.PING: Ping, Kind.ACK: Ack, Kind.ERROR: ErrorReply}
-"""The message types of streams, other than push/pulls and user messages, which have several parts."""
+"""The message class for each type byte that is valid on a TCP stream. Push/pulls and user messages have several parts,
+and are handled separately."""
 _KIND_OF: Final = {message: bytes([kind]) for kind, message in (PACKET_KINDS | STREAM_KINDS).items()}
 _USER: Final = bytes([Kind.USER])
 

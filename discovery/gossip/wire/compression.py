@@ -16,7 +16,8 @@ _BUF_KEY: Final = b"\xa3Buf"
 _LZW: Final = 0
 _TAG_AT: Final = len(_ALGO_PREFIX) + 1 + len(_BUF_KEY)
 _LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
-"""The size of the length field after each msgpack tag: bin, and str, two of whose tags are the old spec's raw."""
+"""The size in bytes of the length field that follows each msgpack type tag: bin 8/16/32 and str 8/16/32. The tags of
+str 16 and str 32 are the old msgpack spec's raw 16 and raw 32."""
 HEADER_BYTES_MAX: Final = _TAG_AT + 1 + 4
 
 

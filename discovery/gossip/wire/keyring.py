@@ -8,7 +8,7 @@ The key file has one base64 key per line, the primary first. Empty lines and lin
 Only its owner may have access to it. A file owned by root may also be readable by its group, which is how Kubernetes
 and systemd pass secrets to a service. `Keyring.save` replaces the file atomically.
 
-Independent of the protocol. Used by one event loop; file I/O blocks the caller.
+This module does not depend on the gossip protocol. Use it from a single event loop; its file I/O is blocking.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ FINGERPRINT_BYTES: Final = 8
 
 
 class ReadOnlyKeyFileError(SettingsError):
-    """The key file is managed externally, such as a Kubernetes Secret or a systemd credential."""
+    """The key file is not writable: it is managed externally, such as a Kubernetes Secret or a systemd credential."""
 
 
 def generate_key() -> bytes:

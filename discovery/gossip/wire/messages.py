@@ -144,7 +144,7 @@ class Alive(Message, frozen=True, gc=False):
 
 
 class Dead(Message, frozen=True, gc=False):
-    """`accuser` declares `node` dead. If both are the same, the node has left."""
+    """`accuser` declares `node` dead. If `accuser` is `node` itself, the node has left gracefully."""
 
     incarnation: int
     node: str
@@ -158,7 +158,7 @@ class UserMessage(Message, frozen=True, gc=False):
 
 
 class PushedNode(msgspec.Struct, frozen=True, gc=False):
-    """One node of a push/pull."""
+    """One node's entry in the member list that a push/pull (full state sync) carries."""
 
     name: str
     ip: bytes

@@ -4,8 +4,8 @@
     decode  label → decryption → CRC → compound and compress envelopes, in any order → messages
 
 An invalid envelope rejects the packet. An invalid message is skipped and counted in `left_out`, provided that the
-packet has valid ones too: those may be acks, and one node with an invalid name must not make others look dead. Packets
-are never compressed. No addresses, no I/O, no clock; runs on the socket's event loop.
+packet has valid ones too: those may be acks, and one node with an invalid name must not make others look dead. Outgoing
+packets are never compressed. This module uses no addresses, I/O or clock, and runs on the socket's event loop.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from kvmesh.discovery.limits import PACKET_BYTES_MAX
 PACKET_MESSAGES_MAX: Final = 255
 """The limit on messages in one packet, including nested compounds. It equals the limit of a single compound."""
 WRAPPINGS_MAX: Final = 4
-"""The nesting limit for compound and compress envelopes. Peers send two: a compressed compound."""
+"""The nesting limit for compound and compress envelopes. Real peers nest two deep: a compressed compound."""
 
 
 CRC_HEADER_BYTES: Final = 5
 
 
 def overhead_bytes(encrypted: bool, name: str) -> int:
-    """The most bytes that CRC, encryption and the label `name` add to a message or a compound."""
+    """An upper bound on the bytes that the CRC, encryption and the cluster label `name` add to a packet's payload."""
     encryption_bytes = security.OVERHEAD_BYTES if encrypted else 0
     return CRC_HEADER_BYTES + encryption_bytes + len(label.header(name))
 

@@ -212,6 +212,6 @@ def _encode(message: Message) -> bytes:
 _PUSH_PULL: Final = bytes([Kind.PUSH_PULL])
 _USER: Final = bytes([Kind.USER])
 _ZMTP: Final = 0xFF
-"""The first byte of a ZeroMQ greeting, which a mesh port sends."""
+"""The first byte of a ZeroMQ greeting. It indicates that the peer's port is a mesh port, not a gossip port."""
 _COMPRESS: Final = bytes([Kind.COMPRESS])
 _label_header: Final = label.header

@@ -22,7 +22,7 @@ from kvmesh.discovery.limits import NAME_BYTES_MAX
 from kvmesh.transport.limits import KIB, REFUSAL_CHARS_MAX
 
 GOSSIP_MAP_BYTES_MAX: Final = 4 * KIB
-"""The limit on one message's map. kvmesh's are below 1 KiB, but a newer peer may send more fields."""
+"""The size limit on one message's msgpack map. kvmesh's maps are below 1 KiB, but a newer peer may send more fields."""
 GOSSIP_FIELDS_MAX: Final = 32
 """The limit on the fields of one message, and on the items of any list in an unknown field."""
 
@@ -85,7 +85,7 @@ def first_map(data: bytes | bytearray) -> tuple[Fields, int] | None:
             text = f"a map exceeds the limit of {GOSSIP_MAP_BYTES_MAX} bytes"
             raise WireError(Cause.TOO_LARGE, text) from None
         return None
-    except (ValueError, msgpack.UnpackException) as error:  # some have no message
+    except (ValueError, msgpack.UnpackException) as error:  # some of these exceptions have an empty message
         raise WireError(Cause.MALFORMED, f"invalid msgpack: {error or type(error).__name__}") from None
 
     if type(fields) is not dict:
@@ -108,7 +108,7 @@ def take(fields: Fields, key: bytes, check: Check, zero: Any) -> Any:
 
 
 def number(least: int, most: int) -> Check:
-    """A check for an integer from `least` to `most`."""
+    """Build a validator that accepts an integer from `least` to `most`, inclusive."""
 
     def check(value: Any) -> int:
         if type(value) is not int or not least <= value <= most:
@@ -119,7 +119,7 @@ def number(least: int, most: int) -> Check:
 
 
 def octets(most: int) -> Check:
-    """A check for at most `most` bytes."""
+    """Build a validator that accepts a byte string of length at most `most`."""
 
     def check(value: Any) -> bytes:
         if type(value) is not bytes or len(value) > most:
