@@ -1,4 +1,4 @@
-"""Histograms of durations, in the form that *stats* has and `kvmesh.web.metrics` exports. No I/O."""
+"""Histograms of durations, as reported in an agent's stats and exported by `kvmesh.web.metrics`. No I/O."""
 
 from __future__ import annotations
 
@@ -20,5 +20,5 @@ class Histogram:
         self._sum_s += seconds
 
     def document(self) -> dict[str, Any]:
-        """The histogram for *stats*. `counts` has one more bucket than `bounds_s`, and is not cumulative."""
+        """The histogram as a stats entry. `counts` has one more bucket than `bounds_s`, and is not cumulative."""
         return {"bounds_s": self._bounds_s, "counts": [*self._counts], "sum_s": self._sum_s}

@@ -5,12 +5,12 @@ from typing import Final
 from kvmesh.transport.limits import GIB
 
 AGENT_PROTOCOL_VERSION_MIN: Final = 11
-"""Clients and agents from this version on work with each other, in the lower one of their versions."""
+"""The oldest supported protocol version. A client and an agent use the lower of their two versions."""
 AGENT_PROTOCOL_VERSION: Final = 16
 """The version of the messages between a client and its agent, over the unix socket."""
 CHUNK_TOKENS_DEFAULT: Final = 256
 EXTENT_ALIGNMENT_BYTES: Final = 4096
-"""A page. So an extent can be registered with a NIC, read with O_DIRECT, and given back to the kernel alone."""
+"""One page, so that each extent can be individually registered with a NIC, read with O_DIRECT, or freed to the OS."""
 ARENA_BYTES_DEFAULT: Final = 4 * GIB
 AGENT_HELLO_TIMEOUT_S: Final = 5.0
 CLIENT_CONNECTIONS_MAX: Final = 32
@@ -20,26 +20,26 @@ CLIENT_REPLY_GRACE_S: Final = 5.0
 """How long after its own deadline a client waits for the agent's reply before it closes the connection."""
 GET_DEADLINE_DEFAULT_S: Final = 0.5
 ENGINE_DEADLINE_MIN_S: Final = 0.05
-"""The shortest deadline that an engine derives. With less, a busy scheduler alone would turn a hit into a miss."""
+"""The shortest deadline that an engine derives. Below it, scheduling delays alone would turn a hit into a miss."""
 ENGINE_STALL_S_MAX: Final = 30.0
 """How long an engine waits at most for a load that makes no progress."""
 SESSION_SPACES_MAX: Final = 256
-"""The most namespaces that are open on one connection. Beyond that, client and agent both forget the oldest."""
+"""The maximum number of open namespaces per connection. Beyond it, both client and agent drop the oldest."""
 LEASE_S_DEFAULT: Final = 30.0
-"""How long a client's leases last without being renewed. A client that runs renews them in time."""
+"""How long a client's leases last without being renewed. A live client renews them before they expire."""
 LEASE_S_MIN: Final = 0.05
 LEASE_S_MAX: Final = 3600.0
 RENEWALS_PER_MESSAGE_MAX: Final = 65_536
-"""The most gets whose leases one message renews."""
+"""The maximum number of gets whose leases can be renewed in one message."""
 PREFETCH_DEADLINE_DEFAULT_S: Final = 10.0
 PREFILL_TOKENS_MIN_DEFAULT: Final = 512
-"""A router sends a prompt through a prefill engine if more of its tokens are cached nowhere. Fewer stall the streams of
-a decode engine for less than a handover takes."""
+"""A router sends a prompt through a prefill engine if it has more uncached tokens than this. A shorter prefill on the
+decode engine stalls that engine's streams for less time than a handover would take."""
 BODY_MEMORY_BYTES_DEFAULT: Final = 512 << 20
-"""The total size of the request bodies that a router holds at once."""
+"""The limit on the total size of the request bodies that a router holds at once."""
 
 METRICS_MODELS_MAX: Final = 32
 """The most models that have metrics of their own. Further ones count as `OTHER_MODELS`."""
 OTHER_MODELS: Final = "other"
 STALL_TIMEOUT_S_DEFAULT: Final = 120.0
-"""How long a router keeps the streams of an engine that has stalled. Compiling a kernel stalls an engine, too."""
+"""How long a router keeps a stalled engine's streams open. Generous, since compiling a kernel also stalls an engine."""

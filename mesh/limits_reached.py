@@ -23,7 +23,7 @@ counts: Final[Counter[str]] = Counter()
 
 
 def reached(limit: Limit, bound: int, log: logging.Logger) -> None:
-    """Count that work was cut or refused at `bound`. The first time is logged."""
+    """Record that work was truncated or rejected at `limit`, whose value is `bound`. Logs only the first occurrence."""
     counts[limit] += 1
     if counts[limit] == 1:
         log.warning(f"{_MESSAGES[limit]} (limit %s; logged once)", bound, limit)

@@ -37,11 +37,11 @@ _NOT_CONTENT = frozenset(
         "architectures", "dtype", "torch_dtype", "use_cache", "return_dict", "output_attentions",
         "output_hidden_states", "id2label", "label2id", "problem_type", "chunk_size_feed_forward", "bos_token_id",
         "eos_token_id", "pad_token_id", "initializer_range",
-        "auto_map",  # it names files, whose content counts
+        "auto_map",  # holds only file names; what matters is the files' content
     }
 )  # fmt: skip
-"""Fields of a configuration that change no key or value. A field that is not in this list counts: that may cost hits,
-but never correctness."""
+"""Model config fields that do not affect the KV cache. Every other field is part of the fingerprint: an irrelevant one
+may cost cache hits, but never correctness."""
 
 
 class RevisionReader(Generic[T]):
@@ -50,8 +50,9 @@ class RevisionReader(Generic[T]):
     def __init__(
         self, read: T | Callable[[], T], unnamed: Callable[[str], T], log: logging.Logger, config: str
     ) -> None:
-        """`read`: the value itself, or a function that reads it. `unnamed` makes a value from a revision that no other
-        engine has. `config`: where a user can set a revision."""
+        """`read`: the value itself, or a function that reads it. A function runs in the background.
+        `unnamed`: the fallback if reading fails: builds the value from a random revision that no other engine has.
+        `config`: the name of the configuration in which a user can set a revision, for the warning message."""
         self.value: T | None = None
         self._unnamed = unnamed
         self._log = log
@@ -69,8 +70,8 @@ class RevisionReader(Generic[T]):
             self._log.info("kvmesh has read the weights in %.1f s", time.monotonic() - began_s)
         except UnsupportedModelError as error:
             self._log.warning("kvmesh does not share this engine's KV cache: %s", error)
-        except Exception as error:  # noqa: BLE001 - the kind depends on what the engine can load
-            # No other engine is known to have the same weights.
+        except Exception as error:  # noqa: BLE001 - the exception type depends on the model's source
+            # Use a random revision: no other engine is known to have the same weights.
             self.value = self._unnamed(f"unknown {uuid.uuid4().hex}")
             self._log.warning(
                 "kvmesh cannot identify the weights (%s), so it shares this engine's KV cache with no other engine: "
@@ -81,7 +82,7 @@ class RevisionReader(Generic[T]):
 
 
 def weights_fingerprint(path: Path) -> str:
-    """32 hex digits for the weights in the file or folder `path`.
+    """A content hash (32 hex digits) of the weights in the file or folder `path`.
 
     Raises `OSError` if they cannot be read, and `FileNotFoundError` if there are none.
     """
@@ -118,7 +119,7 @@ def weight_files(path: Path) -> list[Path]:
 
 
 def processor_fingerprint(path: Path) -> str:
-    """16 hex digits for a model's preprocessing of images and audio, by the files in its folder. Raises `OSError`."""
+    """A hash (16 hex digits) of the image and audio processor configs in a model's folder. Raises `OSError`."""
     digest = hashlib.blake2b(digest_size=8, person=b"kvmesh-processor")
     if path.is_dir():
         for file in sorted(path.glob("*processor_config.json")):
@@ -127,7 +128,7 @@ def processor_fingerprint(path: Path) -> str:
 
 
 def adapter_fingerprint(path: Path) -> str:
-    """The fingerprint of the LoRA adapter in the folder `path`. Its configuration counts, since it scales the weights.
+    """The fingerprint of the LoRA adapter in the folder `path`. Includes its config, which scales the weights.
 
     Raises `OSError`, and `ValueError` if the configuration is not JSON.
     """
@@ -152,7 +153,7 @@ def local_model_path(name: str, revision: str | None = None, cache: str | None =
     if path.exists():
         return path
 
-    # The engine needs the same package, and has filled its cache.
+    # The engine downloaded the model with the same package, so the package is installed and its cache has the files.
     if any(os.environ.get(variable, "").lower() in ("1", "true") for variable in _USE_MODELSCOPE):
         from modelscope.hub.snapshot_download import snapshot_download
     else:
@@ -160,7 +161,7 @@ def local_model_path(name: str, revision: str | None = None, cache: str | None =
 
     try:
         return Path(snapshot_download(name, revision=revision, cache_dir=cache, local_files_only=True))
-    except Exception as error:  # noqa: BLE001 - the kind depends on what is wrong with the name
+    except Exception as error:  # noqa: BLE001 - the exception type depends on what is wrong with the name
         folder = getattr(error, "snapshot_path", None)
         if folder is not None:
             return Path(folder)
@@ -168,17 +169,17 @@ def local_model_path(name: str, revision: str | None = None, cache: str | None =
 
 
 def config_fingerprint(config: Mapping[str, Any]) -> str:
-    """16 hex digits for all fields of a configuration that change keys and values."""
+    """A hash (16 hex digits) of all model config fields that may affect the KV cache."""
     return hashlib.blake2b(config_content(config).encode(), digest_size=8, person=b"kvmesh-config").hexdigest()
 
 
 def config_content(config: Mapping[str, Any]) -> str:
-    """All fields of a configuration that change keys and values, as text."""
+    """Canonical JSON of all model config fields that may affect the KV cache."""
     return json.dumps(_content(config), sort_keys=True, default=str)
 
 
 def _indexed(index: Path) -> set[str]:
-    """The names of the files in an index. Raises `OSError`."""
+    """The weight file names listed in a safetensors index. Raises `OSError`."""
     try:
         return set(json.loads(index.read_bytes())["weight_map"].values())
     except (ValueError, LookupError, TypeError, AttributeError):

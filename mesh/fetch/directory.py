@@ -1,10 +1,12 @@
 """Finds the holders of chunks: in the agent's cluster index (its *map*), on its own disks, and from other nodes'
 reports.
 
-A handover names the prefill engine's node before the map shows its new chunks. And a controller knows the entries that
-a full map lacks. A get first uses the agent's own map. It queries a controller only if the map is full and does not
-have the whole chain. It does so once, and the response serves this get alone. Without a controller, or if that does not
-respond in time, the rest of the chain is a miss.
+Two kinds of reports supplement the map. A prefill-to-decode handover names the prefill engine's node (the *named
+holder*) before gossip brings its new chunks into the map. And a controller knows the entries that a full map lacks.
+
+A get first uses the agent's own map. It queries a controller only if the map is full and does not have the whole chain.
+It does so once, and the response is not cached for other gets. If there is no controller, or the query times out, the
+rest of the chain is a miss.
 """
 
 from __future__ import annotations
@@ -27,12 +29,12 @@ from kvmesh.protocol.queries import HANDOVER_FEATURE, Awaited, AwaitQuery, Call,
 
 ASK_TIMEOUT_S: Final = 0.5
 ANSWER_S: Final = 0.25
-"""The time allowed for a response, beyond the wait that the query requests."""
+"""Added to an `AwaitQuery`'s own `wait_s` to get the timeout for its response."""
 PROBE_TIMEOUT_S: Final = 1.0
 NAMED_S: Final = 10.0
-"""How long a named holder supplements the map. The map shows its chunks much sooner."""
+"""How long the node named in a handover counts as a holder without a map entry. Gossip adds the entry much sooner."""
 NAMED_CHUNKS_MAX: Final = 65_536
-"""The holders of this many chunks are remembered; the oldest are forgotten first."""
+"""The maximum number of handed-over chunks whose holder is remembered; the oldest entries are dropped first."""
 
 
 class _Holder(msgspec.Struct):
@@ -51,15 +53,15 @@ class Directory:
     """A `HolderMap` over the agent's own map and the answers of controllers."""
 
     def __init__(self, discovery: Discovery, call: Call, disk: DiskTier) -> None:
-        """`disk`: the node's own disks, which are a holder, too."""
+        """`disk`: this node's disk tier, which is listed as one more holder (`OWN_DISK`)."""
         self._disk = disk
         self._own = discovery.map
         self._discovery = discovery
         self._call = call
         self._answers: dict[bytes, tuple[Sequence[Run], int]] = {}
-        """By key: the runs that `told` has added for its chain, and its index there."""
+        """Chunk key -> (the extra holders passed to `told`, the key's index in the chain)."""
         self._named: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
-        """By key: the node that has reported the chunk, and until when that supplements the map."""
+        """Chunk key -> (the node that reported the chunk in a handover, the monotonic time when that expires)."""
 
     def runs(self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = ()) -> list[Run]:
         """See `ClusterMap.runs`."""
@@ -116,12 +118,12 @@ class Directory:
         return answer
 
     def named(self, key: bytes) -> str | None:
-        """The node that has answered `await_peer` with this chunk, however long ago: a request may wait in the
-        engine's queue before its load begins."""
+        """The node that reported this chunk to `await_peer`, if any. Ignores the entry's expiry, because a request may
+        wait in the engine's queue before its load begins."""
         return self._named[key][0] if key in self._named else None
 
     async def responds(self, node: str) -> bool:
-        """Whether a named node answers within `PROBE_TIMEOUT_S`."""
+        """Liveness probe: whether `node` answers within `PROBE_TIMEOUT_S`."""
         reached = self._discovery.reach(node)
         if reached is None:
             return False
@@ -143,13 +145,13 @@ class Directory:
         return self._own.is_full
 
     def controllers(self, keys: Sequence[bytes]) -> list[str]:
-        """The addresses of the controllers to ask about the chain `keys`: none if the own map is enough."""
+        """The addresses of the controllers to ask about the chain `keys`: none if the local map suffices."""
         if not keys or not self.is_short or any(run.run_chunks == len(keys) for run in self._own.runs(keys)):
             return []
 
         names = [member.name for member in self._discovery.members() if member.role == "controller"]
         addresses = [address for address, _ in filter(None, map(self._discovery.reach, names))]
-        # A controller that this agent has replaced may still count as alive.
+        # A former controller at this agent's own address may still be listed as alive: skip it.
         return [address for address in addresses if address != self._discovery.identity.address]
 
     async def ask(self, keys: Sequence[bytes], controllers: Sequence[str], within_s: float) -> list[Run]:
@@ -169,7 +171,7 @@ class Directory:
 
     @contextmanager
     def told(self, keys: Sequence[bytes], runs: Sequence[Run]) -> Iterator[None]:
-        """Within the block, which must not wait, these nodes count as holders of the chain `keys`, too."""
+        """Temporarily add `runs` as holders of the chain `keys`. The `with` block must not yield to the event loop."""
         self._answers = {key: (runs, index) for index, key in enumerate(keys)} if runs else {}
         try:
             yield

@@ -1,8 +1,8 @@
-"""One fetch: the driver of one read plan.
+"""Performs the I/O of one fetch, as its read plan directs.
 
 A `FetchDriver` gives events to its plan (`kvmesh.fetch.plan`) and executes its actions: it reserves extents, starts
-reads (`kvmesh.fetch.read`), commits the chunks that arrive and ends flights. It decides nothing. Runs on the agent's
-loop.
+reads (`kvmesh.fetch.read`), commits the chunks that arrive and completes their `Flight`s (the records of in-flight
+chunks). All scheduling decisions are the plan's. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -41,14 +41,17 @@ from kvmesh.protocol.reasons import Reason
 from kvmesh.store.chunk import ReserveRefusal
 
 QUIET_S: Final = 0.4
-"""A named holder is probed after an interval of this length without a chunk. So its silence is detected after at most
-two intervals plus the probe's timeout."""
+"""The source node of a handover gets a liveness probe after an interval of this length without a chunk. So an
+unresponsive node is detected after at most two intervals plus the probe's timeout."""
 
 log = logging.getLogger(__name__)
 
 
 class NamedHolders(Protocol):
-    """The nodes that hand prompts over: see `Directory`. A handover's deadline is long, so they are watched."""
+    """Identifies and probes the source nodes of prefill-to-decode handovers: see `Directory`.
+
+    A handover's deadline is long, so a dead source must be detected by probing.
+    """
 
     def named(self, key: bytes) -> str | None:
         """The node that hands this chunk over, if any."""
@@ -71,8 +74,8 @@ class FetchDriver:
         referrals: Referrals | None = None,
         named: NamedHolders | None = None,
     ) -> None:
-        """`flights`: by the keys of the whole chunks, as holders know them, in the chain's order. `on_end` is called
-        once, when no flight is left."""
+        """`flights`: the chunks to fetch, in chain order, by whole-chunk key (the key that holders know).
+        `on_end`: called once, when every chunk has arrived or failed."""
         self._reads = reads
         self._table = table
         self._flights = list(flights.values())
@@ -98,7 +101,7 @@ class FetchDriver:
         self._stall_timer: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
-        """Register the flights, and start the first reads."""
+        """Register the chunks as in flight, and start the first reads."""
         for flight in self._flights:
             flight.on_left = self._check_soon
             flight.progress_at = self.progress_at
@@ -133,7 +136,7 @@ class FetchDriver:
         self._asking = loop.create_task(self._ask(referrals, holder))
 
     def _watch_prefetch(self) -> None:
-        """End a prefetch that has stalled. Gets that wait for its chunks have their own limits."""
+        """End a prefetch that has stalled. Gets that wait for its chunks have their own timeouts."""
         left_s = self.progress_at() + self._request.stall_s - self._reads.clock()
         if left_s <= 0:
             for flight in self._flights:
@@ -173,7 +176,7 @@ class FetchDriver:
         return any(key in keys and not flight.is_done for key, flight in zip(self._keys, self._flights, strict=True))
 
     def stop(self, reason: Reason = Reason.HOLDER_GONE) -> None:
-        """End all flights with `reason`, and cancel the reads."""
+        """Fail all chunks still in flight with the miss reason `reason`, and cancel the reads."""
         for flight in self._flights:
             self._table.end(flight, reason)
         for read in self._open.values():
@@ -184,8 +187,8 @@ class FetchDriver:
             self._table.notify()
 
     def _handle(self, event: Event) -> None:
-        """Give the event to the plan, and execute its actions. An event that an action causes waits until the actions
-        before it are done."""
+        """Give the event to the plan, and execute its actions. Events raised re-entrantly by an action are queued until
+        the earlier actions are done."""
         self._events.append(event)
         if self._is_handling:
             return
@@ -196,7 +199,7 @@ class FetchDriver:
                 for action in self._plan.handle(self._events.popleft(), self._reads.clock()):
                     self._do(action)
         except Exception:
-            # All waiters get a miss at once, and all reads are closed: nothing of a fetch may be left over.
+            # All waiters get a miss at once, and all reads are closed: a failed fetch must leak nothing.
             log.exception("internal error: a fetch failed")
             self._events.clear()
             self.stop()
@@ -205,8 +208,8 @@ class FetchDriver:
         self._table.notify()
 
     def _check_soon(self) -> None:
-        """Called when a flight loses its last waiter. A get leaves all its flights at once, so check only afterwards
-        whether any is still wanted."""
+        """Called when an in-flight chunk loses its last waiter. A get stops waiting for all its chunks at once, so
+        defer the check for cancelling the fetch to the next event loop iteration."""
         if not self._will_check:
             self._will_check = True
             asyncio.get_running_loop().call_soon(self._stop_unwanted)
@@ -222,7 +225,7 @@ class FetchDriver:
             case CommitChunks():
                 self._commit(action)
             case FinishFetch():
-                self._table.notify()  # nothing more will land: the waiters come before the bookkeeping
+                self._table.notify()  # no more chunks will arrive: wake the waiters before cleaning up
                 self._finish()
             case StartRead():
                 self._start(action)
@@ -263,7 +266,7 @@ class FetchDriver:
 
         no_room: list[int] = []
         for index in action.chunks:
-            # After a refusal the later chunks are worth less, and trying each of them would only waste time.
+            # Once a reservation fails, skip the rest: chunks after a gap are worth less, and trying wastes time.
             offset = ReserveRefusal.FULL if no_room else self._reserve(read, index, now)
             if offset >= 0:
                 read.add(index, self._keys[index], offset)
@@ -317,8 +320,8 @@ class FetchDriver:
             timer.cancel()
 
         self._reads.counts["reassigned"] += self._plan.reassigned
-        # A get touches the chunks that it waited for. Prefetched chunks have no get, but must be evicted in the
-        # same order.
+        # A get updates the eviction order of the chunks that it waited for. No get does that for prefetched chunks, so
+        # do it here.
         self._reads.store.touch_piece([flight.key for flight in self._flights if flight.is_prefetch])
-        self._open.clear()  # each of these reads refers to this fetch
+        self._open.clear()  # break the reference cycles between the reads and this driver
         self._on_end(self)

@@ -1,4 +1,4 @@
-"""The values of a fetch: its request, the holders, and the events and actions of its plan.
+"""The data types of a fetch: its request, the holders, and the events and actions of its plan.
 
 Reads and chunks are numbers here; the number of a chunk is its index in the chain. `kvmesh.fetch.plan` explains what
 events and actions do.
@@ -18,7 +18,7 @@ from kvmesh.transport.interface import Slice
 
 
 class FetchRequest(msgspec.Struct, frozen=True):
-    """What to fetch of each chunk of a chain, and what it may cost."""
+    """The parameters of a fetch: the namespace, the slice of each chunk (if any), and the time limits."""
 
     space_id: bytes
     chunk_bytes: int
@@ -30,7 +30,7 @@ class FetchRequest(msgspec.Struct, frozen=True):
     """The prefill throughput of the requesting engine. None: the fetch is not compared with a prefill."""
     part: Slice | None = None
     shards: int = 1
-    """For an estimate: the caller adds up the times of this many reads, which run together as one load."""
+    """For estimates only: the number of shards fetched concurrently as one load. The caller sums their times."""
     stall_s: float = math.inf
     """The caller gives up if the holders send nothing for this long."""
     is_transient: bool = False
@@ -100,7 +100,7 @@ class ChunkAlreadyStored(msgspec.Struct, frozen=True):
 
 
 class ReservationFailed(msgspec.Struct, frozen=True):
-    """There are no extents for these chunks of a read, so it does not ask for them."""
+    """No arena memory could be reserved for these chunks, so the read does not request them."""
 
     read: int
     chunks: tuple[int, ...]
@@ -117,8 +117,8 @@ class TimerFired(msgspec.Struct, frozen=True):
 
 
 class Referred(msgspec.Struct, frozen=True):
-    """A holder's referral: the first `chunks` chunks come from a relay (`kvmesh.fetch.relay`), whose index follows
-    those of the holders. 0 chunks: there is no relay."""
+    """A holder has answered the query for a relay (`kvmesh.fetch.relay`): read the first `chunks` chunks from that
+    relay, which is appended to the holder list. `chunks` is 0 if there is no relay."""
 
     holder: int
     chunks: int = 0
@@ -131,7 +131,7 @@ Event = FetchStarted | ChunksReceived | ReadEvent | Referred | TimerFired
 
 # --- actions ---------------------------------------------------------------------------------------------------------
 class StartRead(msgspec.Struct, frozen=True):
-    """Read these chunks, in this order, from a holder (its index in the list), each into an extent of its own."""
+    """Read `chunks` in order, each into its own arena extent. `holder` is an index into the plan's holder list."""
 
     read: int
     holder: int
@@ -140,7 +140,7 @@ class StartRead(msgspec.Struct, frozen=True):
 
 
 class CommitChunks(msgspec.Struct, frozen=True):
-    """Store these chunks as the read delivered them."""
+    """Commit these chunks to the store, using the data that `read` delivered."""
 
     read: int
     chunks: Sequence[int]
@@ -167,7 +167,7 @@ class SetTimer(msgspec.Struct, frozen=True):
 
 
 class FinishFetch(msgspec.Struct, frozen=True):
-    """The last action: every chunk is done or lost."""
+    """The last action: every chunk has arrived or failed."""
 
 
 Action = StartRead | CommitChunks | StopRead | FailChunks | SetTimer | FinishFetch

@@ -1,14 +1,14 @@
-"""Fetching: brings chunks that peers hold into this node's arena, each of them once.
+"""Fetching: copies chunks from peers into this node's arena, and deduplicates concurrent fetches of a chunk.
 
     fetch ── survey ── price ── driver ── plan
-                                  └── read, read, …      landings → plan → commit
+                                  └── read, read, …      received chunks → plan → commit
 
 `Fetcher.fetch` asks which peers hold the missing chunks of a chain (`kvmesh.fetch.survey`) and whether fetching them
 is faster than a prefill (`kvmesh.fetch.price`). A driver (`kvmesh.fetch.driver`) does the rest, as its plan decides. A
 chunk that is on its way already is not fetched again (`kvmesh.fetch.flights`).
 
 A peer's failure never raises an exception: a chunk that has not arrived by the deadline is a miss. Runs on the agent's
-loop.
+event loop.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ from kvmesh.store.store import Owner, Store
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
 FETCHES_MAX: Final = 1024
-"""The most concurrent fetches of one node. The chunks of a further chain are misses."""
+"""The maximum number of concurrent fetches on one node. Beyond it, requested chunks are reported as misses."""
 PREFETCHES_SHARE: Final = 1 / 2
 """No prefetch starts beyond this share of `FETCHES_MAX`, which leaves the rest to loads."""
 SETTLED_S: Final = 1.1 * RATE_LAPSE_S
 SETTLE_SHARE: Final = 1 / 4
 """See `Fetcher._estimated_at`."""
 SURVEYS_MAX: Final = 16
-"""The most surveys that one estimate makes."""
+"""The maximum number of holder lookups (`Survey`s) in one estimate."""
 DURATION_BUCKETS_S: Final = (
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 60.0, 180.0,
 )  # fmt: skip
@@ -69,7 +69,7 @@ class Estimate(NamedTuple):
     chunks: int
     """The length of the prefix that it would return."""
     reason: Reason | None
-    """Why the next chunk is missing; None: there is no next one."""
+    """The miss reason of the first chunk after that prefix; None if the prefix is the whole chain."""
     missing: Sequence[int]
     """The chunks that this node does not hold."""
     to_fetch: Sequence[int] = ()
@@ -97,7 +97,7 @@ class Fetcher:
         referrals: Referrals | None = None,
         named: NamedHolders | None = None,
     ) -> None:
-        """`node`: the name of this node, which is never read from. Construct it on the loop that it runs on."""
+        """`node`: the name of this node, which is never read from. Construct on the event loop that will run it."""
         self.flights = FlightTable(store, clock)
         self.reads = ReadRegistry(store, arena, transport, holders, clock)
         self._store = store
@@ -109,16 +109,19 @@ class Fetcher:
         """The running fetches, each with its start time."""
         self._durations = Histogram(DURATION_BUCKETS_S)
         self.is_closed = False
-        """No further fetch starts."""
+        """If set, no new fetch is started."""
         self.unfenced: Callable[[bytes, Sequence[bytes]], Sequence[bytes]] = lambda _space_id, keys: keys
         """See `NodePurger.unfenced`."""
 
     def fetch(self, owner: Owner | None, keys: Sequence[bytes], request: FetchRequest) -> dict[bytes, Flight]:
         """Start to fetch the longest prefix of `keys` that peers have and that is worth fetching.
 
-        `keys` are those of whole chunks, even if only parts are fetched. The result has the flights, also of chunks
-        that were on their way already. If the last one is done, it has the reason why no more is fetched. `owner` gets
-        a lease of each chunk that lands, and must `leave` each flight. None is for a prefetch, which leases nothing.
+        `keys`: the keys of whole chunks, even if only slices are fetched.
+        `owner`: gets a lease on each chunk that arrives, and must `leave` each returned `Flight`. None for a prefetch,
+        which takes no leases.
+
+        Returns a `Flight` for each chunk being fetched, including those that were already in flight. If the last one
+        is already done, it carries the miss reason that explains why no more is fetched.
         """
         keys = self.unfenced(request.space_id, keys)
         stored = _stored(keys, request)
@@ -165,7 +168,7 @@ class Fetcher:
 
         missing = [key for key in with_parents(chain) if self._store.get(key) is None]
         flights = self.fetch(None, missing, request).values()
-        return sum(not flight.is_done for flight in flights)  # one that is done already was refused
+        return sum(not flight.is_done for flight in flights)  # a `Flight` that is already done marks a refused fetch
 
     def prefetch_set(
         self,
@@ -174,7 +177,7 @@ class Fetcher:
         tokens_per_s: float | None,
     ) -> int:
         """`prefetch` for one prompt in all namespaces of an engine, with one cost estimate: it fetches the same prefix
-        in each. It may take as long as that prefix's prefill, and at least `stall_s`."""
+        in each. Its deadline is the estimated prefill time, but at least `stall_s`."""
         chunk_tokens = chains[0][0].chunk_tokens
         if len(self._fetches) + len(chains) > PREFETCHES_SHARE * FETCHES_MAX:
             return 0
@@ -214,7 +217,7 @@ class Fetcher:
         count = 0
         rtt_s = 0.0
         now = self._estimated_at(request)
-        for _ in range(SURVEYS_MAX):  # like a get, which makes a new survey when the holders of one have sent all
+        for _ in range(SURVEYS_MAX):  # like a get, look up holders again once the previous ones have sent all they have
             survey, chunks = self._look(fresh[count:], request, now)
             stretches += survey.stretches
             if not count:
@@ -234,7 +237,8 @@ class Fetcher:
         return Estimate(to_fetch[count], reason, missing, to_fetch, stretches, rtt_s)
 
     def refusal(self, keys: Sequence[bytes], request: FetchRequest) -> Reason:
-        """Why `keys`, which peers hold, are not worth fetching: it depends on whether more time would help."""
+        """The miss reason for `keys` that peers hold but that are not worth fetching: `SLOWER_THAN_COMPUTING` if a
+        prefill wins even with the longest deadline, otherwise `DEADLINE`."""
         if request.prefill_tokens_per_s is not None:
             patient = replace(request, deadline=self._clock() + DEADLINE_MAX_S)
             _, count = self._look(keys, patient, self._clock())
@@ -276,13 +280,13 @@ class Fetcher:
         return self.reads.stats() | {"flights": len(self.flights), "duration": self._durations.document()}
 
     def cancel(self, keys: Collection[bytes]) -> None:
-        """End the fetches that would bring back these deleted chunks."""
+        """Cancel the running fetches of these deleted chunks, which would otherwise store them again."""
         for fetch in list(self._fetches):
             if fetch.brings(keys):
                 fetch.stop(Reason.EVICTED)
 
     async def close(self) -> None:
-        """End every flight, begin no new one, and wait until nothing writes to the arena any more."""
+        """Cancel all fetches, reject new ones, and wait until nothing writes to the arena any more."""
         self.is_closed = True
         for fetch in list(self._fetches):
             fetch.stop()
@@ -309,7 +313,7 @@ class Fetcher:
             self._durations.add(self._clock() - began_s)
 
     def _missing(self, keys: Sequence[bytes], request: FetchRequest, node: str) -> tuple[list[int], list[int]]:
-        """The `missing` and `to_fetch` of an `Estimate`."""
+        """Compute the fields `missing` and `to_fetch` of an `Estimate`, as indexes into `keys`."""
         get = self._store.get
         stored = _stored(keys, request)
         missing = to_fetch = [index for index, key in enumerate(keys) if not (get(key) or get(stored[index]))]
@@ -323,8 +327,11 @@ class Fetcher:
         return missing, [index for index in to_fetch if stored[index] not in self.flights]
 
     def _estimated_at(self, request: FetchRequest) -> float:
-        """The time whose rates an estimate uses. After a stall of either agent, a path counts as slow for a moment. A
-        long load can wait that out, and must not be refused for it."""
+        """The point in time at which an estimate evaluates peer bandwidths: now, or slightly later.
+
+        After a stall of either agent, the peer is briefly rated as slow. A load with a long deadline can wait that
+        out and must not be refused for it, so it is evaluated `SETTLED_S` ahead.
+        """
         now = self._clock()
         can_wait = SETTLE_SHARE * (request.deadline - now) >= SETTLED_S
         return now + SETTLED_S if can_wait else now
@@ -349,7 +356,7 @@ class Fetcher:
 
 
 def _refused_flight(key: bytes, request: FetchRequest, reason: Reason) -> Flight:
-    """A flight that has already ended, to tell the caller why its chunk is not fetched."""
+    """An already completed `Flight` that only carries the reason why its chunk is not fetched."""
     flight = Flight(key, request)
     flight.is_done = True
     flight.reason = reason

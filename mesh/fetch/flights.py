@@ -1,8 +1,8 @@
-"""Single flight: one table of the chunks that are on their way to this node, and of the waiters for each.
+"""Request coalescing (single-flight): the table of chunks being fetched to this node, with the waiters for each.
 
-A get that wants a chunk which is already on its way joins the flight instead of asking a peer again. When the chunk
-lands, each waiter gets a lease before anything else can evict it. A flight may bring a part of a chunk: then its key,
-and that of what lands, is the key of the part. Runs on the agent's loop.
+A `Flight` is the in-flight fetch of one chunk. A get that needs a chunk already in flight waits for that fetch instead
+of asking a peer again. When the chunk arrives, each waiter gets a lease before anything can evict it. If only a slice
+of a chunk is fetched, the `Flight` and the stored data both use the slice's key. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 class Flight:
-    """One chunk on its way, and the owners who get a lease of it when it lands."""
+    """The in-flight fetch of one chunk, with the waiters that get a lease on the chunk when it arrives."""
 
     __slots__ = (
         "chunk", "is_done", "is_from_disk", "is_prefetch", "key", "offer", "on_left", "progress_at", "reason",
@@ -32,24 +32,24 @@ class Flight:
         self.key = key
         """The key under which the chunk is stored."""
         self.request = request
-        """The request that began the flight, which ends by its deadline at the latest."""
+        """The request that started this fetch. The fetch ends no later than that request's deadline."""
 
         self.chunk: Chunk | None = None
         self.is_done = False
         self.is_from_disk = False
         """The chunk came from this node's own disk, not from a peer."""
         self.reason: Reason | None = None
-        """Why the chunk did not come; None if it has landed, or may still land."""
+        """The miss reason if the fetch failed; None if the chunk has arrived or is still in flight."""
 
         self.waiters: list[Owner] = []
         self.watchers: list[Callable[[], None]] = []
-        """Called once at the end of the flight, after all flights that ended with it."""
+        """Completion callbacks. Each runs once, after all chunks that finish in the same batch are marked done."""
         self.is_prefetch = False
-        """The flight continues even if nobody waits for it."""
+        """If set, the fetch continues even when it has no waiters."""
         self.on_left: Callable[[], None] | None = None
-        """Called when the last waiter leaves before the end."""
+        """Called when the last waiter gives up while the chunk is still in flight."""
         self.progress_at: Callable[[], float] | None = None
-        """See `FetchDriver.progress_at`. None once the flight has ended."""
+        """Returns when a holder last sent a chunk (`FetchDriver.progress_at`). None once this fetch has ended."""
         self.offer: asyncio.Future[None] | None = None
         """Peers that use this node as their relay (`kvmesh.fetch.relay`) wait for the chunk until this future is
         done."""
@@ -62,7 +62,7 @@ class Flight:
 
 
 class FlightTable:
-    """All flights of one node."""
+    """All in-flight chunk fetches of one node, by key."""
 
     def __init__(self, store: Store, clock: Callable[[], float]) -> None:
         self._store = store
@@ -78,11 +78,11 @@ class FlightTable:
         return key in self._by_key
 
     def get(self, key: bytes) -> Flight | None:
-        """The flight whose chunk will be stored under `key`."""
+        """The in-flight fetch of the chunk that will be stored under `key`, if any."""
         return self._by_key.get(key)
 
     def namespaces(self) -> set[bytes]:
-        """The ids of the namespaces of all flights."""
+        """The ids of the namespaces that have chunks in flight."""
         return {flight.request.space_id for flight in self._by_key.values()}
 
     def offers(self, keys: Sequence[bytes]) -> list[asyncio.Future[None]]:
@@ -93,11 +93,11 @@ class FlightTable:
         return [flight.offer for flight in flights if flight is not None and flight.offer is not None]
 
     def begin(self, flight: Flight) -> None:
-        """Register a new flight."""
+        """Register a chunk as in flight."""
         self._by_key[flight.key] = flight
 
     def land(self, flight: Flight, chunk: Chunk | None) -> None:
-        """End a flight whose chunk is in the store, and lease the chunk for each waiter."""
+        """Complete a fetch whose chunk has been stored, and give each waiter a lease on the chunk."""
         flight.chunk = chunk
         now = self._clock()
         for waiter in flight.waiters:
@@ -105,19 +105,19 @@ class FlightTable:
         self.end(flight)
 
     def end(self, flight: Flight, reason: Reason | None = None) -> None:
-        """End a flight. `reason`: why its chunk is a miss."""
+        """Mark a chunk's fetch as done, and queue its callbacks for `notify`. `reason`: the miss reason, on failure."""
         if not flight.is_done:
             del self._by_key[flight.key]
             flight.is_done = True
             flight.reason = reason
             flight.end_offer()
-            flight.on_left = flight.progress_at = None  # breaks a cycle, so the flight is freed at once
+            flight.on_left = flight.progress_at = None  # break the reference cycle, so no GC pass is needed
             if flight.watchers:
                 self._to_notify += flight.watchers
                 flight.watchers = []
 
     def leave(self, owner: Owner, flight: Flight) -> None:
-        """Remove `owner` from the waiters of a flight. If the flight gave it a lease, the lease is returned."""
+        """Stop `owner` waiting for an in-flight chunk or, if the chunk has arrived, release `owner`'s lease on it."""
         if not flight.is_done:
             flight.waiters.remove(owner)
             if not flight.waiters and flight.on_left is not None:
@@ -126,9 +126,9 @@ class FlightTable:
             self._store.release(owner, flight.chunk)
 
     def notify(self) -> None:
-        """Call the watchers of the flights that have ended."""
+        """Run the completion callbacks (`Flight.watchers`) of the fetches that have ended."""
         if self._is_notifying:
-            return  # called by a watcher: the loop below continues when that one returns
+            return  # re-entrant call from a callback: the outer call drains the queue
 
         self._is_notifying = True
         try:

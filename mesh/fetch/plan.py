@@ -8,7 +8,7 @@ The states of a chunk: *waiting* (no holder was asked) → *asked* (one or more 
 | a holder lacks a chunk, or its copy is corrupt | ask another holder, if possible one that is already sending; |
 | | ask the first one for further chunks only if no other can send them |
 | a read ends early: the holder is dead, or refuses | drop the holder, and ask others for all that it owed |
-| the front is *late*, and another holder would be sooner | a *hedge*: ask that one for the first chunks as well |
+| the *front* chunk is *late*, and another holder is faster | a *hedge*: ask that one for the first chunks as well |
 | a late holder is *slow*: the others would be done sooner | ask it only for chunks that no other can send |
 | a relay fails a chunk, or is late | go back to the holders for all that it owed |
 | two holders failed a chunk, or no other one has it | the chunk is lost, with those that wait behind it |
@@ -17,6 +17,7 @@ The states of a chunk: *waiting* (no holder was asked) → *asked* (one or more 
 | the deadline passes | all chunks that are not done are lost |
 | no holder can deliver the front by the deadline | all those are lost at once, since waiting has a cost, too |
 
+A holder *owes* the chunks that were requested from it and have not arrived.
 The *front* is the first chunk that is neither done nor lost. Late: a chunk took `PLAN_LATE_FACTOR` times as long as
 expected. Slow: a holder needs `PLAN_SLOW_FACTOR` times as long for its remaining chunks as the others would need for
 their own and for these. A plan has at most one hedge, and the first holder that delivers a chunk wins. If a chunk is
@@ -73,13 +74,13 @@ from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.limits import MIB
 
 FETCH_FAILED_HOLDERS_MAX: Final = 2
-"""After this many holders have failed a chunk, it is lost: a stale map must not cost more than that. A holder that
-already sends for this fetch is still asked. Otherwise a chunk that it holds would be a miss if two others had just
-evicted it."""
+"""A chunk is a miss after this many holders have failed to deliver it, which bounds the cost of a stale cluster index.
+Exception: a holder that is already sending for this fetch is still tried. Otherwise a chunk that it holds would be a
+miss if two other holders had just evicted it."""
 PLAN_SLOW_FACTOR: Final = 2
 """A late holder is slow if the others would deliver its remaining chunks this many times sooner."""
 PLAN_HEDGE_BYTES_MAX: Final = 4 * MIB
-"""How much a hedge reads a second time (at least one chunk): the front, not the whole share."""
+"""The maximum size of a hedged read (at least one chunk). It duplicates only a late read's first pending chunks."""
 
 
 _WAITING, _ASKED, _DONE, _LOST = range(4)
@@ -96,40 +97,43 @@ class ReadPlan:
         ]
 
         self._masks = [0] * chunks
-        """Which holders may be asked for each chunk, as bits."""
+        """For each chunk, a bitmask of the holders that may be asked for it."""
         for state, holder in zip(self._holders, holders, strict=True):
             for span in holder.spans:
                 for chunk in span[: max(0, chunks - span.start)]:
                     self._masks[chunk] |= state.bit
         self._spares: dict[int, int] = {}
-        """By chunk: its slow and doubtful holders, which are asked only if the others fail."""
+        """Chunk -> bitmask of its fallback holders (slow, or lacked another chunk), asked only if the others fail."""
         self._window: int | None = None
-        """How many chunks may be asked for at once, until a referral comes."""
+        """The limit on chunks in flight while the query for a relay is unanswered; None: no limit."""
         self._relay: Relay | None = None
 
         self._states = bytearray(chunks)
         self._askers = bytearray(chunks)
-        """How many open reads have the chunk."""
+        """For each chunk, the number of open reads that have requested it."""
         self._failures: dict[int, tuple[int, int]] = {}
-        """By chunk: how many holders failed it, and how many did not have it."""
+        """Chunk -> (the number of holders that died or refused, the number that lacked it or had a corrupt copy)."""
         self._waiting = list(range(chunks))
         self._open = chunks
         """How many chunks are neither done nor lost."""
         self._front = 0
         """All chunks before this one are done or lost."""
         self._hole = chunks
-        """The first chunk that is lost. No chunk behind it is asked for any more."""
+        """The index of the first failed chunk. No chunk after it is requested any more."""
 
         self._reads: dict[int, OpenRead] = {}
         self._next_read = 0
         self._check_from = deadline
-        """From this time on, check after each landing whether the next chunk can still be in time."""
+        """From this time on, each arrival triggers a check of whether the next chunk can still meet the deadline."""
         self.hedges = 0
         self.reassigned = 0
         """Chunks that were asked for again because a holder was dead or slow, or did not have them."""
 
     def await_referral(self) -> None:
-        """Read little until the `Referred` event: with several holders, just enough to measure each."""
+        """Throttle reads until the query for a relay is answered (the `Referred` event).
+
+        With several holders, the limit is just enough to measure each one's bandwidth.
+        """
         each_bytes = RELAY_FIRST_BYTES if len(self._holders) == 1 else PLAN_FIRST_SHARE_BYTES
         self._window = max(1, each_bytes // self._chunk_bytes) * len(self._holders)
 
@@ -163,7 +167,7 @@ class ReadPlan:
             actions.append(FinishFetch())
         return actions
 
-    # --- landings: the common case, so it is cheap -------------------------------------------------------------------
+    # --- received chunks: the fast path ------------------------------------------------------------------------------
     def _take(self, event: ChunksReceived, now: float, actions: list[Action]) -> None:
         read = self._reads.get(event.read)
         if read is None:
@@ -206,7 +210,7 @@ class ReadPlan:
             self._tick(now, actions)
 
     def _settle(self, read: OpenRead, chunk: int, now: float) -> None:
-        """Take a chunk that was not delivered off the read's list."""
+        """Remove an undelivered chunk from the read's outstanding chunks, and close the read if none remain."""
         del read.owed[chunk]
         self._askers[chunk] -= 1
         read.holder.settle(now)
@@ -218,7 +222,7 @@ class ReadPlan:
         read.holder.reads -= 1
 
     def _drop_useless(self, chunk: int, now: float, actions: list[Action]) -> None:
-        """Cancel the other reads of a chunk that is done, unless they owe a chunk that is still wanted."""
+        """Cancel the duplicate reads of a chunk that has arrived, unless they cover other chunks still needed."""
         for read in [read for read in self._reads.values() if chunk in read.owed]:
             if all(self._states[other] != _ASKED for other in read.owed):
                 self._cancel(read, now, actions, late=not read.hedge)
@@ -254,7 +258,7 @@ class ReadPlan:
             self._wake(now, actions)
 
     def _leave(self, ended: OpenRead, now: float, actions: list[Action]) -> None:
-        """Drop the holder of a read that has ended early, and ask others for all that it owes."""
+        """Drop the holder of a read that has ended early, and reassign its outstanding chunks to other holders."""
         ended.holder.failed = True
         owed = self._cancel_all(ended.holder, now, actions, late=False, ended=ended)
         self._ask_again(owed, ended.holder, actions, Reason.HOLDER_GONE)
@@ -274,7 +278,7 @@ class ReadPlan:
     def _take_back(
         self, holder: HolderState, now: float, actions: list[Action], *, late: bool, ended: OpenRead | None
     ) -> None:
-        """Requeue the chunks that a slow holder or a relay owes. This does not count as a failure."""
+        """Requeue the outstanding chunks of a slow holder or a relay. This does not count as a failure."""
         owed = set(self._cancel_all(holder, now, actions, late=late, ended=ended))
         again = [chunk for chunk in owed if self._states[chunk] == _ASKED and not self._askers[chunk]]
         for chunk in again:
@@ -288,7 +292,7 @@ class ReadPlan:
     def _cancel_all(
         self, holder: HolderState, now: float, actions: list[Action], *, late: bool, ended: OpenRead | None
     ) -> list[int]:
-        """End the reads of a holder, and return what they owed. `ended`: the read that has ended by itself."""
+        """Cancel a holder's reads, and return their outstanding chunks. `ended`: a read that needs no `StopRead`."""
         owed: list[int] = []
         for read in [read for read in self._reads.values() if read.holder is holder]:
             owed += read.owed
@@ -305,7 +309,7 @@ class ReadPlan:
             actions.append(StopRead(read.id, late))
 
     def _ask_again(self, chunks: Sequence[int], failed: HolderState, actions: list[Action], why: Reason) -> None:
-        """Requeue the chunks that the holder `failed` did not deliver, or lose them if no other holder may be tried."""
+        """Requeue the chunks that the holder `failed` did not deliver, or fail them if no other holder may be tried."""
         for chunk in chunks:
             self._masks[chunk] &= ~failed.bit
 
@@ -320,12 +324,12 @@ class ReadPlan:
             failures, misses = self._failures.get(chunk, (0, 0))
             if why is Reason.HOLDER_GONE:
                 failures += 1
-            else:  # this has cost only a round trip
+            else:  # counted separately: a miss at the holder costs only a round trip
                 misses += 1
             self._failures[chunk] = failures, misses
 
             if self._askers[chunk] or self._states[chunk] != _ASKED:
-                continue  # the other read of a hedge has it, or delivered it
+                continue  # hedged: the duplicate read is still pending, or has delivered the chunk
             if self._retry(chunk, failures, misses):
                 again.append(chunk)
             else:
@@ -340,7 +344,7 @@ class ReadPlan:
 
     def _retry(self, chunk: int, failures: int, misses: int) -> bool:
         """Mark a failed chunk as waiting for another holder. False if none may be tried."""
-        # Holders that already send for this plan: the map was right about them so far.
+        # Prefer holders that are already sending for this plan: the cluster index has been right about them so far.
         sending = sum(
             other.bit for other in self._others(chunk) if not other.doubtful and (other.landed or other.in_flight)
         )
@@ -354,7 +358,7 @@ class ReadPlan:
         return True
 
     def _doubt(self, holder: HolderState) -> None:
-        """Make a holder that lacked a chunk a spare for the chunks that other holders have, too."""
+        """Demote a holder that lacked a chunk: use it only as a fallback for chunks that other holders also have."""
         if holder.doubtful:
             return
         holder.doubtful = True
@@ -363,7 +367,7 @@ class ReadPlan:
                 self._make_spare(chunk, holder)
 
     def _lose(self, chunks: Sequence[int], reason: Reason, actions: list[Action]) -> None:
-        """Fail these chunks, and the waiting chunks behind the first of them."""
+        """Fail these chunks, and all not yet requested chunks after the first of them."""
         gone = {chunk for chunk in chunks if self._states[chunk] < _DONE and not self._askers[chunk]}
         if not gone:
             return
@@ -383,7 +387,7 @@ class ReadPlan:
 
     # --- assigning chunks --------------------------------------------------------------------------------------------
     def _fill(self, now: float, actions: list[Action]) -> None:
-        """Start reads of the waiting chunks, at each holder that is due for a share."""
+        """Start reads of the waiting chunks, at each holder that is ready for its next batch."""
         if not self._waiting:
             return
         if not self._reads and self._too_late(self._waiting[0], None, now):
@@ -411,9 +415,9 @@ class ReadPlan:
             self._give_up(now, actions)
 
     def _set_thresholds(self, live: Sequence[HolderState], now: float) -> None:
-        """Decide when each holder gets its next share, and from when on each landing checks the deadline."""
+        """Set each holder's low-water mark for its next batch, and the time from which arrivals check the deadline."""
         for holder in live:
-            # At most half of what it owes now: a holder that got no more than this is not checked at every landing.
+            # At most half of its outstanding chunks, so that a small batch does not trigger a refill on every arrival.
             holder.refill_below = holder.in_flight // 2
             rate = holder.rate(now) if len(live) > 1 else None
             if rate is not None:
@@ -435,7 +439,7 @@ class ReadPlan:
             self._wake(now, actions)
 
     def _fill_relay(self, relay: Relay, now: float, actions: list[Action]) -> int:
-        """Start reads from the relay. Returns how many of the first waiting chunks still wait for it."""
+        """Start reads from the relay. Returns the number of leading unrequested chunks still reserved for the relay."""
         left = bisect_left(self._waiting, relay.chunks)
         share_max = max(1, RELAY_SHARE_BYTES // self._chunk_bytes)
         while left and relay.state.reads < RELAY_READS_MAX:
@@ -471,7 +475,7 @@ class ReadPlan:
         return front
 
     def _reader(self, chunk: int) -> OpenRead | None:
-        """The read that has the chunk; of several, the one that was started last."""
+        """The most recently started open read that is waiting for this chunk, if any."""
         latest = None
         for read in self._reads.values():
             if chunk in read.owed:
@@ -510,7 +514,7 @@ class ReadPlan:
         return read.due(chunk)
 
     def _handle_late(self, read: OpenRead, front: int, now: float, actions: list[Action]) -> None:
-        """Request a late front from another holder as well (a hedge), or instead."""
+        """Handle an overdue first pending chunk (`front`): hedge it on another holder, or reassign it to one."""
         holder = read.holder
         if self._is_relayed(read):
             self._relay = None
@@ -542,7 +546,7 @@ class ReadPlan:
                 self._fill(now, actions)
 
     def _too_late(self, front: int, read: OpenRead | None, now: float) -> bool:
-        """Whether no holder can deliver the front by the deadline, even if it is faster than measured."""
+        """Whether no holder can deliver chunk `front` by the deadline, even at `DEADLINE_OPTIMISM` times its rate."""
         left_s = (self._deadline - now) * DEADLINE_OPTIMISM
         if left_s <= 0:
             return True

@@ -4,12 +4,12 @@
     prefill  = tokens / tokens a second
 
 Both grow with the length of the prefix; only the fetch has a fixed cost. So either every prefix beyond some length is
-worth fetching (`crossover_tokens`), or none is. Chunks that would land after the deadline do not count.
+worth fetching (`crossover_tokens`), or none is. Chunks that would arrive after the deadline do not count.
 
 Later tokens of a long prompt take longer to prefill (`PrefillCost`). The engines' connectors, the router and `kvmesh
-replay` estimate whole prompts by that. An agent estimates one get, at the throughput that its caller gives.
+replay` use that model for whole prompts. An agent estimates one get, at the throughput that its caller gives.
 
-Missing knowledge never refuses a fetch. An unknown rate counts as fast, and an unknown round trip as zero. If the
+Missing data never prevents a fetch. An unknown rate counts as fast, and an unknown round trip as zero. If the
 engine's prefill rate is unknown, the fetch is not compared with a prefill. Pure functions: no clock, no state.
 """
 
@@ -23,23 +23,23 @@ if TYPE_CHECKING:
     from kvmesh.keys.namespace_set import AttentionWindow
 
 DEADLINE_OPTIMISM: Final = 2.0
-"""How much faster than measured a holder may be, before chunks count as too late for a deadline. A chunk that is not
-asked for is certainly missed."""
+"""Deadline checks assume that a holder may be this many times faster than measured. They err on the side of trying,
+because a chunk that is never requested is a certain miss."""
 PRICE_SHARE: Final = 0.8
-"""The share of the prefill time that a fetch may be expected to take. Measured rates vary by a fifth from read to
-read, and the prefill time does not: a fetch that wins by less than that loses half of the time."""
+"""Fetch only if the estimated fetch time is below this fraction of the prefill time. Measured bandwidth varies by 20 %
+from read to read, while prefill time is stable: a fetch with a smaller margin turns out slower half of the time."""
 
 
 class Stretch(NamedTuple):
-    """Consecutive chunks of a chain that the same holders have."""
+    """A segment of a chain: consecutive chunks that are all held by the same set of nodes."""
 
     chunks: int
     bytes_per_s: float | None
-    """The rate of these holders together; None if it was not measured."""
+    """The combined bandwidth of the segment's holders; None if it has not been measured."""
 
 
 class PrefillCost(NamedTuple):
-    """How long an engine prefills. The token at position p takes ``(1 + slowdown * p) / tokens_per_s``."""
+    """An engine's prefill time model. The token at position p takes ``(1 + slowdown * p) / tokens_per_s``."""
 
     tokens_per_s: float
     """The throughput at the start of a prompt."""
@@ -47,11 +47,11 @@ class PrefillCost(NamedTuple):
 
     @classmethod
     def measured_at(cls, position: float, tokens_per_s: float, slowdown: float) -> PrefillCost:
-        """The cost of an engine that has this throughput at `position`."""
+        """Build the model from a prefill throughput that was measured at token `position`."""
         return cls(tokens_per_s * (1 + slowdown * position), slowdown)
 
     def factor(self, position: float) -> float:
-        """How many times as long a token takes at `position` as at the start."""
+        """The prefill time of a token at `position`, relative to a token at the start of the prompt."""
         return 1 + self.slowdown * position
 
     def tokens_per_s_at(self, position: float) -> float:
@@ -76,7 +76,7 @@ def prefill_s(tokens: float, tokens_per_s: float) -> float:
 
 
 def prefill_work(first: float, end: float, slowdown: float) -> float:
-    """How many tokens at the start of a prompt take as long to prefill as those from position `first` up to `end`."""
+    """The prefill work for token positions `first` to `end`, in units of one token at the start of a prompt."""
     return (end - first) * (1 + slowdown * (first + end) / 2)
 
 
@@ -101,8 +101,8 @@ def chunks_worth_fetching(
 ) -> int:
     """The length of the prefix whose fetch saves the most time, in chunks. 0: a prefill is faster.
 
-    A fetch may take `PRICE_SHARE` of the prefill time. Without a prefill rate only the deadline counts: the chunks
-    that can land within `left_s`, at `DEADLINE_OPTIMISM` times the rate.
+    A fetch may take `PRICE_SHARE` of the prefill time. Without a prefill rate, the result is the number of chunks
+    that can arrive within `left_s`, at `DEADLINE_OPTIMISM` times the rate.
     """
     best = count = 0
     best_saved_s = 0.0
@@ -121,7 +121,7 @@ def chunks_worth_fetching(
         count += fits
         taken_s += fits * chunk_s
 
-        # Each chunk of a stretch saves the same, so the best end is always that of a stretch.
+        # All chunks of a segment save the same time, so the best prefix always ends at a segment boundary.
         saved_s = float(count)
         if computing_s is not None:
             saved_s = count * computing_s - taken_s

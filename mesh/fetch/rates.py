@@ -1,8 +1,8 @@
 """Rates: the bandwidth and the round-trip time of each peer, as measured by this node's own reads.
 
 A *path* is (peer, backend): shared memory and TCP to the same peer are two paths. The rate of a path is measured in
-*windows*: the bytes that landed, of all reads that were open on the path, over the time in which at least one was open.
-So the rates of simultaneous reads add up. A window that is too short to be measured continues with the next landings.
+*windows*: the bytes received by all reads on the path, divided by the time during which at least one was open.
+So the rates of simultaneous reads add up. A window that is too short to measure is extended as more chunks arrive.
 
 | the window | what it does |
 |---|---|
@@ -10,17 +10,17 @@ So the rates of simultaneous reads add up. A window that is too short to be meas
 | few bytes in a short time | nothing |
 | few bytes in a long time, or the read was given up as late | a *lapse*: for a while the path is no faster than that |
 
-The average is kept in seconds per byte, because a plan needs times. So a read at a hundredth of the usual rate weighs
-as much as it costs. After `RATE_STALE_S` a rate counts as unknown. A peer that was avoided is then tried again, and its
-next sample counts alone.
+The average is kept in seconds per byte, because a plan needs times. A read at a hundredth of the usual rate is thus
+weighted by the time it costs. After `RATE_STALE_S` a rate counts as unknown. A peer that was avoided is then tried
+again, and its next sample replaces the average.
 
 A path that looks slow is avoided, so no sample corrects a wrong rate. And a connection's set-up or a stall of either
-process makes one sample far too slow. So the average is *unconfirmed* until a sample agrees with it. After
-`RATE_LAPSE_S` without one, the faster of the two that disagreed counts, and a single sample does not count at all.
+process makes one sample far too slow. So the average is *unconfirmed* until a sample agrees with it. If it is
+still unconfirmed after `RATE_LAPSE_S`, the faster of the two disagreeing values is used; a lone sample is ignored.
 
 A lapse says little about the bandwidth. Most often the peer was stopped or away, and is soon back. So it does not
 change the average. The path counts as slow for `RATE_LAPSE_S`, and for twice as long if another lapse follows. As soon
-as bytes land without delay, it counts as before.
+as data arrives without delay, the average applies again.
 
 Bounded: `RATE_PATHS_MAX` paths; the least recently used one is removed first. Sans-IO: the time comes in as `now`
 (monotonic seconds).
@@ -34,13 +34,13 @@ from typing import Any, Final, NamedTuple, Self
 from kvmesh.transport.limits import MIB, PEERS_MAX
 
 RATE_PATHS_MAX: Final = PEERS_MAX
-"""The most paths whose rates are kept."""
+"""The maximum number of `PeerPath`s whose measurements are kept."""
 
 RATE_NEW_SHARE: Final = 0.3
 """The weight of a new sample in the average of a rate."""
 RATE_SAMPLE_BYTES_MIN: Final = 1 * MIB
 RATE_SAMPLE_S_MIN: Final = 0.002
-"""A window of fewer bytes or less time measures the scheduling of this process rather than the path."""
+"""A smaller or shorter sample would measure this process's scheduling jitter rather than the peer's bandwidth."""
 RATE_AGREES_FACTOR: Final = 2.0
 """A sample within this factor of the average confirms it."""
 RATE_STALE_S: Final = 30.0
@@ -48,7 +48,7 @@ RATE_STALE_S: Final = 30.0
 RATE_LAPSE_S: Final = 1.0
 """How long a peer that did not deliver in time is expected to be late again. Most stopped peers are back by then."""
 RATE_WINDOW_S_LONG: Final = 0.1
-"""A window this long is a lapse while it has too few bytes for a sample."""
+"""If a measurement window lasts this long with too few bytes for a sample, the peer is temporarily rated as slow."""
 
 
 class PeerPath(NamedTuple):
@@ -66,7 +66,7 @@ class PeerPath(NamedTuple):
 
 
 class _PathState:
-    """One path: its estimates, and the open window."""
+    """The bandwidth and round-trip estimates of one `PeerPath`, and its current measurement window."""
 
     __slots__ = (
         "active",
@@ -86,19 +86,20 @@ class _PathState:
     def __init__(self) -> None:
         self.s_per_byte: float | None = None
         self.best_s_per_byte: float | None = None
-        """The estimate to use if no sample follows soon: the average itself, if it is confirmed."""
+        """The estimate used once the last sample is `RATE_LAPSE_S` old: the average if that sample agreed with it,
+        otherwise the faster of the two. None after only one sample."""
         self.sampled_at = 0.0
         self.rtt_s: float | None = None
         self.active = 0
         self.window_at = 0.0
         self.bytes = 0
         self.first = 0.0
-        """When a read began that was alone on the path and has no answer yet; 0 if there is none."""
+        """For timing a round trip: the start time of an unanswered read that began on an idle path; otherwise 0."""
         self.total_bytes = 0
         self.lapse_s_per_byte = 0.0
         self.lapse_until = 0.0
         self.lapses_s = 0.0
-        """How long the last lapse counts; 0 if bytes have landed without delay since."""
+        """How long the latest stall marks the path as slow (exponential backoff); 0 once data arrives on time."""
 
     def pace(self, now: float) -> float | None:
         """Seconds per byte; None if it is unknown, or too old."""
@@ -166,7 +167,7 @@ class Rates:
             return
 
         if late_bytes and now - state.window_at >= RATE_SAMPLE_S_MIN:
-            if now >= state.lapse_until:  # else the lapse was reported already
+            if now >= state.lapse_until:  # otherwise this stall is already recorded
                 self._lapse(state, state.bytes + late_bytes, now)
             state.window_at = now
             state.bytes = 0
@@ -186,15 +187,15 @@ class Rates:
         return None if pace is None else 1.0 / pace
 
     def one_more(self, path: PeerPath, now: float, reads: int = 1) -> float | None:
-        """The rate that one more load, with all its `reads` together, can expect beside the open reads."""
+        """The bytes/s that a new load of `reads` parallel reads can expect, sharing the path with the open reads."""
         rate = self.bytes_per_s(path, now)
         if rate is None:
             return None
         return rate / (1 + self._paths[path].active / reads)
 
     def rtt_s(self, path: PeerPath, pinged_s: float | None) -> float:
-        """The round trip: the shorter one of what reads took to answer and what membership measured (`pinged_s`), since
-        any disturbance makes it longer. 0 if it is unknown."""
+        """The round-trip time: the minimum of the reads' response time and the membership ping (`pinged_s`), since
+        noise only ever inflates it. 0 if both are unknown."""
         state = self._paths.get(path)
         read_s = state.rtt_s if state is not None else None
         if pinged_s is None or read_s is None:
@@ -224,7 +225,7 @@ class Rates:
         old = state.rtt_s
         if old is None or took_s < old:
             state.rtt_s = took_s
-        else:  # one slow answer means a busy peer, many mean another route
+        else:  # rise slowly: one slow response means a busy peer; many mean that the network route has changed
             state.rtt_s = old + RATE_NEW_SHARE * RATE_NEW_SHARE * (took_s - old)
 
     def _sample(self, state: _PathState, size_bytes: int, now: float) -> None:

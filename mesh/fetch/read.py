@@ -2,7 +2,7 @@
 
 A `HolderRead` asks one holder for some chunks of a fetch. It owns their extents in the store. These stay reserved (or
 quarantined, after the read was dropped) until the transport reports that nothing can write there any more; nobody waits
-for that. Runs on the agent's loop; the transport moves the bytes.
+for that. Runs on the agent's event loop; the transport moves the bytes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from kvmesh.transport.limits import READ_GRACE_S
 from kvmesh.transport.throttle import Throttle
 
 READS_CLOSE_S: Final = 5.0
-"""How long a node that closes waits until its last reads have stopped writing."""
+"""How long shutdown waits for the remaining reads to stop writing to the arena."""
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class ReadRegistry:
         """See `PeerLabels.reading`."""
         self.counts: Counter[str] = Counter()
         self.landed_at: dict[str, float] = {}
-        """By holder with open reads: when a chunk from it has last landed."""
+        """Holder name -> the arrival time of its latest chunk. Only holders with open reads have an entry."""
 
         self._reads_by_holder: Counter[str] = Counter()
         self._open: set[HolderRead] = set()
@@ -85,7 +85,7 @@ class ReadRegistry:
         self.counts["reads"] += 1
 
     def closed(self, read: HolderRead) -> None:
-        """Unregister a read, and free its extents. Nothing may write to them any more."""
+        """Unregister a read, and free its extents. Call only once nothing can write to them any more."""
         self._open.discard(read)
         others = self._reads_by_holder.pop(read.maker, 0) - 1
         if others > 0:
@@ -98,8 +98,8 @@ class ReadRegistry:
             self._quiet.set()
 
     async def close(self) -> None:
-        """Wait until nothing writes to the arena any more. The transport ends the reads that are left after
-        `READS_CLOSE_S` when it closes."""
+        """Wait until nothing writes to the arena any more. Times out after `READS_CLOSE_S`; reads still open then
+        are aborted when the transport closes."""
         self._closed = True
         if self._open:
             with contextlib.suppress(TimeoutError):
@@ -123,12 +123,13 @@ class HolderRead:
         on_event: Callable[[Event], None],
         on_error: Callable[[], None],
     ) -> None:
-        """`on_event` takes the events of the read, which has the number `number` in its plan. `on_error` ends the fetch
-        after an internal error."""
+        """`number`: this read's id in its plan.
+        `on_event`: receives the read's events.
+        `on_error`: aborts the fetch after an internal error."""
         self.maker = holder.name
         """The holder's name, which becomes the `Chunk.maker` of its chunks."""
         self.is_over = False
-        """The read has ended or was cancelled, so further landings are ignored."""
+        """The read has ended or was cancelled, so chunks that still arrive are ignored."""
         self.checksums: dict[int, int] = {}
         """The checksums of the chunks that have arrived, by their indexes."""
         self.on_commit: Callable[[bytes], None] | None = None
@@ -142,7 +143,7 @@ class HolderRead:
         self._on_error = on_error
         self._path = PeerPath.of(holder.name, reads.transport.backend(holder.address), holder.tier)
         self._indexes: list[int] = []
-        """For each want: the index of its chunk in the fetch."""
+        """For each entry of `_wants` (the requested chunks), the chunk's index in the fetch."""
         self._wants: list[Want] = []
         self._owed = 0
         self._cancel: Callable[[], None] = _do_nothing
@@ -176,8 +177,8 @@ class HolderRead:
         self._owed = len(self._wants)
         reads.rates.began(self._path, now)
 
-        # The plan ends at the deadline by itself. The transport's limit comes later, so it does not look like a failure
-        # of the holder.
+        # The plan enforces the deadline itself. The transport's timeout is set later than that, so that a missed
+        # deadline is not mistaken for a failure of the holder.
         left_s = max(0.0, self._request.deadline - now) + READ_GRACE_S
         self._cancel = reads.transport.start(
             self._holder.address, self._wants, lease_s=left_s, landed=self._on_landings, ended=self._on_ended
@@ -194,7 +195,7 @@ class HolderRead:
             self._cancel()
 
     def abandon(self) -> None:
-        """End the read of a silent holder, as if that had died."""
+        """Abort the read of an unresponsive holder, and report it to the plan as if the holder had died."""
         if not self.is_over:
             self.drop(late=False)
             self._on_event(ReadFinished(self._number))
@@ -216,14 +217,14 @@ class HolderRead:
 
     def _on_ended(self) -> None:
         """Called by the transport once nothing writes to the extents any more."""
-        self._cancel = _do_nothing  # the transport's function refers to this read
+        self._cancel = _do_nothing  # break the reference cycle through the transport's cancel function
         if not self.is_over:
             self._end(late=False)
             self._on_event(ReadFinished(self._number))
         self._reads.closed(self)
 
     def _take(self, landings: Sequence[Landing]) -> None:
-        """Report all chunks with a good checksum in one event. Most often these are all."""
+        """Report the chunks with a valid checksum (usually all of them) in one event, then each failed chunk."""
         reads = self._reads
         indexes = self._indexes
         size_bytes = self._request.size_bytes
@@ -233,7 +234,7 @@ class HolderRead:
             self._owed -= len(good)
             self.checksums |= good
             now = reads.landed_at[self.maker] = reads.clock()
-            self._on_event(ChunksReceived(self._number, list(good)))  # the waiters come before the bookkeeping
+            self._on_event(ChunksReceived(self._number, list(good)))  # wake waiters first, then update stats
             reads.rates.answered(self._path, len(good) * size_bytes, now)
             reads.counts["landed"] += len(good)
             reads.counts["bytes"] += len(good) * size_bytes
@@ -249,8 +250,8 @@ class HolderRead:
         self._owed -= 1
         reads.counts[landing.outcome.value] += 1
 
-        # A chunk that arrived corrupt took the time of its bytes. One that the holder itself found corrupt was not
-        # sent, and has no checksum.
+        # A chunk that arrived corrupt was still transferred, so it counts in the bandwidth measurement. A chunk that
+        # the holder itself found corrupt was not sent, and has no checksum.
         was_sent = landing.outcome is Outcome.CORRUPT and landing.checksum
         sent_bytes = self._request.size_bytes if was_sent else 0
         reads.rates.answered(self._path, sent_bytes, reads.clock())

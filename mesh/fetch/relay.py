@@ -2,11 +2,11 @@
 
     holder ── first reader ── second reader ── …        each sends a chunk on once it is verified and committed
 
-A reader of a large chain with few holders queries one of them in parallel with its first read, and reads little until
-the response.
-So a lone get waits for no round trip. If the holder is busy, it refers the reader to the last one that began the same
-chunks, unless that would close a cycle. A relay that fails or is late costs time only: the plan goes back to the
-holders. Runs on the agent's loop.
+A reader of a large chain with few holders asks one of them for a relay, in parallel with its first read, and throttles
+its reads until the response arrives. So an uncontended get pays no extra round trip. If the holder is busy, it
+redirects the reader (a *referral*) to the last node that began to read the same chunks, unless that would create a
+cycle. A relay that fails or is late costs only time: the plan falls back to the holders. Runs on the agent's event
+loop.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from kvmesh.protocol.queries import RELAY_FEATURE, Call, Referral, RelayQuery, a
 from kvmesh.transport.limits import MIB
 
 RELAY_BYTES_MIN: Final = 8 * MIB
-"""A smaller fetch is over before a referral could help."""
+"""A smaller fetch would finish before a redirect to a relay could help."""
 RELAY_HOLDERS_MAX: Final = 3
 """With more holders, the readers spread over them, and need no relay."""
 RELAY_CHUNKS_MAX: Final = 4096
 ASK_TIMEOUT_S: Final = 1.0
 READER_FRESH_S: Final = 1.0
-"""How long a reader counts as active. After that it does only while the holder is sending."""
+"""How long a new reader counts as active, and so as a possible relay. Extended while the holder is still sending."""
 READER_KEPT_S: Final = 30.0
 READ_KEYS_MAX: Final = 65_536
 
@@ -59,7 +59,7 @@ class RelayTable:
         referral = Referral(len(held))
         if last is not None and now - last.began_s < active_s:
             chunks = sum(1 for _ in takewhile(last.keys.__contains__, held))
-            # Each reader in a line adds the time of one chunk. A line longer than the chain costs more than a copy.
+            # Each relay hop adds one chunk's transfer time. With more hops than chunks, a direct read is faster.
             if node not in last.line and len(last.line) <= chunks:
                 line = last.line
                 referral = Referral(len(held), line[-1], chunks, len(line))
@@ -87,7 +87,8 @@ class Referrals:
     def whom_to_ask(self, holders: Sequence[Holder], chunks: int, request: FetchRequest) -> Holder | None:
         """The holder to query for a relay; None if relays cannot help. All readers of a chain choose the same one.
 
-        The reader of a slice cannot pass chunks on. A copy on one host takes the reader's time, not the holder's.
+        Relays do not help with slices, since their readers have no whole chunks to forward. Nor do they help over
+        shared memory, where the reader does the copying and the holder is not a bottleneck.
         """
         runs = {holder: min(holder.spans[0].stop, chunks) for holder in holders if holder.has(0)}
         longest = max(runs.values(), default=0)

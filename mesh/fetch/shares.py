@@ -1,4 +1,4 @@
-"""Shares: which of several holders sends which chunks next.
+"""Load balancing across holders: assigns each holder its next batch of chunks to send (its *share*).
 
 Each chunk goes to the holder that is expected to deliver it first. So the first chunks are spread over all holders by
 their bandwidth (*rate*), and the received prefix grows at their combined rate. If a busy holder would deliver a chunk
@@ -23,15 +23,16 @@ from kvmesh.fetch.price import DEADLINE_OPTIMISM
 from kvmesh.transport.limits import MIB
 
 PLAN_READS_PER_HOLDER_MAX: Final = 2
-"""Reads of one plan that are open at one holder: one that is nearly done, and the next."""
+"""The pipeline depth: open reads per holder in one plan. Two allow for one that is nearly done, and the next."""
 PLAN_RATE_ASSUMED_BYTES_PER_S: Final = 125_000_000
-"""The rate of a holder whose rate is unknown, to compare it with others: 1 Gbit/s, the slowest link of a cluster."""
+"""The bandwidth assumed for an unmeasured holder when ranking holders: 1 Gbit/s, the slowest link of a cluster."""
 PLAN_FIRST_SHARE_BYTES: Final = 4 * MIB
-"""The first share of a holder of unknown rate, beside others: enough to measure, and soon read again elsewhere."""
+"""The size of the first batch for an unmeasured holder when there are several holders: large enough to measure its
+bandwidth, and small enough to re-read quickly from another holder."""
 PLAN_SHARE_CHUNKS_MAX: Final = 512
-"""The largest read from a holder that is the only one. The next read begins when half of it has landed."""
+"""The maximum chunks per read when there is only one holder. The next read starts when half of them have arrived."""
 PLAN_SHARE_S_MIN: Final = 0.002
-"""The shortest share, in time. Shorter ones would balance better, but the reads themselves cost more than that."""
+"""The minimum transfer time of a batch. Smaller batches would balance better, but per-read overhead outweighs that."""
 PLAN_LATE_S_MIN: Final = 0.02
 """A chunk that is late by less than this does not count as late: its sender may only have waited for a CPU."""
 PLAN_PRIOR_S_MIN: Final = 0.01
@@ -39,22 +40,22 @@ PLAN_PRIOR_S_MIN: Final = 0.01
 PLAN_LATE_FACTOR: Final = 3
 """A chunk is late when it takes this many times as long as expected, and `PLAN_LATE_S_MIN` longer."""
 RELAY_FIRST_BYTES: Final = MIB // 2
-"""The most bytes in flight from a plan's only holder (at least one chunk) while the plan waits for a referral."""
+"""The limit on bytes in flight (at least one chunk) from a sole holder while the query for a relay is unanswered."""
 RELAY_SHARE_BYTES: Final = MIB
-"""One read from a relay, at least one chunk. It is short, since a one-sided read waits for all of its chunks."""
+"""The size of one read from a relay (at least one chunk). Small, since a one-sided read waits for all of its chunks."""
 RELAY_READS_MAX: Final = 4
 RELAY_LATE_S_MIN: Final = 0.25
 
 _ABOUT_AS_GOOD = 1.25
-"""Holders whose expected times differ by less than this factor are taken in the order given. The order of equal ones is
-random, and measured rates are never equal."""
+"""Holders whose expected times differ by less than this factor are tied, and are chosen in the given order. That order
+is random among equivalent holders; without a tolerance there would be no ties, since measured rates always differ."""
 _PROBE_PART = 4
-"""A probe takes at most this fraction (1/n) of the waiting chunks."""
+"""The trial batch that measures a new holder's bandwidth takes at most 1/`_PROBE_PART` of the unassigned chunks."""
 
 
 @dataclass(slots=True)
 class HolderState:
-    """One holder, as the plan has seen it."""
+    """A read plan's per-holder state: outstanding chunks, observed bandwidth and failures."""
 
     index: int
     chunk_bytes: int
@@ -65,7 +66,7 @@ class HolderState:
     in_flight: int = 0
     """Chunks that were requested from the holder and have not arrived."""
     refill_below: int = 0
-    """The holder gets its next share when it owes no more than this many chunks."""
+    """Low-water mark: the holder gets its next batch when `in_flight` has dropped to this many chunks."""
     reads: int = 0
     failed: bool = False
     doubtful: bool = False
@@ -90,7 +91,7 @@ class HolderState:
         self.asked = True
 
     def settle(self, now: float, chunks: int = 1, *, landed: bool = False) -> None:
-        """Count `chunks` chunks as no longer owed. `landed`: they were delivered."""
+        """Count `chunks` chunks as no longer in flight. `landed`: they were delivered."""
         self.in_flight -= chunks
         if landed:
             self.landed += chunks
@@ -99,7 +100,7 @@ class HolderState:
             self.busy_s += max(0.0, now - self.busy_since)
 
     def is_due(self, *, urgent: bool) -> bool:
-        """Whether the holder may get another share now. `urgent`: see `assign_chunks`."""
+        """Whether the holder may get another batch of chunks now. `urgent`: see `assign_chunks`."""
         if urgent:
             return self.reads <= PLAN_READS_PER_HOLDER_MAX
         return self.reads < PLAN_READS_PER_HOLDER_MAX and self.in_flight <= self.refill_below
@@ -117,16 +118,16 @@ class HolderState:
         return self.chunk_bytes / busy_s if busy_s > PLAN_LATE_S_MIN else None  # less than one chunk in this time
 
     def chunk_s(self, now: float) -> float:
-        """The expected time of one chunk."""
+        """The expected transfer time of one chunk from this holder."""
         return self.chunk_bytes / (self.rate(now) or PLAN_RATE_ASSUMED_BYTES_PER_S)
 
     def least_chunk_s(self, now: float) -> float:
-        """The time of one chunk, to compare with a deadline. An assumed rate is no reason to give up: a holder that is
-        never asked is never measured."""
+        """The transfer time of one chunk for deadline checks; 0 if the rate is unknown. An assumed rate must not rule
+        a holder out, because a holder that is never asked is never measured."""
         return 0.0 if self.rate(now) is None else self.chunk_s(now)
 
     def late_chunk_s(self, now: float) -> float:
-        """The time of one chunk of a late holder: by its rate in this plan alone, or the time since its last chunk if
+        """A pessimistic time per chunk for a late holder: its mean in this plan, or the time since its last chunk if
         that is longer. A holder that has been silent for so long may well be silent for as long again."""
         return max(self._busy_s(now) / (self.landed + 1), now - self.last_progress)
 
@@ -137,7 +138,7 @@ class HolderState:
 
 
 class OpenRead:
-    """An open read: the chunks that it owes, and when they are expected."""
+    """An open read: its outstanding chunks, and when they are expected."""
 
     __slots__ = ("ahead", "chunk_s", "hedge", "holder", "id", "owed", "positions", "started")
 
@@ -169,8 +170,8 @@ class Relay:
     began_s: float
 
     def due(self, chunk: int, now: float, deadline: float) -> float:
-        """The time after which a chunk is late: by the holder's rate, but early enough to leave the holder half of the
-        remaining time."""
+        """The time at which a relayed chunk is overdue. Estimated from the original holder's rate, but capped so that
+        half of the remaining time is left for falling back to that holder."""
         first = max(1, RELAY_FIRST_BYTES // self.holder.chunk_bytes)
         expected_s = (chunk + (self.depth + 1) * first) * self.holder.chunk_s(now)
         late_at = self.began_s + RELAY_LATE_S_MIN + PLAN_LATE_FACTOR * expected_s
@@ -180,10 +181,10 @@ class Relay:
 def assign_chunks(
     waiting: list[int], masks: Sequence[int], holders: Sequence[HolderState], now: float, left_s: float, *, urgent: bool
 ) -> tuple[list[tuple[HolderState, list[int]]], list[int]]:
-    """The next share of each holder that is due for one, and the chunks that keep waiting. `masks`: the holders of
-    each chunk, as bits.
+    """Return the next batch of chunks for each holder that is ready for one, and the chunks that remain unassigned.
 
-    `urgent`: the front itself waits. Then a holder may get a share before it has delivered the last one.
+    `masks`: for each chunk, a bitmask of its holders.
+    `urgent`: the first chunk still needed is unassigned. A holder may then get a batch before finishing its last one.
     """
     if len(holders) == 1:
         holder = holders[0]
@@ -223,9 +224,9 @@ class _Assignment:
             self._known = [index for index in self._known if self._ready_s[index] + self._pace_s[index] <= soon_s]
 
         self._least: list[int] = []
-        """The smallest share that is worth a read."""
+        """For each holder, the smallest batch (in chunks) that justifies the overhead of a read."""
         self._quota: list[int] = []
-        """The largest share; 0 for a holder that is not due for one."""
+        """For each holder, the largest batch (in chunks) that it may get; 0 if it is not ready for another."""
         self._size_shares(waiting, rates, urgent=urgent)
 
     def _size_shares(self, waiting: int, rates: Sequence[float | None], *, urgent: bool) -> None:
@@ -298,7 +299,7 @@ class _Assignment:
         return [(holder, share) for holder, share in zip(holders, shares, strict=True) if share], rest
 
     def _add_probes(self, shares: list[list[int]], rest: list[int], masks: Sequence[int]) -> None:
-        """Give each unmeasured holder without a share a small one from the end of `rest`."""
+        """Give each unmeasured holder that has no chunks yet a small trial batch from the end of `rest`."""
         for index in self._unknown:
             holder = self._holders[index]
             if not holder.asked and not shares[index]:
@@ -322,7 +323,7 @@ class _Assignment:
 
     @staticmethod
     def _probe(holder: HolderState, rest: list[int], masks: Sequence[int]) -> list[int]:
-        """Take the last chunks of `rest` that the holder has, but only a small part of those that wait."""
+        """Pop a small trial batch of chunks that `holder` has from the end of the unassigned chunks `rest`."""
         share_max = min(max(1, PLAN_FIRST_SHARE_BYTES // holder.chunk_bytes), len(rest) // _PROBE_PART)
         share: list[int] = []
         while rest and len(share) < share_max and masks[rest[-1]] & holder.bit:

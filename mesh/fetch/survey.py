@@ -1,12 +1,12 @@
-"""The survey before a fetch: which nodes hold which chunks of a chain, with their addresses and bandwidths.
+"""The holder lookup before a fetch: which nodes hold which chunks of a chain, with their addresses and bandwidths.
 
-The map answers with runs: how many chunks in a row a node holds from some index on. So the survey walks along the
+The cluster index returns runs: how many consecutive chunks a node holds from a given index. So the lookup walks the
 chain. It asks for the nodes that hold the first chunk, and at the end of each run for those that continue from there. A
-node with a gap in its chunks is found again behind the gap. At most `PLAN_HOLDERS_MAX` nodes are kept: first those that
+node with a gap in its chunks is found again after the gap. At most `PLAN_HOLDERS_MAX` nodes are kept: first those that
 carry the chain furthest, then those that hold most of it, the faster tier before the slower; equal ones in random
 order. A node that cannot be reached is left out here and costs nothing.
 
-Runs on the agent's loop, without waiting: it reads the map and the rates.
+Runs synchronously on the agent's event loop: it only reads the local cluster index and the measured rates.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from kvmesh.fetch.price import Stretch
 from kvmesh.fetch.rates import PeerPath, Rates
 
 PLAN_HOLDERS_MAX: Final = 8
-"""The most holders that one plan reads from. More of them would only make shares smaller."""
+"""The maximum number of holders that one fetch reads from. More would only make each holder's batches smaller."""
 PLAN_STRETCHES_MAX: Final = 64
-"""The most positions of one chain at which the map is queried for further holders."""
+"""The maximum number of cluster index queries in one holder lookup, each at a later position of the chain."""
 
 _TIER_ORDER = {"gpu": 0, "ram": 1, "disk": 2}
 Reach = Callable[[str], tuple[str, float | None] | None]
@@ -60,7 +60,7 @@ NO_SURVEY: Final = Survey(0, [], [], 0.0)
 
 
 class Surveyor:
-    """Makes surveys for one node. `shards`: see `FetchRequest`."""
+    """Looks up the holders of chains, and their bandwidth to this node. For `shards` arguments, see `FetchRequest`."""
 
     def __init__(
         self,
@@ -198,7 +198,7 @@ class Surveyor:
         return list(holders.values())
 
     def _choose(self, holders: list[Holder]) -> list[Holder]:
-        """At most `PLAN_HOLDERS_MAX` of `holders`: first those that carry the chain furthest."""
+        """At most `PLAN_HOLDERS_MAX` of `holders`: first those that extend the fetchable prefix furthest."""
         chosen: list[Holder] = []
         at = 0
         while len(chosen) < PLAN_HOLDERS_MAX:

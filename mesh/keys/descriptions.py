@@ -2,8 +2,8 @@
 
 Two nodes whose namespaces differ in a single field share nothing, and the only sign would be a hit rate of zero. So a
 node describes its namespaces in its journal, and an engine that opens one is told which field differs from its
-peers'. The tenant's name is the secret key of the hash. So peers get only a tag of it, which shows whether two tenants
-are equal.
+peers'. The tenant's name is the secret key of the hash. So peers get only a hash of the name (`tag_of`), which
+shows whether two tenants are equal.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ def mismatch_notes(space: Namespace, descriptions: Iterable[bytes]) -> list[str]
 
 
 def description_fields(description: bytes, tag: str = "") -> dict[str, Any]:
-    """The fields of a namespace in a journal. Empty if they cannot be read: they come from a peer. With `tag`, those
-    of a salted namespace whose base has this description."""
+    """The fields of a namespace in a journal. Empty if they cannot be read: they come from a peer. If given, `tag`
+    replaces the tenant hash, which turns a base namespace's description into that of a salted variant."""
     try:
         fields = msgspec.json.decode(description, type=dict[str, Any])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 TENSORS_PER_CHUNK_MAX: Final = 1024
 NAMESPACE_BYTES_MAX: Final = 64 * KIB
-"""The size of a namespace in its canonical form."""
+"""The maximum size of a namespace in its canonical serialization."""
 
 
 ROOT_KEY = bytes(KEY_BYTES)
@@ -78,7 +78,7 @@ class Key(bytes):
 
 
 def with_parents(chain: Sequence[bytes], parent: bytes = b"") -> list[Key]:
-    """`chain` as keys, each with the key before it. `parent`: that of the first, if the chain continues another."""
+    """Convert `chain` to `Key`s linked to their predecessors. `parent`: the first key's predecessor, if it has one."""
     keys = [Key(key) for key in chain]
     if keys and parent:
         keys[0].parent = parent
@@ -88,7 +88,7 @@ def with_parents(chain: Sequence[bytes], parent: bytes = b"") -> list[Key]:
 
 
 def parent_of(key: bytes, before: bytes = ROOT_KEY) -> bytes:
-    """The key before `key` in its chain; `before` if `key` does not have it."""
+    """The key before `key` in its chain; `before` if `key` is plain bytes without a parent link."""
     return key.parent if isinstance(key, Key) else before
 
 
@@ -115,8 +115,8 @@ class Namespace:
     tenant: str = ""
     tensors: Mapping[str, TensorSpec] = field(default_factory=dict, hash=False)
     lookahead_tokens: int = 0
-    """How many tokens after a chunk change its content, too, since a draft model (EAGLE, MTP) has read them. The keys
-    cover these tokens, so a chunk is whole only if they follow it."""
+    """The number of tokens after a chunk that also affect its KV cache, because a draft model (EAGLE, MTP) reads
+    ahead. The key hashes these tokens too, so a chunk has a key only if the prompt includes them."""
 
     def __post_init__(self) -> None:
         self._check_scalar_fields()
@@ -163,7 +163,7 @@ class Namespace:
             if not isinstance(spec, TensorSpec):
                 raise NamespaceError(f"namespace field 'tensors' has {spec!r} for {name!r}, which is not a TensorSpec")
 
-        # dataclasses.replace() copies the old spec beside a new chunk_tokens. This must not go unnoticed.
+        # Catch a stale tensor spec: `dataclasses.replace(space, chunk_tokens=...)` keeps the old one.
         if self.layout == "torch" and self.tensors.get("kv", kv) != kv:
             raise NamespaceError(f"namespace field 'tensors' has kv as {self.tensors['kv']}, but its fields imply {kv}")
         return {name: self.tensors[name] for name in sorted(self.tensors)}
@@ -191,7 +191,7 @@ class Namespace:
         """The serialized namespace that `digest` hashes. It omits the tenant, with which that hash is keyed."""
         parts = [b"kvmesh namespace 1"]
         for item in fields(self):
-            if item.name in ("tenant", "tensors", "lookahead_tokens"):  # the keys of a lookahead have their own root
+            if item.name in ("tenant", "tensors", "lookahead_tokens"):  # lookahead changes the root key instead
                 continue
             value = getattr(self, item.name)
             text = "{}/{}".format(*value) if item.name == "shard" else str(value)
@@ -274,7 +274,7 @@ class Namespace:
         if len(view) // step > CHAIN_CHUNKS_MAX:
             raise NamespaceError(f"the prompt has more than {CHAIN_CHUNKS_MAX} chunks of {self.chunk_tokens} tokens")
 
-        # Make the keyed state with the namespace in it once, and copy it: that is faster than keying again.
+        # Initialize the keyed hash with the namespace once and copy it per chunk, which is faster than re-keying.
         base = hashlib.blake2b(self.digest, digest_size=KEY_BYTES, key=self._tenant_key, person=b"kvmesh-chunk")
         keys: list[bytes] = []
         for start in range(0, len(view) - step + 1, step):
@@ -302,8 +302,8 @@ def lookahead_root(token_ids: Tokens) -> bytes:
 
 
 def salted(tenant: str, salt: str) -> str:
-    """The tenant of a request that has a salt (``cache_salt`` of vLLM's API). Any client may choose a salt, so the
-    encoding ensures that neither a salt nor a tenant alone gives the same text. An empty salt counts as none."""
+    """The effective tenant of a request with a salt (``cache_salt`` in vLLM's API). Any client may choose a salt, so
+    the encoding prevents collisions with a bare salt or a bare tenant name. An empty salt counts as none."""
     return f"salted {json.dumps([tenant, salt])}" if salt else tenant
 
 
@@ -317,14 +317,14 @@ def unsalted(tenant: str) -> tuple[str, str]:
 
 
 def part_key(key: bytes, part: Slice) -> bytes:
-    """The key of the slice `part` of the chunk `key`, where the slice is stored alone."""
+    """The key under which the slice `part` of the chunk `key` is stored as a chunk of its own."""
     stride_bytes = part.stride_bytes if part.count > 1 else 0
     numbers = struct.pack("<4Q", part.offset_bytes, part.run_bytes, stride_bytes, part.count)
     return hashlib.blake2b(key + numbers, digest_size=KEY_BYTES, person=b"kvmesh-part").digest()
 
 
 def token_bytes(token_ids: Tokens) -> memoryview:
-    """Token ids as little-endian uint32, without Python work for each token. Not copied if they have this form."""
+    """Token ids as little-endian uint32, without a per-token Python loop. Zero-copy if already in this format."""
     if isinstance(token_ids, (list, tuple)):
         try:
             data = array.array("I", token_ids)

@@ -2,7 +2,7 @@
 
 A hit needs one chain in each of them: one for each tensor-parallel shard, pipeline stage and kind of layers. So cost
 estimates and prefetches cover the whole set. A LoRA adapter changes the revision of all of them, and a ``cache_salt``
-their tenant, so an engine describes its set once, without these two. Pure functions.
+their tenant, so an engine describes its set once, without revision and tenant. Pure functions.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ RANKS_MAX: Final = 1024
 
 
 class AttentionWindow(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Which tokens of a prefix some layers need."""
+    """The attention span of a group of layers, which determines the part of a prefix that a cache hit needs."""
 
     reach: Annotated[int, msgspec.Meta(ge=0)] | None = None
     """How many preceding tokens a token attends to at most; None: all."""
@@ -53,7 +53,7 @@ class ShardGroup(msgspec.Struct, frozen=True):
 
 
 class NamespaceSet(msgspec.Struct, frozen=True):
-    """All namespaces of one engine configuration. The first group has the one by which the engine reports a model."""
+    """All namespaces of one engine configuration. The first group contains the one in the engine's reports."""
 
     groups: Annotated[tuple[ShardGroup, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     is_local: bool = True
@@ -61,7 +61,7 @@ class NamespaceSet(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, spaces: Iterable[tuple[Namespace, AttentionWindow]], *, is_local: bool = True) -> Self:
-        """The set of the workers' namespaces. Workers with the same heads share one."""
+        """The set of the workers' namespaces. Workers with the same KV heads share a namespace."""
         ranks: dict[tuple[str, AttentionWindow], dict[int, None]] = {}
         for space, window in spaces:
             ranks.setdefault((_common(space), window), {})[space.shard[0]] = None
@@ -70,7 +70,10 @@ class NamespaceSet(msgspec.Struct, frozen=True):
 
     @classmethod
     def among(cls, reported: Iterable[Self], first: Namespace) -> Self:
-        """The set that begins with `first`. If none was reported, as by older engines, it is the shards of `first`."""
+        """The set in `reported` whose first group matches `first`.
+
+        Falls back to all shards of `first` if there is none: older engines report no sets.
+        """
         text = _common(first)
         for candidate in reported:
             if candidate.groups[0].space == text:
@@ -90,8 +93,8 @@ class NamespaceSet(msgspec.Struct, frozen=True):
         return members
 
     def hit_bytes(self, chunks: int) -> tuple[int, int]:
-        """What a hit of `chunks` chunks loads: the bytes of each chunk for full attention, and those of all windows
-        and recurrent states. Raises `NamespaceError`."""
+        """The bytes that a hit of `chunks` chunks loads: (per chunk for full-attention layers, per hit for all sliding
+        windows and recurrent states). Raises `NamespaceError`."""
         per_chunk_bytes = per_hit_bytes = 0
         for group in self.groups:
             space = _parsed(group.space)

@@ -2,7 +2,7 @@
 
 An engine of another tensor-parallel degree needs some heads of a chunk, a layer-by-layer loader some layers, a tool
 some bytes. `kvmesh.transport` moves only these bytes (`kvmesh.transport.interface.Slice`: runs at a fixed stride).
-This module says what such a slice means as a tensor. A part that came from a peer is stored alone, run after run, under
+This module says what such a slice means as a tensor. A part that came from a peer is stored contiguously, under
 a key of its own (`kvmesh.keys.namespace.part_key`). If the whole chunk is held, a part is a view into it.
 
     mesh.get(space, chain, part=space.part(heads=(0, 2)))        views of shape [layers, 2, 2, chunk_tokens, head_dim]
@@ -26,7 +26,7 @@ from kvmesh.transport.errors import NamespaceError
 from kvmesh.transport.interface import Slice
 
 Range = Sequence[SupportsIndex]
-"""(first, end), without `end` itself."""
+"""A half-open range: (first, end), excluding `end`."""
 
 
 @dataclass(frozen=True, slots=True)

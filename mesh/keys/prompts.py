@@ -52,12 +52,12 @@ def with_salt(space: Namespace, salt: str) -> Namespace:
 
 
 def start_of(space: Namespace, salt: str) -> bytes:
-    """The state of `extend` before a prompt's first chunk."""
+    """The initial hash state to pass to `extend` for a prompt's first chunk."""
     return page_seed("", salt) if _is_sglang(space) else ROOT_KEY
 
 
 def extend(space: Namespace, state: bytes, tokens: Tokens) -> tuple[list[bytes], bytes]:
-    """The keys of the chunks that follow `state`, and the state after them."""
+    """Continue a hash chain from `state`. Returns the chunk keys for `tokens`, and the hash state after them."""
     if not _is_sglang(space):
         keys = space.extend(state, tokens)
         if keys:
@@ -86,7 +86,7 @@ def page_seed(extra_key: str, salt: str) -> bytes:
 
 
 def page_names(before: bytes, tokens: Tokens, page_tokens: int, *, is_bigram: bool = False) -> list[str]:
-    """SGLang's names of the whole pages that follow the name `before`."""
+    """SGLang's hex hashes of the whole pages in `tokens`, chained from the previous page's hash `before`."""
     view = token_bytes(tokens)
     step = 4 * page_tokens
     if is_bigram:

@@ -14,13 +14,13 @@ _TAG: Final = re.compile(r"tag:([0-9a-f]{16})")
 
 
 class Quotas(NamedTuple):
-    """Shares from 0 to 1, by the tag of a tenant or a salt (`tag_of`)."""
+    """Each tenant's or salt's share of the cache, from 0 to 1, keyed by the hash of its name (`tag_of`)."""
 
     shares: Mapping[str, float]
     other_share: float
     """The share of each tenant or salt that is not in `shares`."""
     names: Mapping[str, str]
-    """By tag: the names that may be shown. Salts are secrets, and have none."""
+    """Name hash -> tenant name, for display. Salts are secret, so they have no entry."""
 
     def __str__(self) -> str:
         named = (f"{self.names.get(tag) or 'tag:' + tag} {100 * share:g}%" for tag, share in self.shares.items())
@@ -55,7 +55,7 @@ def parse_quotas(texts: Sequence[str], *, by_salt: bool = False) -> Quotas | Non
 
 
 def _with_default(shares: Mapping[str | None, float], names: Mapping[str, str]) -> Quotas:
-    """The quotas for `shares`, in which None stands for other tenants. These get the rest unless it is given."""
+    """Build `Quotas`. ``shares[None]`` is the share of each unlisted tenant; it defaults to the unallocated rest."""
     named = {tag: share for tag, share in shares.items() if tag is not None}
     total = round(sum(named.values()), 9)
     if total > 1:
@@ -70,7 +70,7 @@ def _split(text: str) -> list[str]:
 
 
 def _parse_quota(text: str, where: str) -> tuple[str, float]:
-    """The name, which is empty for the default, and the share in one quota. `where` begins each error message."""
+    """Parse one quota into (name, share); the name is empty for the default. `where`: the prefix of error messages."""
     name, has_name, percent = map(str.strip, text.rpartition("="))
     if re.search(r"=\s*[\d.]+\s*%", name):
         raise SettingsError(f"{where}: put a comma between two quotas, as in chat=90%,batch=10%")

@@ -1,4 +1,4 @@
-"""Namespaces of chunks that were not computed from their tokens alone. A get for exact KV cache never finds them."""
+"""Separate namespaces for derived KV cache (not an exact prefill of its tokens), so exact lookups never return it."""
 
 from __future__ import annotations
 
@@ -16,5 +16,5 @@ def derived(space: Namespace, recipe: str) -> Namespace:
 
 
 def recipe_of(revision: str) -> str | None:
-    """The recipe in the revision of a namespace; None if its chunks are exact."""
+    """The derivation method that `derived` has appended to a namespace's revision; None for exact KV cache."""
     return revision.partition(_DERIVED)[2] or None

@@ -24,7 +24,7 @@ from kvmesh.keys.prompts import extend, start_of
 from kvmesh.transport.errors import NamespaceError
 
 ENGINE_BLOCKS_MAX: Final = 1 << 19
-"""The most blocks of one engine that are remembered: 8 million tokens in blocks of 16. Each takes some 500 bytes."""
+"""The maximum number of blocks tracked per engine: 8 million tokens in blocks of 16. Each takes some 500 bytes."""
 GPU: Final = (None, "GPU")
 Name = int | bytes | tuple[int, int | bytes]
 """A block's hash, with the number of its group if the model has several."""
@@ -73,7 +73,7 @@ class GpuChange(NamedTuple):
 
 
 class _Family(msgspec.Struct, eq=False):
-    """The common properties of all blocks that follow the same first block."""
+    """The adapter, salt and namespace shared by all blocks that descend from the same first block."""
 
     adapter: str
     salt: str
@@ -116,16 +116,16 @@ class EngineCache:
     def __init__(self, space_of: Callable[[str, str], Namespace | None]) -> None:
         self._space_of = space_of
         self._blocks: dict[Name | None, _Block] = {}
-        """The key None stands for the parent of a first block, and has no entry."""
+        """Block hash -> block. None (the parent of a first block) may be looked up, but never has an entry."""
         self._changes: list[GpuChange] = []
         self.next = 0
         """The expected number of the next message."""
         self.repeated = range(0)
-        """Numbers of messages that a replay has delivered, and that will come again."""
+        """Sequence numbers already applied from a replay, which are skipped when they arrive again."""
         self.malformed = 0
-        """Messages and events that were ignored."""
+        """The number of messages and events ignored because they were invalid."""
         self.refused = 0
-        """Blocks beyond `ENGINE_BLOCKS_MAX`."""
+        """The number of blocks not tracked because `ENGINE_BLOCKS_MAX` was reached."""
 
     def __len__(self) -> int:
         return len(self._blocks)
@@ -162,7 +162,7 @@ class EngineCache:
         return [GpuChange(chunk.key, chunk.space, False) for chunk in chunks]
 
     def name_blocks(self) -> list[GpuChange]:
-        """Find the chunks of blocks whose namespace has become known."""
+        """Compute the chunk keys of blocks whose namespace has since become known. Returns the resulting changes."""
         nameless = [block for block in self._blocks.values() if block.family.space is None]
         for block in sorted(nameless, key=lambda block: block.start):
             family = block.family
@@ -226,7 +226,7 @@ class EngineCache:
             parent = block
 
     def _family(self, event: BlockStored) -> _Family | None:
-        """The family of a prompt's first block. None if its hash has more than an adapter and a salt."""
+        """The adapter, salt and namespace of a prompt's first block; None if its hash covers more, such as an image."""
         salts = list(_extra_keys(event, 0))
         if event.cache_salt:
             salts.append(event.cache_salt)
@@ -259,7 +259,7 @@ class EngineCache:
             del self._blocks[name]
 
     def _find_chunks(self, block: _Block) -> None:
-        """Find the chunks that end in this block, with their lookahead tokens."""
+        """Compute the keys of the chunks that this block completes (including their lookahead tokens, if any)."""
         space = block.family.space
         if space is None:
             return

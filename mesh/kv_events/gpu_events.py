@@ -1,7 +1,7 @@
 """Follows the KV events that engines publish over ZeroMQ, so that the cluster index shows the chunks in their GPUs.
 
-`EngineCache` understands the events. This module has the sockets, one task for each engine, on the agent's loop.
-Messages that were lost, or published before this agent started, are requested again if the engine can repeat them. An
+`EngineCache` interprets the events. This module owns the sockets, with one task per engine on the agent's event loop.
+Messages that were lost, or published before this agent started, are requested again if the engine can replay them. An
 engine that has had no connection for `ENGINE_GONE_S` is assumed to have exited, and its cache is dropped.
 
 The namespace comes from the user (``--engine-space``), or from kvmesh's connector: that of the one model that the
@@ -35,16 +35,16 @@ from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S, M
 
 ENGINE_GONE_S: Final = 5.0
 ENGINE_POLL_S: Final = 1.0
-"""How often a follower checks whether its engine is gone, and whether a namespace has become known."""
+"""The polling interval for noticing that an engine has exited, or that its namespace has become known."""
 EVENT_MESSAGE_BYTES_MAX: Final = 16 * MIB
-"""A step of an engine with 128 thousand tokens takes less than 2 MiB. After a longer message libzmq closes the
-connection."""
+"""The maximum size of a KV event message; libzmq closes the connection on a larger one. The events of an engine step
+with 128 thousand tokens take less than 2 MiB."""
 EVENT_QUEUE_MESSAGES: Final = 16
-"""Messages that were received and not handled yet. Further ones wait in the engine's own queue."""
+"""The receive high-water mark: the most unhandled messages to buffer. Further ones wait in the engine's send queue."""
 CONNECTION_EVENTS: Final = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
 """The events of libzmq that report whether a connection is ready or lost."""
 REPLAY_IDLE_S: Final = 2.0
-"""A replay is over after this long without a message: its last message may be lost."""
+"""The idle timeout of a replay of missed events, in case its end marker is lost."""
 REPLAY_END: Final = (1 << 64) - 1
 
 log = logging.getLogger(__name__)
@@ -60,9 +60,9 @@ class EngineEvents:
         engines: EngineLoads,
         on_change: Callable[[GpuChange], None],
     ) -> None:
-        """`sources`: see `kvmesh.settings.parse_engine_events`. `space`: the namespace of all these engines; None: as
-        `engines` reported it. `on_change` is called when the first copy of a chunk was stored, and when the last one
-        was removed."""
+        """`sources`: one event endpoint per engine; see `kvmesh.settings.parse_engine_events`.
+        `space`: the namespace of all these engines; None: use the namespaces that `engines` reports.
+        `on_change`: called when the first GPU copy of a chunk is stored, and when the last one is removed."""
         self._engines = engines
         self._on_change = on_change
         self._given = space
@@ -80,7 +80,7 @@ class EngineEvents:
 
         context = zmq.asyncio.Context()
         try:
-            async with asyncio.TaskGroup() as group:  # an error ends all, so that all restart with a new context
+            async with asyncio.TaskGroup() as group:  # on an error, all tasks restart with a new ZeroMQ context
                 for work in (self._learn(), *(follower.run(context) for follower in self._followers)):
                     group.create_task(work)
         finally:
@@ -203,7 +203,7 @@ class _Follower:
                 self.cache.next = 0
 
     async def _replay(self, context: zmq.asyncio.Context) -> None:
-        """Get the missing messages again, if the engine can repeat them."""
+        """Request the missed messages from the engine's replay endpoint, if it has one."""
         if not self._replay_url:
             return
 

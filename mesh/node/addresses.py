@@ -23,7 +23,7 @@ from kvmesh.transport.errors import SettingsError
 _OUTSIDE: Final = ((socket.AF_INET6, ("2001:db8::1", 9)), (socket.AF_INET, ("192.0.2.1", 9)))
 """Addresses reserved for documentation. No host has them, so they select the default route."""
 ADDRESS_CHECK_INTERVAL_S: Final = 1.0
-"""How often a node checks whether its host still has the advertised address. A check takes some 0.1 ms."""
+"""How often a node checks whether its host still has the advertised address. A check takes about 0.1 ms."""
 
 
 def bind_address(text: str) -> str:
@@ -42,8 +42,11 @@ def bind_address(text: str) -> str:
 
 
 def advertised_address(join: Sequence[str], *, is_v6: bool) -> str | None:
-    """The address from which this host reaches the first peer on another host; else that of the default route, else
-    that of any interface; None if there is none. `is_v6`: it may be an IPv6 address."""
+    """The local IP address to advertise: the source address for reaching the first remote peer in `join`.
+
+    Falls back to the default route's source address, then to any non-loopback address, then to None.
+    `is_v6`: whether IPv6 addresses are allowed.
+    """
     address = address_towards(join, is_v6=is_v6)
     if address is not None:
         return address

@@ -5,8 +5,9 @@ so it is evicted here when it would have been there. Retention is adopted only w
 none of this node's own. Pins are adopted up to `PINNED_SHARE_MAX`, and end when another node's client pins the chunk,
 as the drained node's client does after a restart.
 
-A cache node also takes spills (`kvmesh.node.spill`). It always evicts to make room for a spill, and serves all peers
-concurrently. A second copy takes only free memory and that of idle chunks. Runs on the agent's loop.
+A cache node also takes spills (`kvmesh.node.spill`), the chunks that a peer is about to evict. It always evicts to
+make room for a spill, and serves all peers concurrently. A second copy (a spare replica of a long session) may only use
+free memory or evict idle chunks. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -45,8 +46,11 @@ RELEASED_AT_ONCE: Final = 1024
 
 
 class Adopter:
-    """Takes one drain offer at a time, so that two do not count on the same free space. `describe(id, description)`
-    publishes a namespace to peers and disks. `write_through`: None unless this is a cache node."""
+    """Accepts the chunks that peers offer. Drain offers are serialized, so that two cannot claim the same free space.
+
+    `describe(id, description)`: publishes a namespace to peers and disks.
+    `write_through`: None unless this is a cache node.
+    """
 
     def __init__(
         self,
@@ -60,9 +64,9 @@ class Adopter:
         self.is_stopping = False
         self.takes_second_copies = True
         self.spills_taken = 0
-        """In chunks."""
+        """The number of chunks that this node has fetched for spills and second copies."""
         self.second_copy_bytes = 0
-        """What this node has fetched for second copies."""
+        """The total bytes that this node has fetched to hold spare copies of other nodes' sessions."""
 
         self._store = store
         self._order = store.order
@@ -104,7 +108,7 @@ class Adopter:
         return answer
 
     async def follow_up(self, discovery: Discovery, call: Call) -> None:
-        """Do the periodic work that drains leave behind. Never returns."""
+        """Periodically clean up after drains: fix the disks' eviction order and release adopted pins. Never returns."""
         while True:
             await asyncio.sleep(RELEASE_INTERVAL_S)
             if self._write_through is not None and time.monotonic() - self._offered_at > RELEASE_INTERVAL_S:
@@ -112,7 +116,7 @@ class Adopter:
             await self._release_pins(discovery, call)
 
     async def _release_pins(self, discovery: Discovery, call: Call) -> None:
-        """Release some adopted pins whose chunks another node's own client has pinned."""
+        """Check a sample of the pins inherited from drains; unpin the chunks that a peer's own client has pinned."""
         table = self._held.retention
         keys_by_node: defaultdict[str, list[bytes]] = defaultdict(list)
         for key in random.sample(list(table.adopted), min(len(table.adopted), RELEASED_AT_ONCE)):
@@ -123,7 +127,7 @@ class Adopter:
         if peer is None:
             return
 
-        async with self._turn:  # the peer may begin to drain, and offer these pins
+        async with self._turn:  # block offers: the peer may start to drain and hand these pins over
             states = await ask_states(call, peer.address, keys_by_node[peer.name], RELEASE_INTERVAL_S) or {}
             if not self.is_stopping:
                 pinned_there = {key for key, state in states.items() if state.own_pin}
@@ -136,7 +140,7 @@ class Adopter:
 
         held = self._held
         deadline = now + query.within_s
-        held.provenance.learn(query.facts, labels_are_names=True)  # before the chunks, so that no purge misses one
+        held.provenance.learn(query.facts, labels_are_names=True)  # before fetching, so no purge misses a chunk
         self._order.unmark_second_copies(self._held_with_prefix(query))  # they are about to become last copies
 
         through = self._write_through if self._write_through is not None and self._write_through.is_usable else None
@@ -157,12 +161,16 @@ class Adopter:
             through.note(offered[:count])
         await held.peers.settle()  # get the labels before the draining peer exits
 
-        # The next offer may evict these chunks from memory, and counts on the disks' share for retention.
+        # Wait until retained chunks are on disk: the next offer may evict them from memory, and its check of the
+        # remaining retention budget depends on the disks' usage.
         await self._wait_for_writes([chunk for chunk in offered if chunk.keep is not None], deadline)
         return AdoptAnswer(chunks=count, is_full=count == fitting < len(query.chunks), free_bytes=self._free_bytes())
 
     async def _pull(self, query: AdoptQuery, offered: Sequence[OfferedChunk], now: float, *, is_transient: bool) -> int:
-        """Fetch the missing chunks of `offered`, and give all their terms and ages. Returns how many are here."""
+        """Fetch the missing chunks of `offered`, and apply every offered chunk's pin, TTL, retention and idle time.
+
+        Returns the length of the prefix of `offered` that this node then holds.
+        """
         held = self._held
         keys = with_parents([query.parent, *(chunk.key for chunk in offered)])[1:]
         prefix = [] if is_transient else [chunk.key for chunk in lineage(self._order.chunks, query.parent, set())]
@@ -182,12 +190,12 @@ class Adopter:
 
         idle_s = {chunk.key: chunk.idle_s for chunk in reversed(offered)} | dict.fromkeys(prefix, math.inf)
         self._set_ages({key: max(now - idle, used_s.get(key, -math.inf)) for key, idle in idle_s.items()})
-        if not is_transient:  # there the chunks that are written already must be evicted first
+        if not is_transient:  # when writing through to disk, chunks already written must be evicted first
             self._sort_soon()
         return held.prefix_length(keys)
 
     def _set_ages(self, used_s: dict[bytes, float]) -> None:
-        """Set the last uses of a chain's chunks, which are given from its end."""
+        """Set the last-use times of a chain's chunks. `used_s`: key -> time, ordered from last chunk to first."""
         previous_s = -math.inf
         for key, own_s in used_s.items():
             previous_s = max(previous_s + 1e-6, own_s)  # a chain is evicted from its end
@@ -249,7 +257,7 @@ class Adopter:
         return self._store.extents.free_bytes + self._order.second_copy_bytes
 
     def _held_with_prefix(self, query: AdoptQuery) -> list[Chunk]:
-        """The offered chunks and their prefix, as far as they are in memory; the last chunk first."""
+        """The offered chunks and their ancestors that are in this node's memory, from last chunk to first."""
         offered = (self._store.get(chunk.key) for chunk in reversed(query.chunks))
         return [*filter(None, offered), *lineage(self._order.chunks, query.parent, set())]
 

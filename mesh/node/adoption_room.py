@@ -1,7 +1,7 @@
 """How much of a draining peer's offer fits into one store. No I/O.
 
-An offered chunk takes free space, or the place of a second copy, of a colder chunk, or of one whose tenant is over its
-quota while the offer's tenant is not. An offered second copy takes only free space and that of idle chunks.
+An offered chunk may use free space, or evict a second copy (a spare replica), a colder chunk, or a chunk whose tenant
+is over quota while the offer's tenant is not. An offered second copy may only use free space or evict idle chunks.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from kvmesh.store.store import Store
 def fitting_chunks(
     store: Store, offer: AdoptQuery, is_held: Callable[[bytes], object], now: float, *, pending_bytes: int = 0
 ) -> int:
-    """How many of the offered chunks fit without evicting one that is worth more. `pending_bytes`: those of earlier
-    chunks that `store` is about to get."""
+    """How many of the offered chunks fit without evicting one that is worth more. `pending_bytes`: the size of
+    earlier chunks that are still queued for writing to `store`."""
     order = store.order
     offered_keys = {offered.key for offered in offer.chunks}
     victims = (chunk for chunk in order.victims(offer.parent) if chunk.key not in offered_keys)

@@ -4,8 +4,8 @@
                                          ├── store ── journal ── discovery ── peers' maps
     peers ── transport ── source ────────┘     └── fetcher ── transport ── peers
 
-Everything runs on one loop, except for the transport's threads that move bytes. An agent closes its parts in the
-reverse order of opening: it leaves the mesh, ends the fetches, then the clients, then the transport, then the arena.
+Everything runs on one event loop, except for the transport's I/O threads. Shutdown is in the reverse order of startup:
+the agent leaves the mesh, cancels its fetches, disconnects its clients, closes the transport, then closes the arena.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ from kvmesh.transport.supervisor import supervised_task
 from kvmesh.transport.zmq.lanes import lane_count
 
 EXPIRY_SWEEP_S: Final = 1.0
-"""How often an agent removes chunks whose ``ttl_s`` is over, and leases that nobody has renewed."""
+"""How often an agent removes chunks whose ``ttl_s`` has expired, and leases that nobody has renewed."""
 
 log = logging.getLogger(__name__)
 
@@ -170,7 +170,7 @@ class Agent:
         }
 
     def stats(self) -> dict[str, Any]:
-        """The agent's own counters, to which `open_node` adds those of its node."""
+        """The agent-specific counters. `open_node` merges them with the counters common to all mesh processes."""
         stats = {
             "node": self.settings.name,
             "epoch": self.epoch,
@@ -236,8 +236,8 @@ class Agent:
             self._provenance.compact(time.monotonic())
 
     async def leave(self) -> None:
-        """Handle a stop signal: drain to peers, unless a usable disk outlasts this host. That disk gets the cache when
-        the agent closes."""
+        """Handle a stop signal by draining the cache to peers. If the agent has a usable persistent disk, skip the
+        drain: the cache is written to that disk on close."""
         self.node.begin_to_stop()
         within_s = self.settings.shutdown_s
         has_disk = bool(self.disk.usable)
@@ -293,7 +293,7 @@ class Agent:
         return DiskTier(disks, self.arena, self.store, writes_all=writes_all, on_change=self._on_disk)
 
     def _attach(self, source: StoreSource, node: MeshProcess) -> LocalNode:
-        """Build `network`, once the node has its transport and discovery. Returns what its queries may use."""
+        """Build `network`, once the node has its transport and discovery. Returns the components that serve queries."""
         network = NetworkParts(node, self.settings, self.arena, self.store, self.disk, self.held, self.catalog)
         self.network = network
 
@@ -324,7 +324,7 @@ class Agent:
         )
 
     def _session_context(self) -> AgentContext:
-        """The parts that the sessions of clients may use."""
+        """The agent's components that client connections need."""
         return AgentContext(
             node=self.settings.name,
             epoch=self.epoch,
@@ -357,7 +357,7 @@ class Agent:
         }
 
     async def _close_disks(self) -> None:
-        if not (self.settings.has_ephemeral_disks and self.store.is_draining):  # else the drain has used the time
+        if not (self.settings.has_ephemeral_disks and self.store.is_draining):  # else a drain used up shutdown_s
             await self.disk.save_memory(self.settings.shutdown_s)
         await self._provenance.flush(DISK_END_S)
         await self.disk.close()
@@ -431,7 +431,10 @@ def _space_in(path: Path | None) -> Namespace | None:
 
 @contextlib.asynccontextmanager
 async def open_agent(settings: AgentSettings, open_transport: OpenTransport | None = None) -> AsyncIterator[Agent]:
-    """An agent that runs on this loop until the block ends. `open_transport`: by default the settings' backends."""
+    """Run an agent on the current event loop for the duration of the `async with` block.
+
+    `open_transport`: defaults to the transport backends named in `settings`.
+    """
     if open_transport is None:
         open_transport = functools.partial(backends.open_transport, transports=settings.transports, nixl=settings.nixl)
     _check_host(settings)
@@ -457,7 +460,7 @@ def _check_host(settings: AgentSettings) -> None:
         if fault:
             log.info("the RDMA NIC %s is not usable: %s", card, fault)
 
-    check_free(settings.socket)  # before binding the ports, which a second agent on this host also finds in use
+    check_free(settings.socket)  # check this first, or a duplicate agent would only report ports in use
 
     total_bytes = memory_now().total_bytes
     if settings.memory_bytes > total_bytes and not settings.huge_pages:  # huge pages have a limit of their own

@@ -30,7 +30,7 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
             on_ready(agent.facts())
             agent.leaving.on_drained = stopping.set
             tasks: list[asyncio.Task[Any]] = []
-            if not settings.huge_pages:  # those are allocated already
+            if not settings.huge_pages:  # huge pages are already allocated
                 tasks.append(asyncio.create_task(_preallocate(agent.arena)))
 
             await stopping.wait()
@@ -63,7 +63,7 @@ async def _preallocate(arena: Arena) -> None:
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             pass_fds=[arena.fileno()],
-            start_new_session=True,  # Ctrl-C goes to the agent, which ends this process
+            start_new_session=True,  # Ctrl-C reaches only the agent, which then kills the child
         )
     except OSError as error:
         log.warning(warning, error.strerror)

@@ -32,7 +32,7 @@ def run(settings: ControllerSettings, on_ready: Ready) -> None:
 async def open_controller(
     settings: ControllerSettings, open_transport: OpenTransport = open_zmq
 ) -> AsyncIterator[MeshProcess]:
-    """A controller that runs on this loop until the block ends."""
+    """Run a controller on the current event loop for the duration of the `async with` block."""
     epoch = epoch_now()
 
     def stats() -> dict[str, Any]:

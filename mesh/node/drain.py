@@ -6,7 +6,7 @@ recency. Otherwise it goes to the peer with its parent chunk, or to the one with
 declines (`kvmesh.node.adoption`), the next one is tried. If a peer fails, its chunks are offered to others. Chunks
 whose pin or retention no peer can honour are offered once more without it. Finally the peers are queried for the chunks
 they hold, since later batches may have evicted earlier ones. A second copy whose original is on a peer is not offered.
-Runs on the agent's loop.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -45,12 +45,13 @@ PROBE_S: Final = 1.0
 BATCH_S: Final = 30.0
 BATCHES_AT_ONCE: Final = 4
 KEYS_AT_ONCE: Final = 2048
-"""Keys in one message, both for late labels and for the final verification."""
+"""The number of chunk keys per message, when handing over labels and in the final verification."""
 BATCHED_AT_ONCE: Final = 8192
-"""Chunks that are batched and handed over before the next ones. A disk may have more than the time limit allows."""
+"""The number of chunks that are planned and sent in one go. A disk may hold more than can be moved within the time
+limit, so they are not all planned up front."""
 VERIFY_SHARE: Final = 0.1
 VERIFY_S_MAX: Final = 5.0
-"""The fraction of the time limit, and the most seconds, reserved for the final verification."""
+"""The final verification gets `VERIFY_SHARE` of the drain's time limit, capped at `VERIFY_S_MAX` seconds."""
 
 
 @dataclass(slots=True)
@@ -85,7 +86,7 @@ class Drain:
 
         self._peers: dict[str, _Peer] = {}
         self._old_peers: set[str] = set()
-        """Agents of a release that cannot adopt. Chunks that they already hold do not count as lost."""
+        """Peers too old to accept drained chunks. Chunks that they already hold do not count as lost."""
         self._failed: set[str] = set()
 
         self._ledger = DrainLedger(held)
@@ -96,7 +97,7 @@ class Drain:
         self._summary: dict[str, Any] | None = None
 
     async def find_peers(self, within_s: float) -> bool:
-        """Whether any peer takes chunks."""
+        """Probe all other agents, and record those willing to accept chunks. Returns whether there are any."""
         own_name = self._discovery.identity.name
         query = AdoptQuery(own_name, [msgspec.json.encode(fact) for fact in self._held.provenance.served])
 
@@ -136,7 +137,7 @@ class Drain:
             self.is_done = True
 
     def document(self) -> dict[str, Any]:
-        """The progress, and at the end where the chunks are."""
+        """The drain's status report: its progress or, once it is done, the totals per peer and the losses."""
         progress = {"node": self._discovery.identity.name, "done": self.is_done, "bytes": self._ledger.total_bytes}
         if not self.is_done:
             return progress | {"settled_bytes": self._settled_bytes}
@@ -147,7 +148,10 @@ class Drain:
         return progress | self._summary | {"timed_out": self._is_late}
 
     async def _hand_over_late_labels(self) -> None:
-        """Late labels describe other nodes' copies, so any peer may keep them. If one fails or leaves, try the next."""
+        """Hand over the records of labels that were attached to chunks after they were stored (`late_labels`).
+
+        They describe other nodes' copies, so any peer may keep them. If a peer fails or is stopping, try the next.
+        """
         pages = self._late_label_pages()
         for peer in self._peers.values():
             while pages:
@@ -158,7 +162,7 @@ class Drain:
                 pages.pop()
 
     def _late_label_pages(self) -> list[list[bytes]]:
-        """The late labels as encoded facts, in pages of about `KEYS_AT_ONCE` keys."""
+        """Serialize the labels attached to already stored chunks, in pages of about `KEYS_AT_ONCE` keys."""
         pages: list[list[bytes]] = []
         room = 0
         for label, labelled in self._held.provenance.late_labels.items():
@@ -174,7 +178,7 @@ class Drain:
         return pages
 
     async def _hand_over_all(self, deadline: float) -> None:
-        """Offer the chunks that no peer has, and again after each round in which a peer has failed."""
+        """Offer the chunks that no peer has, and repeat until a round completes without a peer failure."""
         while True:
             failures = len(self._failed)
             await self._round(deadline)
@@ -205,7 +209,7 @@ class Drain:
                 await asyncio.gather(*(work(batches) for _ in range(BATCHES_AT_ONCE)))
 
     async def _verify(self, name: str, address: str, deadline: float) -> None:
-        """Correct the report by the chunks that a peer still holds, as far as it responds before the deadline."""
+        """Ask a peer which of its assigned chunks it still holds, and update the ledger. Stops at the deadline."""
         keys = [key for key, holder in self._ledger.placed.items() if holder == name]
         for start in range(0, len(keys), KEYS_AT_ONCE):
             within_s = min(deadline - time.monotonic(), VERIFY_S_MAX)
@@ -218,8 +222,8 @@ class Drain:
             self._ledger.correct(states)
 
     def _batches(self, keys: Sequence[bytes], met: set[bytes], *, is_urgent: bool) -> list[_Batch]:
-        """Batch the chunks of `keys` and their prefixes, as far as they are not in `met`. A chunk comes after its
-        parent."""
+        """Group the chunks of `keys` and their ancestors into batches, parents first. Skips the keys in `met`, the set
+        of already visited keys, which it extends."""
         batches: list[_Batch] = []
         for key in keys:
             for chunk in reversed(list(lineage(self._ledger.chunks, key, met))):
@@ -242,7 +246,7 @@ class Drain:
         return batches
 
     def _sufficient_holder(self, chunk: Chunk, holders: Sequence[str]) -> str:
-        """A holder of the chunk that makes an offer pointless; empty if there is none."""
+        """A peer whose existing copy makes it unnecessary to offer the chunk; empty if there is none."""
         willing = [name for name in holders if name in self._peers]
         if willing:
             return min(willing) if self._held.is_second_copy(chunk) else ""
@@ -337,8 +341,8 @@ class Drain:
         )
 
     def _idle_s(self, chunk: Chunk, now: float, *, is_urgent: bool) -> float:
-        """The age by which peers value a chunk. The original of a second copy may be on a node that is not in this
-        one's index, so the copy is valued lowest."""
+        """The idle time to report in an offer, by which peers rank the chunk. A spare (second) copy ranks lowest,
+        because its original may still exist on a node that is missing from this node's index."""
         if is_urgent:
             return 0.0
         if self._held.is_second_copy(chunk):

@@ -12,7 +12,7 @@ from kvmesh.store.chunk import Chunk
 from kvmesh.tiers.held_chunks import HeldChunks
 
 LOST = ""
-"""In place of a peer's name."""
+"""The sentinel used instead of a peer's name for whatever no peer has taken."""
 
 
 @dataclass(slots=True)
@@ -28,7 +28,7 @@ class DrainLedger:
 
     def __init__(self, held: HeldChunks) -> None:
         self.chunks: dict[bytes, Chunk] = {}
-        """By key, the most valuable first."""
+        """The chunks to move, by key, ordered from most to least valuable."""
         self.placed: dict[bytes, str] = {}
         """By key: the peer that has the chunk."""
         self.pinned: dict[bytes, None] = {}
@@ -41,7 +41,7 @@ class DrainLedger:
         """Chunks that a peer has taken, but without their pin or their retention."""
 
     def add(self, chunks: Iterable[Chunk]) -> None:
-        """Enter chunks, the most valuable first. Slices and chunks that will not be reused are left out."""
+        """Add chunks to move, the most valuable first. Slices and chunks that will not be reused are left out."""
         table = self._held.retention
         for chunk in chunks:
             key = chunk.key
@@ -61,7 +61,7 @@ class DrainLedger:
         return any(key not in self.placed for key in (*self.pinned, *self.kept))
 
     def place(self, chunks: Iterable[Chunk], peer: str, *, with_terms: bool = True) -> None:
-        """`peer` has these chunks. `with_terms`: it was offered their pins and retention."""
+        """Record that `peer` holds these chunks. `with_terms`: whether the offer included their pins and retention."""
         for chunk in chunks:
             self.placed[chunk.key] = peer
             if not with_terms:
@@ -69,7 +69,7 @@ class DrainLedger:
                 self._lost_keeps.add(chunk.key)
 
     def forget_peers(self, failed: set[str]) -> None:
-        """The chunks on these peers count as not placed."""
+        """Mark the chunks that were handed to the `failed` peers as not yet handed over."""
         if failed:
             self.placed = {key: peer for key, peer in self.placed.items() if peer not in failed}
 
@@ -90,7 +90,7 @@ class DrainLedger:
         totals: defaultdict[str, _Totals] = defaultdict(_Totals)
         for key, chunk in self.chunks.items():
             peer = self.placed.get(key, LOST)
-            # A chunk that was deleted meanwhile is not lost. One that made room for a read from disk is.
+            # A chunk deleted during the drain does not count as lost; one evicted to make room for a disk read does.
             if peer == LOST and chunk.doomed and self._held.get(key) is None:
                 continue
 

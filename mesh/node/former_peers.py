@@ -30,11 +30,11 @@ class _Contents(msgspec.Struct):
 
 
 class FormerPeersFile:
-    """The file at `path`."""
+    """Reads and updates the file at `path`, which keeps a node's peer names across restarts."""
 
     def __init__(self, path: Path) -> None:
         self.names = _read(path)
-        """As last read or written."""
+        """The peer names as last read from or written to the file."""
         self._path = path
         self._has_warned = False
 
@@ -66,7 +66,7 @@ class FormerPeersFile:
 
 
 def _read(path: Path) -> list[str]:
-    """No names if the file is missing or unreadable."""
+    """The peer names in the file; empty if it is missing or unreadable."""
     with contextlib.suppress(OSError, ValueError):
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # a pipe in the file's place must not block the start
         with open(os.open(path, flags), "rb") as file:

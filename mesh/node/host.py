@@ -1,4 +1,4 @@
-"""The facts of this host: its name, CPUs, memory and GPUs. A node advertises a short form of them to its peers.
+"""Information about this host: its name, CPUs, memory and GPUs. A node advertises a short form of them to its peers.
 
 They are read at each call, in the caller's thread, which takes some milliseconds. A host without an NVIDIA driver has
 no GPUs: nothing here fails because a machine lacks something. Knows nothing of agents or of the mesh.
@@ -64,7 +64,7 @@ class HostFacts:
         return ", ".join(f"{count}{TIMES}{model}" for model, count in models.items())
 
     def to_meta(self) -> dict[str, str]:
-        """The form for peers: small strings, at most 256 bytes in all."""
+        """The member metadata advertised to peers: short strings, at most 256 bytes in total."""
         meta = {
             "host": _cut(self.hostname),
             "boot": self.boot_id[:36],
@@ -91,7 +91,7 @@ def host_facts() -> HostFacts:
 
 
 def nvidia_gpus(nvml: Any = pynvml) -> tuple[str, tuple[Gpu, ...]]:
-    """The driver's version and its GPUs; ("", ()) without a driver. `nvml`: the binding; tests use another."""
+    """The driver's version and its GPUs; ("", ()) without a driver. `nvml`: the NVML binding, replaced in tests."""
     try:
         nvml.nvmlInit()
     except nvml.NVMLError:
@@ -103,7 +103,7 @@ def nvidia_gpus(nvml: Any = pynvml) -> tuple[str, tuple[Gpu, ...]]:
     except nvml.NVMLError:
         return "", ()
     finally:
-        # NVML counts its users, so it stays open for an engine in this process.
+        # NVML is reference-counted, so this does not shut it down for an engine in the same process.
         nvml.nvmlShutdown()
     return driver, tuple(gpu for gpu in gpus if gpu is not None)
 

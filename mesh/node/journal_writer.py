@@ -1,6 +1,7 @@
 """Writes the admissions and evictions of an agent's tiers to its journal, from which peers build their cluster indexes.
 
-Changes in memory are queued until the next turn of the loop, so that waiting gets run first. Runs on the agent's loop.
+Changes to the memory tier are deferred to the next event loop iteration, so that pending get requests are served first.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from kvmesh.store.chunk import Chunk
 
 
 class JournalWriter:
-    """The writer of one agent's journal. `on_corrupt` gets the key of each chunk that left memory as corrupt."""
+    """The writer of one agent's journal. `on_corrupt` is called with the key of each chunk evicted as corrupt."""
 
     def __init__(self, journal: Journal, on_corrupt: Callable[[bytes], None]) -> None:
         self.unwritten: list[tuple[Chunk, bool]] = []

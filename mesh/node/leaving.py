@@ -1,4 +1,4 @@
-"""How an agent leaves: by ``kvmesh drain``, or by a signal. Either way it drains at most once. Runs on its loop."""
+"""Graceful shutdown of an agent, by ``kvmesh drain`` or by a signal. It drains at most once. Runs on its event loop."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Leaving:
         self._running: tuple[Drain, asyncio.Task[None]] | None = None
 
     async def drain(self, timeout_s: float) -> dict[str, Any]:
-        """Start the drain unless it runs, and return its progress. The drain continues if the client disconnects."""
+        """Start the drain if it has not begun, and return its progress. It continues if the client disconnects."""
         running = await asyncio.shield(self._begin(timeout_s))
         if running is None:
             raise CallerError(

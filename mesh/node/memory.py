@@ -49,10 +49,10 @@ def memory_now(cgroups: Path = CGROUPS, own_groups: Path = OWN_GROUPS) -> Memory
 
 @dataclass(frozen=True, slots=True)
 class HugePages:
-    """The host's huge pages of the default size. They are no part of `Memory.available_bytes`."""
+    """The host's huge pages of the default size. They are not included in `Memory.available_bytes`."""
 
     page_bytes: int
-    """0: the kernel has none."""
+    """The size of a huge page; 0 if the kernel does not support them."""
     pool: int
     """The sysctl ``vm.nr_hugepages``."""
     available: int
@@ -68,7 +68,7 @@ def huge_pages_now() -> HugePages:
 
 
 def read_text(path: Path) -> str:
-    """The text of a file of the kernel; empty if there is no such file."""
+    """The content of a /proc or /sys file; empty if there is no such file."""
     try:
         return path.read_text(errors="replace").strip()
     except OSError:

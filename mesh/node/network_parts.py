@@ -88,7 +88,7 @@ class NetworkParts:
         self.spiller = Spiller(store, held, discovery, transport.call, catalog.description)
 
     def has_old_peers(self) -> bool:
-        """Whether some agent's release does not understand the links of salted namespaces."""
+        """Whether any agent is too old to understand salted namespaces that are published as links to their base."""
         discovery = self.node.discovery
         peers = filter(None, map(discovery.member, discovery.agents()))
         return not all(peer.has_feature(SETS_FEATURE) for peer in peers)
@@ -109,7 +109,7 @@ class NetworkParts:
 
     def paths(self) -> list[dict[str, Any]]:
         """The measured bandwidth of peers and of this node's disks, with the transport backend that really carried the
-        bytes. A read itself is recorded under the backend that was expected."""
+        bytes. The measurements themselves are keyed by the backend that was expected."""
         paths = self.fetcher.reads.rates.document(time.monotonic())
         for path in paths:
             reached = self.node.discovery.reach(path["peer"])

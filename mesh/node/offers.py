@@ -28,7 +28,7 @@ ANSWER_S: Final = 0.25
 
 
 def continues(batch: Sequence[Chunk], chunk: Chunk, bytes_max: float = BATCH_BYTES) -> bool:
-    """Whether `chunk` may be the next one of an offer."""
+    """Whether `chunk` can be appended to `batch`: it continues the same chain, within the batch's size limits."""
     last = batch[-1]
     count = len(batch)
     is_next = (last.key, last.space_id, last.size_bytes) == (chunk.parent, chunk.space_id, chunk.size_bytes)
@@ -49,7 +49,7 @@ def facts_of(held: HeldChunks, chunks: Sequence[Chunk], receiver: Member | None)
 
     origin = held.provenance.origins.get(chunks[0].space_id)
     if origin is not None:
-        if receiver is None or not receiver.has_feature(SETS_FEATURE):  # an older peer does not understand links
+        if receiver is None or not receiver.has_feature(SETS_FEATURE):  # older peers cannot resolve a base namespace
             origin = msgspec.structs.replace(origin, base=b"", tag="")
         facts.append(origin)
     return list(map(msgspec.json.encode, facts))

@@ -21,7 +21,7 @@ from kvmesh.transport.limits import MIB
 from kvmesh.transport.syscalls import MADV_POPULATE_READ
 
 PREFAULT_STEP_BYTES: Final = 16 * MIB
-"""Some milliseconds of work."""
+"""The amount allocated per step, which takes a few milliseconds."""
 PREFAULT_SPARED_SHARE: Final = 32
 """This fraction (1/n) of memory is left to other processes, to keep the OOM killer away."""
 CGROUP_SPARED_BYTES_MAX: Final = 1024 * MIB
@@ -55,7 +55,7 @@ def prefault(arena: int, size_bytes: int, agent: int) -> bool:
 
 
 def _spare_bytes(memory: Memory) -> int:
-    """How much may still be allocated."""
+    """The bytes that may still be allocated while leaving headroom in both the cgroup and the host."""
     spare = memory.available_bytes - min(memory.total_bytes // PREFAULT_SPARED_SHARE, CGROUP_SPARED_BYTES_MAX)
     host = memory.host
     if host is None:

@@ -1,4 +1,4 @@
-"""The common part of agents, controllers and routers: transport, discovery, queries, and a clean end.
+"""The common part of agents, controllers and routers: transport, discovery, queries, and graceful shutdown.
 
 A `MeshProcess` is one process of the mesh. `run_until_signal` runs it until SIGTERM or SIGINT. Then it leaves the mesh,
 so that peers need not detect a failure. The first byte of a peer's call says whether it is for discovery or
@@ -74,7 +74,7 @@ from kvmesh.web.port import listen
 
 Role = Literal["agent", "controller", "router"]
 OpenTransport = Callable[..., Awaitable[Transport]]
-"""Opens a transport at (host, port, source, handler), as `kvmesh.transport.open_zmq` or a network in memory."""
+"""A transport factory that takes (host, port, source, handler): `kvmesh.transport.open_zmq`, or an in-memory one."""
 Ready = Callable[[dict[str, Any]], None]
 log = logging.getLogger(__name__)
 
@@ -105,8 +105,8 @@ class MeshProcess:
         """Why the process should be restarted; empty if it is healthy."""
         self.is_stopping = False
         self.is_whole = False
-        """Discovery and queries are ready. The transport listens earlier, and peers that know the address from a
-        previous run call it at once."""
+        """Whether discovery and the query handler are initialized. Calls are rejected until then: the transport listens
+        earlier, and peers that know the address from a previous run call it immediately."""
 
     def begin_to_stop(self) -> None:
         """Make ``/readyz`` report that the process takes no new work."""
@@ -129,7 +129,7 @@ class MeshProcess:
     async def handle_reader(self, request: bytes) -> bytes:
         """Handle a call that was authenticated with a read-only key."""
         query = decode(request[1:]) if request.startswith(CALL_PREFIX) else None
-        if isinstance(query, RouteQuery):  # a reader must not influence the routes of others
+        if isinstance(query, RouteQuery):  # a read-only caller must not influence how other requests are routed
             return await self.handle(CALL_PREFIX + encode(msgspec.structs.replace(query, will_send=False)))
         if isinstance(query, READ_ONLY_QUERIES):
             return await self.handle(request)
@@ -179,8 +179,11 @@ async def open_node(
     open_transport: OpenTransport = open_zmq,
     open_local: Callable[[MeshProcess], LocalNode] | None = None,
 ) -> MeshProcess:
-    """Open a node: its transport listens, and the caller starts its discovery. `stack` closes it. `stats`: the role's
-    own counters. `open_local` builds the parts of an agent, once the node has its transport and its discovery."""
+    """Open a node: its transport listens, and the caller starts its discovery. `stack` closes it.
+
+    `stats`: returns the role-specific counters.
+    `open_local`: builds an agent's components, once the node has its transport and its discovery.
+    """
     node = MeshProcess(settings.name, role, epoch)
     bind = bind_address(settings.bind)
     if settings.key_file is not None:
@@ -340,7 +343,7 @@ async def _advertise_changes(node: MeshProcess, advertised: str, join: Sequence[
 
 
 async def _warn_of_other_machines(join: Sequence[str]) -> None:
-    """Warn if a node listens on loopback, but is to join other machines. It would try for ever without saying why."""
+    """Warn if a node listens on loopback, but is to join other machines. It would otherwise silently retry forever."""
     for address in join:
         host, port = parse_address(address, flag="--join")
         try:
@@ -414,8 +417,8 @@ def run_until_signal(main: Callable[[asyncio.Event], Awaitable[None]]) -> None:
     with suppress(OSError, ValueError):  # the kernel's own limit may be lower
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
-    # A node makes hundreds of thousands of short-lived objects, hardly ever in cycles, and keeps as many for long. With
-    # the default thresholds the collector took a fifth of the time of a fetch of small chunks.
+    # A node allocates hundreds of thousands of short-lived objects, rarely in cycles, and has as many long-lived ones.
+    # With the default thresholds, garbage collection takes a fifth of the time of a fetch of small chunks.
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     asyncio.run(run())

@@ -1,10 +1,10 @@
 """Moves chunks that are about to be evicted to cache nodes (``--cache-node``): this node offers, and they pull.
 
 `kvmesh.store.spill` chooses the chunks. The pull is an ordinary read, so this node then evicts its copy first. A chunk
-evicted before the pull is lost, and counted. Cache nodes never spill, so no chunk circles.
+evicted before the pull is lost, and counted. Cache nodes never spill, so no chunk moves in a loop.
 
 A *second copy* of a long session is offered in the same way, to the node that a router names, so that the next turn can
-avoid a busy engine without a fetch. This node keeps its own copy. Runs on the agent's loop.
+avoid a busy engine without a fetch. This node keeps its own copy. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from kvmesh.tiers.peer_reads import Purpose
 
 MEMBERS_FRESH_S: Final = 1.0
 SCAN_PAUSE_PER_CHUNK_S: Final = 4e-5
-"""A scan that finds nothing is followed by a pause of some twenty times its cost."""
+"""The backoff per scanned chunk after a scan that spills nothing: about twenty times the scan's own duration."""
 OFFER_S: Final = 5.0
 SKIP_S: Final = 10.0
 """How long a cache node gets no offer after a failed one."""
@@ -52,13 +52,13 @@ log = logging.getLogger(__name__)
 
 
 class Spiller:
-    """The offers of one node, one at a time. It is idle without a live cache node."""
+    """Offers a node's soon-to-be-evicted chunks to cache nodes, one offer at a time. Idle without a live cache node."""
 
     def __init__(
         self, store: Store, held: HeldChunks, discovery: Discovery, call: Call, description_of: Callable[[bytes], bytes]
     ) -> None:
         self.counts: Counter[str] = Counter(spilled=0, unspilled=0)
-        """Chunks that cache nodes have taken, and last copies that were evicted before that."""
+        """`spilled`: chunks that cache nodes have taken. `unspilled`: last copies evicted before they were spilled."""
         self._store = store
         self._held = held
         self._discovery = discovery
@@ -70,14 +70,14 @@ class Spiller:
         """The capacity in bytes of each live cache node."""
         self._skipped_until: dict[str, float] = {}
         self._taken: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
-        """By recently spilled chunk: its cache node, and until when this entry stands in for the cluster index."""
+        """Key of a recently spilled chunk -> (its cache node, expiry time). Covers the lag of the cluster index."""
         self._knows_served: dict[str, tuple[int, int]] = {}
         """By cache node: its epoch, and a hash of the served model names that were last sent to it."""
         self._has_admitted = asyncio.Event()
         self._sessions: asyncio.Queue[tuple[str, Sequence[Sequence[bytes]]]] = asyncio.Queue(SESSIONS_WAITING_MAX)
 
     def copy_session(self, node: str, chains: Sequence[Sequence[bytes]]) -> None:
-        """Queue the offer of a second copy."""
+        """Queue an offer to `node` of a spare (second) copy of a session's `chains`. Dropped if the queue is full."""
         member = self._discovery.member(node)
         if member and member.has_feature(SETS_FEATURE) and not self._sessions.full():
             self._sessions.put_nowait((node, chains))
@@ -143,8 +143,8 @@ class Spiller:
         return has_spilled
 
     async def _spill(self, spill: Spill, kind: type[SpillQuery] = SpillQuery) -> bool:
-        """Offer a chain in small batches, since a hung cache node keeps a batch from being evicted. True if any was
-        taken."""
+        """Offer a chain in small batches, since a hung cache node blocks the eviction of the batch in flight. Returns
+        whether any batch was taken in full."""
         bytes_max = min(BATCH_BYTES, WINDOW_SHARE * self._store.capacity_bytes)
         start = 0
         while start < len(spill.chunks) and not self._store.is_draining:
@@ -183,7 +183,7 @@ class Spiller:
 
         if taken:
             self._knows_served[node] = served_version
-        elif not chunks[0].doomed:  # a deleted chunk is no fault of the cache node
+        elif not chunks[0].doomed:  # do not penalize the cache node if the chunk was deleted here
             self._skipped_until[node] = now + SKIP_S
             log.info("the cache node %s took nothing of an offer, so it gets none for %g s", node, SKIP_S)
         return len(taken) == len(chunks)
@@ -191,7 +191,10 @@ class Spiller:
     async def _send_offer(
         self, address: str, chunks: Sequence[Chunk], facts: list[bytes], kind: type[SpillQuery]
     ) -> Sequence[Chunk]:
-        """Returns the chunks that the peer has taken. None is evicted meanwhile, so their labels stay readable."""
+        """Send one offer, and return the chunks that the peer has taken.
+
+        The chunks are protected from eviction until the response, so that the peer can still read their labels.
+        """
         now = time.monotonic()
         first = chunks[0]
         query = kind(

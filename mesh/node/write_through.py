@@ -1,8 +1,8 @@
-"""Takes a drain through a cache node's memory to its disks.
+"""Writes the chunks of a draining peer through a cache node's memory to its disks.
 
 The disks decide how much fits. Memory is only a buffer: the node pulls as much as it can hold without evicting a chunk
 that is not written yet, and responds once the chunks are on disk. The draining peer then offers the rest. Runs on the
-agent's loop.
+agent's event loop.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvmesh.tiers.held_chunks import HeldChunks
 
 WRITE_POLL_S: Final = 0.005
 MEMORY_SHARE_MAX: Final = 1 / 2
-"""One offer takes at most this part of the usable memory, so that the next is pulled while it is written."""
+"""One offer uses at most this fraction of usable memory, so that the next can be fetched while it is being written."""
 
 
 class WriteThrough:
@@ -36,7 +36,7 @@ class WriteThrough:
 
     @property
     def is_usable(self) -> bool:
-        """Whether a disk takes chunks."""
+        """Whether at least one disk can store chunks."""
         return bool(self._disk.usable)
 
     def fitting(self, offer: AdoptQuery, now: float) -> int:
@@ -49,7 +49,10 @@ class WriteThrough:
         return max(counts, default=0)
 
     async def buffer(self, count: int, chunk_bytes: int, deadline: float) -> int:
-        """Wait until memory can take some of `count` chunks without a loss. Returns how many."""
+        """Wait until memory has room for up to `count` chunks without evicting one that is not on disk yet.
+
+        Returns the number of chunks that may be fetched; 0 on timeout.
+        """
         extent_bytes = page_aligned(chunk_bytes)
         count = min(count, max(1, int(MEMORY_SHARE_MAX * self._store.room_bytes()) // extent_bytes))
 

@@ -43,7 +43,10 @@ class Body(msgspec.Struct, omit_defaults=True):
 
 
 def path_of(request: Body) -> str:
-    """The API of a request that came without its path, as in a log. A plain chat is the same in two APIs."""
+    """Infer the API path of a request from its body, for logs that omit the path.
+
+    A plain chat looks the same in the OpenAI and Anthropic APIs, and is treated as `CHAT`.
+    """
     if request.messages is None:
         return COMPLETIONS if request.input is None else RESPONSES
 

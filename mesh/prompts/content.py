@@ -8,13 +8,13 @@ Message = dict[str, Any]
 
 CHARS_PER_TOKEN: Final = 4
 MEDIA_TOKENS: Final = 1000
-"""The assumed length of an image. If it has half or twice as many tokens, routing is hardly worse."""
+"""The assumed token count of an image. An error by a factor of two barely affects routing quality."""
 BILLING_LINE: Final = "x-anthropic-billing-header"
 """Claude Code's system prompt begins with such a line. It differs in each request, so vLLM drops it."""
 SYSTEM_ROLES: Final = ("system", "developer")
 
 _MEDIA: Final = ("image", "audio", "video", "file", "document", "prompt_embeds")
-"""The prefixes of the types of media parts. They may follow ``input_``."""
+"""A content part is media if its type starts with one of these, optionally after ``input_`` (``input_image``)."""
 
 
 def parts_in(content: Any) -> list[Message]:
@@ -37,13 +37,13 @@ def is_media(part: Any) -> bool:
 
 
 def has_media(message: Message) -> bool:
-    """Whether a message has media, also inside a tool's result."""
+    """Whether a message contains media, including inside a tool result."""
     parts = parts_in(message.get("content") or message.get("output"))
     return any(is_media(part) or has_media(part) for part in parts)
 
 
 def is_answer(message: Message) -> bool:
-    """Whether the model wrote a message. In ``/v1/responses`` its calls have no role, and neither have the results."""
+    """Whether the model wrote a message. In ``/v1/responses``, neither tool calls nor tool results have a role."""
     return message.get("role", "assistant") == "assistant" and not str(message.get("type")).endswith("_output")
 
 
@@ -65,7 +65,7 @@ def without_billing_line(content: Any) -> Any:
 
 
 def estimated_tokens(value: Any) -> int:
-    """The estimated number of tokens in a message or of a part of it."""
+    """The estimated number of tokens in a message, or in any part of one."""
     if isinstance(value, str):
         return MEDIA_TOKENS if value.startswith("data:") else len(value) // CHARS_PER_TOKEN
     if isinstance(value, dict):

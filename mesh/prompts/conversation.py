@@ -1,4 +1,4 @@
-"""What a chat template gets for a request in any of the three chat APIs, as vLLM converts it. No I/O.
+"""Converts a request in any of the three chat APIs to the inputs of a chat template, as vLLM does. No I/O.
 
 ``tests/mesh/prompts/test_against_vllm.py`` compares this with vLLM's own functions. Where an engine differs, only the
 first turn of a conversation is routed worse: later ones are routed by the keys that the engine has reported.

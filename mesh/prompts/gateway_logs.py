@@ -1,7 +1,7 @@
 """Finds the requests in LiteLLM's standard logging payloads, and in HAR files such as mitmproxy writes.
 
-Such logs have more than requests, and some leave parts of a request out. Calls without a prompt and failed ones are
-skipped. For the others, missing parts are named, so that no analysis assumes that they are unchanged. No I/O.
+Such logs contain other entries too, and some omit parts of a request. Failed calls and calls without a prompt are
+skipped. For the rest, any omitted part is flagged (`Gap`), so that no analysis assumes it to be unchanged. No I/O.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, PATHS, RESPONSES
 
 Request = dict[str, Any]
 Gap = Literal["no_body", "redacted", "no_tools", "no_system", "no_settings"]
-"""The log lacks the whole request, its texts, its tools, its system prompt, or its salt and template arguments."""
+"""What a log omits from a request, respectively: the whole body, its texts, its tools, its system prompt, or its salt
+and template arguments."""
 
 _LITELLM_PATHS: Final = {
     "completion": CHAT,
@@ -107,7 +108,7 @@ def _anthropic_tool(tool: Any) -> Any:
 
 
 def _from_har(where: str, entries: list[dict[str, Any]]) -> Iterator[Logged]:
-    """The requests by time, since a HAR file need not be in order
+    """Yield the requests sorted by start time, since a HAR file need not be in order
     (http://www.softwareishard.com/blog/har-12-spec/#entries)."""
     numbered = sorted(enumerate(entries, 1), key=lambda pair: str(pair[1].get("startedDateTime", "")))
     for number, entry in numbered:
@@ -130,7 +131,7 @@ def _from_har(where: str, entries: list[dict[str, Any]]) -> Iterator[Logged]:
 
 
 def _api_of(url: str) -> str | None:
-    """The one of `PATHS` that a URL ends with. Gateways serve the APIs under other prefixes, too."""
+    """The entry of `PATHS` that matches the end of a URL, ignoring ``/v1``: gateways also use other path prefixes."""
     try:
         given = urlsplit(url).path
     except ValueError:

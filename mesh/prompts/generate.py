@@ -1,4 +1,4 @@
-"""Reads a request to SGLang's native ``/generate`` as one to ``/v1/completions``. No I/O."""
+"""Converts a request to SGLang's native ``/generate`` into the equivalent ``/v1/completions`` request. No I/O."""
 
 from __future__ import annotations
 

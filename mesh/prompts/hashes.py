@@ -31,33 +31,33 @@ from kvmesh.prompts.content import (
 )
 
 BLOCK_BYTES: Final = 1024
-"""About one chunk. A shorter prompt gets no hashes: it cannot hit the cache, and is tokenized quickly."""
+"""Roughly one chunk of text. A shorter prompt is not hashed: it cannot hit the cache, and is tokenized quickly."""
 HASH_BYTES: Final = 12
 
 _sorted: Final = msgspec.json.Encoder(order="sorted")
 
 
 class PromptHashes(NamedTuple):
-    """The hashes of one request. Sizes are bytes of JSON; an image counts as a text of its assumed tokens."""
+    """The hashes of one request. Sizes are bytes of JSON; an image counts as `MEDIA_TOKENS` tokens of text."""
 
     prefixes: list[bytes]
     prefix_bytes: list[int]
     """The size of each prefix."""
     size_bytes: int
     conversation: bytes = b""
-    """The hash before the first answer, which all turns of a chat have. Empty for a text."""
+    """The hash of everything before the first assistant message, shared by all turns of a chat. Empty if not a chat."""
     opening_bytes: int = 0
-    """The size of that prefix."""
+    """The size of the prefix before the first assistant message."""
     answered_bytes: int = 0
     """The size of the previous turn's prompt, which ends before the last answer; 0 without an answer."""
     appends_user: bool = False
-    """A user's message follows the last answer. Many templates then drop earlier thinking."""
+    """Whether a user message follows the last assistant message. Many templates then drop earlier thinking."""
     appends_system: bool = False
-    """A system message follows the last answer. vLLM may move it to the front."""
+    """Whether a system message follows the last assistant message. vLLM may move it to the front."""
 
     @property
     def tag(self) -> bytes:
-        """The hash of the whole prompt, but for a text's last partial block."""
+        """The hash of the whole prompt, excluding the last partial block of a plain completion prompt."""
         return self.prefixes[-1]
 
 
@@ -162,8 +162,8 @@ def _messages(request: Body) -> list[Message]:
 
 
 def _add_opening(chain: _Chain, messages: list[Message], *, has_tools: bool) -> None:
-    """Add the messages before the first answer, in blocks where that is possible."""
-    # Templates put the tools before or after the system prompt, so with tools no prefix ends inside that.
+    """Hash the messages before the first assistant message, with a hash every `BLOCK_BYTES` where possible."""
+    # A template may put the tools before or after the system prompt, so with tools each system message is hashed whole.
     is_in_system = has_tools
     for index, message in enumerate(messages):
         text, size_bytes = _encoded(message)
@@ -177,7 +177,7 @@ def _add_opening(chain: _Chain, messages: list[Message], *, has_tools: bool) -> 
 
 
 def _encoded(message: Message) -> tuple[bytes, int]:
-    """A message as JSON that is the same in each turn, and its size."""
+    """The message's canonical JSON (stable across turns), and its size in bytes (estimated if it has media)."""
     if message.get("role") == "system":
         message = message | {"content": without_billing_line(message.get("content"))}
 

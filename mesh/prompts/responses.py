@@ -86,14 +86,14 @@ def _add_call(messages: list[Message], call: Message) -> None:
 
 
 def _add_to_answer(messages: list[Message], field: str, text: str) -> None:
-    """Consecutive items of the model make one message, until a field repeats."""
+    """Set `field` on the trailing assistant message. Starts a new one if there is none, or it already has `field`."""
     if not messages or messages[-1].get("role") != "assistant" or field in messages[-1]:
         messages.append({"role": "assistant"})
     messages[-1][field] = text
 
 
 def _chat_content(content: Any) -> Any:
-    """Convert the text parts of this API, which ``/tokenize`` refuses."""
+    """Convert Responses API text parts to the chat format, since ``/tokenize`` rejects them otherwise."""
     if not isinstance(content, list):
         return content
     return [_chat_part(part) for part in parts_in(content)]

@@ -1,4 +1,4 @@
-"""Sends the queries of a `TokenPlan` to an engine, for the router and the HTTP API. Runs on the loop."""
+"""Sends the queries of a `TokenPlan` to an engine, for the router and the HTTP API. Runs on the event loop."""
 
 from __future__ import annotations
 
@@ -11,28 +11,33 @@ import aiohttp
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan, is_missing_route
 
 MISSING_ROUTE_S: Final = 60.0
-"""A route that an engine lacks is tried again after this time."""
+"""How long to wait before retrying an HTTP endpoint that an engine does not have."""
 MISSING_ROUTES_MAX: Final = 65_536
 BYTES_PER_S_MIN: Final = 1e6
-"""An engine tokenizes 100,000 tokens, about 0.5 MB, in 0.2 s. One that takes much longer is busy."""
+"""The lowest tokenization speed that the timeout allows for. An engine tokenizes 100,000 tokens, about 0.5 MB, in
+0.2 s; one that takes much longer is busy."""
 TIMEOUT_S_MAX: Final = 30.0
 NO_TOKENS: Final = (aiohttp.ClientError, TimeoutError, ValueError, RecursionError)
-"""Errors of an engine or of a request, after which the tokens stay unknown."""
+"""The exceptions that mean a prompt could not be tokenized, because of either the engine or the request."""
 
 
 class TokenizerClient:
-    """Gets the tokens of prompts from engines. `timeout_s`: for a short prompt; a long one gets more. `options`:
-    aiohttp's, for each request."""
+    """Gets the tokens of prompts from engines. Remembers which endpoints an engine lacks.
+
+    `timeout_s`: the base timeout, which is extended in proportion to the size of the request.
+    `options`: passed to aiohttp with each request.
+    """
 
     def __init__(self, session: aiohttp.ClientSession, timeout_s: float, **options: Any) -> None:
         self._timeout_s = timeout_s
         self._session = session
         self._options = options
         self._missing_routes: dict[str | int, float] = {}
-        """When to try a route again: by URL if the engine lacks it, by a hash with the API key if it is forbidden."""
+        """The retry time of each unavailable endpoint. Keyed by URL if the engine lacks it, or by a hash of URL and
+        API key if it returned 403."""
 
     async def tokens(self, engine: str, plan: TokenPlan, headers: Mapping[str, str]) -> PromptTokens | None:
-        """The tokens of a prompt, or None if the engine has no route for them. Raises one of `NO_TOKENS`."""
+        """The tokens of a prompt, or None if the engine has no endpoint for that. Raises one of `NO_TOKENS`."""
         given = plan.given_tokens()
         if given is not None:
             return given
@@ -51,11 +56,11 @@ class TokenizerClient:
             try:
                 raise refusal
             finally:
-                refusal = None  # its traceback refers to this frame, and the cycle would keep the request's body
+                refusal = None  # break the cycle via the traceback, which would keep the request body alive
         return None
 
     async def _post(self, url: str, body: bytes, headers: Mapping[str, str]) -> bytes | None:
-        """The response's body, or None if the engine does not have this route."""
+        """The response's body, or None if the engine does not have this endpoint, or forbids it."""
         now = time.monotonic()
         url_with_key = hash((url, *headers.values()))
         if max(self._missing_routes.get(route, now) for route in (url, url_with_key)) > now:

@@ -9,8 +9,8 @@ until one succeeds:
    refuse them, so the second query has failed.
 
 A request with media is not rendered, and only the messages before the first media are tokenized. Otherwise the engine
-would load each image twice. No I/O: `tokenizer_client` sends the queries on a loop, and `kvmesh.client.engine_api`
-from a thread.
+would load each image twice. No I/O: `tokenizer_client` sends the queries on an event loop, and
+`kvmesh.client.engine_api` from a thread.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class PromptTokens(NamedTuple):
 
     token_ids: list[int]
     more_tokens: int = 0
-    """About how many more tokens the engine has to prefill. With a short text before each image, all engines would seem
-    idle without them."""
+    """The estimated number of tokens to prefill beyond `token_ids`, which stop before the first media. Without it,
+    requests with little text before an image would make all engines look idle."""
     is_whole: bool = True
 
 
@@ -76,7 +76,7 @@ class TokenPlan:
         return not (self._prompt or self._conversation.messages)
 
     def given_tokens(self) -> PromptTokens | None:
-        """The result if it needs no engine: the prompt is token ids, or begins with media."""
+        """The tokens if no engine is needed (the prompt is token ids, or begins with media); otherwise None."""
         if isinstance(self._prompt, list):
             return PromptTokens(self._prompt)
         if self.has_media and not self._texts:
@@ -84,7 +84,7 @@ class TokenPlan:
         return None
 
     def queries(self) -> Iterator[TokenQuery]:
-        """The ways to get the tokens, the best first."""
+        """The engine requests that can tokenize the prompt, in the order to try them (most exact first)."""
         if not self.has_media:
             yield TokenQuery(f"{self._path}/render", self._body)
 
@@ -129,8 +129,8 @@ class TokenPlan:
         return TokenQuery(TOKENIZE, msgspec.json.encode(query))
 
     def _prefix(self, token_ids: list[int]) -> PromptTokens:
-        """The result for a tokenized prefix. The messages up to the model's last answer were already prefilled for that
-        answer, so they do not count as more tokens."""
+        """Build the result for a tokenized prefix. `more_tokens` counts only the omitted messages after the last
+        assistant message, since the earlier ones were already prefilled in the previous turn."""
         left_out = self._conversation.messages[len(self._texts) :]
         new = takewhile(lambda message: not is_answer(message), reversed(left_out))
         return PromptTokens(token_ids, sum(map(estimated_tokens, new)), is_whole=not left_out)

@@ -12,56 +12,56 @@ import msgspec
 
 REPORT_BYTES_MAX: Final = 4096
 WELL_MEASURED_TOKENS: Final = 2048
-"""A prefill throughput from fewer tokens is mostly the fixed cost of a step."""
+"""A prefill throughput measured over fewer tokens is dominated by per-step overhead, so it is trusted less."""
 RATE_FRESH_S: Final = 30.0
-"""A prefill throughput counts in full for this long, and not at all after twice as long."""
+"""A measured prefill throughput has full weight for this long; the weight then falls to zero at twice this age."""
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 
 
 class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One engine, or one data-parallel rank."""
+    """The load and health of one engine, or of one data-parallel rank."""
 
     queue_tokens: Count = 0
     """Tokens left to prefill. Cached tokens of waiting requests do not count."""
     open_requests: Count = 0
-    """Requests that wait, prefill or decode."""
+    """The number of requests that are queued, prefilling or decoding."""
     slots: Count = 0
-    """Requests that can run at once."""
+    """The maximum number of concurrently running requests."""
     blocks: Count = 0
     """The size of the engine's KV cache, in blocks."""
     free_blocks: Count = 0
     """Blocks that no open request uses."""
     block_tokens: Count = 0
-    """Prompt tokens for each block; 0 if a prompt's blocks do not follow from its length, as in hybrid models."""
+    """Prompt tokens per KV cache block; 0 if a prompt's block count does not follow from its length (hybrid models)."""
     oldest_wait_s: Seconds = 0.0
-    """How long the oldest request has waited that has not begun to run."""
+    """The queueing time so far of the oldest request that has not started to run."""
     since_step_s: Seconds | None = None
-    """The time since its last step while it has work; 0 while it is idle."""
+    """The time since the engine's last step, if it has work to do; 0 while it is idle."""
     prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
     measured_tokens: Count | None = None
-    """The tokens of all prefills that were timed."""
+    """The total number of tokens in the prefills that were timed to measure `prefill_tokens_per_s`."""
     measured_age_s: Seconds = 0.0
     """The time since the last timed prefill."""
     is_leaving: bool = False
     """The engine finishes its open requests, and refuses new ones."""
     rank: Annotated[int, msgspec.Meta(ge=0, lt=4096)] = 0
-    """The value of ``X-data-parallel-rank`` that selects it among the ranks behind its URL."""
+    """The value of ``X-data-parallel-rank`` that selects this rank among those behind the same URL."""
     tag_header: str = ""
-    """The request header from which it takes a router's tag (`prompt_tags`). Empty: it must get no tag."""
+    """The request header from which the engine reads a router's prompt hash (`prompt_tags`). Empty: send none."""
     prefill_slowdown: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
     """See `PrefillCost.slowdown`."""
     measured_position: Count = 0
-    """The position in a prompt at which `prefill_tokens_per_s` holds."""
+    """The token position in a prompt to which `prefill_tokens_per_s` applies; later tokens are slower."""
     queue_position: Count = 0
     """The mean position of `queue_tokens` in their prompts."""
     handover_wait_s_max: Seconds = 0.0
-    """The largest `Handover.wait_s` that it accepts."""
+    """The largest `Handover.wait_s` that the engine accepts."""
     step_tokens: Count = 0
-    """The most tokens that a step computes."""
+    """The engine's token budget per step."""
     prefill_slice_tokens: Count = 0
-    """The most tokens of a step that one prompt gets while other requests are open; 0: all."""
+    """The cap on one prompt's prefill tokens per step while other requests are open; 0: no cap."""
 
     @property
     def rate_weight(self) -> float:

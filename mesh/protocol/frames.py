@@ -33,7 +33,7 @@ class FrameReader:
         body = data[LENGTH.size :]
         whole = not self._buffer and data[: LENGTH.size] == LENGTH.pack(len(body))
         if whole and len(body) <= AGENT_FRAME_BYTES_MAX:
-            yield body  # exactly one frame, as nearly always: nothing to keep
+            yield body  # fast path: `data` is exactly one frame, so no buffering is needed
             return
 
         self._buffer += data

@@ -1,6 +1,6 @@
 """The ``kv_transfer_params`` of a handover from a prefill engine to a decode engine, and the roles of engines.
 
-Engines and routers exchange them in JSON, through clients and other proxies: so they may be anything. See
+Engines and routers exchange them in JSON, through clients and other proxies, so they are untrusted input. See
 `kvmesh.engines.vllm.scheduler.handover.params` for their meaning.
 """
 
@@ -16,10 +16,10 @@ ID_FIELD: Final = f"{FIELD}_id"
 """In the request to the prefill engine: the `Handover.id` that its decode engine waits for."""
 ID_CHARS_MAX: Final = 32
 SIGNALS_MAX: Final = 4096
-"""Ended handovers that an agent or an engine remembers."""
+"""The maximum number of end-of-prefill signals (`PrefillEnd`) that an agent or an engine remembers."""
 CHAINS_MAX: Final = 256
 PREFILL_WAIT_S_MAX: Final = 1200.0
-"""A prefill may have to wait for that of a million tokens."""
+"""The upper bound of `Handover.wait_s`. Large, since a prefill may be queued behind that of a million-token prompt."""
 PREFILL_WAIT_S_SAFE: Final = 60.0
 """The longest wait that a decode engine accepts if it reports no `EngineReport.handover_wait_s_max`."""
 
@@ -39,7 +39,7 @@ class Chain(msgspec.Struct, frozen=True, array_like=True):
     """A hash of the namespace."""
     node: _Node
     saving: _Count
-    """Chunks within a prefix of this length were still being saved. Later ones are stored already, or never will be."""
+    """The number of leading chunks whose saves may still be in progress. Later ones are stored, or never will be."""
     tail: _Count = 0
     """Like `saving`, for the short chunks of the tail."""
 
@@ -50,14 +50,14 @@ class Handover(msgspec.Struct, frozen=True, omit_defaults=True):
     tp: Annotated[int, msgspec.Meta(ge=1, le=CHAINS_MAX)]
     chains: Annotated[list[Chain], msgspec.Meta(max_length=CHAINS_MAX)] = []
     node: _Node = ""
-    """In place of `chains`, if the prefill has not ended: where all of them are expected."""
+    """Set instead of `chains` if the prefill has not finished: the node that is expected to hold all the chunks."""
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=PREFILL_WAIT_S_MAX)] = 0.0
-    """How long that prefill may go without a new chunk."""
+    """The stall timeout for an unfinished prefill: how long the decode engine waits for its next chunk."""
     has_media: bool = False
     """The prompt has images, audio or video, which its chunk keys cover."""
     id: HandoverId = ""
-    """Names this prefill in its signal; chunk keys cannot tell a retry from an earlier failure. Older releases send
-    none."""
+    """Identifies this prefill in its `PrefillEnd` signal, since chunk keys cannot distinguish a retry from an earlier
+    failed attempt. Empty from older releases."""
 
     def params(self) -> dict[str, Any]:
         """The ``kv_transfer_params`` for the decode engine."""

@@ -1,8 +1,9 @@
 """One load in one worker: streams its chunks from the agent's memory into the engine's blocks, piece by piece.
 
 A long prompt's KV cache may be larger than the agent's memory. So only two pieces are leased at a time: the one that is
-being copied, and the next, which arrives meanwhile. A worker takes turns between its kinds of layers and its sources,
-and all workers get small pieces over the same link. So whenever a load ends, what it has loaded is a usable prefix.
+being copied, and the next, which arrives meanwhile. A worker alternates between its kinds of layers and its sources,
+and all workers get small pieces over the same link. They advance together, so whenever a load ends, what it has loaded
+is a usable prefix.
 
 | a piece ends early because | the load |
 |---|---|
@@ -10,7 +11,7 @@ and all workers get small pieces over the same link. So whenever a load ends, wh
 | its deadline has passed, but more loads have begun since | continues: see `LoadPace.due_s` |
 | of anything else | brings its other full-attention layers up to the same prefix, and ends |
 
-Runs in the worker's load threads, in one at a time.
+A load runs in the worker's load thread pool, on one thread at a time.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import DEADLINE_MAX_S, MIB
 
 ENGINE_LOAD_THREADS: Final = 4
-"""Loads that one worker streams at the same time; further ones take turns with them. As many more threads are kept for
-local hits, which must not wait for the network."""
+"""The number of loads that one worker streams concurrently; additional loads share these threads round-robin. A second
+pool of the same size serves local hits, which must not wait for the network."""
 PIECES_OPEN: Final = 2
 PIECE_CHUNKS_MAX: Final = 64
 PIECE_BYTES_MAX: Final = 512 * MIB
@@ -43,22 +44,22 @@ LEASED_SHARE: Final = 1 / 2
 """The open pieces of all loads and workers of an engine take at most this share of the agent's memory."""
 ROOM_WAIT_S: Final = 0.02
 ROOM_WAIT_SHARE: Final = 0.1
-"""A load that finds no room tries again at this interval, for this share of its deadline."""
+"""While the agent's memory is full, a load retries every `ROOM_WAIT_S`, for up to this fraction of its deadline."""
 
 log = logging.getLogger("vllm.kvmesh")
 
 
 @dataclass(slots=True, eq=False)
 class _Lane:
-    """One source of one part of a load."""
+    """A load's progress along one chain of chunks: one slice of KV heads (`source`) for one kind of layers."""
 
     kind: int
     part: LoadPart
     source: HeadSlice
     good: int = 0
-    """The leading chunks that were copied."""
+    """The number of leading chunks that have been copied into the engine's blocks."""
     asked: int = 0
-    """The leading chunks that were copied, or are in open pieces."""
+    """The number of leading chunks that are copied or have been requested from the agent."""
 
     @property
     def chunk_bytes(self) -> int:
@@ -73,7 +74,7 @@ class _Piece:
     lane: _Lane
     chunks: range
     shares: tuple[float, float]
-    """The share of the load's bytes that is requested without this piece, and with it."""
+    """The fraction of the load's bytes requested so far: (before this piece, including this piece)."""
     due_s: float
     load: OpenLoad
 
@@ -97,7 +98,7 @@ class LoadStream:
         self.began_at = time.monotonic()
         self.cancelled = threading.Event()
         self.rivals = 1.0
-        """See `LoadPace.due_s`."""
+        """The number of loads that compete for bandwidth, which extends the deadline: see `LoadPace.due_s`."""
         self.counts: Counter[str] = Counter()
         self.reason = ""
         """The miss reason, if the load is partial."""
@@ -110,7 +111,7 @@ class LoadStream:
         self._phases: deque[list[_Lane]] | None = None
         self._open: deque[_Piece] = deque()
         self._end: int | None = None
-        """Where the hit ends, once a piece has failed."""
+        """Set when a piece fails: the length, in chunks, to which the loaded prefix is truncated."""
         self._piece_chunks_max = PIECE_CHUNKS_MAX
         self._is_short_of_room = False
         self._progress_at = self.began_at
@@ -120,8 +121,10 @@ class LoadStream:
         return min((lane.good for lane in self._lanes if lane.part is part), default=0)
 
     def run(self, count_loads: Callable[[], int] = lambda: 1) -> bool:
-        """Load until the end, or for one piece at least if other loads wait for a thread. Returns whether it has ended.
-        `count_loads`: how many share the threads, this one included."""
+        """Run the load to completion, or yield the thread after at least one piece if other loads are waiting for it.
+
+        Returns whether the load has ended.
+        `count_loads`: returns the number of loads that share the thread pool, including this one."""
         if self._phases is None:
             self._phases = deque(self._plan())
 
@@ -143,13 +146,16 @@ class LoadStream:
         return True
 
     def _plan(self) -> list[list[_Lane]]:
-        """The lanes that advance together. Windows, states and tails are useful only after all chunks before them."""
+        """Group the lanes into sequential phases; the lanes of a phase advance together.
+
+        Sliding windows, recurrent states and tail blocks come later: they are useless without all preceding chunks.
+        """
         phases = []
         for parts in (self.job.parts, self.job.tails):
             lanes = [
                 _Lane(kind, part, source)
                 for kind, part in parts.items()
-                if kind in self._caches  # other stages of the pipeline may have other forms of layers
+                if kind in self._caches  # this kind of layer may exist only in another pipeline stage
                 for source in part.slices[self._rank]
             ]
             self._lanes += lanes
@@ -165,7 +171,7 @@ class LoadStream:
         return max(min(self._end, lane.part.chunks) - lane.asked, 0)
 
     def _open_pieces(self, lanes: Sequence[_Lane], loads: int) -> None:
-        """Request the next pieces from the agent, each of the lane that is furthest behind."""
+        """Request the next pieces from the agent, each time for the lane that is furthest behind."""
         pieces = PIECES_OPEN if loads <= ENGINE_LOAD_THREADS else 1  # a load that waits for a thread leases nothing
         while len(self._open) < pieces:
             unfinished = [lane for lane in lanes if self._left(lane)]
@@ -176,7 +182,7 @@ class LoadStream:
             worker_bytes = self._link.arena_bytes / len(lane.part.slices)
             cached_chunks = CACHED_SHARE * worker_bytes / sum(other.chunk_bytes for other in lanes)
 
-            # The pieces of a load that does not fit must leave room for the prefix that it caches.
+            # A load too large to cache entirely leases less memory, to leave room for the prefix that stays cached.
             leased_share = LEASED_SHARE if lane.part.chunks <= cached_chunks else (1 - CACHED_SHARE) / 2
             count = self._piece_chunks(lane, leased_share * worker_bytes / min(loads, ENGINE_LOAD_THREADS))
 
@@ -184,7 +190,7 @@ class LoadStream:
             self._open.append(self._open_piece(lane, count, is_transient=is_transient))
 
     def _piece_chunks(self, lane: _Lane, leased_bytes: float) -> int:
-        """The size of the next piece: whole batches of the copy to the GPU, if there is room for one."""
+        """The number of chunks in the next piece, rounded down to whole GPU copy batches if at least one batch fits."""
         count = min(int(min(leased_bytes / PIECES_OPEN, PIECE_BYTES_MAX) // lane.chunk_bytes), self._piece_chunks_max)
         if count >= self._left(lane):
             return self._left(lane)

@@ -6,7 +6,7 @@ block. A chunk has the blocks of its tokens from all layers:
 
     [heads, layers, blocks, bytes]      uint8; `bytes`: one head of one block, keys and values
 
-Heads come first, so that an engine of another tensor-parallel size finds its heads in one piece.
+Heads come first, so that the heads that an engine with another tensor-parallel size needs are contiguous.
 
 On a CPU, numpy does the copying: torch would start a thread pool for each copying thread, which would compete with the
 model's threads. For GPUs see `gpu_blocks`.
@@ -28,7 +28,7 @@ from kvmesh.transport.errors import KVMeshError, UnsupportedModelError
 class PagedCache:
     """The blocks of all layers of one kind in one worker.
 
-    Any thread may use it. vLLM decides who writes and reads which block.
+    Any thread may use it. Blocks are not locked: vLLM's block allocation decides who may read or write each one.
     """
 
     def __init__(
@@ -41,9 +41,10 @@ class PagedCache:
         staging: StagingBuffers | None = None,
     ) -> None:
         """`layers`: a view ``[blocks, heads, tokens, content]`` for each layer. One block of the engine may be several
-        consecutive blocks of the kernel. `rows`: for each layer, which list of block ids is its own; by default the
-        first. `chunk_blocks`: the most blocks that a chunk has, for the buffers on a GPU. `staging`: the buffers that
-        all caches of the worker share; by default the cache has its own.
+        consecutive blocks of the attention kernel.
+        `rows`: for each layer, the index of the block id list that it uses; by default 0.
+        `chunk_blocks`: the maximum number of blocks in a chunk, used to size the GPU staging buffers.
+        `staging`: the staging buffers that all caches of the worker share; by default the cache allocates its own.
 
         Raises `UnsupportedModelError` if the layers' tensors differ in shape, strides, dtype or device.
         """
@@ -90,7 +91,7 @@ class PagedCache:
         return len(self._rows)
 
     def sleep(self) -> None:
-        """The cache's memory is about to be released. Wait for the copies that run, and allow no more until `wake`."""
+        """Call before the cache's memory is released: wait for running copies, and reject new ones until `wake`."""
         with self._changed:
             self._asleep = True
             self._changed.wait_for(lambda: not self._copies)
@@ -134,8 +135,11 @@ class PagedCache:
                     target[:, number, index].reshape(layer[block].shape)[...] = layer[block]
 
     def write(self, chunks: Sequence[torch.Tensor], heads: tuple[int, int], skip: int, block_ids: BlockIds) -> Wait:
-        """Begin to copy at most `batch_chunks` chunks, without the first `skip` blocks, to these heads of these blocks.
-        Call the result before the chunks are released. Raises as `read`."""
+        """Start copying at most `batch_chunks` chunks, except their first `skip` blocks, to `heads` of `block_ids`.
+
+        Returns a function that waits for the copy: call it before releasing the chunks. Raises `KVMeshError` while the
+        engine sleeps.
+        """
         with self._awake():
             if self.gpu is not None:
                 return self.gpu.write(chunks, heads, skip, block_ids)
@@ -149,7 +153,7 @@ class PagedCache:
 
 
 def _heads_first(layer: torch.Tensor, num_blocks: int) -> torch.Tensor:
-    """A layer as ``[blocks, heads, kernel blocks, tokens, bytes]``, not copied."""
+    """A zero-copy view of a layer with the shape ``[blocks, heads, kernel blocks, tokens, bytes]``."""
     _, heads, tokens, size = layer.shape
     by_block, by_head, *inner = layer.stride()
     kernel_blocks = layer.shape[0] // num_blocks

@@ -34,7 +34,7 @@ class WorkerSide:
         self.worker: MeshConnectorWorker | None = None
         """None until `register` has succeeded."""
         self.failed: set[str] = set()
-        """The requests whose whole load has failed, until vLLM collects them."""
+        """The ids of requests whose load has failed entirely; kept until vLLM collects them."""
         self._released: set[str] = set()
         self._cache_specs: Sequence[WorkerCacheSpec] | str = "it has no KV cache"
         self._must_report_caches = False
@@ -86,7 +86,7 @@ class WorkerSide:
         return released or None, loaded or None
 
     def take_report(self) -> StepReport | None:
-        """The report for the scheduler side, with this worker's caches if that has asked for them."""
+        """The report for the scheduler side, including this worker's cache specs if the scheduler requested them."""
         report = self.worker.take_report() if self.worker is not None else None
         if self._must_report_caches:
             self._must_report_caches = False

@@ -1,6 +1,6 @@
-"""The GPU buffers through which all copies of one worker go, whatever its layers.
+"""The GPU staging buffers for all host-device copies of one worker, shared by all its kinds of layers.
 
-Each buffer has a stream of its own beside the model's. So one batch is transferred while another is scattered, a load
+Each buffer has its own CUDA stream, not the model's. So one batch is transferred while another is scattered, a load
 does not wait behind saves, and a buffer is reused in stream order, without a wait. The buffers are allocated at
 startup: while the engine serves, the GPU may be out of memory.
 """
@@ -16,7 +16,7 @@ from typing import Any, Final
 import torch
 
 BUFFER_BYTES = 64 << 20
-"""The largest copy to or from a GPU. It has whole chunks, or a piece of a larger one."""
+"""The maximum size of one copy to or from a GPU. A copy holds whole chunks, or part of a chunk larger than this."""
 LOAD_BUFFERS: Final = 2
 
 
@@ -38,7 +38,7 @@ class StagingBuffer:
 
 
 class StagingBuffers:
-    """One buffer for saves, and `LOAD_BUFFERS` for loads. A copy takes one from its queue while it is launched."""
+    """One buffer for saves, and `LOAD_BUFFERS` for loads. A buffer is checked out only to launch a copy."""
 
     def __init__(self, buffer_bytes: int | None = None) -> None:
         self.buffer_bytes = buffer_bytes or BUFFER_BYTES
@@ -53,7 +53,7 @@ class StagingBuffers:
         return self.buffer_bytes * len(self._buffers)
 
     def allocate(self, device: torch.device) -> None:
-        """Allocate the buffers, unless another cache of this worker has."""
+        """Allocate the buffers, unless another cache of this worker has already done so."""
         if self._buffers:
             return
 

@@ -12,10 +12,10 @@ On a GPU, kernels that vLLM has launched may still be pending: a drafter writes 
 scheduler waits for, and free blocks may still be written to. So a copy first waits for the work that was launched
 before its step, except for the loads of `StepPlan.are_blocks_idle`.
 
-Nothing is loaded layer by layer while the model computes other layers. Loading is a small part of the TTFT of a remote
-cache hit, so little could be hidden. And all requests of a step would wait for its slowest layer.
+There is no layer-wise loading overlapped with the forward pass. Loading is a small part of the TTFT of a remote cache
+hit, so little latency could be hidden. And all requests of a step would wait for its slowest layer.
 
-vLLM's thread only puts work into queues and takes results out. No method raises, since that would end the engine.
+vLLM's thread only puts work into queues and takes results out. No method raises, since that would crash the engine.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ from kvmesh.keys.namespace import with_parents
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 
 SAVE_CHUNKS_MAX: Final = 64
-"""A longer save is stored in pieces. So its start can be loaded early, and no worker reserves all of the memory."""
+"""A save of more chunks is split into several puts, so that its first chunks can be loaded early and no worker reserves
+all of the agent's memory."""
 ENGINE_THREADS_START_S: Final = 5.0
 """How long a new pool thread waits for the others to start."""
 
@@ -55,7 +56,7 @@ log = logging.getLogger("vllm.kvmesh")
 
 
 class MeshConnectorWorker:
-    """All transfers of one worker. `caches`: its cache, by form of layers."""
+    """Runs all loads and saves of one worker. `caches`: the worker's paged cache for each kind of layer."""
 
     def __init__(self, link: AgentLink, caches: Mapping[int, PagedCache], rank: int) -> None:
         self._link = link
@@ -94,7 +95,7 @@ class MeshConnectorWorker:
                 cancelled.set()
 
     def note_model_work(self) -> None:
-        """Call at the start of a step: its copies wait for earlier GPU work, but not for the step's own."""
+        """Record a CUDA event at the start of a step. The step's copies wait only for the GPU work before it."""
         if self._device.type == "cuda":
             launched = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
             launched.record()
@@ -162,19 +163,19 @@ class MeshConnectorWorker:
         return report if report != StepReport() else None
 
     def sleep(self) -> None:
-        """The cache's memory is about to be released. Returns when no thread uses it any more."""
+        """Call before the KV cache's memory is released. Blocks until no thread uses that memory."""
         for cache in self._caches.values():
             cache.sleep()
 
     def wake(self) -> None:
-        """The cache's memory is allocated again."""
+        """Resume transfers after the KV cache's memory has been reallocated."""
         for cache in self._caches.values():
             cache.wake()
         if self._may_pin:
-            self._loads.threads.submit(self._connect)  # registration has paused during the sleep
+            self._loads.threads.submit(self._connect)  # resume pinning host memory, which pauses during sleep
 
     def close(self) -> None:
-        """Start nothing more, and disconnect from the agent. Transfers that run end with their current piece."""
+        """Cancel queued transfers and disconnect from the agent. Running transfers stop after their current piece."""
         self.cancel_loads(self._cancelled_loads)
         for threads in (self._loads.threads, self._local_loads.threads, self._savers):
             threads.shutdown(wait=False, cancel_futures=True)
@@ -237,7 +238,7 @@ class MeshConnectorWorker:
             counts["dropped_chunks"] = len(save.slices[self._rank].keys) - ended
             if not isinstance(error, KVMeshError):
                 log.exception("internal error in kvmesh: a save failed")
-            elif not isinstance(error, AgentUnavailableError):  # the link logs that
+            elif not isinstance(error, AgentUnavailableError):  # `AgentLink` already logs this error
                 self._dropping.failed(error)
 
         counts["save_us"] += round((time.monotonic() - start) * 1e6)
@@ -245,7 +246,7 @@ class MeshConnectorWorker:
         self._connect()
 
     def _end_save(self, save: SaveJob, counts: Counter[str]) -> None:
-        """A save has ended, with or without success."""
+        """Record a finished save, successful or not, in the report for the scheduler side."""
         del self._cancelled_saves[save.job_id]
         with self._lock:
             self._report.counts += counts
@@ -298,14 +299,14 @@ class MeshConnectorWorker:
 
 
 def _known_chunks(mesh: Mesh, save: SaveJob, heads: HeadSlice) -> int:
-    """How many leading chunks need no save, since a load would take them from the mesh rather than prefill them."""
+    """The number of leading chunks to skip when saving: the mesh has them, and loading them beats a prefill."""
     rate = save.prefill_tokens_per_s
     shards = len(save.slices)
     reply = mesh.lookup(
         heads.space, heads.keys, deadline_s=save.deadline_s, prefill_tokens_per_s=rate, each=True, shards=shards
     )
 
-    # A load would fetch the chunks of all workers that save.
+    # A load would fetch one shard per saving worker, so multiply the fetch time by the number of shards.
     costs_s = [shards * fetch_s for fetch_s in itertools.accumulate(reply.fetch_s[: reply.chunks])]
     prefill = None if rate is None else PrefillCost(rate)
     return chunks_worth_loading(costs_s, heads.space.chunk_tokens, prefill, save.deadline_s)
@@ -318,7 +319,7 @@ def _threads(count: int, name: str, device: torch.device) -> ThreadPoolExecutor:
         if device.type == "cuda":
             torch.cuda.set_device(device)  # a new thread defaults to GPU 0, and would allocate memory there
         if device.type == "cpu":
-            # vLLM binds a worker to the cores that compute, and leaves other cores for work like this.
+            # vLLM pins a worker to its compute cores. Widen the affinity, so that copies can use the spare cores.
             with contextlib.suppress(OSError):
                 os.sched_setaffinity(0, range(os.cpu_count() or 1))
 
