@@ -1,7 +1,7 @@
-"""Accepts the connections of one listening socket. Runs on the loop.
+"""Accepts the connections of one listening socket. Runs on the event loop.
 
-When no descriptor is free, the socket stays readable and each attempt would fail at once. So the loop ignores it for
-`ACCEPT_RETRY_S` and then tries again.
+When the process is out of file descriptors, the socket stays readable and each accept() would fail at once. To avoid a
+busy loop, the acceptor stops polling the socket for `ACCEPT_RETRY_S` and then retries.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 from kvmesh.transport.limits import ACCEPT_RETRY_S
 
 ACCEPTS_PER_TURN: Final = 64
-"""Connections that are accepted before the loop does other work."""
+"""The most connections to accept before yielding to the event loop."""
 
 
 class Acceptor:
@@ -45,7 +45,7 @@ class Acceptor:
             except BlockingIOError:
                 return
             except (ConnectionError, InterruptedError):
-                continue  # the peer has gone already
+                continue  # the peer has already disconnected
             except OSError:
                 self._loop.remove_reader(self._listening)
                 self._retry = self._loop.call_later(ACCEPT_RETRY_S, self._listen)

@@ -22,7 +22,7 @@ from kvmesh.transport.errors import SettingsError
 
 KEY_BYTES: Final = 32
 KEYS_DERIVED_MAX: Final = 64
-"""Cluster keys whose pairs are cached. A ring has at most 16 keys."""
+"""The size of the LRU cache of derived key pairs, in cluster keys. A keyring has at most 16 keys."""
 READER_PREFIX: Final = "kvmesh-reader-1:"
 
 
@@ -62,14 +62,17 @@ class Access(Protocol):
 
 
 class ClusterKeys(Access):
-    """The access of a member. `ring` returns the cluster's keys, the one in use first. They may change at any time."""
+    """The credentials of a full cluster member.
+
+    `ring` returns the cluster's keyring, with the active key first. The keys may change at any time.
+    """
 
     def __init__(self, ring: Callable[[], Sequence[bytes]], *, clear_bulk: bool = False) -> None:
         self.clear_bulk = clear_bulk
         self._ring = ring
 
     def identities(self) -> list[DerivedKeys]:
-        """The pairs of all keys in the ring. A port accepts each of them."""
+        """The key pairs derived from every key in the keyring. The mesh port accepts any of them."""
         return [derive(key) for key in self._ring()]
 
     def credentials(self) -> Credentials:
@@ -78,7 +81,7 @@ class ClusterKeys(Access):
 
 
 class ReadOnlyKey(Access):
-    """The access of a read-only key."""
+    """The credentials of a read-only client, which may only list peers and look up where chunks are."""
 
     clear_bulk = False
 
@@ -90,7 +93,7 @@ class ReadOnlyKey(Access):
 
     @classmethod
     def of(cls, cluster_key: bytes) -> ReadOnlyKey:
-        """The read-only key of a cluster."""
+        """Derive a cluster's read-only key from its cluster key."""
         identity = derive(cluster_key)
         return cls(Credentials(identity.server.public, identity.reader))
 

@@ -10,7 +10,7 @@ result; a large one waits a few milliseconds. A backend that fails is skipped fo
 with the next one.
 
 Calls that begin with ``T`` are handled by the transport itself: offers and leases (onesided/messages.py). Runs on the
-loop. Copies and checksums have their own threads.
+event loop. Copies and checksums have their own threads.
 """
 
 from __future__ import annotations
@@ -58,12 +58,13 @@ from kvmesh.transport.zmq.lanes import lane_count
 from kvmesh.transport.zmq.transport import ZmqTransport, open_zmq
 
 OFFER_WAIT_S: Final = 0.02
-"""How long the first read of a peer waits for a faster backend than ``zmq``. 256 MiB take 50 ms over TCP."""
+"""How long the first read from a peer waits for backend negotiation to find something faster than ``zmq``. For
+comparison, 256 MiB take 50 ms over TCP."""
 OFFER_WAIT_BYTES_MIN: Final = 1 * MIB
-"""A smaller first read does not wait: it would finish before the peer's offers arrive."""
+"""A first read smaller than this uses ``zmq`` at once: it would finish before the peer's backend offers arrive."""
 LINKS_PER_READ_MAX: Final = 4
-"""How many links to its holder a read tries, one after the other, before it falls back to ``zmq``. There is one link
-per backend, and more if the holder has just restarted."""
+"""How many one-sided links (shm or NIXL connections to the holder) a read tries in turn before it falls back to
+``zmq``. There is one link per backend, and more if the holder has just restarted."""
 
 
 log = logging.getLogger(__name__)
@@ -104,7 +105,7 @@ async def open_transport(
     zmq = await open_zmq(host, port, source, handle, access=access, for_readers=for_readers, insecure=insecure)
     threads = ThreadPoolExecutor(COPY_THREADS * lane_count(), "kvmesh-copy")
     counters = Counters()
-    # `handle` cannot run before this is set: the loop has not had a turn since the port opened.
+    # `handle` cannot run before `lease_server` is set: nothing has yielded to the event loop since the port opened.
     lease_server = LeaseServer(source, instance, zmq.verifying, counters)
     context = ReadContext(threads, counters, LeaseReleaser())
     transport = MeshTransport(zmq, lease_server, source, instance, context, transports)

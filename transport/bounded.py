@@ -10,7 +10,7 @@ ValueT = TypeVar("ValueT")
 
 
 class BoundedDict(OrderedDict[KeyT, ValueT]):
-    """Keeps the `size_max` entries that were put last. Only `put` enforces the limit."""
+    """Keeps the `size_max` most recently put entries. Only `put` enforces the limit."""
 
     def __init__(self, size_max: int) -> None:
         super().__init__()

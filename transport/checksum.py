@@ -28,8 +28,8 @@ def checksum(buffer: memoryview | bytes | bytearray) -> int:
 
 
 def mask_checksum(value: int, key: bytes, part: Slice | None) -> int:
-    """Convert the checksum `value` of the chunk `key`, or of a part of it, to its wire form. The same call converts it
-    back."""
+    """Bind the checksum `value` to its chunk for the wire, by XORing it with a hash of `key` and `part` (if any).
+    Applying the function a second time restores the original checksum."""
     name = key
     if part is not None:
         stride_bytes = part.stride_bytes if part.count > 1 else 0

@@ -1,7 +1,7 @@
 """Encodes messages between nodes: one byte with the mesh protocol version, then the msgpack of a frozen struct.
 
-The decoder checks types, lengths and counts before it builds anything, and refuses extension types. Pure functions, any
-thread.
+The decoder checks types, lengths and counts before it builds anything, and refuses extension types. All functions are
+pure and thread-safe.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Decoder(Generic[T]):
         self._about = about
 
     def decode(self, data: bytes | memoryview) -> T:
-        """The message in `data`. Raises `ProtocolError` for anything else."""
+        """Decode `data`. Raises `ProtocolError` unless it is a valid message of one of the expected types."""
         if not 0 < len(data) <= MESSAGE_BYTES_MAX:
             raise ProtocolError(f"a message about {self._about} of {len(data)} bytes: at most {MESSAGE_BYTES_MAX}")
         if data[0] != MESH_PROTOCOL_VERSION:

@@ -30,7 +30,7 @@ class Counters:
     peers_lost: int = 0
     """Reads that ended because the connection to the holder was lost."""
     expired: int = 0
-    """Reads and leases of peers that this node ended because they expired."""
+    """Reads served to peers, and leases granted to peers, that this node ended because they timed out."""
     bytes_read_shm: int = 0
     """The part of `bytes_read` that was copied from the arena of a peer on this host."""
     bytes_read_nixl: int = 0
@@ -42,11 +42,11 @@ class Counters:
     wrong_key: int = 0
     """Connections to this node that were refused because the peer's key is not, or no longer, in its keyring."""
     reader_refused: int = 0
-    """Requests with a read-only key that were refused: to read chunks, or to change something."""
+    """Requests that were refused because a read-only key tried to read chunks or to modify state."""
     other_bulk: int = 0
-    """Connections for chunks that were refused because the two ends differ in ``--bulk``."""
+    """Bulk connections that were refused because the two ends have different ``--bulk`` (encryption) settings."""
     late_handshakes: int = 0
-    """Connections whose handshake did not end in time."""
+    """Connections whose handshake timed out."""
 
 
 def total(parts: Sequence[Counters]) -> Counters:

@@ -1,4 +1,4 @@
-"""The exceptions of kvmesh: one tree, and what a caller does about each.
+"""The exception hierarchy of kvmesh, and how a caller should handle each exception.
 
     KVMeshError
     ├── CallerError               an invalid argument or call: correct it
@@ -16,7 +16,7 @@
         ├── ProtocolError         a peer's message is malformed, too large, or of an unsupported version
         └── UnreachableError      a peer did not respond in time, or nothing listens at its address
 
-A miss is never an exception: it is a shorter hit. A `PeerError` never reaches an engine.
+A cache miss never raises: the get returns a shorter prefix. A `PeerError` never reaches an engine.
 
 This module is in the lowest layer, so that `transport`, `discovery` and `mesh` share one exception tree. It imports
 nothing.

@@ -24,12 +24,12 @@ The parts of a payload need not line up with the items: only their concatenation
 piece of each chunk.
 
 Tag, version and id come first in every version of the protocol. So a message of another version can be told from a
-malformed one, and its refusal names both versions (`ForeignVersionError`). A message uses `cost(items)` of the credit,
-which both ends compute alike.
+malformed one, and its refusal names both versions (`ForeignVersionError`). A message consumes `cost(items)` bytes of
+flow-control credit, which both ends compute in the same way.
 
 Everything is checked here before it is used: lengths before anything is parsed, types and ranges by msgspec's strict
 decoder, which refuses extension types. Only a read's state can tell whether an index is wanted and a piece is the next
-one; that is not checked here. Pure functions, any thread.
+one; that is not checked here. All functions are pure and thread-safe.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ from kvmesh.transport.limits import (
 SERVED_READ_LEASE_S_MAX: Final = DEADLINE_MAX_S + 1.0
 """The longest time that a reader may ask a holder to keep a read open: the longest deadline, plus a second."""
 SMALL_READ_BYTES_MAX: Final = 256 * KIB
-"""Reads up to this size run on the loop, which receives and verifies them in about 50 us."""
+"""Reads up to this size run on the event loop, which receives and verifies them in about 50 us."""
 SMALL_READ_CHUNKS_MAX: Final = 16
-"""The most chunks of a read that runs on the loop."""
+"""A read of more chunks than this runs on a bulk thread instead of the event loop."""
 
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 Size: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=CHUNK_BYTES_MAX)]
@@ -80,7 +80,7 @@ HELD: Final = 0
 NOT_HELD: Final = 1
 WRONG_SIZE: Final = 2
 CORRUPT_AT_HOLDER: Final = 3
-"""The holder's own copy does not match the checksum of its put."""
+"""The holder's own copy does not match the checksum that was computed when the chunk was stored."""
 OUTCOMES: Final = (Outcome.LANDED, Outcome.NOT_HELD, Outcome.WRONG_SIZE, Outcome.CORRUPT)
 """The outcome for each item state. `HELD` becomes `LANDED` only if the bytes arrive with the right checksum."""
 
@@ -115,21 +115,21 @@ class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 class Call(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=1):
-    """Run the handler on the payload."""
+    """An RPC request: asks the receiver to run its call handler on the payload."""
 
 
 class ReadRequest(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=2):
-    """Send the chunks and parts of chunks that the payload lists."""
+    """Asks the holder to send the chunks, or parts of chunks, that the payload lists."""
 
     window_bytes: Window
     lease_s: Lease
-    """The longest time for which the holder keeps this read."""
+    """The holder drops this read if it has not finished after this many seconds."""
     slices: Slices
     """The number of entries in the payload's table of slices."""
 
 
 class CreditGrant(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=3):
-    """Further credit for a read."""
+    """Grants the holder more flow-control credit for a read."""
 
     credit_bytes: Credit
 
@@ -165,7 +165,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 class Bulk(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=7):
-    """Pieces of chunks."""
+    """The header of a data message. `items` describes the pieces of chunks in the payload."""
 
     items: Annotated[list[Item], msgspec.Meta(min_length=1, max_length=ITEMS_PER_MESSAGE_MAX)]
 
@@ -176,7 +176,7 @@ ToReader: TypeAlias = Bulk | Refusal
 
 
 class _Envelope(msgspec.Struct, frozen=True, array_like=True):
-    """The fields that no version changes. What follows them is skipped."""
+    """The leading header fields, which are the same in every protocol version. Later fields are ignored."""
 
     tag: Count
     version: Count
@@ -242,7 +242,7 @@ def encode_read(read_id: int, window_bytes: int, lease_s: float, wants: Sequence
 
 
 class WantedList:
-    """The wants of a `ReadRequest`. An entry is parsed when it is read, since a list may have 16 Ki of them."""
+    """The chunks that a `ReadRequest` asks for. Entries are parsed lazily, since there may be 16 Ki of them."""
 
     __slots__ = ("_numbers_at", "_payload", "_slices", "count")
 
@@ -259,7 +259,7 @@ class WantedList:
             self._slices += [Slice(*fields) for fields in SLICE.iter_unpack(payload[start : self._numbers_at])]
 
     def __getitem__(self, index: int) -> tuple[bytes, int, Slice | None]:
-        """The key, the size that the whole chunk must have, and the part that is wanted, if not all."""
+        """Return (key, expected size of the whole chunk, requested slice or None for the whole chunk)."""
         key, chunk_bytes = WANTED.unpack_from(self._payload, index * WANTED.size)
         if self._numbers_at < 0:
             return key, chunk_bytes, None
@@ -268,12 +268,12 @@ class WantedList:
 
 
 def is_small(chunks: int, size_bytes: int) -> bool:
-    """Whether a read of this size runs on the loop instead of a bulk thread."""
+    """Whether a read of this size runs on the event loop instead of a bulk thread."""
     return chunks <= SMALL_READ_CHUNKS_MAX and size_bytes <= SMALL_READ_BYTES_MAX
 
 
 def wanted_count(slices: int, payload_bytes: int) -> int:
-    """The number of wants in a `ReadRequest` whose payload has this size."""
+    """The number of requested chunks in a `ReadRequest` whose payload has this size."""
     entry_bytes = WANTED.size + (SLICE_NUMBER.size if slices else 0)
     count, rest = divmod(payload_bytes - slices * SLICE.size, entry_bytes)
     if count < 1 or rest or count > CHAIN_CHUNKS_MAX:
@@ -282,7 +282,7 @@ def wanted_count(slices: int, payload_bytes: int) -> int:
 
 
 def cost(items: Sequence[Item]) -> int:
-    """The credit that a message with these items uses."""
+    """The flow-control credit, in bytes, that a message with these items consumes."""
     total = ITEM_COST_BYTES * len(items)
     for item in items:
         total += item.bytes

@@ -37,7 +37,7 @@ class HashedBuffer(Protocol):
         """Append `data`. `past_cache`: bypass the CPU cache, because the data would not fit in it."""
 
     def written(self, size_bytes: int, /) -> None:
-        """Hash the next bytes, which are in the buffer already."""
+        """Hash and advance past the next `size_bytes`, which the caller has written into the buffer directly."""
 
     def digest(self) -> int:
         """XXH3-64 of the whole buffer, which must be full."""
@@ -98,6 +98,6 @@ def _compiled() -> Callable[[memoryview], HashedBuffer] | None:
 
 
 COMPILED: Final = _compiled()
-"""The implementation in C, if there is one."""
+"""The C implementation; None if it is not built or is disabled."""
 hashed_buffer: Final[Callable[[memoryview], HashedBuffer]] = COMPILED or PlainHashedBuffer
-"""Returns the `HashedBuffer` of a writable, contiguous buffer."""
+"""Wraps a writable, contiguous buffer in a `HashedBuffer`, using the C implementation if it is available."""

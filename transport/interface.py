@@ -21,7 +21,8 @@ The rules of a read:
    serves a part, the holder verifies the whole chunk against that checksum.
 3. `Want.into` may be written until `Reading.close()` has returned, whatever the outcome. Until then the buffer is
    quarantined: the caller must not use it for anything else.
-4. A holder sends no more than the reader's credit allows. So a slow reader costs the holder loans, and no memory.
+4. A holder sends no more than the reader's credit allows. So a slow reader keeps chunks on loan for longer, but does
+   not make the holder buffer data.
 
 This module knows nothing of sockets, of the arena, or of which node has which chunk.
 """
@@ -63,10 +64,10 @@ class Loan(Protocol):
 
     @property
     def checksum(self) -> int:
-        """XXH3-64 of the bytes, as taken at put."""
+        """XXH3-64 of the bytes, computed when the chunk was stored."""
 
     def release(self) -> None:
-        """Return the chunk. Any thread may call this. It does not block, and a second call does nothing."""
+        """End the loan, so that the chunk can be evicted again. Thread-safe, non-blocking and idempotent."""
 
 
 class ChunkSource(Protocol):
@@ -74,15 +75,15 @@ class ChunkSource(Protocol):
 
     @property
     def region(self) -> Region | None:
-        """The arena that all loans lie in; None if no other process can map it."""
+        """The arena that contains every lent chunk; None if no other process can map it."""
 
     def lend(self, key: bytes) -> Loan | None:
-        """The chunk `key`, kept from eviction until it is released; None if this node does not have it. Called on the
-        loop."""
+        """Lend the chunk `key`, which protects it from eviction until the loan is released. Returns None if this node
+        does not have it. Called on the event loop."""
 
     def suspect(self, key: bytes) -> None:
         """Report that the chunk `key` may be corrupt, as the transport or a reader has found. The source verifies its
-        copy later, and drops it if it is corrupt. Called on the loop; returns at once."""
+        copy later, and drops it if it is corrupt. Called on the event loop; returns at once."""
 
 
 class BringingSource(ChunkSource, Protocol):
@@ -90,8 +91,8 @@ class BringingSource(ChunkSource, Protocol):
 
     def bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
         """Start loading chunks into the arena, so that `lend` finds them. The future is done when each is loaded or has
-        failed to load. It never raises, and must not be cancelled. None: nothing has to be loaded. Called on the
-        loop."""
+        failed to load. It never raises, and must not be cancelled. Returns None if nothing has to be loaded. Called on
+        the event loop."""
 
 
 CallHandler = Callable[[bytes], Awaitable[bytes]]
@@ -132,19 +133,19 @@ class Slice:
 
     @property
     def end(self) -> int:
-        """The end of the last run. A chunk with this slice is at least as long."""
+        """The offset just past the last run, which is the minimum size of a chunk that contains this slice."""
         return self.offset_bytes + self.stride_bytes * (self.count - 1) + self.run_bytes
 
 
 class Want(msgspec.Struct, frozen=True):
-    """One chunk to read, or a part of one. Put wants of one chunk next to each other: then the holder verifies it
-    once."""
+    """A request for one chunk, or a part of one, with its destination buffer. List the parts of one chunk
+    consecutively, so that the holder verifies the chunk only once."""
 
     key: bytes
     into: memoryview
     """Writable and contiguous, with exactly the size of the chunk, or of the part."""
     part: Slice | None = None
-    """None: the whole chunk."""
+    """The slice to read, or None for the whole chunk."""
     chunk_bytes: int = 0
     """The size of the whole chunk, if only a part is read."""
 
@@ -155,7 +156,7 @@ class Want(msgspec.Struct, frozen=True):
 
 
 class Landing(msgspec.Struct, frozen=True, gc=False):
-    """The result of one want. `index` is its position in the list of wants."""
+    """The result of reading one requested chunk (`Want`). `index` is that chunk's position in the request."""
 
     index: int
     outcome: Outcome
@@ -169,12 +170,13 @@ CancelRead = Callable[[], None]
 
 
 class Reading(Protocol):
-    """A read in progress: an asynchronous iterator over lists of landings."""
+    """A read in progress: an asynchronous iterator over batches of per-chunk results (`Landing`)."""
 
     def __aiter__(self) -> AsyncIterator[list[Landing]]: ...
 
     async def __anext__(self) -> list[Landing]:
-        """The next landings, at least one. It stops after the last one, at the deadline, or when the peer is lost."""
+        """The next non-empty batch of results. Iteration ends after the last chunk, at the deadline, or when the peer
+        is lost."""
 
     async def close(self) -> None:
         """Cancel the rest of the read. When this returns, no buffer of the read is written again."""
@@ -202,16 +204,17 @@ class Transport(Protocol):
     ) -> CancelRead:
         """Start to read chunks from the holder at `address`. No callback runs inside this call.
 
-        `landed` gets the chunks that have landed, in one list per turn of the loop. `ended` is called exactly once,
-        when no buffer of the read can be written any more: after the last landing, a lost peer, or a cancel. The
-        returned function cancels the rest of the read.
+        `landed` is called with the per-chunk results, in one batch per event loop iteration.
+        `ended` is called exactly once, when no buffer of the read can be written any more: after the last result, a
+        lost peer, or a cancel.
+        The returned function cancels the rest of the read.
 
         The holder keeps the read for at most `lease_s`. To end a read in time, cancel it `READ_GRACE_S` before that:
-        what has landed is then still reported.
+        the chunks received by then are still reported.
         """
 
     def read(self, address: str, wants: Sequence[Want], *, deadline_s: float) -> Reading:
-        """Like `start`, but returns an iterator over the landings. The read ends after `deadline_s`."""
+        """Like `start`, but returns an iterator over the per-chunk results. The read ends after `deadline_s`."""
 
     def backend(self, address: str) -> str:
         """The backend that would read from `address`, as far as it is known now. Measured bandwidth is recorded per

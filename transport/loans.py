@@ -3,8 +3,8 @@
 A frame is sent without a copy. So the chunk must not change until the kernel has the frame, or the frame is dropped.
 Until then the sender keeps a reference to the buffer, in any thread. Each loan is therefore exported as a numpy array
 that nothing else refers to. When the array is freed, no frame is left and the loan can be released. The thread that
-frees it only records this. The source belongs to the loop, which checks every `LOANS_LOOK_S` and releases the recorded
-loans.
+frees it only records this. The source may only be used on the event loop, which polls every `LOANS_LOOK_S` and
+releases the recorded loans.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ import numpy as np
 from kvmesh.transport.interface import BringingSource, ChunkSource, Loan
 
 LOANS_LOOK_S: Final = 0.01
-"""How often a holder checks which chunks on loan have been sent. A callback for each would wake the loop for each
-frame."""
+"""How often a holder checks which chunks on loan have been sent. It polls because callbacks would wake the event loop
+for every frame."""
 
 
 log = logging.getLogger(__name__)
@@ -40,8 +40,8 @@ def lend(source: ChunkSource | None, key: bytes) -> Loan | None:
 
 
 def bring(source: ChunkSource | None, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
-    """Ask `source` to load these chunks into the arena, if it can. None: there is nothing to wait for. The future must
-    not be cancelled, because others may wait for it."""
+    """Ask `source` to load these chunks into the arena, if it can. Returns None if there is nothing to wait for.
+    The future must not be cancelled, because others may wait for it."""
     if not hasattr(source, "bring"):
         return None
     try:
@@ -61,7 +61,7 @@ def suspect(source: ChunkSource | None, key: bytes) -> None:
 
 
 class LoansOut:
-    """The loans whose bytes may still be sent. Runs on the loop, except `_sent`."""
+    """Tracks the lent chunks that queued frames may still refer to. Runs on the event loop, except for `_sent`."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -86,8 +86,9 @@ class LoansOut:
         return array.data
 
     def _sent(self, reference: weakref.ref[Any]) -> None:
-        """Called in the thread that freed the array."""
-        self._releasable.append(self._out[id(reference)][1])  # first, so that the loan is always in one of the two
+        """Weak reference callback: queue the loan for release. Runs in whichever thread freed the array."""
+        # Append before deleting, so that the event loop always finds the loan in `_out` or `_releasable`.
+        self._releasable.append(self._out[id(reference)][1])
         del self._out[id(reference)]
 
     async def all_back(self) -> None:
@@ -95,7 +96,7 @@ class LoansOut:
         await self._none_out.wait()
 
     def _release(self) -> None:
-        """Release the loans that are sent, and check again later unless there were no loans at all."""
+        """Release the loans whose bytes have been sent, and re-arm the timer unless there were no loans at all."""
         if self._releasable or self._out:
             self._timer = self._loop.call_later(LOANS_LOOK_S, self._release)
         else:

@@ -1,9 +1,9 @@
 """An in-process transport on a simulated network, for tests and simulations of code that uses a transport.
 
-The transport follows every rule of interface.py: it copies bytes a frame at a time with a turn of the loop in between,
-verifies checksums, counts loans, and has the same limits. The reader verifies a whole chunk. The holder verifies a
-chunk before it takes a part. If one is wrong, the holder's source is asked to verify it. One task is both ends of a
-read, so a holder keeps nothing after the reader's deadline. `MemoryNetwork` can inject these faults:
+The transport follows every rule of interface.py: it copies one frame at a time and yields to the event loop in between,
+verifies checksums, counts loans, and has the same limits. The reader verifies whole chunks; the holder verifies a chunk
+before it extracts a part. On a checksum mismatch, the holder's source is asked to verify its copy. A single task acts
+as both ends of a read, so a holder keeps no state after the reader's deadline. `MemoryNetwork` can inject these faults:
 
 | call | simulates |
 |---|---|
@@ -11,7 +11,7 @@ read, so a holder keeps nothing after the reader's deadline. `MemoryNetwork` can
 | `stall(name)`, `resume(name)` | SIGSTOP, SIGCONT: nothing is refused and nothing answers |
 | `cut(a, b)`, `heal(a, b)` | a partition: no byte passes between the two, and neither gets an error |
 
-The same calls in the same order have the same result: the only clock is the loop's. Runs on one loop.
+The simulation is deterministic: its only clock is the event loop's. All transports run on one event loop.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class MemoryNetwork:
         self._changed = asyncio.Event()
 
     def open(self, name: str, source: ChunkSource | None, handler: CallHandler, *, port: int = 1) -> MemoryTransport:
-        """A transport at the address ``NAME:PORT``. Raises `SettingsError` if another one has it."""
+        """Open a transport at the address ``NAME:PORT``. Raises `SettingsError` if that address is in use."""
         address = f"{name}:{port}"
         if address in self._ends:
             raise SettingsError(f"port {port} on {name} is in use: another transport of this network has it")
@@ -80,7 +80,7 @@ class MemoryNetwork:
         self._wake()
 
     def cut(self, a: str, b: str) -> None:
-        """Stop all bytes between `a` and `b` until `heal`."""
+        """Partition `a` from `b`: block all traffic between them until `heal`."""
         self._cut.add(frozenset((a, b)))
 
     def heal(self, a: str, b: str) -> None:
@@ -89,8 +89,8 @@ class MemoryNetwork:
         self._wake()
 
     async def reach(self, caller: MemoryTransport, address: str) -> MemoryTransport:
-        """The transport at `address`, as soon as bytes pass between the two. Raises `UnreachableError` if there is
-        none."""
+        """Wait until no stall or partition separates `caller` from `address`, and return the transport there. Raises
+        `UnreachableError` if there is none, or if `caller` is closed."""
         while True:
             if self._ends.get(caller.address) is not caller:
                 raise UnreachableError("this transport is closed")
@@ -173,7 +173,7 @@ class MemoryTransport(Transport):
             answering.cancel()
             self._asking.discard(answering)
 
-        await self._network.reach(self, address)  # the answer has to come back
+        await self._network.reach(self, address)  # a stall or a partition also blocks the response
         if answering.cancelled():
             raise UnreachableError(f"{address} went away")
 

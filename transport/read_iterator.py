@@ -1,6 +1,6 @@
-"""The parts of a read that all transports share: validation of the wants, and an iterator over the landings.
+"""Read helpers that all transports share: validation of the requested chunks, and an iterator over the results.
 
-Runs on the loop.
+Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvmesh.transport.limits import (
 
 
 def check_wants(wants: Sequence[Want]) -> None:
-    """Raise `CallerError` for a read that is not possible on any transport."""
+    """Validate the chunks, buffers and slices of a read. Raises `CallerError` if no transport could serve it."""
     if len(wants) > CHAIN_CHUNKS_MAX:
         raise CallerError(f"{len(wants)} chunks in one read: at most {CHAIN_CHUNKS_MAX}")
     for want in wants:
@@ -54,7 +54,7 @@ def _check_part(part: Slice, chunk_bytes: int) -> None:
 
 
 class ReadIterator(Reading):
-    """Adapts the callbacks of `Transport.start` to an asynchronous iterator of landings."""
+    """Adapts the callbacks of `Transport.start` to an asynchronous iterator over the per-chunk results."""
 
     def __init__(self, count: int, deadline_s: float, start: Callable[[OnLandings, OnReadEnded], CancelRead]) -> None:
         """`start` begins the read of `count` chunks."""
@@ -63,7 +63,7 @@ class ReadIterator(Reading):
         self._landed: list[Landing] = []
         self._waiter: asyncio.Future[None] | None = None
         self._over = False
-        """Further landings are ignored."""
+        """Whether iteration has ended. Results that arrive after that are ignored."""
         self._quiet = asyncio.Event()
         """Set when no buffer of the read can be written any more."""
 
@@ -106,7 +106,7 @@ class ReadIterator(Reading):
         self._wake()
 
     def _expire(self) -> None:
-        """Cancel the read at its deadline. The transport still reports what landed before, and then ends the read."""
+        """Cancel the read at its deadline. The transport still reports the chunks received so far, then ends it."""
         self._timer = self._loop.call_later(READ_GRACE_S, self._end)
         self._stop()
 
@@ -114,7 +114,7 @@ class ReadIterator(Reading):
         if not self._over:
             self._over = True
             self._timer.cancel()
-            # Deferred, because a read usually ends with its last landing, and then there is nothing to cancel.
+            # Defer the cancel: a read usually ends by itself with its last result, which leaves nothing to cancel.
             self._loop.call_soon(self._stop)
             self._wake()
 

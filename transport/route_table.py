@@ -5,7 +5,8 @@ offers become stale when a call to the peer fails, when its link is lost, and af
 queried again, while reads continue. A peer that responds with another instance id has restarted, so the old link is
 closed. A backend that failed for a peer is not used for it for `BACKEND_RETRY_S`.
 
-Owns the links. Knows nothing of chunks, or of the transport that is used without a link. Runs on the loop.
+This module owns the links. It knows nothing of chunks, or of the ``zmq`` fallback that is used when there is no link.
+Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from kvmesh.transport.onesided.reader import ArenaLink, ReadContext
 from kvmesh.transport.tasks import spawn
 
 OFFERS_KEPT_MAX: Final = 1024
-"""Peers whose offers are kept. Beyond this number, the least recently used one is forgotten."""
+"""The most peers whose backend offers are cached. Beyond this number, the least recently used peer is evicted."""
 BACKEND_RETRY_S: Final = 30.0
 """A backend that failed for a peer is not used for it for this long."""
 OFFER_KEPT_S: Final = BACKEND_RETRY_S
@@ -38,13 +39,13 @@ FALLBACK_BACKEND = "zmq"
 
 @dataclass(slots=True, eq=False)
 class _Route:
-    """What is known of the transport at one address."""
+    """The backend selection state for the peer at one address."""
 
     address: str
     instance: bytes = b""
     link: ArenaLink | None = None
     backend: str = FALLBACK_BACKEND
-    """The backend of the link, also while the link is closed because it was idle."""
+    """The backend of the link. The value is kept when the link is closed for being idle."""
     came_by: str = ""
     """The backend that delivered the latest bytes. It may differ from `backend`, since a first read does not always
     wait for the link."""
@@ -56,7 +57,7 @@ class _Route:
 
 
 class RouteTable:
-    """The route to each peer that this node reads from."""
+    """Tracks which backend and link to use for each peer that this node reads from."""
 
     def __init__(
         self,
@@ -64,7 +65,8 @@ class RouteTable:
         call: Callable[[str, bytes, float], Awaitable[bytes]],
         context: ReadContext,
     ) -> None:
-        """`backends` are this process's, best first. `call(address, request, timeout_s)` makes an RPC."""
+        """`backends`: the one-sided backends available in this process, in order of preference.
+        `call(address, request, timeout_s)` makes an RPC."""
         self._loop = asyncio.get_running_loop()
         self._backends = backends
         self._call = call
@@ -86,7 +88,7 @@ class RouteTable:
         return route.came_by or route.backend
 
     def note(self, address: str, backend: str, landings: Sequence[Landing]) -> None:
-        """Record that `backend` delivered these landings from `address`."""
+        """Record `backend` as the latest to deliver data from `address`, if any of these results is a success."""
         route = self._routes.get(address)
         if route is None or route.came_by == backend:
             return
@@ -94,8 +96,8 @@ class RouteTable:
             route.came_by = backend
 
     def link(self, address: str) -> tuple[ArenaLink | None, bool]:
-        """The open link or None, and whether that result is up to date. If it is not, a task starts to query the
-        peer."""
+        """Return (the open link to the peer or None, whether that answer is up to date). If it is stale, start a
+        background query for the peer's offers."""
         route = self._route(address)
         is_settled = route.link is not None or route.backend == FALLBACK_BACKEND  # not closed for being idle
         is_current = is_settled and route.used_s < route.fresh_until_s
@@ -120,7 +122,7 @@ class RouteTable:
 
     def failed(self, address: str, link: ArenaLink) -> None:
         """Record that a read over `link` failed. If the backend caused the failure, it is not used for this peer for
-        `BACKEND_RETRY_S`. This also holds if the link is closed already: a peer process that is still alive may hang up
+        `BACKEND_RETRY_S`. That applies even if the link is already closed, because a live peer may drop the connection
         on every attempt."""
         self.stale(address)
         route = self._routes.get(address)

@@ -1,7 +1,7 @@
 """Extracts the runs of a slice from a chunk in memory.
 
 interface.py defines `Slice`. Callers have already checked that the slice lies within its chunk: read_iterator.py at the
-reader, frames.py at the holder. Pure functions, any thread.
+reader, frames.py at the holder. All functions are pure and thread-safe.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from kvmesh.transport.interface import Slice
 
 
 def run_count(part: Slice | None) -> int:
-    """The number of contiguous runs. A whole chunk is one, and runs that touch are one."""
+    """The number of contiguous byte ranges in `part`. A whole chunk (None), or a slice without gaps, counts as one."""
     if part is None or part.stride_bytes == part.run_bytes:
         return 1
     return part.count
 
 
 def runs(part: Slice) -> Iterator[tuple[int, int]]:
-    """Offset and length of each contiguous run of a part. Runs that touch are one."""
+    """Yield (offset, length) for each contiguous byte range of `part`. Adjacent runs are merged."""
     if run_count(part) == 1:
         yield part.offset_bytes, part.bytes
         return

@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 def supervised_task(name: str, work: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
-    """A task that calls `work` until it returns or is cancelled."""
+    """Run `work` in a task. If it raises, log the error and restart it with exponential backoff."""
 
     async def run() -> None:
         for pause_s in _pauses():
@@ -57,7 +57,7 @@ def supervised_thread(name: str, work: Callable[[], object]) -> threading.Thread
 
 
 def report_error(task: asyncio.Task[Any]) -> None:
-    """A done callback for a task that runs once, and whose result nobody reads."""
+    """A done callback for fire-and-forget tasks, which logs and counts the task's exception, if any."""
     if task.cancelled():
         return
 

@@ -2,7 +2,7 @@
 
 Python has a call or a constant only if the C library had it at build time. conda-forge builds with glibc 2.17, so its
 Python lacks ``os.memfd_create``, ``os.pidfd_open`` and the seals of ``fcntl`` on any kernel. No Python has ``mbind``.
-What is missing is called by its number, on x86-64 and aarch64. A failure is an `OSError`, as in `os`.
+Missing calls are made by system call number, on x86-64 and aarch64. Failures raise `OSError`, as in `os`.
 
 Keeps no state, and may be called on any thread.
 """
@@ -19,7 +19,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-# From the kernel's headers linux/memfd.h, fcntl.h, mempolicy.h, mman.h and falloc.h: the same everywhere.
+# From the kernel's headers linux/memfd.h, fcntl.h, mempolicy.h, mman.h and falloc.h; architecture-independent.
 MFD_CLOEXEC = 1
 MFD_ALLOW_SEALING = 2
 MFD_HUGETLB = 4
@@ -85,8 +85,8 @@ def map_arena(fd: int, size_bytes: int, *, writable: bool) -> mmap.mmap:
 
 
 def interleave(address: int, size_bytes: int) -> None:
-    """Spread the future pages of a mapped memfd over the NUMA nodes, whichever process allocates them. The kernel does
-    not do that for huge pages: see `interleave_thread`."""
+    """Interleave the not yet allocated pages of a mapped memfd across the NUMA nodes, whichever process allocates them.
+    The kernel does not do that for huge pages: see `interleave_thread`."""
     with contextlib.suppress(OSError):  # no NUMA in this kernel, or a seccomp profile such as Docker's
         policy = _interleave_policy()
         if policy:
@@ -105,8 +105,8 @@ def _interleave_policy() -> tuple[int, bytes, int] | None:
     """The mode, the node mask and its length in bits, as ``mbind`` takes them. None if the operator has chosen a
     policy, as with numactl.
 
-    A node without CPUs is slow memory (CXL) or that of a GPU (Grace Hopper). The kernel itself removes the nodes that
-    the process's cpuset does not allow.
+    The mask excludes NUMA nodes without CPUs, which are slow memory (CXL) or GPU memory (Grace Hopper). The kernel
+    itself removes the nodes that the process's cpuset does not allow.
     """
     mode = ctypes.c_int()
     _call("get_mempolicy", ctypes.addressof(mode), 0, 0, 0, 0)
@@ -137,7 +137,7 @@ def _call(name: str, *arguments: int | bytes) -> int:
 
 
 def trim_heap() -> None:
-    """Return the free pages of the C heap to the kernel. Only glibc keeps them, and has this call."""
+    """Return the free pages of the C heap to the kernel. Only glibc retains them and has ``malloc_trim``."""
     malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if malloc_trim is not None:
         malloc_trim(0)

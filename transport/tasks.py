@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 def spawn(work: Coroutine[Any, Any, T], tasks: set[asyncio.Task[T]]) -> asyncio.Task[T]:
-    """Run `work` in a task, which is in `tasks` until it ends: asyncio itself keeps only a weak reference."""
+    """Run `work` in a task, and keep the task in `tasks` until it ends, because asyncio holds only a weak reference."""
     task = asyncio.get_running_loop().create_task(work)
     tasks.add(task)
     task.add_done_callback(tasks.discard)

@@ -11,14 +11,17 @@ WARNING_INTERVAL_S: Final = 60.0
 
 
 class Throttle:
-    """Lets each topic pass once in `interval_s`. The caller gives the time, and bounds the topics of one interval."""
+    """A rate limiter that allows each topic at most once per `interval_s`.
+
+    The caller supplies the current time, and must keep the number of distinct topics per interval bounded.
+    """
 
     def __init__(self, interval_s: float = WARNING_INTERVAL_S) -> None:
         self._interval_s = interval_s
         self._quiet_until: dict[Hashable, float] = {}
 
     def is_due(self, topic: Hashable, now: float) -> bool:
-        """Whether to log `topic` now. If so, its interval begins."""
+        """Whether to log `topic` now. If so, the topic is suppressed for the next `interval_s`."""
         if now < self._quiet_until.get(topic, now):
             return False
 
@@ -28,13 +31,13 @@ class Throttle:
 
 
 class ThrottledLog:
-    """Logs each text once in `interval_s`."""
+    """Logs each distinct message at most once per `interval_s`."""
 
     def __init__(self, log: logging.Logger, interval_s: float = WARNING_INTERVAL_S) -> None:
         self._log = log
         self._throttle = Throttle(interval_s)
 
     def warn(self, text: str) -> None:
-        """Log a warning. `text` must contain nothing that a client chooses."""
+        """Log a rate-limited warning. `text` is the rate limit's key, so it must not contain client-controlled data."""
         if self._throttle.is_due(text, time.monotonic()):
             self._log.warning("%s", text)

@@ -13,8 +13,13 @@ Schema = dict[str, Any]
 
 
 def _object(*, texts: str = "", numbers: str = "", nullable: str = "", **others: Schema) -> Schema:
-    """An object's schema. `texts`, `numbers` and `nullable` (numbers or null) are field names, separated by spaces.
-    `others`: fields with their own schema."""
+    """Build the JSON schema of an object whose fields are all required.
+
+    `texts`: the names of the string fields, separated by spaces.
+    `numbers`: the names of the numeric fields, likewise.
+    `nullable`: the names of the numeric fields that may be null, likewise.
+    `others`: further fields, each with its own schema.
+    """
     fields: Schema = {name: {"type": "string"} for name in texts.split()}
     fields |= {name: {"type": "number"} for name in numbers.split()}
     fields |= {name: {"type": ["number", "null"]} for name in nullable.split()} | others
@@ -80,7 +85,7 @@ ABOUT_PROMPTS: Final = ("locate", "explain", "inspect")
 
 
 def describe(prompt: type) -> Schema:
-    """The OpenAPI document. `prompt`: the type of the requests with a prompt."""
+    """Build the OpenAPI document. `prompt` is the request body type of the endpoints that take a prompt."""
     (body,), parts = msgspec.json.schema_components([prompt], ref_template="#/components/schemas/{name}")
     paths = {}
     for name, (summary, schema) in ANSWERS.items():

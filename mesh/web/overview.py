@@ -1,8 +1,8 @@
-"""The document that the web UI shows: the last hour, the nodes, and how much each node holds of the prefixes.
+"""Builds the web UI's JSON document: the last hour's history, the nodes, and each node's share of the top prefixes.
 
 It has only what fits on a screen: the nodes with the most chunks, the largest namespaces, and in each the prefixes that
-save most. The rest is only counted. Names from peers are cut to `TEXT_MAX`. `Overview` makes a new document
-at most once in `FRESH_S`, however many pages are open.
+save the most prefill time. The rest is only counted. Names from peers are truncated to `TEXT_MAX` characters.
+`Overview` rebuilds the document at most once every `FRESH_S`, however many browser tabs are open.
 
 The history needs the counters of all agents every few seconds. If each agent of a large cluster asked for them, the
 calls would grow with the square of its size. So in a large cluster an agent records only for an hour after its web UI
@@ -39,7 +39,7 @@ TEXT_MAX: Final = 120
 NAMES_SHOWN_MAX: Final = 8
 """How many models and engines are shown for one node."""
 RECORDING_AGENTS_MAX: Final = 8
-"""Up to this size of a cluster, each agent records the history all the time."""
+"""In a cluster of up to this many agents, each agent records the history even if nobody has its web UI open."""
 FRESH_S: Final = 3.0
 """The web UI polls at this interval."""
 RATE_PERIOD_MAX_S: Final = 15.0
@@ -47,14 +47,14 @@ RATE_PERIOD_MAX_S: Final = 15.0
 
 Document = Mapping[str, Any]
 Received = Mapping[str, Mapping[str, int] | None]
-"""For each node, the bytes since its start by the node that sent them; None if the node does not report them."""
+"""Total bytes received since startup, as ``{receiver: {sender: bytes}}``; None for a receiver that reports none."""
 _FIELDS: Final = ("revision", "dtype", "layout", "chunk_tokens", "shard")
 
 log = logging.getLogger(__name__)
 
 
 class Overview:
-    """Makes the document of one process."""
+    """Builds and caches the document that this process's web UI shows."""
 
     def __init__(self, views: ClusterViews, discovery: Discovery) -> None:
         self._views = views
@@ -87,7 +87,7 @@ class Overview:
         self._made = msgspec.json.encode(document | {"history": self._history.document(now)})
 
     async def record_history(self) -> None:
-        """Take samples until cancelled."""
+        """Periodically sample the cluster's counters for the history charts, until cancelled."""
         while True:
             await asyncio.sleep(history.SAMPLE_S)
             is_watched = time.monotonic() - self._made_at < history.SPAN_S
@@ -109,8 +109,8 @@ class Overview:
 
 
 def bytes_per_s(before: Received, now: Received, passed_s: float) -> dict[tuple[str, str], float]:
-    """The rates between two measurements, by sender and receiver. There are none for a node that did not respond
-    before, or has just started."""
+    """The transfer rates between two measurements, keyed by (sender, receiver). A receiver is omitted if it is missing
+    from the earlier measurement, because it did not respond or has just started."""
     rates: dict[tuple[str, str], float] = {}
     if passed_s >= RATE_PERIOD_MAX_S:
         return rates
@@ -130,8 +130,13 @@ def overview(
     loads: Mapping[str, NodeLoad],
     routers: Mapping[str, RouterUsage],
 ) -> dict[str, Any]:
-    """Make the document. `nodes` and `top`: the responses to these queries. `rates`: from `bytes_per_s`. In each row,
-    `held` has the chunks of each node, in the order of the nodes."""
+    """Build the web UI's document.
+
+    `nodes`, `top`: the responses to the queries of the same names.
+    `rates`: the transfer rates from `bytes_per_s`.
+
+    Each namespace and prefix in the result has a list `held`: its chunk count on each node, in the order of ``nodes``.
+    """
     summary = cluster.summary(cluster.sizes.largest(NAMESPACES_SHOWN_MAX))
     members = [node for node in nodes["nodes"] if node["state"] != "left"]
     agents = [node for node in members if node["role"] == "agent"]
@@ -166,7 +171,8 @@ def overview(
 
 
 def _shown_agents(agents: Sequence[Document]) -> list[Document]:
-    """The agents that fit, by name. Agents that are not alive have priority, then those with the most chunks."""
+    """Select the agents to show, sorted by name. If there are too many, prefer those that are not alive, then those
+    with the most chunks."""
     ranked = sorted(agents, key=lambda node: (node["state"] == "alive", -int(node["chunks"])))
     return sorted(ranked[:NODES_SHOWN_MAX], key=lambda node: _natural(node["name"]))
 
@@ -224,7 +230,7 @@ def _member(node: Document) -> dict[str, Any]:
 
 
 def _load(load: NodeLoad | None, states: Mapping[str, str]) -> dict[str, Any]:
-    """The engines of a node. `states`: as routers see them, by URL."""
+    """A node's models, engines and load. `states` maps each engine's URL to its state as the routers see it."""
     if load is None:
         return {}
     return {
@@ -240,7 +246,7 @@ def _model_of(fields: Document) -> tuple[str, str]:
 
 
 def _node(node: Document, usage: Document | None) -> dict[str, Any]:
-    """A node with its cache usage. `usage`: its row in *top*, or None if the node did not respond."""
+    """A node with its cache usage. `usage` is its row in the ``top`` response, or None if it did not respond."""
     document = _member(node) | {name: node[name] for name in ("chunks", "bytes", "cache_node")}
     if usage is None:
         return document
@@ -289,7 +295,8 @@ def _space(space: NamespaceSummary, names: Sequence[str], served: Mapping[tuple[
 
 
 def _prefix(prefix: Document, names: Sequence[str], cluster: ClusterMap) -> dict[str, Any]:
-    """A prefix, and how many of its first chunks each node holds. The keys in `marks` stand for equal parts of it."""
+    """A prefix, and how many of its leading chunks each node holds. That count is estimated from `marks`, a sample of
+    evenly spaced chunk keys of the prefix."""
     marks = prefix["marks"]
     chunks = prefix["chunks"]
     runs = {run.node: run.run_chunks for run in cluster.runs([bytes.fromhex(key) for key in marks], in_gpu=True)}
@@ -304,5 +311,5 @@ def _prefix(prefix: Document, names: Sequence[str], cluster: ClusterMap) -> dict
 
 
 def _natural(name: str) -> list[tuple[int, str]]:
-    """Orders node-2 before node-10."""
+    """A natural sort key, which orders node-2 before node-10."""
     return [(len(part) if part.isdigit() else 0, part) for part in re.split(r"(\d+)", name)]

@@ -1,4 +1,4 @@
-"""Opens the port for HTTP. If no port was given and the default port is in use, there is no HTTP."""
+"""Opens the HTTP listening socket. If no port was given and the default port is in use, HTTP is disabled."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ log = logging.getLogger(__name__)
 
 
 def listen(host: str, port: int | None) -> socket.socket | None:
-    """A socket at the IP address `host`; :: accepts IPv4 as well. `port` None: the default port. If that is in use,
-    there is no socket, so that a second agent on this host can start. Raises `SettingsError` for any other port."""
+    """Open a listening socket on the IP address `host` (``::`` accepts IPv4 as well).
+
+    If `port` is None, use the default port, and return None if that is in use, so that a second agent on this host can
+    start. Raises `SettingsError` if an explicitly given port cannot be bound.
+    """
     is_v6 = ":" in host
     family = socket.AF_INET6 if is_v6 else socket.AF_INET
     wanted = HTTP_PORT_DEFAULT if port is None else port

@@ -1,4 +1,4 @@
-"""Finds the namespace and the keys of a prompt in a request to ``/api/v1``.
+"""Resolves the namespace and chunk keys of the prompt in a request to ``/api/v1``.
 
 The prompt may be tokens, or the body of a request for inference. Only an engine knows its tokenizer and its templates,
 so the tokens come from one that serves the model (`kvmesh.prompts.tokenizing`).
@@ -40,7 +40,11 @@ class Prompt(Body):
 async def resolve_prompt(
     request: Prompt, body: bytes, agents: Iterable[AgentEndpoints]
 ) -> tuple[Namespace, list[bytes]]:
-    """The prompt's namespace and chunk keys. `body`: `request` as it was sent. `agents`: the agents that respond."""
+    """Return the prompt's namespace and chunk keys.
+
+    `body`: the raw HTTP body from which `request` was decoded.
+    `agents`: the responsive agents, whose engines supply the namespace and the tokenizer.
+    """
     agents = list(agents)
     description = _description(request, agents)
     space = descriptions.namespace_from_json(description.encode())

@@ -1,4 +1,4 @@
-"""The HTTP server of a process: aiohttp on the process's loop, with limits on everything that a client can send.
+"""A process's HTTP server: aiohttp on the main event loop, with limits on everything that a client can send.
 
 The routes are plain handlers of aiohttp. For an error, a handler raises one of aiohttp's ``HTTPException`` with a
 sentence as its text, and the client gets ``{"error": "the sentence"}``. A handler that takes longer than `REQUEST_S`,
@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 async def serve(
     listening: socket.socket, guard: Guard, routes: Iterable[web.AbstractRouteDef]
 ) -> Callable[[], Awaitable[None]]:
-    """Serve the routes at `listening`. Call the result to stop, which also closes the socket."""
+    """Serve `routes` on the socket `listening`. Returns an async function that stops the server and closes it."""
     app = web.Application(middlewares=[_guarded(guard), _with_errors], client_max_size=BODY_BYTES_MAX)
     app.add_routes(routes)
 
@@ -69,7 +69,7 @@ def json_response(value: Any, *, status: int = 200, headers: Mapping[str, str] |
 
 
 def error_response(error: str, status: int, headers: Mapping[str, str] | None = None) -> web.Response:
-    """A JSON document with the sentence `error`."""
+    """A JSON error response with the message `error`."""
     return json_response({"error": error}, status=status, headers=headers)
 
 
@@ -82,7 +82,7 @@ async def read(request: web.Request, kind: type[T]) -> T:
 
 
 class _Refused(asyncio.Protocol):
-    """A connection beyond `CONNECTIONS_MAX`."""
+    """Aborts a new connection at once. Used when `CONNECTIONS_MAX` connections are already open."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         cast(asyncio.Transport, transport).abort()
@@ -107,7 +107,7 @@ def _guarded(guard: Guard) -> Middleware:
 
 @web.middleware
 async def _with_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Cancels a handler that takes too long, and makes a JSON document of each error."""
+    """Middleware that enforces the request timeout and converts each error to a JSON error response."""
     try:
         async with asyncio.timeout(REQUEST_S):
             return await handler(request)

@@ -3,8 +3,8 @@
     serve   registers the arena. NIXL's own thread answers peers' reads. Waits until the socket closes.
     read    copies runs from peers' arenas into ours, on the agent's request (process_supervisor.py has the messages).
 
-transfers.py decides what is copied when. This module has the calls into NIXL, and the main loop. The process has one
-thread, and NIXL's own if it serves. It exits when the socket closes, so a killed agent leaves no child.
+transfers.py schedules the copies. This module has the calls into NIXL, and the main loop. The process has one thread,
+plus NIXL's progress thread in the serve role. It exits when the socket closes, so a killed agent leaves no orphan.
 
 This module uses NIXL's bindings without NIXL's Python API. That API sets the delay of NIXL's thread to zero, which
 keeps a core busy for nothing (measured: 50 to 100 % of one, against 0.3 %), and (de)serialises descriptors with pickle.
@@ -43,11 +43,12 @@ from kvmesh.transport.nixl.process_supervisor import (
 from kvmesh.transport.nixl.transfers import NixlCalls, TransferScheduler, UncertainError
 
 NIXL_POLL_MIN_S: Final = 50e-6
-"""The wait between two checks of the transfers under way, after a check that found something. It doubles up to
-`NIXL_POLL_MAX_S`."""
+"""The polling interval for in-flight transfers right after one has completed. It doubles with each poll that finds no
+completion, up to `NIXL_POLL_MAX_S`."""
 NIXL_POLL_MAX_S: Final = 1e-3
 NIXL_SERVE_POLL_MS: Final = 5
-"""UCX wakes NIXL's thread when data comes. It sometimes misses that, so the thread also checks this often."""
+"""The polling interval of NIXL's progress thread. UCX wakes the thread when data arrives, but wakeups are sometimes
+missed."""
 
 
 READ_BYTES: Final = 1 << 16
@@ -72,7 +73,7 @@ class Nixl(NixlCalls):
         self._backend = self._agent.createBackend(plugin.upper(), {})
 
     def register(self, address: int, size_bytes: int) -> None:
-        """Let NIXL read and write this memory of the host."""
+        """Register a range of host memory with NIXL, for reading and writing."""
         memory = self._bindings.nixlRegDList(self._bindings.DRAM_SEG, [(address, size_bytes, 0, "")])
         self._agent.registerMem(memory, [self._backend])
 
@@ -93,7 +94,7 @@ class Nixl(NixlCalls):
         bindings = self._bindings
         lists = [bindings.nixlXferDList(bindings.DRAM_SEG, rows) for rows in (local_rows, remote_rows)]
         request: int = self._agent.createXferReq(bindings.NIXL_READ, *lists, agent, b"", [self._backend])
-        self._agent.postXferReq(request, b"")  # the next check shows whether it is done
+        self._agent.postXferReq(request, b"")  # completion is detected by the next poll of `done`
         return request
 
     def done(self, request: int) -> bool:
@@ -103,7 +104,7 @@ class Nixl(NixlCalls):
         return True
 
     def forget(self, agent: str) -> None:
-        with contextlib.suppress(self._bindings.nixlNotFoundError):  # NIXL itself forgets a peer that has ended
+        with contextlib.suppress(self._bindings.nixlNotFoundError):  # NIXL itself removes peers that have exited
             self._agent.invalidateRemoteMD(agent)
 
 
@@ -134,14 +135,14 @@ def read(control: socket.socket, nixl: Nixl, arena: int, scratch: int) -> None:
 
 
 def main(role: str, control_fd: str, arena_fd: str, size: str, loopback: str, plugin: str) -> None:
-    """Run this process."""
+    """The child's entry point: map and register the arena, report readiness, then serve or read as `role` says."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which then stops this process
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # UCX aborts when a peer exits at the wrong moment
     control = socket.socket(fileno=int(control_fd))
     size_bytes = int(size)
 
-    # Over TCP, peers only read from a serving process, and one that writes anyway crashes it. NICs register memory for
-    # both reading and writing, and refuse a read-only mapping.
+    # On loopback (TCP), the serving process maps the arena read-only: a peer that tries to write crashes this process
+    # instead of changing the arena. RDMA NICs register memory for reading and writing, and refuse a read-only mapping.
     is_read_only = role == SERVE and loopback == "1"
     arena = syscalls.map_arena(int(arena_fd), size_bytes, writable=not is_read_only)
     base = np.frombuffer(arena, np.uint8).ctypes.data
@@ -167,4 +168,4 @@ if __name__ == "__main__":
     except BaseException:  # noqa: BLE001  # print it, then exit as in every other case
         traceback.print_exc()
     finally:
-        os._exit(0)  # without destructors: UCX may have peers that have exited, and the kernel closes everything
+        os._exit(0)  # skip destructors: UCX's peers may have exited, and the kernel frees all resources anyway

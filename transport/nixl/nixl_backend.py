@@ -5,14 +5,17 @@ machines.
                       reading process, which registers it as well and copies from all peers
     NixlPeer          one peer, as one offer describes it; each reading process connects to it once
     NixlRemoteArena   one peer's arena, to copy from
-    NixlTransfer      a list of runs in flight; it exists until nothing of it can be written any more
+    NixlTransfer      a list of runs in flight; it exists until it can no longer write to our arena
 
-Runs on the loop. NIXL itself runs in the two processes; process_supervisor.py says why. All of this relies on one fact:
-a process that has exited and was reaped writes nothing. Two kinds of transfer end only when the reading process exits:
-one that was stopped but did not end within NIXL_STOP_GRACE_S, because its peer hangs; and one that failed, because NIXL
-does not say which bytes may still arrive. The next process may take minutes to register the arena. Meanwhile, transfers
-from other peers fail and fall back to zmq. A process connects to a peer once and does not forget it, because UCX keeps
-the connection. After NIXL_CONNECTIONS_MAX peers, a new process without connections replaces it.
+Runs on the event loop. NIXL itself runs in the two child processes; process_supervisor.py says why.
+
+The design relies on one fact: a process that has exited and was reaped can no longer write to the arena.
+
+Two kinds of transfer can only be ended by the exit of the reading process: one that was stopped but did not end within
+NIXL_STOP_GRACE_S, because its peer hangs; and one that failed, because NIXL does not say which bytes may still arrive.
+The next process may take minutes to register the arena. Meanwhile, transfers from other peers fail and fall back to
+zmq. A process connects to a peer once and does not forget it, because UCX keeps the connection. After
+NIXL_CONNECTIONS_MAX peers, a new process without connections replaces it.
 
 An offer is untrusted input. Its size is checked before it is parsed, then its fields, and reads stay within the size
 that it states. The metadata in it is NIXL's own binary format, which we cannot check. So it goes to the reading process
@@ -65,15 +68,16 @@ from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NIXL_INSTALL, NixlSett
 from kvmesh.transport.onesided.contract import CopyRun, OneSidedBackend, RemoteArena, Transfer
 
 NIXL_RUNS_PER_MESSAGE: Final = 4096
-"""Runs in one message, of at most 27 bytes each."""
+"""The most byte ranges (runs) in one `QueueRuns` message. Each takes at most 27 bytes when encoded."""
 NIXL_CONNECTIONS_MAX: Final = 256
-"""Peers that one reading process connects to, since UCX keeps each connection. The next process begins with none."""
+"""The most peers that one reading process connects to. UCX never closes a connection, so at this limit the process is
+replaced by a fresh one."""
 NIXL_CONNECT_S: Final = 2.0
 NIXL_STOP_GRACE_S: Final = 1.0
 """How long a stopped transfer may take to end. After that, the reading process is killed, and its other transfers fail
 too."""
 NIXL_OPEN_S: Final = 3.0
-"""How long the start of an agent waits for NIXL."""
+"""The longest that agent startup waits for NIXL's serving process to become ready."""
 
 
 log = logging.getLogger(__name__)
@@ -114,7 +118,7 @@ class NixlBackend(OneSidedBackend):
         self._transfers: dict[int, NixlTransfer] = {}
         self._numbers = itertools.count(1)
         self._up = asyncio.Event()
-        """Set while a reading process takes messages. It stays set until all transfers of the process have ended."""
+        """Set while a reading process accepts messages. It stays set until all transfers of the process have ended."""
         self._connections = 0
 
         self.serving = ProcessSupervisor(SERVE, region, host, self._serve, _ignore, self._stop_serving, settings)
@@ -123,7 +127,8 @@ class NixlBackend(OneSidedBackend):
         )
 
     async def open(self) -> bool:
-        """Start to serve, and wait a while for the first offer. Returns False if there will be none."""
+        """Start the serving process, and wait up to `NIXL_OPEN_S` for it to produce this node's offer (its connection
+        details for peers). Returns False if the process failed to start."""
         self.serving.start()
         try:
             async with asyncio.timeout(NIXL_OPEN_S):
@@ -133,11 +138,11 @@ class NixlBackend(OneSidedBackend):
         return bool(self._offer)
 
     def offer(self) -> bytes:
-        """As `OneSidedBackend.offer`: empty while the serving process starts again."""
+        """As `OneSidedBackend.offer`: empty while the serving process restarts."""
         return self._offer
 
     async def open_arena(self, peer_offer: bytes, peer_address: str, reader: bytes) -> NixlRemoteArena:
-        """As `OneSidedBackend.open_arena`. When it returns, some bytes of the peer have been read."""
+        """As `OneSidedBackend.open_arena`. Returns only after a probe read from the peer has succeeded."""
         offer = parse_offer(peer_offer)
         installation = installed()
         if offer.version != OFFER_VERSION or installation is None or offer.package != installation[1]:
@@ -172,7 +177,7 @@ class NixlBackend(OneSidedBackend):
         if runs:
             self._submit(transfer)
         else:
-            self._drop(transfer)  # complete
+            self._drop(transfer)  # nothing to copy, so it is already complete
         return transfer
 
     def call_off(self, transfer: NixlTransfer) -> None:
@@ -181,7 +186,7 @@ class NixlBackend(OneSidedBackend):
         asyncio.get_running_loop().call_later(NIXL_STOP_GRACE_S, self._check_stopped, transfer)
 
     def transfers_of(self, arena: NixlRemoteArena) -> list[NixlTransfer]:
-        """The transfers from this arena that may still write."""
+        """The transfers from the remote `arena` that may still write to local memory."""
         return [transfer for transfer in self._transfers.values() if transfer.arena is arena]
 
     async def _wait_for_reading_process(self, known: bool) -> None:
@@ -199,7 +204,7 @@ class NixlBackend(OneSidedBackend):
             raise UnreachableError("the NIXL reader process is not running") from None
 
     def _peer(self, offer: NixlOffer) -> NixlPeer:
-        """The peer of this offer. A new one is connected."""
+        """Get or create the `NixlPeer` for `offer`, and start connecting to it if necessary."""
         peer = self._peers.get(offer)
         if peer is None:
             if any(other.offer.agent == offer.agent for other in self._peers.values()):
@@ -260,7 +265,7 @@ class NixlBackend(OneSidedBackend):
         self._up.set()
         for peer in self._peers.values():
             if not peer.known.is_set():
-                self._connect(peer)  # a caller waits for it
+                self._connect(peer)  # `open_arena` is waiting for this peer
 
     def _handle(self, message: FromChild) -> None:
         match message:

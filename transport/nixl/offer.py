@@ -1,4 +1,4 @@
-"""The offer by which peers read a node through NIXL, and the checks of such an offer. Pure functions.
+"""The NIXL offer: the connection details that peers need to read this node's arena, and their validation. No I/O.
 
 The metadata is NIXL's own binary format. Only the name of its agent can be checked here, so it is given to the reading
 process alone.
@@ -48,7 +48,7 @@ def parse_offer(data: bytes) -> NixlOffer:
         raise ProtocolError(f"malformed NIXL offer: {error}") from None
 
     if not offer.metadata.startswith(_metadata_prefix(offer.agent)):
-        raise ProtocolError("a NIXL offer with another NIXL agent's metadata")  # it could disturb that agent
+        raise ProtocolError("a NIXL offer with another NIXL agent's metadata")  # could break reads from that agent
     if offer.base + offer.size_bytes > 1 << 64:
         raise ProtocolError("a NIXL offer with an invalid address range")
     return offer

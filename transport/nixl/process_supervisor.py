@@ -12,8 +12,8 @@ transfer whose state is uncertain.
 
     ProcessSupervisor (loop of the agent)  ── socket pair, messages below ──  child.py (a process; one thread)
 
-The messages are length-prefixed msgpack. Both ends are of one installation, so there is no version. The child's
-messages are checked all the same, because its memory cannot be trusted. The supervisor knows nothing of peers and
+The messages are length-prefixed msgpack. Both ends come from the same installation, so the protocol is unversioned. The
+child's messages are still validated, because its memory cannot be trusted. The supervisor knows nothing of peers and
 transfers.
 """
 
@@ -42,14 +42,14 @@ from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings, has_rdma
 from kvmesh.transport.supervisor import supervised_task
 
 NIXL_MESSAGE_BYTES_MAX: Final = 1 * MIB
-"""One message between an agent and its NIXL process."""
+"""The maximum size of a message between an agent and its NIXL process."""
 NIXL_REGISTER_S_PER_GIB: Final = 2.0
-"""The time that a process may take to register the arena, per GiB. Each of up to 8 cards pins every page, in 0.1 to 0.2
-s for a GB."""
+"""The time that a process may take to register the arena, per GiB. Each of up to 8 NICs pins every page, which takes
+0.1 to 0.2 s per GB."""
 NIXL_STEADY_S: Final = 10.0
-"""If a process lived this long, the next one may start at once."""
+"""If a child ran for this long before it exited, the restart backoff is reset to its minimum."""
 NIXL_RESTART_INTERVAL_MIN_S: Final = 0.05
-"""The wait before the next process. It doubles after each process that exits early."""
+"""The initial backoff before a child is restarted. It doubles each time a child exits within `NIXL_STEADY_S`."""
 NIXL_RESTART_INTERVAL_MAX_S: Final = 30.0
 
 
@@ -84,7 +84,7 @@ class QueueRuns(msgspec.Struct, frozen=True, tag=2, array_like=True):
 
 
 class StopTransfer(msgspec.Struct, frozen=True, tag=3, array_like=True):
-    """To the child: start no more runs of this transfer, and answer when none is under way."""
+    """To the child: start no more runs of this transfer, and send `TransferEnded` once none is in flight."""
 
     transfer: int
 
@@ -101,7 +101,7 @@ class ChildReady(msgspec.Struct, frozen=True, tag=5, array_like=True):
     agent: str
     metadata: bytes
     base: int
-    """The address of the arena in the child. A peer's descriptors count from it."""
+    """The address of the arena in the child. Peers add chunk offsets to it to get remote addresses."""
     package: str
     """The version of NIXL in the child."""
 
@@ -120,7 +120,7 @@ class PeerUnreachable(msgspec.Struct, frozen=True, tag=7, array_like=True):
 
 
 class TransferEnded(msgspec.Struct, frozen=True, tag=8, array_like=True):
-    """From the child: nothing of this transfer is under way any more."""
+    """From the child: this transfer has finished or stopped, and none of its requests is still in flight."""
 
     transfer: int
     complete: bool
@@ -148,12 +148,12 @@ def environment(host: str, settings: NixlSettings = NIXL_DEFAULTS) -> dict[str, 
     """The child's environment. Variables of UCX and NIXL that the operator has set take precedence over ours,
     and `settings` over both.
 
-    UCX reads its variables when it is loaded. So they belong to the process and not to a call.
+    UCX reads its variables when it is loaded. So they can only be set per process, not per call.
     """
     defaults = {
         "UCX_ERROR_SIGNALS": "",  # no signal handler of UCX's: a child that crashes must end at once,
         "UCX_HANDLE_ERRORS": "none",  # without UCX's debugger or its endless wait
-        "UCX_LOG_LEVEL": "warn",  # only their warnings say why a NIC is not used, or memory is not registered
+        "UCX_LOG_LEVEL": "warn",  # only UCX and NIXL warnings say why a NIC is not used, or memory is not registered
         "NIXL_LOG_LEVEL": "WARN",
         "UCX_LOG_FILE": "stderr",  # the agent's log, to which NIXL writes anyway
         "UCX_WARN_UNUSED_ENV_VARS": "n",
@@ -164,7 +164,7 @@ def environment(host: str, settings: NixlSettings = NIXL_DEFAULTS) -> dict[str, 
     if is_loopback(host):
         defaults |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}  # otherwise UCX listens on every device
     elif has_rdma():
-        defaults["UCX_TLS"] = "^tcp"  # if the cards do not reach a peer, zmq is faster than UCX's TCP
+        defaults["UCX_TLS"] = "^tcp"  # if the RDMA NICs cannot reach a peer, zmq is faster than UCX's TCP
 
     devices = "" if is_loopback(host) else settings.devices
     chosen = {"UCX_NET_DEVICES": devices, "UCX_MAX_RMA_RAILS": settings.rails}
@@ -172,8 +172,12 @@ def environment(host: str, settings: NixlSettings = NIXL_DEFAULTS) -> dict[str, 
 
 
 class ProcessSupervisor:
-    """Keeps one child running, on the loop. It calls `on_start` with each new child's `ChildReady`, `on_message` with
-    its other messages, and `on_death` when a child has ended and was reaped."""
+    """Keeps one NIXL child process running, and restarts it when it exits. Runs on the event loop.
+
+    `on_start` is called with each new child's `ChildReady`.
+    `on_message` is called with each of the child's other messages.
+    `on_death` is called after a child has exited and been reaped.
+    """
 
     def __init__(
         self,
@@ -214,7 +218,7 @@ class ProcessSupervisor:
             self._task = supervised_task(f"nixl-{self._role}", self._keep_running)
 
     def send(self, message: ToChild) -> None:
-        """Send a message to the child that is ready now; without one it is dropped."""
+        """Send a message to the child. The message is dropped if no child is ready."""
         if self._writer is not None:
             self._writer.write(frame(message))
 
@@ -315,7 +319,7 @@ class ProcessSupervisor:
             try:
                 descriptor = syscalls.pidfd_open(self._child.pid)
             except OSError:
-                return  # no descriptor is free: the loop blocks for the milliseconds that the child takes to exit
+                return  # out of file descriptors: fall back to blocking the event loop for the few ms until it exits
 
             stack.callback(os.close, descriptor)
             stack.callback(loop.remove_reader, descriptor)

@@ -25,9 +25,9 @@ class NixlSettings:
 
     plugin: str = NIXL_PLUGINS[0]
     devices: str = ""
-    """The cards, as ``UCX_NET_DEVICES`` names them. Empty: all."""
+    """The NICs to use, in the syntax of ``UCX_NET_DEVICES``. Empty means all."""
     rails: int = 0
-    """How many cards may carry one read. 0: NIXL's default, which is 2."""
+    """How many NICs one read may be striped across. 0 means NIXL's default, which is 2."""
 
     def __post_init__(self) -> None:
         if self.plugin not in NIXL_PLUGINS:
@@ -44,10 +44,10 @@ NIXL_DEFAULTS: Final = NixlSettings()
 
 
 def rdma_cards() -> dict[str, str]:
-    """The host's RDMA cards by name, each with the reason why this process cannot use it, or with "".
+    """Map the name of each RDMA NIC on the host to the reason why this process cannot use it, or to "" if it can.
 
-    A container sees the host's cards in /sys, even without their devices. UCX wants a character device that it may read
-    and write (``uct_ib_device_is_accessible``).
+    A container sees the host's NICs in /sys even if it lacks their device files. UCX requires a readable and writable
+    character device (``uct_ib_device_is_accessible``).
     """
     verbs = {_read(path): VERBS_DEVICES / path.parent.name for path in SYS_CLASS.glob("infiniband_verbs/*/ibdev")}
     return {card.name: _fault(card, verbs.get(card.name)) for card in sorted(SYS_CLASS.glob("infiniband/*"))}

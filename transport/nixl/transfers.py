@@ -1,9 +1,9 @@
-"""Decides what the reading process of NIXL copies when, and when it must end. It does no I/O: NIXL is behind
-`NixlCalls`.
+"""Schedules the copies of the NIXL reading process, and decides when that process must exit. It does no I/O itself: all
+calls into NIXL go through `NixlCalls`.
 
-NIXL cannot cancel a transfer, so it gets small ones, and at most NIXL_WINDOW_BYTES per peer at a time. To connect to a
-peer, a few of its bytes are read into scratch memory. If a read fails, the peer is lost. If a transfer from it was in
-flight, it is unknown what may still be written, so the process exits with `UncertainError`.
+NIXL cannot cancel a transfer, so transfers are split into small requests, with at most NIXL_WINDOW_BYTES in flight per
+peer. A new connection is probed by reading a few bytes into scratch memory. If a read fails, the peer is lost. If a
+transfer from it was in flight, it is unknown what may still be written, so the process exits with `UncertainError`.
 
 child.py passes the agent's messages to it, and calls `turn`.
 """
@@ -29,14 +29,14 @@ from kvmesh.transport.nixl.process_supervisor import (
 )
 
 NIXL_TRANSFER_BYTES_MAX: Final = 4 * MIB
-"""The largest transfer that NIXL gets. It cannot be cancelled, so a stop waits for it."""
+"""The largest single request submitted to NIXL. A request cannot be cancelled, so stopping a transfer waits for it."""
 NIXL_TRANSFER_RUNS_MAX: Final = 256
 NIXL_WINDOW_BYTES: Final = 16 * MIB
 """The most bytes in flight from one peer."""
 
 
 class NixlCalls(Protocol):
-    """The NIXL calls that the scheduler needs. Each raises what NIXL raises."""
+    """The NIXL calls that the scheduler needs. NIXL's exceptions propagate unchanged."""
 
     def connect(self, agent: str, metadata: bytes) -> None:
         """Connect to a peer's agent."""
@@ -66,9 +66,9 @@ class _Peer:
     agent: str
     base: int
     transfers: deque[int] = field(default_factory=deque)
-    """Transfers that have runs to start, in order."""
+    """The ids of the transfers that still have runs to submit, in FIFO order."""
     requests: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """The requests in flight, each with its transfer and size. Transfer -1 is the probe."""
+    """Maps each in-flight NIXL request to (transfer id, bytes). The id -1 stands for the connection probe."""
     under_way_bytes: int = 0
 
 
@@ -77,7 +77,7 @@ class UncertainError(Exception):
 
 
 class TransferScheduler:
-    """Schedules the transfers of this process. `send` gets the messages for the agent."""
+    """Schedules the transfers of this process. `send` is called to send a message to the kvmesh agent."""
 
     PROBE: Final = -1
 
@@ -200,8 +200,8 @@ class TransferScheduler:
             self._send(TransferEnded(number, not transfer.stopped))
 
     def _call(self, number: int, call: Callable[..., int], *arguments: Any) -> int | None:
-        """Return the result of `call`. If it fails, the peer is lost. If a transfer from it had begun, this process
-        must end."""
+        """Make a NIXL call for the peer `number` and return its result. If it fails, report the peer as unreachable and
+        return None, or raise `UncertainError` (which ends this process) if a transfer from that peer had begun."""
         try:
             return call(*arguments)
         except Exception as error:

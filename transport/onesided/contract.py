@@ -5,8 +5,8 @@ memory, NIXL). A `OneSidedBackend` has an offer for peers, and opens a `RemoteAr
 `RemoteArena` starts a `Transfer` of runs from that peer's arena. Every checksum is verified afterwards. So a transfer
 may be wrong, late or incomplete: that costs a chunk, but never delivers a wrong byte.
 
-Knows nothing of leases and of chunks. Everything here is used on the loop. The backend decides where the bytes are
-copied.
+These interfaces know nothing of leases or chunks. They are all called on the event loop; the backend decides which
+thread or process does the copying.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ class CopyRun:
     into: memoryview
     """Writable, contiguous, and exactly as long as the run."""
     hashed_buffer: HashedBuffer | None = None
-    """The buffer for everything that is wanted of this chunk. The chunk's runs fill it in list order. A remote arena
-    whose `hashes` is true writes through it."""
+    """The hashing wrapper around the whole destination buffer of the requested chunk or slice, which its runs fill in
+    list order. A `RemoteArena` whose `hashes` is true writes through this wrapper."""
 
 
 class Transfer(Protocol):
     """A list of runs that are being copied."""
 
     async def wait(self) -> None:
-        """Wait until all runs are copied. Nothing is left to stop then. Raises `UnreachableError` if the peer or the
-        path to it is lost. May be cancelled and called again: the transfer continues meanwhile."""
+        """Wait until all runs are copied. After that, `stop` need not be called. Raises `UnreachableError` if the peer
+        or the path to it is lost. May be cancelled and called again: the transfer continues meanwhile."""
 
     async def stop(self) -> None:
-        """Stop copying. When this returns, nothing of this transfer can write any more, and no view of its buffers is
-        kept. Until then they are quarantined. Must be called unless `wait` has returned. Raises nothing."""
+        """Stop copying. When this returns, the transfer can no longer write to its buffers and keeps no view of them.
+        Until then the buffers must not be reused. Must be called unless `wait` has returned. Never raises."""
 
 
 class RemoteArena(Protocol):
@@ -48,18 +48,18 @@ class RemoteArena(Protocol):
 
     @property
     def hashes(self) -> bool:
-        """Whether transfers write through `CopyRun.hashed_buffer`, which then has the checksum as well."""
+        """Whether transfers write through `CopyRun.hashed_buffer`, so that the checksum is computed during the copy."""
 
     def start_transfer(self, pieces: Sequence[CopyRun]) -> Transfer:
-        """Start to copy the runs, in their order if the backend has one. Does not block. Raises `UnreachableError` only
-        if nothing was started."""
+        """Start copying the runs, in list order if the backend preserves order. Does not block. Raises
+        `UnreachableError` only if nothing was started."""
 
     async def close(self) -> None:
         """Stop all transfers, as `Transfer.stop`, and close the link to the peer."""
 
 
 class OneSidedBackend(Protocol):
-    """This process's side of one backend."""
+    """The local end of a one-sided backend (shared memory or NIXL)."""
 
     def offer(self) -> bytes:
         """The data that a peer needs to read from this node; empty if nothing can be read."""

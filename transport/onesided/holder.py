@@ -1,8 +1,8 @@
-"""The holder's end of one-sided reads: it answers the calls about offers and leases, and ends leases in time.
+"""The holder's end of one-sided reads: it handles the RPCs for backend offers and leases, and expires leases.
 
 The lease table (leases.py) makes the decisions. This module decodes messages, runs the expiry timer, and computes the
 checksums of parts. It first verifies the whole chunk against the checksum from its put: otherwise bytes that were
-corrupted in the arena could get a valid checksum. Hashing runs in threads; the rest runs on the loop.
+corrupted in the arena could get a valid checksum. Hashing runs in threads; the rest runs on the event loop.
 """
 
 from __future__ import annotations

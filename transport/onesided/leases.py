@@ -5,11 +5,11 @@ A *lease* is one batch of chunks. The reader numbers it. It ends when the reader
 expires by this node's monotonic clock. Then all of its loans are released at once. The holder cannot see whether a
 reader is still copying; if a reader copies too late, the checksums reveal it.
 
-A batch is refused if it would exceed a per-reader or a global limit. Then nothing of it is leased, and the caller
-counts it. The table does no I/O: it knows no clock and no message, and hashes nothing.
+A batch is refused if it would exceed a per-reader or a global limit. Then none of its chunks is leased, and the caller
+counts the refusal. The table does no I/O: it reads no clock, handles no messages and computes no hashes.
 
 A reader collects its releases for a few milliseconds, and sends them in one call. Nobody waits for the call, and
-cancelling a read does not cancel it. If it fails, the leases expire. All of this runs on the loop.
+cancelling a read does not cancel it. If it fails, the leases expire. All of this runs on the event loop.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from kvmesh.transport.tasks import spawn
 LEASES_MAX: Final = 4096
 LEASED_BYTES_PER_READER_MAX: Final = 8 * GIB
 LEASED_CHUNKS_MAX: Final = 1 << 18
-"""Chunks in the leases of all readers."""
+"""The most chunks on lease at once, across all readers."""
 RELEASE_GATHER_S: Final = 0.02
-"""How long released leases wait for others, to share one call."""
+"""How long a reader batches lease releases before it sends them in one call."""
 RELEASE_TIMEOUT_S: Final = 1.0
 """The timeout of the call that releases leases. If it fails, they expire."""
 
 
 WantedEntry = tuple[bytes, int, Slice | None]
-"""Key, the size that the whole chunk must have, and the wanted part of it."""
+"""A requested chunk: (key, expected size of the whole chunk, requested slice or None for the whole chunk)."""
 HolderCall = Callable[[bytes, float], Awaitable[bytes]]
-"""A call to a holder: the request, and its timeout."""
+"""A function that makes an RPC to a holder: it takes the request and a timeout in seconds, and returns the response."""
 
 
 @dataclass(slots=True, eq=False)
@@ -52,11 +52,11 @@ class Lease:
     number: int
     ends_s: float
     keys: list[bytes] = field(default_factory=list)
-    """The keys of all wants, in their order."""
+    """The keys of the requested chunks, in request order."""
     loans: list[Loan | None] = field(default_factory=list)
-    """The loan of each want; None if there is none. Adjacent parts of one chunk share a loan."""
+    """The loan for each entry of `keys`; None if it was not lent. Adjacent parts of one chunk share a loan."""
     items: list[LeasedChunk] = field(default_factory=list)
-    """The response item for each want. It has the checksum of the whole chunk even if a part is wanted."""
+    """The response item for each entry of `keys`. It has the whole chunk's checksum even if only a part is wanted."""
     bytes: int = 0
     """The size of all chunks on loan."""
     live: bool = True
@@ -166,7 +166,7 @@ class LeaseTable:
         return None
 
     def _add(self, lease: Lease, loan: Loan | None, whole_bytes: int) -> Loan | None:
-        """Record the response item for one want. Returns the loan if it is kept."""
+        """Record the response item for one requested chunk. Returns the loan if it is kept."""
         if loan is None:
             lease.items.append(LeasedChunk(NOT_HELD, 0, 0))
         elif loan.buffer.nbytes != whole_bytes:
@@ -201,7 +201,8 @@ class LeaseReleaser:
         self._calls: set[asyncio.Task[None]] = set()
 
     def add(self, call: HolderCall, reader: bytes, released: ReleasedLease) -> None:
-        """Release a lease soon. `call` reaches the holder, and `reader` is our name there."""
+        """Queue a lease for the next batched release. `call` sends an RPC to the holder, and `reader` is the id by
+        which that holder knows us."""
         _, leases = self._waiting.setdefault(reader, (call, []))
         leases.append(released)
         if len(leases) == LEASES_PER_READER_MAX:

@@ -11,8 +11,8 @@ are ordinary calls between two transports, which handle them themselves.
 | `ReleaseRequest` | `Acknowledgement` | end these leases; some of their chunks arrived with a wrong checksum |
 
 The reader chooses its own name and the numbers of its leases. So it can release a lease even if the response never
-arrived. Its name is random, and only the holder knows it. The decoder checks lengths and counts. Pure functions, any
-thread.
+arrived. Its name is random, and only the holder knows it. The decoder checks lengths and counts. All functions are
+pure and thread-safe.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from kvmesh.transport.limits import (
 )
 
 OFFER_BYTES_MAX: Final = 64 * KIB
-"""The offer of one backend. NIXL's metadata are a few KiB."""
+"""The maximum size of one backend's offer (its connection details). NIXL's metadata takes a few KiB."""
 OFFERS_PER_PEER_MAX: Final = 8
 
 
@@ -61,7 +61,7 @@ Offer: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=OFFER_BYTES_MAX)]
 
 
 class OfferRequest(WireMessage, frozen=True, tag=1):
-    """Ask for the offers of a holder."""
+    """Asks a holder which backends can read its arena, and for their connection details (its offers)."""
 
 
 class LeaseRequest(WireMessage, frozen=True, tag=2):
@@ -107,13 +107,13 @@ class Offers(WireMessage, frozen=True, tag=5):
 
 
 class LeaseReply(WireMessage, frozen=True, tag=6):
-    """The response to `LeaseRequest`, with an item for each want."""
+    """The response to `LeaseRequest`, with one packed `LeasedChunk` for each requested chunk."""
 
     items: Annotated[bytes, msgspec.Meta(max_length=ITEM.size * LEASE_CHUNKS_MAX)]
 
 
 class Acknowledgement(WireMessage, frozen=True, tag=7):
-    """The response to the other calls. `known` is false if a lease had ended already."""
+    """The response to `RenewRequest` and `ReleaseRequest`. `known` is false if a lease had ended already."""
 
     known: bool
 
@@ -144,12 +144,12 @@ _answers = Decoder[Answer](Answer, "lending")
 
 
 def encode_request(request: Request) -> bytes:
-    """The request as a call."""
+    """Serialize a request as an RPC payload, prefixed with `CALL_PREFIX`."""
     return CALL_PREFIX + encode(request)
 
 
 def decode_request(data: bytes) -> Request:
-    """The request of a call, which begins with ``T``. Raises `ProtocolError`."""
+    """Decode an RPC payload that begins with `CALL_PREFIX`. Raises `ProtocolError`."""
     return _requests.decode(memoryview(data)[len(CALL_PREFIX) :])
 
 
@@ -162,12 +162,12 @@ def decode_answer(kind: type[A], data: bytes) -> A:
 
 
 def lease_request(instance: bytes, reader: bytes, lease: int, lease_s: float, wants: Sequence[Want]) -> LeaseRequest:
-    """A request for chunks and parts of chunks."""
+    """Build the `LeaseRequest` for the chunks, or parts of chunks, in `wants`."""
     return LeaseRequest(instance, reader, *encode_read(lease, READ_WINDOW_BYTES_MIN, lease_s, wants))
 
 
 def batch_of(message: LeaseRequest) -> Batch:
-    """Decode what a `LeaseRequest` wants. Raises `ProtocolError`."""
+    """Decode the lease number, duration and chunk list of a `LeaseRequest`. Raises `ProtocolError`."""
     try:
         read, payload = decode_at_holder([message.header, message.wanted])
     except FrameError as error:
@@ -187,7 +187,8 @@ def pack_items(items: Iterable[LeasedChunk]) -> bytes:
 
 
 def unpack_items(packed: bytes, wants: Sequence[Want], arena_bytes: int) -> list[LeasedChunk]:
-    """The items of a `LeaseReply`, one for each of `wants`, all inside the arena. Raises `ProtocolError`."""
+    """Decode the items of a `LeaseReply`. Raises `ProtocolError` unless there is one valid item for each of `wants`,
+    and every leased chunk lies inside the holder's arena."""
     if len(packed) != ITEM.size * len(wants):
         raise ProtocolError(f"{len(packed)} bytes for {len(wants)} leased chunks")
 

@@ -4,12 +4,13 @@
               LeaseRequest (call) ──▶ RemoteArena.start_transfer ──▶ checksums ──▶ landings
                                                 └──▶ ReleaseRequest (call), in any case
 
-A chunk lands only if its bytes have the checksum that came with the lease. If they do not, and the lease is still
-valid, the outcome is CORRUPT and the holder is notified. If the lease may have expired, the bytes may belong to another
-chunk, and the chunk gets no landing. A lease is renewed while its batch is being copied.
+A chunk is delivered only if its bytes match the checksum that came with the lease. If they do not, and the lease is
+still valid, the outcome is CORRUPT and the holder is notified. If the lease may have expired, the bytes may belong to
+another chunk, so no result is reported for it. A lease is renewed while its batch is being copied.
 
 `read_one_sided` returns when no buffer can be written any more, however it ends: by success, failure or cancellation.
-It does not choose the backend (backends.py). Runs on the loop. The copy threads or the remote arena compute the hashes.
+It does not choose the backend (backends.py). Runs on the event loop. The copy threads or the remote arena compute the
+hashes.
 """
 
 from __future__ import annotations
@@ -58,21 +59,22 @@ LEASE_RENEW_S: Final = LEASE_S_MAX / 2
 LEASE_MARGIN_S: Final = 0.25
 """The reader stops relying on a lease this long before it ends by the reader's clock."""
 BATCH_BYTES_MIN: Final = 2 * MIB
-"""The size of a read's first batch. Chunks of a batch are leased, copied and released together, so they land together,
-and an engine waits for the first ones."""
+"""The size of a read's first batch. Chunks of a batch are leased, copied and released together, so they complete
+together. The first batch is small because an engine is waiting for the first chunks."""
 BATCH_BYTES_MAX: Final = 64 * MIB
-"""The size of the later batches: some milliseconds of copying, so that their calls cost little. A single chunk may be
+"""The size of the later batches: a few milliseconds of copying, which amortizes the lease RPCs. A single chunk may be
 larger."""
 BATCHES_AT_ONCE: Final = 4
-"""Batches of one read that are in flight: while some are copied, the next are leased."""
+"""The pipeline depth of one read, in batches: while some are being copied, the next ones are being leased."""
 BATCHES_PER_LINK: Final = 32
-"""Batches in flight for all reads from one holder. Without this limit, the shards of a few loads would exceed the
-holder's leases per reader."""
+"""The most batches in flight across all reads from one holder. Without this limit, a few concurrent loads, each with a
+read per shard, would exceed the holder's `LEASES_PER_READER_MAX`."""
 BATCH_GROWTH: Final = 4
-"""Each batch has this many times the bytes of the one before. While small batches are copied, the calls that lease the
-next ones do not return in time. With a factor of 2, 256 MiB took 3 to 17 % longer."""
+"""Each batch has this many times the bytes of the one before. Batches grow fast because a small batch is copied
+before the RPC that leases the next one returns. With a factor of 2, 256 MiB took 3 to 17 % longer."""
 RUN_BYTES_MIN: Final = 4 * KIB
-"""The holder gathers parts with smaller runs. Each run that a reader copies costs it some microseconds."""
+"""If a slice consists of runs smaller than this, the holder gathers and sends it instead, because each run of a
+one-sided copy costs the reader a few microseconds."""
 
 
 Indexed = tuple[int, Want]
@@ -80,7 +82,7 @@ Indexed = tuple[int, Want]
 
 @dataclass(frozen=True, slots=True)
 class ReadContext:
-    """What all one-sided reads of a transport share."""
+    """The resources shared by all one-sided reads of a transport."""
 
     threads: Executor
     counters: Counters
@@ -96,7 +98,7 @@ class ArenaLink:
     instance: bytes
     """The instance id of the peer's transport."""
     reader: bytes
-    """Our name in the leases at the holder."""
+    """The random id under which this node holds leases at the holder."""
     arena_bytes: int
     call: HolderCall
     context: ReadContext
@@ -106,7 +108,7 @@ class ArenaLink:
     users: int = 0
     """The number of reads in progress."""
     broken: bool = False
-    """The remote arena has failed, or the holder does not follow the protocol."""
+    """Whether the link is unusable, because the remote arena has failed or the holder has violated the protocol."""
 
 
 @dataclass(slots=True, eq=False)
@@ -117,16 +119,19 @@ class _Batch:
     wants: list[Indexed]
     items: list[LeasedChunk] = field(default_factory=list)
     hashed_buffers: list[HashedBuffer] = field(default_factory=list)
-    """A buffer for each want. Those of chunks that are not leased stay unused."""
+    """One buffer for each entry of `wants`. It stays unused if the holder did not lease that chunk."""
     asked_s: float = 0.0
-    """When the lease or its renewal was requested, by our clock. Counted from then, it expires here before it does at
-    the holder."""
+    """When the lease or its renewal was requested, by our clock. Measuring from the request ensures that we consider
+    the lease expired before the holder does."""
     valid_until_s: float = 0.0
 
 
 def one_sided_wants(wants: Iterable[Indexed]) -> list[Indexed]:
-    """The wants that the reader copies itself. If a part has many small runs, the holder gathers it. Then the holder
-    also sends everything else that is wanted of that chunk, because it verifies the chunk for its parts anyway."""
+    """Select the entries of `wants` that the reader should copy one-sidedly.
+
+    A slice with too many or too small runs is left for the holder to gather and send. So are all other requests for the
+    same chunk, because the holder must then verify that chunk anyway.
+    """
     wanted = list(wants)
     gathered_keys = set()
     for _, want in wanted:
@@ -142,8 +147,9 @@ def one_sided_wants(wants: Iterable[Indexed]) -> list[Indexed]:
 async def read_one_sided(
     link: ArenaLink, wants: Sequence[Indexed], ends_s: float, on_landed: Callable[[list[Landing]], None]
 ) -> None:
-    """Read all `wants` over `link`, until `ends_s` on the loop's clock. Raises `UnreachableError` or `ProtocolError` if
-    the holder or the path to it fails. What has not been reported to `on_landed` by then did not land."""
+    """Read all `wants` over `link`, with the deadline `ends_s` in event loop time. Raises `UnreachableError` or
+    `ProtocolError` if the holder or the path to it fails. Chunks not reported to `on_landed` by then have not been
+    received."""
     if not wants:
         return
     link.users += 1
@@ -299,7 +305,8 @@ async def _wait_for_transfer(link: ArenaLink, batch: _Batch, transfer: Transfer)
     loop = asyncio.get_running_loop()
     while True:
         try:
-            async with asyncio.timeout_at(batch.asked_s + LEASE_RENEW_S):  # a shorter lease outlasts the deadline
+            # A lease shorter than `LEASE_S_MAX` already outlasts the read's deadline, so it needs no earlier renewal.
+            async with asyncio.timeout_at(batch.asked_s + LEASE_RENEW_S):
                 await transfer.wait()
             return
         except UnreachableError:
@@ -342,7 +349,8 @@ def _hash_runs(copy_runs: Sequence[CopyRun]) -> None:
 
 
 def _landings(link: ArenaLink, batch: _Batch, corrupt: list[int]) -> list[Landing]:
-    """The landings of the batch. Adds to `corrupt` the chunks that the holder must verify."""
+    """Verify the batch's checksums and return the per-chunk results. Appends to `corrupt` the positions of the chunks
+    that the holder must verify."""
     is_lease_valid = asyncio.get_running_loop().time() < batch.valid_until_s
     landings: list[Landing] = []
     counters = link.context.counters

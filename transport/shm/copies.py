@@ -1,10 +1,11 @@
 """Copies a list of runs from a mapped arena in the transport's copy threads, and hashes them on the way.
 
-Copying releases the GIL. A thread that takes it back has to wait for the loop, so the steps are large. A list is cut
-into one share for each thread. A share has whole chunks, because a chunk has one checksum. A list that is so small that
-waking a thread would take longer is copied at once, on the loop.
+Copying releases the GIL. To reacquire it, a thread has to wait for the event loop, so it copies in large steps. The
+runs are partitioned into one share per thread. A share consists of whole chunks, because each chunk has a single
+checksum. If there is so little data that waking a thread would take longer, it is copied directly on the event loop.
 
-Owns no mapping and no thread. Created and awaited on the loop; `_copy` runs in a copy thread.
+The caller owns the mapping and the threads. Transfers are created and awaited on the event loop; `_copy` runs in a copy
+thread.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from kvmesh.transport.limits import COPY_ON_LOOP_BYTES_MAX, COPY_THREADS, MIB
 from kvmesh.transport.onesided.contract import CopyRun, Transfer
 
 COPY_STEP_BYTES: Final = 4 * MIB
-"""Bytes that are copied and hashed at a time. Between two steps the copy can be cancelled."""
+"""The number of bytes copied and hashed in one step. Cancellation is checked between steps."""
 COPY_PAST_CACHE_BYTES_MIN: Final = 8 * MIB
-"""From this size on, copies bypass the CPU cache: their start would be evicted from it before they end."""
+"""Copies of at least this size bypass the CPU cache, since their first bytes would be evicted before the copy ends."""
 
 
 class ShmTransfer(Transfer):
@@ -53,7 +54,7 @@ class ShmTransfer(Transfer):
 
     @property
     def done(self) -> bool:
-        """Whether no thread works on it any more."""
+        """Whether all copy threads have finished with this transfer."""
         return self._quiet.is_set()
 
     async def wait(self) -> None:
@@ -62,7 +63,7 @@ class ShmTransfer(Transfer):
             raise UnreachableError("the copy was cancelled: the peer is gone")
 
     async def stop(self) -> None:
-        """As `Transfer.stop`. It waits for one copy step of each thread, and for the threads' other work."""
+        """As `Transfer.stop`. It waits for each thread's current copy step, and for work queued ahead in the pool."""
         self.give_up()
         await self._quiet.wait()
 
@@ -71,7 +72,7 @@ class ShmTransfer(Transfer):
         self._stopping.set()
 
     def _copy_share(self, arena: memoryview, share: Sequence[CopyRun]) -> None:
-        """Copy one share, in a copy thread. The thread that finishes last wakes the loop, once per transfer."""
+        """Copy one share, in a copy thread. The thread that finishes last wakes the event loop, once per transfer."""
         copied = False
         try:
             copied = _copy(arena, share, self._stopping, past_cache=self._past_cache)

@@ -14,7 +14,7 @@ namespace: two containers that do not share one use the network. The kernel must
 the other end (SO_PEERCRED), on both sides.
 
 The memfd must be sealed against shrinking. Otherwise a holder could remove pages while we copy them (SIGBUS). The fd
-that is passed is read-only. Everything here runs on the loop; the copies run in threads (copies.py).
+that is passed is read-only. Everything here runs on the event loop; the copies run in threads (copies.py).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from kvmesh.transport.onesided.messages import Instance, Number
 from kvmesh.transport.shm.copies import ShmTransfer
 
 SHM_PEERS_MAX: Final = 256
-"""Readers on this host that one node serves through shared memory."""
+"""The most readers on this host that one node serves through shared memory."""
 SHM_HELLO_BYTES_MAX: Final = 256
 
 
@@ -72,11 +72,11 @@ class Hello(_Message, frozen=True, tag=2):
     instance: Instance
     """The instance id of the holder that the reader expects."""
     reader: Instance
-    """The reader's name in its leases."""
+    """The random id under which the reader holds its leases."""
 
 
 class Welcome(_Message, frozen=True, tag=3):
-    """The holder's only message. The fd comes with it."""
+    """The holder's only message. The arena's file descriptor is attached to it (SCM_RIGHTS)."""
 
     arena_bytes: Number
 
@@ -94,7 +94,7 @@ def boot_id() -> str:
 
 
 class ShmBackend(OneSidedBackend):
-    """This process's side of shared memory."""
+    """The shared memory backend: offers this node's arena to processes on the same host, and maps their arenas."""
 
     def __init__(
         self,
@@ -192,7 +192,8 @@ class ShmRemoteArena(RemoteArena):
         self._transfers.clear()
 
         self._arena = memoryview(b"")
-        with contextlib.suppress(BufferError):  # a copy that has just ended still refers to it, and frees it
+        # A copy that has just ended may still hold a view. The mapping is then freed together with that view.
+        with contextlib.suppress(BufferError):
             self._mapping.close()
 
     def _end(self) -> None:
@@ -234,7 +235,7 @@ class _Listener:
         self._acceptor = Acceptor(listening, self._accept)
 
     def close(self) -> None:
-        """End every connection, and free the name."""
+        """Close every connection and the listening socket, which frees its abstract name."""
         self._acceptor.close()
         for connection in list(self._connections):
             self._lose(connection)
@@ -295,8 +296,8 @@ def _map(fd: int, size_bytes: int) -> mmap.mmap:
 
 
 def _same_user(connection: socket.socket) -> bool:
-    """Whether the process at the other end has our user id. A user namespace that does not map it reports another
-    one."""
+    """Whether the process at the other end has our user id. In a user namespace that does not map the peer's id, the
+    kernel reports a different one."""
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return bool(_CREDENTIALS.unpack(credentials)[1] == os.geteuid())
 

@@ -1,10 +1,12 @@
 """Puts the pieces of one read into their buffers, and verifies each chunk.
 
-A peer's items are accepted only if they fit: an index that is wanted and has not ended, pieces in order and without a
-gap, one checksum for all pieces of a chunk, and no byte beyond the buffer. Anything else is a `FrameError`: nothing of
-that message is written, and the read ends. After the items of a message, its bytes follow. They are received straight
-into the buffers (`receive`), except those that came with the header (`take`). The checksum is computed on the way
-(hashed_buffer.py).
+A message header lists items, each describing a piece of a chunk. They are accepted only if they are consistent:
+the index is of a requested, unfinished chunk, the pieces are in order and without a gap, all pieces of a chunk have
+the same checksum, and no byte lies beyond the buffer. Anything else is a `FrameError`: none of that message's bytes are
+written, and the read ends.
+
+The payload follows the header. It is received straight into the buffers (`receive`), except for bytes that arrived
+together with the header (`take`). The checksum is computed while receiving (hashed_buffer.py).
 
 A wanted part of a chunk is treated like a chunk. One thread at a time uses this module. Other threads can run while
 bytes are copied and hashed.
@@ -23,7 +25,8 @@ from kvmesh.transport.hashed_buffer import HashedBuffer, hashed_buffer
 from kvmesh.transport.interface import Landing, Outcome, Want
 
 Fill = Callable[[HashedBuffer, memoryview], int]
-"""Receives the next bytes of a hashed buffer. The view is their destination, and its length limits their number."""
+"""A function that receives the next bytes of a hashed buffer into the given view, at most as many as fit, and returns
+the byte count."""
 
 
 class _Chunk(msgspec.Struct, eq=False):
@@ -49,7 +52,7 @@ class Assembly:
     def __init__(self, wants: Sequence[Want]) -> None:
         self._wants = wants
         self._has_last_item = bytearray(len(wants))
-        """Whether the last item of each chunk has come."""
+        """For each requested chunk, whether its last item has arrived."""
         self._left = len(wants)
         self._partial: dict[int, _Chunk] = {}
         """The chunks with some items, but not the last one."""
@@ -60,11 +63,12 @@ class Assembly:
 
     @property
     def complete(self) -> bool:
-        """Whether every chunk has ended."""
+        """Whether every requested chunk has a result."""
         return not self._left
 
     def announce(self, items: Sequence[Item]) -> list[Landing]:
-        """Take the items of one message, whose bytes come next. Returns the chunks that ended without bytes."""
+        """Process the items in a message's header, before its payload arrives. Returns the results for the chunks that
+        the holder could not send."""
         landings: list[Landing] = []
         for item in items:
             if item.index >= len(self._wants) or self._has_last_item[item.index]:

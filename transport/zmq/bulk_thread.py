@@ -1,4 +1,4 @@
-"""The thread that receives chunk data, and its interface to the loop.
+"""The thread that receives chunk data, and its interface to the event loop.
 
 The loop gives the thread commands: `start`, `cancel` and `stop`. While the thread waits for the network, the loop runs
 a command itself, because waking the thread would take longer. To do so it takes `_at_work`, the lock that the thread
@@ -9,8 +9,8 @@ Only the buffers are shared. The thread may write to a read's buffers from `star
 reports the end by itself (last chunk, lost connection, malformed message) or in answer to `cancel`. Later bytes belong
 to no read and are dropped.
 
-Below 8 cores one thread serves all connections, otherwise several do (lanes.py). `ConnectionPool` has the connections,
-and `ReadReceiver` handles what arrives on them.
+On hosts with fewer than 8 cores, one thread serves all connections; otherwise several do (lanes.py). `ConnectionPool`
+owns the connections, and `ReadReceiver` handles what arrives on them.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class BulkThread:
         """`alone`: this is the transport's only bulk thread, so it may open several connections to a peer."""
         self._loop = asyncio.get_running_loop()
         self._commands: deque[Callable[[], None]] = deque()
-        self._lock = threading.Lock()  # a command is either run, or refused because the thread has ended
+        self._lock = threading.Lock()  # guards `_open`, so that no command is queued after the thread has ended
         self._open = True
         self._stopping = False
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -50,9 +50,10 @@ class BulkThread:
         self._is_scheduled = False
 
         self._at_work = threading.Lock()
-        """Held while the attributes below are used: by the thread at work, or by the loop."""
+        """Guards the attributes below. Held by the bulk thread while it works, or by another thread while it runs a
+        command directly."""
         self._wakes_at_s = 0.0
-        """When the thread wakes up by itself."""
+        """The monotonic time at which the thread's current wait for network events times out."""
         self._unfinished: list[PeerConnection[ActiveRead]] = []
         per_peer_max = CONNECTIONS_PER_PEER_MAX if alone else 1
         self._pool: ConnectionPool[ActiveRead] = ConnectionPool(
@@ -70,18 +71,18 @@ class BulkThread:
             self._loop.call_soon(read.on_ended)
 
     def cancel(self, read: BulkRead) -> None:
-        """End the read, unless it has ended. `read.on_ended` follows."""
+        """Cancel the read if it is still running. `read.on_ended` is called once it has stopped."""
         self._run_command(lambda: self._reads.end(read, cancel=True))
 
     async def stop(self) -> None:
         """End every read, and close the connections. Returns when the thread has ended."""
         self._run_command(self._stop)
         await asyncio.shield(self._ended)
-        self._thread.join()  # it has nothing left to do: this does not wait
+        self._thread.join()  # returns at once: the thread has finished its work
 
     def _run_command(self, command: Callable[[], None]) -> bool:
         """Run `command`: on the caller's thread if the bulk thread is waiting for the network, otherwise on the bulk
-        thread. Returns False if that has exited."""
+        thread. Returns False if the bulk thread has exited."""
         if self._at_work.acquire(blocking=False):
             try:
                 if self._open:
@@ -120,7 +121,7 @@ class BulkThread:
 
     @property
     def _due_s(self) -> float:
-        """When the thread has something to do, if no event comes before."""
+        """The monotonic time at which the thread must wake up even if no network event arrives."""
         if self._stopping or self._unfinished:
             return 0.0
         return min(self._reads.report_at_s, self._pool.due_s)
@@ -150,8 +151,8 @@ class BulkThread:
         self._notify([lambda: self._ended.set_result(None)])
 
     def _notify(self, calls: Iterable[Callable[[], None]]) -> None:
-        """Schedule `calls` on the loop. The loop is woken at once, because a caller may be waiting for the end of a
-        read."""
+        """Schedule `calls` on the event loop, and wake it at once, because a caller may be waiting for a read to
+        end."""
         self._reports.extend(calls)
         if not self._is_scheduled:
             self._is_scheduled = True

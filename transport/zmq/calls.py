@@ -2,7 +2,7 @@
 
 The first call opens the connection. It is closed when it is idle. When it is lost (refused, reset, silent for too
 long), every call on it ends at once with `UnreachableError`, and the next call opens another. Knows nothing of what the
-calls contain. Runs on the loop.
+calls contain. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from kvmesh.transport.zmq.message_connection import MessageConnection
 from kvmesh.transport.zmq.zmtp import Mechanism, ZmtpError
 
 RECEIVES_PER_TURN: Final = 64
-"""The most system calls and messages of one connection before the loop does other work."""
+"""The most recv() calls plus messages to process on one connection before yielding to the event loop."""
 
 
 class Caller:
@@ -77,7 +77,7 @@ class Caller:
                 return await answer
         except TimeoutError:
             if not answer.cancelled():
-                return answer.result()  # the response arrived in the same turn of the loop as the timeout
+                return answer.result()  # the response arrived in the same event loop iteration as the timeout
             raise UnreachableError(f"{address} did not respond within {timeout_s:g} s") from None
         finally:
             if connection.reads.pop(call_id, None) is not None:

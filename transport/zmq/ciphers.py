@@ -37,7 +37,7 @@ RECORD_BYTES_MAX: Final = 512 * KIB
 RECORDS_PER_KEY: Final = 1 << 24
 """One key encrypts at most 2 TiB. AES-GCM allows more, so no connection comes near its limit."""
 ENCRYPTED_AT_ONCE_BYTES: Final = 1 * MIB
-"""The bytes that are encrypted before each send: few enough to be still in the CPU cache."""
+"""How many bytes are encrypted before each send: few enough that they are still in the CPU cache when sent."""
 RECEIVED_AT_ONCE_BYTES: Final = 2 * RECORD_BYTES_MAX
 LENGTH: Final = struct.Struct(">I")
 TAG_BYTES: Final = 16
@@ -50,8 +50,8 @@ class AesGcmRecordCipher(RecordCipher):
     """Encrypts the stream of a bulk connection in AES-256-GCM records."""
 
     def __init__(self, shared: bytes, *, as_server: bool, record_bytes: int = RECORD_BYTES) -> None:
-        """`shared`: the secret from the handshake, unique to this connection. `record_bytes`: the largest plaintext of
-        a record that the peer accepts."""
+        """`shared`: the secret from the handshake, unique to this connection.
+        `record_bytes`: the largest plaintext of a record that the peer accepts."""
         self._record_bytes = min(record_bytes, RECORD_BYTES_MAX)
         to_reader, to_holder = (expand(shared, f"kvmesh records 1 {way}") for way in ("to reader", "to holder"))
         self._out = _Keys(to_reader if as_server else to_holder)
@@ -98,7 +98,7 @@ class AesGcmRecordCipher(RecordCipher):
         return count
 
     def _size(self) -> int:
-        """The size of the next record's plaintext if all of it is here, otherwise 0."""
+        """The size of the next record's plaintext if the whole record has been received, otherwise 0."""
         buffered_bytes = self._high - self._low - LENGTH.size
         if buffered_bytes < 0:
             return 0
@@ -147,7 +147,7 @@ class AesGcmRecordCipher(RecordCipher):
 
 
 class _Keys:
-    """The keys of one direction, and the number of the record."""
+    """The current key and the record counter for one direction of a connection. Rekeys every `RECORDS_PER_KEY`."""
 
     __slots__ = ("_cipher", "_count", "_secret")
 
@@ -178,7 +178,7 @@ class CurveFrameCipher(FrameCipher):
             self._our_prefix = b"CurveZMQMESSAGEC"
             self._peer_prefix = b"CurveZMQMESSAGES"
         self._peer_nonce = peer_nonce
-        self._nonce = 3  # after those of the handshake, at either end
+        self._nonce = 3  # higher than any nonce that either end uses in the handshake
 
     def decrypt(self, flags: int, body: bytes) -> tuple[int, bytes]:
         short_nonce = body[8:16]

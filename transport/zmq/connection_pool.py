@@ -4,7 +4,7 @@ The connections are plain sockets that speak ZMTP (zmtp.py) to the peer's ROUTER
 straight into their buffers. This module does not parse what arrives. Nothing blocks: the pool connects, sends and
 receives as far as it can, and `wait` returns when more is possible. If a host is a name, a thread looks it up while the
 connection waits. A peer has a limited number of connections, and a read uses the one with the fewest reads. A pool
-belongs to one thread, or to the loop (loop_connection_pool.py), which also uses pools for calls.
+belongs to one thread, or to the event loop (loop_connection_pool.py), which also uses pools for calls.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from kvmesh.transport.zmq.host_resolver import SocketAddress, numeric, split_add
 from kvmesh.transport.zmq.zmtp import Buffer, ZmtpConnection, ZmtpError
 
 CONNECTIONS_PER_PEER_MAX: Final = 2
-"""Bulk connections to one peer. Concurrent reads are spread over them, so a small read does not wait for all of a large
-one. Throughput hardly differs: one connection reaches 0.9 to 1.0 of that of two. More are opened only if each has as
-many reads as a peer serves on one connection."""
+"""The normal limit on bulk connections to one peer. Concurrent reads are spread over them to avoid head-of-line
+blocking of a small read by a large one. Throughput hardly differs: one connection reaches 0.9 to 1.0 times that of two.
+More are opened only if each connection already has `READS_PER_CONNECTION_MAX` reads."""
 
 
 TICK_S: Final = HEARTBEAT_INTERVAL_S / 20
@@ -64,21 +64,22 @@ class PeerConnection(Generic[R]):
     """None until the host name is resolved, and after the connection is closed."""
     connected: bool = False
     lost: bool = False
-    """Whether the connection has failed. The next check closes it."""
+    """Whether the connection has failed. The next `ConnectionPool.check` reports it, and its owner then closes it."""
     closed: bool = False
     wake_fd: int = -1
-    """An eventfd that ends a wait in `fill`."""
+    """An eventfd that interrupts `fill` while it waits for bytes."""
     wait_ms: int = 0
-    """How long the next `fill` may wait for bytes. Later calls must not wait: a chunk may have landed meanwhile."""
+    """How long the next `fill` may wait for bytes. Later calls must not wait, because that could delay reporting
+    a chunk that has just completed."""
     watched: int = 0
-    """The events of the socket that the pool waits for."""
+    """The epoll event mask currently registered for the socket."""
     unsent: bytearray = field(default_factory=bytearray)
     """Bytes that the socket has not taken yet. On an encrypted connection they are ciphertext."""
     reads: dict[int, R] = field(default_factory=dict)
     window_bytes: int = 0
-    """The flow-control window that the latest read on this connection earned by its throughput."""
+    """The flow-control window that the latest read on this connection grew to, based on its throughput."""
     receiving: R | None = None
-    """The read whose bytes come next. If None, they are dropped."""
+    """The read to which the incoming payload bytes belong. If None, those bytes are discarded."""
 
     def fileno(self) -> int:
         """The socket's descriptor."""
@@ -122,7 +123,7 @@ class PeerConnection(Generic[R]):
 
     @property
     def due_s(self) -> float:
-        """When the connection must be checked."""
+        """When the connection's next timer is due: a heartbeat, or the connect, handshake or idle timeout."""
         due_s = self.zmtp.due_s if self.connected else self.opened_s + CONNECT_TIMEOUT_S
         if self.reads:
             return due_s
@@ -140,9 +141,14 @@ class ConnectionPool(Generic[R]):
         per_peer_max: int = CONNECTIONS_PER_PEER_MAX,
         reads_max: float | None = None,
     ) -> None:
-        """`look_up`: like `HostResolver.look_up`. `new_zmtp` creates the ZMTP state of a connection. `wake_fd`: an
-        eventfd that interrupts a wait. `reads_max`: if every connection to a peer has this many reads, another one is
-        opened."""
+        """Create an empty pool.
+
+        `look_up`: resolves a host name, like `HostResolver.look_up`.
+        `new_zmtp`: creates the ZMTP state of a connection.
+        `wake_fd`: an eventfd that interrupts `wait`.
+        `reads_max`: if every connection to a peer has this many reads, another one is opened, even beyond
+        `per_peer_max`.
+        """
         self._new_zmtp = new_zmtp
         self._reads_max = READS_PER_CONNECTION_MAX if reads_max is None else reads_max
         self._per_peer_max = per_peer_max
@@ -156,7 +162,7 @@ class ConnectionPool(Generic[R]):
         self._by_address: dict[str, list[PeerConnection[R]]] = {}
         self._by_fd: dict[int, PeerConnection[R]] = {}
         self.due_s = math.inf
-        """When `check` has something to do."""
+        """The monotonic time at which `check` must next be called."""
 
     def fileno(self) -> int:
         """A descriptor that is readable whenever `wait` would return events."""
@@ -166,7 +172,7 @@ class ConnectionPool(Generic[R]):
         return iter([connection for connections in self._by_address.values() for connection in connections])
 
     def connection_for(self, address: str) -> PeerConnection[R]:
-        """The connection for one more read. Raises `UnreachableError` if there cannot be one."""
+        """Choose or open a connection to `address` for a new read. Raises `UnreachableError` if none can be opened."""
         connections = self._by_address.get(address, [])
         if connections and not connections[0].reads and not connections[0].lost:
             return connections[0]
@@ -226,13 +232,14 @@ class ConnectionPool(Generic[R]):
         self._by_fd[new_socket.fileno()] = connection
 
     def wait(self, until_s: float) -> list[tuple[int, int]]:
-        """Wait for events, which `handle_events` takes. Others may use the connections meanwhile."""
+        """Wait until `until_s` for epoll events, to pass to `handle_events`. Another thread may use the connections
+        meanwhile."""
         if until_s == math.inf:
             return self._epoll.poll(None)
         return self._epoll.poll(max(0.0, until_s - time.monotonic()))
 
     def handle_events(self, events: list[tuple[int, int]]) -> list[PeerConnection[R]]:
-        """Handle what `wait` returned. Returns the connections that have bytes or have ended."""
+        """Handle what `wait` returned. Returns the connections that are readable or were closed by the peer."""
         readable: list[PeerConnection[R]] = []
         for fd, event_mask in events:
             connection = self._by_fd.get(fd)
@@ -261,7 +268,7 @@ class ConnectionPool(Generic[R]):
             self.due_s = min(self.due_s, connection.due_s)
 
     def flush(self, connection: PeerConnection[R]) -> None:
-        """Send as much as possible."""
+        """Send as much of the connection's queued output as the socket accepts without blocking."""
         if not connection.connected or connection.socket is None:
             return
 

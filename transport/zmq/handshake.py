@@ -9,7 +9,7 @@ from kvmesh.transport.zmq.zmtp import NODE, FrameCipher, Mechanism, RecordCipher
 
 
 class Null(Mechanism):
-    """The mechanism without security: each side only names its type of socket."""
+    """The mechanism without security: each side only announces its ZeroMQ socket type."""
 
     name = b"NULL"
     as_server = False
@@ -19,7 +19,8 @@ class Null(Mechanism):
     is_read_only = False
 
     def __init__(self, ours: bytes = b"DEALER", theirs: bytes = b"ROUTER", *, node: bytes = b"") -> None:
-        """`ours` and `theirs` are socket types. `node`: the name that this node gives the peer, at most 255 bytes."""
+        """`ours`, `theirs`: this end's ZeroMQ socket type, and the type expected of the peer.
+        `node`: the name by which this node identifies itself to the peer, at most 255 bytes."""
         self._ours = ours
         self._theirs = theirs
         self._node = node

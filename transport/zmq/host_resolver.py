@@ -15,7 +15,7 @@ from typing import Any, Final
 from kvmesh.transport.errors import UnreachableError
 
 NAMES_AT_ONCE_MAX: Final = 8
-"""Host names that are looked up at the same time."""
+"""The most concurrent DNS lookups."""
 
 
 SocketAddress = tuple[socket.AddressFamily, Any]

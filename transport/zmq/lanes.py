@@ -1,7 +1,7 @@
 """Lanes: several threads that receive chunk data, each with its own connections, since one cannot saturate a fast NIC.
 
 The chunks of a read are dealt round-robin over the lanes, so its prefix still arrives first. Parts of one chunk stay
-together, because the holder verifies the chunk once for all of them. Runs on the loop.
+together, because the holder verifies the chunk once for all of them. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -16,15 +16,16 @@ from kvmesh.transport.zmq.bulk_thread import BulkThread
 from kvmesh.transport.zmq.reads import BulkRead
 
 LANES_MAX: Final = 8
-"""With 16 lanes, contention for the GIL cost more than the threads gained."""
+"""The most receiving threads. With 16, contention for the GIL cost more than the threads gained."""
 CORES_PER_LANE: Final = 4
-"""One core in this many runs a lane. The others are left to the kernel's network stack, and to engines."""
+"""There is one lane (receiving thread) per this many cores. The others are left to the kernel's network stack, and to
+engines."""
 LANE_BYTES_MIN: Final = 8 * MIB
-"""A read uses one lane per this many bytes: for fewer, another lane costs more than it gains."""
+"""A read uses at most one lane per this many bytes. With less data per lane, the overhead outweighs the gain."""
 
 
 def lane_count() -> int:
-    """The number of lanes on this host: 1 below 8 cores."""
+    """The number of lanes (receiving threads) to use on this host. It is 1 with fewer than 8 cores."""
     return max(1, min(LANES_MAX, len(os.sched_getaffinity(0)) // CORES_PER_LANE))
 
 
@@ -51,7 +52,7 @@ class Lanes:
             self._threads[lane].start(part)
 
     def cancel(self, read: BulkRead) -> None:
-        """End the read, unless it has ended. `read.on_ended` follows."""
+        """Cancel the read on all its lanes if it is still running. `read.on_ended` is called once it has stopped."""
         for lane, part in self._dealt.get(read, ()):
             self._threads[lane].cancel(part)
 
@@ -61,7 +62,7 @@ class Lanes:
             await thread.stop()
 
     def _part(self, read: BulkRead, lane: int, share: Sequence[int]) -> BulkRead:
-        """The part of a read that one lane gets: the wants with these indexes."""
+        """Build the sub-read for one lane, with the entries of `read.wants` at the indexes in `share`."""
 
         def landed(landings: list[Landing]) -> None:
             read.on_landed([Landing(share[landing.index], landing.outcome, landing.checksum) for landing in landings])
@@ -79,7 +80,7 @@ class Lanes:
 
 
 def _deal(wants: Sequence[Want], lanes: int) -> list[list[int]]:
-    """The indexes of the wants for each lane that is used."""
+    """Distribute the chunks round-robin over up to `lanes` lanes. Returns each used lane's indexes into `wants`."""
     lanes = min(lanes, sum(want.into.nbytes for want in wants) // LANE_BYTES_MIN)
     shares: list[list[int]] = [[] for _ in range(max(1, lanes))]
 

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class LoopConnectionPool(ConnectionPool[R]):
-    """A `ConnectionPool` on the loop."""
+    """A `ConnectionPool` that is driven by the event loop instead of its own thread."""
 
     def __init__(
         self,
@@ -32,8 +32,8 @@ class LoopConnectionPool(ConnectionPool[R]):
         per_peer_max: int = CONNECTIONS_PER_PEER_MAX,
         reads_max: float | None = None,
     ) -> None:
-        """`receive` handles a bounded part of the received data, and returns whether there may be more. `lose` gets
-        each connection that has ended, and closes it."""
+        """`receive` handles a bounded amount of a connection's incoming data, and returns whether there may be more.
+        `lose` is called with each connection that has ended, and must close it."""
         super().__init__(
             HostResolver(self._run_on_loop).look_up, new_zmtp, per_peer_max=per_peer_max, reads_max=reads_max
         )
@@ -46,7 +46,7 @@ class LoopConnectionPool(ConnectionPool[R]):
         self._loop.add_reader(self.fileno(), self._turn)
 
     def arm(self) -> None:
-        """Schedule the next turn. Must be called after each change made outside a turn."""
+        """Set the timer for the pool's next deadline. Must be called after any change made outside `_turn`."""
         if self._timer is not None and self.due_s < self._timer.when():
             self._timer.cancel()
             self._timer = None
@@ -54,8 +54,8 @@ class LoopConnectionPool(ConnectionPool[R]):
             self._timer = self._loop.call_at(self.due_s, self._on_time)
 
     def catch_up(self, address: str) -> None:
-        """Catch up after the loop was blocked: close connections that have ended, and those to `address` that the peer
-        is about to drop for lack of heartbeats. Must be called before a connection is reused, and never from
+        """Catch up in case the event loop was blocked: close connections that have ended, and those to `address` that
+        the peer is about to drop for lack of heartbeats. Must be called before a connection is reused, and never from
         `receive`."""
         now = time.monotonic()
         for connection in self._by_address.get(address, ()):
@@ -98,7 +98,7 @@ class LoopConnectionPool(ConnectionPool[R]):
             return False
 
     def _run_on_loop(self, call: Callable[[], None]) -> None:
-        """Schedule `call` on the loop. The resolver's threads call this."""
+        """Schedule `call` on the event loop. The resolver's threads call this."""
         with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
             self._loop.call_soon_threadsafe(self._run, call)
 

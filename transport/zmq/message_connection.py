@@ -1,7 +1,7 @@
 """Connections whose messages are received whole: a header, and at most one payload. They carry calls, and all requests
 to a node. The chunks of a read are received piece by piece (reads.py).
 
-Does no I/O, like zmtp.py. Used by the loop.
+Does no I/O, like zmtp.py. Used on the event loop.
 """
 
 from __future__ import annotations

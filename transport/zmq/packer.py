@@ -1,16 +1,16 @@
-"""Packs the wants of one read into messages.
+"""The holder's side of one read: packs the requested chunks into messages.
 
 A message has up to `frame_bytes` of payload, which is sent from the arena without a copy.
 
-A part of a chunk is sent only after the whole chunk was verified against the checksum of its put. A thread does that,
-and copies the part if it has gaps or is large. Meanwhile the read sends nothing. Adjacent wants of one chunk share the
-loan and the verification. A read keeps one copied part in memory at a time, plus those that its credit allows to be
-queued.
+A part of a chunk is sent only after the whole chunk was verified against its stored checksum. A thread does that,
+and copies the part if it has gaps or is large. Meanwhile the read sends nothing. Consecutive requests for one chunk
+share the loan and the verification. A read keeps one copied part in memory at a time, plus those that its flow-control
+credit allows to be queued.
 
 A holder may have chunks outside of the arena, for example on disk. Those are loaded into the arena first, a few ahead
 of the one that is being sent.
 
-Knows neither readers nor credit nor sockets (read_scheduler.py does). Runs on the loop.
+Readers, credit accounting and sending are handled by read_scheduler.py. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ from kvmesh.transport.slices import extract_slice
 from kvmesh.transport.zmq.zmtp import Buffer
 
 EXTRACT_ON_LOOP_BYTES_MAX: Final = 1 * MIB
-"""The loop copies a part up to this size from a verified chunk: waking a thread for each layer takes as long."""
+"""A slice of up to this size is copied out of an already verified chunk directly on the event loop, because waking a
+thread for each layer would take just as long."""
 
 BRING_AHEAD: Final = 3
 """How many chunks are prefetched into the arena while an earlier one is sent."""
@@ -57,7 +58,7 @@ the chunk again meanwhile."""
 
 @dataclass(slots=True)
 class _Chunk:
-    """A chunk on loan, kept while adjacent wants need it."""
+    """A chunk on loan, kept while consecutive entries of the request refer to it."""
 
     view: memoryview
     checksum: int
@@ -68,16 +69,16 @@ class _Chunk:
 
 @dataclass(slots=True)
 class _Sending:
-    """The want that is being sent."""
+    """The chunk or slice that is currently being sent."""
 
     view: memoryview
     checksum: int
     offset: int = 0
-    """How much of it has been sent."""
+    """The number of bytes of `view` sent so far."""
 
 
 class Packer:
-    """Packs one read's wants into messages, and tracks how far they are sent."""
+    """Packs the requested chunks of one read into messages, and tracks how much has been sent."""
 
     def __init__(
         self,
@@ -90,7 +91,8 @@ class Packer:
         counters: Counters,
         on_ready: Callable[[], None],
     ) -> None:
-        """`on_ready` is called when `next` has a message again after it had to wait for a part."""
+        """`on_ready` is called when `next` can make progress again, after waiting for a chunk to be loaded or for a
+        slice to be extracted."""
         self.count = wanted.count
         self._id = read_id
         self._wanted = wanted
@@ -108,7 +110,7 @@ class Packer:
         self._sending: _Sending | None = None
         self._bringing: asyncio.Future[Any] | None = None
         self._tries = 0
-        """How often the source was asked to load the current want's chunk."""
+        """The number of attempts so far to load the current chunk into the arena."""
 
     @property
     def complete(self) -> bool:
@@ -186,7 +188,7 @@ class Packer:
         return item
 
     def _advance(self, key: bytes) -> None:
-        """Move to the next want. Drop the current chunk unless that want is for the same `key`."""
+        """Move to the next requested entry. Drop the current chunk unless that entry is for the same `key`."""
         self._index += 1
         self._sending = None
         self._tries = 0
@@ -194,8 +196,8 @@ class Packer:
             self._chunk = None
 
     def _begin(self, key: bytes, chunk_bytes: int, part: Slice | None) -> Item | None:
-        """Start on the current want. Returns None if it is in `_sending`, or is being loaded or extracted. If it cannot
-        be served, returns an item that says why."""
+        """Prepare the current requested chunk or slice for sending. Returns None if it is ready in `_sending`, or is
+        being loaded or extracted. If it cannot be served, returns an item that says why."""
         chunk = self._chunk
         if chunk is None:
             if self._tries < BRING_TRIES_MAX and self._bring(key):
@@ -221,7 +223,7 @@ class Packer:
         return None
 
     def _bring(self, key: bytes) -> bool:
-        """Ask the source to load the current want's chunk, and to prefetch the next ones. Returns whether to wait."""
+        """Ask the source to load the current chunk, and to prefetch the next ones. Returns whether to wait."""
         self._tries += 1
         self._bringing = bring(self._source, [key])
         if self._bringing is None:

@@ -8,7 +8,7 @@ keeps from eviction, and what is queued for it here.
 
 A read ends when everything is sent, when the reader cancels it or is lost, when it expires, or when it needs credit and
 gets none for too long. This module knows nothing of sockets: `send` takes (connection, message), and raises `FullError`
-if the message must wait and `GoneError` if the connection is lost. Runs on the loop.
+if the message must wait and `GoneError` if the connection is lost. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -42,34 +42,35 @@ from kvmesh.transport.zmq.zmtp import Buffer
 
 FRAMES_PER_WINDOW: Final = 16
 """A frame is at most 1/16 of the window, so that several are in flight at once. Frames of 4 MiB made a single read 3 to
-18 % faster, but the first chunks of a get then wait behind the frames of other gets. Of 32 gets from two holders, 7 in
-10 requested their first chunks twice, instead of 2 in 10."""
+18 % faster, but the first chunks of a get then wait behind the frames of other gets. In a test with 32 gets from two
+holders, 70 % then requested their first chunks a second time, instead of 20 %."""
 FRAMES_PER_WINDOW_ALONE: Final = 4
-"""Frames per window for a read of one chunk: no other chunk of the read waits behind it, and each frame costs both ends
-time."""
+"""Frames per window for a single-chunk read. It uses fewer, larger frames because no other chunk of the read waits
+behind them, and each frame adds overhead at both ends."""
 FRAME_S: Final = 0.004
-"""The frames of a fast read grow to the bytes that it transfers in this time, over all its lanes, because each frame
-takes the GIL at both ends."""
+"""A fast read's frame size grows to the number of bytes that it transfers in this time, summed over its parallel
+connections. Larger frames are cheaper, because each frame takes the GIL at both ends."""
 GROWN_FRAME_BYTES_MAX: Final = FRAME_BYTES_MAX - ITEM_COST_BYTES * ITEMS_PER_MESSAGE_MAX
 WANTS_SERVED_MAX: Final = 1 << 20
-"""Wants of all the reads that one holder serves: 40 MiB of keys and sizes."""
+"""The most requested chunks across all reads that one holder is serving: 40 MiB of keys and sizes."""
 
 
 log = logging.getLogger(__name__)
 
 TURN_BYTES: Final = 1 * MIB
-"""The bytes that are sent to one reader before the next one is served."""
+"""The round-robin quantum: how many bytes are sent to one reader before the next one is served."""
 TURNS_AT_ONCE: Final = 16
-"""Turns before the loop does other work. A message that is sent without a copy takes about 30 us."""
+"""The most round-robin turns (one message each) to serve before yielding to the event loop. A zero-copy message takes
+about 30 us."""
 PUMP_S: Final = 0.001
-"""The longest time of sending before the loop does other work. A message with parts of chunks takes longer than a
-zero-copy one."""
+"""The longest time to spend sending before yielding to the event loop. `TURNS_AT_ONCE` alone is not enough, because a
+message with parts of chunks takes longer than a zero-copy one."""
 Send = Callable[[bytes, Sequence[Buffer], int, int], None]
 
 
 @dataclass(slots=True, eq=False)
 class _Served:
-    """One read that is served."""
+    """The holder's state for one read that it is serving."""
 
     reader: _Reader
     connection: bytes
@@ -78,40 +79,40 @@ class _Served:
     packer: Packer
     credit_bytes: int
     window_bytes: int
-    """The most credit that it has had."""
+    """The read's flow-control window: the highest `credit_bytes` so far."""
     lease_s: float
     ends_s: float
     """When the read expires."""
     active_s: float
-    """When the read last sent a message. It has waited for credit since."""
+    """When the read last sent a message. The idle timeout for a read without credit counts from this time."""
     began_s: float
     frame_bytes_min: int
     sent_bytes: int = 0
     """The credit used so far, including that of the message that is about to be sent."""
     unsent: list[Buffer] | None = None
-    """A message that the socket did not take."""
+    """A message that must be retried because the connection's send queue was full."""
     waiting: bool = False
-    """Whether the read is in its reader's `line`."""
+    """Whether the read is queued in its reader's `line`, waiting for its turn to send."""
 
 
 @dataclass(slots=True, eq=False)
 class _Reader:
-    """All reads of one node."""
+    """The scheduling state of one reading node, shared by all of its reads."""
 
     name: bytes
     reads: int = 0
     lanes: set[bytes] = field(default_factory=set)
     """The connections of its reads, including reads that have ended: their bytes may still be in flight."""
     line: deque[_Served] = field(default_factory=deque)
-    """Its reads that can send, in order."""
+    """The round-robin queue of this reader's reads that are ready to send."""
     turn_bytes: int = TURN_BYTES
-    """The bytes that are left of its turn. Negative if it took more."""
+    """The bytes left of this reader's round-robin quantum. Negative if it has overdrawn the quantum."""
     waiting: bool = False
     """Whether the reader is queued for a turn."""
 
 
 class ReadScheduler:
-    """All reads that this node serves."""
+    """Schedules all reads that this node serves, sharing the bandwidth fairly among the reading nodes."""
 
     def __init__(
         self,
@@ -121,7 +122,7 @@ class ReadScheduler:
         counters: Counters,
         on_drop: Callable[[bytes, int, str], None],
     ) -> None:
-        """`threads` verify chunks."""
+        """`threads` is the pool in which chunks are verified."""
         self._loop = asyncio.get_running_loop()
         self._source = source
         self._send = send
@@ -134,8 +135,8 @@ class ReadScheduler:
         """The reads, by connection name and read id."""
         self._wants = 0
         self._speeds: dict[bytes, float] = {}
-        """The throughput in bytes per second of the latest read on each connection, including its parts on other
-        lanes."""
+        """The throughput in bytes per second of the latest read on each connection, including its parts on the
+        reader's other parallel connections (lanes)."""
         self._line: deque[_Reader] = deque()
         self._pumping = False
         self.loans = LoansOut()
@@ -197,7 +198,7 @@ class ReadScheduler:
         return None
 
     def grant(self, connection: bytes, read_id: int, credit_bytes: int) -> bool:
-        """Add credit to a read. Returns False if it has more than any reader may have: then the read is ended."""
+        """Add credit to a read. If the total exceeds `READ_WINDOW_BYTES_MAX`, end the read and return False."""
         read = self._reads.get((connection, read_id))
         if read is None:
             return True  # the last pieces are in flight, and the reader does not know yet that it needs no credit
@@ -216,7 +217,7 @@ class ReadScheduler:
         return True
 
     def end(self, connection: bytes, read_id: int) -> bool:
-        """End a read. Returns False if there is none."""
+        """End a read. Returns False if there is no such read."""
         read = self._reads.get((connection, read_id))
         if read is not None:
             self._end(read)
@@ -264,8 +265,8 @@ class ReadScheduler:
         return None
 
     def _fast_frame_bytes(self, connection: bytes, window_bytes: int) -> int:
-        """The bytes that a connection delivers to one of its reads in `FRAME_S`; 0 if that is less than an ordinary
-        frame."""
+        """The enlarged frame size for a fast connection: the bytes that it delivers to one of its reads in `FRAME_S`.
+        Returns 0 if that is less than an ordinary frame (1 MiB)."""
         reads = max(1, sum(name == connection for name, _ in self._reads))
         size_bytes = int(self._speeds.get(connection, 0.0) * FRAME_S / reads)
         size_bytes = min(size_bytes, window_bytes // FRAMES_PER_WINDOW_ALONE, GROWN_FRAME_BYTES_MAX)
@@ -350,7 +351,7 @@ class ReadScheduler:
                 self._drop(read, "internal error")
                 return
             if packed is None:
-                return  # it waits for credit, or for a part
+                return  # the read waits for credit, or for a chunk to be loaded or a slice to be extracted
 
             message, cost_bytes = packed
             read.credit_bytes -= cost_bytes

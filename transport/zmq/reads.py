@@ -2,10 +2,11 @@
 
 A message on a bulk connection is a header, and the bytes that it announces. This module decodes the header. The read's
 `Assembly` receives the bytes, straight into their buffers. Bytes of a read that has ended are received into a scratch
-buffer. Each connection gets a bounded share of a turn, so no peer blocks the others.
+buffer. Connections are served round-robin, each up to a byte limit, so no peer starves the others.
 
-If a connection is lost or malformed, its reads end. A message that does not fit its read ends that read. Runs on the
-bulk thread, or on the loop for small reads. Callbacks to the loop go through `notify`.
+If a connection is lost or violates the protocol, its reads end. A message that is inconsistent with its read ends only
+that read. Runs on the bulk thread, or on the event loop for small reads. Callbacks to the event loop go through
+`notify`.
 """
 
 from __future__ import annotations
@@ -52,47 +53,49 @@ from kvmesh.transport.zmq.zmtp import FirstFrame, NextFrame, ZmtpError
 log = logging.getLogger(__name__)
 
 TURN_BYTES: Final = FRAME_BYTES_DEFAULT + 64 * KIB
-"""The bytes that are received from one connection before the next is served: a large frame and its header, which take
-about a millisecond. The only busy connection may finish its frame."""
+"""The round-robin quantum: how many bytes are received from one connection before the next is served. It fits a large
+frame and its header, which take about a millisecond. If only one connection is busy, it may exceed the quantum to
+finish its frame."""
 WAIT_MS: Final = 100
-"""The longest wait for the bytes of a frame, if no other connection has a read. A command interrupts it."""
+"""How long the bulk thread may block for the rest of a frame, if no other connection has a read. A command from the
+event loop interrupts the wait."""
 WAIT_MS_UNREPORTED: Final = 4
-"""The longest such wait while there are landed chunks that have not been reported to the loop."""
+"""Replaces `WAIT_MS` while there are received chunks that have not yet been reported to the event loop."""
 FRAME_COST_BYTES: Final = KIB
-"""Each frame also uses this much of the turn: even an empty one takes some microseconds."""
+"""The fixed cost charged against `TURN_BYTES` for each frame, because even an empty frame takes a few microseconds."""
 SCRATCH_BYTES: Final = 64 * KIB
 REPORT_S_MIN: Final = 0.004
 REPORT_S_MAX: Final = 0.02
 REPORT_SHARE: Final = 1 / 8
-"""Landed chunks are reported to the loop in groups. The wait between two reports is this share of the time that the
-read has taken, within `REPORT_S_MIN` and `REPORT_S_MAX`. Each report wakes the loop and the client behind it, and takes
-CPU time from the rest of the transfer. Two kinds of report are not delayed: the end of a read, and chunks that land
-just before the caller's deadline, after which they would be lost."""
+"""Received chunks are reported to the event loop in batches. The interval between two reports is this fraction of the
+read's elapsed time, clamped to `REPORT_S_MIN` and `REPORT_S_MAX`. Each report wakes the event loop and the waiting
+client, and takes CPU time from the rest of the transfer. Two kinds of report are not delayed: the end of a read, and
+chunks that arrive just before the caller's deadline, after which they would be lost."""
 REPORT_SLOWER_MAX: Final = 4
-"""If several reads share a connection, the wait is multiplied by their number, up to this factor. Each read gets only a
-part of the bytes in that time, and a report of one chunk costs nearly as much as a report of ten. With 32 gets, reports
-took 5 % of all time."""
+"""If several reads share a connection, the interval between reports is multiplied by their number, up to this factor.
+Each read then receives fewer bytes per interval, and reporting one chunk costs nearly as much as reporting ten. With 32
+gets, reports took 5 % of the total time."""
 GRANT_S_MAX: Final = 5.0
-"""A reader grants credit at least this often. A holder ends reads without grants, and half a window takes long on a
-slow path."""
+"""A reader grants credit at least this often. Normally it does so when half the window is used, but on a slow link
+that can take so long that the holder would end the read as idle."""
 Notify = Callable[[Iterable[Callable[[], None]]], None]
-"""Schedules these callbacks on the loop, in order."""
+"""A function that schedules the given callbacks on the event loop, in order."""
 
 
 @dataclass(slots=True, eq=False)
 class BulkRead:
-    """A read as the caller requests it. Both callbacks run on the loop."""
+    """A read as the caller requests it. Both callbacks run on the event loop."""
 
     address: str
     wants: Sequence[Want]
     ends_s: float
-    """When the holder gives the read up, by the monotonic clock. The caller cancels it `READ_GRACE_S` before that."""
+    """The monotonic time at which the holder abandons the read. The caller cancels it `READ_GRACE_S` before that."""
     on_landed: Callable[[list[Landing]], None]
     on_ended: Callable[[], None]
     """Called exactly once, when no buffer of the read can be written any more."""
     loss: threading.Lock = field(default_factory=threading.Lock)
-    """Acquired when the peer is lost. The parts of a read that is split over several lanes share this lock, so that one
-    lost peer counts once."""
+    """A once-only flag, acquired when the peer is lost. If a read is split over several receiving threads, its parts
+    share this lock, so that the loss is counted only once."""
 
 
 @dataclass(slots=True, eq=False)
@@ -117,7 +120,7 @@ class ReadReceiver:
     """Receives all reads in progress on one connection pool."""
 
     def __init__(self, pool: ConnectionPool[ActiveRead], counters: Counters, notify: Notify, commands: Sized) -> None:
-        """`receive` returns early while `commands` is not empty, so that they do not wait."""
+        """`receive` returns early while `commands` is not empty, so that queued commands are not delayed."""
         self._pool = pool
         self._counters = counters
         self._notify = notify
@@ -130,7 +133,7 @@ class ReadReceiver:
         self._unreported: dict[BulkRead, list[Landing]] = {}
         self._reported_s = 0.0
         self.report_at_s = math.inf
-        """When to report the chunks that have landed."""
+        """The monotonic time at which to report the next batch of received chunks to the event loop."""
 
     @property
     def count(self) -> int:
@@ -163,7 +166,7 @@ class ReadReceiver:
             self.end(read)
 
     def end(self, read: BulkRead, *, cancel: bool = False) -> None:
-        """End the read, unless it has ended. Its buffers are not written any more."""
+        """End the read if it is still active; its buffers are not written afterwards. If `cancel`, tell the holder."""
         active = self._active.pop(read, None)
         if active is None:
             return
@@ -182,7 +185,7 @@ class ReadReceiver:
         self.report(read.on_ended)
 
     def report(self, *then: Callable[[], None]) -> None:
-        """Report what has landed, with one call for each read, and then call `then`."""
+        """Report the pending per-chunk results, with one callback per read, followed by the callbacks in `then`."""
         landed = [functools.partial(read.on_landed, landings) for read, landings in self._unreported.items()]
         self._unreported.clear()
         self._reported_s = time.monotonic()
@@ -216,7 +219,7 @@ class ReadReceiver:
 
     # --- receiving -------------------------------------------------------------------------------------------------
     def receive(self, connection: PeerConnection[ActiveRead]) -> bool:
-        """Receive what has arrived on a connection, up to its share of the turn. Returns whether there may be more. The
+        """Receive what has arrived on a connection, up to about `TURN_BYTES`. Returns whether there may be more. The
         caller must then call again, because epoll does not report bytes that are already buffered here."""
         if connection.closed:
             return False
@@ -261,12 +264,12 @@ class ReadReceiver:
         return False
 
     def _is_alone(self, connection: PeerConnection[ActiveRead]) -> bool:
-        """Whether the bulk thread has no other connection to read from. The loop always has other work."""
+        """Whether the bulk thread has no other connection to read from. Always False on the event loop."""
         return self._busy_connections == 1 and connection.wake_fd >= 0
 
     def _fill(self, connection: PeerConnection[ActiveRead], bytes_max: int) -> int:
-        """Receive up to `bytes_max` bytes of a part, or all of it if no other connection waits. Returns their
-        number."""
+        """Receive up to `bytes_max` bytes of the current payload frame, or all of it if no other connection is waiting.
+        Returns the number of bytes received."""
         zmtp = connection.zmtp
         active = connection.receiving
         staged = zmtp.take(bytes_max)
@@ -347,8 +350,8 @@ class ReadReceiver:
             self._landed(active, landings)
 
     def _grant(self, active: ActiveRead, now: float) -> None:
-        """Give the holder more credit. Each grant wakes the holder, so a read that has proved fast gets much credit at
-        once. A slow read gets little: if it is cancelled, the bytes in flight are wasted."""
+        """Give the holder more credit. Each grant wakes the holder, so the window of a fast read grows, which makes
+        grants rarer. A slow read keeps a small window, because the bytes in flight are wasted if it is cancelled."""
         bytes_per_s = active.used_bytes / max(now - active.began_s, 1e-3)
         active.granted_s = now
         fast_bytes = min(active.used_bytes, int(bytes_per_s), READ_WINDOW_BYTES_MAX)

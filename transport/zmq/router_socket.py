@@ -5,7 +5,7 @@ the arena (sender.py), a lost peer is identified at once, and a peer that violat
 Before its handshake, a peer can make us hold only a few KiB and one message.
 
 A received message is a header and at most one payload. Its connection identifies its sender, so no peer can act on
-another's requests. Runs on the loop, and never blocks.
+another's requests. Runs on the event loop, and never blocks.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ if TYPE_CHECKING:
     from kvmesh.transport.zmq.secure import CurveServer
 
 CONNECTIONS_SERVED_MAX: Final = 16_384
-"""Connections to one mesh port. Each costs a descriptor and some KiB. Further ones are closed."""
+"""The most connections to one mesh port. Each costs a file descriptor and a few KiB. Further ones are closed."""
 COMMAND_BYTES_MAX: Final = 16 * KIB
 """Limit for the greeting, handshake and PONG bytes that wait to be sent on one accepted connection. A peer that sends
 PINGs but never reads cannot make us buffer more."""
 SEND_QUEUE_BUFFERS: Final = 4096
-"""Buffers that wait to be sent on one accepted connection. Most messages have two. Further responses are dropped, and
-chunk data waits for the reader's next credit."""
+"""The capacity of an accepted connection's send queue, in buffers. Most messages have two. When the queue is full,
+responses are dropped, and chunk data waits for the reader's next credit grant."""
 
 
 log = logging.getLogger(__name__)
@@ -52,15 +52,15 @@ log = logging.getLogger(__name__)
 TICK_S: Final = HEARTBEAT_INTERVAL_S / 4
 """How often the connections are checked for heartbeats."""
 EVENTS_PER_TURN: Final = 16
-"""Frames of one connection, before the loop does other work."""
+"""The most messages or encrypted records to process on one connection before yielding to the event loop."""
 BACKLOG: Final = 512
 REFUSAL_LOG_INTERVAL_S: Final = 60.0
-"""The time between two log lines about refused connections of one host."""
+"""The minimum interval between log lines about refused connections from the same host."""
 REFUSAL_HOSTS_MAX: Final = 256
 """The most hosts whose refusals are logged within `REFUSAL_LOG_INTERVAL_S`."""
 REFUSALS_PER_S_MAX: Final = 20
-"""Refused connections per host and second. Further new connections of that host in the same second are closed without a
-handshake. A handshake takes the loop about 0.5 ms, and members would have to wait for it."""
+"""The rate limit on refused connections, per host and second. Further connections from that host in the same second are
+closed without a handshake, because each handshake blocks the event loop for about 0.5 ms and delays cluster members."""
 
 
 class FullError(Exception):
@@ -97,8 +97,8 @@ class _Client:
         self.connection = MessageConnection(mechanism)
         self.closed = False
         self.has_buffered = False
-        """Whether buffered bytes are scheduled for the next turn of the loop. The socket does not report them as
-        readable."""
+        """Whether a callback is scheduled to process bytes that are already buffered. It is needed because such bytes
+        do not make the socket readable."""
 
 
 class RouterSocket:
@@ -113,8 +113,13 @@ class RouterSocket:
         keys: ClusterKeys | None = None,
         lanes: int = 1,
     ) -> None:
-        """`on_message(peer, parts)` gets each message, and `on_gone(peer)` is called once for each peer. With `keys`, a
-        peer must have one of them. `lanes`: the number of sender threads; each connection belongs to one."""
+        """Start accepting connections on `listening`.
+
+        `on_message(peer, parts)`: called with each received message.
+        `on_gone(peer)`: called once for each connection when it closes.
+        `keys`: if given, a peer must authenticate with one of these keys.
+        `lanes`: the number of sender threads; each connection belongs to one.
+        """
         self._keys = keys
         if keys is not None:  # without a key, PyNaCl is not needed
             from kvmesh.transport.zmq.secure import CurveServer
@@ -123,7 +128,7 @@ class RouterSocket:
 
         self._refusal_logged_s: dict[str, float] = {}
         self._refusals: Counter[str] = Counter()
-        """Refused connections by host, within the second `_refusals_s`."""
+        """The number of refused connections per host in the current one-second window, which began at `_refusals_s`."""
         self._refusals_s = 0
 
         self._loop = asyncio.get_running_loop()
@@ -186,7 +191,7 @@ class RouterSocket:
         try:
             for level, option, value in OPTIONS:
                 accepted.setsockopt(level, option, value)
-        except OSError:  # the peer has gone already
+        except OSError:  # the peer has already disconnected
             accepted.close()
             return
 
@@ -228,7 +233,7 @@ class RouterSocket:
                     self._lose(peer)
 
     def node_of(self, name: bytes) -> bytes:
-        """The node that a connection comes from: its name, or else its host."""
+        """Identify the node behind the connection `name`: by the name from its handshake, or else by its IP address."""
         peer = self._peers.get(name)
         if peer is None:
             return b""
@@ -240,8 +245,8 @@ class RouterSocket:
         return peer is None or peer.mechanism.is_read_only
 
     def is_for_calls(self, name: bytes) -> bool:
-        """Whether the connection is only for calls: the loop encrypts each of its frames, which is too slow for
-        chunks."""
+        """Whether the connection may carry only calls. Its frames are encrypted one by one on the event loop, which is
+        too slow for chunks."""
         peer = self._peers.get(name)
         return peer is None or peer.connection.frame_cipher is not None
 
@@ -306,11 +311,12 @@ class RouterSocket:
         self._take(peer)
 
     def _take(self, peer: _Client) -> None:
-        """Pass on the messages that are complete."""
+        """Dispatch the fully received messages to `on_message`."""
         connection = peer.connection
         for _ in range(EVENTS_PER_TURN):
             parts = connection.message()
-            if connection.outgoing:  # before any answer, since the handshake may have ended with the same bytes
+            # Flush first: the same received bytes may have completed the handshake, whose reply must precede responses.
+            if connection.outgoing:
                 self._flush(peer)
             if parts is not None:
                 self._on_message(peer.name, parts)
@@ -335,9 +341,10 @@ class RouterSocket:
             return
 
         plain, encrypted = peer.connection.take_outgoing()
-        # Under the lock, because the thread takes messages from the other end.
+        # Hold the lock, because the sender thread concurrently pops messages from this queue.
         with peer.outbox.lock:
-            first = peer.outbox.queue.first  # chunks wait elsewhere, and may be many on a slow path
+            # Count only the priority queue. Chunk data is queued separately, and may pile up on a slow link.
+            first = peer.outbox.queue.first
             waiting = sum(len(buffer) for buffer, *_ in first if isinstance(buffer, (_Command, Plaintext)))
             is_full = len(first) >= SEND_QUEUE_BUFFERS
         if waiting + len(plain) + len(encrypted) > COMMAND_BYTES_MAX or is_full:
@@ -382,7 +389,7 @@ def listen(host: str, port: int) -> tuple[socket.socket, str]:
 
 
 def check_loopback(host: str) -> None:
-    """Raise `SettingsError` if other machines reach `host`."""
+    """Raise `SettingsError` unless `host` is a loopback address."""
     if not is_loopback(str(_address(host))):
         raise SettingsError(f"cannot listen on {host} without a cluster key: anyone could read and change chunks")
 

@@ -8,7 +8,7 @@
 
 S and C are the long-term keys (access.py). S' and C' are new for each connection and forgotten with it, so recorded
 traffic cannot be decrypted later. A server has several long-term keys while a cluster rotates its key. HELLO shows
-which one the client means.
+which one the client uses.
 
 A kvmesh node that reads chunks states in its metadata how they are to be sent: `sealed` (in encrypted records, see
 ciphers.py) or `clear`. Both ends must have the same setting. Clients that state nothing, such as callers and libzmq,
@@ -53,7 +53,7 @@ class CurveServer(Mechanism):
         self.is_read_only = False
         """The peer has a read-only key."""
         self.identity: DerivedKeys | None = None
-        """The key pairs that the peer used."""
+        """The key pairs derived from the cluster key with which the peer connected."""
         self.record_cipher: RecordCipher | None = None
         self.frame_cipher: FrameCipher | None = None
 
@@ -67,7 +67,7 @@ class CurveServer(Mechanism):
         self.peer_node = b""
 
     def begin(self) -> Iterable[bytes]:
-        """As `Mechanism.begin`. The client begins."""
+        """As `Mechanism.begin`. Sends nothing, because the client speaks first."""
         return ()
 
     def receive(self, name: bytes, data: bytes) -> Iterable[bytes]:
@@ -161,7 +161,7 @@ class CurveClient(Mechanism):
     as_server = False
 
     def __init__(self, access: Access, *, for_calls: bool = False, node: bytes = b"") -> None:
-        """`node`: the name that this node gives the peer."""
+        """`node`: the name by which this node identifies itself to the peer."""
         self.ready = False
         self.peer_node = b""
         self._node = node

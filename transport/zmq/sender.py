@@ -1,13 +1,15 @@
 """The thread that sends chunk data, as fast as each connection accepts it.
 
-An `Outbox` holds the queued data of one connection. The loop sends the first bytes of a read itself, so that they wait
-for no thread. It hands over further bytes, and those that the socket does not take. Then the outbox belongs to the
-thread until it is empty. Many reads of one peer share a connection. Each is a *flow*, whose messages keep their order.
-The flow with the fewest bytes sent goes first, so reads that begin together end together. The thread serves the
-connections in turn, `TURN_BYTES` each, in few system calls, without the GIL.
+An `Outbox` holds the queued data of one connection. The event loop sends the first bytes of a read directly, to avoid
+the latency of waking a thread. It hands later bytes, and any that would block, to the sender thread, which then owns
+the outbox until it is empty.
 
-The loop reads the socket (router_socket.py), and decides when the connection has ended. If the outbox belongs to the
-thread then, the thread closes the socket, because a descriptor must not be closed during a system call.
+Many reads of one peer share a connection. Each is a *flow*, whose messages keep their order. The flow with the fewest
+bytes sent goes first, so reads that begin together end together. The thread serves the connections round-robin,
+`TURN_BYTES` each, in few system calls, without the GIL.
+
+The event loop reads from the socket (router_socket.py), and decides when the connection has ended. If the thread owns
+the outbox at that point, the thread closes the socket, because a descriptor must not be closed during a system call.
 """
 
 from __future__ import annotations
@@ -29,30 +31,31 @@ from kvmesh.transport.limits import FRAME_BYTES_DEFAULT, HEADER_BYTES_MAX, KIB, 
 from kvmesh.transport.zmq.zmtp import Buffer, RecordCipher
 
 DIRECT_SEND_BYTES_MAX: Final = FRAME_BYTES_DEFAULT + HEADER_BYTES_MAX
-"""The loop itself sends up to this much of a flow, on a connection where nothing waits. That takes half a millisecond;
-waking a thread would take a tenth of it."""
+"""The event loop sends up to this many bytes of a read directly, if the connection has nothing queued. That takes half
+a millisecond, and waking a thread would add a tenth of that time."""
 
 
 DIRECT_ENCRYPTED_BYTES_MAX: Final = 16 * KIB
-"""The most that the loop itself sends on an encrypted connection. It is lower, since encryption takes longer than
+"""Replaces `DIRECT_SEND_BYTES_MAX` on an encrypted connection. It is lower, since encryption takes longer than
 sending."""
 
 log = logging.getLogger(__name__)
 
 TURN_BYTES: Final = 2 * MIB
-"""The bytes that are sent on one connection before the next is served."""
+"""The round-robin quantum: how many bytes are sent on one connection before the next is served."""
 BUFFERS_PER_CALL: Final = 256
-"""Buffers of one system call. The kernel takes up to 1024."""
+"""The most buffers to gather into one ``sendmsg`` call. The kernel's limit is 1024."""
 CALL_BYTES: Final = 1400 * KIB
-"""Bytes of one system call. Only between two calls does the kernel process acknowledgements, and get the sent pages
-back while they are still in the CPU cache. A large frame in three calls took a quarter less time than in one."""
+"""The most bytes in one ``sendmsg`` call. The kernel processes TCP ACKs only between calls, so shorter calls let it
+reuse the sent pages while they are still in the CPU cache. A large frame took 25 % less time in three calls than in
+one."""
 CATCH_UP_BYTES: Final = READ_WINDOW_BYTES
-"""A new flow goes before flows that have sent more, until it has sent this much itself. When many reads start together,
-the first one has sent its whole window before the last request arrives."""
+"""A new flow (the messages of one read) has priority over flows that have sent more, until it has sent this much
+itself. It needs to catch up because, when many reads start together, the first has sent its whole window before the
+last request arrives."""
 OLDEST_FLOW_EVERY: Final = 32
-"""Every 32nd message comes from the flow that has waited longest. So no flow waits for ever while new ones begin. With
-every 8th, the first of many reads that start together kept their lead, because they are the ones that wait longest
-then."""
+"""Prevents starvation by new flows: every 32nd message comes from the flow that has waited longest. A value of 8 was
+unfair: when many reads start together, the earliest ones have waited longest, so they kept their lead."""
 
 
 WAIT_MS: Final = 100
@@ -85,7 +88,7 @@ class FairQueue:
 
     def __init__(self) -> None:
         self.first: deque[Sequence[Buffer]] = deque()
-        """The messages of flow 0."""
+        """The priority queue: the messages of flow 0 (control traffic and RPC responses), which are sent first."""
         self._flows: dict[int, deque[tuple[int, Sequence[Buffer]]]] = {}
         """The queues of the other flows, longest waiting first. Each message is stored with its flow's byte count up to
         and including it."""
@@ -114,14 +117,14 @@ class FairQueue:
             messages = self._flows.pop(flow)
             _, buffers = messages.popleft()
             if messages:
-                self._flows[flow] = messages  # after the others
+                self._flows[flow] = messages  # reinsert at the end, behind the flows that have waited longer
 
         self.waiting -= len(buffers)
         sending.extend(buffers)
         return sum(map(len, buffers))
 
     def drop(self, flow: int) -> None:
-        """Drop the messages of one flow, but not of flow 0."""
+        """Drop the queued messages of one flow. The priority queue (flow 0) is never dropped."""
         self.waiting -= sum(len(buffers) for _, buffers in self._flows.pop(flow, ()))
 
     def clear(self) -> None:
@@ -154,9 +157,9 @@ class Outbox:
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
         self.queue = FairQueue()
-        """Filled by the loop while the thread sends. Used under the lock."""
+        """Messages that the event loop queues while the sender thread owns the outbox. Guarded by `lock`."""
         self.sending: deque[Buffer] = deque()
-        """The buffers that are being sent, by the loop or the thread."""
+        """The buffers that are being sent, by the event loop or the sender thread."""
         self.record_cipher: RecordCipher | None = None
         """The cipher for everything after the handshake."""
         self.raw = memoryview(b"")
@@ -165,13 +168,13 @@ class Outbox:
         """Whether the thread owns the outbox. This flag and the emptiness of the queue change only under the lock."""
         self.closed = False
         self.broken = False
-        """Sending failed, perhaps in the middle of a frame: nothing may follow."""
+        """Whether a send has failed. It may have stopped in the middle of a frame, so nothing more may be sent."""
         self.registered = False
         self.lock = threading.Lock()
 
     @property
     def waiting(self) -> int:
-        """The number of buffers that wait."""
+        """The number of buffers that are queued or being sent."""
         return self.queue.waiting + len(self.sending)
 
     @property
@@ -181,7 +184,7 @@ class Outbox:
 
 
 class Sender:
-    """A sender thread, and its interface to the loop."""
+    """A sender thread, and its interface to the event loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -248,7 +251,7 @@ class Sender:
         self._stopping = True
         os.eventfd_write(self._wake, 1)
         await asyncio.shield(self._ended)
-        self._thread.join()  # it has nothing left to do: this does not wait
+        self._thread.join()  # returns at once: the thread has finished its work
 
         while self._commands:  # if the thread failed
             self._drop(self._commands.popleft())
@@ -293,7 +296,7 @@ class Sender:
                     self._ready.append(outbox)
 
     def _push(self, outbox: Outbox) -> bool:
-        """Send one turn. Returns whether more can be sent now."""
+        """Send one round-robin quantum (about `TURN_BYTES`) from `outbox`. Returns whether more can be sent now."""
         if outbox.closed:
             self._drop(outbox)
             return False
@@ -401,7 +404,7 @@ def _send(outbox: Outbox, wake_fd: int = -1) -> None:
 
 
 def _call(sending: Iterable[Buffer]) -> list[memoryview]:
-    """The buffers of one system call."""
+    """The leading buffers of `sending` for one ``sendmsg`` call, truncated to `CALL_BYTES` in total."""
     call: list[memoryview] = []
     left = CALL_BYTES
     for buffer in sending:
@@ -413,7 +416,7 @@ def _call(sending: Iterable[Buffer]) -> list[memoryview]:
 
 
 def _send_encrypted(outbox: Outbox, cipher: RecordCipher) -> None:
-    """Encrypt and send, as far as the socket takes it."""
+    """Encrypt and send the outbox's buffers. Raises `BlockingIOError` when the socket's send buffer is full."""
     while outbox.unsent:
         if not outbox.raw:
             first = outbox.sending[0]

@@ -2,7 +2,9 @@
 
 The server decodes each message, counts and drops malformed ones, runs the handler of calls (in a bounded number of
 tasks), and passes reads to the `ReadScheduler`. The `RouterSocket` names each connection, and a peer is known by that
-name. So no peer can act on another's requests. When the connection is lost, all of its requests end. Runs on the loop.
+name. So no peer can act on another's requests. When the connection is lost, all of its requests end.
+
+Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -44,8 +46,8 @@ from kvmesh.transport.zmq.read_scheduler import ReadScheduler
 from kvmesh.transport.zmq.router_socket import FullError, GoneError, RouterSocket
 
 SUSPECTS_PER_SWEEP_MAX: Final = 64
-"""Chunks that one reader may report as corrupt between two sweeps, which are a second apart. Each costs the holder a
-checksum."""
+"""The rate limit on one reader's corrupt-chunk reports, per `SWEEP_INTERVAL_S`. Each report makes the holder recompute
+a checksum."""
 NO_CHUNKS_FOR_READERS: Final = "a read-only key cannot read chunks: use the cluster key"
 NO_CHUNKS_HERE: Final = "this connection is for calls: read chunks over one whose handshake names X-Kvmesh-Bulk"
 
@@ -72,8 +74,12 @@ class Server:
         for_readers: CallHandler | None = None,
         lanes: int = 1,
     ) -> None:
-        """`verifying`: threads that verify chunks. `for_readers` handles the calls of peers with a read-only key.
-        `lanes`: the number of sender threads."""
+        """Start serving on the socket `listening`.
+
+        `verifying`: the thread pool that verifies chunks.
+        `for_readers`: the handler for calls from peers with a read-only key.
+        `lanes`: the number of sender threads.
+        """
         self._for_readers = for_readers or _refuse_reader
         self._loop = asyncio.get_running_loop()
         self._source = source
@@ -83,7 +89,8 @@ class Server:
         self._per_caller: Counter[bytes] = Counter()
         self._suspects: Counter[bytes] = Counter()  # by reader, since the last sweep
 
-        keys = access if isinstance(access, ClusterKeys) else None  # nobody calls a node with a read-only key
+        # A node that itself has only a read-only key receives no calls, so its port needs no keys.
+        keys = access if isinstance(access, ClusterKeys) else None
         self._port = RouterSocket(listening, self._receive, self._forget, counters, keys, lanes)
         self.scheduler = ReadScheduler(source, self._port.send, verifying, counters, self._dropped)
         self._sweeper = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
@@ -199,7 +206,7 @@ class Server:
         try:
             self._port.send(peer, [encode(message), *payload])
         except FullError:
-            self._counters.refused += 1  # the peer does not read: it will see a timeout
+            self._counters.refused += 1  # the peer is not draining its socket: its request will time out
         except GoneError:
             pass
 

@@ -1,7 +1,7 @@
-"""Runs small reads on the loop instead of the bulk thread, over separate connections (loop_connection_pool.py).
+"""Runs small reads on the event loop instead of the bulk thread, over separate connections (loop_connection_pool.py).
 
 So a read of at most `SMALL_READ_BYTES_MAX` does not wait behind a large one. During gets of 256 MiB, a get of 64 KiB
-takes 0.8 ms; it would take 2.9 ms if the bulk thread read it. Runs on the loop.
+takes 0.8 ms; it would take 2.9 ms if the bulk thread read it.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class SmallReads:
         self._pool.arm()
 
     def cancel(self, read: BulkRead) -> None:
-        """End the read, unless it has ended. `read.on_ended` follows."""
+        """Cancel the read if it is still running. `read.on_ended` is called once it has stopped."""
         self._reads.end(read, cancel=True)
         self._pool.arm()
 

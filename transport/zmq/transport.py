@@ -48,7 +48,8 @@ from kvmesh.transport.zmq.small_reads import SmallReads
 from kvmesh.transport.zmq.zmtp import Mechanism, ZmtpConnection
 
 LOANS_RETURN_S: Final = 5.0
-"""How long a closing transport waits until its loans are released. It takes milliseconds."""
+"""The timeout for which a closing transport waits for its lent chunks to be released. That normally takes
+milliseconds."""
 
 
 log = logging.getLogger(__name__)
@@ -70,10 +71,11 @@ async def open_zmq(
 ) -> ZmqTransport:
     """Open a transport that listens on `port` of `host` (0: any free port). Raises `SettingsError` if it cannot.
 
-    With `access`, peers need a key of the cluster, and the connections are encrypted. A peer with a read-only key is
-    answered by `for_readers` and reads no chunk. A transport that has such a key itself can only make calls. Without
-    `access`, the transport listens on loopback only, unless `insecure` is set. `lanes`: threads for bulk in each
-    direction (`lane_count`).
+    `access`: if given, peers need a key of the cluster, and the connections are encrypted. If it is a read-only key,
+    this transport can only make calls.
+    `for_readers`: the handler for calls from peers with a read-only key. Such peers cannot read chunks.
+    `insecure`: allow a non-loopback `host` without `access`.
+    `lanes`: the number of threads for chunk data in each direction; by default `lane_count()`.
     """
     keep_freed_pages()
     if access is None and not insecure:
@@ -84,7 +86,7 @@ async def open_zmq(
 
 
 class ZmqTransport(Transport):
-    """One node's end of the data plane over TCP. Create it with `open_zmq`, on the loop that it runs on."""
+    """One node's end of the data plane over TCP. Create it with `open_zmq`, on the event loop that will run it."""
 
     def __init__(
         self,
@@ -130,7 +132,7 @@ class ZmqTransport(Transport):
     def start(
         self, address: str, wants: Sequence[Want], *, lease_s: float, landed: OnLandings, ended: OnReadEnded
     ) -> CancelRead:
-        ends_s = time.monotonic() + lease_s  # first: the check of a long list takes milliseconds
+        ends_s = time.monotonic() + lease_s  # before `check_wants`, which takes milliseconds for a long list
         check_wants(wants)
         read = BulkRead(address, tuple(wants), ends_s, landed, ended)
         if not wants:
@@ -183,11 +185,11 @@ def _mechanism(access: Access | None, node: bytes, *, for_calls: bool = False) -
 
 
 def keep_freed_pages() -> None:
-    """Let glibc keep the pages of freed frames. Another C library has no such call, and nothing changes.
+    """Tune glibc's malloc to keep the pages of freed frames for reuse. A no-op with other C libraries.
 
-    A holder joins the runs of parts in its own frames, which are freed once they are sent. glibc would return their
-    pages to the kernel at once, and fault them in again one by one: 34,000 faults and 80 ms of CPU time for 256 MiB.
-    This affects the whole process, so only a node's own process opens a transport.
+    A holder gathers strided slices into temporary buffers, which are freed once they are sent. By default glibc returns
+    their pages to the kernel at once, and faults them in again one by one: 34,000 faults and 80 ms of CPU time for
+    256 MiB. This affects the whole process, so only a node's own process opens a transport.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:

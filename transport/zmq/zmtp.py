@@ -1,5 +1,5 @@
-"""Either side of a ZMTP 3.1 connection, without libzmq: bodies are sent from their buffers, and received into their
-buffers.
+"""A ZMTP 3.1 implementation for either end of a connection. Unlike libzmq, it sends and receives frame bodies directly
+from and into the caller's buffers.
 
 A connection has three stages (RFC 37; 23 is version 3.0):
 
@@ -10,14 +10,14 @@ A connection has three stages (RFC 37; 23 is version 3.0):
 A frame is one byte of flags, its size in one byte or in eight, and its body. A message here is a *head*, the first
 frame, and further frames, its *parts*. Everything except the bodies of parts is received into a small *staging buffer*.
 For a part, only the size is returned: the owner of the socket receives the body itself, bypassing the staging buffer.
-Every size is checked before any byte of its frame is waited for.
+Each frame's declared size is validated before waiting for its body.
 
-A security mechanism is active only during the handshake. If it encrypts (secure.py), it leaves one of two ciphers. With
-a `FrameCipher`, this module encrypts and decrypts each frame. With a `RecordCipher`, the owner of the socket receives
-through the cipher, and sends what the cipher makes of `outgoing`.
+A security mechanism is active only during the handshake. If it encrypts (secure.py), it sets up one of two ciphers.
+With a `FrameCipher`, this module encrypts and decrypts each frame. With a `RecordCipher`, the owner of the socket
+receives through the cipher, and encrypts `outgoing` with it before sending.
 
-Does no I/O: bytes, times and sizes go in and out. Knows nothing of the content of messages. Used by one thread at a
-time.
+This is a sans-I/O state machine: the caller supplies the bytes and the current time. It knows nothing of the content of
+messages. Only one thread at a time may use a connection.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from kvmesh.transport.limits import (
 )
 
 STAGE_BYTES: Final = 8 * KIB
-"""The staging buffer of one bulk connection, for headers and commands. It is larger than `HEADER_BYTES_MAX`."""
+"""The size of a connection's staging buffer, which receives headers and commands. It exceeds `HEADER_BYTES_MAX`."""
 PARTS_PER_MESSAGE_MAX: Final = 64
 """The most frames of one bulk message, not counting its header."""
 UNSENT_BYTES_MAX: Final = 8 * MIB
@@ -60,17 +60,18 @@ COMMAND: Final = 4
 SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f"
 GREETING_BYTES: Final = 64
 NODE: Final = b"X-Kvmesh-Node"
-"""The metadata property with the node's name. `Identity` cannot serve: a libzmq ROUTER refuses a second connection with
-the same one."""
+"""The handshake property that carries the node's name. The standard `Identity` property is unsuitable, because a libzmq
+ROUTER refuses a second connection with the same identity."""
 CONTEXT_BYTES_MAX: Final = 16
 """The most context bytes of a PING, which its PONG echoes."""
 JOINED_BYTES_MAX: Final = 4 * KIB
-"""A payload up to this size is copied behind its header: a separate buffer costs as much."""
+"""A payload up to this size is copied into the header's buffer, which costs no more than sending a separate buffer."""
 CIPHER_BYTES_MAX: Final = 64
-"""What encryption may add to a frame. CURVE adds 33."""
+"""The upper bound on the encryption overhead per frame, in bytes. CURVE adds 33."""
 _PING: Final = b"\x04PING" + round(10 * HEARTBEAT_TIMEOUT_S).to_bytes(2, "big")
 _QUIET_PING: Final = b"\x04PING" + round(10 * QUIET_HEARTBEAT_TIMEOUT_S).to_bytes(2, "big")
-"""The PING of a quiet connection. Its TTL tells the peer that it need not send heartbeats itself."""
+"""The PING of a quiet connection (one with infrequent heartbeats). Its long TTL tells the peer that it need not send
+heartbeats itself."""
 
 
 class ZmtpError(Exception):
@@ -81,8 +82,8 @@ class RefusedError(ZmtpError):
     """The peer failed authentication, or is not authorized for what it requests."""
 
     def __init__(self, text: str, counter: str, reason: bytes = b"400") -> None:
-        """`counter`: the field of `Counters` to increment. `reason`: the text for the peer; libzmq uses 400 for a wrong
-        key."""
+        """`counter`: the field of `Counters` to increment.
+        `reason`: the error text sent to the peer; libzmq uses 400 for a wrong key."""
         super().__init__(text)
         self.counter = counter
         self.reason = reason
@@ -97,7 +98,7 @@ class FirstFrame(msgspec.Struct, frozen=True):
 
 
 class NextFrame(msgspec.Struct, frozen=True):
-    """A further frame of the message. Its body comes next."""
+    """The header of a message's second or later frame. The caller receives the body, which comes next."""
 
     size_bytes: int
     more: bool
@@ -111,20 +112,20 @@ class RecordCipher(Protocol):
         """Whether the cipher holds received bytes, which epoll does not report."""
 
     def feed(self, data: memoryview) -> None:
-        """Take the bytes that came with the end of the handshake."""
+        """Pass in the ciphertext that was received together with the last bytes of the handshake."""
 
     def receive(self, connection: socket.socket, into: memoryview) -> int:
         """As `socket.recv_into`, but decrypted. Raises `ZmtpError` if that fails."""
 
     def encrypt(self, sending: deque[Buffer]) -> memoryview:
-        """Take some buffers from the front, and return them encrypted."""
+        """Pop a batch of buffers from the front of `sending`, and return their ciphertext."""
 
 
 class FrameCipher(Protocol):
     """Encrypts each frame after the handshake, on a connection whose frames are received whole (ciphers.py)."""
 
     def encrypt(self, flags: int, body: Buffer) -> bytes:
-        """The encrypted frame, to be sent instead."""
+        """Encrypt a frame. Returns the complete wire frame, including its header."""
 
     def decrypt(self, flags: int, body: bytes) -> tuple[int, bytes]:
         """Decrypt a frame. Raises `ZmtpError` if that fails."""
@@ -138,11 +139,11 @@ class Mechanism(Protocol):
     ready: bool
     """The handshake is complete: messages may be sent both ways."""
     record_cipher: RecordCipher | None
-    """The cipher for the whole stream once it is ready, if there is one."""
+    """The cipher that encrypts the whole stream after the handshake, if one was negotiated."""
     frame_cipher: FrameCipher | None
-    """The cipher for each frame instead."""
+    """The cipher that encrypts each frame separately, if that was negotiated instead of `record_cipher`."""
     peer_node: bytes
-    """The name that all connections of the peer's node have. Empty if the peer sent none."""
+    """The name of the peer's node, which is the same on all of its connections. Empty if the peer sent none."""
 
     def begin(self) -> Iterable[bytes]:
         """The first commands to send."""
@@ -158,8 +159,12 @@ class _Stage(enum.Enum):
 
 
 class ZmtpConnection:
-    """The protocol state of one connection. A part has at most `part_bytes_max` bytes, and a message at most
-    `parts_max` parts. With `whole`, parts are received into the staging buffer as well, which grows for them."""
+    """The protocol state of one connection. A message is a header frame followed by payload frames, called parts.
+
+    `part_bytes_max`: the maximum size of a part.
+    `parts_max`: the most parts in one message.
+    `whole`: receive parts into the staging buffer too, growing it as needed, instead of leaving them to the caller.
+    """
 
     def __init__(
         self,
@@ -187,16 +192,16 @@ class ZmtpConnection:
         self._low = self._high = 0
         self._parts = 0
         self._more = False
-        """The message continues: the next frame is a part."""
+        """Whether the current message continues, so that the next frame is one of its payload frames."""
         self.frames = 0
         """The number of received frames, of every kind."""
         self.left = 0
-        """Bytes of the part that are not taken yet."""
+        """The number of bytes of the current payload frame that the caller has not consumed yet."""
 
         self.outgoing = bytearray(
             SIGNATURE + b"\x03\x01" + mechanism.name.ljust(20, b"\0") + bytes((mechanism.as_server,)) + bytes(31)
         )
-        """What is to be sent now. The owner of the socket takes it with `take_outgoing`."""
+        """The bytes that are ready to be sent. The owner of the socket takes it with `take_outgoing`."""
         self._plain_bytes = 0
         """The length of the prefix of `outgoing` that belongs to the handshake, and is not encrypted."""
         self._waiting: list[tuple[Buffer, ...]] = []
@@ -223,7 +228,7 @@ class ZmtpConnection:
         return not (self._high or self.left or self._more)
 
     def room(self) -> memoryview:
-        """The buffer for the next bytes that are not the body of a part."""
+        """The free space of the staging buffer. Receive into it, except while reading a payload frame's body."""
         return self._staged[self._high :]
 
     def received(self, count: int) -> None:
@@ -231,7 +236,8 @@ class ZmtpConnection:
         self._high += count
 
     def take(self, most: int) -> memoryview:
-        """Up to `most` bytes of the part from the staging buffer, if there are any. Copy them before any other call."""
+        """Consume up to `most` bytes of the current payload frame from the staging buffer. The returned view may be
+        empty, and is only valid until the next call on this object."""
         low = self._low
         self._low = min(low + most, low + self.left, self._high)
         self.left -= self._low - low
@@ -241,13 +247,13 @@ class ZmtpConnection:
         return taken
 
     def passed(self, count: int) -> None:
-        """Record that `count` bytes of the part were received directly, bypassing the empty staging buffer."""
+        """Record that `count` payload bytes were received directly, bypassing the staging buffer, which was empty."""
         self.left -= count
 
     def next(self) -> FirstFrame | NextFrame | None:
-        """The next head, or the beginning of the next part; None if more bytes are needed first.
+        """Parse the next header frame, or the start of the next payload frame; None if more bytes are needed.
 
-        Must not be called before the last part is taken. Raises `ZmtpError`.
+        The previous payload frame must have been fully consumed. Raises `ZmtpError`.
         """
         while True:
             event = self._greeting() if self._stage is _Stage.GREETING else self._frame()
@@ -277,7 +283,7 @@ class ZmtpConnection:
             return None
 
         greeting = bytes(self._staged[:GREETING_BYTES])
-        if greeting[9] != SIGNATURE[9] or greeting[10] < 3:  # the bytes between have no meaning
+        if greeting[9] != SIGNATURE[9] or greeting[10] < 3:  # bytes 1 to 8 are padding
             raise ZmtpError("the peer speaks another protocol, or ZMTP before version 3")
         name = greeting[12:32].rstrip(b"\0")
         if name != self._mechanism.name:
@@ -418,7 +424,7 @@ class ZmtpConnection:
             self.outgoing += buffer
 
     def take_outgoing(self) -> tuple[bytearray, bytearray]:
-        """Take everything that is to be sent: first the bytes without encryption, then those for the cipher."""
+        """Remove and return the pending output, as (bytes to send unchanged, bytes to encrypt and send after them)."""
         plain = self.outgoing
         encrypted = bytearray()
         if self.record_cipher is not None:
@@ -440,7 +446,7 @@ class ZmtpConnection:
     # --- time ------------------------------------------------------------------------------------------------------
     @property
     def due_s(self) -> float:
-        """When `tick` has something to do, if nothing comes before."""
+        """When `tick` must next be called, for a heartbeat or a timeout, unless bytes arrive first."""
         if self._stage is not _Stage.TRAFFIC:
             return self._began_s + HANDSHAKE_TIMEOUT_S
         return min(self._ping_at_s, self._lost_at_s)
