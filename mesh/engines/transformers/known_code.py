@@ -1,7 +1,7 @@
-"""Finds out whether a transformers model runs code that is known: that of transformers and of PyTorch.
+"""Checks that a transformers model runs only known code, meaning code from transformers or PyTorch.
 
-Other code may compute another cache from the same weights and settings, and so may hooks, at any time. Runs in the
-caller's thread, before each call.
+Third-party code and forward hooks may compute a different KV cache from the same weights and settings, and can be
+installed at any time. So the check runs before each call, in the caller's thread.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ import torch
 from kvmesh.engines.transformers.compat import ALL_ATTENTION_FUNCTIONS, ALL_MASK_ATTENTION_FUNCTIONS
 
 _KNOWN_CODE = ("torch", "transformers", "kernels")
-"""The packages whose code is known, as that of Python itself is."""
+"""The packages whose code is trusted not to alter the KV cache, in addition to the standard library."""
 _KNOWN_KERNELS = "`kernels-community/"
-"""The prefix of the kernels that transformers itself puts into a model, if the Hub has them for the hardware."""
+"""The repository prefix of the Hub kernels that transformers itself installs in a model, if the hardware has any."""
 _HARMLESS_HOOKS = (
     "transformers.utils.output_capturing",
     "kvmesh.demo.engine",
     "kvmesh.engines.transformers.splice.gaps",
 )
-"""The modules whose hooks change nothing, or only the call that has added them."""
+"""Python modules whose forward hooks are safe: they change nothing, or affect only the call that registered them."""
 _KNOWN_ATTENTION = ("eager", "sdpa", "flex_attention", "flash_attention")
 """The prefixes of the attention implementations of transformers."""
 _CALLED_MODULES = frozenset({"torch.nn.functional", "transformers.cache_utils", "transformers.masking_utils"})
-"""The modules that a model's own modules call."""
+"""Python modules that modeling code calls into, and that are therefore also checked for monkey patches."""
 
 
 def unknown_part(model: Any, *, named: bool) -> str | None:
-    """The part of `model` that could compute another cache than its namespace says; None if there is none.
+    """Describe the part of `model` that could make its KV cache differ from that of others in its namespace, or None.
 
-    `named`: the user has set a revision, which stands for the code, too.
+    `named`: the user has set an explicit revision. That also identifies the code, so third-party code is allowed.
     """
     if any(map(_may_change, _hooks(torch.nn.modules.module, "_global"))):
         return "a global forward hook may change the KV cache"
@@ -62,7 +62,7 @@ def unknown_part(model: Any, *, named: bool) -> str | None:
 
 
 def replaced_functions(model: Any) -> list[tuple[str, Any]]:
-    """The functions that the model looks up by name, and that another package has replaced.
+    """The (name, function) pairs of the functions that the model uses and that another package has monkey-patched.
 
     Libraries replace attention functions, the rotary embedding or methods of the cache in this way.
     """
@@ -105,7 +105,7 @@ def _runs_known_code(module: Any) -> bool:
 
 
 def _hooks(owner: Any, prefix: str = "") -> Iterator[Callable[..., Any]]:
-    """The hooks on a module, or the global ones. PyTorch has no public names for them."""
+    """The forward hooks of `owner`, or with `prefix` "_global" the global ones. PyTorch has no public API for this."""
     for kind in ("_forward_pre_hooks", "_forward_hooks"):
         yield from vars(owner)[prefix + kind].values()
 
@@ -116,7 +116,7 @@ def _may_change(hook: Callable[..., Any]) -> bool:
 
 @cache
 def _is_known(home: str, forward: Callable[..., Any]) -> bool:
-    """Whether a class of the module `home` and its method are code of a known package.
+    """Whether both a class, defined in the Python module `home`, and its `forward` come from `_KNOWN_CODE`.
 
     The method may have been replaced or wrapped.
     """
@@ -125,11 +125,11 @@ def _is_known(home: str, forward: Callable[..., Any]) -> bool:
 
 
 def _home(function: Callable[..., Any]) -> str:
-    """The module that defines `function`. `__module__` may be a copy, if it wraps another function."""
+    """The name of the module that defines `function`. `__module__` is unreliable: `functools.wraps` copies it."""
     names = getattr(function, "__globals__", None)
-    if names is None:  # compiled by torch.jit, or an object
+    if names is None:  # a function compiled by torch.jit, or a callable object
         return str(getattr(function, "qualified_name", "")).removeprefix("__torch__.") or type(function).__module__
-    spec = names.get("__spec__")  # it has the real name of the module that `python -m` runs
+    spec = names.get("__spec__")  # under `python -m`, `__name__` is "__main__", but the spec has the real name
     return str(spec.name if spec else names.get("__name__", ""))
 
 

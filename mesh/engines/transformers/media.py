@@ -1,8 +1,8 @@
 """Shares the multimodal encoder outputs (images, videos) of vision-language models.
 
 `generate()` takes such outputs in place of the pixels. So a call looks for them in the mesh first, and runs the encoder
-only on a miss. The name of an output hashes all bytes of the encoder's inputs, so it never matches
-another image. The images of one call are one output.
+only on a miss. An output is keyed by a hash of all bytes of the encoder's inputs, so it never matches
+a different image. All images of one call are cached together, as one output.
 
 An output is a few tensors, stored as one safetensors file in chunks of a fixed size. Runs in the caller's thread."""
 
@@ -38,7 +38,7 @@ log = logging.getLogger("kvmesh.engines.transformers")
 
 @dataclass
 class EncoderOutput(ModelOutput):
-    """What models read of an encoder's output. Each field is a tensor, or a list of them for each image."""
+    """The fields of an encoder's output that models use. Each is a tensor, or a list with an entry per image."""
 
     pooler_output: Any = None
     deepstack_features: Any = None
@@ -58,7 +58,7 @@ class EncoderOutputs:
 
     @torch.no_grad()
     def encode(self, kwargs: dict[str, Any]) -> dict[str, Any]:
-        """The same arguments, with encoder outputs in place of pixels."""
+        """Return `kwargs` with the pixel inputs replaced by encoder outputs, loaded from the mesh or computed."""
         outputs = {}
         rest = dict(kwargs)
         for modality, inputs in _encoder_inputs(self._model, kwargs):
@@ -116,7 +116,7 @@ class EncoderOutputs:
 
 
 def takes_media(model: Any, kwargs: Mapping[str, Any]) -> bool:
-    """Whether a call has images or videos, of a model that takes their encoder outputs in their place."""
+    """Whether the call has images or videos, and the model accepts precomputed encoder outputs instead of them."""
     return (
         kwargs.get(_ARGUMENT) is None
         and _ARGUMENT in inspect.signature(model.forward).parameters
@@ -126,7 +126,7 @@ def takes_media(model: Any, kwargs: Mapping[str, Any]) -> bool:
 
 
 def _encoder_inputs(model: Any, kwargs: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """The arguments of each encoder that a call needs, as `generate()` finds them."""
+    """Yield (modality, encoder arguments) for each encoder that the call needs, selected as `generate()` does."""
     for modality in MODALITIES:
         encode = getattr(model.base_model, f"get_{modality}_features", None)
         if modality not in model.input_modalities or encode is None:
@@ -156,7 +156,7 @@ def _name(modality: str, inputs: Mapping[str, Any]) -> bytes | None:
 
 # --- an output as bytes ----------------------------------------------------------------------------------------------
 def _to_file(output: Any) -> bytearray | None:
-    """An output as a length and a safetensors file. None if `EncoderOutput` cannot represent it."""
+    """Serialize `output` as a length-prefixed safetensors file. None if `EncoderOutput` cannot represent it."""
     from safetensors.torch import save
 
     if getattr(output, "pooler_output", None) is None:
@@ -175,7 +175,7 @@ def _to_file(output: Any) -> bytearray | None:
 
 
 def _from_file(file: bytes, device: torch.device) -> EncoderOutput | None:
-    """The output that `_to_file` stored. None if its end is missing."""
+    """Deserialize an output written by `_to_file`. None if `file` is truncated."""
     from safetensors.torch import load
 
     end = _LENGTH_BYTES + int.from_bytes(file[:_LENGTH_BYTES])
@@ -186,7 +186,7 @@ def _from_file(file: bytes, device: torch.device) -> EncoderOutput | None:
 
 
 def _flat(name: str, value: Any) -> dict[str, torch.Tensor]:
-    """The tensors in nested lists, by names such as ``pooler_output.0``."""
+    """Flatten nested lists of tensors into a dict with keys such as ``pooler_output.0``."""
     if isinstance(value, torch.Tensor):
         return {name: value.detach().cpu().clone(memory_format=torch.contiguous_format)}
 
@@ -197,7 +197,7 @@ def _flat(name: str, value: Any) -> dict[str, torch.Tensor]:
 
 
 def _nested(tensors: Mapping[str, torch.Tensor]) -> Any:
-    """The opposite of `_flat`, for all fields."""
+    """The inverse of `_flat`: rebuild the nested dicts and lists from the dotted keys."""
     if "" in tensors:
         return tensors[""]
 

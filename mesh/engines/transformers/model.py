@@ -15,8 +15,8 @@ A call has three steps, all in the caller's thread:
    can load them.
 
 No failure of the mesh fails `generate`. It costs at most the deadline, which by default is the time that prefilling the
-missing tokens would take, and `Generation.mesh_error` describes it. Only an agent that hangs costs one call 5 s more. A
-call that the mesh cannot serve runs without it, and `Generation.bypass_reason` says why.
+missing tokens would take, and `Generation.mesh_error` describes it. The exception is a hung agent, which delays one
+call by another 5 s. A call that the mesh cannot serve runs without it, and `Generation.bypass_reason` says why.
 """
 
 from __future__ import annotations
@@ -60,16 +60,17 @@ log = logging.getLogger("kvmesh.engines.transformers")
 _ASKED_TO = "asked to"
 _NEW_PROMPT = "a prompt of the batch is new, so the others gain too little: all rows are prefilled together"
 _REASONS_MAX = 64
-"""How many bypass reasons are counted separately. A bound is needed, since some quote a caller's argument."""
+"""The most distinct bypass reasons to count. Some quote a caller's argument, so their number is otherwise unbounded."""
 
 
 class MeshModel:
     """Wraps a transformers causal LM: loads cached prefixes, prefills the rest, and stores the new KV cache.
 
     `mesh`: an open `kvmesh.Mesh`, the path of an agent's socket, or None for the default agent, which may start or
-    restart at any time. Close the wrapper, or use `with`. `name`, `revision`, `tenant`: part of the namespace, so they
-    must be equal on all nodes. The default revision is a fingerprint of code, config and weights, and follows their
-    changes. Your own is not checked: after changing the weights, create a `MeshModel` with a new one.
+    restart at any time. Close the wrapper, or use `with`.
+    `name`, `revision`, `tenant`: part of the namespace, so they must be equal on all nodes. The default revision is a
+    fingerprint of code, config and weights, and is updated when they change. An explicit revision is not verified:
+    after changing the weights, create a `MeshModel` with a new one.
     `chunk_tokens`: smaller chunks give longer hits, but more chunk keys.
     `deadline_s`: the time limit of a load, in seconds. By default it is the measured time to prefill the same tokens,
     and chunks that are faster to recompute are not fetched.
@@ -128,11 +129,14 @@ class MeshModel:
 
     def warm(self, documents: Sequence[Tokens], *, front: Tokens = ()) -> int:
         """Experimental: prefill documents (token ids) for non-prefix KV reuse with `generate(near=…)`. Returns how many
-        tokens were prefilled: each uncached document counts twice, for the first position and for all others.
+        tokens were prefilled. Each uncached document is prefilled twice: as a prompt's first document and as a later
+        one.
 
         `front`: the tokens before the documents in every prompt, such as the system prompt. Other processes and models
-        find the documents in prompts in which one directly follows `front`. Raises `UnsupportedModelError` if the KV
-        cache cannot be shared now, and `KVMeshError` if the mesh fails; documents stored until then stay cached.
+        infer `front` from the prompt, so they find the cached documents only if one of them directly follows `front`.
+
+        Raises `UnsupportedModelError` if the KV cache cannot be shared at present, and `KVMeshError` if the mesh fails;
+        documents stored until then stay cached.
         """
         return self._non_prefix.warm(documents, front, self._loader)
 
@@ -260,7 +264,7 @@ class MeshModel:
         return replace(generation, encoder_outputs_reused=media.reused)
 
     def _load(self, rows: Sequence[Row]) -> PrefixLoader:
-        """Load, and check meanwhile whether the weights have changed: loading mostly waits."""
+        """Load the cached prefixes. This is I/O-bound, so a second thread checks for changed weights meanwhile."""
         loader = self._loader(rows)
         if max(len(row.tokens) for row in rows) <= self._identity.space.chunk_tokens:
             return loader
@@ -269,7 +273,7 @@ class MeshModel:
             changed = thread.submit(self._identity.update_if_weights_changed)
             loader.load(self._link)
 
-        # Chunks of old weights are of no use. The call of another thread may have noticed the change.
+        # Discard the loaded chunks if the weights have changed, whether this call or a concurrent one detected it.
         is_old = changed.result() or loader.space is not self._identity.space
         return self._loader(rows) if is_old else loader
 
@@ -294,7 +298,7 @@ class MeshModel:
         )
 
     def _finished(self, rows: Sequence[Row], sequences: torch.Tensor, kwargs: dict[str, Any]) -> list[Row]:
-        """The rows with their outputs."""
+        """Each row's prompt followed by its generated tokens, without the padding after the end of the sequence."""
         pad = pad_token_id(self.model, kwargs) if len(rows) > 1 else None
         return [
             Row(row.padding, without_filling(tokens[row.padding :], pad))
@@ -310,7 +314,7 @@ class _FirstToken(StoppingCriteria):
 
     def __call__(self, input_ids: torch.Tensor, scores: Any, **_: Any) -> torch.Tensor:
         if not self.at:
-            input_ids[0, -1].item()  # waits for an accelerator, which computes asynchronously
+            input_ids[0, -1].item()  # synchronizes with the accelerator, so that the time is accurate
             self.at = time.perf_counter()
         return torch.zeros(input_ids.shape[0], dtype=torch.bool, device=input_ids.device)
 

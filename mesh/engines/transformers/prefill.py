@@ -1,6 +1,6 @@
 """Computes the keys and values of a single prompt into a buffer.
 
-The buffer has the order of a chunk, ``[layers, 2, kv_heads, tokens, head_dim]``, with the keys first. Runs in the
+The buffer has the layout of a chunk, ``[layers, 2, kv_heads, tokens, head_dim]``, with the keys first. Runs in the
 caller's thread.
 """
 
@@ -29,8 +29,10 @@ def prefill_buffer(model: Any, buffer: torch.Tensor, tokens: torch.Tensor, start
 
 
 def forward_pass(model: Any, cache: Any, tokens: torch.Tensor, **more: Any) -> None:
-    """Run `model` once over `tokens`, ``[rows, tokens]``, which adds them to `cache`. `more`: arguments of its
-    forward()."""
+    """Run `model` once over `tokens`, ``[rows, tokens]``, appending their keys and values to `cache`.
+
+    `more`: extra keyword arguments for the model's forward().
+    """
     arguments: dict[str, Any] = more | {cache_argument(model.forward) or "cache": cache}
     if "logits_to_keep" in inspect.signature(model.forward).parameters:
         arguments["logits_to_keep"] = 1  # the logits of a whole prompt may take more memory than its cache

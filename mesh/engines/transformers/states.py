@@ -4,8 +4,8 @@ A state summarizes all tokens before it and cannot be shortened. So a prompt can
 Two are stored for each prompt. One is at the end of its last whole chunk. The other is where the cached prefix ends,
 if no state is there yet: another prompt has diverged at that point, and the next one that does will find the state.
 
-Both are taken before `generate`, which computes the rest. So this is for single prompts: those of a batch would need
-their states at different columns. Runs in the caller's thread.
+Both snapshots are taken before `generate`, which computes the rest. Only single prompts are supported, since the rows
+of a batch would need snapshots at different positions. Runs in the caller's thread.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class StateLoader(PrefixLoader):
         return self._width - self.loaded.reused[0]
 
     def _shorten(self, link: AgentLink) -> None:
-        """Load the last state that the mesh has, and drop the chunks after it."""
+        """Load the last recurrent state that the mesh has for the prompt, and truncate the chain to end there."""
         with link.use() as mesh:
             self._known = mesh.lookup(
                 self.space, self._chain, deadline_s=self._left_s, prefill_tokens_per_s=self._rate
@@ -72,7 +72,7 @@ class StateLoader(PrefixLoader):
         self._chains = [self._chain[:end]]
 
     def _load_state(self, link: AgentLink, name: bytes) -> bool:
-        """Copy the state of this name. Returns whether it arrived."""
+        """Load the recurrent state stored under the key `name` into `_state`. Returns whether that succeeded."""
 
         def copy(_: int, view: Any) -> None:
             named = view if isinstance(view, Mapping) else dict.fromkeys(self._states.tensors, view)

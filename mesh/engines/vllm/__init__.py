@@ -47,7 +47,7 @@ _MODULES = {
 }
 
 
-if "vllm" in sys.modules:  # vLLM imports this package in the process that hashes media, before any request arrives
+if "vllm" in sys.modules:  # patch here: vLLM's media-hashing process imports this package before any request arrives
     from kvmesh.engines.vllm.encoder.media import name_models_by_content
 
     name_models_by_content()

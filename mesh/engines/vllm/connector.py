@@ -48,20 +48,27 @@ from kvmesh.protocol.prompt_tags import PromptTag
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
 
 ENGINE_ASKS_MAX: Final = 100
-"""How many steps the workers have to report their KV cache layouts. Normally the first step does."""
+"""The most engine steps to wait for the workers' KV cache layouts. They normally arrive with the first step."""
 
 _ONLY_WORKERS: Final[weakref.WeakValueDictionary[int, MeshConnectorWorker]] = weakref.WeakValueDictionary()
-"""By the identity of its configuration: an engine's only worker, which a scheduler in this process can poll
-directly."""
+"""The worker of each single-worker engine, keyed by the `id()` of the engine's configuration, so that a scheduler in
+the same process can poll it directly."""
 
 
 class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[misc]
     """Shares the engine's KV cache through the local agent of kvmesh.
 
-    Settings, all optional, in ``kv_connector_extra_config``: `socket`, the agent's; `model`, `revision` and `tenant`,
-    which identify the namespace; `chunk_tokens`; `checkpoint_tokens`; `tails`; `role`, for routers; `deadline_s`, the
-    longest time that a load may take; `fixed_weights`, a promise that this engine's weights never change while it runs;
-    `training_run`, a name under which engines keep sharing after weight updates.
+    Settings, all optional, in ``kv_connector_extra_config``:
+
+    - `socket`: the path of the agent's socket.
+    - `model`, `revision`, `tenant`: identify the namespace.
+    - `chunk_tokens`: the chunk size, in tokens.
+    - `checkpoint_tokens`: the interval, in tokens, at which a hybrid model's state is saved.
+    - `tails`: whether to also share the whole vLLM blocks after a prompt's last chunk.
+    - `role`: the engine's role, as reported to routers.
+    - `deadline_s`: the timeout of a load, in seconds.
+    - `fixed_weights`: a promise that this engine's weights never change while it runs.
+    - `training_run`: a name under which engines keep sharing after weight updates.
 
     Supports hybrid models (vLLM's hybrid cache manager). `identity.unsupported_reason` lists unshareable caches.
     """
@@ -83,7 +90,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         self._events: BlockEvents | None = None
         self._is_refused = False
         self._is_alone = True
-        """False under a MultiConnector, where handovers are left to another connector: vLLM fails if two respond."""
+        """Whether this is the engine's only KV connector. Under a MultiConnector, prefill/decode handovers are left to
+        another connector, because vLLM fails if two connectors return transfer parameters."""
         self._weights = WeightUpdates(
             self._settings.get("training_run", ""), self._is_cache_empty, self._rename_weights
         )
@@ -92,7 +100,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         self._lingers = internals.linger_watch(vllm_config, self._is_leaving)
         self._are_blocks_idle: Callable[[], bool] = lambda: False
         self._early: dict[str, Any] = {}
-        """Requests that came before there was a `_connector_scheduler`."""
+        """Requests that arrived before `_connector_scheduler` was created, by request id."""
 
         if role is base.KVConnectorRole.SCHEDULER:
             warn_if_untested("vLLM", vllm.__version__, log)
@@ -128,16 +136,17 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @classmethod
     def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:
-        """True: a load fills whole blocks with what vLLM wrote. Some models on AMD GPUs need it for fast kernels."""
+        """True: a load restores whole blocks exactly as vLLM wrote them. On AMD GPUs, some models use their fast
+        kernels only if the connector guarantees this."""
         return True
 
     # --- the worker side -------------------------------------------------------------------------------------------
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        """The worker's cache: a view ``[blocks, heads, tokens, content]`` for each layer."""
+        """Register the worker's KV cache: one ``[blocks, heads, tokens, content]`` view per layer."""
         self._worker_side.register(kv_caches, self._chunk_tokens, self._publish_worker)
 
     def _publish_worker(self, worker: MeshConnectorWorker) -> None:
-        """Let step metadata, and a scheduler in this process, reach the worker."""
+        """Register the worker, so that `MeshConnectorMetadata` and a scheduler in this process can call it directly."""
         MeshConnectorMetadata.workers.add(worker)
         if self._vllm_config.parallel_config.world_size == 1:
             _ONLY_WORKERS[id(self._vllm_config)] = worker
@@ -154,7 +163,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: None)
     def handle_preemptions(self, kv_connector_metadata: Any) -> None:
-        """Called before each step: some blocks are about to be overwritten. See also `MeshConnectorMetadata`."""
+        """Before each step, cancel the saves whose blocks vLLM is about to overwrite. See `MeshConnectorMetadata`."""
         if self._worker_side.worker is not None and isinstance(kv_connector_metadata, MeshConnectorMetadata):
             self._worker_side.worker.cancel_saves(kv_connector_metadata.plan.cancelled_saves)
 
@@ -183,11 +192,11 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        """The finished requests whose blocks are released, and the requests whose loads have ended."""
+        """The ids of (finished requests whose held blocks vLLM may free, requests whose loads have completed)."""
         return self._worker_side.take_finished(finished_req_ids)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
-        """As `get_finished`, with the requests whose whole load has failed."""
+        """Like `get_finished`, but also reports the requests whose entire load failed."""
         results = super().get_transfer_results(finished_req_ids)
         results.failed_recving.update(self._worker_side.failed)
         self._worker_side.failed.clear()
@@ -269,7 +278,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: None)
     def _start_events(self, chunk_tokens: int, block_tokens: int) -> Callable[[Any, int, bytes], None] | None:
-        """A function that takes each chunk of a request, for `BlockEvents`. None if vLLM publishes no events."""
+        """Set up KV events, and return the callback that registers a request's chunks with `BlockEvents`. None if KV
+        events are disabled, or if the model has several KV cache groups."""
         wanted = getattr(self._vllm_config, "kv_events_config", None)
         if wanted is None or not wanted.enable_kv_cache_events or len(self._kv_cache_config.kv_cache_groups) > 1:
             return None
@@ -321,14 +331,15 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         if self._connector_scheduler is None:
             return
 
-        # vLLM may still cache encoder outputs of older weights, so a request with media uses a private revision.
+        # vLLM may still cache encoder outputs of older weights, so multimodal requests use an engine-local revision.
         change = self._weights.own_name if request.mm_features else None
         spaces = self._spaces.of(request.cache_salt, request.lora_request, change)
         self._connector_scheduler.on_new_request(request, identity.media_marks(request.mm_features), spaces, tag)
 
     @safe(lambda: (0, False))
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
-        """How many tokens can be loaded after those that vLLM has, and whether that is done in the background."""
+        """Return (tokens that can be loaded beyond vLLM's own cache hit, whether the load is asynchronous). A count of
+        None makes vLLM ask again in a later step."""
         if self._waits_for_caches:
             return None, False
         if self._connector_scheduler is None:
@@ -339,7 +350,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: None)
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
-        """vLLM has allocated blocks for a load."""
+        """Called when vLLM has allocated the request's blocks: plan the load into them."""
         if self._connector_scheduler is not None and num_external_tokens > 0:
             self._connector_scheduler.update_state_after_alloc(request, blocks.get_block_ids(), num_external_tokens)
 
@@ -396,7 +407,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     def request_finished_all_groups(
         self, request: Any, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
-        """vLLM may free the request's blocks, even if they are not saved yet, unless a decode engine needs them."""
+        """Return (whether vLLM must delay freeing the blocks, KV transfer parameters for the response). Blocks are held
+        only for a handover to a decode engine, not for ordinary pending saves."""
         self._early.pop(request.request_id, None)
         if self._connector_scheduler is not None:
             return self._connector_scheduler.request_finished(request, block_ids)
@@ -409,7 +421,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: False)
     def has_pending_push_work(self) -> bool:
-        """Whether vLLM has to take steps without requests: to count saves, to publish events, to start and to stop."""
+        """Whether vLLM must keep stepping while idle: to collect finished saves, to publish KV events, to get the
+        workers' cache layouts at startup, or to reject late requests during shutdown."""
         if self._lingers() or (self._events is not None and self._events.busy):
             return True
         if self._connector_scheduler is None:
@@ -448,7 +461,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: None)
     def get_kv_connector_stats(self) -> MeshStats | None:
-        """The counts of all workers since the last call."""
+        """The metric counters accumulated since the last call, summed over all workers."""
         if self._connector_scheduler is None:
             return None
         counts = self._connector_scheduler.take_counts()
@@ -457,7 +470,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     # --- both sides ------------------------------------------------------------------------------------------------
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> MeshStats:
-        """Wrap counts for vLLM's log."""
+        """Wrap counter values in the stats object that vLLM logs."""
         return MeshStats(data=data or {})
 
     @classmethod
@@ -475,6 +488,6 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                 part.close()
 
 
-# MultiConnector finds the classes of its connectors' statistics by their names.
+# Register by name: MultiConnector looks up its child connectors' classes by name to build their statistics.
 with contextlib.suppress(ValueError):  # another copy of this module has registered it
     KVConnectorFactory.register_connector("MeshConnector", "kvmesh.engines.vllm", "MeshConnector")

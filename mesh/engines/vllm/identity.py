@@ -1,4 +1,4 @@
-"""Reads from vLLM's configuration what the content of an engine's cache depends on.
+"""Extracts from vLLM's configuration everything that determines the bytes of an engine's KV cache.
 
 Engines share chunks if they compute keys and values in the same way. They must have equal weights (by the bytes of
 their files), an equal model configuration, with overrides, and equal dtype, quantization, KV cache dtype and attention
@@ -61,7 +61,7 @@ _RARE_SETTINGS = (
     ("lora_config", "target_modules"),
     ("lora_config", "enable_tower_connector_lora"),
 )
-"""Settings that change keys and values, and that most engines do not have, by section."""
+"""Rarely used settings that change the KV cache, as (vLLM config section, field)."""
 
 
 class CacheShape(Protocol):
@@ -105,7 +105,7 @@ def _unsupported_reason(config: Any, cache_config: Any) -> str | None:
 
 
 def lookahead_tokens(config: Any) -> int:
-    """How many tokens after a chunk change its bytes, too: a draft model with layers in the cache reads them."""
+    """How many tokens after a chunk also affect its bytes, because a draft model with its own KV cache reads ahead."""
     # vLLM 0.32 has only the first attribute. In 0.33 and 0.34 the second one is 0 if there is a connector.
     names = ("num_prefill_lookahead_tokens", "num_hash_lookahead_tokens")
     return max(int(getattr(config, name, 0)) for name in names)
@@ -128,14 +128,20 @@ def worker_cache_spec(
     fp8_dtype: str = "",
     is_alone: bool = True,
 ) -> WorkerCacheSpec:
-    """Describes a worker's cache for layers of one form, which has this `number`.
+    """Describe one worker's KV cache for a set of layers with the same block format (a *form*, see `worker.forms`).
 
-    `backend`: the attention backend. `replicas`: how many workers hold the same heads of all layers, as vLLM counts.
-    `fp8_dtype`: what fp8 is on this platform. `is_alone`: the kind has no other form. Raises `UnsupportedModelError`.
+    `backend`: the attention backend.
+    `number`: the index of the form.
+    `replicas`: how many workers hold the same heads of all layers, as reported by vLLM.
+    `fp8_dtype`: the fp8 variant that this platform uses.
+    `is_alone`: whether all layers of `kind` have this form.
+
+    Raises `UnsupportedModelError`.
     """
     parallel = config.parallel_config
     spec = kind.spec
-    # With DCP, ranks with the same heads hold different tokens. So each stores its own chunks, for equal ranks only.
+    # With decode context parallelism, ranks with the same heads hold different tokens. So each rank stores its own
+    # chunks, which only the same rank of another engine can load.
     has_all_tokens = kinds.dcp_size(config) == 1
     if has_all_tokens:
         replicas = max(replicas, _replicas(config, kind, is_alone=is_alone))
@@ -172,8 +178,8 @@ def worker_cache_spec(
 
 
 def _has_slots_like_heads(spec: Any) -> bool:
-    """Whether a block has as many slots of the backend's own as KV heads. AITER's shuffled layout has one for K and one
-    for V, which have the shape of two heads."""
+    """Whether the backend's per-block slots could be mistaken for KV heads, because their counts are equal. For
+    example, AITER's shuffled layout has one slot for K and one for V, which looks like a block with two heads."""
     slots = getattr(spec, "num_head_slots", None)
     return slots is not None and slots == spec.num_kv_heads
 
@@ -183,7 +189,7 @@ def _replicas(config: Any, kind: LayerKind, *, is_alone: bool) -> int:
 
     vLLM reports this only for MLA. Other attention is replicated if the model has fewer KV heads than ranks. The layers
     of a model and of its draft model may differ in their KV heads, and vLLM does not expose the count per layer. So
-    ranks count as replicas only if they are for every number of KV heads in these configurations.
+    ranks count as replicas only if that holds for every KV head count found in either model's configuration.
     """
     size: int = config.parallel_config.tensor_parallel_size
     if size == 1 or kind.is_state:
@@ -281,7 +287,7 @@ def served_names(config: Any) -> list[str]:
 
 
 def model_revision(config: Any, revision: str | None = None) -> str:
-    """A fingerprint of all that the KV cache is computed with: weights, configuration, dtype.
+    """A fingerprint of everything that the KV cache depends on: weights, configuration, dtype.
 
     `revision`: the user's name for the weights, those of a draft model included, and for code that is not vLLM's.
     Without one, the files are read, which may take seconds. Raises `OSError` if they are not found.

@@ -1,6 +1,6 @@
 """Everything that patches vLLM, or reads or changes its private state.
 
-vLLM's connector interface has none of this. docs/vllm.md lists each use with its reason, and with what happens if a
+vLLM's connector API offers none of this. docs/vllm.md lists each use with its reason, and with what happens if a
 release changes it; ``make test-releases`` checks the names in each supported release. This module reads vLLM's objects
 and imports none of them at its top, so that tests can replace them.
 """
@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 LINGER_S: Final = 5.0
-"""Longer than an idle engine's report interval and a router's poll interval together."""
+"""How long an engine keeps its busy loop running after SIGTERM, in seconds, so that routers notice the shutdown. It
+exceeds an idle engine's report interval plus a router's poll interval."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -47,8 +48,8 @@ def shutdown_watch() -> Callable[[], bool]:
 
 
 def linger_watch(config: Any, is_leaving: Callable[[], bool]) -> Callable[[], bool]:
-    """A function that returns whether an engine that has had SIGTERM must stay in its loop, because routers may not
-    know yet.
+    """Return a function that tells whether an engine that has received SIGTERM must keep its busy loop running, because
+    routers may not have noticed the shutdown yet.
 
     In its loop the core refuses new requests, and routers retry them. A request or a call of ``/is_sleeping`` that
     comes after the loop may never be answered, and the API server then waits for it for ever
@@ -69,7 +70,7 @@ def linger_watch(config: Any, is_leaving: Callable[[], bool]) -> Callable[[], bo
 
 
 def idle_blocks_watch(config: Any, cache_config: Any) -> Callable[[], bool]:
-    """A function that returns whether no step in flight can write to a block that the calling engine allocates.
+    """Return a function that tells whether newly allocated blocks are safe from writes by steps still in flight.
 
     With ``defer_block_free``, a request's blocks are freed only after the output of its last step, which follows all of
     that step's writes (``vllm/v1/core/sched/scheduler.py``). A drafter writes after that output, and zeroing and
@@ -104,8 +105,8 @@ def watch_arrivals(on_arrival: Callable[[Any], None]) -> None:
 
 
 def watch_weights(on_version: Callable[[str], None], on_worker_call: Callable[[Any], None]) -> bool:
-    """Pass on the calling engine's new weight versions, and the methods that it calls on its workers. False if no
-    engine core is on the call stack."""
+    """Patch the calling engine core to call `on_version` with each new weight version, and `on_worker_call` with the
+    method of each RPC to its workers. Returns False if no engine core is on the call stack."""
     engine = calling_engine()
     if engine is None:
         return False
@@ -133,8 +134,9 @@ def recompute_failed_loads(transfer_config: Any) -> Any:
     """Make vLLM recompute after a failed load; by default it fails the request. Call this in the connector's
     constructor.
 
-    A MultiConnector passes on a copy of the configuration, while the scheduler reads the original. So that is changed
-    too, in the frame of the constructor's caller. Returns the outermost transfer configuration.
+    A MultiConnector gives its children a copy of the configuration, while the scheduler reads the original. So the
+    original is changed too; it is found in the stack frame of the constructor's caller. Returns the outermost transfer
+    configuration.
     """
     constructor = getattr(inspect.currentframe(), "f_back", None)
     caller = getattr(constructor, "f_back", None)
@@ -158,8 +160,8 @@ def pin_block_size(config: Any) -> None:
 
 # --- requests and steps -----------------------------------------------------------------------------------------------
 def retained_position(request: Any) -> int:
-    """Where vLLM keeps a request's window or state, besides the end of its prompt; 0: nowhere. When vLLM looks the
-    request up, it sets this to the end of a shared prefix that has none."""
+    """The token position, other than the prompt's end, at which vLLM caches the request's sliding window or recurrent
+    state; 0 if there is none. vLLM's prefix lookup sets it to the end of a shared prefix that lacks a cached one."""
     return int(getattr(request, "shared_prefix_boundary", 0))
 
 
@@ -170,15 +172,15 @@ def retain_position(request: Any, tokens: int) -> None:
 
 
 def change_salt(request: Any, salt: str) -> None:
-    """Give a new request other block hashes, as vLLM's own ``PrefixLMScheduler._salt_by_kind`` does."""
+    """Set a new request's cache salt and rehash its blocks, as vLLM's ``PrefixLMScheduler._salt_by_kind`` does."""
     request.cache_salt = salt
     request.block_hashes.clear()
     request.update_block_hashes()
 
 
 def add_finished_loads(connector_output: Any, request_ids: Iterable[str]) -> None:
-    """Add loads to a step's output, which vLLM reads after the connector. Without polling, an output has only the loads
-    that had ended when its step was launched."""
+    """Mark these requests' loads as finished in a step's output, before vLLM reads it. Without transfer polling, the
+    output lists only the loads that had finished when the step was launched."""
     connector_output.finished_recving = {*(connector_output.finished_recving or ()), *request_ids}
 
 
@@ -195,7 +197,11 @@ def queued_events(pool: Any) -> Iterable[Any]:
 
 
 class BlockPoolAdapter:
-    """vLLM's block pool as an `active_saves.BlockPool`. `may_evict`: vLLM caches no windows and states at intervals."""
+    """Adapts vLLM's block pool to the `active_saves.BlockPool` protocol.
+
+    `may_evict`: whether `release` may evict blocks from vLLM's prefix cache. True if vLLM itself does not cache sliding
+    windows and recurrent states at regular intervals.
+    """
 
     def __init__(self, pool: Any, *, may_evict: bool) -> None:
         self._pool = pool
@@ -222,8 +228,9 @@ class BlockPoolAdapter:
         return cached.block_hash_num_tokens == tokens and cached.block_hash[:-4] in reversed(request.block_hashes)
 
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
-        """See `BlockPool`. Only ``unpin_blocks`` registers a callback. It drops a reference, and moves a block that has
-        no other one. So each block has two more during the call."""
+        """See `BlockPool`. vLLM's only way to register a reuse callback is ``unpin_blocks``, which also drops a
+        reference and moves unreferenced blocks in the free queue. To prevent both effects, each block's reference count
+        is raised by two for the call."""
         self._reused = reused
         watched = [self._blocks[block] for block in blocks]
 
@@ -256,7 +263,8 @@ class BlockPoolAdapter:
         self._free_blocks(idle)
 
     def _free_protected_last(self, ordered_blocks: Iterable[Any], *args: Any, **kwargs: Any) -> None:
-        """Replaces ``free_blocks``, which puts the blocks without a hash at the front of the free queue."""
+        """Replaces vLLM's ``free_blocks``, which puts uncached blocks at the front of the free queue, to be reused
+        first. This version puts protected blocks at the back instead."""
         blocks = list(ordered_blocks)
         last = []
         if self._protected:

@@ -1,4 +1,4 @@
-"""The kinds of layers that a model has in vLLM's cache, and how far each looks back.
+"""Classifies a model's layers in vLLM's KV cache into kinds, by how many preceding tokens a prefix hit needs.
 
 vLLM puts layers into KV cache groups, and a request has a list of block ids for each group. A group's *manager* says
 which blocks a prefix hit needs. vLLM releases the others while the request still runs, and puts the null block (id 0)
@@ -11,8 +11,8 @@ into their place in the list.
     recurrent state         the state after the last one         1
 
 What a block contains does not matter here: heads, MLA's latent vectors, an indexer's keys or compressed tokens are all
-copied as bytes (`forms`). So a new model shares as long as it uses these managers. Any other manager is refused, also a
-subclass: it exists because its blocks follow other rules.
+copied as bytes (`forms`). So a new model shares as long as it uses these managers. Any other manager is refused, even a
+subclass, since a subclass exists precisely because its blocks follow different rules.
 
 Groups that vLLM's own prefix cache skips are left out. A ring buffer is empty at a block boundary, and vLLM
 recomputes a replayed window after each hit, ours included (``get_loaded_kv_cache_group_ids``).
@@ -48,7 +48,7 @@ _MANAGER_OF_SPEC: Final = {
 
 @dataclass(frozen=True)
 class LayerKind:
-    """Layers whose blocks follow the same rules."""
+    """A set of layers that vLLM manages alike: same attention type, window and block size."""
 
     groups: tuple[int, ...]
     """vLLM's KV cache groups of such layers."""
@@ -61,7 +61,7 @@ class LayerKind:
     """The window does not slide: it starts anew after every `reach` + 1 tokens."""
 
     def rows_of(self, all_groups: Sequence[Any], layers: Iterable[str]) -> dict[str, int]:
-        """For each of `layers` that is of this kind, in their order, the index of its group in `groups`."""
+        """Map each of `layers` that belongs to this kind to the index of its group in `groups`, preserving order."""
         if len(all_groups) == 1:
             return dict.fromkeys(layers, 0)
         rows = {name: row for row, group in enumerate(self.groups) for name in all_groups[group].layer_names}
@@ -95,7 +95,7 @@ def has_states(cache_config: Any) -> bool:
 
 
 def alignment(config: Any, cache_config: Any) -> int:
-    """The smallest number of tokens that is whole blocks of every group. vLLM's own hits end at its multiples, too."""
+    """The least common multiple of all groups' block sizes, in tokens. vLLM's own cache hits are aligned to it too."""
     return math.lcm(*(block_tokens(config, _specs(group)[0]) for group in _model_groups(cache_config)))
 
 
@@ -105,8 +105,8 @@ def dcp_size(config: Any) -> int:
 
 
 def block_tokens(config: Any, spec: Any) -> int:
-    """The tokens that one block id stands for. With DCP each rank has a block of that id, with its share of the tokens
-    (vLLM's ``resolve_dcp_kv_block_size``)."""
+    """The number of tokens per block id. With decode context parallelism, each rank holds a block with that id and a
+    part of the tokens (vLLM's ``resolve_dcp_kv_block_size``)."""
     size = dcp_size(config)
     if size > 1 and spec.dcp_sharded:
         return int(spec.block_size) * size
@@ -150,7 +150,7 @@ def unsupported_reason(cache_config: Any) -> str | None:
 
 
 def _model_groups(cache_config: Any) -> Sequence[Any]:
-    """The groups of the whole model. From vLLM 0.36 on, those of a pipeline stage know only its own layers."""
+    """The KV cache groups of the whole model. From vLLM 0.36 on, `kv_cache_groups` covers only this pipeline stage."""
     groups: Sequence[Any] = getattr(cache_config, "global_kv_cache_groups", ()) or cache_config.kv_cache_groups
     return groups
 

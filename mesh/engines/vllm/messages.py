@@ -17,16 +17,17 @@ from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.parts import Part
 
 CacheId = tuple[int, int]
-"""(form of layers, rank of the worker). Most models have layers of one form, number 0."""
+"""Identifies one worker's cache for one set of layers: (form, worker rank). A form is a set of layers of one kind with
+the same block format (see `worker.forms`). Most models have only form 0."""
 
 BlockIds = Sequence[Sequence[int]]
 """The blocks of a request: a list for each of vLLM's KV cache groups."""
 
 BESIDE_CHUNKS = 64
-"""How many positions before its own a save names in `SaveJob.beside`. The agent finds the earlier ones itself."""
+"""How many chunk keys before a save's own chunks `SaveJob.beside` includes. The agent finds earlier ones itself."""
 
 NULL_BLOCK_ID = 0
-"""vLLM's null block: it stands in a list of block ids where the request has no block."""
+"""vLLM's null block: the placeholder in a request's list of block ids where no block is allocated."""
 
 
 def saved_blocks(chunk_tokens: int, block_tokens: int, reach: int | None) -> int:
@@ -37,7 +38,7 @@ def saved_blocks(chunk_tokens: int, block_tokens: int, reach: int | None) -> int
 
 @dataclass(frozen=True, slots=True)
 class WorkerCacheSpec:
-    """The paged cache of one worker for layers of one form: all that the bytes of a chunk depend on."""
+    """Describes one worker's paged KV cache for a set of like layers: everything that determines a chunk's layout."""
 
     rank: int
     """The worker's rank, counted over the whole engine."""
@@ -58,7 +59,7 @@ class WorkerCacheSpec:
     sliceable: bool = True
     """A block's heads are separable, so an engine of another tensor-parallel size can load some of them."""
     kind: int = 0
-    """The number of this form of layers (`forms`). In all workers it stands for the same `groups`."""
+    """The index of this set of layers (see `worker.forms`). It refers to the same `groups` in every worker."""
     groups: tuple[int, ...] = (0,)
     """vLLM's KV cache groups of these layers: indexes in a request's lists of block ids."""
     reach: int | None = None
@@ -68,7 +69,7 @@ class WorkerCacheSpec:
     restarts: bool = False
     """Chunked attention: the window restarts instead of sliding. See `kinds`."""
     shards_max: int | None = None
-    """At a larger tensor-parallel size, the heads are not split further; None: unknown."""
+    """The tensor-parallel size beyond which KV heads are replicated instead of split further. None if unknown."""
 
     @property
     def id(self) -> CacheId:
@@ -92,16 +93,16 @@ class WorkerCacheSpec:
 
 @dataclass(frozen=True, slots=True)
 class HeadSlice:
-    """Some KV heads of a worker, and the chunks that have them."""
+    """A range of one worker's KV heads, with the keys of the chunks that store those heads."""
 
     space: Namespace
     keys: Sequence[bytes]
     byte_range: tuple[int, int] | None
-    """Which bytes of each chunk; None: all."""
+    """The byte range of these heads within each chunk. None for the whole chunk."""
     heads: tuple[int, int]
-    """(first, end) within the worker."""
+    """The half-open range of the heads, as indexes among the worker's own heads."""
     parent: bytes = b""
-    """The key before `keys`, if they are a piece of a chain."""
+    """The key of the chunk that precedes `keys[0]`, if `keys` starts in the middle of a chain."""
 
     @property
     def part(self) -> Part | None:
@@ -119,17 +120,17 @@ class HeadSlice:
 
 @dataclass(frozen=True, slots=True)
 class LoadPart:
-    """The part of a load that is for layers of one form."""
+    """The part of a load that covers one set of layers with the same block format (one `WorkerCacheSpec.kind`)."""
 
     chunks: int
     block_ids: Sequence[Sequence[int]]
     """The blocks of the chunks, in the order of the prompt: a list for each group of these layers.
 
-    `NULL_BLOCK_ID` where nothing is to be written: at the beginning, and at the same indexes in all lists."""
+    Blocks to skip are `NULL_BLOCK_ID`. They come first, and are at the same indexes in every list."""
     is_all_or_nothing: bool
     """The part is useful only if all of its chunks arrive."""
     slices: dict[int, tuple[HeadSlice, ...]] = field(default_factory=dict)
-    """For each worker, by rank, where its heads come from."""
+    """For each worker rank, the chunks and byte ranges from which that worker loads its KV heads."""
 
     def filled_block_ids(self, chunks: int) -> list[int]:
         """The blocks that the first `chunks` chunks fill."""
@@ -143,27 +144,28 @@ class LoadJob:
 
     request_id: str
     parts: dict[int, LoadPart]
-    """By form of layers."""
+    """One part per set of layers, keyed by `WorkerCacheSpec.kind`."""
     reports_invalid_blocks: bool
-    """After a partial load, vLLM continues at the first invalid block. If this is false, it discards the whole load."""
+    """If true, a partial load reports its unfilled blocks, and vLLM recomputes from the first one. If false, vLLM
+    discards the whole load."""
     deadline_s: float
     tails: dict[int, LoadPart] = field(default_factory=dict)
-    """The parts of the tail (`chains`), which is useful only if all `parts` arrive."""
+    """Like `parts`, for the whole blocks after the last chunk (see `chains`). Usable only if all `parts` arrive."""
     is_local: bool = False
     """The lookup found all chunks on this node."""
     pace: LoadPace | None = None
-    """Replaces `deadline_s`, unless the user has set that."""
+    """If set, determines the load's time limit in place of `deadline_s`. Not set if the user has set a deadline."""
 
     @cached_property
     def num_blocks(self) -> int:
-        """The number of blocks that wait for this load. The forms of one group share their blocks."""
+        """The number of distinct blocks that this load fills. Parts in the same KV cache group share their blocks."""
         parts = (*self.parts.values(), *self.tails.values())
         return len({block for part in parts for block in part.filled_block_ids(part.chunks)})
 
 
 @dataclass(frozen=True, slots=True)
 class SaveJob:
-    """Store chunks for one form of layers, unless vLLM reuses their blocks (`StepPlan.cancelled_saves`)."""
+    """Store the chunks of one set of layers, unless vLLM reuses their blocks (`StepPlan.cancelled_saves`)."""
 
     job_id: int
     kind: int
@@ -177,7 +179,8 @@ class SaveJob:
     ttl_s: float | None = None
     label: str = ""
     beside: Sequence[bytes] = ()
-    """The keys of the prompt's first chain, up to the position of the last chunk: see `Mesh.put`."""
+    """The `beside` argument of `Mesh.put`: the same prompt's chunk keys in its first namespace, up to the position of
+    this save's last chunk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +204,7 @@ class StepReport:
     """The loads and saves that the workers have finished since their last report."""
 
     completed_saves: Counter[int] = field(default_factory=Counter)
-    """For each save, by `job_id`, how many workers have ended it."""
+    """For each save, by `job_id`, how many workers have finished it."""
     partial_loads: dict[str, int] = field(default_factory=dict)
     """For each partial load, by request: how many of its leading chunks arrived."""
     load_reasons: dict[str, str] = field(default_factory=dict)
@@ -209,11 +212,11 @@ class StepReport:
     load_s: dict[str, float] = field(default_factory=dict)
     """For each load that has ended, by request: how long it took."""
     counts: Counter[str] = field(default_factory=Counter)
-    """See `stats`."""
+    """Increments of the metric counters defined in `stats`."""
     cache_specs: dict[int, Sequence[WorkerCacheSpec] | str] = field(default_factory=dict)
     """For each worker, by rank, its caches, or why they cannot be shared. Only if `StepPlan.wants_cache_specs`."""
     nodes: dict[int, str] = field(default_factory=dict)
-    """For each worker, by rank, the name of its agent. Only if it has changed."""
+    """The name of each worker's agent, by rank. Included only when the name has changed since the last report."""
 
     def add(self, other: StepReport) -> None:
         """Add the report of another worker."""

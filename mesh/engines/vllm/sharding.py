@@ -52,7 +52,7 @@ def space_of(
 def source_shards(
     cache: WorkerCacheSpec, space: Namespace, tp_size: int
 ) -> list[tuple[Namespace, tuple[int, int], tuple[int, int]]]:
-    """Where the heads of a worker with this cache are, if engines of this tensor-parallel size stored them.
+    """Map a worker's KV heads to the shards that hold them in chunks written at tensor-parallel size `tp_size`.
 
     For each source worker: its namespace, the range of its heads to read, and the range of our heads to fill. Empty if
     the heads cannot be resharded from that size.
@@ -81,7 +81,7 @@ def source_shards(
 
 
 def head_slice(space: Namespace, keys: Sequence[bytes], theirs: tuple[int, int], ours: tuple[int, int]) -> HeadSlice:
-    """The heads `theirs` of the chunks `keys`, for the heads `ours` of a worker."""
+    """A `HeadSlice` that reads the head range `theirs` of the chunks `keys` into the worker's head range `ours`."""
     heads = space.tensors[PAGES].shape[0]
     if theirs == (0, heads):
         return HeadSlice(space, keys, None, ours)
@@ -90,6 +90,6 @@ def head_slice(space: Namespace, keys: Sequence[bytes], theirs: tuple[int, int],
 
 
 def pages_of(heads: int, cache: WorkerCacheSpec, chunk_tokens: int) -> TensorSpec:
-    """The tensor of a chunk with so many heads."""
+    """The spec of the byte tensor ``[heads, layers, blocks, bytes]`` that a chunk with `heads` KV heads consists of."""
     blocks = len(cache.block_indexes(range(1), chunk_tokens))
     return TensorSpec("uint8", (heads, cache.layers, blocks, cache.head_bytes))

@@ -56,7 +56,7 @@ class Counts:
 
 
 class PromCounts:
-    """The counts for Prometheus, by engine."""
+    """A mixin that exports the connector's counters to Prometheus, labelled by engine."""
 
     counters: Mapping[str, str] = _COUNTERS
     per_engine_labelvalues: dict[int, list[object]]
@@ -79,8 +79,8 @@ class PromCounts:
 
 
 class MeshStats(Counts, metrics.KVConnectorStats):  # type: ignore[misc]
-    """The counts of `MeshConnector`."""
+    """The metric counters of `MeshConnector`, for vLLM's log."""
 
 
 class MeshPromMetrics(PromCounts, metrics.KVConnectorPromMetrics):  # type: ignore[misc]
-    """The counts of `MeshConnector`, for Prometheus."""
+    """The metric counters of `MeshConnector`, for Prometheus."""

@@ -1,4 +1,4 @@
-"""Names the weights of an engine that gets new ones while it runs, as in reinforcement learning.
+"""Identifies an engine's weights after they are updated at runtime, as in reinforcement learning.
 
 The files that an engine started with do not describe updated weights. So an update gives the engine a random name, and
 it shares only with itself. Replicas share again if the user names the training run, and each update has a version
@@ -39,7 +39,7 @@ log = logging.getLogger("vllm.kvmesh")
 
 
 class WeightUpdates:
-    """Follows the updates of one engine. `run`: the user's name for the training run, if any."""
+    """Tracks the weight updates of one engine. `run`: the user's name for the training run, if any."""
 
     def __init__(self, run: str, is_cache_empty: Callable[[], bool], on_change: Callable[[], None]) -> None:
         """`on_change` is called when `name` has changed."""
@@ -48,19 +48,19 @@ class WeightUpdates:
         self._on_change = on_change
         self._versions: set[str] = set(DEFAULT_VERSIONS)
         self._new_name = ""
-        """The name for a new version, until the first forward pass after it."""
+        """The shareable name of a newly set weight version. It can be adopted only until the next forward pass."""
         self.name = ""
         """The suffix of the revision that identifies updated weights. Empty before the first update."""
         self.own_name = ""
-        """A name for the same weights that no other engine has. Empty before the first update."""
+        """Like `name`, but random, so never shared with another engine. Empty before the first update."""
 
     def update_began(self) -> None:
-        """The weights are about to change."""
+        """Stop sharing with other engines, because the weights are about to change."""
         self._new_name = ""
         self._stop_sharing()
 
     def version_set(self, version: str) -> None:
-        """The weights have changed, and this is their version."""
+        """Handle a newly set weight version: stop sharing, and resume under the version's name if that is safe."""
         self.update_began()
         if self._run and version in self._versions:
             log.warning("kvmesh shares no KV cache until the next weight version: %.80r is not a new one", version)
@@ -73,7 +73,7 @@ class WeightUpdates:
             self.check_cache()
 
     def cache_reset(self) -> None:
-        """vLLM has reset its connectors."""
+        """Handle a connector reset by vLLM, which may mean changed weights: stop sharing under the current name."""
         self._stop_sharing()
         self.check_cache()
 
@@ -84,7 +84,7 @@ class WeightUpdates:
             self._on_change()
 
     def forward_pass(self) -> None:
-        """A step computes tokens: after this, a new version's name cannot be adopted."""
+        """Called for each step that computes tokens. After that, it is too late to adopt a new version's name."""
         if self._new_name and self.name != self._new_name:
             log.warning(
                 "kvmesh shares no KV cache until the next weight version: vLLM's prefix cache has blocks of older "

@@ -3,7 +3,7 @@
 For each question the model prefills a prompt of some documents and answers it. Then the same prompt's KV cache is
 spliced from documents that were prefilled ahead of time. Both caches are compared at each token of the answer: are the
 top tokens equal, and what is the KL divergence? If a top token differs, the model also answers on the spliced cache. A
-correct answer is lost if that reply lacks its fact. Other words for the same fact lose nothing.
+correct answer counts as lost if that reply lacks the expected text. A reworded reply that contains it is still correct.
 
 Needs no agent.
 """
@@ -43,7 +43,7 @@ class Question(msgspec.Struct):
     answer: str = ""
     """The text that a correct answer contains."""
     document: str = ""
-    """The name of the file that has the answer. Empty: any."""
+    """The name of the document file that contains the answer. If empty, the prompt may use any documents."""
     other_answers: tuple[str, ...] = ()
     """Further texts that count as correct."""
 
@@ -55,7 +55,7 @@ class Reference(NamedTuple):
     state: torch.Tensor
     """The KV cache of all tokens but the last."""
     computed_s: float
-    """The time of the prefill, which gives the first token."""
+    """The duration of the full prefill in seconds, which is the time to first token."""
     reply: list[int]
     logits: torch.Tensor
     """The log-probabilities at each token of the reply."""
@@ -64,7 +64,7 @@ class Reference(NamedTuple):
 
 
 def has_fact(reply: str, fact: str) -> bool:
-    """Whether a reply has a fact, ignoring case. A part of a longer number or Latin word does not count."""
+    """Whether `reply` contains `fact`, ignoring case. A match inside a longer number or Latin word does not count."""
     reply = " ".join(reply.split())  # this also replaces no-break spaces
     fact = " ".join(fact.split())
 
@@ -132,8 +132,8 @@ class Comparison:
         return text
 
     def verdict(self, equal_min: float = EQUAL_MIN, lost_max: float = LOST_MAX) -> Verdict:
-        """The result of all questions. Passing requires expected answers, since a reply with another document's fact
-        differs in only a few tokens."""
+        """The pass/fail result over all questions. Passing requires questions with expected answers: a reply that takes
+        its fact from the wrong document differs in only a few tokens, so top-1 agreement alone would miss it."""
         equal = self.equal / max(self.positions, 1)
         passed = self.answers > 0 and equal >= equal_min and self.lost <= lost_max * self.answers
         kl = self.kl / max(self.positions, 1)
@@ -186,14 +186,14 @@ class Prompts:
         return [*self.front, *texts, *self._comparison.ids(f"Question: {question}{self._after}")]
 
     def prefix(self, names: Sequence[str], reference: Reference) -> torch.Tensor | None:
-        """The KV cache of the front and the first document, which `MeshModel.warm` stores exactly. None if there is no
-        other document, since nothing would then be spliced."""
+        """The exact KV cache of the shared prompt prefix (`front`) and the first document, as `MeshModel.warm` stores
+        it. None if there is no other document, since nothing would then be spliced."""
         if len(names) <= 1:
             return None
         return reference.state[..., : len(self.front) + len(self.documents[names[0]]), :]
 
     def known(self, compute: Callable[[Sequence[int]], torch.Tensor]) -> list[KnownText]:
-        """The documents as `MeshModel.warm` prefills them for positions after the first."""
+        """Each document's KV cache, prefilled after filler text as `MeshModel.warm` does for non-leading documents."""
         neutral = self._comparison.ids(NEUTRAL)
         texts = []
         for document in self.documents.values():
@@ -205,8 +205,8 @@ class Prompts:
 
 
 def prompt_documents(names: Sequence[str], about: str, turn: int) -> list[str]:
-    """The names of a prompt's documents, among them `about` unless it is empty. The others and its position among them
-    change with `turn`."""
+    """Choose the documents of one prompt, including `about` (the one with the answer) unless that is empty. `turn`
+    varies the other documents and the position of `about` among them."""
     turned = [names[(3 * turn + place) % len(names)] for place in range(len(names))]
     others = PROMPT_DOCUMENTS - 1 if about else PROMPT_DOCUMENTS
     chosen = [name for name in turned if name != about][:others]
@@ -218,8 +218,10 @@ def prompt_documents(names: Sequence[str], about: str, turn: int) -> list[str]:
 def check(
     model: Any, tokenizer: Any, documents: Mapping[str, str], questions: Sequence[Question], sibling: Any = None
 ) -> Comparison:
-    """Ask all questions, each about some documents in changing order. `sibling`: the model that prefills them ahead of
-    time, if it is another one."""
+    """Compare spliced and full prefill on every question, varying the prompt's documents and their order.
+
+    `sibling`: for cross-model reuse, the model that prefills the documents ahead of time. By default `model` does.
+    """
     comparison = Comparison(model, tokenizer)
     prompts = Prompts(comparison, documents)
     source = comparison if sibling is None else Comparison(sibling, tokenizer)

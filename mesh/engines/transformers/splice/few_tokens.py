@@ -17,8 +17,8 @@ FEW_TOKENS: Final = range(8, 65)
 
 
 def few_tokens(count: int, dtype: torch.dtype, device: torch.device) -> AbstractContextManager[Any]:
-    """The context for a pass over `count` tokens, without gradients. It changes this thread's linear layers, where that
-    is faster."""
+    """A context manager for a no-grad forward pass over `count` tokens. It runs this thread's linear layers with oneDNN
+    if that is faster, and otherwise does nothing."""
     has_mkl: bool = torch.backends.mkl.is_available()  # type: ignore[no-untyped-call]
     has_both = has_mkl and torch.backends.mkldnn.enabled and hasattr(torch.ops.mkldnn, "_linear_pointwise")
     is_faster = count in FEW_TOKENS and dtype == torch.float32 and device.type == "cpu"
@@ -35,6 +35,7 @@ class _OneDnn(TorchFunctionMode):
 
 
 def _is_plain(rows: torch.Tensor, weight: torch.Tensor) -> bool:
-    """Quantized weights are subclasses of Tensor, with their own matrix products. Under autocast, rows have 16 bits."""
+    """Whether this is an ordinary float32 CPU matmul over a few tokens. That excludes quantized weights (Tensor
+    subclasses with their own kernels) and autocast (16-bit `rows`)."""
     is_float32 = type(weight) is torch.nn.Parameter and weight.dtype == rows.dtype == torch.float32 and weight.is_cpu
     return is_float32 and rows.shape[:-1].numel() in FEW_TOKENS

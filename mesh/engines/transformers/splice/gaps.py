@@ -1,7 +1,8 @@
 """Computes the tokens that a spliced KV cache lacks, all in one forward pass.
 
-A pass reads all weights, however few tokens it has. So generate() does not get a finished cache, to which it would add
-the last token in a second pass: its own first pass gets the tokens of all gaps. Runs in the caller's thread.
+Every forward pass reads all weights, however few tokens it has. Filling the gaps before generate() would cost two
+passes, since generate() computes the prompt's last token itself. So a hook makes generate()'s own first pass compute
+the tokens of all gaps. Runs in the caller's thread.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from kvmesh.engines.transformers.splice.few_tokens import few_tokens
 
 
 class Gaps(NamedTuple):
-    """The KV cache of a prompt, ``[layers, 2, kv_heads, tokens, head_dim]``, whose `columns` are not computed yet. Its
-    last column is among them."""
+    """A prompt's partly filled KV cache: `state` is ``[layers, 2, kv_heads, tokens, head_dim]``, and `columns` are the
+    token positions still to be computed. They always include the last position."""
 
     state: torch.Tensor
     columns: torch.Tensor
@@ -41,7 +42,7 @@ def filled_by_generate(model: Any, gaps: Gaps) -> Iterator[Any]:
     waiting = [_inputs(gaps)]
     first_pass = ExitStack()
 
-    # Another thread's pass gets no `kwargs` if it meets a hook that is being added or removed.
+    # `kwargs` is optional: PyTorch omits it if another thread's pass runs a hook while that is being added or removed.
     def before(_: Any, args: Any, kwargs: dict[str, Any] | None = None) -> Any:
         if not waiting or not is_ours(kwargs):
             return None
@@ -70,7 +71,7 @@ def _cache(model: Any, gaps: Gaps) -> Any:
 
 
 def _inputs(gaps: Gaps) -> dict[str, torch.Tensor]:
-    """The arguments of forward(): each token has its column as its position, and attends to the columns before it."""
+    """The arguments of forward(): the missing tokens, their positions in the prompt, and a causal attention mask."""
     state, columns, tokens = gaps
     hidden = torch.arange(state.shape[3])[None] > columns[:, None]
     mask = torch.zeros(hidden.shape, dtype=state.dtype).masked_fill(hidden, torch.finfo(state.dtype).min)

@@ -3,8 +3,8 @@
 A document is prefilled twice. Directly after the common prefix of all prompts (their *front*), its KV cache is exact
 for the prompts in which it comes first. After the front and a filler text, its KV cache resembles that of a document
 that follows others. Both are stored as ordinary prompts, in chunks of 16 tokens: with longer ones, the end of each
-document would be lost. KV cache that is computed on top of a spliced one has its own namespace, where no exact get
-finds it.
+document would be lost. KV cache that is computed on top of a spliced one has its own namespace, so ordinary prefix
+lookups never return this approximate data.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 PIECE_TOKENS: Final = 16
 SPLICED: Final = "spliced 2"
-"""The recipe name for KV cache that is computed on top of a spliced one. A new splicing method gets a new number."""
+"""Marks the namespace of KV cache computed on top of a spliced cache. Bump the number if splicing changes."""
 PIECE_SEAM_TOKENS: Final = 3
 """How many leading tokens of a warmed document are recomputed: they depend most on the preceding text."""
 NEUTRAL: Final = (
@@ -43,15 +43,16 @@ NEUTRAL: Final = (
     "burn. Those who plant beans put them next to the maize, which gives them something to climb on. Weeds are pulled "
     "out by hand.\n\n"
 )
-"""The filler text: two documents about nothing in particular. One that only announces documents is a third worse."""
+"""Filler text that stands in for preceding documents: two passages on unrelated everyday topics. A filler that merely
+announces documents gives results that are a third worse."""
 
 
 class Piece(NamedTuple):
-    """A document, in the prompt with which it is prefilled ahead of time."""
+    """A warm-up prompt: one document with the tokens around it, as it is prefilled ahead of time."""
 
     tokens: list[int]
     begin: int
-    """Where the document begins."""
+    """The index in `tokens` of the document's first token."""
 
     @classmethod
     def of(cls, document: Tokens, front: Tokens, neutral: Sequence[int], *, is_first: bool = False) -> Piece:
@@ -72,11 +73,12 @@ class NearText(NamedTuple):
 
     tokens: list[int]
     pieces: list[Piece]
-    """The prompts with which it may have been warmed."""
+    """The candidate warm-up prompts under which the text's KV cache may be stored."""
 
 
 class NearTexts:
-    """Knows how documents were warmed. Those of another process or model are found by the front of the prompt."""
+    """Maps documents to the warm-up prompts under which their KV cache is stored. For documents warmed by another
+    process or model, it reconstructs those prompts from the tokens that precede the request's first document."""
 
     def __init__(self, model: Any, tokenizer: Any = None) -> None:
         self._model = model
@@ -104,8 +106,8 @@ class NearTexts:
         ]
 
     def find(self, prompt: list[int], texts: Sequence[Tokens], *, behind: int) -> list[NearText]:
-        """Where to look for the KV cache of each text that occurs after the prompt's first `behind` tokens. A wrong
-        guess is a miss, since the chunk keys cover the front."""
+        """The candidate warm-up prompts of each text that occurs after the prompt's first `behind` tokens. A wrong
+        candidate only causes a cache miss, since the chunk keys also hash the tokens before the document."""
         near_texts = []
         fronts = _fronts(prompt, texts)
         for text in texts_with_runs(prompt[behind:], texts):
@@ -187,8 +189,9 @@ class NearLoader:
 
 
 def _fronts(prompt: list[int], texts: Sequence[Tokens]) -> list[list[int]]:
-    """The candidates for the front of a prompt: the tokens before its first text. If a text starts the prompt, it is an
-    earlier prompt or the front is empty, so the tokens before the second text are a candidate too."""
+    """Guess the `front` (such as a system prompt) that documents were warmed with: the tokens before the first of
+    `texts` in `prompt`. If a text is at position 0, either the front is empty or that text is an earlier prompt, so the
+    tokens before the second text are a candidate too."""
     beginnings = {tuple(_ids(text[:PIECE_TOKENS])) for text in texts}
     starts = (start for start in range(len(prompt)) if tuple(prompt[start : start + PIECE_TOKENS]) in beginnings)
     first_starts = list(islice(starts, 2))

@@ -71,7 +71,8 @@ class NonPrefixReuse:
     def load(
         self, rows: Sequence[Row], near: Sequence[Tokens], sibling: Namespace | None, deadline_s: float
     ) -> tuple[Namespace, Gaps, LoadResult, int]:
-        """The model's namespace, the prompt's KV cache with its gaps, what was loaded, and the spliced tokens."""
+        """Load and splice the cached parts of a single prompt. Returns the model's namespace, the partly filled KV
+        cache, the load statistics, and the number of tokens reused beyond the exact prefix."""
         if len(rows) != 1 or rows[0].padding:
             raise CallerError("near= takes one prompt at a time, without padding")
 

@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from kvmesh.keys.namespace import Tokens
 
 RUN_TOKENS_MIN: Final = 24
-"""Shorter runs are recomputed: they are phrases, not texts."""
+"""The shortest token match to reuse. Shorter matches are just common phrases, and are recomputed."""
 SEAM_TOKENS: Final = 16
 """How many leading tokens of a run are recomputed, if other text preceded it."""
 _MASKS: Final = ("sdpa", "eager")
-"""The attention functions that take any mask."""
+"""The attention implementations that accept an arbitrary attention mask."""
 _MOVED_BY: Final = 7
 _ROUNDING: Final = {torch.float32: 1e-4}
 _ROUNDING_16_BIT: Final = 0.03
@@ -45,7 +45,7 @@ class KnownText:
     tokens: Sequence[int]
     state: torch.Tensor
     first: int = 0
-    """The position of its first token when it was computed."""
+    """The position that `tokens[0]` had in the prompt for which `state` was computed."""
     seam: int = SEAM_TOKENS
 
 
@@ -62,7 +62,7 @@ class Run(NamedTuple):
 
 
 def shared_runs(prompt: Sequence[int], known: Sequence[KnownText], begin: int = 0) -> list[Run]:
-    """What `prompt` shares with known texts from `begin` on, from the left, without overlaps."""
+    """The non-overlapping token runs of `prompt[begin:]` that occur in a known text, matched greedily left to right."""
     index = {
         tuple(text.tokens[start : start + RUN_TOKENS_MIN]): (number, start)
         for number, text in reversed(list(enumerate(known)))
@@ -119,7 +119,8 @@ class Splicer:
         return gaps.state, len(gaps.columns)
 
     def take_over(self, prompt: Sequence[int], known: Sequence[KnownText], prefix: torch.Tensor | None = None) -> Gaps:
-        """As `splice`, but nothing is computed yet. The last token is always a gap: its logits give the next one."""
+        """Like `splice`, but only copies the reusable KV cache, and returns the positions left to compute. These always
+        include the last token, whose logits are needed to sample the next one."""
         state = self.geometry.empty(len(prompt))
         is_missing = torch.ones(len(prompt), dtype=torch.bool)
         begin = 0
@@ -151,7 +152,7 @@ class Splicer:
 
         assert self._rotary is not None
         position = torch.tensor([[by]], device=state.device)
-        scale = getattr(self._rotary, "attention_scaling", 1.0)  # YaRN scales cos and sin; the keys have that already
+        scale = getattr(self._rotary, "attention_scaling", 1.0)  # undo YaRN's scaling: the keys are already scaled
         cos, sin = ((part[0] / scale).to(state.dtype) for part in self._rotary(state[:1, 0, :1].float(), position))
 
         half = cos.shape[-1] // 2  # some models rotate only a part of each key
@@ -197,7 +198,7 @@ class Splicer:
 
 
 def config_window(config: Any) -> int | None:
-    """The window of a model's attention; None if it sees all tokens."""
+    """The model's sliding-window size in tokens; None for full attention."""
     if not getattr(config, "use_sliding_window", True):
         return None
     window = getattr(config, "sliding_window", None)

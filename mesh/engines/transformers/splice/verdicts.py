@@ -26,13 +26,13 @@ class Verdict(msgspec.Struct):
 
     passed: bool
     equal: float
-    """The share of next tokens that are the same."""
+    """Top-1 agreement with a full prefill, from 0 to 1."""
     kl: float
     """The mean KL divergence of the next token's distributions, in nats."""
     positions: int
     answers: int
     lost: int
-    """The answers that were correct only after a full prefill."""
+    """The number of answers that were correct after a full prefill, but wrong with the spliced cache."""
 
 
 class _File(msgspec.Struct):
@@ -42,7 +42,7 @@ class _File(msgspec.Struct):
 
 
 def verdict_file() -> Path:
-    """Where the verdicts of this user are."""
+    """The path of the file that stores this user's `kvmesh check` results."""
     return state_dir_default() / "checks.json"
 
 
@@ -52,7 +52,7 @@ def save_verdict(space: Namespace, verdict: Verdict, sibling: Namespace | None =
     path = verdict_file()
     content = _read()
     if not (verdict.passed or verdict.answers) and _name(space, sibling) in content.models:
-        return  # a check without answers shows nothing, so it does not revoke a pass
+        return  # a check without expected answers is inconclusive, so it does not overwrite an earlier result
 
     content.models[_name(space, sibling)] = verdict
     new = path.with_suffix(f".{os.getpid()}")
@@ -68,7 +68,7 @@ def save_verdict(space: Namespace, verdict: Verdict, sibling: Namespace | None =
 
 def require_check(space: Namespace, model: Any, sibling: Namespace | None = None) -> None:
     """Raises `UncheckedModelError` unless the model, with `sibling` if one is given, has passed the check."""
-    # The engine may have a name of its own. The revision says which model it is.
+    # Look up by the model's default name: `MeshModel(name=…)` may override it. The revision identifies the weights.
     verdict = _read().models.get(_name(replace(space, model=default_name(model)), sibling))
     if verdict is None or not verdict.passed:
         what = "was not checked with this model" if verdict is None else "has failed the check with this model"
@@ -94,7 +94,7 @@ def _warn_of_no_answers(name: str) -> None:
 
 
 def _read() -> _File:
-    """The file, or an empty one if there is none that can be read."""
+    """The stored verdicts. Empty if the file is missing, unreadable, or of another version."""
     try:
         content = msgspec.json.decode(verdict_file().read_bytes(), type=_File)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):

@@ -37,7 +37,7 @@ from kvmesh.engines.weights import RevisionReader
 from kvmesh.transport.errors import KVMeshError
 
 SAVES_MAX: Final = 64
-"""The limit on outputs that wait to be saved. Further ones are dropped."""
+"""The maximum number of pending saves. While it is reached, new encoder outputs are not saved."""
 _EXTRA_CONFIG: Final = "ec_connector_extra_config"
 
 log = logging.getLogger("vllm.kvmesh")
@@ -51,13 +51,13 @@ _COUNTERS = {
 
 
 class EncoderStats(Counts, metrics.ECConnectorStats):  # type: ignore[misc]
-    """The counts of `MeshEncoderConnector`."""
+    """The metric counters of `MeshEncoderConnector`, for vLLM's log."""
 
     counters = _COUNTERS
 
 
 class EncoderPromMetrics(PromCounts, metrics.ECConnectorPromMetrics):  # type: ignore[misc]
-    """The counts of `MeshEncoderConnector`, for Prometheus."""
+    """The metric counters of `MeshEncoderConnector`, for Prometheus."""
 
     counters = _COUNTERS
 
@@ -67,15 +67,15 @@ class EncoderPlan(base.ECConnectorMetadata):  # type: ignore[misc]
     """The outputs that the workers load and save in one step."""
 
     revision: str | None = None
-    """None: the weights are still being read, and nothing is saved."""
+    """The model's revision. None while the weights are still being fingerprinted; nothing is saved until then."""
     loads: dict[str, torch.Tensor] = field(default_factory=dict)
     saves: dict[str, tuple[str, str, str]] = field(default_factory=dict)
-    """By identifier: the name, salt and label of each output that this step encodes, and that is to be stored."""
+    """The outputs to save after this step encodes them: vLLM's identifier -> (input digest, cache salt, label)."""
 
 
 @dataclass
 class EncoderReport(base.ECConnectorWorkerMetadata):  # type: ignore[misc]
-    """The workers' counts. They go to the scheduler, since vLLM's V1 model runner collects no statistics of workers."""
+    """Carries the workers' metric counters to the scheduler: vLLM's V1 model runner does not collect worker stats."""
 
     counts: Counter[str]
 
@@ -148,7 +148,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     # --- the scheduler side ----------------------------------------------------------------------------------------
     @safe(lambda: True)
     def ensure_cache_available(self, request: Any, num_computed_tokens: int) -> bool:
-        """Whether the request can be scheduled. If not, vLLM schedules others, and calls again soon."""
+        """Whether the request's lookups are done, so it can be scheduled. If not, vLLM skips it and retries soon."""
         if self._lookups is None:
             return True
         media = map(medium_of, request.mm_features)
@@ -156,7 +156,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
     @safe(lambda: False)
     def has_cache_item(self, identifier: str) -> bool:
-        """Whether an output need not be encoded."""
+        """Whether this output was loaded from the mesh, so that vLLM can skip the encoder for it."""
         return self._lookups is not None and self._lookups.promise(identifier)
 
     @safe(lambda: None)
@@ -178,7 +178,8 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         self.counts["encoder_encoded" if output is None else "encoder_loaded"] += 1
 
     def build_connector_meta(self, scheduler_output: Any) -> EncoderPlan:
-        """This step's plan for the workers. Not `safe`: a fallback plan would lack the promised outputs."""
+        """This step's plan for the workers. Deliberately not wrapped in `safe`: an empty fallback plan would omit
+        outputs that `has_cache_item` has already reported as hits."""
         plan, self._plan = self._plan, EncoderPlan()
         if self._lookups is not None:
             self._lookups.end_step(scheduler_output.free_encoder_mm_hashes)
@@ -222,7 +223,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
     @classmethod
     def build_ec_connector_stats(cls, data: dict[str, Any] | None = None) -> EncoderStats:
-        """Wrap counts for vLLM's log."""
+        """Wrap counter values in the stats object that vLLM logs."""
         return EncoderStats(data=data or {})
 
     @classmethod
@@ -262,7 +263,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
     @safe(lambda: None)
     def build_connector_worker_meta(self) -> EncoderReport | None:
-        """The counts since the last step. So a save is counted with the first step after its end."""
+        """Report this worker's counters since the last step. A save is counted in the first step after it finishes."""
         self._count_finished_saves()
         counts, self.counts = self.counts, Counter()
         return EncoderReport(counts) if counts else None
@@ -298,7 +299,8 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
 
 def _expected_width(config: Any) -> int:
-    """The width of the model's input embeddings. Qwen3-VL appends as much for each of its DeepStack layers."""
+    """The expected width of an encoder output: the input embedding size, plus that size again for each DeepStack layer
+    (Qwen3-VL)."""
     vision = getattr(config.model_config.hf_config, "vision_config", None)
     layers = getattr(vision, "deepstack_visual_indexes", None) or ()
     return max(int(config.model_config.get_inputs_embeds_size()), 1) * (1 + len(layers))

@@ -2,8 +2,8 @@
 
 vLLM hashes an image's content together with the model's path, as it was typed. So nodes that have the model in
 different folders would not share a prompt with an image. The path is replaced by a digest of the folder: the
-processor's files, and both ends of each weight file. The weights distinguish fine-tuned models, since vLLM may also use
-the hashes for an encoder cache that several models share.
+processor's files, and the first and last 64 KiB of each weight file. The weights distinguish fine-tuned
+models, since vLLM may also use the hashes for an encoder cache that several models share.
 
 Runs in vLLM's API server.
 """
@@ -24,12 +24,12 @@ NAMED_BY_CLIENT: Final = "named by the client: "
 
 
 def name_models_by_content() -> None:
-    """Change how this process hashes multimodal inputs."""
+    """Patch vLLM in this process so that multimodal hashes depend on the model's files instead of its path."""
     internals.wrap_media_hashes(model_content, NAMED_BY_CLIENT)
 
 
 def model_content(model: str) -> str:
-    """A name for the model at a path, or with this name on the Hub, by the content of its folder."""
+    """A digest of the model's files. `model` is a local path or a Hugging Face Hub name."""
     try:
         return _content(model)
     except OSError:  # not cached: on a first start, vLLM hashes a dummy image before it has downloaded the weights

@@ -8,8 +8,8 @@ delayed read of 4 bytes makes the agent rate the peer as slow (`kvmesh.fetch.rat
 An output is named by a digest of the encoder's input. vLLM's identifier alone is not enough: clients can choose it, and
 the scheduler cannot always detect that.
 
-vLLM crashes if a worker lacks an output that its scheduler has promised. So `OutputLookups` promises only outputs that
-are already in this process. It is called between two steps of the engine, and never blocks."""
+vLLM crashes if a worker lacks an output that the scheduler has reported as a hit ("promised"). So `OutputLookups`
+promises only outputs that are already loaded into this process. It is called between engine steps, and never blocks."""
 
 from __future__ import annotations
 
@@ -33,26 +33,26 @@ OUTPUT_DEADLINE_S: Final = 1.0
 OUTPUT_GRACE_S: Final = 0.25
 """How long after the deadline a request still waits for the agent's response."""
 LOOKUP_REPEAT_S: Final = 1.0
-"""A miss of this age is looked up again if its request still waits. The age doubles with each repeat."""
+"""Seconds before a missed lookup is retried, if its request is still waiting. The interval doubles with each retry."""
 LOOKUP_REPEATS_MAX: Final = 5
 OUTPUT_THREADS: Final = 2
-"""With more threads, a hook of the scheduler would wait for longer than 10 ms for the GIL."""
+"""The number of lookup threads. With more, GIL contention would stall the scheduler's hooks for over 10 ms."""
 HELD_BYTES_MAX: Final = GIB
-"""The limit on loaded outputs that wait in the scheduler's process for their requests. Further ones are encoded."""
+"""The memory budget for loaded outputs whose requests are not scheduled yet. Beyond it, vLLM runs the encoder."""
 PIECE_ROWS: Final = ((1024, 64), (1 << 40, 256))
-"""Pairs of (most rows of an output, rows per piece). Smaller pieces make a get slower; larger ones need more
-padding."""
+"""Piece sizes, as pairs of (maximum output rows, rows per piece). Smaller pieces make loading slower; larger ones
+need more padding."""
 
 log = logging.getLogger("vllm.kvmesh")
 
 
 class Medium(NamedTuple):
-    """An image, a sound or a video in a prompt."""
+    """One multimodal input of a prompt: an image, an audio clip or a video."""
 
     identifier: str
     rows: int
     end: int
-    """The first token after its placeholders."""
+    """The prompt position just after this input's placeholder tokens."""
     inputs: Mapping[str, Any] | None
     """The encoder's arguments: vLLM's `MultiModalKwargsItem`."""
 
@@ -76,7 +76,7 @@ class EncoderOutputs:
     def __init__(
         self, link: AgentLink, *, model: str, tenant: str, dtype: torch.dtype, deadline_s: float, width: int = 1
     ) -> None:
-        """`width`: the expected width of outputs, until a loaded output has another."""
+        """`width`: the initial guess for the outputs' last dimension. Each successful load updates it."""
         self._width = width
         self._link = link
         self._model = model
@@ -85,7 +85,10 @@ class EncoderOutputs:
         self._deadline_s = deadline_s
 
     def load(self, revision: str, name: str, rows: int, salt: str, decides: bool = True) -> torch.Tensor | None:
-        """An output, or None if the mesh does not have all of it in time. `decides`: the agent counts a miss."""
+        """Load an encoder output. None unless all of it arrives before the deadline.
+
+        `decides`: whether the agent records a miss in its statistics.
+        """
         ends_s = time.monotonic() + self._deadline_s
         output = self._get(*self._chain(revision, name, rows, self._width, salt), ends_s, decides=False)
         if output is None:
@@ -115,7 +118,7 @@ class EncoderOutputs:
             return not mesh.put(widths, size_chunk, label=label).refused
 
     def _get(self, space: Namespace, chain: Sequence[bytes], ends_s: float, decides: bool) -> torch.Tensor | None:
-        """All of these chunks as one tensor, or None."""
+        """Load and concatenate the chunks of `chain`. None if any is missing, or not loaded by the time `ends_s`."""
         deadline_s = max(0.0, ends_s - time.monotonic())
         with self._link.use() as mesh:
             if mesh.lookup(space, chain, deadline_s=deadline_s, decides=decides).chunks < len(chain):
@@ -171,7 +174,7 @@ class OutputLookups:
         repeats_max: int = LOOKUP_REPEATS_MAX,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`load` runs in a thread, with an output's name, its rows, a salt and whether this is its first lookup."""
+        """`load(name, rows, salt, is_first_attempt)` fetches one output. It runs in a background thread."""
         self._repeats_max = repeats_max
         self._load = load
         self._deadline_s = deadline_s
@@ -183,11 +186,12 @@ class OutputLookups:
         self._promised: dict[str, torch.Tensor] = {}
         """The outputs promised to vLLM in this step."""
         self._hung_job: Future[None] | None = None
-        """A lookup that took too long. Until it is done, no other request waits for the agent."""
+        """A lookup that timed out. While it is still running, requests are scheduled without waiting for lookups."""
 
     def are_known(self, media: Iterable[Medium], computed: int, salt: str) -> bool:
-        """Whether the lookups of all media after the first `computed` tokens are done. Starts them, and repeats stale
-        misses. A request waits only for the first repeat: else it would miss a step after every long step."""
+        """Whether the lookups of all media after the first `computed` tokens are done. Starts missing lookups, and
+        retries old misses. A request waits for the first retry only: otherwise every long engine step would trigger a
+        retry that delays the request by another step."""
         known = True
         for medium in media:
             if medium.end <= computed or medium.identifier in self._resident or not medium.is_shared:
@@ -211,7 +215,7 @@ class OutputLookups:
         return known
 
     def promise(self, identifier: str) -> bool:
-        """Whether the workers get this output with the step that is being planned."""
+        """If this output is loaded, reserve it for the step being planned. Returns whether it is loaded."""
         lookup = self._lookups.get(identifier)
         output = None if lookup is None else lookup.output
         if output is not None:
@@ -220,7 +224,7 @@ class OutputLookups:
 
     def name_of(self, medium: Medium) -> str | None:
         """The name under which a medium's output is stored; call before `take`. None if it is not known yet, or if the
-        lookup was another request's, which may have other pixels under this identifier."""
+        lookup was started by another request, which may use the same identifier for different pixels."""
         lookup = self._lookups.get(medium.identifier)
         return lookup.name if lookup is not None and lookup.medium.inputs is medium.inputs else None
 
@@ -243,7 +247,7 @@ class OutputLookups:
                 lookup.job.cancel()
 
     def reset(self) -> None:
-        """The engine's own cache was emptied."""
+        """Forget all lookups and cached identifiers. Called after vLLM has cleared its encoder cache."""
         self._lookups = {}
         self._promised = {}
         self._resident = set()
@@ -278,7 +282,7 @@ def medium_of(feature: Any) -> Medium:
 
 
 def _parts(value: Any) -> Iterator[bytes | memoryview]:
-    """Nested tensors and plain values as bytes. Values that differ give other bytes."""
+    """Serialize nested tensors and plain values for hashing. Different values always give different bytes."""
     if isinstance(value, (list, tuple)):
         yield f"list {len(value)}\n".encode()
         for item in value:

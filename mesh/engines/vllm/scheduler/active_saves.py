@@ -1,11 +1,11 @@
-"""The saves that have not ended, and the blocks that they read.
+"""Tracks in-flight saves and the vLLM blocks that they read.
 
-Blocks are not held while they are saved: vLLM has all of its cache for requests, and may empty it at any time. It calls
-back when it reuses one of the blocks. Then the save is cancelled, and the workers learn of that before the step that
-overwrites the block.
+A save does not pin its blocks, so vLLM can use its whole cache for requests, and may clear it at any time. Instead,
+vLLM invokes a callback when it reuses one of the blocks. The save is then cancelled, and the workers are told before
+the step that overwrites the block.
 
-vLLM reuses the windows and states that it does not cache before all other blocks. So these are *protected* while a save
-reads them: they count as free, but go last.
+vLLM reuses uncached sliding-window and recurrent-state blocks before all others. So these are *protected* while a save
+reads them: they still count as free, but are reused last.
 
 Runs in the scheduler's thread.
 """
@@ -30,24 +30,25 @@ class BlockPool(Protocol):
 
     @property
     def free(self) -> int:
-        """The blocks that no request uses."""
+        """The number of blocks that no request uses."""
 
     def is_cached(self, block: int, request: Any, tokens: int) -> bool:
         """Whether vLLM's prefix cache has this block as the end of the first `tokens` tokens of the request."""
 
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
-        """Call `reused` with each of these blocks that another request gets. The eviction order does not change."""
+        """Call `reused(block)` when one of `blocks` is reallocated. The eviction order does not change."""
 
     def protect(self, blocks: Sequence[int]) -> None:
         """Reuse these watched blocks last, even if vLLM's prefix cache does not have them."""
 
     def release(self, blocks: Sequence[int], *, evicts: bool) -> None:
-        """End the protection. `evicts`: vLLM has cached the blocks only because the connector asked for them."""
+        """Undo `protect`. `evicts`: also evict the blocks from vLLM's prefix cache, because it has cached them only at
+        the connector's request."""
 
 
 @dataclass(slots=True, eq=False)
 class ActiveSave:
-    """A save that the workers have not ended, or that has not started yet."""
+    """A save that is waiting to start, or that the workers have not finished yet."""
 
     tracker: RequestTracker
     kind: int
@@ -72,7 +73,11 @@ class ActiveSave:
 
 
 class ActiveSaves:
-    """The saves of one engine. `savers`: the caches that are saved, by form of layers. `counts`: see `stats`."""
+    """The pending and in-flight saves of one engine.
+
+    `savers`: for each set of layers (`WorkerCacheSpec.kind`), the caches of the workers that save it.
+    `counts`: the metric counters to update (see `stats`).
+    """
 
     def __init__(self, pool: BlockPool, savers: Mapping[int, Sequence[WorkerCacheSpec]], counts: Counter[str]) -> None:
         self._pool = pool
@@ -81,12 +86,13 @@ class ActiveSaves:
         self._active: dict[int, ActiveSave] = {}
         """By `job_id`."""
         self._readers: dict[int, list[int]] = {}
-        """For each block the saves that read it. Saves of full attention stay listed after their end."""
+        """Block id -> ids of the saves that read it. Full-attention saves stay listed after they finish."""
         self._new: dict[int, SaveJob] = {}
         self._cancelled: list[int] = []
         self._completed: Counter[int] = Counter()
         self._unreleased: list[ActiveSave] = []
-        """Saves that were dropped in vLLM's callback. Its free queue must not change during that."""
+        """Saves dropped inside vLLM's reuse callback. Their blocks are released later, because vLLM's free queue must
+        not change during the callback."""
 
     def __iter__(self) -> Iterator[ActiveSave]:
         return iter(self._active.values())
@@ -98,7 +104,7 @@ class ActiveSaves:
         return save.job_id in self._active
 
     def add(self, save: ActiveSave) -> ActiveSave:
-        """Watch the blocks of a new save, which has to be started, dropped or removed."""
+        """Register a save and watch its blocks. The caller must later pass it to `start`, `drop` or `remove`."""
         save.job_id = next(_job_ids)
         blocks = save.blocks
 
@@ -139,7 +145,7 @@ class ActiveSaves:
                 self.remove(save)
 
     def drop(self, save: ActiveSave) -> None:
-        """Give up a save that the workers do not have, and count its chunks as lost."""
+        """Abandon a save that has not been sent to the workers, and count its chunks as dropped."""
         self._count_dropped(save)
         self.remove(save)
 

@@ -14,7 +14,8 @@ from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces, PrefixLookup
 from kvmesh.transport.bounded import BoundedDict
 
 ARRIVALS_MAX: Final = 256
-"""Beyond this the oldest are dropped, since vLLM may have rejected their requests. A dropped lookup is made again."""
+"""The most lookups to keep. The oldest are dropped first, since vLLM may have rejected their requests. If such a
+request does reach the scheduler, it gets a new lookup."""
 
 
 class Arrivals:
@@ -30,7 +31,8 @@ class Arrivals:
             self._lookups.put(request.request_id, (request, lookup))
 
     def take(self, request: Any, spaces: FindSpaces) -> PrefixLookup | None:
-        """The lookup of a request. None if it has none for these namespaces: the weights may have changed since."""
+        """Remove and return the request's lookup. None if there is none, or if it was made for other namespaces than
+        `spaces`, as after a weight update."""
         with self._lock:
             arrived, lookup = self._lookups.pop(request.request_id, (None, None))
         if lookup is not None and arrived is request and lookup.spaces == spaces:

@@ -70,9 +70,10 @@ def chain_of(
 def tail_of(
     whole: HeadSlice, cache: WorkerCacheSpec, tokens: Sequence[int], media: Media, *, chunks: int, tail_tokens: int
 ) -> HeadSlice:
-    """The tail that follows the first `chunks` chunks of `whole`, for the same heads, as far as `tokens` reach.
+    """The keys of the short tail chunks that follow the first `chunks` chunks of `whole`, for the same KV heads.
 
-    `tokens`: those of the prompt after these chunks. `tail_tokens`: the length of each short chunk.
+    `tokens`: the prompt's tokens after those whole chunks.
+    `tail_tokens`: the length of each short chunk.
     """
     space = _tail_space(whole.space, cache, tail_tokens)
     size = whole.space.chunk_tokens

@@ -1,8 +1,8 @@
 """Decides where sliding windows and recurrent states are saved: at *checkpoints*.
 
-A hit needs every chunk of full attention, but of a window or a state only the one at its end. That is often the larger
-part: 23 MB for DeepSeek V4, beside 1.4 MB of full attention for each chunk. So it is saved only where a hit is likely
-to end:
+A prefix hit needs every full-attention chunk, but the sliding window or recurrent state only at the hit's end. Windows
+and states are often much larger: 23 MB for DeepSeek V4, against 1.4 MB of full attention per chunk. So they are saved
+only where a hit is likely to end:
 
 | checkpoint | for |
 |---|---|
@@ -28,13 +28,14 @@ from kvmesh.engines.vllm.messages import WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
 
 INTERVAL_SHARE: Final = 1 / 3
-"""The checkpoints at intervals add this share to the bytes of full attention."""
+"""Periodic checkpoints are spaced so that they add this fraction to the bytes stored for full attention."""
 GENERATION_PROMPT_TOKENS: Final = 32
-"""So many tokens at the end of a prompt may differ in the next turn, such as an opening ``<think>``."""
+"""The number of trailing prompt tokens that may differ in the next turn, such as an opening ``<think>``."""
 
 
 def interval_of(savers: Sequence[WorkerCacheSpec], chunk_tokens: int, step_tokens: int) -> int:
-    """The chunks between two checkpoints. States are at least a step apart, since each ends one early."""
+    """The distance between periodic checkpoints, in chunks. For recurrent states it is at least one step's token
+    budget, since every state checkpoint cuts a prefill step short."""
     full_bytes = checkpoint_bytes = 0
     for cache in savers:
         blocks = len(cache.block_indexes(range(1), chunk_tokens))
@@ -44,7 +45,7 @@ def interval_of(savers: Sequence[WorkerCacheSpec], chunk_tokens: int, step_token
         else:
             checkpoint_bytes += chunk_bytes * math.ceil(cache.reach / chunk_tokens)
 
-    # Without full attention, routers and lookups follow the chain of a window, which must have no gap.
+    # Without full attention, routers and lookups match prefixes on sliding-window chunks, so every one must be saved.
     interval = math.ceil(checkpoint_bytes / full_bytes / INTERVAL_SHARE) if full_bytes else 1
     if any(cache.is_state for cache in savers):
         interval = max(interval, step_tokens // chunk_tokens)
@@ -52,8 +53,8 @@ def interval_of(savers: Sequence[WorkerCacheSpec], chunk_tokens: int, step_token
 
 
 def chunks_of(cache: WorkerCacheSpec, checkpoint: int, chunk_tokens: int) -> range:
-    """The chunks that are saved for a checkpoint. Where chunked attention restarts, a hit needs none. But a decode
-    engine waits for the last one."""
+    """The indexes of the chunks to save for a checkpoint. The chunk just before it is always included, even where
+    chunked attention restarts and a hit needs none, because a decode engine waits for that chunk in a handover."""
     needed = cache.window.needed_chunks(checkpoint, chunk_tokens)
     return range(max(min(needed.start, checkpoint - 1), 0), checkpoint)
 
@@ -71,14 +72,19 @@ class Checkpoints:
         lookahead_tokens: int,
         interval_tokens: int | None,
     ) -> None:
-        """`block_tokens`: see `kinds.alignment`. `step_tokens`: the most that a step computes. `interval_tokens`: the
-        user's setting."""
+        """Choose the checkpoint interval.
+
+        `block_tokens`: the least common multiple of the block sizes (`kinds.alignment`).
+        `step_tokens`: the maximum number of tokens per engine step.
+        `interval_tokens`: the user's `checkpoint_tokens` setting. None derives the interval from the model's sizes.
+        """
         self._chunk_tokens = chunk_tokens
         self._step_tokens = step_tokens
         self._computed_again = max(lookahead_tokens, 1)
-        """The tokens at the end of a prompt that no hit covers."""
+        """The number of trailing prompt tokens that are always recomputed, even on a full cache hit."""
         self._vllm_stops_at_prompt_end = block_tokens == chunk_tokens and not lookahead_tokens
-        """vLLM ends a step at the prompt's last chunk by itself. With a draft model it stops a block earlier."""
+        """Whether vLLM already ends a step after the prompt's last whole chunk, without being told to. With a draft
+        model it stops one block earlier."""
         self._has_full_attention = any(cache.reach is None for cache in savers)
 
         self.has_states = any(cache.is_state for cache in savers)
@@ -88,7 +94,7 @@ class Checkpoints:
             self.interval = max(interval_tokens // chunk_tokens, 1)
 
     def fixed(self, tracker: RequestTracker) -> set[int]:
-        """The checkpoints at a request's junctions and at the end of its prompt."""
+        """The non-periodic checkpoints: near the prompt's end, and where it branches off cached prefixes."""
         prompt_tokens = tracker.request.num_prompt_tokens
         margins = (0, self._computed_again, GENERATION_PROMPT_TOKENS)
         return {(prompt_tokens - margin) // self._chunk_tokens for margin in margins} | tracker.junctions
@@ -109,7 +115,8 @@ class Checkpoints:
         }
 
     def begin(self, tracker: RequestTracker, hit_tokens: int, *, is_loaded: bool) -> None:
-        """vLLM is about to schedule a request after a hit of `hit_tokens`. Record its junctions."""
+        """Record where a request branches off cached prefixes (its junctions), and tell vLLM the first position at
+        which to keep a window or state. Called just before vLLM schedules the request with a hit of `hit_tokens`."""
         request = tracker.request
         lookup = tracker.lookup
         tracker.vllm_junction_tokens = internals.retained_position(request)
@@ -125,7 +132,7 @@ class Checkpoints:
 
         if self.has_states:
             stop = self._next_stop(tracker, hit_tokens)
-            is_stop_needed = hit_tokens < stop < hit_tokens + self._step_tokens  # later steps set their own
+            is_stop_needed = hit_tokens < stop < hit_tokens + self._step_tokens  # `advance` sets later stops
         else:
             stop = tracker.vllm_junction_tokens
             is_stop_needed = stop > hit_tokens
@@ -135,12 +142,12 @@ class Checkpoints:
         internals.retain_position(request, stop)
 
     def advance(self, tracker: RequestTracker, computed_tokens: int) -> None:
-        """A step computes a request up to `computed_tokens`. Have vLLM keep the next state after that."""
+        """Tell vLLM where to keep the next recurrent state, once a step has been scheduled up to `computed_tokens`."""
         if self.has_states:
             internals.retain_position(tracker.request, self._next_stop(tracker, computed_tokens))
 
     def advances_at(self, computed_tokens: int) -> float:
-        """How many tokens a decoding request must have computed before `advance` has work again."""
+        """The computed-token count at which `advance` must next be called for a decoding request."""
         if not self.has_states:
             return math.inf
         return self._decode_stop(computed_tokens) + self._chunk_tokens // 2
@@ -163,7 +170,8 @@ class Checkpoints:
         return min((stop for stop in stops if computed_tokens < stop <= last), default=0)
 
     def _decode_stop(self, computed_tokens: int) -> int:
-        """The next chunk boundary. vLLM caches a state some steps after it has scheduled it, if drafts or async
-        scheduling delay its tokens. So a boundary stays the stop for another half chunk."""
+        """The chunk boundary, in tokens, at which vLLM should keep a state during decode. With speculative decoding or
+        async scheduling, vLLM caches a state a few steps after scheduling it. So the result moves on to the next
+        boundary only half a chunk after the current one."""
         size = self._chunk_tokens
         return (computed_tokens + size - size // 2) // size * size

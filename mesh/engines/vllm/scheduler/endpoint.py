@@ -8,10 +8,10 @@ from urllib.parse import urlsplit
 
 
 def endpoint_of(parallel: Any, url: str, ports: int) -> tuple[str, int]:
-    """The URL of this data-parallel rank, and its number among the ranks there. `ports`: the setting `engine_ports`.
+    """Return this data-parallel rank's URL, and its rank number at that URL. `ports`: the `engine_ports` setting.
 
     The Python API server numbers the ranks that it serves from 0 (``vllm/v1/engine/input_processor.py``), and the Rust
-    frontend takes global ranks (``vllm/entrypoints/cli/serve.py``). With a port for each, a host's ranks take
+    frontend takes global ranks (``vllm/entrypoints/cli/serve.py``). With one port per rank, a host's ranks take
     consecutive ports (``vllm/entrypoints/launchers/dp_supervisor.py``).
     """
     index = int(getattr(parallel, "data_parallel_index", 0))

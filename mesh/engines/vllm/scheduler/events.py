@@ -3,7 +3,7 @@
 So a router that follows these events sends a request to a node whose agent has the prefix, even after the engine has
 evicted it.
 
-A chunk becomes a *candidate* when a request that contains it is scheduled, because only then its tokens are known. A
+A chunk becomes a *candidate* when a request that contains it is scheduled, because only then are its tokens known. A
 thread polls the agent for the candidates that it holds, and for evictions. Held chunks are *announced*, with one
 event for each block, because routers ignore events of several blocks. A candidate that the agent does not hold within
 `EVENT_NAMED_S` is dropped until it is scheduled again. If the agent is gone, its chunks are announced as removed.
@@ -29,15 +29,15 @@ from kvmesh.transport.supervisor import supervised_thread
 EVENT_POLL_S: Final = 0.1
 """The interval between polls of the agent."""
 EVENT_SOON_S: Final = 0.3
-"""How long an engine without requests keeps stepping, so that vLLM collects the events."""
+"""How long an idle engine keeps stepping after a new candidate chunk, in seconds, so that vLLM collects its events."""
 EVENT_NAMED_S: Final = 30.0
-"""How long a chunk stays a candidate."""
+"""How long to keep polling for a scheduled chunk that the agent does not hold yet, in seconds."""
 EVENT_KEYS_MAX: Final = 4096
-"""The most chunks in one poll, and so the most candidates."""
+"""The maximum number of chunk keys per poll of the agent. This also limits the number of candidate chunks."""
 EVENT_TOLD_MAX: Final = 16_384
-"""The greatest number of announced chunks. Each takes some KiB in the engine's process."""
+"""The maximum number of chunks announced as stored. Each costs a few KiB of memory in the engine's process."""
 _ALL: Final = b""
-"""In place of a key: announce all chunks again."""
+"""A sentinel queued in place of a chunk key, to request that all chunks be announced again."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -52,17 +52,17 @@ class BlockEvents:
         self._new: queue.SimpleQueue[tuple[bytes, Sequence[Any]] | None] = queue.SimpleQueue()
         self._events: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._candidates: dict[bytes, tuple[float, Sequence[Any]]] = {}
-        """For each candidate, when it is dropped, and the events that announce it."""
+        """Chunks to announce once the agent holds them: key -> (expiry time, `BlockStored` events)."""
         self._announced: dict[bytes, bytes] = {}
-        """For each announced chunk its events. They are packed, since they contain all its tokens."""
+        """Announced chunks: key -> `BlockStored` events, serialized to save memory, since they contain the tokens."""
         self._since = (0, 0)
-        """The epoch of the agent's journal, and the last entry of it that we know."""
+        """Our cursor in the agent's journal: (epoch, sequence number of the last entry seen)."""
         self._busy_until = 0.0
         self._thread = supervised_thread("kvmesh-events", self._run)
         self._thread.start()
 
     def add_candidate(self, key: bytes, events: Callable[[], Sequence[Any]]) -> None:
-        """The agent may hold this chunk. `events` makes the events that announce it. For the scheduler's thread."""
+        """Announce this chunk once the agent holds it. `events` builds its events. Call from the scheduler's thread."""
         if key not in self._announced and self._thread.is_alive():
             self._put(key, events())
 
@@ -84,7 +84,7 @@ class BlockEvents:
         return [self._events.get() for _ in range(self._events.qsize())]
 
     def close(self) -> None:
-        """End the thread. This does not wait for it, since the agent may hang."""
+        """Tell the thread to exit. This does not wait for it, since the agent may hang."""
         self._new.put(None)
 
     def _run(self) -> None:

@@ -1,4 +1,4 @@
-"""The prefill side of handovers (`handover`): the response, the held blocks, and the signal of the end.
+"""The prefill side of a handover: builds the response, holds blocks until they are saved, and signals completion.
 
 Every request for a decode engine gets exactly one signal: after its last save, or when it is aborted. Runs in the
 scheduler's thread.
@@ -18,7 +18,8 @@ from kvmesh.protocol.handover import ID_CHARS_MAX, ID_FIELD, Chain, Handover, Pr
 
 HANDOVER_HOLD_S: Final = 10.0
 HANDOVER_HOLD_S_PER_CHUNK: Final = 0.01
-"""How long a prefill engine holds the blocks of a finished request at most. Each worker saves more than 1 GB/s."""
+"""A prefill engine holds a finished request's blocks for at most this many seconds per chunk, or `HANDOVER_HOLD_S` if
+that is longer. Each worker saves more than 1 GB/s."""
 HANDOVER_HOLD_SHARE: Final = 2
 """At most this fraction (1/n) of the blocks is held. Further handovers are saved without holding their blocks."""
 
@@ -56,14 +57,14 @@ class HandoverSender:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a signal or a release is still to come, which takes a step."""
+        """Whether a completion signal or a block release is pending. Both need another engine step."""
         return bool(self._saving or self._released)
 
     def finish(
         self, tracker: RequestTracker, block_ids: BlockIds, *, is_prefilled: bool
     ) -> tuple[bool, dict[str, Any] | None]:
-        """A request has ended. Returns whether its blocks are held, and the parameters for its decode engine. One
-        request may always hold its blocks, however long it is."""
+        """Handle a finished request. Returns whether its blocks are held, and the parameters for its decode engine. If
+        no other request holds blocks, this one may do so even if it exceeds the limit on held blocks."""
         lookup = tracker.lookup
         handover_id = _id_of(tracker.request)
         if not is_prefilled or lookup is None or not lookup.done.is_set() or not lookup.by_cache:

@@ -1,7 +1,7 @@
-"""Caches the chunk keys of recent prompts, so that a turn hashes only what is new for each shard and kind of layers.
+"""Caches the chunk keys of recent prompts, so that a new turn need not rehash its history in every namespace.
 
-A prompt is cut into segments, and each segment is hashed once. A segment's keys in a namespace follow from that hash
-and the key before it, so they are looked up by these. Any thread may use the cache.
+A prompt is cut into segments, and each segment is hashed once. That hash and the preceding chunk key determine the
+segment's keys in a namespace (one per shard and kind of layers), so together they form the cache key. Thread-safe.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 SEGMENT_CHUNKS: Final = 32
 SEGMENTS_MAX: Final = 32_768
-"""The limit over all namespaces: 32 million tokens at TP 8, in 45 MB. The least recently used ones are hashed again."""
+"""The capacity of the LRU cache, in segments over all namespaces: 32 million tokens at TP 8, in 45 MB."""
 
 
 class Segment(NamedTuple):

@@ -58,12 +58,12 @@ def was_emptied(pool: Any) -> bool:
 
 
 def block_events(link: AgentLink) -> BlockEvents:
-    """The events of one engine."""
+    """Create an engine's `BlockEvents` publisher, with vLLM's event types."""
     return BlockEvents(link, BlockStored, removed)
 
 
 def candidate_adder(events: BlockEvents, chunk_tokens: int, block_tokens: int) -> Callable[[Any, int, bytes], None]:
-    """A function that makes a chunk a candidate of `events`. It takes the request, and the chunk's index and key."""
+    """Return a callback (request, chunk index, chunk key) that has `events` announce the chunk once it is stored."""
     blocks = chunk_tokens // block_tokens
 
     def add_candidate(request: Any, index: int, key: bytes) -> None:

@@ -38,7 +38,8 @@ ENGINE_IDLE_OFFERS_MAX: Final = 8
 """How often vLLM may fail to allocate blocks for a load while the engine is idle. Then the request is prefilled: vLLM
 needs more free blocks for a load than for a prefill, and would wait for them for ever."""
 TAIL_ALONE_S: Final = 0.02
-"""A load costs its request a step. So a tail is loaded without any whole chunk only if its prefill takes longer."""
+"""A load delays its request by one step. So if only tail blocks (no whole chunk) can be loaded, they are loaded only if
+prefilling them would take at least this many seconds."""
 
 
 class LoadPlanner:
@@ -66,11 +67,11 @@ class LoadPlanner:
         """The loads that some worker has not finished, by request."""
         self._new: list[LoadJob] = []
         self._partial: dict[str, int] = {}
-        """For each load that some worker has ended early, by request: how many of its chunks are good."""
+        """For each load that was partial on some worker, by request id: how many leading chunks arrived."""
 
     # --- before a load -----------------------------------------------------------------------------------------------
     def offer(self, tracker: RequestTracker, computed: int, *, is_idle: bool) -> int | None:
-        """How many tokens can be loaded after the first `computed`, which vLLM has. None: vLLM has to ask again.
+        """How many tokens can be loaded beyond the `computed` ones that vLLM has cached. None: retry in a later step.
 
         `is_idle`: the last step computed nothing.
         """
@@ -103,7 +104,7 @@ class LoadPlanner:
         return tokens
 
     def _exceeds_share(self, tokens: int) -> bool:
-        """Whether too many blocks would wait for loads with one more of `tokens` tokens. A single load never does."""
+        """Whether another load of `tokens` tokens would tie up too many blocks. False if no other load is in flight."""
         loading_blocks = sum(load.num_blocks for load in self.active.values())
         if not loading_blocks:
             return False
@@ -139,7 +140,7 @@ class LoadPlanner:
             is_local=self.local_tokens(tracker, tokens) == tokens,
         )
 
-        # vLLM waits for this load already. If anything fails below, the workers report that it has failed.
+        # Queue it first: vLLM is already waiting for this load. If the code below raises, the workers report a failure.
         self.active[request_id] = load
         self._new.append(load)
         self._counts["loads"] += 1
@@ -183,7 +184,7 @@ class LoadPlanner:
 
     # --- after a step's output ---------------------------------------------------------------------------------------
     def record_results(self, report: StepReport) -> None:
-        """Record the loads that some workers have ended."""
+        """Record the durations, miss reasons and partial results of the loads in the workers' report."""
         for request_id, took_s in report.load_s.items():
             tracker = self._requests.get(request_id)
             if tracker is not None:
@@ -198,7 +199,7 @@ class LoadPlanner:
             self._partial[request_id] = min(good_chunks, self._partial.get(request_id, good_chunks))
 
     def finish(self, request_ids: Iterable[str]) -> None:
-        """All workers have ended the loads of these requests."""
+        """Complete the loads of these requests, which all workers have finished, and handle any partial ones."""
         for request_id in request_ids:
             load = self.active.pop(request_id, None)
             good_chunks = self._partial.pop(request_id, None)
@@ -226,7 +227,8 @@ class LoadPlanner:
 def load_parts(
     caches: Sequence[WorkerCacheSpec], chunks: range, chunk_tokens: int, tokens: range, block_ids: BlockIds
 ) -> dict[int, LoadPart]:
-    """By form of layers, what a hit on `tokens` needs of `chunks`; vLLM has the earlier tokens. See `add_slices`."""
+    """For each set of layers (`WorkerCacheSpec.kind`), which of `chunks` to load, and into which blocks, to cover the
+    token range `tokens`. vLLM already has the earlier tokens. `add_slices` fills in the chunk keys afterwards."""
     parts: dict[int, LoadPart] = {}
     for cache in {cache.kind: cache for cache in caches}.values():
         first_needed = max(tokens.stop - cache.window.needed_tokens(tokens.stop), tokens.start) // chunk_tokens

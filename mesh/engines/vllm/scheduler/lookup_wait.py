@@ -21,12 +21,12 @@ ENGINE_STEP_SHARE: Final = 0.02
 ENGINE_LOOKUP_WAIT_S_MAX: Final = 0.02
 """After a long step the scheduler may wait for `ENGINE_STEP_SHARE` of the step's time, up to this bound."""
 ENGINE_NEW_LOOKUP_SHARE: Final = 0.5
-"""For a new lookup the scheduler may wait longer, up to `ENGINE_LOOKUP_WAIT_S_MAX`: until all running requests together
-have lost this share of a step."""
+"""For a newly started lookup, the scheduler may block for this fraction of a step's duration divided by the number of
+running requests, up to `ENGINE_LOOKUP_WAIT_S_MAX`."""
 ENGINE_LOOKUP_TIMEOUT_S: Final = 0.25
-"""Without a response from the agent by then, the prompt is prefilled. `ENGINE_LOOKUP_SHARE` may allow more time."""
+"""The minimum lookup timeout, in seconds; `ENGINE_LOOKUP_SHARE` may extend it. On timeout, the prompt is prefilled."""
 ENGINE_LOOKUP_SHARE: Final = 0.1
-"""A lookup may take this share of a load's deadline, and go without progress for this share of a load's stall time."""
+"""A lookup's total timeout and no-progress timeout, as a fraction of those for loading the same prompt."""
 PAUSE_FACTOR: Final = 9.0
 """An engine that only waits for handovers pauses for this many times the CPU time of its step."""
 PAUSE_S_MAX: Final = 0.1
@@ -39,7 +39,7 @@ class LookupWait:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._late: PrefixLookup | None = None
-        """A lookup that took too long. Until it is done, no other request waits for the agent."""
+        """A lookup that timed out. Until it returns, the agent counts as hung and unfinished lookups are abandoned."""
         self._progress = 0
         self._progress_at = -math.inf
         self.step_planned()
@@ -51,14 +51,17 @@ class LookupWait:
         self._cpu_s = time.thread_time()
 
     def pause(self, answered: threading.Event, requests: Collection[RequestTracker]) -> None:
-        """Sleep if all `requests` of an idle engine wait for handovers. vLLM would take an empty step every
-        millisecond, each over all of them. The pause ends when a lookup is `answered`."""
+        """Sleep if all `requests` of an idle engine wait for handovers. Otherwise vLLM would busy-loop, scanning all of
+        them in an empty step every millisecond. The sleep ends early when `answered` is set by a finished lookup."""
         answered.clear()
         if requests and all(tracker.awaits_handover and not tracker.bypass for tracker in requests):
             answered.wait(min(PAUSE_FACTOR * (time.thread_time() - self._cpu_s), PAUSE_S_MAX))
 
     def wait_for(self, lookup: PrefixLookup, running: int) -> bool:
-        """Wait for a lookup within this step's budget, with `running` requests. Returns whether the lookup is done."""
+        """Block on a lookup within this step's time budget, and return whether it is done.
+
+        `running`: the number of running requests, all of which the wait delays.
+        """
         start = time.monotonic()
         share = ENGINE_STEP_SHARE
         is_new = self._clock() - lookup.asked_at < ENGINE_LOOKUP_WAIT_S_MAX

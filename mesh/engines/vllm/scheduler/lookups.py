@@ -43,14 +43,14 @@ ENGINE_LOOKUP_THREADS: Final = 4
 PREFETCH_SHARE: Final = 1 / 2
 """The prefetches of all waiting requests take at most this share of the agent's memory: loads need the rest."""
 QUEUE_HEAD_REQUESTS: Final = 8
-"""For how many waiting requests chunks are prefetched."""
+"""How many requests at the head of vLLM's waiting queue have their chunks prefetched."""
 ENGINE_SHARDINGS_S: Final = 10.0
 """How long the list of the cluster's tensor-parallel sizes is cached."""
 
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
 
 Source = tuple[WorkerCacheSpec, HeadSlice, str]
-"""A slice that a load needs: for which cache, and on which node."""
+"""One input of a load: (the worker cache to fill, the chunks to read, the name of that worker's agent)."""
 
 
 class LookupClient:
@@ -60,10 +60,10 @@ class LookupClient:
         self.link = link
         self._caches = caches
         self.nodes: dict[int, str] = {}
-        """For each worker, by rank, the name of its agent. In an engine of several hosts it may not be ours."""
+        """For each worker, by rank, the name of its agent. In a multi-host engine, it may be a remote one."""
         self._queue: queue.SimpleQueue[PrefixLookup | None] = queue.SimpleQueue()
         self._tp_sizes: dict[tuple[Any, ...], tuple[float, set[int]]] = {}
-        """By `_common_fields`: until when the sizes are valid, and the sizes."""
+        """Cache of the cluster's tensor-parallel sizes: `_common_fields` of a namespace -> (expiry time, sizes)."""
 
         self._outage = Outage(log, "kvmesh's lookups fail, so prompts are prefilled", "kvmesh's lookups succeed again")
         self._sizes_outage = Outage(
@@ -74,7 +74,7 @@ class LookupClient:
 
         self._keys = KeyCache()
         self.progress = 0
-        """Changes whenever some lookup has hashed a chain, or got a reply."""
+        """A counter for stall detection: incremented whenever any lookup hashes a key chain or gets a reply."""
         for _ in range(ENGINE_LOOKUP_THREADS):
             supervised_thread("kvmesh-lookups", self._run).start()
         self.handovers = HandoverWaiter(link)
@@ -86,7 +86,7 @@ class LookupClient:
         self._queue.put(lookup)
 
     def close(self) -> None:
-        """End the threads. This does not wait for them, since the agent may hang."""
+        """Tell the threads to exit. This does not wait for them, since the agent may hang."""
         for _ in range(ENGINE_LOOKUP_THREADS):
             self._queue.put(None)
         self.handovers.close()
@@ -96,7 +96,7 @@ class LookupClient:
             try:
                 if not self._answer(lookup):
                     continue
-            except (AgentUnavailableError, UnsupportedModelError) as error:  # these have their own log lines
+            except (AgentUnavailableError, UnsupportedModelError) as error:  # these are already logged elsewhere
                 log.debug("a lookup at the agent failed: %s", error)
             except (KVMeshError, OSError) as error:
                 self._outage.failed(error)
@@ -142,7 +142,7 @@ class LookupClient:
             if split:
                 sizes += self._other_tp_sizes(mesh, split[0])
             if lookup.writer_tp_size is not None:
-                sizes.append(None)  # our own size was not the first try
+                sizes.append(None)  # also try our own size: the first attempt used another
 
             for size in sizes:
                 hit = self._count_loadable(mesh, lookup, size)
@@ -196,7 +196,7 @@ class LookupClient:
             lookup.rate = lookup.rate.for_handover()
 
     def _prefetch(self, mesh: Mesh, lookup: PrefixLookup) -> None:
-        """Prefetch the chunks that this node's workers will load. A prefetch cannot take a part of a chunk."""
+        """Prefetch the chunks that this node's workers will load. Byte ranges of chunks cannot be prefetched."""
         sources = self._sources(lookup, lookup.writer_tp_size)
         chunks = _prefetched_chunks(mesh, lookup, sources)
         for cache, source, node in sources:
@@ -232,7 +232,7 @@ class LookupClient:
             times.append((cache.window, reply.fetch_s))
             if not needs_end:
                 chunks = min(chunks, reply.chunks)
-            if not needs_end or cache.kind == 0:  # all layers of a model may have a window
+            if not needs_end or cache.kind == 0:  # kind 0 has a window if the model has no full attention
                 local = min(local, reply.local)
             offered.append(chunks)
             if not chunks:
@@ -281,7 +281,7 @@ class LookupClient:
                 shards=shards,
             )
 
-            if not times:  # the first source decides
+            if not times:  # only the first source determines whether the tail counts as local
                 lookup.is_tail_local = reply.local > 0
             times.append((cache.window, reply.fetch_s))
             chunks = reply.chunks if cache.reach is None else len(keys)
@@ -304,12 +304,12 @@ class LookupClient:
         return list(sources.values())
 
     def all_slices(self, lookup: PrefixLookup) -> list[HeadSlice]:
-        """The slices of all workers, each chain once, as the lookup has found them."""
+        """The chunks that the workers would load, at the hit's tensor-parallel size: one slice per namespace."""
         sources = self._sources(lookup, lookup.writer_tp_size)
         return list({heads.space.digest: heads for _, heads, _ in sources}.values())
 
     def head_slices(self, lookup: PrefixLookup, cache_id: CacheId, tp_size: int | None) -> tuple[HeadSlice, ...]:
-        """Where the heads of a worker come from, if engines of this tensor-parallel size stored them."""
+        """The chunks and byte ranges that hold a worker's KV heads, as stored by an engine of size `tp_size`."""
         cache = self._caches[cache_id]
         space = lookup.by_cache[cache_id]
         shards = source_shards(cache, space, cache.shard[1] if tp_size is None else tp_size)
@@ -337,7 +337,7 @@ class LookupClient:
                 shards = [known.get("shard") for known in spaces if _common_fields(known.get) == common]
                 sizes = {shard[1] for shard in shards if isinstance(shard, list) and len(shard) == 2}
                 self._sizes_outage.succeeded()
-            finally:  # after a failure, too, the next query waits
+            finally:  # cache failures too, so that the query is not retried at once
                 valid = {fields: entry for fields, entry in self._tp_sizes.items() if entry[0] > now}
                 self._tp_sizes = valid | {common: (now + ENGINE_SHARDINGS_S, sizes)}
         return sorted(sizes - {space.shard[1]})
@@ -346,8 +346,9 @@ class LookupClient:
 def _prices(rate: PrefillRate, tokens: int) -> tuple[PrefillCost | None, float | None]:
     """The prefill cost that a load has to beat, and the prefill throughput to pass to the agent.
 
-    The agent ends its estimate of a fetch by that throughput, the lowest in the prompt. Older agents pass it on to
-    routers as the engine's, so it is None if `load_weight` has scaled the cost.
+    The throughput is the rate at the prompt's end, which is the lowest. The agent uses it to cut off its fetch estimate
+    where prefill would be faster. Older agents also forward it to routers as the engine's real throughput, so it is
+    None if `load_weight` has scaled the cost.
     """
     cost = rate.break_even
     weight = rate.load_weight

@@ -15,7 +15,7 @@ from kvmesh.engines.vllm.scheduler.key_cache import Segment
 from kvmesh.keys.namespace import Namespace
 
 FRESH_S_PER_KEY: Final = 250e-6
-"""A long lookup counts as current for longer, so that repeating it takes about a hundredth of a core."""
+"""How long a lookup result stays fresh, in seconds per chunk key. Refreshing at this rate uses about 1 % of a core."""
 
 FindSpaces = Callable[[], dict[CacheId, Namespace]]
 """Finds the namespaces of the workers' caches for a request. May be slow, and raise `KVMeshError` or `OSError`."""
@@ -47,7 +47,7 @@ class PrefixLookup:
     wait: HandoverWait | None = None
     """Set if another engine prefills the prompt: the lookup completes only after this wait."""
     tail_tokens: int = 0
-    """The length of the short chunks of a tail (`chains`). 0: no tail is looked for."""
+    """The length in tokens of the short chunks after the last whole chunk (see `chains`). 0 skips looking them up."""
     on_keys: Callable[[PrefixLookup], None] | None = None
     """Called once, when `by_cache` and its `chains` are known."""
     done: threading.Event = field(default_factory=threading.Event)
@@ -57,23 +57,25 @@ class PrefixLookup:
     chains: dict[bytes, list[bytes]] = field(default_factory=dict)
     """The keys of whole chunks, by the digest of their namespace."""
     segments: Sequence[Segment] | None = None
-    """The prompt as `KeyCache` takes it. All namespaces of an engine have one chunk size."""
+    """The prompt split into segments for `KeyCache`. One split serves all namespaces, as they share a chunk size."""
     loadable_chunks: int = 0
     """How many leading chunks can be loaded for every worker."""
     local_chunks: int = 0
     """How many of the loadable chunks this node holds."""
     attention_chunks: int = 0
-    """How many leading chunks the mesh has of full attention. A hybrid model may lack the window or state there."""
+    """The hit length, in chunks, for the full-attention layers alone. For a hybrid model it can exceed
+    `loadable_chunks`, if the sliding window or recurrent state at that position is not cached."""
     tail_chunks: int = 0
     """How many short chunks can be loaded after the loadable chunks."""
     is_tail_local: bool = False
     writer_tp_size: int | None = None
     """The tensor-parallel size of the engine that stored the chunks; None: our own."""
     reason: str = ""
-    """Why no more can be loaded, if that is due to other shards or kinds of layers than the first."""
+    """The miss reason for the chunks after the hit. Empty if the agent already knows it, from its own lookup of the
+    first shard and kind of layers."""
 
     def fresh_s(self, least_s: float) -> float:
-        """How long the result counts as current. Call it only when the lookup is done."""
+        """How many seconds the result stays fresh, at least `least_s`. Call this only when the lookup is done."""
         return max(least_s, FRESH_S_PER_KEY * sum(map(len, [*self.chains.values()])))
 
     def set_hit(self, hit: PrefixHit) -> None:

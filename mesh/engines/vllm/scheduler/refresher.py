@@ -19,7 +19,8 @@ from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
 
 LOOKUP_FRESH_S: Final = 0.025
-"""An older lookup is stale for a request that is being scheduled. See also `PrefixLookup.fresh_s`."""
+"""The age in seconds at which a lookup is repeated when vLLM is about to schedule its request.
+See also `PrefixLookup.fresh_s`."""
 QUEUE_HEAD_INTERVAL_S: Final = 0.25
 REFRESH_CALLS_PER_S: Final = 200.0
 """The rate limit on calls to the agent. A lookup makes one for each worker and kind of layers, and each call takes
@@ -53,7 +54,7 @@ class LookupRefresher:
             self._refresh(tracker, now, age_s, REFRESH_BURST / 2, prefetches=True)
 
     def _refresh(self, tracker: RequestTracker, now: float, age_s: float, reserve: float, *, prefetches: bool) -> None:
-        """Repeat a lookup that is older than `age_s`, if that leaves `reserve` lookups of the rate limit's burst."""
+        """Repeat a lookup older than `age_s`, unless that would leave the token bucket with less than `reserve`."""
         tracker.adopt_newer()
         lookup = tracker.lookup
         if lookup is None or tracker.newer is not None or tracker.bypass or not lookup.done.is_set():

@@ -1,6 +1,6 @@
 """The scheduler side's reports to the agent: the engine's queue, each prompt's cache hits, and retention hints.
 
-One thread sends all reports, in order: a request's report ends earlier retention hints for its chunks, so it must
+One thread sends all reports, in order: a request's report cancels earlier retention hints for its chunks, so it must
 arrive before the request's own hint.
 """
 
@@ -44,20 +44,21 @@ ENGINE_TELL_S: Final = 3.0
 PEERS_RATE_INTERVAL_S: Final = 1.0
 """How often an engine that has measured no prefill throughput queries that of its peers."""
 PEERS_SLOWDOWN_INTERVAL_S: Final = 30.0
-"""How often an engine queries its peers if it lacks only the slowdown, since it has prefilled no long prompt."""
+"""How often an engine asks its peers how much prefill slows down with context length, if it has measured its own
+throughput but has not prefilled a long prompt yet."""
 
 log = logging.getLogger("vllm.kvmesh")
 
 
 class Serving(NamedTuple):
-    """What routers learn of an engine besides its load. See `Mesh.tell_load`."""
+    """The engine metadata that is reported to routers along with its load. See `Mesh.tell_load`."""
 
     models: Callable[[], dict[str, Namespace]] = dict
     namespaces: NamespaceSet | None = None
     url: str = ""
     role: Role = "both"
     limits: EngineReport = EngineReport()
-    """The fields that never change."""
+    """The constant fields of the engine's load reports; used as the template for each report."""
     is_leaving: Callable[[], bool] = lambda: False
 
 
@@ -70,7 +71,7 @@ class Keeping(NamedTuple):
 
 
 class ScheduledRequest(NamedTuple):
-    """The prefill of a request begins. See `Mesh.report_request`."""
+    """The cache-hit report for a request whose prefill is starting. See `Mesh.report_request`."""
 
     slices: Callable[[], Sequence[HeadSlice]]
     """Returns the request's chunks for all workers; none if its namespaces are not known yet."""
@@ -94,7 +95,8 @@ class TaggedRequest(NamedTuple):
 
 
 class EndedPrefill(NamedTuple):
-    """No more chunks of a handover will be saved. Its decode engine listens to the agents `nodes`."""
+    """Signals that no more chunks of handover `id` will be saved. Sent to the agents `nodes`, where the decode engine
+    listens for it."""
 
     id: str
     nodes: Collection[str]
@@ -105,7 +107,10 @@ Report = EngineReport | Keeping | ScheduledRequest | TaggedRequest | EndedPrefil
 
 
 def scheduled_report(tracker: RequestTracker, lookups: LookupClient, *, handovers: bool) -> ScheduledRequest:
-    """Where the tokens of a request's prompt come from. `handovers`: whether this engine accepts handovers."""
+    """Build the report of how many prompt tokens hit vLLM's own cache, and how many were loaded from the mesh.
+
+    `handovers`: whether this engine accepts handovers.
+    """
     request = tracker.request
     lookup = tracker.lookup
     engine_tokens = tracker.cached_tokens
@@ -159,7 +164,7 @@ def keeping_report(tracker: RequestTracker) -> Keeping | None:
 
 
 def mean_position(prefills: Sequence[tuple[int, int]]) -> float:
-    """The mean position of tokens in their prompts. `prefills`: the first position and the tokens of each request."""
+    """The mean prompt position of all tokens to prefill. `prefills`: (start position, token count) per request."""
     tokens = sum(count for _, count in prefills)
     return sum(count * (first + count / 2) for first, count in prefills) / max(tokens, 1)
 
@@ -193,7 +198,7 @@ class Reporter:
         """When the scheduler last planned a step, or took a new request."""
         self._report_load_at = 0.0
         self._unreported: set[str] = set()
-        """The requests whose tokens the last report left out: their lookups had yet to show what needs prefill."""
+        """Requests omitted from the last report's queued-token count, because their lookups were still pending."""
 
         # Written by the reporter's thread:
         self._outage = Outage(log, "kvmesh cannot report to its agent", "kvmesh reports to its agent again")
@@ -211,7 +216,7 @@ class Reporter:
         self._queue.put(report)
 
     def close(self) -> None:
-        """End the thread. This does not wait for it, since the agent may hang."""
+        """Tell the thread to exit. This does not wait for it, since the agent may hang."""
         self._queue.put(None)
 
     def step_planned(self) -> None:
@@ -221,7 +226,7 @@ class Reporter:
         self.stepped_at = self._clock()
 
     def request_runs(self, tracker: RequestTracker) -> None:
-        """A request begins to run. If the last report lacks its tokens, the next one is due with this step."""
+        """Called when a request starts running. If the last queue report omitted it, report again with this step."""
         if tracker.request.request_id in self._unreported:
             self._report_load_at = 0.0  # no report is made during a step, and this one may be a long prefill
 
@@ -275,7 +280,7 @@ class Reporter:
                 pass  # the link logs it
             except (KVMeshError, OSError) as error:
                 self._outage.failed(error)
-            except Exception:  # no pause, in which the queue would grow
+            except Exception:  # no backoff: reports would pile up in the queue
                 log.exception("internal error in kvmesh: a report to the agent failed; the engine continues")
 
     def _next(self) -> Report | None:
@@ -314,7 +319,8 @@ class Reporter:
         mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
 
     def _since_step_s(self) -> float:
-        """See `EngineReport`. The reporter's thread measures it, since a frozen scheduler reports nothing."""
+        """Seconds since the scheduler last planned a step or took a request; 0 without requests. Measured in the
+        reporter's thread, since a hung scheduler could not report it."""
         return max(self._clock() - self.stepped_at, 0.0) if self._requests else 0.0
 
     def _send_request(self, mesh: Mesh, report: ScheduledRequest) -> None:
@@ -347,7 +353,9 @@ class Reporter:
 
 def _send_keeping(mesh: Mesh, report: Keeping) -> None:
     hint = report.hint
-    if hint.keep_s == 0:  # in one call: else the request's own tail would look like another prompt's suffix
+    # Release all chains in one call: otherwise the agent would mistake the request's own tail for another prompt that
+    # continues these chunks.
+    if hint.keep_s == 0:
         keys = list(dict.fromkeys(itertools.chain(*report.chains)))
         if len(keys) <= CHAIN_CHUNKS_MAX:
             mesh.keep(keys, 0)

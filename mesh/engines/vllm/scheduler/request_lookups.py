@@ -62,16 +62,16 @@ class RequestLookups:
         self.waiting: dict[str, RequestTracker] = {}
         """The requests that have neither run nor loaded yet, the oldest first."""
         self._is_prefilling = False
-        """The last step computes prompt tokens, so it may take long."""
+        """Whether the most recently planned step includes prefill, and so may take long."""
         self._arrival_prefetches = 0
-        """How many requests have begun to prefetch on arrival since that step was planned."""
+        """How many requests have started a prefetch on arrival since the last step was planned."""
 
     # --- starting ----------------------------------------------------------------------------------------------------
     def on_arrival(self, request: Any, spaces: FindSpaces) -> None:
         """Start the lookup of a request without media. During a prefill, it also prefetches if the request will be near
         the head of the queue. Called in vLLM's input thread."""
         prefetches = self._is_prefilling and len(self.waiting) + self._arrival_prefetches < QUEUE_HEAD_REQUESTS
-        is_disaggregated = is_for_decoder(request) or handover_of(request) is not None  # it needs another lookup
+        is_disaggregated = is_for_decoder(request) or handover_of(request) is not None  # `start` looks it up again
         if not self._settings.loads or (is_disaggregated and not prefetches):
             return
 
@@ -135,7 +135,7 @@ class RequestLookups:
 
         if tracker.tag is not None:
             lookup.on_keys = functools.partial(self._report_keys, tracker)
-            if lookup.by_cache:  # checked second, since its thread sets this before it reads `on_keys`
+            if lookup.by_cache:  # check after setting `on_keys`, to avoid a race with the lookup thread
                 self._report_keys(tracker, lookup)
 
     def _report_keys(self, tracker: RequestTracker, lookup: PrefixLookup) -> None:
@@ -162,7 +162,7 @@ class RequestLookups:
         assert lookup is not None
         wait = lookup.wait
         if wait is not None:
-            # Blocking on a handover's lookup pays only if the remote prefill has ended.
+            # Block on a handover's lookup only if the remote prefill has already finished (`wait_s` is 0).
             is_done = lookup.done.is_set() if wait.handover.wait_s else self._wait_for(lookup)
             if not is_done:
                 if wait.is_overdue(time.monotonic()):
@@ -199,7 +199,7 @@ class RequestLookups:
         self._arrival_prefetches = 0
 
     def step_planned(self, *, may_pause: bool) -> None:
-        """Renew the budget for waiting. `may_pause`: the engine has no work, so see `LookupWait.pause`."""
+        """Reset the time budget for lookups. `may_pause`: the engine is idle, so `LookupWait.pause` may sleep."""
         if may_pause:
             self._lookup_wait.pause(self.client.answered, self._requests.values())
         self._lookup_wait.step_planned()

@@ -22,8 +22,8 @@ log = logging.getLogger("vllm.kvmesh")
 
 
 def take_tag(request: Any) -> PromptTag | None:
-    """Take a router's tag out of a new request. The request gets its client's session id back, which KV events
-    carry."""
+    """Extract the tag that a router has embedded in a new request's session id. This restores the client's original
+    session id, because vLLM includes it in KV events."""
     if not getattr(request, "session_id", None):
         return None
     request.session_id, tag = split_tag(request.session_id)
@@ -42,18 +42,18 @@ def is_warm_up(request: Any) -> bool:
 
 @dataclass(eq=False)
 class RequestTracker:
-    """An unfinished request of vLLM."""
+    """The connector's state for one unfinished vLLM request."""
 
     request: Any
     """vLLM's own object, which changes with each step."""
     media: Media
     spaces: FindSpaces
     lookup: PrefixLookup | None = None
-    """The current lookup. None after an error, and after the weights may have changed: nothing more is saved."""
+    """The current lookup. Set to None after an error or a possible weight change, which stops further saves."""
     newer: PrefixLookup | None = None
     """A repeated lookup that has not replaced `lookup` yet (`refresher`)."""
     tag: PromptTag | None = None
-    """A router's tag, until the prompt's keys have been reported under it."""
+    """The router's tag for this prompt. Cleared once the prompt's chunk keys have been reported under it."""
     arrived_at: float = 0.0
     considered_at: float = 0.0
     """When vLLM last called `get_num_new_matched_tokens` for the request."""
@@ -61,13 +61,13 @@ class RequestTracker:
     """How often the request had been preempted at the last lookup."""
     # Loading:
     bypass: bool = False
-    """Nothing more is loaded."""
+    """If true, no further loads are attempted for this request."""
     retried: bool = False
-    """The chunks that did arrive in a partial load were offered once more."""
+    """Whether a partial load has already been retried, with only the chunks that had arrived."""
     idle_offers: int = 0
     """Consecutive offers of a load that vLLM did not accept while the engine was idle."""
     offered_from: int = 0
-    """The tokens that vLLM already had at the last offer of a load."""
+    """How many tokens vLLM had cached when a load was last offered to it; the load would start there."""
     loaded_from: int | None = None
     """The token at which the load began; None if there was no load, or if vLLM has discarded it."""
     load_s: float = 0.0
@@ -75,16 +75,17 @@ class RequestTracker:
     load_reason: str = ""
     """Why the last load was partial, or why there was none."""
     announced_chunks: int = 0
-    """How many leading chunks are candidates for KV events."""
+    """How many leading chunks have been passed to `BlockEvents`, to be announced once the agent holds them."""
     # Saving:
     is_kept: bool = False
-    """A `keep_s` hint or a decode engine relies on this node's copies, so chunks that peers have are saved, too."""
+    """Whether to save chunks locally even if peers have them, because a `keep_s` hint or a decode engine relies on this
+    node's copies."""
     hands_over: bool = False
     """Another engine will decode the request (`handover`)."""
     preemptions_at_start: int = -1
     """The request's preemption count when it last began to run; -1 before its first step."""
     cached_tokens: int = 0
-    """The tokens that were cached or loaded when the request last began to run."""
+    """How many tokens were cached or loaded when the request last began to run."""
     keys: dict[CacheId, list[bytes]] = field(default_factory=dict)
     """The request's chunk keys in each worker's cache, computed on demand."""
     label: str = ""
@@ -92,19 +93,21 @@ class RequestTracker:
     saved_chunks: int = 0
     """How many leading chunks need no further save."""
     has_saved_hit_end: bool = False
-    """The tail at the end of the cache hit needs no further save."""
+    """Whether the short tail chunks at the end of the cache hit have been handled: saved, or found unnecessary."""
     has_passed_prompt: bool = False
-    """The tail at the end of the prompt needs no further save."""
+    """Whether prefill has finished, and the short tail chunks at the prompt's end have been saved if necessary."""
     tail_keys: list[list[bytes]] = field(default_factory=list)
     """The chains of the request's saved tails."""
     pending_saves: list[Any] = field(default_factory=list)
     """The `ActiveSave`s that wait for the output of their step."""
     end_saves: list[Any] = field(default_factory=list)
-    """The `ActiveSave`s of the response's latest window or state. They start if the request ends there."""
+    """Tentative `ActiveSave`s of the latest sliding window or recurrent state during decode. They start only if the
+    response ends there."""
     junctions: set[int] = field(default_factory=set)
-    """See `checkpoints`."""
+    """The chunk positions where the prompt branches off a cached prefix; a window or state is saved at each. See
+    `checkpoints`."""
     vllm_junction_tokens: int = 0
-    """The junction that vLLM has found in its own prefix cache; 0: none."""
+    """The token position where the prompt branches off a prefix in vLLM's own cache; 0 if there is none."""
 
     @property
     def awaits_handover(self) -> bool:
@@ -112,7 +115,7 @@ class RequestTracker:
         return self.lookup is not None and self.lookup.wait is not None and not self.lookup.done.is_set()
 
     def adopt_newer(self) -> None:
-        """Use the repeated lookup, if it is done."""
+        """Replace `lookup` with the refreshed lookup `newer`, if that has finished."""
         if self.newer is not None and self.newer.done.is_set():
             self.lookup = self.newer
             self.newer = None

@@ -8,17 +8,18 @@ These rules keep wrong bytes out of the mesh:
   nothing of a request is saved before its own first output.
 - Blocks are not held while they are saved. A save is cancelled if vLLM reuses one of them (`active_saves`).
 - Sliding-window and recurrent layers release blocks while the request runs: as soon as vLLM has processed the output of
-  the step that filled them. So these saves are recorded with that step, while the request still has the blocks. They
-  start after its output. They are made only at `checkpoints`. The end of a response is not known in advance, so its
-  latest window or state is recorded, and replaced by the next.
+  the step that filled them. So these saves are registered when that step is planned, while the request still has the
+  blocks, and start after its output. They are made only at `checkpoints`. The end of a response is not known in
+  advance, so a tentative save of the latest window or state is registered, and replaced as decoding proceeds.
 - A draft model's layers have read some tokens beyond a chunk, so its save also waits until these are accepted.
 - With speculative decoding, the block of a recurrent state holds drafts until vLLM has copied the accepted state there.
   So states are never taken by position: vLLM reports each state's block. It may do so after a step's output, and
   release the block before the report arrives. A state is saved only if vLLM's prefix cache still has its block.
 
 A tail (`chains`) is saved where another request is likely to continue: at the end of a request, at the end of a prompt
-that is handed over, and where a cache hit has ended, since a shared prefix ends there. While requests wait, vLLM may
-reuse the blocks of one that finishes before they are saved. Then the end of each prompt is saved after its prefill.
+that is handed over, and where a cache hit has ended, since a shared prefix ends there. When requests are queued, vLLM
+may reuse a finished request's blocks before they are saved. In that case, each prompt's tail is also saved right after
+its prefill.
 
 Runs in the scheduler's thread, and never waits.
 """
@@ -42,12 +43,14 @@ from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 BoundaryStates = Sequence[tuple[int, int, int]]
-"""The recurrent states that a step leaves: (KV cache group, block, tokens up to there)."""
+"""The recurrent states that a step produces: (KV cache group, block id, number of tokens that the state covers)."""
 
 RESAVED_CHUNKS_MAX: Final = 64
-"""A save of more cached chunks than this waits for a lookup that is under way."""
+"""If a save would include more chunks than this from the request's cache hit, it first waits for any refreshed lookup
+in flight, which may show that the mesh already has them."""
 HIT_ENDS_MAX: Final = 4096
-"""How many hits' last chunks are remembered, so that the tail after each is saved speculatively only once."""
+"""How many cache-hit end positions (by chunk key) to remember, so that the blocks following each one are saved
+speculatively only once."""
 
 
 class SavePlanner:
@@ -75,7 +78,7 @@ class SavePlanner:
         self.active = ActiveSaves(pool, self._savers, counts)
 
     def saving_upto(self, tracker: RequestTracker) -> dict[tuple[int, bool], int]:
-        """By form of layers, and whether it is the tail: where the active saves of a request end, in chunks."""
+        """How far a request's active saves extend: (`WorkerCacheSpec.kind`, is tail) -> exclusive end chunk index."""
         saves = (save for save in self.active if save.tracker is tracker and not save.is_cancelled)
         return {
             (save.kind, save.is_tail): save.chunks.stop for save in sorted(saves, key=lambda save: save.chunks.stop)
@@ -83,7 +86,7 @@ class SavePlanner:
 
     @property
     def savers(self) -> list[WorkerCacheSpec]:
-        """The caches that are saved."""
+        """The worker caches that perform saves. Replicas of the same KV heads are left out."""
         return [cache for caches in self._savers.values() for cache in caches]
 
     # --- before a step -----------------------------------------------------------------------------------------------
@@ -114,7 +117,7 @@ class SavePlanner:
         first = tokens.start // size
         end = min(tokens.stop // size, CHAIN_CHUNKS_MAX)
         if tokens.start == tracker.cached_tokens and tracker.loaded_from is None:
-            first = chunks_of(cache, first, size).start  # the window of a hit in vLLM's own cache
+            first = chunks_of(cache, first, size).start  # also save the window that vLLM's own cache hit ends with
         if first >= end:
             return
 
@@ -224,7 +227,7 @@ class SavePlanner:
         tracker.pending_saves = [save for save in tracker.pending_saves if save in self.active]
 
     def replace_end_saves(self, tracker: RequestTracker) -> None:
-        """Forget the windows and states of a response that a later one with final tokens has replaced."""
+        """Drop the tentative end-of-response saves that a later window or state, with final tokens, has superseded."""
         if not tracker.end_saves:
             return
 
@@ -243,7 +246,7 @@ class SavePlanner:
                 tracker.end_saves.append(save)
 
     def _keep_end_saves(self, tracker: RequestTracker, chunks: int) -> None:
-        """The response ends after `chunks` chunks: its last window or state is a checkpoint."""
+        """The response has ended after `chunks` chunks: make the tentative saves of its last window or state real."""
         self.replace_end_saves(tracker)
         kept = [save for save in tracker.end_saves if save.chunks.stop <= chunks]
         for save in kept:
@@ -252,8 +255,11 @@ class SavePlanner:
         tracker.pending_saves += kept
 
     def next_save_at(self, tracker: RequestTracker, *, saves: bool) -> int:
-        """How many tokens a decoding request must have computed before `save` or `add_pending_saves` can have work
-        again; 0 if that may be in any step. `saves`: this engine saves at all."""
+        """The computed-token count at which `save` or `add_pending_saves` must next be called for a decoding request;
+        0 if they must be called in every step.
+
+        `saves`: whether saving is enabled for this engine.
+        """
         lookup = tracker.lookup
         size = self._chunk_tokens
         chunks: int = tracker.request.num_computed_tokens // size
@@ -282,8 +288,9 @@ class SavePlanner:
         return max(0, min(computed, int(request.num_tokens) - self._lookahead_tokens))
 
     def _save_hit_end(self, tracker: RequestTracker, final: int, block_ids_of: Callable[[], BlockIds]) -> None:
-        """Save the tail where the cache hit ended. A hit that ends within a chunk shows where a shared prefix ends. One
-        on a chunk boundary does not: then the longest tail is saved, and later requests load as much as they share."""
+        """Save the tail where the cache hit ended. A hit that ends inside a chunk marks the exact end of a shared
+        prefix. If it ends on a chunk boundary, the shared prefix may extend further: then the longest possible tail is
+        saved, and later requests load as much of it as they share."""
         lookup = tracker.lookup
         end = tracker.cached_tokens
         size = self._chunk_tokens
@@ -370,7 +377,8 @@ class SavePlanner:
         self._start(save, tails)
 
     def _start(self, save: ActiveSave, tails: dict[int, HeadSlice] | None = None) -> None:
-        """Queue a save for the workers. A new one becomes active last, since after an exception it would never end."""
+        """Queue a save for the workers. A new save is registered as active only at the end, so that an exception
+        cannot leave it active forever."""
         tracker = save.tracker
         savers = self._savers[save.kind]
         chains = tails or {cache.rank: _slice(tracker, cache) for cache in savers}
@@ -409,7 +417,7 @@ class SavePlanner:
     def _chunk_block_ids(
         self, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds, tail_tokens: int = 0
     ) -> BlockIds | None:
-        """The blocks of these chunks, whole or short; None if the request does not have all of them any more."""
+        """The block ids of `chunks` (short tail chunks if `tail_tokens` is set). None if any block is unallocated."""
         indexes = cache.block_indexes(chunks, tail_tokens or self._chunk_tokens)
         if any(len(block_ids[group]) <= indexes[-1] for group in cache.groups):
             return None
@@ -418,7 +426,7 @@ class SavePlanner:
         return None if any(NULL_BLOCK_ID in row for row in rows) else rows
 
     def _extend_keys(self, tracker: RequestTracker, chunks: int) -> None:
-        """Compute the keys of the first `chunks` chunks for each cache that is saved, as far as they are missing."""
+        """Extend `tracker.keys` to cover the first `chunks` chunks, for each cache that is saved."""
         lookup = tracker.lookup
         assert lookup is not None
         for cache_id in [cache.id for savers in self._savers.values() for cache in savers]:
@@ -436,7 +444,7 @@ class SavePlanner:
 
 
 def _slice(tracker: RequestTracker, cache: WorkerCacheSpec) -> HeadSlice:
-    """All heads of a worker, and the keys that are known of a request's chunks there."""
+    """A `HeadSlice` over all of a worker's KV heads, with the request's chunk keys computed so far."""
     assert tracker.lookup is not None
     return HeadSlice(tracker.lookup.by_cache[cache.id], tracker.keys[cache.id], None, (0, cache.heads))
 
@@ -469,15 +477,15 @@ def _held_chunks(tracker: RequestTracker) -> int:
 
 
 def _runs(indexes: set[int], cut_at: int) -> Iterator[range]:
-    """The ranges of consecutive indexes. None of them spans `cut_at`."""
+    """Group `indexes` into ranges of consecutive values, with a forced split before `cut_at`."""
     starts = [index for index in sorted(indexes) if index - 1 not in indexes or index == cut_at]
     ends = [index + 1 for index in sorted(indexes) if index + 1 not in indexes or index + 1 == cut_at]
     return map(range, starts, ends)
 
 
 def savers_of(caches: Iterable[WorkerCacheSpec]) -> dict[int, list[WorkerCacheSpec]]:
-    """The caches that are saved, by form of layers. Of workers with the same heads of the same layers, only the first
-    one saves."""
+    """The worker caches that perform saves, by `WorkerCacheSpec.kind`. If several workers replicate the same heads of
+    the same layers, only the lowest rank saves."""
     first: dict[tuple[int, tuple[int, int], tuple[int, int]], WorkerCacheSpec] = {}
     for cache in sorted(caches, key=lambda cache: cache.id):
         first.setdefault((cache.kind, cache.shard, cache.stage), cache)

@@ -1,4 +1,4 @@
-"""The scheduler side: which requests wait for which blocks, step by step.
+"""The connector's scheduler side: tracks requests, and plans the loads and saves of each engine step.
 
 The methods have the names of vLLM's hooks that call them:
 
@@ -51,7 +51,8 @@ from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.transport import supervisor
 
 ENGINE_ASK_AGAIN_S: Final = 1.0
-"""A lookup that found no namespace is repeated after this time, so that at least the request's chunks are saved."""
+"""Seconds before retrying a lookup whose namespace was unavailable (for example, while the weights are being
+fingerprinted), so that the request's chunks can still be saved."""
 
 _NO_STATES: Final[Mapping[str, BoundaryStates]] = {}
 
@@ -72,7 +73,7 @@ class MeshConnectorScheduler:
         serving: Serving | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`add_candidate` gets each chunk of a request: its index and its key."""
+        """`add_candidate(request, chunk index, chunk key)` is called for each scheduled chunk, for KV events."""
         self._lookups = lookups
         self._settings = settings
         self._add_candidate = add_candidate
@@ -160,7 +161,7 @@ class MeshConnectorScheduler:
         return tokens
 
     def update_state_after_alloc(self, request: Any, block_ids: BlockIds, tokens: int) -> None:
-        """vLLM has accepted an offer of `tokens` tokens. `block_ids`: all blocks of the request."""
+        """Plan the load of `tokens` tokens, for which vLLM has allocated blocks. `block_ids`: all request blocks."""
         tracker = self._requests.get(request.request_id)
         if tracker is not None and tokens > 0:
             self._loads.start(tracker, block_ids, tokens)
@@ -189,7 +190,11 @@ class MeshConnectorScheduler:
         *,
         are_blocks_idle: bool = False,
     ) -> StepPlan:
-        """Plan a step. By request: `scheduled`, the tokens to compute; `states`, the resulting recurrent states."""
+        """Plan the loads and saves of one engine step.
+
+        `scheduled`: the number of tokens to compute, by request id.
+        `states`: the recurrent states that the step produces, by request id.
+        """
         quiet = self._quiet_tokens
         quiet.update((request_id, 0) for request_id, new in states.items() if new and request_id in quiet)
 
@@ -226,7 +231,7 @@ class MeshConnectorScheduler:
             cancelled_saves=cancelled_saves,
             released=self._sender.take_released(),
             loads=self._loads.take_new(),  # taken last: after an exception, the next step still has them
-            are_blocks_idle=are_blocks_idle and self._loads.reports_invalid_blocks,  # a window frees blocks early
+            are_blocks_idle=are_blocks_idle and self._loads.reports_invalid_blocks,  # sliding windows free blocks early
         )
 
         is_drained = stays_idle and not (plan.released or self._loads.active or self.has_active_saves)
@@ -236,7 +241,7 @@ class MeshConnectorScheduler:
     def _plan_request(
         self, tracker: RequestTracker, computes: int, block_ids_of: Callable[[str], BlockIds], states: BoundaryStates
     ) -> int:
-        """Plan a request's saves for a step that `computes` tokens of it. Returns how many are decode tokens."""
+        """Plan a request's saves for this step, which computes `computes` tokens. Returns its decode token count."""
         request = tracker.request
         if tracker.preemptions_at_start != request.num_preemptions:
             self._begin_running(tracker)
@@ -250,7 +255,7 @@ class MeshConnectorScheduler:
         return computes if left <= 1 else max(0, computes - left)
 
     def _begin_running(self, tracker: RequestTracker) -> None:
-        """The request is computed from this step on: for the first time, or after a preemption."""
+        """Reset a request's save state when it starts running, for the first time or after a preemption."""
         is_first = tracker.preemptions_at_start < 0
         tracker.preemptions_at_start = tracker.request.num_preemptions
         tracker.cached_tokens = tracker.request.num_computed_tokens
@@ -322,14 +327,14 @@ class MeshConnectorScheduler:
         self._add_candidates(tracker, computes)
 
     def _add_candidates(self, tracker: RequestTracker, computes: int) -> None:
-        """Make a request's new chunks candidates for KV events (`events`)."""
+        """Register a request's newly scheduled chunks, to be announced as KV events once the agent holds them."""
         lookup = tracker.lookup
         if self._add_candidate is None or lookup is None or not lookup.done.is_set() or not lookup.by_cache:
             return
 
         cache_id = next(iter(lookup.by_cache))
         keys = tracker.keys.get(cache_id) or lookup.chains[lookup.by_cache[cache_id].digest]
-        # A candidate expires, and a long prefill takes minutes: so the chunks of later steps have to wait.
+        # Register only the chunks computed by the end of this step: later ones could expire during a long prefill.
         end = min(len(keys), (tracker.request.num_computed_tokens + computes) // self._settings.chunk_tokens)
         for index in range(tracker.announced_chunks, end):
             self._add_candidate(tracker.request, index, keys[index])
@@ -337,7 +342,7 @@ class MeshConnectorScheduler:
 
     # --- results ---------------------------------------------------------------------------------------------------
     def update_connector_output(self, report: StepReport | None, loaded: Iterable[str]) -> None:
-        """The output of a step: the workers' `report`, and the requests whose load all workers have ended."""
+        """Process a step's output: the workers' `report`, and `loaded`, the requests whose loads have finished."""
         self._step_timer.processed(self._clock())
         if report is not None:
             self._lookups.nodes.update(report.nodes)

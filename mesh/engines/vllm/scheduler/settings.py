@@ -7,24 +7,24 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SchedulerSettings:
-    """What the scheduler side needs of the engine's configuration."""
+    """The parts of the engine's configuration that the scheduler side needs."""
 
     chunk_tokens: int
     num_blocks: int
     tail_tokens: int = 0
-    """The length of a tail's short chunks (`chains`)."""
+    """The length, in tokens, of the short chunks that store the blocks after a prompt's last whole chunk (its tail)."""
     tails: bool = True
-    """If false, only handovers have a tail."""
+    """Whether tails are saved and loaded for all requests. If false, only for prefill/decode handovers."""
     step_tokens: int = 0
-    """The most tokens that a step computes."""
+    """The maximum number of tokens per engine step (vLLM's `max_num_batched_tokens`)."""
     checkpoint_tokens: int | None = None
-    """The interval between checkpoints (`checkpoints`); by default it follows from their size."""
+    """Tokens between periodic saves of a sliding window or recurrent state. None derives it from their size."""
     has_one_group: bool = True
-    """vLLM has no other KV cache group, not even one that is not shared."""
+    """Whether vLLM has exactly one KV cache group, counting groups that kvmesh does not share."""
     lookahead_tokens: int = 0
     loads: bool = True
     saves: bool = True
     handovers: bool = True
     pauses: bool = True
-    """See `LookupWait.pause`."""
+    """Whether the scheduler may sleep while all requests wait for handovers (see `LookupWait.pause`)."""
     deadline_s: float | None = None

@@ -1,7 +1,7 @@
 """Decides which of vLLM's requests may use the mesh.
 
 A chunk's key covers the tokens, the media, the LoRA adapter and the salt. A request whose KV cache depends on anything
-else bypasses the mesh. That is not enough if vLLM's own block hashes lack the same thing: the next plain request would
+else bypasses the mesh. That is not enough if vLLM's own block hashes omit that input too: the next plain request would
 hit those blocks in vLLM's prefix cache, and we would save them under its keys. So such a request gets a salt, too.
 
 ``tests/mesh/engines/vllm/request_inputs.py`` classifies all that a request carries.
@@ -25,7 +25,8 @@ _PRIVATE_SALT: Final = secrets.token_hex(16)
 
 
 def isolate_if_unshareable(request: Any) -> bool:
-    """Whether a new request must bypass the mesh. Call it before vLLM looks the request up in its prefix cache."""
+    """Return whether a new request must bypass the mesh, and salt it if it could poison vLLM's own prefix cache. Call
+    this before vLLM looks the request up in that cache."""
     difference = _difference_from_plain(request)
     if difference:
         internals.change_salt(request, f"{_PRIVATE_SALT} {difference} {request.cache_salt or ''}")

@@ -3,7 +3,7 @@
 vLLM's ``cache_salt`` is our tenant. It keys every hash, so only clients that know the salt can hit a chunk. A LoRA
 adapter changes the weights, so the content of its files is part of the revision.
 
-Until the weights were read, requests are neither loaded nor saved. Any thread may call this module.
+Nothing is loaded or saved until the weights have been fingerprinted. Any thread may call this module.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ log = logging.getLogger("vllm.kvmesh")
 
 class _Adapter(NamedTuple):
     version: Any
-    """Changes with the adapter's files."""
+    """A cheap change detector: it differs whenever the adapter's path or files have changed."""
     fingerprint: str
     name: str
     """The adapter's name in the revision."""
@@ -54,7 +54,7 @@ class _RequestSpaces:
 
 
 class CacheSpaces:
-    """Makes and keeps the namespaces of `caches`, those of all workers."""
+    """Builds and caches the namespaces of all workers' KV caches (`caches`)."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class CacheSpaces:
         chunk_tokens: int,
         lookahead_tokens: int = 0,
     ) -> None:
-        """`revision`: that of the weights, or a function that finds it, which may raise `OSError`."""
+        """`revision`: the weights' revision, or a function that computes it and may raise `OSError`."""
         self._caches = caches
         self._model = model
         self._tenant = tenant
@@ -80,8 +80,11 @@ class CacheSpaces:
         self._seen: deque[Any] = deque(maxlen=ADAPTERS_TOLD_MAX)
 
     def of(self, salt: str | None, adapter: Any, change: str | None = None) -> FindSpaces:
-        """A function that returns a request's namespaces. `adapter`: its `LoRARequest`, if it has one. `change`:
-        overrides the value from `change_revision`."""
+        """Return a function that resolves a request's namespaces.
+
+        `adapter`: the request's `LoRARequest`, or None.
+        `change`: the revision suffix for updated weights. Defaults to the one set by `change_revision`.
+        """
         tenant = salted(self._tenant, salt or "")
         if adapter is not None:
             with contextlib.suppress(ValueError):
@@ -135,7 +138,7 @@ class CacheSpaces:
         )
 
     def change_revision(self, change: str) -> None:
-        """From now on the engine has other weights, which `change` names."""
+        """Record a weight update: the namespaces of later requests get `change` as a revision suffix."""
         self._change = change
 
     def _adapter(self, adapter: Any) -> str:

@@ -1,4 +1,4 @@
-"""Derives what the scheduler side starts with: its namespaces, its settings, and what routers learn of the engine.
+"""Builds the scheduler side's constructor arguments: its namespaces, its settings, and the metadata for routers.
 
 `config` and `cache_config` are vLLM's `VllmConfig` and `KVCacheConfig`; `settings` are the user's
 (`identity.settings`). This module reads vLLM's objects and never imports them.
@@ -72,7 +72,7 @@ def serving_of(
     spaces: CacheSpaces,
     is_leaving: Callable[[], bool],
 ) -> Serving:
-    """What routers learn of the engine besides its load."""
+    """Build the engine metadata that is reported to routers: URL, role, models, namespaces and capacity limits."""
     url, rank = endpoint_of(config.parallel_config, settings.get("engine_url", ""), settings.get("engine_ports", 1))
     is_uniform = len(cache_config.kv_cache_groups) == 1 and first_cache.reach is None
     limits = EngineReport(
@@ -92,7 +92,8 @@ def serving_of(
 
 
 def _prefill_slice_tokens(scheduler_config: Any) -> int:
-    """See `EngineReport`. An adaptive threshold changes with the load, so routers do not count on it."""
+    """vLLM's limit on the prefill tokens of one request per step, for `EngineReport`. 0 if the limit is adaptive: it
+    then changes with the load, so routers cannot rely on it."""
     if scheduler_config.long_prefill_token_threshold_adaptive:
         return 0
     return int(scheduler_config.long_prefill_token_threshold)

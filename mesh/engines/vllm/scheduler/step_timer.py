@@ -30,7 +30,7 @@ class _Step(NamedTuple):
 
 
 class StepTimer:
-    """Times the steps of one engine for `rate`."""
+    """Times an engine's prefill steps, and feeds the measurements to the throughput estimator `rate`."""
 
     def __init__(self, rate: PrefillRate) -> None:
         self._rate = rate
@@ -39,14 +39,19 @@ class StepTimer:
         self._output_at = 0.0
 
     def planned(self, request: Any, tokens: int, now: float, *, decoded: int = 0, position: float = 0.0) -> None:
-        """A step with `request` goes to the workers. It computes `tokens` tokens, `decoded` of them for decoding.
-        `position`: the mean position of the others in their prompts."""
+        """Start timing a step that is being sent to the workers.
+
+        `request`: one of the step's requests, whose progress shows when the step has ended.
+        `tokens`: the total number of tokens in the step.
+        `decoded`: how many of those are decode tokens.
+        `position`: the mean prompt position of the prefill tokens.
+        """
         if decoded <= DECODED_SHARE_MAX * tokens:
             step = _Step(tokens, now, request, request.num_preemptions, request.num_computed_tokens, position)
             self._steps.append(step)
 
     def processed(self, now: float) -> None:
-        """The scheduler has processed the output of a step."""
+        """Record the durations of the steps that have ended. Called after the scheduler processes a step's output."""
         while any(step.has_ended for step in self._steps):
             step = self._steps.popleft()
             if step.has_ended:

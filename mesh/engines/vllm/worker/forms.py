@@ -1,12 +1,13 @@
-"""Sorts a worker's layers into forms: those of one kind whose blocks have the same shape.
+"""Groups a worker's layers into *forms*: sets of layers of one kind (see `kinds`) whose blocks have the same shape.
 
 One KV cache group may hold layers of several forms, such as MLA beside the keys of a sparse-attention indexer, or a
 draft model with other heads. Each form has its own `PagedCache` and namespace. All forms of a group use its block ids,
 and a prefix is a hit only as far as all forms have it.
 
-A namespace describes the shape of a form, which does not always say which layers a chunk has, and in which order. Then
-the namespace also names the layers: if a kind has several forms, if two kinds look alike, and in the cases of
-`_order_may_vary`. Other namespaces omit the names, so that chunks already on users' disks keep their keys.
+A namespace describes a form's shape, which does not always determine which layers a chunk holds, or their order. In
+those cases it also includes a hash of the layer names: if a kind has several forms, if two kinds have the same
+namespace otherwise, or if `_order_may_vary`. Other namespaces omit the hash, so that chunks already on users' disks
+keep their keys.
 
 This module reads vLLM's objects and never imports them, so that tests can replace them.
 """
@@ -30,8 +31,8 @@ from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.transport.errors import UnsupportedModelError
 
 FORMS_MAX: Final = 64
-"""The most forms of one kind. Form f of kind k has the number ``k * FORMS_MAX + f``, so the stages of a pipeline agree
-on the rules of each number, even if they have different forms."""
+"""The maximum number of block formats (forms) per kind of layers. Form f of kind k is numbered ``k * FORMS_MAX + f``,
+so a number refers to the same kind in every pipeline stage, even if the stages have different forms."""
 
 
 class _Form(NamedTuple):
@@ -41,13 +42,16 @@ class _Form(NamedTuple):
     layers: dict[str, int]
     """By layer name, the index of the layer's group in `kind.groups`."""
     is_alone: bool
-    """Its kind has no other form in this worker."""
+    """Whether all of this worker's layers of the kind have this one block format."""
 
 
 def worker_caches(
     config: Any, cache_config: Any, tensors: Mapping[str, torch.Tensor], vllm_version: str, *, chunk_tokens: int
 ) -> list[tuple[WorkerCacheSpec, PagedCache]]:
-    """The cache of each form in this worker. `tensors`: by layer. Raises `UnsupportedModelError`."""
+    """Build a spec and a `PagedCache` for each set of this worker's layers that share a kind and a block format.
+
+    `tensors`: the KV cache tensors, by layer name. Raises `UnsupportedModelError`.
+    """
     caches: list[tuple[WorkerCacheSpec, PagedCache]] = []
     spaces: set[bytes] = set()
     replay = kinds.replay_tokens(cache_config)
@@ -94,7 +98,7 @@ def worker_caches(
 
 
 def _order_may_vary(cache_config: Any, layers: Sequence[str], stage: tuple[int, int]) -> bool:
-    """Whether another engine of this model may have as many layers in such a chunk, but others or in another order."""
+    """Whether another engine of this model could store chunks of the same shape with different or reordered layers."""
     if 0 < stage[0] < stage[1] - 1:
         return True  # VLLM_PP_LAYER_PARTITION says where a middle stage begins
     if len(cache_config.kv_cache_groups) == 1:
@@ -115,7 +119,7 @@ def _forms(config: Any, cache_config: Any, tensors: Mapping[str, torch.Tensor]) 
         rows = kind.rows_of(groups, tensors)  # empty if the kind's layers are in another pipeline stage
         layer_specs = {name: spec for group in kind.groups for name, spec in kinds.layer_specs(groups[group]).items()}
 
-        # Layers may share a cache. Then the last of them stands for all.
+        # Several layers may share one KV cache tensor. Copy it only once, under the last such layer's name.
         memory_of = {name: (row, tensors[name].data_ptr(), tensors[name].shape) for name, row in rows.items()}
         spec_by_memory = {memory_of[name]: layer_specs[name] for name in rows if name in layer_specs}
         name_by_memory = {memory_of[name]: name for name in rows}

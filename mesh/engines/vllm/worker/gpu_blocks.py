@@ -1,8 +1,9 @@
 """Copies blocks between a GPU's paged cache and batches of chunks in memory.
 
 A batch crosses the bus through a staging buffer, and one kernel scatters or gathers all its blocks. That needs a single
-index over heads, layers and blocks: torch halves an operation until each operand spans under 2 GiB, and only the
-indexed dimension does not count. After a fallback (`kvmesh.client.cuda`) each layer of each chunk has its own call.
+flat index over heads, layers and blocks, because torch splits an operation into several kernels until each operand
+spans under 2 GiB, and exempts only the indexed dimension. On the fallback path (`kvmesh.client.cuda`), each layer of
+each chunk is copied by a separate call.
 
 A chunk that is larger than a staging buffer (`staging`) is cut between its heads, or between the layers of a head.
 
@@ -30,7 +31,7 @@ Wait = Callable[[], object]
 
 
 class _Cut(NamedTuple):
-    """Some layers of some heads, which are contiguous in a chunk."""
+    """A contiguous piece of a chunk: a range of KV heads and a range of layers."""
 
     heads: slice
     layers: slice
@@ -40,7 +41,7 @@ _WHOLE: Final = _Cut(slice(None), slice(None))
 
 
 class GpuBlocks(cuda.CopyPath):
-    """The blocks of all layers of one kind in one GPU. Any thread may use it."""
+    """Copies the blocks of one set of like layers between a GPU and host memory. Any thread may use it."""
 
     def __init__(
         self,
@@ -49,15 +50,20 @@ class GpuBlocks(cuda.CopyPath):
         staging: StagingBuffers,
         awake: Callable[[], AbstractContextManager[None]],
     ) -> None:
-        """`layers`: a view ``[blocks, heads, kernel blocks, tokens, bytes]`` for each. `rows`: see `PagedCache`.
-        `awake` keeps the engine from sleeping during a copy."""
+        """Allocate the staging buffers on the layers' GPU.
+
+        `layers`: one ``[blocks, heads, kernel blocks, tokens, bytes]`` view per layer.
+        `rows`: for each layer, the index of the list of block ids that it uses (see `PagedCache`).
+        `awake`: returns a context manager that keeps the engine out of sleep mode during a copy.
+        """
         self._pages = _Pages(_words(layers), rows)
         self._awake = awake
         self._heads = layers[0].shape[1]
         self._page_bytes = layers[0][0, 0].nbytes
         self.staging = staging
 
-        # The self-test has enough blocks for a whole step of registration, of as many heads and layers as fit.
+        # Size the self-test's copy to span a whole `cuda.STEP_BYTES` region of pinned host memory, using as many heads
+        # and layers as fit into a staging buffer.
         first = self._cuts((0, self._heads), blocks=1)[0]
         self._test_shape = (first.heads.stop, first.layers.stop)
         block_bytes = math.prod(self._test_shape) * self._page_bytes
@@ -129,7 +135,7 @@ class GpuBlocks(cuda.CopyPath):
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _cuts(self, heads: tuple[int, int], blocks: int) -> list[_Cut]:
-        """The pieces of a chunk with these heads and so many blocks, in their order. Each fits into a buffer."""
+        """Split a chunk with this head range and block count into consecutive pieces that each fit a staging buffer."""
         layers = len(self._pages.layers)
         fitting = self.staging.buffer_bytes // (blocks * self._page_bytes)
         head_step = max(fitting // layers, 1)
@@ -143,7 +149,7 @@ class GpuBlocks(cuda.CopyPath):
     def _copies(
         self, chunks: Sequence[torch.Tensor], heads: tuple[int, int], blocks: int
     ) -> list[tuple[_Cut, Sequence[torch.Tensor]]]:
-        """A batch as one copy, or a large chunk as several, each with its bytes."""
+        """The copies to make, as (piece, host tensors): one for a whole batch, or several for one oversized chunk."""
         cuts = self._cuts(heads, blocks)
         if len(cuts) == 1:
             return [(cuts[0], chunks)]
@@ -210,7 +216,7 @@ class GpuBlocks(cuda.CopyPath):
                 work(index.to(self.device, non_blocking=host.is_pinned), staging.buffer[: sum(host.sizes)])
             wait = staging.synchronize
             if host.is_pinned:
-                done = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]  # a stream's wait would spin
+                done = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]  # a stream sync would spin
                 done.record(staging.stream)
                 wait = done.synchronize
         except BaseException:
@@ -222,7 +228,7 @@ class GpuBlocks(cuda.CopyPath):
 
 
 class _Pages:
-    """All layers as one list of pages, `flat`, which is None if torch cannot make it. A page is one head of one block.
+    """Views all layers as one array of pages, `flat` (None if torch cannot build it). A page is one head of one block.
 
     From vLLM 0.34 on each layer has a storage of its own. So the view is made from the lowest address, and its rows may
     overlap or be unmapped: only those that `index` gives are ever touched. The layers keep the memory alive.
@@ -253,8 +259,9 @@ class _Pages:
             self.flat = None
 
     def index(self, block_ids: BlockIds, chunks: int, cut: _Cut, *, is_flat: bool) -> torch.Tensor:
-        """``[chunks, heads, layers, blocks]``: the row of each page in `flat`, or else its block."""
-        if min(map(min, block_ids)) < 0 or max(map(max, block_ids)) >= self._blocks:  # `flat` would not notice
+        """An index tensor ``[chunks, heads, layers, blocks]``: each page's row in `flat` if `is_flat`, otherwise its
+        block id."""
+        if min(map(min, block_ids)) < 0 or max(map(max, block_ids)) >= self._blocks:  # `flat` would not catch this
             raise IndexError(f"a block id is outside the {self._blocks} blocks of the KV cache")
 
         rows = self._rows[cut.layers]

@@ -1,5 +1,5 @@
 """The worker side of the connector on a GPU, without vLLM and without a model: for ``kvmesh doctor --gpu`` and for the
-benchmark of GPUs. Its caches have the forms of real models, on the calling thread's current GPU."""
+benchmark of GPUs. Its KV caches are shaped like real models', on the calling thread's current GPU."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvmesh.transport.errors import KVMeshError
 BLOCK_TOKENS: Final = 16
 CHUNK_BLOCKS: Final = 16
 ORDERS: Final = ("LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC")
-"""How vLLM's backends order a cache: layers, blocks, heads, tokens, content."""
+"""The KV cache dimension orders of vLLM's backends. L: layers, B: blocks, H: heads, N: tokens, C: content."""
 BUSY_CYCLES: Final = 50_000_000
 """How long `_keep_busy` occupies the GPU, in clock cycles: about 30 ms."""
 JOB_TIMEOUT_S: Final = 20.0
@@ -34,7 +34,7 @@ ResultT = TypeVar("ResultT")
 
 @dataclass(frozen=True)
 class Shape:
-    """The cache of one worker."""
+    """The dimensions of one worker's KV cache."""
 
     name: str
     layers: int
@@ -50,11 +50,11 @@ class Shape:
 
 class _SharedLink(AgentLink):
     def close(self) -> None:
-        """The mesh stays open for the next worker."""
+        """Does nothing: the shared `Mesh` connection must stay open for the next worker."""
 
 
 class BareWorker:
-    """A worker with room for `chunks` chunks, which has run its self-test."""
+    """A connector worker without vLLM, with GPU blocks for `chunks` chunks. Its constructor runs the copy self-test."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class BareWorker:
         self._jobs = itertools.count()
 
     def prompt(self, number: int) -> HeadSlice:
-        """The chunks of a prompt."""
+        """The chunk keys of a synthetic prompt that fills all blocks. Each `number` gives different keys."""
         tokens = [number, *range(self._chunks * self._space.chunk_tokens - 1)]
         return HeadSlice(self._space, self._space.chain(tokens), None, (0, self._heads))
 
@@ -133,7 +133,7 @@ class BareWorker:
 
 
 class CopyPair:
-    """Operations for a benchmark, each of `size_bytes`: a save and a load with their checksums, and plain copies."""
+    """Benchmark operations that each move `size_bytes`: a checksummed save and load, and raw copies as a baseline."""
 
     def __init__(self, mesh: Mesh, shape: Shape, chunks: int) -> None:
         self.size_bytes = chunks * shape.chunk_bytes
@@ -158,12 +158,12 @@ class CopyPair:
         self._loader.load(self._old)
 
     def plain_up(self) -> None:
-        """One copy from pinned memory."""
+        """The baseline for loads: one raw copy from pinned host memory to the GPU."""
         self._on_gpu.copy_(self.pinned, non_blocking=True)
         torch.cuda.synchronize()
 
     def plain_down(self) -> None:
-        """One copy to pinned memory."""
+        """The baseline for saves: one raw copy from the GPU to pinned host memory."""
         self.pinned.copy_(self._on_gpu, non_blocking=True)
         torch.cuda.synchronize()
 
@@ -174,7 +174,10 @@ class CopyPair:
 
 
 def wrong_bytes(mesh: Mesh, shape: Shape, order: str, dtype: torch.dtype) -> int:
-    """Save blocks that the GPU still has to write, load them into blocks that it still has to clear, and compare."""
+    """Check that transfers wait for pending GPU work, and return the number of corrupted bytes.
+
+    Saves blocks while a write to them is still queued, then loads them into blocks whose clearing is still queued.
+    """
     saver = BareWorker(mesh, shape, 2, order, dtype)
     loader = BareWorker(mesh, shape, 2, order, dtype)
     try:

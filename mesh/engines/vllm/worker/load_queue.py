@@ -1,4 +1,4 @@
-"""Shares some threads of a worker between its loads. Any thread may submit."""
+"""Runs a worker's loads round-robin on a thread pool. Any thread may submit a load."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 from kvmesh.engines.vllm.worker.load_stream import LoadStream
 
 RIVALS_MAX: Final = 8
-"""However many loads share a link, none may take longer than this many times its prefill."""
+"""The upper bound on the factor by which a load's time limit is extended when concurrent loads share the network."""
 
 log = logging.getLogger("vllm.kvmesh")
 

@@ -12,8 +12,8 @@ The prefill engine responds before its last chunks are saved, and holds their bl
 id to its agent, as the router does if the prefill fails. The decode engine waits for the chunks or for that signal
 (`handover.wait`), and prefills the chunks that did not arrive.
 
-Any client can send these fields. They name no address, block or key: only members of the mesh, which are polled for the
-keys of the request's own prompt. Waits and held blocks are bounded.
+Any client can send these fields. This is safe because they contain no address, block id or chunk key. They only name
+members of the mesh, which are polled for the keys of the request's own prompt. Waits and held blocks are bounded.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def handover_of(request: Any) -> Handover | None:
 
 
 def log_unusable_handover(request: Any) -> None:
-    """Log why a new request cannot use the handover that it has."""
+    """Log a message if a new request's handover parameters are invalid, or if its multimodal inputs are missing."""
     try:
         handover = parse_handover(getattr(request, "kv_transfer_params", None))
     except msgspec.ValidationError:
@@ -79,7 +79,8 @@ def _warn_once(why: str, _minute: int) -> None:
 
 
 def chains_of(handover: Handover, sources: Sequence[HeadSlice], tail_chunks: int) -> list[Chain]:
-    """The chain of each source; empty if any is missing. From an unfinished prefill the whole prompt is expected."""
+    """For each of `sources`, the handover's record of which node saves it and how many chunks; empty if any source has
+    none. If the router names the prefill node up front, the prefill is unfinished, so the whole prompt is expected."""
     if handover.node:
         return [Chain("", handover.node, len(source.keys), tail_chunks) for source in sources]
 
@@ -91,7 +92,7 @@ def chains_of(handover: Handover, sources: Sequence[HeadSlice], tail_chunks: int
 
 
 def expected_chain(chain: Chain, whole: HeadSlice, tail: HeadSlice | None) -> ExpectedChain:
-    """The keys that `chain` stands for in this request."""
+    """Resolve the chunk counts in `chain` to this request's chunk keys, including the last key to wait for."""
     keys = list(whole.keys)
     if tail is not None:
         keys += tail.keys

@@ -1,4 +1,4 @@
-"""The wait of a decode engine for one handed-over prompt: what to poll next, and how the wait ends.
+"""The state machine of a decode engine waiting for one prompt's KV cache from a prefill engine.
 
 | end | when |
 |---|---|
@@ -8,8 +8,8 @@
 | cancelled | the request has ended |
 | timed out | neither a chunk nor a signal came in time: the prefill engine hangs, or is of an older release |
 
-The first end is final. After a signal, each node is polled once more without waiting, so that this node's agent learns
-where the chunks are. No I/O, clock or lock; `handover.waiter` drives the wait.
+The first outcome is final. After the signal that the prefill has ended, each node gets one more non-blocking poll, so
+that this node's agent learns where the chunks are. No I/O, clock or lock; `handover.waiter` drives the wait.
 """
 
 from __future__ import annotations
@@ -23,11 +23,13 @@ from kvmesh.protocol.handover import Handover, PrefillEnd
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 HANDOVER_WAIT_S: Final = 1.75
-"""The timeout of one poll, and of a save. With the response's time, an unresponsive node delays decoding by 2 s."""
+"""The timeout of one long poll, and the time allowed for the prefill node's next save, in seconds. Including the time
+allowed for the reply, an unresponsive node delays decoding by 2 s."""
 HANDOVER_GRACE_S: Final = 0.5
-"""How much longer the scheduler waits for a thread that is blocked by this node's own agent."""
+"""Seconds past a wait's deadline after which the scheduler abandons it, in case the local agent blocks its thread."""
 POLL_INTERVAL_S: Final = 0.25
-"""The least time between polls that find no new chunk: an overloaded agent responds at once, without waiting."""
+"""The minimum interval between polls that find nothing. It prevents busy polling: an overloaded agent replies at once
+instead of blocking."""
 
 
 class End(enum.StrEnum):
@@ -41,12 +43,12 @@ class End(enum.StrEnum):
 
 
 class ExpectedChain(NamedTuple):
-    """The chunks of one worker and kind of layers, with the tail, on the node that saves them."""
+    """The chunk keys (including the tail's) that a prefill node saves for one worker and one kind of layers."""
 
     node: str
     keys: Sequence[bytes]
     last: bytes | None
-    """The last chunk that is being saved. None: all saves have ended."""
+    """The key of the last chunk still being saved, which is the one to wait for. None if all saves have finished."""
 
 
 class Poll(NamedTuple):
@@ -63,17 +65,17 @@ class Poll(NamedTuple):
 
 @dataclass(slots=True)
 class _Batch:
-    """The chains of one node that fit into one query."""
+    """Chunk keys expected on one node, grouped so that they fit into a single poll."""
 
     node: str
     unseen: dict[bytes, None] = field(default_factory=dict)
-    """The keys that no poll has found yet. Polls name only these, so evicting a seen chunk hides no progress."""
+    """The keys that no poll has found yet. Only these are polled, so evictions cannot mask progress."""
     awaited: set[bytes] = field(default_factory=set)
     is_settled: bool = False
 
 
 class HandoverWait:
-    """One wait, which begins at `now`."""
+    """The state of a decode engine's wait for one prompt's chunks from a prefill engine. `now`: the start time."""
 
     def __init__(self, handover: Handover, now: float) -> None:
         self.handover = handover
@@ -95,7 +97,7 @@ class HandoverWait:
 
     @property
     def must_wait(self) -> bool:
-        """False once the remaining polls, if any, return at once."""
+        """Whether there is still something to block on. Once false, any remaining polls are non-blocking."""
         return self.end is None and self._signal is None and any(batch.awaited for batch in self._batches)
 
     def is_overdue(self, now: float) -> bool:
@@ -103,7 +105,7 @@ class HandoverWait:
         return self._left_s(now) + HANDOVER_GRACE_S <= 0
 
     def expect(self, chains: Iterable[ExpectedChain], now: float) -> None:
-        """The chunk keys are known. The wait completes at once if there are none."""
+        """Set the chunk keys to wait for. The wait completes at once if there are none."""
         batches: dict[str, _Batch] = {}
         for node, keys, last in chains:
             if not keys:
@@ -132,7 +134,10 @@ class HandoverWait:
         return Poll(batch.node, list(batch.unseen), wait_s - pause_s, pause_s, index, self._signal is not None)
 
     def polled(self, poll: Poll, held: Sequence[int] | None, now: float) -> set[bytes]:
-        """Record the response to a poll, and return the new chunks. `held`: indexes of its keys; None: no response."""
+        """Record the response to a poll, and return the keys of the newly found chunks.
+
+        `held`: the indexes in `poll.keys` of the chunks that the node holds. None if the node did not respond.
+        """
         batch = self._batches[poll.batch]
         if self.end is not None or batch.is_settled:
             return set()
@@ -149,7 +154,7 @@ class HandoverWait:
         if new:
             self._progress_at = self._poll_at = now
         if batch.is_settled:
-            self._prefill_s = 0.0  # all workers and layers compute a prompt in the same steps
+            self._prefill_s = 0.0  # the prefill is over for the other batches too: all workers run in lockstep
 
         self._settle(now)
         if self._signal is None and self._left_s(now) <= 0:
@@ -164,21 +169,21 @@ class HandoverWait:
             self._prefill_s = 0.0
 
     def node_lost(self, now: float) -> None:
-        """A prefill node is no live member, or does not respond."""
+        """Fail the wait because a prefill node is not a live cluster member, or does not respond."""
         self.is_node_silent |= self.end is None
         self.fail("its agent is not alive, or is draining", now)
 
     def fail(self, why: str, now: float) -> None:
-        """The handover cannot be used."""
+        """End the wait as failed. `why` is the reason to log."""
         self._finish(End.FAILED, why, now)
 
     def time_out(self, now: float) -> None:
-        """Neither a chunk nor a signal arrived in time."""
+        """End the wait because neither a chunk nor the end-of-prefill signal arrived in time."""
         self.is_node_silent |= self.end is None
         self._finish(End.TIMED_OUT, "its chunks did not come in time", now)
 
     def cancel(self, now: float) -> None:
-        """The request has ended."""
+        """End the wait because its request has finished or was aborted."""
         self._finish(End.CANCELLED, "", now)
 
     def _left_s(self, now: float) -> float:

@@ -1,8 +1,8 @@
 """Drives the handover waits of a decode engine (`handover.wait`), with a bounded number of threads.
 
-Pollers wait for the chunks of the oldest handovers, and prefetch them while the prefill goes on. Listeners follow the
-signals of each prefill node, with one query for all of its handovers. So a wait without a poller costs nothing, and
-still ends as soon as its prefill does.
+Poller threads long-poll for the chunks of the oldest handovers, and prefetch them while the prefill is still running.
+Listener threads long-poll each prefill node for end-of-prefill signals, with one query for all of its handovers. So a
+wait that gets no poller costs nothing, and still ends as soon as its prefill does.
 """
 
 from __future__ import annotations
@@ -25,10 +25,11 @@ from kvmesh.transport.supervisor import supervised_thread
 
 POLLERS_MAX: Final = 16
 LISTENERS_MAX: Final = 10
-"""More prefill nodes than this share the listeners in turn. Both limits leave connections for lookups and loads."""
+"""The maximum number of listener threads; with more prefill nodes, they serve the nodes round-robin. This limit and
+`POLLERS_MAX` leave agent connections free for lookups and loads."""
 
 Prefetch = Callable[[Mesh, set[bytes]], None]
-"""Starts to fetch the chains that have these new chunks."""
+"""A callback that starts prefetching the key chains that contain the given newly saved chunks."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -57,7 +58,8 @@ class HandoverWaiter:
         self._threads: Counter[str] = Counter()
 
     def park(self, wait: HandoverWait, prefetch: Prefetch, resume: Callable[[], None]) -> bool:
-        """Call `resume`, in another thread, once `wait` needs only `finish`. False, and no call, if it already does."""
+        """Hand `wait` to the background threads. Once there is nothing left to block on, another thread calls `resume`,
+        and the caller must then call `finish`. Returns False, without calling `resume`, if that is already the case."""
         with self._lock:
             signal = self._signals.get(wait.handover.id)
             if signal is not None:
@@ -82,7 +84,7 @@ class HandoverWaiter:
             self._poll(mesh, wait, None)
 
     def update(self, wait: HandoverWait, event: Callable[[float], None]) -> None:
-        """Call `event`, a method of `wait`, with the time."""
+        """Under the lock, call `event` (a method of `wait`) with the current time. Resume the wait if it is over."""
         with self._lock:
             event(time.monotonic())
             self._resume_if_over(wait)
