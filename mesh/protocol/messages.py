@@ -15,8 +15,9 @@ All leases and reservations of a client belong to its connection. When the conne
 agent takes them back. The leases of a get also expire, unless they are renewed; any connection may renew them. An
 unknown tag, an extension type, or a wrong field is a `ProtocolError`. This module does no I/O.
 
-A connection speaks the lower version of its two ends. So a new version only appends fields that have defaults, and
-sends a new tag or `Reason` only if that version has it. Unknown fields are skipped, except by version 11.
+A connection uses the lower of its two ends' protocol versions. So a new version may only append fields that have
+defaults, and a new tag or `Reason` is sent only if the negotiated version has it. Receivers skip unknown fields, except
+those of version 11.
 """
 
 from __future__ import annotations
@@ -79,8 +80,8 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
 
 # --- from the client -------------------------------------------------------------------------------------------------
 class Hello(Message, frozen=True, tag="hello"):
-    """The first frame. The position of its first two fields never changes, so that any two versions can refuse each
-    other."""
+    """The client's first frame. Its first two fields never move, so that an agent of any version can read the client's
+    protocol version and reject an incompatible one."""
 
     version: int
     pid: int
@@ -89,7 +90,7 @@ class Hello(Message, frozen=True, tag="hello"):
 
 
 class OpenSpaceRequest(Message, frozen=True, tag="open"):
-    """Make a namespace known to the agent: its fields as JSON."""
+    """Register a namespace with the agent. `space` holds the namespace's fields as JSON."""
 
     space: bytes
 
@@ -100,31 +101,31 @@ class ReserveRequest(Message, frozen=True, tag="reserve"):
     space_id: bytes
     keys: bytes
     parents: bytes
-    """For each key the key before it in its chain."""
+    """The parent of each key: the key that precedes it in its chain."""
     pinned: bool
     ttl_s: float | None
     label: Label = ""
-    """`pinned`, `ttl_s` and `label` also apply to chunks that are held already."""
+    """`pinned`, `ttl_s` and `label` also apply to chunks that the node already holds."""
     places: list[int] = []
     """`Chunk.place` for each position of the prompt, up to that of the last key."""
 
 
 class CommitRequest(Message, frozen=True, tag="commit"):
-    """The reserved chunks `keys` are written, with these checksums; answered by `CountReply`."""
+    """Commit the reserved chunks `keys`, which the client has finished writing; answered by `CountReply`."""
 
     keys: bytes
     checksums: bytes
 
 
 class AbandonRequest(Message, frozen=True, tag="abandon"):
-    """Return reservations. No reply."""
+    """Cancel the reservations of the chunks `keys`. No reply."""
 
     keys: bytes
 
 
 class ScratchRequest(Message, frozen=True, tag="scratch"):
-    """Reserve an extent that can never be committed, in place of this connection's last one; answered by
-    `ReserveReply`. With 0 bytes it only returns the last one, and has no reply."""
+    """Reserve a scratch extent, which can never be committed, and free this connection's previous one; answered by
+    `ReserveReply`. A request for 0 bytes only frees the previous extent, and gets no reply."""
 
     size_bytes: Count
 
@@ -136,7 +137,7 @@ class FallbackReport(Message, frozen=True, tag="fallback"):
 
 
 class RegisteredReport(Message, frozen=True, tag="registered"):
-    """The share of the arena that the client's process has registered with CUDA. No reply."""
+    """The fraction of the arena that the client's process has registered with CUDA. No reply."""
 
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]
     has_ended: bool
@@ -156,39 +157,40 @@ class GetRequest(Message, frozen=True, tag="get"):
     part: tuple[Count, Count, Count, Count] | None = None
     """Only this slice of each chunk: offset, run, stride (bytes), number of runs."""
     is_reported: bool = False
-    """A `RequestReport` follows, which is listed and counted in its place."""
+    """The client will send a `RequestReport`, which the agent lists and counts instead of this get."""
     stall_s: StallSeconds | None = None
-    """End the get after this long without progress. Until then there is a report at least this often, if only an empty
-    one."""
+    """Stall timeout: end the get after this many seconds without progress. While the get runs, the agent sends a
+    `GetProgress` (possibly empty) at least this often."""
     parent: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)] = b""
     is_transient: bool = False
     """See `Mesh.get`."""
 
 
 class WatchRequest(Message, frozen=True, tag="watch"):
-    """The client waits for the next chunk of the get `get`. So report each chunk that arrives, and not only the first
-    chunks and the end. No reply of its own."""
+    """Ask for a `GetProgress` as each chunk of the get with id `get` arrives, because the client is waiting for the
+    next one. By default the agent reports only the first chunks and the end. No reply of its own."""
 
     get: int
 
 
 class StopGetRequest(Message, frozen=True, tag="stop_get"):
-    """End the get `get` early. The client keeps the leases of the first `known` chunks, and knows of no
-    others. No reply."""
+    """Cancel the get with id `get`. The client has seen only the first `known` chunks, and keeps only their leases. No
+    reply."""
 
     get: int
     known: Count
 
 
 class ReleaseLeasesRequest(Message, frozen=True, tag="release"):
-    """Return leases of the get `get`, by the offsets in its `GetProgress`. Without offsets: all. No reply."""
+    """Release leases of the get with id `get`, identified by the arena offsets in its `GetProgress` messages. Empty
+    `offsets` releases all of them. No reply."""
 
     get: int
     offsets: list[int]
 
 
 class RenewLeasesRequest(Message, frozen=True, tag="renew"):
-    """Renew the leases of gets, (session, get) each; answered by `RenewReply`."""
+    """Renew the leases of several gets, each given as (session number, get id); answered by `RenewReply`."""
 
     gets: Annotated[list[tuple[int, int]], msgspec.Meta(max_length=RENEWALS_PER_MESSAGE_MAX)]
 
@@ -200,8 +202,8 @@ class SuspectRequest(Message, frozen=True, tag="suspect"):
 
 
 class PrefetchRequest(Message, frozen=True, tag="prefetch"):
-    """Start to fetch what peers hold of a chain. Leases nothing. `CountReply` answers at once with the number of chunks
-    on their way."""
+    """Start fetching a chain's chunks from peers, without leasing them. Answered immediately by a `CountReply` with the
+    number of chunks being fetched."""
 
     space_id: bytes
     keys: bytes
@@ -211,7 +213,8 @@ class PrefetchRequest(Message, frozen=True, tag="prefetch"):
 
 
 class LookupRequest(Message, frozen=True, tag="lookup"):
-    """Estimate what a `GetRequest` of this chain would give. Leases and moves nothing; answered by `LookupReply`."""
+    """Estimate what a `GetRequest` for this chain would return, without leasing or fetching anything; answered by
+    `LookupReply`."""
 
     space_id: bytes
     keys: bytes
@@ -219,11 +222,11 @@ class LookupRequest(Message, frozen=True, tag="lookup"):
     prefill_tokens_per_s: float | None = None
     part: tuple[Count, Count, Count, Count] | None = None
     decides: bool = False
-    """The client will get only the chunks that this lookup finds, so the missing chunks count as missed."""
+    """The client will get only the chunks that this lookup finds, so the others are counted as cache misses."""
     each: bool = False
-    """Reply for each chunk separately, too."""
+    """Also return a fetch time for each chunk (`LookupReply.fetch_s`)."""
     node: str = ""
-    """The node that will get the chunks, if it is another one."""
+    """The node that will load the chunks; empty for this node."""
     shards: Count = 0
     """See `Mesh.lookup`."""
 
@@ -240,7 +243,7 @@ class KeepRequest(Message, frozen=True, tag="keep"):
 
     keys: bytes
     keep_s: Annotated[float, msgspec.Meta(ge=0, le=KEEP_S_MAX)] | None
-    """0: the chain will not be requested again, so it is evicted first. None: no change."""
+    """Seconds to retain the chain. 0: it will not be requested again, so evict it first. None: no change."""
     until_used: bool = False
     """The next get of a chunk also ends that chunk's retention."""
     label: Label = ""
@@ -270,7 +273,7 @@ class LoadReport(Message, frozen=True, tag="load"):
 
 
 class RequestReport(Message, frozen=True, tag="request"):
-    """The prefill of a request begins: see `Mesh.report_request`. Answered by `CountReply`."""
+    """Reports that a request's prefill is starting: see `Mesh.report_request`. Answered by `CountReply`."""
 
     space_id: bytes
     """Empty if the engine does not know its namespace yet."""
@@ -296,7 +299,7 @@ class PromptReport(Message, frozen=True, tag="prompt"):
     previous: TagBytes
     tokens: Count
     chains: Annotated[list[tuple[bytes, bytes]], msgspec.Meta(min_length=1)]
-    """The id of each of the engine's namespaces, with the keys there. The first is the one of its `LoadReport`."""
+    """(namespace id, chunk keys) for each of the engine's namespaces, starting with the one in its `LoadReport`."""
     is_prefill: bool
     """Another engine will decode the request."""
 
@@ -321,7 +324,7 @@ class Welcome(Message, frozen=True, tag="welcome"):
 
 
 class OpenSpaceReply(Message, frozen=True, tag="opened"):
-    """The namespace is open. `notes` say why its chunks will not be found, such as another dtype on a peer."""
+    """The namespace is open. `notes` warn of mismatches that will cause misses, such as another dtype on a peer."""
 
     notes: list[str]
 
@@ -337,11 +340,11 @@ class CountReply(Message, frozen=True, tag="counted"):
 
     chunks: int
     disks_away: list[str] = []
-    """After a delete: the disks that may still have them."""
+    """For a `DeleteRequest`: the disks that have not confirmed the delete, and so may still hold the chunks."""
 
 
 class LookupReply(Message, frozen=True, tag="found"):
-    """The length in chunks of a chain's prefix on this node, and of the prefix that a get would probably return."""
+    """Two prefix lengths, in chunks: `local` is cached on this node, and `chunks` is what a get would likely return."""
 
     local: int
     chunks: int
@@ -350,25 +353,25 @@ class LookupReply(Message, frozen=True, tag="found"):
 
 
 class GetProgress(Message, frozen=True, tag="progress"):
-    """The next chunks of a chain are leased. `offsets` follow those of the `GetProgress` before."""
+    """Further chunks of a get have been leased. `offsets` continues the list from the previous `GetProgress`."""
 
     offsets: list[int]
     checksums: bytes
     """XXH3-64 of the bytes at each offset."""
     final: bool
     fetched: int = 0
-    """How many of all chunks so far came from peers for this request. In the final message only."""
+    """How many of the get's chunks were fetched from peers for this request. Set only in the final message."""
     bytes_moved: int = 0
     misses: list[tuple[str, int]] = []
-    """The reasons of all missing chunks (`kvmesh.protocol.reasons`), each with the number of consecutive chunks that
-    have it. In the final message only."""
+    """The miss reasons (`kvmesh.protocol.reasons`) of the missing chunks, run-length encoded as (reason, count). Set
+    only in the final message."""
     wholes: list[int] = []
-    """If a part was wanted: those of `offsets` where the whole chunk is stored."""
+    """If the request asked for a slice (`part`): the entries of `offsets` that hold a whole chunk instead."""
 
 
 class RenewReply(Message, frozen=True, tag="renewed"):
-    """For each get of a `RenewLeasesRequest`: whether its leases continue. False: they have expired, and the chunks may
-    be gone."""
+    """For each get of a `RenewLeasesRequest`: whether its leases were renewed. False means that they have expired, and
+    the chunks may have been evicted."""
 
     lasting: list[bool]
 
@@ -449,7 +452,7 @@ _ADDED: Final[dict[type[Message], list[tuple[int, str]]]] = {
     LookupRequest: [(SETS_VERSION, "shards")],
     LoadReport: [(SETS_VERSION, "namespaces")],
 }
-"""The first field that each version has appended to a request, the oldest version first."""
+"""By request type: (protocol version, first field that this version appended), oldest version first."""
 
 # The errors that an agent can raise in a client. Any other arrives as KVMeshError.
 _ERRORS: dict[str, type[KVMeshError]] = {
@@ -476,9 +479,9 @@ def request_frame(request: Message, version: int = AGENT_PROTOCOL_VERSION) -> by
 
 
 def check_fields(message: msgspec.Struct, body: bytes | memoryview, decoder: msgspec.msgpack.Decoder[Any]) -> None:
-    """Raises `CallerError` with the field of `message` that keeps `decoder` from reading `body`.
+    """Check that `decoder` accepts `body`, the encoded `message`. If not, raise `CallerError` naming the invalid field.
 
-    The other side would end the connection, and with it the leases of other calls."""
+    On an invalid message the receiver would close the connection, which would also drop the leases of other calls."""
     try:
         decoder.decode(body)
     except msgspec.ValidationError as error:
@@ -489,7 +492,7 @@ def check_fields(message: msgspec.Struct, body: bytes | memoryview, decoder: msg
 
 class OpenSpaces(dict[bytes, Namespace]):
     """The namespaces that are open on one connection, by their `id_bytes`, the oldest first. Client and agent each keep
-    this list, and by this one rule both lists are always equal."""
+    a copy and apply the same eviction rule (`add`), so the two copies stay in sync."""
 
     def add(self, space: Namespace) -> Namespace | None:
         """Record an opened namespace. Beyond `SESSION_SPACES_MAX` the oldest one is closed, and returned."""

@@ -21,9 +21,9 @@ SGLANG_HEADER: Final = "x-sgl-routing-key"
 SGLANG_0_HEADER: Final = "x-smg-routing-key"
 """The name of `SGLANG_HEADER` before SGLang 1.0."""
 RESPONSE_ID_PREFIX: Final = "resp_"
-"""SGLang's ``/v1/responses`` ignores the header, so there the tag ends a request id that begins so."""
+"""SGLang's ``/v1/responses`` ignores the header, so there the tag is appended to a request id with this prefix."""
 CHAINS_BYTES_MAX: Final = 5 << 19
-"""The keys of one prompt in one message: 2.5 MiB, which is 3.4 MiB as JSON. Longer chains are cut."""
+"""The size limit for one prompt's keys in one message: 2.5 MiB (3.4 MiB as JSON). Longer chains are truncated."""
 
 _MARK: Final = "-kvmesh-"
 _SUFFIX: Final = re.compile(rf"(?:[0-9a-f]{{{2 * TAG_BYTES}}}){{0,2}}")
@@ -41,7 +41,8 @@ class PromptTag(NamedTuple):
 
 
 def with_tag(value: str, tag: PromptTag | None) -> str:
-    """A client's `value` for an engine that calls `split_tag`. Without a tag, a value that looks tagged is escaped."""
+    """Append `tag` to the client's `value`, in the form that the engine parses with `split_tag`. If `tag` is None, a
+    value that already looks tagged is escaped."""
     if tag is not None:
         return value + _MARK + (tag.prompt + tag.previous).hex()
 
@@ -50,7 +51,7 @@ def with_tag(value: str, tag: PromptTag | None) -> str:
 
 
 def split_tag(value: str | None) -> tuple[str | None, PromptTag | None]:
-    """The value that the client sent, and the router's tag. Either may be missing."""
+    """Split `value` into the client's original value and the router's tag. Either is None if it is absent."""
     client_value, mark, suffix = (value or "").rpartition(_MARK)
     if not mark or not _SUFFIX.fullmatch(suffix):
         return value or None, None

@@ -26,26 +26,26 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, CHUNK_BYTES_MAX, DEADLINE_
 CALL_PREFIX = b"Q"
 ORDERED_DOCUMENTS_MAX: Final = 64
 PURGE_FEATURE: Final = "purge"
-"""The meta key of a node that accepts a `PurgeQuery`."""
+"""The metadata key by which a node advertises that it accepts `PurgeQuery`."""
 PURGE_STEP_S: Final = 7.0
 RELAY_FEATURE: Final = "relay"
-"""The feature of a node that accepts a `RelayQuery`."""
+"""Feature flag: the node accepts `RelayQuery`."""
 DRAIN_FEATURE: Final = "drain"
-"""The feature of a node that accepts `AdoptQuery`."""
+"""Feature flag: the node accepts `AdoptQuery`."""
 HANDOVER_FEATURE: Final = "handover"
-"""The feature of a node that accepts `AwaitQuery`."""
+"""Feature flag: the node accepts `AwaitQuery`."""
 SIGNALS_FEATURE: Final = "signals"
-"""The feature of a node that accepts `EndHandoverQuery` and `SignalsQuery`."""
+"""Feature flag: the node accepts `EndHandoverQuery` and `SignalsQuery`."""
 LABELS_FEATURE: Final = "labels"
-"""The feature of a node that accepts `LabelsQuery` and `RosterQuery`."""
+"""Feature flag: the node accepts `LabelsQuery` and `RosterQuery`."""
 PROMPTS_FEATURE: Final = "prompts"
-"""The feature of a node that accepts `PromptListQuery`, `PromptKeysQuery`, `PromptBreakQuery` and `CopyPromptQuery`."""
+"""Feature flag: the node accepts `PromptListQuery`, `PromptKeysQuery`, `PromptBreakQuery` and `CopyPromptQuery`."""
 DISKS_META: Final = "disks"
-"""In the meta of an agent with `LABELS_FEATURE`: its number of disks."""
+"""The metadata key under which an agent with `LABELS_FEATURE` advertises its number of disks."""
 CACHE_META: Final = "cache"
-"""In the meta of a cache node, which alone accepts a `SpillQuery`: the bytes of its memory and disks."""
+"""The metadata key for a cache node's capacity in bytes (memory plus disks). Only cache nodes accept `SpillQuery`."""
 QUOTAS_META: Final = "quotas"
-"""In the meta of an agent with ``--quota``: a digest of the shares."""
+"""The metadata key under which an agent with ``--quota`` advertises a digest of its tenant quotas."""
 AWAIT_S_MAX: Final = 2.0
 ADOPTED_CHUNKS_MAX: Final = 256
 
@@ -67,7 +67,7 @@ class NodesQuery(_Query, frozen=True, tag="nodes"):
 
 
 class ModelsQuery(_Query, frozen=True, tag="models"):
-    """The models of all agents. Only for a node whose *nodes* document has ``engines``."""
+    """List the models of all agents. Only nodes whose response to `NodesQuery` has ``engines`` fields support it."""
 
 
 class MapQuery(_Query, frozen=True, tag="map"):
@@ -75,13 +75,13 @@ class MapQuery(_Query, frozen=True, tag="map"):
 
 
 class LocateQuery(_Query, frozen=True, tag="locate"):
-    """The nodes that hold a prefix of a chain. Keys as one blob."""
+    """Find the nodes that hold a prefix of a chain. `keys` is the chain's keys, concatenated."""
 
     keys: bytes
 
 
 class RouteQuery(_Query, frozen=True, tag="route"):
-    """The node with the lowest expected TTFT for a prompt. Keys as one blob."""
+    """Find the node with the lowest expected TTFT for a prompt. `keys` is the prompt's chunk keys, concatenated."""
 
     keys: bytes
     tokens: Annotated[int, msgspec.Meta(ge=1, lt=1 << 40)]
@@ -94,7 +94,7 @@ class RouteQuery(_Query, frozen=True, tag="route"):
 
 
 class ExplainQuery(_Query, frozen=True, tag="explain"):
-    """What a get of a chain would do now, and why it would miss. Keys as one blob."""
+    """Dry-run a get of a chain, and explain any misses. `keys` is the chain's keys, concatenated."""
 
     keys: bytes
     space_id: Annotated[bytes, msgspec.Meta(min_length=NAMESPACE_ID_BYTES, max_length=NAMESPACE_ID_BYTES)]
@@ -107,7 +107,8 @@ class ExplainQuery(_Query, frozen=True, tag="explain"):
 
 
 class OrderQuery(_Query, frozen=True, tag="order"):
-    """The order of documents after `front` that gives the longest cached prefix. Tokens as uint32 blobs."""
+    """Find the order of `documents` that gives the longest cached prefix when they follow the tokens `front`. `front`
+    and each document are packed uint32 token ids."""
 
     space: bytes
     """The namespace as JSON."""
@@ -124,7 +125,7 @@ class InspectQuery(_Query, frozen=True, tag="inspect"):
 
 
 class LastGetsQuery(_Query, frozen=True, tag="gets"):
-    """The last gets of this node's engines."""
+    """List the `count` most recent gets by this node's engines."""
 
     count: Annotated[int, msgspec.Meta(ge=1)]
 
@@ -155,7 +156,7 @@ class PeersRateQuery(_Query, frozen=True, tag="peers_rate"):
 
 
 class PrefetchQuery(_Query, frozen=True, tag="prefetch"):
-    """An engine of this node will soon get a chain: start to fetch what peers hold of it. The namespace as JSON."""
+    """Start fetching a chain from peers, because a local engine will soon load it. `space` is the namespace as JSON."""
 
     space: bytes
     keys: bytes
@@ -163,7 +164,7 @@ class PrefetchQuery(_Query, frozen=True, tag="prefetch"):
 
 
 class PrefetchSetQuery(_Query, frozen=True, tag="prefetch_set"):
-    """A prefetch in all namespaces of the engine, each with its keys. Only for agents with `SETS_FEATURE`."""
+    """Like `PrefetchQuery`, but with one chain for each of the engine's namespaces. Requires `SETS_FEATURE`."""
 
     chains: Annotated[list[tuple[bytes, bytes, AttentionWindow]], msgspec.Meta(min_length=1, max_length=RANKS_MAX)]
     prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
@@ -202,13 +203,13 @@ class PurgeQuery(_Query, frozen=True, tag="purge"):
     by: Literal["model", "tenant", "salt", "label", "all"]
     value: str
     unattributed: bool = False
-    """Chunks that cannot be attributed count as matches."""
+    """Also match chunks whose owner is unknown."""
     node: str = ""
     step: Literal["find", "count", "delete", "erase", "wait", "forget"] = "count"
     served: list[tuple[str, str, str]] = []
     """The served name, model and revision of each model that any node's engines have served."""
     keys: bytes = b""
-    """Chunks to which any node has given the label. With an empty label: those whose labels are lost."""
+    """The keys of the chunks that any node has given the label; for an empty label, of those whose labels were lost."""
     offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)] = 0
 
 
@@ -228,14 +229,14 @@ class PurgeAnswer(msgspec.Struct):
     models: list[str] = []
     """The models of the node's namespaces."""
     shared: int = 0
-    """How many of `chunks` have so many labels that any may match."""
+    """How many of `chunks` have too many labels to tell apart, so that any label may match them."""
     similar: list[str] = []
-    """After a count without matches: similar names that the node knows in plain text."""
+    """If a "count" step matched nothing: similar names to suggest, from those that the node knows in plain text."""
 
 
 class LabelsQuery(_Query, frozen=True, tag="labels"):
-    """The labels of these chunks, for a peer that fetches them. With `added` (`pack_labels`): add those labels to
-    them."""
+    """Return the labels of the chunks `keys` to a peer that is fetching them. If `added` is set (labels encoded by
+    `pack_labels`), add those labels to the chunks."""
 
     keys: bytes
     added: bytes = b""
@@ -248,13 +249,13 @@ class LabelsAnswer(msgspec.Struct):
 
 
 class KnownAgent(msgspec.Struct, frozen=True, tag="agent"):
-    """One run of an agent, which may have ended."""
+    """One incarnation (name and epoch) of an agent, which may no longer be running."""
 
     name: Annotated[str, msgspec.Meta(max_length=256)]
     epoch: int
     has_disks: bool
     is_gone: bool = False
-    """The agent cannot come back with chunks."""
+    """The agent is gone for good: it cannot rejoin with chunks from this incarnation."""
 
     @classmethod
     def of_member(cls, name: str, epoch: int, state: str, meta: Mapping[str, str]) -> KnownAgent:
@@ -289,7 +290,8 @@ class RosterAnswer(msgspec.Struct):
 
 
 class RelayQuery(_Query, frozen=True, tag="relay"):
-    """The agent `node` begins to fetch these chunks from this one. Is another reader ahead of it?"""
+    """Tells a holder that the agent `node` is starting to fetch these chunks, and asks whether an earlier reader can
+    relay them instead."""
 
     node: Annotated[str, msgspec.Meta(max_length=256)]
     keys: bytes
@@ -299,12 +301,12 @@ class Referral(msgspec.Struct):
     """The response to a `RelayQuery`. The counts are lengths of prefixes of the query's keys."""
 
     held: int = 0
-    """Chunks that the holder has. Only for these may it refer others to the reader."""
+    """How many of the chunks the holder has. It may name the querying agent as a relay only for those."""
     node: str = ""
-    """The relay; empty: none."""
+    """The name of the node to fetch from instead; empty if there is no relay."""
     chunks: int = 0
     depth: Annotated[int, msgspec.Meta(ge=0, lt=1 << 20)] = 0
-    """How many readers the chunks pass on their way."""
+    """The number of relay hops between the holder and the querying agent."""
 
 
 SECONDS_MAX: Final = 1e12
@@ -312,11 +314,11 @@ Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
 
 
 class OfferedChunk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A chunk of a node that drains, with its retention. Times are durations, since clocks differ."""
+    """A chunk that a draining node offers, with its retention settings. Times are relative, since clocks differ."""
 
     key: Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     idle_s: Seconds
-    """The time since its last use. 0 for a pinned or retained chunk and those before it."""
+    """Seconds since the chunk was last used. 0 for a pinned or retained chunk and its ancestors."""
     pinned: bool = False
     ttl_s: Seconds | None = None
     keep: tuple[Seconds, bool, str] | None = None
@@ -324,12 +326,12 @@ class OfferedChunk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class AdoptQuery(_Query, frozen=True, tag="adopt"):
-    """The agent `node` drains: fetch these chunks from it, which follow `parent` in a chain. Without chunks it asks
-    for the free space."""
+    """Asks the receiver to fetch `chunks` from the draining agent `node`. They follow the key `parent` in a chain. A
+    query without chunks only asks for the receiver's free space."""
 
     node: Annotated[str, msgspec.Meta(max_length=256)]
     facts: list[bytes] = []
-    """Names, and what else a purge must know (`Provenance.learn`)."""
+    """Encoded provenance records for `Provenance.learn`: display names, and the metadata that a purge needs."""
     chunks: Annotated[list[OfferedChunk], msgspec.Meta(max_length=ADOPTED_CHUNKS_MAX)] = []
     parent: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)] = b""
     space_id: Annotated[bytes, msgspec.Meta(min_length=NAMESPACE_ID_BYTES, max_length=NAMESPACE_ID_BYTES)] = bytes(
@@ -345,7 +347,8 @@ class SpillQuery(AdoptQuery, frozen=True, tag="spill"):
 
 
 class SecondCopyQuery(SpillQuery, frozen=True, tag="second_copy"):
-    """The agent `node` keeps these chunks: fetch them if that costs nothing of value. Needs `SETS_FEATURE`."""
+    """Offers spare copies of chunks that the agent `node` continues to hold. The receiver fetches them only if it need
+    not evict anything valuable. Requires `SETS_FEATURE`."""
 
 
 class CopySessionQuery(_Query, frozen=True, tag="copy_session"):
@@ -363,7 +366,8 @@ class CopyPromptQuery(_Query, frozen=True, tag="copy_prompt"):
 
 
 class PromptBreakQuery(_Query, frozen=True, tag="prompt_break"):
-    """From a router, for ``explain --last``: the prompt with this tag has lost tokens of its previous turn."""
+    """A router's report of a prefix-cache break: the prompt with this tag cannot reuse `lost_tokens` tokens of its
+    previous turn. ``explain --last`` shows it."""
 
     tag: TagBytes
     cause: Annotated[str, msgspec.Meta(pattern=r"^[a-z_]{1,40}\Z")]
@@ -371,14 +375,14 @@ class PromptBreakQuery(_Query, frozen=True, tag="prompt_break"):
 
 
 class PromptListQuery(_Query, frozen=True, tag="prompt_list"):
-    """The prompts that this agent's engines have reported after the one with the number `seq`: a `PromptList`."""
+    """List the prompts that this agent's engines have reported since sequence number `seq`. Returns a `PromptList`."""
 
     seq: Annotated[int, msgspec.Meta(ge=0)]
 
 
 class PromptKeysQuery(_Query, frozen=True, tag="prompt_keys"):
-    """The `PromptKeys` of a tag, or null. A chain that has `last_known_key` at the end of its first `known_chunks` is
-    sent from there on."""
+    """Return the `PromptKeys` of a tag, or null if the tag is unknown. If a chain's first `known_chunks` keys end with
+    `last_known_key`, the caller already has them, and only the rest is sent."""
 
     tag: TagBytes
     known_chunks: Annotated[int, msgspec.Meta(ge=0, le=CHAIN_CHUNKS_MAX)] = 0
@@ -388,7 +392,7 @@ class PromptKeysQuery(_Query, frozen=True, tag="prompt_keys"):
 
 
 def cache_bytes_of(meta: Mapping[str, str]) -> int:
-    """The size of a cache node, from its meta; 0 for other nodes."""
+    """A cache node's capacity in bytes, read from its metadata; 0 for other nodes."""
     size = meta.get(CACHE_META, "")
     return int(size) if size.isdecimal() else 0
 
@@ -400,7 +404,7 @@ class AdoptAnswer(msgspec.Struct):
     chunks: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The length of the prefix of the offered chunks that the node holds afterwards."""
     is_full: bool = False
-    """The next chunk would evict a hotter one."""
+    """The node stopped because taking the next offered chunk would evict a hotter one."""
     free_bytes: int = 0
 
 
@@ -411,8 +415,10 @@ class DrainQuery(_Query, frozen=True, tag="drain"):
 
 
 class AwaitQuery(_Query, frozen=True, tag="await"):
-    """Which of these chunks the agent `node` holds, as soon as they are more than `known`, or after `wait_s`. A
-    client's own agent passes it on, and then fetches from that node without waiting for the cluster index."""
+    """Long-poll for which of these chunks the agent `node` holds. The reply comes once it holds more than `known` of
+    them, or after `wait_s`.
+
+    A client's local agent forwards the query, and then fetches from that node without waiting for the cluster index."""
 
     node: Annotated[str, msgspec.Meta(max_length=256)]
     keys: bytes
@@ -436,8 +442,8 @@ class EndHandoverQuery(_Query, frozen=True, tag="end_handover"):
 
 
 class SignalsQuery(_Query, frozen=True, tag="signals"):
-    """The handovers that have ended on the agent `node` since `cursor`, as soon as there is one, or after `wait_s`. A
-    client's own agent passes it on."""
+    """Long-poll for the handovers that have ended on the agent `node` since `cursor`. The reply comes as soon as there
+    is one, or after `wait_s`. A client's local agent forwards the query."""
 
     node: Annotated[str, msgspec.Meta(max_length=256)]
     cursor: Annotated[int, msgspec.Meta(ge=0)]
@@ -445,7 +451,8 @@ class SignalsQuery(_Query, frozen=True, tag="signals"):
 
 
 class Signals(msgspec.Struct):
-    """The response to a `SignalsQuery`. "unsupported": an agent on the way is of an older release."""
+    """The response to a `SignalsQuery`. The state is "unsupported" if the forwarding or the queried agent runs an older
+    release."""
 
     state: Literal["up", "draining", "lost", "unsupported"]
     cursor: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)] = 0
@@ -507,7 +514,7 @@ def encode_checked(query: ClusterQuery) -> bytes:
 
 
 def decode(body: bytes) -> ClusterQuery:
-    """The query in `body`. Raises `ProtocolError` if there is none."""
+    """Decode a query. Raises `ProtocolError` if `body` is malformed."""
     try:
         return _decoder.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -517,7 +524,7 @@ def decode(body: bytes) -> ClusterQuery:
 async def ask_peer(
     call: Call, address: str, query: ClusterQuery, answer: type[AnswerT], timeout_s: float
 ) -> AnswerT | None:
-    """Query the node at `address`. None if it does not respond in time, or not with the type `answer`."""
+    """Query the node at `address`. Returns None if the call fails or times out, or the reply is not an `answer`."""
     try:
         reply = await call(address, CALL_PREFIX + encode(query), timeout_s=timeout_s)
         return msgspec.json.decode(reply, type=answer)

@@ -1,6 +1,6 @@
 """Why a get did not deliver a chunk: one word for each cause, the same in Python, JSON, counters and tables.
 
-`Hit.reason` has fewer and older words, which programs compare with. `older` gives them.
+`Hit.reason` uses a smaller, legacy set of strings that callers depend on. `older` maps a `Reason` to that set.
 """
 
 from __future__ import annotations
@@ -16,25 +16,25 @@ class Reason(enum.StrEnum):
     """Why a chunk was not delivered."""
 
     ABSENT = "absent"
-    """Nobody has stored it, as far as this node knows."""
+    """No node has stored the chunk, as far as this node knows."""
     EVICTED = "evicted"
-    """The last node that had it has evicted or deleted it."""
+    """The last node that held the chunk has evicted or deleted it."""
     OTHER_NAMESPACE = "other_namespace"
     """Peers hold chunks of this model and tenant, but of other namespaces: another dtype, revision, …"""
     HOLDER_GONE = "holder_gone"
-    """The node that had it failed, left, was restarted, or does not respond."""
+    """The chunk's holder has failed, left or restarted, or does not respond."""
     SLOWER_THAN_COMPUTING = "slower_than_computing"
     """At the measured bandwidth and prefill throughput, a fetch would take longer than a prefill."""
     DEADLINE = "deadline"
-    """The chunk did not arrive in time, or could not have."""
+    """The chunk did not arrive before the deadline, or was not expected to."""
     NO_ROOM = "no_room"
     """The arena is full of chunks that are in use, pinned or being written, or too many fetches are under way."""
     DAMAGED = "damaged"
     """The chunk is corrupt: its bytes did not match its checksum."""
     LATE = "late"
-    """The chunk was stored after the engine's last lookup, or that lookup timed out. Never the reason of a get."""
+    """The chunk was stored after the engine's last lookup, or that lookup timed out. A get never reports this."""
     HANDOVER_FAILED = "handover_failed"
-    """A prefill engine was to hand it over, and did not. Never the reason of a get, and never sent by an engine."""
+    """A prefill engine failed to hand the chunk over. A get never reports this, and an engine never sends it."""
 
 
 _OLDER: dict[str, str] = {
@@ -45,5 +45,5 @@ _OLDER: dict[str, str] = {
 
 
 def older(reason: str | None) -> str:
-    """`Hit.reason` for this reason of the first missing chunk; None: no chunk is missing."""
+    """Map the first missing chunk's miss reason (None if no chunk is missing) to the legacy `Hit.reason` string."""
     return "complete" if reason is None else _OLDER.get(reason, "miss")

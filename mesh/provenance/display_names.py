@@ -2,7 +2,7 @@
 
 All chunks of a document have its label, and so do the chunks after them, such as a question about it. A prefix that
 several documents share has no label, unless it was labelled itself. Peers learn these names only from responses to
-queries. A purge does not use them: see `kvmesh.store.label_table`. Runs on the agent's loop.
+queries. A purge does not use them: see `kvmesh.store.label_table`. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class DisplayNames:
             self._labels.popitem(last=False)
 
     def summary(self) -> list[dict[str, Any]]:
-        """For the largest labels, how many chunks have it, and how many of them are in this node's memory."""
+        """One row for each of the most common labels: its chunk count, and how many of those are in local memory."""
         held = Counter(label for key, (label, _) in self._labels.items() if self._store.get(key) is not None)
         chunks = Counter(label for label, _ in self._labels.values() if label)
         return [
@@ -69,7 +69,7 @@ class DisplayNames:
         return groups
 
     def recent(self) -> set[str]:
-        """The newest labels."""
+        """The most recently set labels, at most `LISTED_MAX`."""
         return set(islice(dict.fromkeys(label for label, _ in reversed(self._labels.values())), LISTED_MAX))
 
     def forget(self, label: str | None) -> None:
@@ -78,7 +78,7 @@ class DisplayNames:
             del self._labels[key]
 
     def of_prompt(self, chain: Sequence[bytes]) -> str:
-        """The label of a prompt's longest labelled prefix, on whichever node its chunks are; empty if none."""
+        """The label of a prompt's longest labelled prefix, wherever its chunks are stored; empty if none."""
         return next((self._labels[key][0] for key in reversed(chain) if key in self._labels), "")
 
     def of(self, keys: Sequence[bytes]) -> list[str]:

@@ -1,7 +1,7 @@
 """The file of a node's provenance: a header, then one JSON line for each fact. docs/disk-format.md describes it.
 
 Facts are appended, and the file is replaced when it has grown or a label is forgotten. A torn last line is ignored.
-Runs on the agent's loop; a thread does the encoding and the I/O.
+Runs on the agent's event loop; a thread does the encoding and the I/O.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ log = logging.getLogger(__name__)
 
 
 class FactLog:
-    """One provenance file. `threads` do its I/O: those of its disk, or by default the loop's executor."""
+    """One provenance file. Its I/O runs on `threads` (its disk's thread pool), or else on the default executor."""
 
     def __init__(self, path: Path, threads: Executor | None = None) -> None:
         self.path = path
         self.has_failed = False
-        """A write failed, so the file may lack facts, or still have some that were to be forgotten."""
+        """A write failed, so the file may lack records, or still contain some that should have been removed."""
         self._threads = threads
         self._facts: list[object] = []
         self._replaces = False

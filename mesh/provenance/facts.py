@@ -1,13 +1,15 @@
-"""What a purge must know beyond a chunk's own labels (`kvmesh.store.label_table`).
+"""Provenance records ("facts"): the metadata that a purge needs beyond a chunk's own labels.
 
-- The tenant and salt of each namespace, as tags only, and the names of models in requests.
+A chunk's own labels are in `kvmesh.store.label_table`. This module records:
+
+- The tenant and salt of each namespace, as hashes (tags) only, and the model names that requests use.
 - *Late labels*: those given to a chunk after it was stored. They are sent to its holders (`peer_labels`), but one may
   be down, too old, or not in the cluster index yet. So the label's keys are remembered here.
 - The agents that may come back with chunks on their disks (`known_agents`).
 
 All this is saved beside each disk's chunks, with the display names. Facts that are not about this node's own chunks are
 also saved in the state folder. Display names change with each labelled request and no purge needs them, so they are
-written only when a file is compacted. Runs on the agent's loop.
+written only when a file is compacted. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -32,14 +34,16 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.turns import in_turns
 
 LABELLED_MAX: Final = 500_000
-"""Pairs of a late label and a chunk, of some 150 bytes each. Beyond this limit the oldest labels are dropped."""
+"""The most (label, chunk) pairs to remember for labels added after a chunk was stored. Each takes about 150 bytes.
+Beyond this limit the oldest labels are dropped."""
 SERVED_MAX: Final = 4096
 APPENDED_MIN: Final = 1000
-"""The files are compacted when the appended facts and keys exceed both this and their size at the last compaction."""
+"""The provenance files are compacted once the number of appended records and keys exceeds both this minimum and the
+number that the last compaction wrote."""
 STALE_S: Final = 60.0
 """The files are also compacted this long after a display name has changed, or a namespace was forgotten."""
 LEARNED_AT_ONCE: Final = 2000
-"""Facts and keys of a file that are applied before the loop does other work."""
+"""How many records and keys to load from a file before yielding to the event loop."""
 
 
 class Labelled(msgspec.Struct, tag="label"):
@@ -54,7 +58,7 @@ class Named(Labelled, tag="name"):
 
 
 class DiskUser(msgspec.Struct, tag="user", frozen=True):
-    """The agent that has opened this disk last, and how many disks it had."""
+    """The agent that last opened this disk, and how many disks it had."""
 
     name: str
     epoch: int
@@ -62,7 +66,7 @@ class DiskUser(msgspec.Struct, tag="user", frozen=True):
 
 
 class Origin(msgspec.Struct, tag="namespace", omit_defaults=True, gc=False):
-    """What a purge must know of a namespace."""
+    """The model, tenant and salt that a namespace belongs to, by which a purge matches its chunks."""
 
     id: bytes
     model: str
@@ -71,15 +75,16 @@ class Origin(msgspec.Struct, tag="namespace", omit_defaults=True, gc=False):
     tenant: str
     """The tenant's tag (`tag_of`); empty without a tenant."""
     salt: str | None
-    """The salt's tag. None: only a description is known, whose tag stands for tenant and salt together."""
+    """The salt's tag. None if only the namespace's description is known, which has one combined tag for tenant and
+    salt."""
     base: Annotated[bytes, msgspec.Meta(min_length=NAMESPACE_ID_BYTES, max_length=NAMESPACE_ID_BYTES)] = b""
     """For a salted namespace: the id of the same one without the salt. Older releases did not record it."""
     tag: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}\Z")] = ""
-    """With `base`: the tag of tenant and salt together, as in a description."""
+    """The combined tag of tenant and salt, as in the namespace's description. Set only together with `base`."""
 
     @property
     def is_whole(self) -> bool:
-        """Whether there is nothing more to learn of the namespace."""
+        """Whether the record is complete: the namespace is known to be unsalted, or its `base` is known."""
         return self.salt == "" or bool(self.base)
 
 
@@ -96,7 +101,7 @@ _decoder: msgspec.json.Decoder[Fact] = msgspec.json.Decoder(Fact)
 
 
 class Provenance:
-    """The facts of the agent `user`. `on_origin` gets the id of each namespace whose origin is new."""
+    """The provenance records of the agent `user`. `on_origin` is called with the namespace id of each new `Origin`."""
 
     def __init__(
         self, user: DiskUser, shown: DisplayNames, table: LabelTable, on_origin: Callable[[bytes], None]
@@ -105,7 +110,7 @@ class Provenance:
         self.late_labels: OrderedDict[str, dict[bytes, None]] = OrderedDict()
         self.origins: dict[bytes, Origin] = {}
         self.bases: Counter[bytes] = Counter()
-        """By base: how many of `origins` have it."""
+        """By the id of an unsalted namespace: how many entries of `origins` have it as their `base`."""
         self.served: dict[Served, None] = {}
         self.known_agents = KnownAgents(self._log)
         self.logs: dict[FactLog, bool] = {}
@@ -126,7 +131,7 @@ class Provenance:
         self._rewrite_later()
 
     def add_late(self, keys: Iterable[bytes], label: str) -> None:
-        """Record a late label: other nodes may have these chunks without it."""
+        """Record a label that was added after these chunks were stored, so that copies on other nodes may lack it."""
         known = self.late_labels.get(label, {})
         new = [bytes(key) for key in dict.fromkeys(keys) if key not in known]
         if new:
@@ -186,15 +191,19 @@ class Provenance:
         self._rewrite()
 
     def learn(self, lines: Iterable[bytes], *, labels_are_names: bool) -> None:
-        """Apply facts in JSON, from a file or from a draining node."""
+        """Merge provenance records (one JSON object each) from a file or from a draining node."""
         for fact in _facts(lines):
             self._learn(fact, labels_are_names)
 
     async def open(self, file: FactLog, chunks: Iterable[bytes] | None = None) -> None:
-        """Load a file's facts, and save later ones to it. `chunks`: the keys on its disk, if it is on a cache disk."""
+        """Load the records in `file`, and save later records to it.
+
+        `chunks`: if the file is on a cache disk, the keys of that disk's chunks; otherwise None.
+        """
         self.opening.add(str(file.path))
         version, lines = await file.read()
-        if version == 1 and chunks is not None:  # version 1 lists all of a disk's labels; its records have none
+        # A version 1 file lists all of the disk's labels, while its chunk records carry none: clear `UNKNOWN`.
+        if version == 1 and chunks is not None:
             async for keys in in_turns(list(chunks), LEARNED_AT_ONCE):
                 self._table.add(keys, 0, without=UNKNOWN)
 
@@ -213,7 +222,7 @@ class Provenance:
             file.write(self._snapshot(is_disk=is_disk), replaces=True)
 
     def compact(self, now: float) -> None:
-        """Rewrite the files if they have been stale for `STALE_S`."""
+        """Rewrite the provenance files if they have been out of date for `STALE_S`."""
         if now > self._rewrite_at:
             self._rewrite()
 
@@ -234,7 +243,7 @@ class Provenance:
                 self.known_agents.add(fact)
             case DiskUser():
                 self._earlier_users[fact] += 1
-                if fact.name != self._user.name and self._earlier_users[fact] == fact.disks:  # it was renamed
+                if fact.name != self._user.name and self._earlier_users[fact] == fact.disks:  # node was renamed
                     self.known_agents.add_former_name(fact.name, fact.epoch)
             case Origin():
                 self.add_origin(fact)
@@ -286,7 +295,8 @@ def _facts(lines: Iterable[bytes]) -> Iterator[Fact]:
 
 
 def _in_pieces(facts: Iterable[Fact]) -> Iterator[Fact]:
-    """Split a label that has more chunks than a prompt: an unfinished purge may have left it with millions."""
+    """Yield `facts`, splitting `Labelled` records into batches of at most `CHAIN_CHUNKS_MAX` keys. An unfinished purge
+    can leave a label with millions of keys."""
     for fact in facts:
         if type(fact) is Labelled and len(fact.keys) > CHAIN_CHUNKS_MAX:
             for start in range(0, len(fact.keys), CHAIN_CHUNKS_MAX):

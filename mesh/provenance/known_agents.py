@@ -1,6 +1,6 @@
 """The saved roster of a node: the agents that may come back with chunks on their disks, so a purge must reach them.
 
-`kvmesh.purge.roster` keeps it up to date, and `kvmesh.provenance.facts` saves it. Runs on the agent's loop.
+`kvmesh.purge.roster` keeps it up to date, and `kvmesh.provenance.facts` saves it. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from typing import Final
 from kvmesh.protocol.queries import KnownAgent
 
 AGENTS_MAX: Final = 4096
-"""Beyond this limit the oldest agents are dropped, first those that are gone."""
+"""Beyond this limit the oldest agents are dropped, starting with those that are gone for good."""
 
 
 class KnownAgents:
-    """The newest record of each agent. `on_change` gets each new record, to save it."""
+    """The newest record of each agent. `on_change` is called with each new record, to persist it."""
 
     def __init__(self, on_change: Callable[[KnownAgent], None]) -> None:
         self.by_name: dict[str, KnownAgent] = {}
         self.unannounced: set[KnownAgent] = set()
-        """Agents that are gone, which the peers may not know: this node's former names. The roster sends them."""
+        """This node's former names, which peers may not yet know to be gone. `Roster` announces them."""
         self._on_change = on_change
 
     def add(self, agent: KnownAgent) -> None:

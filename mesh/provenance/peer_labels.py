@@ -1,9 +1,9 @@
-"""Carries labels between nodes, so that each copy of a chunk has them.
+"""Propagates labels between nodes, so that each copy of a chunk has them.
 
 A fetch requests the labels in parallel with the bytes, and never waits for them. A chunk that arrives first is
 `PENDING` until its labels do, and `UNKNOWN` if they never do. A label added later is sent to the chunk's other holders.
 
-Runs on the agent's loop.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from kvmesh.transport.tasks import spawn
 
 ANSWER_S: Final = 1.0
 PAUSES_S: Final = (0.0, 0.05, 0.5)
-"""The pause before each retry of a label query: a relay reports a chunk's labels only once it has received them
-itself."""
+"""The backoff before each retry of a label query. Retries are needed because a relay reports a chunk's labels only once
+it has received them itself."""
 OLD_PEERS_FRESH_S: Final = 1.0
 
 
@@ -41,7 +41,8 @@ class PeerLabels:
         self._peers_checked_at = -OLD_PEERS_FRESH_S
 
     def reading(self, node: str, keys: Sequence[bytes]) -> Callable[[bytes], None]:
-        """Query the labels of chunks being fetched from `node`. Call the result for each committed chunk."""
+        """Start querying the labels of chunks that are being fetched from `node`. Returns a callback, to be called with
+        each chunk's key when that chunk is committed."""
         first_query = spawn(self._ask(node, keys), self._tasks)
         waiting: list[bytes] = []
 
@@ -88,7 +89,7 @@ class PeerLabels:
 
     @property
     def has_old_peers(self) -> bool:
-        """Whether some agent would fetch chunks without their labels."""
+        """Whether any agent runs an older release, which fetches chunks without their labels."""
         now = time.monotonic()
         if now - self._peers_checked_at >= OLD_PEERS_FRESH_S:
             members = self._discovery.members()
@@ -112,7 +113,8 @@ class PeerLabels:
         return LabelsAnswer([(pack_labels(labels), indexes) for labels, indexes in indexes_by_set.items()])
 
     async def settle(self) -> None:
-        """Wait until no chunk that is here now is `PENDING`, and the labels given so far are sent."""
+        """Wait for the label queries in flight: then no chunk that had already arrived is `PENDING`, and the labels
+        added so far have been sent to peers."""
         if self._tasks:
             await asyncio.wait(self._tasks)
 

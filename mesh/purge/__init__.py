@@ -1,1 +1,1 @@
-"""Deletes a purge's matches, and knows which agents it must reach."""
+"""Deletes the chunks that match a purge, and tracks which agents a purge must reach."""

@@ -1,7 +1,8 @@
 """One node's part of a purge. `kvmesh.client.purge` leads it through the steps of `PurgeQuery`.
 
 From its first delete until the erase step, the node fetches no matching chunk (a *fence*): it could get the chunk back
-from a peer that is not purged yet. Runs on the agent's loop, and yields between batches so that engines are served.
+from a peer that is not purged yet. Runs on the agent's event loop, and yields between batches so that engines are
+still served.
 """
 
 from __future__ import annotations
@@ -26,13 +27,14 @@ from kvmesh.turns import in_turns
 
 READ_AT_ONCE: Final = 8192
 DELETED_AT_ONCE: Final = 512
-"""Chunks in one turn of the loop: some milliseconds of work."""
+"""How many chunks to delete before yielding to the event loop: a few milliseconds of work."""
 DELETE_S: Final = 1.5
-"""After this time a delete step responds as busy, and the client repeats it."""
+"""The time budget of one delete step. When it runs out, the step returns `is_busy` and the client sends it again."""
 SAVE_S: Final = 2.0
-"""How long a response waits for the provenance files, after it has waited for the disks."""
+"""The timeout for flushing the provenance files in the "forget" step, on top of the wait for the disks."""
 FENCE_S: Final = 60.0
-"""A fence expires after this time without a step, because the purge's client is presumably gone."""
+"""A purge stops blocking fetches of its matching chunks after this long without a delete step, because its client is
+presumably gone."""
 
 Verdict = Callable[[bytes, bytes], bool | None]
 """Whether the purge matches a chunk, given its namespace id and key; None if this node cannot know."""
@@ -51,23 +53,23 @@ class _Matches:
     """The result of one scan of the node's chunks."""
 
     sizes: dict[bytes, int] = field(default_factory=dict)
-    """By key."""
+    """The size in bytes of each matching chunk, by key."""
     unattributed: int = 0
 
 
 @dataclass(slots=True)
 class _Deletion:
-    """A running delete of one selection, and its fence."""
+    """A delete in progress for one purge filter. It blocks fetches of matching chunks until the time `until_s`."""
 
     query: PurgeQuery
     verdict: Verdict
     until_s: float
     left: dict[bytes, int] = field(default_factory=dict)
-    """The sizes of the matches that its steps have not deleted yet, by key."""
+    """The matching chunks that remain to be deleted: their sizes in bytes, by key."""
 
 
 class NodePurger:
-    """The purges of one node."""
+    """Executes the steps of purges on this node."""
 
     def __init__(self, held: HeldChunks, prompts: TaggedPrompts, tenant_names: Collection[str] = ()) -> None:
         self._prompts = prompts
@@ -90,9 +92,10 @@ class NodePurger:
         return keys
 
     async def answer(self, query: PurgeQuery) -> PurgeAnswer:
-        """Take one step, and wait until the disks have recorded it."""
+        """Execute one step of a purge, and wait until the disks have recorded its deletes."""
         held = self._held
-        away = [*self._facts.opening, *held.disks_away()]  # this step misses their chunks, even if they load meanwhile
+        # List the loading or unavailable disks first: the step misses their chunks even if they come up while it runs.
+        away = [*self._facts.opening, *held.disks_away()]
         answer = await self._step(query)
 
         if query.step == "delete":
@@ -131,7 +134,7 @@ class NodePurger:
                 del self._deletions[by, value, keys]
 
     async def _page(self, label: str, offset: int) -> list[bytes]:
-        """One page of the keys that have `label` on this node, or got it as a late label."""
+        """One page of the keys that have `label` on this node, or were given it here after they were stored."""
         if not offset or label not in self._found:
             self._found[label] = await self._find(label)
 
@@ -152,7 +155,8 @@ class NodePurger:
         found: list[bytes] = []
         async for keys in in_turns(candidates, READ_AT_ONCE):
             matches = [key for key in keys if sets.get(key, 0) & wanted == wanted]
-            if label:  # if a node is away, the next purge must find its copies after ours are gone
+            # Remember the keys: if a node is offline, a later purge must find its copies after ours are deleted.
+            if label:
                 self._facts.add_late(matches, label)
             found += matches
         return list(self._facts.late_labels.get(label, found))
@@ -168,8 +172,8 @@ class NodePurger:
         return answer
 
     async def _delete(self, query: PurgeQuery) -> PurgeAnswer:
-        """Delete matches for `DELETE_S`. The next step goes on with the same scan, so that a purge is linear. Only a
-        step that has made its own scan can tell that none is left."""
+        """Delete matching chunks for up to `DELETE_S`. The next step resumes from the same scan result, so that a purge
+        takes linear time. Only a step that ran a fresh scan may report that no match is left."""
         selection = query.by, query.value, query.keys
         earlier = self._deletions.get(selection)
         deletion = self._deletions[selection] = _Deletion(query, self._verdict(query), time.monotonic() + FENCE_S)
@@ -213,7 +217,7 @@ class NodePurger:
         return _Matches(sizes, len(unattributed))
 
     def _candidates(self, query: PurgeQuery) -> list[Chunk]:
-        """A purge by label comes as many queries, each with a page of keys."""
+        """The chunks to test: all of them, or for a purge by label only the page of keys that this query carries."""
         if query.by == "label":
             return self._held.copies_of(dict.fromkeys(unpack_keys(query.keys)))
         return self._held.copies()
@@ -227,8 +231,8 @@ class NodePurger:
             answer.shared += sum(sets.get(key, 0).bit_count() > SATURATED_BITS for key in sizes)
 
     async def _forget_prompts(self, query: PurgeQuery, verdict: Verdict) -> None:
-        """Delete the tags of the prompts that may match, also if their chunks are gone: a tag confirms a guessed
-        prompt. A tag too many costs a router one tokenization."""
+        """Delete the tags (content hashes) of all prompts that may match, even if their chunks are gone: a leftover tag
+        would let someone confirm a guessed prompt. Deleting a tag needlessly only costs a router one tokenization."""
         listed = set(unpack_keys(query.keys))
 
         def is_purged(space_id: bytes, keys: Sequence[bytes]) -> bool:
@@ -239,7 +243,8 @@ class NodePurger:
                 self._prompts.forget_if(tag, is_purged)
 
     def _similar(self, query: PurgeQuery) -> list[str]:
-        """Tenants are known by name only from ``--quota``, and salts never."""
+        """Known names that resemble `query.value`, to suggest when nothing matched. Tenant names are known only from
+        ``--quota``, and salts are never known in plain text."""
         names: Collection[str] = ()
         if query.by == "label":
             names = self._facts.shown.recent()
@@ -282,6 +287,8 @@ def _matches(facts: Provenance, space_id: bytes, query: PurgeQuery) -> bool | No
 
 
 def _is_of(origin: Origin, model: str, revision: str) -> bool:
-    """LoRA adapters, updated weights and encoder outputs add words to the revision of their model."""
+    """Whether the namespace `origin` belongs to this model and revision.
+
+    LoRA adapters, updated weights and encoder outputs append words to their model's revision, so match by prefix."""
     is_model = origin.model in (model, f"{model} encoder", f"{model} encoder widths")
     return is_model and f"{origin.revision} ".startswith(f"{revision} ")

@@ -1,10 +1,10 @@
-"""Which agents a purge must reach: the members, and those that are away with chunks on their disks.
+"""Which agents a purge must reach: the members, and offline agents that may have chunks on their disks.
 
 Membership forgets a node after a day, and a new node never hears of one that left before its start. So each agent saves
 the agents it has seen with disks, and merges its peers' rosters at startup. An entry stays until known to be gone.
 Only a renamed agent can tell from its disks that its former name is gone, so it announces that to its peers.
 
-Runs on the agent's loop.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 NOTE_INTERVAL_S: Final = 1.0
 ANSWER_S: Final = 2.0
 ASKED_PEERS: Final = 3
-"""Peers whose rosters are read at startup. Several, since one may have just started, too."""
+"""How many peers' rosters to merge at startup. More than one, because a peer may itself have just started."""
 QUICK_TRIES: Final = 10
 SLOW_RETRY_S: Final = 30.0
 """After `QUICK_TRIES` failures in a row, a peer is logged, and retried at this interval while it is alive."""
@@ -37,7 +37,7 @@ class _Peer:
 
     member: Member
     announced: set[KnownAgent] = field(default_factory=set)
-    """The last announcement that the peer has confirmed."""
+    """The set of permanently gone agents that was last announced to this peer and acknowledged."""
     failures: int = 0
     retry_at: float = 0.0
 
@@ -89,7 +89,7 @@ class Roster:
         return list(self._live.values())
 
     async def _ask(self, peer: _Peer, gone: list[KnownAgent]) -> RosterAnswer | None:
-        """The peer's roster, once it has recorded `gone`. None if that fails, or its retry is not due."""
+        """Tell the peer which agents are `gone`, and return its roster. None on failure, or during retry backoff."""
         if time.monotonic() < peer.retry_at:
             return None
 
@@ -126,11 +126,11 @@ class Roster:
             self._known.add(agent)
             saved = self._known.by_name.get(agent.name)
             if saved and saved.is_gone and saved.supersedes(agent):
-                self._known.unannounced.add(saved)  # this agent stopped before it could announce it
+                self._known.unannounced.add(saved)  # the peer missed it: we stopped before announcing it
         return bool(answers)
 
     async def _announce(self) -> None:
-        """Announce the agents that are gone to each live peer. Peers that start later learn it from these."""
+        """Tell each live peer which agents are gone for good. Nodes that start later learn it from those peers."""
         gone = set(self._known.unannounced)
         if not gone:
             return

@@ -1,4 +1,4 @@
-"""What an agent reports about itself: its engines' load, their requests, and its chunks. Runs on the loop."""
+"""What an agent reports about itself: its engines' load, their requests, and its chunks. Runs on the event loop."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class AgentReports:
         return {"node": self._discovery.identity.name, "gets": gets}
 
     def node_usage(self) -> NodeUsage:
-        """This node's part of *top*."""
+        """This node's usage counters, for `kvmesh top`."""
         stats = self._stats()
         gets = stats["gets"]
         transport = stats["transport"]
@@ -95,7 +95,7 @@ class AgentReports:
         }
 
     def paths(self, *, with_peer_disks: bool = True) -> dict[str, dict[str, Any]]:
-        """The newest measurement for each peer."""
+        """The most recent bandwidth measurement for each peer."""
         paths = self.local.paths()
         paths = [path for path in paths if with_peer_disks or path["tier"] != "disk" or path["peer"] == OWN_DISK]
         return {path["peer"]: path for path in sorted(paths, key=_newest_last)}

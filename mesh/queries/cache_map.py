@@ -1,8 +1,8 @@
 """The cluster index by model, and within each model by node and tenant, for ``kvmesh map``.
 
-A model has a namespace for each shard, layer type, tenant and salt, and another for each one's tails. Here they are
-folded together. Copies come from the running totals. Distinct chunks need a scan, which covers a sample of a large
-index. Runs on the loop, in short steps.
+A model has a namespace for each shard, layer type, tenant and salt, and another for each one's tails. This module
+aggregates them. Counts that include replicas come from the index's running totals. Counting distinct chunks needs a
+scan, which only samples a large index. Runs on the event loop, and yields often.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SAMPLE_CHUNKS: Final = 20_000
 CHUNKS_PER_STEP: Final = 1000
 MODELS_MAX: Final = 128
 ROWS_MAX: Final = 1024
-"""The limit on rows by node, and on rows by tenant, for all models together. The document must fit a frame."""
+"""The limit on rows by node, and on rows by tenant, for all models together, so that the response fits in one frame."""
 
 
 class _Described(msgspec.Struct, frozen=True):
@@ -73,14 +73,14 @@ class _Model(_Row):
 
 
 def served_names(loads: Iterable[NodeLoad]) -> dict[tuple[str, str], str]:
-    """A model's first name in requests, by the model and revision of its namespaces."""
+    """Map each (model, revision) to its first served model name, which is the name that requests use."""
     served = {text: name for load in loads for name, text in reversed(load.serves.items())}
     spaces = ((_described(text.encode()), name) for text, name in served.items())
     return {(space.model, space.revision): name for space, name in spaces}
 
 
 async def by_model(cluster: ClusterMap, names: Mapping[tuple[str, str], str]) -> dict[str, Any]:
-    """The fields of the *map* document that are about models, the largest first. `names`: see `served_names`."""
+    """The per-model fields of the `MapQuery` response, largest model first. `names` comes from `served_names`."""
     shares, is_sample = await _distinct_shares(cluster)
     spaces = {base: _described(text) for base, (text, _) in cluster.described().items()}
 
@@ -126,8 +126,8 @@ def _described(text: bytes) -> _Described:
 
 
 async def _distinct_shares(cluster: ClusterMap) -> tuple[dict[bytes, float], bool]:
-    """Distinct chunks divided by copies for each base namespace, and whether that is an estimate. Keys are hashes, so
-    each bucket is a fair sample."""
+    """For each unsalted namespace, the ratio of distinct chunks to copies; and whether the ratios come from a sample.
+    Keys are hashes, so each bucket of the index is an unbiased sample."""
     distinct: Counter[bytes] = Counter()
     copies: Counter[bytes] = Counter()
     bucket = 0

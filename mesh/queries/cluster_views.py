@@ -1,7 +1,8 @@
 """The read-only views of the cluster that every node offers: `kvmesh nodes`, `map`, `locate`, `route`, `explain`,
 `top`.
 
-They are hints, made from this process's cluster index: only a node itself knows what it holds. Runs on the loop.
+They come from this process's cluster index and may be stale: only a node itself knows what it holds. Runs on the event
+loop.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ RATE_PEERS_MAX: Final = 5
 ENGINES_LISTED_MAX: Final = 4
 LARGEST_LISTED: Final = 128
 KINDS_LISTED_MAX: Final = 1024
-"""*map* lists the largest namespaces, and one of each kind that these lack. Both together fit a frame."""
+"""`kvmesh map` lists the `LARGEST_LISTED` largest namespaces, plus one example of each kind (model, layout and shard)
+that is not among them, up to this many. Both limits together keep the response within one frame."""
 
 ChainQuery = queries.LocateQuery | queries.RouteQuery | queries.ExplainQuery
 
@@ -57,7 +59,7 @@ class ClusterViews:
         self._explainer = Explainer(discovery, misses, self._local)
 
     async def about_chain(self, query: ChainQuery) -> dict[str, Any]:
-        """The response to a chain query, with a controller's help if this agent's index is full and lacks the chain."""
+        """Answer a locate, route or explain query. Asks a controller if the local index is full and lacks the chain."""
         keys = unpack_keys(query.keys)
         controllers = self.controllers_for(query)
         if isinstance(query, queries.ExplainQuery):
@@ -124,8 +126,8 @@ class ClusterViews:
         return self.map() | models
 
     async def models(self) -> dict[str, Any]:
-        """Each served name and namespace, with the URLs of its engines. Running engines come first, and among them
-        those of this node."""
+        """Each pair of served model name and namespace, with the URLs of its engines. Running engines come first,
+        starting with this node's."""
         own_name = self._discovery.identity.name
         loads = await self.route.loads()
 
@@ -190,15 +192,19 @@ class ClusterViews:
         }
 
     def model_spaces(self, model: str, revision: str) -> dict[str, Any]:
-        """The kinds of namespaces in which the cluster holds chunks of these weights."""
+        """The distinct namespaces, ignoring tenants, in which the cluster holds chunks of this model and revision."""
         kinds = {_kind(description) for description, _ in self._discovery.map.described().values()}
         spaces = map(descriptions.description_fields, kinds)
         matching = [space for space in spaces if (space.get("model"), space.get("revision")) == (model, revision)]
         return {"namespaces": matching}
 
     def locate(self, chain: Sequence[bytes]) -> dict[str, Any]:
-        """The holders of the chain's prefix, best first. `shared_chunks`, if it is less than `run_chunks`: the other
-        chunks are in the GPU of an engine, where no other node can read them. `fast_chunks`: see `Run`."""
+        """The nodes that hold a prefix of the chain, best first. Each row has:
+
+        `run_chunks`: the length of the prefix that the node holds.
+        `shared_chunks`: how many of those chunks peers can read; present only if the rest are in an engine's GPU.
+        `fast_chunks`: see `Run`.
+        """
         shared = {run.node: run.run_chunks for run in self._discovery.map.runs(chain)}
 
         holders = []
@@ -216,7 +222,7 @@ class ClusterViews:
         return self._explainer.explain(query, self._own_load().prefill_cost())
 
     def order(self, query: queries.OrderQuery) -> dict[str, Any]:
-        """The best order of documents, and how many chunks of the prompt the best holder has then."""
+        """The document order that gives the longest cached prefix, and that prefix's length in chunks."""
         if query.keep_last > len(query.documents):
             raise CallerError(f"keep_last is {query.keep_last}, but there are only {len(query.documents)} documents")
         try:
@@ -274,7 +280,11 @@ class ClusterViews:
             return self.explain(query)
 
     def _node_row(self, member: Member, totals: Totals | None, path: dict[str, Any], now: float) -> dict[str, Any]:
-        """A member's row in *nodes*. `totals`: its chunks in the index. `path`: the measured bandwidth from it."""
+        """A member's row in the output of `kvmesh nodes`.
+
+        `totals`: the member's chunk totals in the cluster index.
+        `path`: the measured bandwidth from the member to this node.
+        """
         is_self = member.name == self._discovery.identity.name
         return {
             "name": member.name,
@@ -309,14 +319,14 @@ def head_age_s(member: Member, now: float) -> float | None:
     """The age in seconds of a member's last known journal digest (its head); None if it has none."""
     if member.head is None:
         return None
-    # A static membership does not store the time of a head: each ping brings a new one.
+    # Static membership does not set `head_at`: every ping carries a fresh digest, so `last_seen` is its time.
     received_at = member.last_seen if member.head_at is None else member.head_at
     return round(max(0.0, now - received_at), 3)
 
 
 def up_s(member: Member) -> float | None:
-    """How long a member has been up, by its epoch (its wall clock in milliseconds when it started); None if it is not
-    up, or is of another application."""
+    """A member's uptime in seconds, computed from its epoch (its wall-clock start time in milliseconds). None if it is
+    down, or is not a kvmesh process."""
     if member.state in (MemberState.FAILED, MemberState.LEFT) or not member.epoch:
         return None
     return round(max(0.0, time.time() - member.epoch / 1000), 1)

@@ -1,7 +1,7 @@
 """The *explain* query: which nodes hold each chunk of a prompt, and what a get at this node would do with it.
 
 It reads the same cluster index, bandwidths and store as a get, but moves no data. A controller has no store and fetches
-no chunks, so it only reports which nodes hold them, or why none does. Runs on the loop.
+no chunks, so it only reports which nodes hold them, or why none does. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class Explainer:
 
     def _estimate(self, keys: Sequence[bytes], wanted: FetchRequest) -> Estimate:
         """The expected result of a get, limited by the free space of this node."""
-        if self._local is None:  # the chunks that a node without any of them could get
+        if self._local is None:  # not an agent: estimate what a node with an empty cache could fetch
             reach = self._discovery.reach
             runs = self._discovery.map.runs
             lacks = (index for index, key in enumerate(keys) if not any(reach(run.node) for run in runs([key])))
@@ -129,7 +129,8 @@ class Explainer:
 
 
 def _fetches(estimate: Estimate, size_bytes: int) -> dict[int, tuple[float, bool]]:
-    """For each chunk to fetch: how long after the previous chunk it would arrive, and whether that was measured."""
+    """For each chunk to fetch: the seconds from the previous chunk's arrival to its own, and whether that estimate uses
+    a measured bandwidth instead of the default."""
     fetches = {}
     indexes = iter(estimate.to_fetch)
     latency_s = estimate.rtt_s  # only the first chunk waits for a round trip

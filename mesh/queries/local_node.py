@@ -1,4 +1,4 @@
-"""The parts of an agent that queries read. Controllers and routers have none. Runs on the loop."""
+"""The parts of an agent that queries read. Controllers and routers have none. Runs on the event loop."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class LocalNode(NamedTuple):
     usage: Usage
     misses: MissReasons
     prefetch: Callable[[PrefetchQuery | PrefetchSetQuery], int]
-    """Starts to fetch a chain. Returns how many chunks are on their way."""
+    """Starts fetching a chain in the background. Returns the number of chunks being fetched."""
     copy_session: Callable[[str, Sequence[Sequence[bytes]]], None]
     paths: Callable[[], list[dict[str, Any]]]
     """The measured bandwidth to peers and disks (`Rates.document`)."""
@@ -53,8 +53,10 @@ class LocalNode(NamedTuple):
     tenants: Tenants
 
     def inspect(self, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None) -> list[dict[str, Any]]:
-        """A row for each chunk of `chain`, or of those with the label. `prefill_tokens_per_s`: the engines' prefill
-        throughput, to estimate the time that a chunk's reads have saved."""
+        """One row for each chunk of `chain` or, if `chain` is empty, for each chunk that has `label`.
+
+        `prefill_tokens_per_s`: the engines' prefill throughput, used to estimate the time saved by each chunk's hits.
+        """
         fields_of = functools.cache(
             lambda space_id: descriptions.description_fields(self.catalog.description(space_id))
         )

@@ -1,11 +1,11 @@
-"""Why chunks are missing: the reason of each chunk that a get did not deliver, grouped if consecutive ones are equal.
+"""Finds the miss reason of each chunk that a get did not deliver. Consecutive chunks with one reason are grouped.
 
 The first missing chunk's reason is how its fetch ended. If there was no node to fetch it from, the cluster index says
 how its last copy was lost. Later chunks that some node holds get the same reason, because they are useless without the
 first. Chunks that nobody holds have a reason of their own. If a chunk was never stored, no later one was, and the
 search ends.
 
-Runs on the loop, once for a get that ended early.
+Runs on the event loop, once for each get that did not deliver all its chunks.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from kvmesh.protocol.reasons import Reason
 SPACES_FRESH_S: Final = 1.0
 """How long the table of held namespaces is cached, since each new prompt needs it."""
 FORGOTTEN_MAX: Final = 4
-"""Consecutive chunks whose eviction the cluster index may have forgotten: it remembers only `DEPARTURES_MAX`."""
+"""How many later chunks to check for an eviction record if a chunk has none. The cluster index keeps only
+`DEPARTURES_MAX` such records, so the chunk's own may have been dropped."""
 
 _REASONS = {
     DepartureCause.EVICTED: Reason.EVICTED,
@@ -44,7 +45,7 @@ class Miss(msgspec.Struct):
     at: float | None = None
     """When that node lost the chunks."""
     differs: dict[str, Any] = {}
-    """The fields of the namespace that have other values on peers, with these values."""
+    """The namespace fields that differ on peers, each with the peers' value."""
 
     def document(self, now: float) -> dict[str, Any]:
         """The miss as JSON."""
@@ -66,8 +67,8 @@ class MissReasons:
         named: Callable[[bytes], str | None] | None = None,
         base_of: Callable[[bytes], bytes] | None = None,
     ) -> None:
-        """`named`: the source node of a handed-over chunk, which the index may not show yet (`Directory.named`).
-        `base_of`: the id of a namespace without its salt."""
+        """`named`: returns the source node of a handed-over chunk, which the index may lack (`Directory.named`).
+        `base_of`: maps a namespace id to the id of the same namespace without its salt."""
         self._base_of = base_of or discovery.map.base_of
         self._named = named or (lambda _key: None)
         self._discovery = discovery
@@ -80,8 +81,11 @@ class MissReasons:
     def find(
         self, keys: Sequence[bytes], start: int, reason: Reason | None, space_id: bytes, description: bytes = b""
     ) -> list[Miss]:
-        """Why ``keys[start:]`` are missing. `reason`: why the first of them did not come; None: none is missing.
-        `description`: the namespace's description, if it is not in this node's journal."""
+        """The miss reasons of ``keys[start:]``.
+
+        `reason`: why the first of these chunks was not delivered; None if no chunk is missing.
+        `description`: the namespace's description, used if it is not in this node's journal.
+        """
         if reason is None:
             return []
 
@@ -111,11 +115,11 @@ class MissReasons:
         return misses
 
     def notes(self, space: Namespace) -> list[str]:
-        """Why a namespace will not find the chunks that peers hold of its model: see `mismatch_notes`."""
+        """Warnings about mismatches that keep `space` from hitting peers' chunks of its model (`mismatch_notes`)."""
         return mismatch_notes(space, (text for text, _ in self._map.described().values()))
 
     def _first(self, keys: Sequence[bytes], start: int, reason: Reason) -> Miss | None:
-        """The first miss. None: the chunk was never stored, as far as this node knows."""
+        """The `Miss` for the first missing chunk, ``keys[start]``; None if this node has no record of it."""
         departed = self._departed(keys, start)
         if reason is not Reason.ABSENT:
             if departed is not None and departed.reason is reason:
@@ -130,7 +134,8 @@ class MissReasons:
         return Miss(Reason.HOLDER_GONE, node=holders[0])
 
     def _departed(self, keys: Sequence[bytes], index: int) -> Miss | None:
-        """How a chunk's last copy was lost. If that is forgotten, use a following chunk, which was stored later."""
+        """How the last copy of ``keys[index]`` was lost. If the index has dropped that record, fall back to the record
+        of one of the next chunks, which were stored later."""
         for key in keys[index : index + FORGOTTEN_MAX + 1]:
             last = self._map.departure(key)
             if last is not None:

@@ -1,7 +1,7 @@
 """The queries that act on a node: key rotation, purges, drains, spills, relays, handovers, prefetches and tags.
 
-Any node passes a purge on to the agent that it names. Handover queries are passed on only for a local client, so that
-no peer can make an agent call a third node. Runs on the loop.
+Any node forwards a purge query to the agent named in it. Handover queries are forwarded only for a local client, so
+that a peer cannot use them to make an agent call a third node. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ class NodeCommands:
         return member
 
     async def _purge(self, query: queries.PurgeQuery) -> dict[str, Any]:
-        """The response of the node that the query names; empty if there is none."""
+        """Run a purge step on `query.node`, locally or by forwarding it. Empty if that node does not respond."""
         member = self._forward_to(query.node)
         answer = None
         if query.node == self._discovery.identity.name:
@@ -140,7 +140,7 @@ class NodeCommands:
         return {} if answer is None else msgspec.structs.asdict(answer)
 
     async def _roster(self, query: queries.RosterQuery) -> object:
-        """The roster of the node that the query names; empty if there is none."""
+        """Get the roster of `query.node`, locally or by forwarding the query. Empty if that node does not respond."""
         if query.node == self._discovery.identity.name:
             return self._agent().roster.answer(query)
         member = self._forward_to(query.node)

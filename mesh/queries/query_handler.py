@@ -1,6 +1,7 @@
 """Dispatches the queries of clients and peers to `ClusterViews`, `AgentReports` and `NodeCommands`.
 
-A response is a JSON document. Programs rely on its fields: add some, but rename none. Runs on the loop.
+A response is a JSON document. Programs rely on its fields, so fields may be added but never renamed. Runs on the event
+loop.
 """
 
 from __future__ import annotations
@@ -35,8 +36,9 @@ class QueryHandler:
         call: queries.Call,
         local: LocalNode | None = None,
     ) -> None:
-        """`stats` returns this process's own counters, `call` queries other nodes (`Transport.call`). `local`: None
-        unless this process is an agent."""
+        """`stats`: returns this process's own counters.
+        `call`: sends a query to another node (`Transport.call`).
+        `local`: the agent in this process; None for other roles."""
         self.stats = stats
         self._reports = None if local is None else AgentReports(discovery, local, stats)
         self.views = ClusterViews(discovery, call, self._reports)

@@ -1,4 +1,4 @@
-"""Passes the signals of handovers on to the agent of their prefill engine (`kvmesh.tiers.handovers`)."""
+"""Forwards handover status queries to the prefill engine's agent (`kvmesh.tiers.handovers`)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvmesh.protocol.queries import SIGNALS_FEATURE, Call, EndHandoverQuery, Sig
 
 
 async def ask_prefill_node(discovery: Discovery, call: Call, query: EndHandoverQuery | SignalsQuery) -> Signals:
-    """The response of the agent that the query names, or why there is none."""
+    """Forward the query to `query.node`. Returns its response, or else the state "lost" or "unsupported"."""
     member = discovery.member(query.node)
     reached = discovery.reach(query.node)
     if member is None or reached is None:

@@ -1,7 +1,7 @@
 """Bytes, evictions and prompt tokens by tenant, on one node. With ``--quota-by salt``, each salt counts as a tenant.
 
 Tenants appear as tags (`tag_of`), with a name only if ``--quota`` gives one. Any client can invent salts, so every
-table here is bounded, and what does not fit counts as `OTHERS`. Runs on the agent's loop.
+table here is bounded, and what does not fit counts as `OTHERS`. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ UNKNOWN_TENANT: Final = "unknown"
 OTHERS: Final = "other"
 ROWS_MAX: Final = 50
 LABELLED_MAX: Final = 32
-"""Tenants with their own metric labels, besides those with a quota: the first ones that this node sees."""
+"""How many tenants without a quota get their own metric label, first come first served. Tenants with a quota always
+get one."""
 COUNTED_MAX: Final = 4096
 """Beyond this many tenants, the counters of the tenants that hold least are added to `OTHERS`."""
 
@@ -34,10 +35,10 @@ class TenantUsage(msgspec.Struct):
     quota: float | None = None
     """The tenant's share of each tier."""
     held_bytes: int = 0
-    """The bytes of its chunks in memory."""
+    """The total size of the tenant's chunks in memory."""
     disk_bytes: int = 0
     evicted_chunks: int = 0
-    """Its chunks that were evicted from memory."""
+    """How many of the tenant's chunks have been evicted from memory."""
     prompt_tokens: dict[str, int] = {}
     """The prompt tokens of the tenant's requests, by source."""
 
@@ -53,8 +54,11 @@ class TenantUsage(msgspec.Struct):
 
 
 class Tenants:
-    """Counts usage by tenant. `origin_of` gives the owner of a namespace by its id. `tiers()`: the memory's store, then
-    each disk's."""
+    """Counts usage by tenant.
+
+    `origin_of`: returns the owner of a namespace, given its id.
+    `tiers`: returns the stores, first the one in memory and then one for each disk.
+    """
 
     def __init__(
         self,
@@ -116,11 +120,11 @@ class Tenants:
                 sums[source] = sums.get(source, 0) + count
 
     def largest(self) -> list[TenantUsage]:
-        """The rows for *top*."""
+        """The usage of the largest tenants, plus one row for all others, for `kvmesh top`."""
         return largest(self._rows({*self._sizes.largest(ROWS_MAX), *self._largest_counted(ROWS_MAX)}))
 
     def labelled(self) -> list[TenantUsage]:
-        """The rows for metrics. A tenant never moves between them, so their counters only grow."""
+        """The usage rows to export as metrics. A tenant never moves to another row, so the counters stay monotonic."""
         for tag in self._sizes.largest(self._labelled_max):
             self._label(tag)
         return self._rows(self._labelled)
@@ -174,7 +178,7 @@ class Tenants:
 
 
 def largest(rows: Iterable[TenantUsage]) -> list[TenantUsage]:
-    """The `ROWS_MAX` largest tenants, each once, and then the rest in one row. `rows` may be of several nodes."""
+    """The `ROWS_MAX` largest tenants, each once, and then the rest in one row. `rows` may come from several nodes."""
     merged: dict[str, TenantUsage] = {}
     for row in rows:
         known = merged.setdefault(row.tag, TenantUsage(row.tag))

@@ -1,7 +1,7 @@
 """The *top* query: the counters of all agents, and the prefixes that save the most prefill time in the cluster.
 
 Each agent counts for itself (`kvmesh.queries.usage`). This module queries them all, at most once in `TOP_FRESH_S`. An
-agent that has failed or does not respond in time is listed without counters. Runs on the loop.
+agent that has failed or does not respond in time is listed without counters. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ class _Breaks(msgspec.Struct):
 
 
 class RouterUsage(msgspec.Struct):
-    """A part of what `kvmesh.router.statistics` counts."""
+    """The subset of a router's statistics (`kvmesh.router.statistics`) that this module reads."""
 
     ttft: _Histogram
     engines: list[_Engine]
     breaks: list[_Breaks] | None = None
     recent_checks: dict[str, int] | None = None
-    """None: the router is of an older release."""
+    """The counts of the router's recent self-check outcomes. None if the router runs an older release."""
     warnings: list[str] = []
 
 
@@ -65,7 +65,7 @@ class Top:
     """Collects the usage of all agents."""
 
     def __init__(self, discovery: Discovery, own: Callable[[], NodeUsage] | None, call: Call) -> None:
-        """`own` gives this node's part, if it is an agent; `call` queries other nodes."""
+        """`own` returns this node's usage, and is None unless it is an agent; `call` queries other nodes."""
         self._discovery = discovery
         self._own = own
         self._call = call
@@ -73,7 +73,7 @@ class Top:
         self._known: tuple[float, dict[str, Any]] = (0.0, {})
 
     async def document(self) -> dict[str, Any]:
-        """All agents by name, and the best prefixes."""
+        """The response: each agent's counters, sorted by name, and the prefixes that save the most prefill time."""
         async with self._asking:  # concurrent callers share one round of queries
             until, document = self._known
             if time.monotonic() >= until:
@@ -122,7 +122,8 @@ class Top:
 
 
 def _breaks(by_router: list[list[_Breaks]]) -> list[dict[str, Any]] | None:
-    """The routers' prefix breaks, summed by model and cause, the costliest first. None if no router counts them."""
+    """The prefix-cache breaks of all routers, summed by model and cause, most lost tokens first. None if no router
+    counts them."""
     if not by_router:
         return None
 
@@ -136,7 +137,8 @@ def _breaks(by_router: list[list[_Breaks]]) -> list[dict[str, Any]] | None:
 
 
 def _routing(routers: Iterable[RouterUsage]) -> dict[str, Any] | None:
-    """How well the routers knew their recent prompts (`kvmesh.router.self_check`). None if none has checked one."""
+    """How accurately the routers predicted the chunk keys of recent prompts (`kvmesh.router.self_check`). None if no
+    router has checked a prompt."""
     checks: Counter[str] = Counter()
     warnings: dict[str, None] = {}
     for router in routers:
@@ -151,7 +153,7 @@ def _routing(routers: Iterable[RouterUsage]) -> dict[str, Any] | None:
 
 
 def _merged_prefixes(answers: Iterable[list[Prefix]]) -> list[dict[str, Any]]:
-    """The prefixes of all nodes, the best ones first."""
+    """Merge the prefixes that the nodes report, and return those that saved the most prefill time, in that order."""
     by_last_key: dict[bytes, Prefix] = {}
     for prefix in chain.from_iterable(answers):
         known = by_last_key.get(prefix.marks[-1])

@@ -1,13 +1,13 @@
-"""The cache usage of one node's engines: counters, the last gets, and the prefixes that save most.
+"""The cache usage of one node's engines: counters, recent gets, and the prefixes that save the most prefill time.
 
 vLLM and `MeshModel` report each *request* once, when its prefill begins. Its prompt tokens are counted by their source,
-its row is listed, and its misses and the time that it saved are counted. The gets that load it count only as chunks.
+its row is listed, and its misses and the time that it saved are counted. Its gets add only to the chunk counters.
 
 For other engines each get is listed and counted. Most first make a *lookup*, and get only the chunks that it found. So
 the chunks that such a lookup did not find count as missed, too. A tensor-parallel engine gets each chunk once for each
-of its shards, so each shard saves its share.
+of its shards, so each shard's get is credited with its fraction of the saved time.
 
-The saved time is the estimated prefill time, less the time that the engine waited. Runs on the agent's loop.
+The saved time is the estimated prefill time, less the time that the engine waited. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ GETS_REMEMBERED_MAX: Final = 1000
 PREFIXES_REMEMBERED_MAX: Final = 1024
 """At twice this many prefixes, the table is cut back to those that saved the most prefill time."""
 PREFIXES_TOLD_MAX: Final = 50
-"""Prefixes that one node reports for *top*."""
+"""The most prefixes that one node reports for `kvmesh top`."""
 PREFIX_MARKS: Final = 4
 
 Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
@@ -61,7 +61,8 @@ class GetRecord(msgspec.Struct):
     """For a request: the key of its last whole chunk."""
 
     def document(self, now: float, loss: PrefixLoss | None = None) -> dict[str, Any]:
-        """The record as JSON. With `loss`, it divides the chunks that nobody has stored into lost and new ones."""
+        """The record as JSON. If a router reported a prefix-cache break (`loss`), the never-stored chunks are split
+        into those lost to the break and those that are new."""
         absent = sum(miss.chunks for miss in self.misses if miss.reason is Reason.ABSENT)
         lost = None if loss is None else min(loss.tokens // self.chunk_tokens, absent)
         return {
@@ -85,10 +86,10 @@ class GetRecord(msgspec.Struct):
 
 
 class Prefix(msgspec.Struct):
-    """A prefix that several prompts share, as far as gets found it."""
+    """A shared prompt prefix, up to the last chunk that gets found in the cache, with its hit statistics."""
 
     marks: Annotated[list[Key], msgspec.Meta(min_length=PREFIX_MARKS, max_length=PREFIX_MARKS)]
-    """The last chunk key of each quarter. For example, a node that holds the first two has half of the prefix."""
+    """The key of the last chunk in each quarter of the prefix. A node that holds the first two has half of it."""
     model: str
     namespace_id: str
     chunks: int
@@ -99,7 +100,7 @@ class Prefix(msgspec.Struct):
 
 
 class NodeUsage(msgspec.Struct):
-    """What one node reports for *top*: counters since its start, and its memory now."""
+    """What one node reports for `kvmesh top`: cumulative counters since it started, and its current memory usage."""
 
     gets: int
     local_chunks: int
@@ -124,9 +125,9 @@ class NodeUsage(msgspec.Struct):
     """The prompt tokens of these requests, by source. Empty: the node does not count them."""
     tenants: Annotated[list[TenantUsage], msgspec.Meta(max_length=ROWS_MAX + 1)] = []
     spilled_chunks: int = 0
-    """Chunks that cache nodes have taken over."""
+    """How many chunks this node has spilled to cache nodes."""
     unspilled_chunks: int = 0
-    """Last copies that were evicted before a cache node took them."""
+    """How many chunks with no other copy were evicted before they could be spilled to a cache node."""
     second_copy_bytes: int = 0
     """The part of `held_bytes` that is second copies of other nodes' sessions."""
 
@@ -146,8 +147,11 @@ class Usage:
     def count_get(
         self, get: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, shards: int, rate: float | None
     ) -> None:
-        """Count a get that has ended. `shards`: how many processes of the engine share the prompt. `rate`: its prefill
-        throughput."""
+        """Count a finished get.
+
+        `shards`: the number of engine processes across which the prompt's KV cache is sharded.
+        `rate`: the engine's prefill throughput, in tokens/s.
+        """
         self._last.append(get)
         self.count_chunks(get.found, get.fetched)
         self._count_misses(get.misses)
@@ -165,8 +169,11 @@ class Usage:
     def count_request(
         self, request: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, rate: float | None, served_as: str = ""
     ) -> None:
-        """Count a request whose prefill begins. Two kinds are only listed: ``kvmesh warm``, which nobody waits for, and
-        a handover, which is no cache hit and counts at the prefill engine. `served_as`: the served model name."""
+        """Count a request whose prefill begins. `served_as` is the served model name.
+
+        Two kinds of request are listed but not counted: warm-ups (``kvmesh warm``), which nobody waits for, and
+        handovers, which are not cache hits and are counted at the prefill engine.
+        """
         self._last.append(request)
         if request.kind != "request":
             return
@@ -226,7 +233,7 @@ class Usage:
         return [record.document(now, loss_of(record.last_key)) for record, _ in records]
 
     def prefixes(self, count: int) -> list[Prefix]:
-        """The prefixes that saved most."""
+        """The `count` prefixes that have saved the most prefill time."""
         return heapq.nlargest(count, self._prefixes.values(), key=lambda prefix: (prefix.saved_prefill_s, prefix.gets))
 
     def _count_misses(self, misses: Sequence[Miss]) -> None:

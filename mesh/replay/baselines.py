@@ -1,4 +1,4 @@
-"""The policies of `kvmesh replay`, which select nodes: that of kvmesh, simple ones, and the formulas of three routers.
+"""The routing policies of `kvmesh replay`: kvmesh's own, simple baselines, and those of three other routers.
 
 All policies have the same information about each node: its queue, and the chunks of the prompt that it has or will soon
 have.
@@ -19,7 +19,7 @@ SGLANG_BALANCE_RATIO: Final = 1.5
 
 
 def round_robin(replay: Replay, _job: Job, costs: Sequence[Cost]) -> Cost:
-    """One node after the other."""
+    """Pick the nodes in turn."""
     return costs[replay.arrived % len(costs)]
 
 
@@ -34,7 +34,7 @@ def longest_prefix(replay: Replay, _job: Job, costs: Sequence[Cost]) -> Cost:
 
 
 def dynamo(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
-    """The node with the fewest blocks: those to prefill, the waiting ones, and those of requests that are not done.
+    """NVIDIA Dynamo's policy: pick the node with the lowest sum of blocks to prefill, queued blocks and active blocks.
 
     Source: the page "KV Cache Routing" in ai-dynamo/dynamo, "Cost Calculation", with the defaults: an overlap weight of
     1 and a temperature of 0.
@@ -52,8 +52,8 @@ def dynamo(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
 
 
 def sglang(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
-    """If the nodes differ much in their requests, the one with the fewest. Otherwise the one with the longest prefix,
-    if that is long enough. Otherwise the one that holds the fewest chunks.
+    """SGLang's cache-aware policy. If the load is imbalanced, pick the node with the fewest open requests. Otherwise
+    pick the one with the longest cached prefix, if that exceeds the threshold, or else the one with the fewest chunks.
 
     Source: sgl-router/src/policies/cache_aware.rs of sgl-project/sglang; the defaults are those of its
     page "SGLang Model Gateway".
@@ -71,7 +71,7 @@ def sglang(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
 
 
 def lmetric(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
-    """The lowest product of new prefill tokens, the queued ones included, and batch size (arXiv 2603.15202)."""
+    """Pick the node that minimizes (uncached + queued prefill tokens) * batch size (arXiv 2603.15202)."""
     machine = replay.machine
 
     def product(cost: Cost) -> float:
@@ -82,7 +82,7 @@ def lmetric(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
 
 
 def _among_all(choose: Callable[[Replay, Job, Sequence[Cost]], Cost]) -> Policy:
-    """A policy that gives `choose` the costs on all nodes, in their order."""
+    """Make a policy that calls `choose` with the job's cost on every node, in node order."""
     return lambda replay, job: choose(replay, job, replay.weigh(job, replay.nodes.values()).costs)
 
 

@@ -25,7 +25,7 @@ class SimulatedDisk:
         return key in self._keys
 
     def asked(self, keys: Sequence[bytes]) -> None:
-        """Record a request for these chunks. The start of the prefix is evicted last."""
+        """Record a request for these chunks. The LRU order is updated so that the first chunk is evicted last."""
         if self._asked is not None:
             self._asked.want(key for key in self._asked.add(keys) if key not in self._keys)
         for key in reversed(keys):

@@ -1,4 +1,4 @@
-"""Chooses the requests of a trace that send a retention hint: those that another turn of the conversation follows."""
+"""Chooses which requests of a trace send a retention hint, based on whether their conversation has a later turn."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ if TYPE_CHECKING:
     from kvmesh.replay.model import TracedRequest
 
 WRONG_SHARE: Final = 0.1
-"""The share of hints after which no turn follows."""
+"""The fraction of hints that are false positives: the conversation has no later turn."""
 
 
 def followed(requests: Sequence[TracedRequest], chunk_tokens: int) -> set[int]:
-    """The indexes of the requests whose whole prompt and output are a prefix of a later one. Prompts without a whole
-    chunk of their own cannot be told apart."""
+    """The indexes of the requests whose whole prompt and output are a prefix of a later one. Prompts that differ
+    only after their last full chunk cannot be told apart."""
     indexes: set[int] = set()
     last: dict[int, int] = {}
-    """The latest request for each id of a last whole chunk. That id stands for the whole prefix."""
+    """Maps the id of a prompt's last full chunk, which identifies its whole prefix, to the latest such request."""
 
     for index, request in enumerate(requests):
         whole = request.input_length // chunk_tokens
@@ -38,7 +38,8 @@ def followed(requests: Sequence[TracedRequest], chunk_tokens: int) -> set[int]:
 
 
 def hints(requests: Sequence[TracedRequest], chunk_tokens: int, share: float, random: Random) -> set[int]:
-    """The indexes of the requests that send a hint: this share of those that are followed, and some that are wrong."""
+    """The indexes of the requests that send a retention hint: a random fraction `share` of those that have a later
+    turn, plus false positives (`WRONG_SHARE`)."""
     right = followed(requests, chunk_tokens)
     hinted = {index for index in sorted(right) if random.random() < share}
 

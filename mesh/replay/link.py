@@ -1,4 +1,5 @@
-"""The link of a simulated node. Its readers share it evenly, as TCP connections do, and each stops at its deadline."""
+"""The network link of a simulated node. Concurrent transfers share its bandwidth equally, as TCP connections do, and
+each is aborted at its deadline."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ _ROUNDING_S: Final = 1e-7
 @dataclass(slots=True, eq=False)
 class _Transfer:
     left_s: float
-    """How long the rest would take on a link of its own."""
+    """The remaining transfer time if this transfer had the whole link to itself."""
     deadline: float
     on_end: Callable[[float], None]
 
@@ -29,12 +30,13 @@ class SimulatedLink:
         self._alarm = 0
 
     def expected_s(self, alone_s: float) -> float:
-        """How long a transfer would take beside the current ones, if it takes `alone_s` without them."""
+        """How long a transfer that takes `alone_s` on an idle link would take alongside the current transfers."""
         self._advance()
         return alone_s + sum(min(transfer.left_s, alone_s) for transfer in self._transfers)
 
     def send(self, alone_s: float, deadline: float, on_end: Callable[[float], None]) -> None:
-        """Start a transfer. `on_end` gets the part of `alone_s` that the deadline has cut off."""
+        """Start a transfer that takes `alone_s` on an idle link. When it completes or hits `deadline`, `on_end` is
+        called with the unfinished part of `alone_s` (0 if it completed)."""
         self._advance()
         self._transfers.append(_Transfer(alone_s, deadline, on_end))
         self._set_alarm()
@@ -47,7 +49,7 @@ class SimulatedLink:
         self._counted_s = now
 
     def _set_alarm(self) -> None:
-        """Schedule `_ring` for the next end of a transfer. This invalidates the earlier alarm."""
+        """Schedule `_ring` for when the next transfer ends. This invalidates the earlier alarm."""
         self._alarm += 1
         transfers = self._transfers
         if transfers:

@@ -1,4 +1,4 @@
-"""The data of a replay: the requests of a trace, the machine that each node is, and a request in progress."""
+"""The data of a replay: the requests of a trace, the simulated hardware, and a request in progress."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class TracedRequest(msgspec.Struct):
     """One row of a trace. If two requests begin with the same ids, they have the same prefix."""
 
     timestamp: Annotated[float, msgspec.Meta(ge=0, le=1e20)]
-    """Milliseconds."""
+    """The arrival time, in milliseconds."""
     input_length: Annotated[int, msgspec.Meta(ge=1)]
     output_length: Annotated[int, msgspec.Meta(ge=0)]
     hash_ids: Annotated[list[Annotated[int, msgspec.Meta(ge=0)]], msgspec.Meta(min_length=1)]
@@ -42,9 +42,9 @@ class Machine(msgspec.Struct, frozen=True):
     """Whether duplicates that a peer has fetched are evicted early, as on agents. False is for comparisons."""
     cache_nodes: int = 0
     cache_chunks: int = 0
-    """The memory of each cache node."""
+    """The memory capacity of each cache node, in chunks."""
     quotas: Quotas | None = None
-    """The quotas of memory. Simulated disks have none."""
+    """The tenants' memory quotas. Simulated disks have none."""
     prefill_slowdown: float = 0.0
 
     @property
@@ -61,10 +61,10 @@ class Job(msgspec.Struct, eq=False):
     keys: list[bytes]
     sent: SentRequest
     space_id: bytes = SPACE_ID
-    """The tag of its tenant, padded."""
+    """The simulated namespace id: the tag of the request's tenant, padded with zero bytes."""
     have: int = 0
-    """The length in chunks of the prefix that its node holds."""
+    """The length in chunks of the prompt's prefix that the chosen node holds."""
     keeps: bool = False
-    """Whether its client sends a retention hint."""
+    """Whether the request's client sends a retention hint."""
     has_leased: bool = False
-    """Whether its turn has come, and it has leased the chunks on its node."""
+    """Whether the job has reached the front of its node's queue and leased the chunks cached there."""

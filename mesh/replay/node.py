@@ -57,7 +57,7 @@ class Node:
 
         def evicted(chunk: Chunk) -> None:
             if not chunk.is_duplicate:
-                self.disk.evicted(chunk.key)  # first, so that others never see a node without it
+                self.disk.evicted(chunk.key)  # write to disk first, so the chunk stays in the index
             table.evict([chunk.key], _RAM)
 
         self.spiller: SimulatedSpiller | None = None
@@ -77,7 +77,7 @@ class Node:
         self.link = link
         self.busy_s = 0.0
         self.account = EngineAccount(has_cache=False)
-        """What a router knows of its engine."""
+        """A router's view of this node's engine: the requests that are open on it."""
         self.engine = EngineId(name, "", 0)
         self.pressure = MemoryPressure()
 

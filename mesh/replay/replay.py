@@ -1,4 +1,6 @@
-"""Simulates a cluster with a trace of requests, in virtual time. Store, index, accounts and node selector are real.
+"""Simulates a cluster with a trace of requests, in virtual time.
+
+The store, the cluster index, the router's load accounting and the node selector are the production classes.
 
 For each request, a policy selects a node, where the request waits for its turn. Then it leases the chunks that the node
 holds. If a peer holds more, and fetching is faster than prefill, these are fetched while the engine continues with
@@ -51,7 +53,8 @@ from kvmesh.store.retention import Keep
 from kvmesh.transport.limits import KEY_BYTES
 
 KEEP_S: Final = 600.0
-"""The retention time of a hint that another turn follows. 98 % of such turns follow within 20 minutes."""
+"""How long a retention hint keeps a prompt for its conversation's next turn. 98 % of next turns arrive within 20
+minutes."""
 
 
 def _key_of(trace_id: int) -> bytes:
@@ -115,7 +118,9 @@ class Replay:
     def run(
         self, requests: Sequence[TracedRequest], speed: float = 1.0, *, keeps: Container[int] = frozenset()
     ) -> None:
-        """Simulate all requests, which are sorted by their time. They come `speed` times as fast as in the trace.
+        """Simulate all requests, which must be sorted by arrival time.
+
+        `speed`: the factor by which arrivals are sped up relative to the trace.
         `keeps`: the indexes of the requests that send a retention hint."""
         for index, request in enumerate(requests):
             at_s = (request.timestamp - requests[0].timestamp) / 1000 / speed
@@ -158,7 +163,8 @@ class Replay:
         return self._routes.weigh(options, self.now)
 
     def route(self, job: Job) -> Cost:
-        """Decide as `kvmesh router` does: in a large cluster among a shortlist, renewed with each load report."""
+        """Pick a node as `kvmesh router` does. In a large cluster, only a shortlist of nodes is compared, and it is
+        rebuilt at each load report."""
         parameters = self._routes.parameters
         if len(self.nodes) <= parameters.compared_engines_max:
             return self.weigh(job, self.nodes.values()).best
@@ -200,7 +206,7 @@ class Replay:
         self._run_queue(node)
 
     def _run_queue(self, node: Node) -> None:
-        """Prefill the next job. If it fetches chunks first, continue with the one after it."""
+        """Start the next queued job's prefill. A job that must first fetch chunks starts its fetch and is skipped."""
         while node.waiting and not node.is_computing:
             job = node.waiting.popleft()
             if not job.has_leased:
@@ -219,7 +225,8 @@ class Replay:
             self._at(self.now + took_s, partial(self._prefilled, node, job))
 
     def _fetch(self, node: Node, job: Job) -> bool:
-        """Read chunks from the node's disk and fetch them from a peer, as far as the router's cost model says."""
+        """Read chunks from the node's disk and from a peer, as the router's cost model plans. Returns whether any read
+        or fetch was started."""
         machine = self.machine
         selector = self._routes.selector
         runs = self._map.runs(job.keys, exclude=(node.name,))
@@ -262,8 +269,8 @@ class Replay:
                 store.order.duplicates.read_by_peer(key)
 
     def _send(self, source: Node, chunks: range, alone_s: float, on_end: Callable[[int], None]) -> bool:
-        """Begin to send, unless the source is so busy that prefill is faster. `on_end` gets the number of chunks
-        that have arrived by the deadline."""
+        """Start a transfer from `source` and return True, unless its link is so busy that prefill is faster. `on_end`
+        is called with the number of chunks that arrived by the deadline."""
         machine = self.machine
         prefill_s = machine.prefill.seconds(chunks.start * machine.chunk_tokens, chunks.stop * machine.chunk_tokens)
         if source.link.expected_s(alone_s) > max(alone_s, PRICE_SHARE * prefill_s):
@@ -338,8 +345,8 @@ class Replay:
 
 
 def unbounded(requests: Iterable[TracedRequest], chunk_tokens: int, slowdown: float = 0.0) -> tuple[float, float]:
-    """The hit rate of a single cache that evicts nothing and has each prompt as soon as it arrives, and the
-    `prefill_work` that is left. No cluster can be better."""
+    """The hit rate and the remaining `prefill_work` of an ideal cache: one infinite cache that stores each prompt as
+    soon as it arrives. This hit rate is an upper bound for any cluster."""
     seen: set[int] = set()
     hits = 0
     blocks = 0

@@ -51,12 +51,12 @@ class SimulatedSpiller:
         self._has_admitted = False
         self._planner = SpillPlanner(
             node.store,
-            is_safe=lambda key: cluster.memory_mask(key).bit_count() > 1,  # this index has the node itself, too
+            is_safe=lambda key: cluster.memory_mask(key).bit_count() > 1,  # the mask includes this node
             has=lambda name, key: caches[name].store.get(key) is not None,
         )
 
     def admitted(self, chunk: Chunk) -> None:
-        """A chunk has come into the node's memory."""
+        """Record that a chunk was stored in the node's memory, and schedule a scan for chunks to spill."""
         self._planner.admitted(chunk.size_bytes, self._clock())
         self._has_admitted = True
         if not self._is_busy:

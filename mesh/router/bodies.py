@@ -1,4 +1,4 @@
-"""Reads the bodies of requests, within a bound on each and on all together. Runs on the loop.
+"""Reads request bodies, with a size limit per body and a memory budget for all of them. Runs on the event loop.
 
 A body stays in memory until its response begins, and takes about three times its size while it is tokenized. Bytes
 count when they arrive, so a client cannot reserve memory by announcing a length.
@@ -17,9 +17,9 @@ from kvmesh.transport.limits import MIB
 
 BODY_BYTES_MAX: Final = 256 * MIB
 LARGE_BYTES_MIN: Final = 8 * MIB
-"""Larger bodies may fill only half of the memory, so that they do not lock ordinary requests out."""
+"""Bodies above this size may use only half of the memory budget, so that they cannot starve ordinary requests."""
 SILENCE_S_MAX: Final = 60.0
-"""The longest pause between two pieces of a body."""
+"""The idle timeout while reading a request body."""
 
 
 class BodyMemory:
@@ -50,7 +50,7 @@ class BodyMemory:
 
 
 class Body:
-    """One request's share of the memory."""
+    """Tracks how much of the `BodyMemory` budget one request's body uses."""
 
     __slots__ = ("_memory", "_size_bytes")
 
@@ -59,7 +59,8 @@ class Body:
         self._size_bytes = 0
 
     def grow(self, size_bytes: int) -> web.Response | None:
-        """Count a piece of the body. Returns the refusal if the body is too large, or the memory is full."""
+        """Charge `size_bytes` more to the budget. Returns an error response if the body is too large or the budget is
+        exhausted."""
         memory = self._memory
         memory.used_bytes += size_bytes
         self._size_bytes += size_bytes
@@ -74,12 +75,13 @@ class Body:
         return None
 
     def release(self) -> None:
-        """Return the body's share of the memory."""
+        """Release the body's bytes from the memory budget."""
         self._memory.used_bytes -= self._size_bytes
         self._size_bytes = 0
 
     async def read(self, request: web.Request) -> bytes | web.Response:
-        """The body, or an error response. aiohttp's `read` would keep the body until the client's next request."""
+        """Read the body, or return an error response. This avoids aiohttp's `read`, which would keep the body in memory
+        until the client's next request."""
         refused = self._memory.too_large(request.content_length)
         if refused is not None:
             return refused

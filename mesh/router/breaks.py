@@ -1,4 +1,6 @@
-"""Counts the prefix breaks of a router's traffic, and avoids one kind of them (``--sort-tools``). Runs on the loop."""
+"""Counts prefix-cache breaks: requests that change an earlier turn's prefix, and so cannot reuse its cached tokens.
+
+``--sort-tools`` prevents the breaks that reordered tools cause. Runs on the event loop."""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ _PRODUCT: Final = re.compile(r"[\w.-]{1,32}", re.ASCII)
 
 
 class BreakCounts:
-    """Requests and lost tokens, by model and cause."""
+    """Counts the requests with a prefix-cache break, and the cached tokens that they lost, by model and cause."""
 
     def __init__(self) -> None:
         self.detector = BreakDetector()
@@ -32,7 +34,7 @@ class BreakCounts:
         self._models: set[str] = set()
 
     def count(self, model: str, cause: str, lost_tokens: int, client: str) -> None:
-        """Count one prefix break."""
+        """Count one prefix-cache break."""
         if len(self._models) < METRICS_MODELS_MAX:
             self._models.add(model)
         key = (model if model in self._models else OTHER_MODELS, cause)
@@ -44,7 +46,7 @@ class BreakCounts:
             clients[client] += lost_tokens
 
     def document(self) -> list[dict[str, Any]]:
-        """The counts, for *stats*. The clients that have lost most tokens come first."""
+        """The counts as rows for the stats query. Each row lists the clients that have lost the most tokens."""
         return [
             {"model": model, "cause": cause, "requests": self._requests[model, cause], "lost_tokens": tokens}
             | {"clients": [client for client, _ in self._clients[model, cause].most_common(CLIENTS_SHOWN_MAX)]}
@@ -53,15 +55,15 @@ class BreakCounts:
 
 
 class Analysis:
-    """The analysis of one request. Its text shows the cause of a break (`run`), and its engine's keys the loss
-    (`finish`)."""
+    """Checks one request for a prefix-cache break, in two steps: `run` finds the cause in the request's text, and
+    `finish` records the lost tokens, as measured from the chunk keys that the engine reports."""
 
     def __init__(self, counts: BreakCounts, scope: bytes, path: str, request: Body, user_agent: str) -> None:
         self.cause = ""
         self.tag = b""
         """The request's tag, if it has one."""
         self.previous_tag = b""
-        """The tag of the earlier request whose prefix it has changed."""
+        """The tag of the earlier request whose prefix this request has changed."""
         self._counts = counts
         self._scope = scope
         self._path = path
@@ -72,7 +74,7 @@ class Analysis:
         self._break: Break | None = None
 
     def run(self, model: str) -> None:
-        """Look for a break, once an engine has accepted the request. Its text is then dropped."""
+        """Look for a prefix-cache break, then free the request's text. Call once an engine has accepted the request."""
         request = self._request
         self._request = None
         self._model = model
@@ -83,14 +85,18 @@ class Analysis:
             fingerprint, prefix_break = self._counts.detector.add(self._scope, parts_of(self._path, request), self.tag)
             if (
                 prefix_break is not None and prefix_break.cause != "system_appended"
-            ):  # only the keys show whether that is a break
+            ):  # an appended system message may or may not break the prefix: only the chunk keys tell
                 self._break = prefix_break
                 self.cause = prefix_break.cause
                 self.previous_tag = fingerprint.previous_tag
 
     def finish(self, lost_tokens: int | None = None, cause: str = "") -> None:
-        """Count the break, if there is one. `lost_tokens`: the tokens of the previous turn that the engine's keys do
-        not begin with; None if an engine has not reported both. `cause`: for a loss that the text does not explain."""
+        """Count the prefix-cache break, if there is one.
+
+        `lost_tokens`: how many tokens of the previous turn are not a prefix of this one, according to their chunk keys.
+            None if the keys of either turn were not reported; then the estimate from the text is used.
+        `cause`: the cause to record if tokens were lost but the text shows no break.
+        """
         if lost_tokens is None:
             lost_tokens = 0 if self._break is None else self._break.lost_tokens
 
@@ -105,7 +111,7 @@ class _Tool(msgspec.Struct):
 
 
 def with_sorted_tools(body: bytes) -> bytes:
-    """A request with its tools in the order of their names. All values keep their bytes."""
+    """The request body with its tools sorted by name. All JSON values are preserved byte for byte."""
 
     def name_of(text: msgspec.Raw) -> str:
         tool = msgspec.json.decode(text, type=_Tool)

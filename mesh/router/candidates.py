@@ -20,7 +20,8 @@ PromptFor = Callable[[NodeLoad], ChunkedPrompt]
 
 
 class Candidates:
-    """The `engines` of one model. For a large fleet the object is reused until their states or reports change."""
+    """The candidate engines for one model. In a large fleet, this object is cached until the engines' states or load
+    reports change."""
 
     def __init__(self, pool: EnginePool, routes: PromptRouter, model: str, engines: list[Engine]) -> None:
         self.engines = engines
@@ -30,11 +31,11 @@ class Candidates:
         self._is_large = len(engines) > routes.parameters.compared_engines_max
 
     def home_of(self, request: InferenceRequest) -> Home | None:
-        """The engine of a request's conversation."""
+        """The engine that the request's conversation has session affinity to, if any."""
         return None if request.history is None else home_of(request.history, self._by_id, self._unreporting)
 
     def options(self, prompt_for: PromptFor, home: Home | None = None) -> tuple[Sequence[Engine], list[Option]]:
-        """The engines to score, and the option of each."""
+        """The engines to score (a shortlist in a large fleet), and an `Option` with the scoring inputs for each."""
         engines = self.engines
         runs: dict[int, Sequence[Run]] = {}
         if self._is_large:
@@ -54,7 +55,8 @@ class Candidates:
                 shortlist.taken(engine)
 
     def _shortlisted(self, prompt_for: PromptFor, home: Home | None) -> tuple[list[Engine], dict[int, Sequence[Run]]]:
-        """The engines to score, and the prompt's holders in each namespace, by the `id` of the prompt there."""
+        """The shortlisted engines, and the nodes that hold the prompt in each namespace. The latter are keyed by the
+        `id()` of that namespace's `ChunkedPrompt`."""
         engines = [] if home is None else [self._by_id[home.engine]]
         runs = {}
         for shortlist in self._shortlists:

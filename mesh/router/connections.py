@@ -20,14 +20,14 @@ CONNECT_TIMEOUT_S: Final = 2.0
 UNREACHABLE: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 """The errors that mean that no engine listens at the address."""
 IDLE_S: Final = 4.0
-"""How long a connection to an engine is kept for the next request. uvicorn, which vLLM and SGLang use, closes it after
-5 s, and a request that is sent at that moment gets no response."""
+"""The keep-alive timeout for connections to engines. It is below the 5 s after which uvicorn (used by vLLM and SGLang)
+closes an idle connection, because a request sent at that moment gets no response."""
 HOST_GONE_S: Final = 18
 """TCP gives up on a host that has been unresponsive for this long."""
 
 
 def open_session(*, keep: bool = True) -> aiohttp.ClientSession:
-    """A session for engines. It adds nothing to requests but this process's name, and has no cookies.
+    """An HTTP client session for requests to engines. It adds only a ``Via`` header, and stores no cookies.
 
     `keep`: reuse connections. That is faster, but an engine may close one just as the next request is sent."""
     reuse: dict[str, Any] = {"keepalive_timeout": IDLE_S} if keep else {"force_close": True}
@@ -44,22 +44,22 @@ def open_session(*, keep: bool = True) -> aiohttp.ClientSession:
 
 
 def _open_socket(address: tuple[Any, ...]) -> socket.socket:
-    """A socket that notices when the other host is gone. Without that, a request would wait for ever."""
+    """A socket with TCP keepalive and a user timeout. Without them, a request to a dead host would hang forever."""
     opened = socket.socket(*address[:3])
     opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
         (socket.TCP_KEEPIDLE, HOST_GONE_S // 2),
         (socket.TCP_KEEPINTVL, HOST_GONE_S // 6),
         (socket.TCP_KEEPCNT, 3),
-        (socket.TCP_USER_TIMEOUT, HOST_GONE_S * 1000),  # for what was sent and not acknowledged
+        (socket.TCP_USER_TIMEOUT, HOST_GONE_S * 1000),  # the timeout for unacknowledged data
     ):
         opened.setsockopt(socket.IPPROTO_TCP, option, value)
     return opened
 
 
 def is_cut_off(error: Exception) -> bool:
-    """Whether a connection failed because its host is silent. A host that refuses a connection also resets those of its
-    dead engine."""
+    """Whether a connection failed because the host is unreachable (connect timeout or no route). A refused connection
+    does not count: that host is alive, and resets its dead engine's open connections itself."""
     no_route = getattr(error, "errno", None) in (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN)
     return isinstance(error, aiohttp.ConnectionTimeoutError) or (no_route and isinstance(error, UNREACHABLE))
 
@@ -76,5 +76,5 @@ async def address_of(url: URL) -> str:
 
     resolving = asyncio.get_running_loop().getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
-        first = min(await resolving)  # IPv4 if there are both
+        first = min(await resolving)  # prefer IPv4 over IPv6
     return join_host_port(*first[4][:2])

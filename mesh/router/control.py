@@ -7,7 +7,7 @@
 | sleep, wake, pause, resume, reset, update weights | all engines with ``--control-all``; else it is refused |
 | ``/metrics``, ``/is_sleeping``, ``/is_paused`` | none: the refusal says where to ask |
 
-With a single engine, all go there. Runs on the loop.
+If there is only one engine, it gets every control request. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class _Adapter(msgspec.Struct):
 
 
 def control_path(target: str) -> str:
-    """The path of a request as engines match it."""
+    """The request's path, normalized as engines do for routing: percent-decoded, without query or trailing slash."""
     return URL.build(path=target.partition("?")[0], encoded=True).path.rstrip("/")
 
 
@@ -83,7 +83,7 @@ class Control:
         self._reaches_all = reaches_all
 
     async def call(self, call: Call, engines: Sequence[Engine]) -> web.Response:
-        """The response for the client. `engines`: those that the call may reach; at least one."""
+        """Forward `call` to its targets among `engines` (not empty), and return the response for the client."""
         targets = self._targets(call, engines)
         if isinstance(targets, web.Response):
             return targets

@@ -1,6 +1,6 @@
 """Decides which engine gets a request, for the proxy and the endpoint picker.
 
-No I/O but the log: a decision needs only the cluster index and the agents' last load reports.
+No I/O except logging: a decision needs only the cluster index and the agents' last load reports.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ class Decision(NamedTuple):
     prefill: Prefill | None = None
     """Set if the request is disaggregated: another engine prefills it."""
     work: SentRequest | None = None
-    """What the request adds to the engine's load."""
+    """The load that the request adds to the engine."""
     turn: SentTurn | None = None
-    """Set if the request has hashes."""
+    """The record from which the router learns the prompt's chunk keys. None if the request's text was not hashed."""
     blind_cause: str = ""
     """Why the request is routed by load only, if it is: one of `FALLBACKS`."""
 
     @property
     def tag(self) -> PromptTag | None:
-        """The request's tag, for the engines that take one."""
+        """The request's tag (content hash), for engines that report their chunk keys under such tags."""
         return None if self.turn is None else self.turn.tag
 
 
@@ -78,11 +78,11 @@ class _Scored(NamedTuple):
 
     @property
     def option(self) -> Option:
-        """The option of the best engine."""
+        """The best engine's scoring inputs."""
         return self.options[self.choice.index]
 
     def other_prompts(self) -> list[ChunkedPrompt]:
-        """The request's prompt in each namespace but that of the best engine."""
+        """The request's prompt in every namespace except the best engine's."""
         prompts = {id(option.prompt): option.prompt for option in self.options}
         del prompts[id(self.option.prompt)]
         return list(prompts.values())
@@ -103,7 +103,7 @@ class EngineSelector:
         self.stored = StoredResponses()
         self.histories = PromptHistories()
         self.copy_session: Callable[[str, str, bytes], None] | None = None
-        """Called after a response, with its node, the one that should get a second copy of its prompt, and its tag."""
+        """Called after a response to replicate its prompt, with (serving node, node to copy to, prompt's tag)."""
         self._engines = engines
         self._routes = routes
         self._prefetch = prefetch
@@ -123,9 +123,13 @@ class EngineSelector:
         disaggregates: bool = False,
         is_retry: bool = False,
     ) -> Decision | web.Response | None:
-        """The engine that gets a request, the refusal if all are too busy, or None if no engine is left. Later
-        decisions count on the request being sent there. `disaggregates`: the caller can send it to two engines.
-        `is_retry`: it is the request's last chance, so it goes to an engine that has not failed lately."""
+        """Choose the engine for a request. Later decisions assume that the request is sent there.
+
+        Returns the decision, a 429 response if all engines are too busy, or None if no engine is eligible.
+
+        `disaggregates`: the caller can split the request between a prefill and a decode engine.
+        `is_retry`: this is the request's last attempt, so prefer engines that have not failed recently.
+        """
         holder = self.holder_of(request)
         if holder in excluded:
             holder = None
@@ -160,7 +164,7 @@ class EngineSelector:
         return decision
 
     def holder_of(self, request: InferenceRequest) -> Engine | None:
-        """The engine that has the stored response which a request names, if that is known."""
+        """The engine that stores the earlier response that `request.response_id` refers to; None if unknown."""
         url = self.stored.url_of(request.response_id) if request.response_id else None
         if not url:
             return None
@@ -189,7 +193,7 @@ class EngineSelector:
         *,
         disaggregates: bool,
     ) -> tuple[Decision | web.Response, str]:
-        """The decision, and its kind for the statistics."""
+        """Choose an engine with the cost model. Returns the decision (or a 429 response), and its statistics label."""
         length = max(len(request.tokens or ()) + request.more_tokens, 1)
         prompt_for = prompt_maker(request, length)
         scored = self._score(request, candidates, prompt_for, home)
@@ -249,7 +253,8 @@ class EngineSelector:
         return Decision(scored.engine, why, prefill.cost.total_s, prefill.for_request(), work, turn)
 
     def _on_one_engine(self, request: InferenceRequest, scored: _Scored, note: str) -> tuple[Decision, str]:
-        """The decision for a request that the best engine serves alone, and its kind. `note` ends its reason."""
+        """The decision for a request that is not disaggregated, and its statistics label. `note` is appended to the
+        decision's reason."""
         engine = scored.engine
         prompt = scored.option.prompt
         best = scored.choice.best
@@ -289,7 +294,8 @@ class EngineSelector:
     def _sent_turn(
         self, request: InferenceRequest, prompts: Sequence[ChunkedPrompt], *engines: Engine
     ) -> SentTurn | None:
-        """Remember where a request goes: to the first of `engines`. The last of `prompts` is in its namespace."""
+        """Record in the prompt history that the request is sent to ``engines[0]``. ``prompts[-1]`` is the prompt in
+        that engine's namespace."""
         history = request.history
         if history is None:
             return None
@@ -332,8 +338,8 @@ class EngineSelector:
     def _without_reports(
         self, request: InferenceRequest, candidates: Candidates, home: Home | None
     ) -> Decision | web.Response:
-        """Decide without load reports. No prefill rate is known, so only the open requests and a conversation's home
-        decide."""
+        """Decide without load reports. No prefill rate is known, so the choice depends only on open request counts and
+        session affinity (`home`)."""
         tokens = 1 if home is None else max(home.served_tokens, home.slack_tokens, 1)
         prompt = ChunkedPrompt((), tokens)
         max_wait_s = self._max_wait_s
@@ -355,7 +361,8 @@ class EngineSelector:
         return Decision(engine, why, work=work, turn=self._sent_turn(request, (), engine), blind_cause="no_agent")
 
     def _second_node(self, options: Sequence[Option], choice: Choice) -> str:
-        """The other node of this namespace that has most of the prompt; empty if it could fetch the rest quickly."""
+        """The node that should get a second copy of the prompt: of the other nodes in its namespace, the one that holds
+        the most of it. Empty if there is none, or if that node could fetch the rest within `SLOW_MOVE_S`."""
         prompt = options[choice.index].prompt
         node = choice.best.node
         others = {
@@ -367,7 +374,8 @@ class EngineSelector:
             return ""
 
         def held_quarters(other: tuple[Cost, NodeLoad]) -> float:
-            """Coarse, so that a common system prompt does not draw all copies to one node. Ties are random."""
+            """How many quarters of the prompt the node holds, plus a random tie-breaker. The measure is coarse so that
+            a shared system prompt does not attract all copies to one node."""
             cost, _ = other
             return 4 * cost.held_chunks // cost.chunks + self._routes.random.random()
 
@@ -378,7 +386,7 @@ class EngineSelector:
 
 
 def _safest(engines: list[Engine], failed: Collection[Engine]) -> list[Engine]:
-    """The engines for a retry: those of other servers if there are any, with the fewest recent errors."""
+    """The engines to retry on: prefer servers other than those that `failed`, then the fewest recent errors."""
     failed_urls = {engine.url for engine in failed}  # the ranks of one server often fail together
     engines = [engine for engine in engines if engine.url not in failed_urls] or engines
     fewest = min((engine.state.doubts for engine in engines), default=0)
@@ -386,7 +394,10 @@ def _safest(engines: list[Engine], failed: Collection[Engine]) -> list[Engine]:
 
 
 def _blind_cause(request: InferenceRequest, prompts: Sequence[ChunkedPrompt]) -> str:
-    """The value of `Decision.blind_cause`. `prompts`: the request's prompt in each namespace."""
+    """Why the request can be routed only by load; empty if cache-aware routing is possible.
+
+    `prompts`: the request's prompt in each namespace.
+    """
     if request.is_blind:
         return request.fallback or "no_text"
     if all(prompt.space is None for prompt in prompts):
@@ -395,7 +406,7 @@ def _blind_cause(request: InferenceRequest, prompts: Sequence[ChunkedPrompt]) ->
 
 
 def _kind_of(cost: Cost) -> str:
-    """The kind of a decision by the cache, for the statistics."""
+    """Classify a cache-aware routing decision for the statistics: "fetch", "cached" or "uncached"."""
     if cost.fetch_chunks:
         return "fetch"
     return "cached" if cost.held_chunks > cost.assumed_chunks else "uncached"

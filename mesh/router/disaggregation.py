@@ -1,10 +1,10 @@
-"""Has one engine prefill a prompt while another one waits to decode it.
+"""Prefill/decode disaggregation: one engine prefills a prompt while another waits to decode it.
 
 A request goes through a prefill engine only if it has many tokens that no node has cached. Both engines get it at once,
 so chunks travel while later ones are prefilled. The decode engine's request names the node to expect them from
 (`kvmesh.engines.vllm.scheduler.handover.params`). If the prefill engine fails, the router signals that node, which ends
 the wait. Then, or if the prefill engine's response names other nodes, a decode request whose response has not begun is
-cancelled and sent again with the corrected parameters. Runs on the loop.
+cancelled and sent again with the corrected parameters. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ from kvmesh.transport.throttle import ThrottledLog
 
 PARAMS: Final = "kv_transfer_params"
 USAGE_WAIT_S: Final = 1.0
-"""How long a short response's ``usage`` waits for the prefill engine's response, which takes one more step."""
+"""How long to delay a response's ``usage`` for the prefill engine's cached-token count. A short decode can finish
+first, because the prefill engine needs one more engine step to respond."""
 _PREFILL_CACHED: Final = "remote_prefill_cached_tokens"
-"""vLLM adds it to the parameters in a prefill engine's response (``vllm/v1/core/sched/scheduler.py``)."""
+"""A field that vLLM adds to ``kv_transfer_params`` in a prefill response (``vllm/v1/core/sched/scheduler.py``)."""
 _ONE_TOKEN: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 _DECODING_ONLY: Final = (
     "stream_options", "min_tokens", "n", "best_of", "logprobs", "top_logprobs", "return_token_ids", "store", *_ONE_TOKEN
@@ -43,15 +44,18 @@ Send = Callable[[bytes], Awaitable[Begun]]
 SignalFailure = Callable[[str, str], None]
 """Signals to a node that the prefill of a handover, given by its id, has failed."""
 Fields = dict[str, Any]
-"""A request. Its values stay undecoded JSON, so that they reach the engine as they came."""
+"""A request's top-level fields. The values stay raw JSON, so that they reach the engine unchanged."""
 
 log = logging.getLogger(__name__)
 _fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
 def without_handover(body: bytes, *, has_roles: bool) -> bytes:
-    """The request without a handover of the client's own. The fields of vLLM's protocol stay unless engines have
-    roles: a proxy in front of the router may use them for another connector."""
+    """Strip client-supplied handover parameters from a request body.
+
+    vLLM's own ``do_remote_*`` and ``remote_*`` fields are stripped only if engines have prefill/decode roles
+    (`has_roles`). Otherwise a proxy in front of the router may be using them for another connector.
+    """
     try:
         fields: Fields = _fields.decode(body)
         params = _params(fields)
@@ -66,7 +70,7 @@ def without_handover(body: bytes, *, has_roles: bool) -> bytes:
 
 
 class DisaggregatedRequest:
-    """One request at both engines. The prefill is cancelled when `scope` ends."""
+    """A request that runs on a prefill engine and a decode engine. The prefill is cancelled when `scope` exits."""
 
     def __init__(
         self, scope: ExitStack, prefill: Prefill, model: str, signal: SignalFailure, warnings: ThrottledLog
@@ -78,7 +82,7 @@ class DisaggregatedRequest:
         self._warnings = warnings
 
         self.has_failed = False
-        """The prefill engine has handed over nothing."""
+        """The prefill request has ended without handing over any KV cache."""
         self._prefilling: asyncio.Future[Handover | None]
         self._late_at = time.monotonic() + prefill.expected.wait_s
         self._is_decoding = False
@@ -89,7 +93,8 @@ class DisaggregatedRequest:
         self._has_waited = False
 
     async def begin(self, path: str, body: bytes, to_prefiller: Send, to_decoder: Send) -> Begun:
-        """The response of the decode engine. Raises as `to_decoder`."""
+        """Send the request to both engines, and return the decode engine's response once it begins. Exceptions from
+        `to_decoder` propagate."""
         expected = self._prefill.expected
         fields: Fields = _fields.decode(body)
         prefill_body = _prefill_body(fields, path, expected.id)
@@ -115,7 +120,7 @@ class DisaggregatedRequest:
         return begun
 
     async def cached_tokens(self) -> int:
-        """The tokens that were cached before the request: by the prefill engine's count, else by the cluster index."""
+        """How many prompt tokens were already cached: the prefill engine's count, or else the index's estimate."""
         if not self._prefilling.done() and not self._has_waited:
             self._has_waited = True
             await asyncio.wait([self._prefilling], timeout=USAGE_WAIT_S)
@@ -128,7 +133,7 @@ class DisaggregatedRequest:
         with Attempt(engine, self._model, self._prefill.work) as attempt:
             self._scope.callback(self._blame_if_valid, attempt)
             try:
-                async with attempt.watched(may_move=lambda: True):  # the decode engine can prefill
+                async with attempt.watched(may_move=lambda: True):  # fallback: the decode engine prefills
                     answer, data = await send(body)
                     async with answer:
                         attempt.begin(answer.status, answer.headers)
@@ -166,8 +171,8 @@ class DisaggregatedRequest:
             attempt.blame()
 
     def _judge_cancelled(self, attempt: Attempt) -> None:
-        """Judge a cancelled prefill. A client disconnect is no failure, and a short decode may finish before the
-        prefill engine responds."""
+        """Decide whether a cancelled prefill counts as an engine failure: only if the handover was overdue. A client
+        disconnect is not a failure, and neither is a short decode that finishes before the prefill engine responds."""
         if not self._is_decoding or attempt.response is not None:
             return
 
@@ -202,7 +207,7 @@ def _is_expected(handover: Handover | None, expected: Handover) -> bool:
 
 
 def _abandon(decoding: asyncio.Future[Begun]) -> None:
-    """Cancel a request, also if its response has just begun."""
+    """Cancel the decode request, or close its response if that has already begun."""
     if not decoding.cancel() and not decoding.cancelled() and decoding.exception() is None:
         decoding.result()[0].close()
 

@@ -1,13 +1,13 @@
 """Reorders the documents of a request so that it shares the longest prefix with earlier requests.
 
     {"role": "user", "content": [
-        {"type": "text", "text": "…", "order": "any"},      these may change places with each other
+        {"type": "text", "text": "…", "order": "any"},      these two may be swapped
         {"type": "text", "text": "…", "order": "any"},
         {"type": "text", "text": "Which of them …?"}]}
 
-The router remembers the prefixes that it has sent as hashes of their texts, so this needs no tokens. Of all orders of a
-request it takes one that matches the longest remembered prefix. The other documents stay in their order. So the next
-turn of a conversation gets its documents in the order of the turn before. No I/O."""
+The router remembers the prefixes that it has sent as hashes of their texts, so this needs no tokens. It picks the
+document order that matches the longest remembered prefix; the remaining documents keep their relative order. So each
+turn of a conversation gets its documents in the same order as the previous turn. No I/O."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ ANY: Final = "any"
 PREFIXES_MAX: Final = 500_000
 """How many of the most recently sent prefixes are remembered. Each takes some 100 bytes."""
 MOVABLE_MAX: Final = 256
-"""If more parts are marked, they stay in their order."""
+"""The most documents that are reordered. A request that marks more keeps its original order."""
 STEPS_MAX: Final = 2_000
-"""How many prefixes are looked up for one request."""
+"""The search budget: the most prefix lookups to follow for one request."""
 HEAD_FIELDS: Final = ("model", "cache_salt", "tools", "system", "instructions")
 """The request fields that precede the messages in the prefix."""
 
 
 class _Piece(NamedTuple):
-    """A part of a message, or a whole one."""
+    """The unit of prefix matching: a whole message, or the role or one content part of a message with documents."""
 
     digest: bytes
     group: int = -1
@@ -49,8 +49,11 @@ class DocumentOrders:
         """For the request being arranged: the indexes of each group's pieces."""
 
     def arrange(self, body: bytes) -> tuple[bytes, list[int]] | None:
-        """The request with its documents in the best order, and their indexes in that order. None if none is marked.
-        There are no indexes for more than `MOVABLE_MAX` documents: clients could not read such a header."""
+        """Return the body with its documents reordered, and their original indexes in the new order.
+
+        Returns None if no document is marked as movable. With more than `MOVABLE_MAX` documents the index list is
+        empty, because the response header that carries it would be too long for clients.
+        """
         if b'"order"' not in body:
             return None
 
@@ -91,7 +94,10 @@ class DocumentOrders:
     def _longest(
         self, path: bytes, pieces: Sequence[_Piece], position: int, used: frozenset[int]
     ) -> tuple[int, tuple[int, ...]]:
-        """By how many pieces a remembered prefix continues from `position`, and its movable pieces in order."""
+        """Search for the longest remembered continuation of the prefix with hash `path`, starting at `position`.
+
+        Returns its length in pieces, and the indexes of its movable pieces in order. `used`: pieces already placed.
+        """
         first = position
         while position < len(pieces) and pieces[position].group < 0:
             path = _digest_of(path, pieces[position].digest)
@@ -173,7 +179,7 @@ def _messages(request: Any) -> list[Any]:
 
 
 def _parts(message: Any) -> list[Any]:
-    """The parts of a message, if it has some."""
+    """A message's content parts; empty if its content is not a list."""
     content = message.get("content") if isinstance(message, dict) else None
     return content if isinstance(content, list) else []
 

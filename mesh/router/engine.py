@@ -1,4 +1,6 @@
-"""One engine as a router knows it, and one request at it. A data-parallel rank is an engine. Runs on the loop."""
+"""The router's record of an engine (`Engine`), and of one request sent to it (`Attempt`).
+
+Each data-parallel rank counts as a separate engine. Runs on the event loop."""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ class Engine:
     url: str
     rank: int = 0
     needs_rank: bool = False
-    """Other ranks share its URL, so a request selects it by a header."""
+    """Other data-parallel ranks share this engine's URL, so requests must select the rank with a header."""
     state: EngineState = field(default_factory=EngineState)
     account: EngineAccount = field(default_factory=EngineAccount)
     models: Collection[str] = ()
@@ -36,27 +38,27 @@ class Engine:
     statuses: Counter[int] = field(default_factory=lambda: Counter({200: 0}))
     """The HTTP statuses of the engine's responses to clients."""
     failures: int = 0
-    """Requests that have failed by the engine's fault, also inside a stream or before a retry."""
+    """The number of failed requests attributed to this engine, including mid-stream failures and retried requests."""
     address: str = ""
     """``IP:PORT``, as gateways name it. Empty until the first check."""
     is_checked: bool = False
     wants_key: bool = False
     """The engine lists its models only with an API key."""
     read_at: float = -inf
-    """When its models were last read with a client's key."""
+    """When the engine's model list was last fetched with a client's API key."""
     role: str = "both"
     """"prefill", "decode" or "both", as the engine last reported to its agent: see `disaggregation`."""
     tag_header: str = ""
-    """The header in which the engine takes tags (`tagging`); empty if it takes none. The value is kept while its agent
-    does not respond, but not across a restart."""
+    """The HTTP header in which the engine accepts request tags (`tagging`); empty if it does not support them. The
+    value is kept while the engine's agent is unresponsive, but not across a restart."""
     reports_keys: bool = False
-    """The engine takes tags, and its agent responds."""
+    """The router can learn chunk keys from this engine: it accepts request tags, and its agent responds."""
     is_backend: bool = False
     """``--backend`` names the engine, and no agent reports for it."""
     is_new: bool = True
-    """The engine has not listed its models since it was found, or was down."""
+    """The engine has not listed its models since it was discovered or was last down."""
     watchers: set[Callable[[Verdict], None]] = field(default_factory=set)
-    """A callback for each open request that this router can end."""
+    """One callback for each open request that the router can abort if the engine stops responding."""
 
     @property
     def id(self) -> EngineId:
@@ -75,7 +77,7 @@ class Engine:
 
     @property
     def running_requests(self) -> int:
-        """This router's requests whose response is not complete."""
+        """The number of this router's requests that are in flight at the engine."""
         return len(self.account.open)
 
     def may_have(self, model: str) -> bool:
@@ -83,7 +85,8 @@ class Engine:
         return not model or not self.models or model in self.models
 
     def known_name(self, model: str) -> str:
-        """The name under which failures count. Only adapters have their own: clients may invent any."""
+        """The key under which failures for `model` are counted: its name for a known LoRA adapter, otherwise "".
+        Unknown names share that key because clients can send arbitrary ones."""
         return model if model in self.models and model not in self.base_models else ""
 
     def unreachable(self, fault: str, *, is_cut_off: bool = False) -> None:
@@ -106,8 +109,10 @@ class GivenUpError(TimeoutError):
 
 
 class Attempt:
-    """One request at one engine, which counts as open until the ``with`` block ends. `work`: what it adds to the
-    engine's load, if that is known."""
+    """One attempt to serve a request on one engine. It counts as an open request until the ``with`` block exits.
+
+    `work`: the load that the request adds to the engine, if known.
+    """
 
     def __init__(
         self,
@@ -135,7 +140,7 @@ class Attempt:
 
     @property
     def fault(self) -> str:
-        """An error that may be the engine's fault."""
+        """The attempt's error, if it is one that the engine may have caused; otherwise empty."""
         if self.broken or self.response is None:
             return self.broken
         return self.response.fault
@@ -161,8 +166,10 @@ class Attempt:
 
     @asynccontextmanager
     async def watched(self, may_move: Callable[[], bool]) -> AsyncIterator[None]:
-        """End the block with `GivenUpError` by its engine's verdict. `may_move`: another engine could take the
-        request."""
+        """Abort the ``async with`` block with `GivenUpError` if the engine stops responding (`EngineState.verdict`).
+
+        `may_move`: returns whether the request could be retried on another engine.
+        """
 
         def on_verdict(verdict: Verdict) -> None:
             if verdict == "end" or (not self.has_output and may_move()):
@@ -181,8 +188,8 @@ class Attempt:
             self.engine.watchers.discard(on_verdict)
 
     def blame(self) -> None:
-        """Count an error before any output against the engine. Without this call it does not count, since the request
-        may be at fault."""
+        """If the attempt failed before any output, count that as an engine failure. Such errors are not counted by
+        default, since the request itself may be at fault."""
         has_restarted = self.engine.state.started_at > self._work.sent_at
         if self.fault and not self.has_output and self._is_inference and not has_restarted:
             self._fail()

@@ -9,7 +9,8 @@
 | down | a health check or a connection fails | requests if no other is up | it passes a check |
 | forgotten | it stays down, and nothing names it | | never: it leaves the pool |
 
-An engine that is known not to respond also loses the requests that it has (`EngineState.verdict`):
+If an engine is known to be unresponsive, its open requests are aborted ("end") or retried on another engine ("move");
+see `EngineState.verdict`:
 
 | the engine | requests without output | streams |
 |---|---|---|
@@ -17,12 +18,16 @@ An engine that is known not to respond also loses the requests that it has (`Eng
 | reports a stall, refuses connections, or stays down for `STALL_S` | move, if another engine is up | continue |
 | does so for the stall timeout | end | end |
 
-Output shows that it does respond. A server that shuts down refuses connections while it finishes its requests. A pause,
-one late health check or a stall that is only inferred ends nothing.
+Recent output overrides these rules. An engine in the state "leaving" is also exempt from the rules on refused
+connections and being down, because a server that shuts down refuses connections while it finishes its requests. No
+request is aborted for a pause, a single late health check, or a stall that the router only infers.
 
-A probe is a client's request, after a backoff that doubles, or at once if the last probe's client did not wait. An HTTP
-server responds even if its engine is frozen or broken, so only generated output or a complete 2xx response to an
-inference request counts as a success. An engine may fail for one LoRA adapter alone, so failures are counted by model.
+A probe is an ordinary client request that is sent to a suspect engine. Probes follow an exponential backoff, except
+that the next one is sent immediately if the previous probe's client disconnected early.
+
+An HTTP server responds even if its engine is frozen or broken, so only generated output or a complete 2xx response to
+an inference request counts as a success. An engine may fail for just one LoRA adapter, so failures are counted by
+model.
 No I/O, no clock.
 """
 
@@ -42,9 +47,10 @@ REST_MAX_S: Final = 60.0
 STALL_S: Final = 30.0
 """An engine has stalled if it makes no progress for this long, while streams are open or clients give up."""
 GIVE_UP_S: Final = 1.0
-"""A client that leaves sooner has not waited for the engine."""
+"""A client that disconnects sooner than this is not counted as having timed out on the engine."""
 LEAVING_S: Final = 30.0
-"""How long an engine counts as leaving after it has last said so: it may have restarted without its agent."""
+"""How long the state "leaving" lasts after the engine last reported that it is shutting down. It must expire, because
+the engine may have restarted without its agent."""
 FORGET_S: Final = 300.0
 QUIET_S: Final = 2.0
 """An engine that has generated output within this time is alive, whatever happens to new connections."""
@@ -61,20 +67,20 @@ class _Suspicion:
     rest_s: float = REST_S
     last_probe_sent_at: float = -inf
     ends_with_output_after: float = inf
-    """The first output of a request that was sent after this time ends the suspicion. Infinite if streams have failed
-    midway."""
+    """The first output of any request sent after this time clears the suspicion. Infinite if requests have failed
+    mid-stream: then only a complete response clears it."""
 
 
 class EngineState:
-    """The state machine of one engine. `on_change` gets each new state and its cause."""
+    """The state machine of one engine. `on_change` is called with each new state and its cause."""
 
     def __init__(self, on_change: Callable[[State, str], None] = lambda _state, _why: None) -> None:
         self.name: State = "up"
         self.why = ""
         """The cause of the state."""
         self.doubts = 0
-        """Errors since the last success, whether the engine or the request was at fault. Retries go where it is
-        lowest."""
+        """The number of errors since the last success, whether the engine or the request was at fault. Retries go to
+        the engine with the lowest count."""
         self.started_at = -inf
         """When the engine last came back from a restart."""
         self._on_change = on_change
@@ -97,9 +103,9 @@ class EngineState:
         self._failures: dict[str, int] = {}
         """The consecutive failures, by model."""
         self._failed_midway: set[str] = set()
-        """The models whose consecutive failures include one after output."""
+        """The models whose current run of consecutive failures includes a mid-stream failure."""
         self._suspicions: dict[str | None, _Suspicion] = {}
-        """The suspicions by model; under None a stall, which concerns all models."""
+        """Why the engine is suspect and when to probe it, by model. The key None is a stall, which affects all."""
         self._streams = 0
         self._abandoned = 0
         self._progress_at = -inf
@@ -113,16 +119,17 @@ class EngineState:
 
     @property
     def has_stalled(self) -> bool:
-        """Whether the engine reports that it takes no steps, and is not paused."""
+        """Whether the engine reports that it runs no scheduler steps, although it is not paused."""
         return self._reports_stall and self.name == "suspect"
 
     @property
     def may_be_stalling(self) -> bool:
-        """Whether the engine is down, or its last step is so long ago that a verdict may follow."""
+        """Whether the engine is down or has not run a step for `QUIET_S`, so that its requests may soon be aborted."""
         return self.name != "asleep" and (self.name == "down" or self._since_step_s >= QUIET_S)
 
     def verdict(self, now: float, stall_timeout_s: float) -> Verdict:
-        """What becomes of its open requests: see the table above."""
+        """What to do with the engine's open requests: "wait", "move" (retry elsewhere) or "end" (abort). The module
+        docstring has the rules."""
         quiet_s = now - self._progress_at
         if self.name == "up" or quiet_s < QUIET_S:
             return "wait"
@@ -131,7 +138,7 @@ class EngineState:
         if self._is_asleep or self._is_released:
             return "wait"
 
-        # A report may be from before the end of a pause, which counts as progress.
+        # Cap the reported stall: the report may predate the end of a pause, and resuming counts as progress.
         stalled_s = min(self._since_step_s, quiet_s + QUIET_S) if self._reports_stall else 0.0
         down_s = 0.0 if now < self._leaving_until else min(now - self._down_at, quiet_s)
         if max(stalled_s, down_s) >= max(stall_timeout_s, STALL_S):
@@ -142,8 +149,12 @@ class EngineState:
 
     # --- checks and reports ------------------------------------------------------------------------------------------
     def checked(self, fault: str, now: float, *, is_gone: bool = False, is_cut_off: bool = False) -> None:
-        """Record the result of a health check or a connection; an empty `fault` is a pass. `is_gone`: no connection
-        could be made. `is_cut_off`: its host has not even refused it."""
+        """Record the result of a health check or a connection attempt.
+
+        `fault`: the error; empty on success.
+        `is_gone`: no connection could be made.
+        `is_cut_off`: the host is unreachable (timeout or no route), as opposed to refusing the connection.
+        """
         self._is_cut_off = is_cut_off or (self._is_cut_off and bool(fault) and not is_gone)
         if self._is_gone and not fault:  # it has restarted
             self.started_at = now
@@ -168,14 +179,16 @@ class EngineState:
             self._is_released = is_released
 
         if self.name == "asleep":
-            self._progress(now)  # requests that waited meanwhile are no stall
+            self._progress(now)  # time spent asleep does not count as a stall
         self._update(now)
 
     def polled(
         self, report: EngineReport | None, now: float, *, is_listed: bool = True, has_agent: bool = True
     ) -> None:
-        """Call this at short intervals, with the engine's report if there is one. `is_listed`: a flag or an agent names
-        it."""
+        """Call this at short intervals, with the engine's report if there is one.
+
+        `is_listed`: a command-line flag or an agent's report still lists the engine.
+        """
         since_step_s = None if report is None else report.since_step_s
         self._since_step_s = since_step_s or 0.0
         had_stalled = self._reports_stall
@@ -189,7 +202,8 @@ class EngineState:
         if self._reports_stall or (is_awaited and now - self._silent_since >= STALL_S):
             self._suspicions.setdefault(None, _Suspicion(f"no progress for {STALL_S:g} s", now + REST_S))
 
-        # If its agent is there, that will name it again after a restart. Meanwhile another pod may get its address.
+        # Forget an unlisted, unreachable engine immediately if its agent is alive: another pod may reuse the address,
+        # and the agent lists the engine again if it restarts.
         self._is_forgotten = not is_listed and ((has_agent and self._is_gone) or now - self._down_at >= FORGET_S)
         self._update(now)
 
@@ -217,7 +231,8 @@ class EngineState:
             self._update(now)
 
     def began(self, model: str, sent_at: float, now: float) -> None:
-        """Record a request's first output. A probe need not finish, which may take minutes."""
+        """Record a request's first output. For a probe this can clear the suspicion, without waiting for the complete
+        response, which may take minutes."""
         suspicion = self._suspicions.get(model)
         if suspicion is not None and sent_at >= suspicion.ends_with_output_after:
             self.answered(model, now)
@@ -231,7 +246,7 @@ class EngineState:
         self._update(now)
 
     def failed(self, model: str, why: str, now: float, *, had_output: bool = False) -> None:
-        """Record that a request has failed by the engine's fault."""
+        """Record that a request has failed because of the engine."""
         self._failures[model] = self._failures.get(model, 0) + 1
         if had_output:
             self._failed_midway.add(model)
@@ -243,7 +258,7 @@ class EngineState:
         self._update(now)
 
     def ended(self, sent_at: float, now: float, *, is_stream: bool, is_abandoned: bool) -> None:
-        """Record the end of a request. `is_abandoned`: its client has left before any output or error."""
+        """Record the end of a request. `is_abandoned`: the client disconnected before any output or error."""
         if is_stream:
             self._streams -= 1
         if not is_abandoned:
@@ -264,7 +279,8 @@ class EngineState:
         self._suspicions.pop(None, None)
 
     def _repeat_probe(self, sent_at: float, now: float) -> None:
-        """If the request of `sent_at` was a probe, it has shown nothing: the next request is a probe again."""
+        """If the abandoned request sent at `sent_at` was a probe, it was inconclusive: probe again with the next
+        request."""
         for suspicion in self._suspicions.values():
             if suspicion.last_probe_sent_at == sent_at:
                 suspicion.probe_at = now

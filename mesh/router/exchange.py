@@ -52,7 +52,7 @@ class Exchange:
 
     def add(self, message: Any) -> Any:
         """Add the next part of the request or response. Returns a reply that passes it through."""
-        # Gateways that can do more than the protocol send this in the first message.
+        # Gateways that support body modes other than the protocol's full duplex state theirs in the first message.
         if message.HasField("protocol_config"):
             self._request_mode = message.protocol_config.request_body_mode
             self._response_mode = message.protocol_config.response_body_mode
@@ -105,7 +105,7 @@ class Exchange:
 
     @property
     def sees_output(self) -> bool:
-        """Whether the gateway sends the response's body as it comes."""
+        """Whether the gateway streams the response body to the picker as it arrives."""
         return self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
 
 
@@ -122,12 +122,12 @@ def set_headers(mutation: Any, headers: Mapping[str, str], encoding: str = "utf-
 
 
 def add_addresses(decision: Decision, answer: Any, *, has_rank: bool) -> None:
-    """Add the engine's address in both ways that the protocol has, since a gateway knows only one of them."""
+    """Set the engine's address both as a header and as dynamic metadata, since a gateway may read only one of them."""
     common = getattr(answer, answer.WhichOneof("response")).response
     if decision.prefill is not None:
         set_headers(common.header_mutation, {PREFILLER: decision.prefill.engine.address})
         removed = common.header_mutation.remove_headers
-        if PREFILLER in removed:  # a gateway may remove after it sets
+        if PREFILLER in removed:  # a gateway may apply header removals after additions
             removed.remove(PREFILLER)
     # A sidecar would pass the header on to the prefill engine, which may have fewer ranks.
     elif decision.engine.needs_rank and not has_rank:
@@ -140,8 +140,8 @@ def add_addresses(decision: Decision, answer: Any, *, has_rank: bool) -> None:
 
 
 def add_tag(exchange: Exchange, decision: Decision, answers: list[Any]) -> None:
-    """Add the request's tag to the replies to its parts. A sidecar sends the same request to the prefill engine, so
-    both engines must take it."""
+    """Add the request's tag through the mutations in `answers`. A sidecar sends the same request to the prefill engine,
+    so a disaggregated request is tagged only if both engines use the same tag header."""
     tag_header = decision.engine.tag_header
     if decision.prefill is not None and decision.prefill.engine.tag_header != tag_header:
         return
@@ -157,7 +157,7 @@ def add_tag(exchange: Exchange, decision: Decision, answers: list[Any]) -> None:
             headers["content-length"] = str(len(body))
 
     mutation = getattr(answers[0], answers[0].WhichOneof("response")).response.header_mutation
-    set_headers(mutation, headers, "latin-1")  # as `read_headers` has decoded the client's part
+    set_headers(mutation, headers, "latin-1")  # `read_headers` decoded the client's values as Latin-1
 
 
 def _replace_body(answers: list[Any], body: bytes, *, is_buffered: bool) -> None:
@@ -179,7 +179,7 @@ def _replace_body(answers: list[Any], body: bytes, *, is_buffered: bool) -> None
 
 
 def respond(exchange: Exchange, response: web.Response) -> Any:
-    """Have the gateway give this response in place of an engine's."""
+    """Tell the gateway to return `response` to the client instead of forwarding the request to an engine."""
     exchange.record.status = response.status
     in_api_form(response, exchange.headers.get(":path", ""))
     answer = ext_proc.ProcessingResponse()

@@ -1,4 +1,4 @@
-"""Sends one request to the engine that the proxy has chosen, and streams the response to the client. Runs on the
+"""Sends one request to the engine that the proxy has chosen, and streams the response to the client. Runs on the event
 loop."""
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class BegunResponse(NamedTuple):
 
 
 async def until_decided(begun: BegunResponse, attempt: Attempt, *, holds: bool) -> BegunResponse:
-    """Read on until the response has output or an error. That ends after `HOLD_S`, unless the engine may be
-    stalling."""
+    """If `holds` is set, buffer the response until it shows output or an error, so that the request can still be
+    retried. Buffering stops after `HOLD_S`, unless the engine may be stalling."""
     answer = begun.answer
     data = begun.data
     reader = attempt.begin(answer.status, answer.headers)
@@ -61,7 +61,7 @@ async def until_decided(begun: BegunResponse, attempt: Attempt, *, holds: bool) 
 async def send(
     session: aiohttp.ClientSession, engine: Engine, tag: PromptTag | None, request: web.Request, body: bytes
 ) -> tuple[aiohttp.ClientResponse, bytes]:
-    """The engine's response as soon as it has begun, and its first bytes."""
+    """Send the request to `engine`. Returns the response and its first body bytes, as soon as those arrive."""
     headers = to_engine(request.headers)
     tag_headers, body = tagged(engine.tag_header, tag, request.path, headers, body)
     headers.update(tag_headers)
@@ -88,8 +88,11 @@ async def send(
 async def pass_on(
     request: web.Request, begun: BegunResponse, attempt: Attempt, order: Sequence[int], may_move: Callable[[], bool]
 ) -> web.StreamResponse:
-    """Stream the engine's response to the client. `order`: the new order of the request's documents. `may_move`: see
-    `Attempt.watched`; here the client has to retry."""
+    """Stream the engine's response to the client.
+
+    `order`: the new order of the request's documents.
+    `may_move`: see `Attempt.watched`. The response has already begun, so any retry is up to the client.
+    """
     answer, data, decision, usage = begun
     headers = from_engine(answer.headers, decision.engine.url)
     if usage is not None:
@@ -113,7 +116,7 @@ async def pass_on(
                     await relay(answer, data, request, response, attempt)
                 else:
                     await _with_corrected_usage(answer, data, response, attempt, usage)
-        except (aiohttp.ClientError, ConnectionError, GivenUpError) as error:  # the other end must notice
+        except (aiohttp.ClientError, ConnectionError, GivenUpError) as error:  # abort, so the client sees it
             if isinstance(error, aiohttp.ClientPayloadError | GivenUpError):
                 attempt.broken = "an incomplete response"
             if request.transport is not None:

@@ -15,7 +15,7 @@ and waits for the picker's reply to each part. The gateway decides how it sends 
 To disaggregate a request, the picker names the prefill engine in a header. llm-d's sidecar, in front of the decode
 engine, then sends the request there first, and corrects the cached tokens of the response.
 
-The module needs ``kvmesh[gateway]``, so only a router that serves gateways imports it. Runs on the loop.
+The module needs ``kvmesh[gateway]``, so only a router that serves gateways imports it. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from kvmesh.transport.limits import MIB
 
 SERVICE: Final = "envoy.service.ext_proc.v3.ExternalProcessor"
 ALIVE: Final = ("", "liveness")
-"""The gRPC health services for liveness. They pass without engines, since a restart would not bring any."""
+"""The gRPC health services for liveness. They pass even with no engines: restarting the router would not help."""
 READY: Final = (SERVICE, "readiness")
 MALFORMED: Final = "expected the request headers first, then parts of the request or its response"
 
@@ -121,7 +121,8 @@ class EndpointPicker:
         return status(status=status.SERVING if works else status.NOT_SERVING)
 
     def _reserve(self, exchange: Exchange, share: Body, new_bytes: int) -> web.Response | None:
-        """Count the new bytes of a body. Returns the refusal if the body is too large, or announced to be."""
+        """Charge newly received body bytes to the memory budget. Returns an error response if the body or its
+        ``Content-Length`` is too large, or the budget is exhausted."""
         announced = exchange.headers.get("content-length", "")
         announced_bytes = int(announced[:18]) if announced.isdecimal() else 0
         refused = self._proxy.bodies.too_large(announced_bytes)
@@ -172,8 +173,11 @@ class EndpointPicker:
             self._proxy.statistics.end(exchange.record, method, path, None, headers.get("x-request-id", ""))
 
     def _add_headers(self, exchange: Exchange, decision: Decision, part: Any, answer: Any) -> None:
-        """Add the routing headers to the response, and count its status, which is the gateway's if the engine is
-        unreachable. A sidecar passes on a prefill engine's error as its own, so it counts for both engines."""
+        """Add the routing headers to the response, and record its HTTP status.
+
+        If the engine is unreachable, the status comes from the gateway. A sidecar reports a prefill engine's error as
+        its own, so the status is recorded for both engines.
+        """
         headers = read_headers(part.headers)
         status_text = headers.get(":status", "")
         status = int(status_text) if status_text.isdecimal() else 200
@@ -209,7 +213,7 @@ def _is_ready(engine: Engine, subset: Collection[str] | None = None) -> bool:
 
 
 async def serve(stack: AsyncExitStack, settings: RouterSettings, picker: EndpointPicker) -> str:
-    """Listen at the port for gateways until `stack` ends. Returns the address."""
+    """Start the gRPC server for gateways, which runs until `stack` exits. Returns its listening address."""
     # A message may be a whole body. Without so_reuseport=0, two routers could bind one port and split the requests.
     message_bytes_max = BODY_BYTES_MAX + MIB
     server = grpc.aio.server(options=[("grpc.max_receive_message_length", message_bytes_max), ("grpc.so_reuseport", 0)])

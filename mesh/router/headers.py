@@ -11,14 +11,14 @@ from multidict import CIMultiDict
 from yarl import URL
 
 LINE_BYTES_MAX: Final = 64 << 10
-"""The limit on a header and on the request line, as in vLLM. A single sign-on token may need 12 KiB."""
+"""The size limit for one header line and for the request line, as in vLLM. A single sign-on token may need 12 KiB."""
 VIA: Final = f"1.1 kvmesh-{secrets.token_hex(4)}"
 """The name of this process in the header ``Via``."""
 RANK: Final = "x-data-parallel-rank"
 """Selects a data-parallel rank of vLLM (``vllm/entrypoints/generate/base/serving.py``)."""
 PREFILLER: Final = "x-prefiller-host-port"
 SIDECAR_TARGETS: Final = (PREFILLER, "x-encoder-hosts-ports", "x-kv-cache-source-host-port")
-"""llm-d's sidecar connects to the addresses in these, so no client may set them (llm-d-router at ebab68792,
+"""llm-d's sidecar connects to addresses in these headers, so no client may set them (llm-d-router at ebab68792,
 ``pkg/sidecar/proxy/chat_completions.go``)."""
 _OF_CONNECTION: Final = frozenset(
     ("connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "proxy-connection", "te", "trailer",

@@ -1,11 +1,11 @@
-"""Gets the chunk keys that engines have reported from their agents (`kvmesh.protocol.prompt_tags`).
+"""Fetches from agents the chunk keys that their engines have reported (`kvmesh.protocol.prompt_tags`).
 
 - When a response begins, it queries the keys of that request. They replace the expected ones, and the difference goes
   to the `SelfCheck` and to the analysis of prefix breaks.
 - It follows the tags that agents list. So a request that continues another router's prompt, or one from before this
   router's start, costs one query to the agent that has it.
 
-Runs on the loop.
+Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -34,45 +34,48 @@ from kvmesh.transport.supervisor import report_error
 from kvmesh.transport.tasks import spawn
 
 RETRY_DELAYS_S: Final = (0.0, 0.05, 0.25, 1.0, 4.0, 15.0)
-"""A stream's headers precede its engine's tokenizing, and a busy scheduler takes new requests only after its step."""
+"""The delays before each query for a request's keys. Retries are needed because an engine sends a stream's headers
+before it tokenizes the prompt, and a busy scheduler admits new requests only after its current step."""
 LEARNING_MAX: Final = 8192
-"""For how many requests keys are queried at once. For further ones they are queried at their next turn."""
+"""The most requests whose keys are queried concurrently. Beyond that, a request's keys are queried on its next turn."""
 UNSURE_CHUNKS: Final = 2
-"""The end of a prompt has the template's generation prompt, which the next turn may lack."""
+"""How many trailing predicted keys are not assumed to be right when querying an agent for the rest. The end of a
+prompt has the chat template's generation prompt, which the next turn may lack."""
 MISPREDICTED_SHARE: Final = 0.1
-"""The expected keys may be wrong by this share, since the end of a shared prefix is an estimate."""
+"""The fraction of predicted keys that may be wrong before a request counts as mispredicted. Some tolerance is needed
+because the end of a shared prefix is an estimate."""
 
 T = TypeVar("T")
 
 
 class AskAgent(Protocol):
-    """Sends a query to the agent `node`. None: it does not respond in time, or is too old for the query."""
+    """Sends a query to the agent `node`. Returns None on a timeout, or if the agent's release lacks the query."""
 
     async def __call__(self, node: str, query: queries.ClusterQuery, answer: type[T]) -> T | None: ...
 
 
 async def ask_nobody(node: str, query: queries.ClusterQuery, answer: type[T]) -> T | None:
-    """The `AskAgent` of a proxy outside a mesh."""
+    """A no-op `AskAgent`, for a proxy that is not part of a mesh."""
     return None
 
 
 @dataclass(frozen=True, slots=True)
 class SentTurn:
-    """A request with hashes that has been routed. It keeps none of its text."""
+    """What the router remembers of a routed request in order to learn its chunk keys. It holds hashes, but no text."""
 
     prompt: KnownPrompt
     tag: PromptTag
     space_id: bytes
-    """The id of its engine's namespace; empty if the engine has reported none. Its `SentRequest` has the expected
-    keys."""
+    """The id of the chosen engine's namespace; empty if the engine has reported none. The predicted keys in that
+    namespace are in the request's `SentRequest`."""
     chunk_tokens: int
     is_estimated: bool = False
-    """Its expected keys are those of an earlier prompt."""
+    """The predicted keys were taken from an earlier prompt, not computed from this request's tokens."""
     appends_system: bool = False
 
 
 class KeyLearner:
-    """Fills a router's `histories`."""
+    """Queries agents for the chunk keys of prompts, and stores them in the router's `histories`."""
 
     def __init__(self, engines: EnginePool, histories: PromptHistories, check: SelfCheck, ask: AskAgent) -> None:
         self._engines = engines
@@ -89,20 +92,23 @@ class KeyLearner:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def follow(self, loads: Mapping[str, NodeLoad]) -> None:
-        """List the new tags of the agents whose load reports show some."""
+        """Fetch the new tags of each agent whose load report shows that its engines have reported new prompts."""
         self._listed_seq = {node: seq for node, seq in self._listed_seq.items() if node in loads}
         changed = [node for node, load in loads.items() if load.prompt_seq not in (0, self._listed_seq.get(node))]
         await asyncio.gather(*(self._list(node, loads[node].prompt_seq) for node in changed))
 
     async def fetch(self, prompt: KnownPrompt, known: bytes = b"") -> bool:
-        """Query the keys of a prompt from the agents that should have its report. `known`: packed keys with which it
-        probably begins, and which need not be sent. Returns whether its engine's agent had them."""
+        """Fetch a prompt's chunk keys from the agents whose engines processed it. Returns whether the agent of
+        `prompt.engine` had the keys.
+
+        `known`: packed keys that the prompt probably begins with; the agents need not send these again.
+        """
         nodes = [node for node in prompt.holders if node in self._engines.loads]
         answered = await asyncio.gather(*(self._fetch_from(node, prompt.tag, known) for node in nodes))
         return dict(zip(nodes, answered, strict=True)).get(prompt.engine.node, False)
 
     async def all_chains(self, prompt: KnownPrompt) -> dict[bytes, Sequence[bytes]]:
-        """The keys of a prompt in all namespaces of its engines, by their ids."""
+        """The keys of a prompt in all namespaces of its engines, by namespace id."""
         chains: dict[bytes, Sequence[bytes]] = {}
         for node in prompt.holders:
             if node in self._engines.loads:
@@ -113,8 +119,10 @@ class KeyLearner:
     def served(
         self, turn: SentTurn, engine: Engine, work: SentRequest, analysis: Analysis | None, blind_cause: str
     ) -> None:
-        """Learn the keys once `engine` has accepted a request. `blind_cause`: why it was routed by load only, if it
-        was."""
+        """Start fetching a request's chunk keys in the background, once `engine` has accepted the request.
+
+        `blind_cause`: why the request was routed by load only; empty if routing was cache-aware.
+        """
         if blind_cause and not engine.is_backend:
             self._check.count("blind", blind_cause)
 
@@ -168,7 +176,8 @@ class KeyLearner:
             self._check.count("confirmed")
 
     def _lost_tokens(self, turn: SentTurn, analysis: Analysis | None, keys: bytes | None) -> int | None:
-        """The tokens of the previous turn with which a request's `keys` do not begin. None unless both are reported."""
+        """How many tokens of the previous turn this request cannot reuse, judging by its chunk `keys`. None unless
+        engines have reported the keys of both turns."""
         previous_tag = turn.tag.previous
         if analysis is not None and analysis.previous_tag:
             previous_tag = analysis.previous_tag
@@ -208,7 +217,8 @@ class KeyLearner:
 
 
 def _chains_in(response: PromptKeys | None, known: bytes) -> dict[bytes, bytes]:
-    """The whole chains of a response, packed; none if it is invalid."""
+    """The packed chains in `response` by namespace id, with the omitted `known` prefix restored. Empty if the response
+    is missing or invalid."""
     if response is None:
         return {}
 
@@ -222,7 +232,8 @@ def _chains_in(response: PromptKeys | None, known: bytes) -> dict[bytes, bytes]:
 
 
 def _chunks_left_behind(earlier: bytes, later: bytes) -> int:
-    """How many of the packed keys `earlier` are not a prefix of `later`. Equal keys have equal prefixes."""
+    """How many of the packed keys in `earlier` lie beyond its common prefix with `later`. Keys are chained hashes, so
+    one matching key implies that all keys before it match."""
     end = min(len(earlier), len(later))
     while end and earlier[end - KEY_BYTES : end] != later[end - KEY_BYTES : end]:
         end -= KEY_BYTES
@@ -230,5 +241,5 @@ def _chunks_left_behind(earlier: bytes, later: bytes) -> int:
 
 
 def _unsure_tokens(chunk_tokens: int) -> int:
-    """How many tokens at the end of a prompt its generation prompt can change."""
+    """The tolerance, in tokens, for a mismatch at the end of a prompt, where the generation prompt is added."""
     return max(chunk_tokens, CHUNK_TOKENS_DEFAULT)

@@ -9,7 +9,7 @@ from urllib.parse import parse_qs, unquote
 from kvmesh.transport.limits import MIB
 
 READ_BYTES_MAX: Final = 8 * MIB
-"""How much of a compressed body is read: a prompt of a million tokens."""
+"""The limit on the decompressed size of a body: enough for a prompt of a million tokens."""
 _MODELS: Final = "/v1/models/"
 _FIELD: Final = b'name="model"'
 _FIELD_BYTES_MAX: Final = 4096
@@ -33,7 +33,7 @@ def model_outside_json(target: str, body: bytes) -> str:
 
 
 def decompressed(body: bytes, encoding: str) -> bytes:
-    """The body before it was compressed, or `body` itself if it cannot be read."""
+    """Decompress a gzip or deflate body. Returns `body` unchanged for other encodings, or if it is corrupt."""
     if encoding.lower() in ("gzip", "x-gzip", "deflate"):
         try:
             return zlib.decompressobj(zlib.MAX_WBITS | 32).decompress(body, READ_BYTES_MAX)

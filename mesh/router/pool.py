@@ -3,7 +3,7 @@
 Engines come from ``--backend`` or from agents (`kvmesh agent --engine`). The router polls each engine's models every
 few seconds, so it notices a dead or hung engine before a request goes there. A new or failed engine triggers an
 immediate check of all. Engines that support sleep mode are polled for it each second. Checks start a few at a time, so
-that those of a large fleet do not hold up streams. Runs on the loop.
+that checking a large fleet does not delay streaming responses. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ CHECKS_AT_ONCE: Final = 4
 CHECKS_PAUSE_S: Final = 0.01
 """The pause after each `CHECKS_AT_ONCE` checks have started: 512 engines take 1.3 s."""
 MODELS_KEPT_MAX: Final = 64
-"""For how many models the eligible engines of a large fleet are kept between two load reports."""
+"""In a large fleet, the most models whose lists of eligible engines are cached between two load reports."""
 LOST_MODELS_MAX: Final = 1024
 KEY_HEADERS: Final = ("authorization", "x-api-key")
 
@@ -71,8 +71,8 @@ class EnginePool:
         backends: Iterable[tuple[str, str]],
         stall_timeout_s: float = STALL_TIMEOUT_S_DEFAULT,
     ) -> None:
-        """`backends`: node and URL of the engines that are always in the pool. `stall_timeout_s`: see
-        `engine_state`."""
+        """`backends`: (node, URL) of each statically configured engine, which always stays in the pool.
+        `stall_timeout_s`: how long an engine may stall before its open requests are aborted (see `engine_state`)."""
         self.session = session
         self._stall_timeout_s = stall_timeout_s
         self.loads: Mapping[str, NodeLoad] = {}
@@ -85,22 +85,25 @@ class EnginePool:
         self._backends = dict.fromkeys(backends)
         self._known = {(node, url, 0): self._new(node, url, 0) for node, url in self._backends}
         self._lost_models: dict[str, float] = {}
-        """The models of forgotten engines, and until when they count as known."""
+        """The models of engines that were removed from the pool, each with the time until which it counts as known."""
 
         self._must_check = asyncio.Event()
         self._by_url = _by_url(self._known.values())
         self._eligible: dict[tuple[str, frozenset[Engine]], list[Engine]] = {}
-        """For a large fleet: the results of `eligible` without probes, until something changes."""
+        """A cache of `eligible` results, used in a large fleet when no probe is due. Any change clears it."""
         self._suspects: set[Engine] = set()
 
         self._reading: asyncio.Task[None] | None = None
-        """Reads the engines' models with a client's key."""
+        """The background task, if any, that fetches the engines' model lists with a client's API key."""
         self._models_read = asyncio.Event()
         self._sleep = SleepProbe()
 
     def update_from_agents(self, loads: Mapping[str, NodeLoad]) -> None:
-        """Take over the engines that agents report, by node. An engine works without its agent, so it stays in the pool
-        until its state is "forgotten", whether that agent is gone, has restarted or refuses it."""
+        """Update the pool from the agents' load reports (`loads`, by node).
+
+        An engine can serve without its agent. So it stays in the pool until its state is "forgotten", even if its agent
+        is gone, has restarted or rejects it.
+        """
         self.loads = loads
         now = time.monotonic()
         listed = [*self._backends, *((node, url) for node, load in loads.items() for url in load.engines)]
@@ -116,8 +119,10 @@ class EnginePool:
         self._eligible.clear()
 
     def _update_engines(self, listed: Collection[tuple[str, str, int]], now: float) -> None:
-        """Apply the reports, and remove replaced and forgotten engines. `listed`: node, URL and rank of each engine
-        that a flag or an agent names."""
+        """Apply the reports, and remove replaced and forgotten engines.
+
+        `listed`: (node, URL, rank) of each engine that ``--backend`` or an agent's report lists.
+        """
         listed_urls = {url for _, url, _ in listed}  # an agent that restarts may have another name
         listed_ranks = {(url, rank) for _, url, rank in listed}
         ranked_urls = {url for _, url, rank in self._known if rank}
@@ -138,7 +143,7 @@ class EnginePool:
     def _apply_report(
         self, engine: Engine, load: NodeLoad | None, now: float, *, is_listed: bool, has_ranks: bool
     ) -> None:
-        """Update an engine by its `load`, which is None if its agent does not respond."""
+        """Update an engine from its load report. `load` is None if the engine's agent does not respond."""
         report = None if load is None or load.report is NO_REPORT else load.report
         engine.needs_rank = has_ranks and (report is not None or load is None)
         if load is not None or not engine.is_up:
@@ -178,7 +183,7 @@ class EnginePool:
         return None if load is None else load.of(engine.url, engine.rank)
 
     def has_working_agent(self, engine: Engine) -> bool:
-        """Whether the engine's agent stores and fetches chunks, as a handover needs at both ends."""
+        """Whether the engine's agent responds and is not draining. A handover needs this at both ends."""
         return engine.node in self.loads and not self.loads[engine.node].is_draining
 
     def all(self) -> list[Engine]:
@@ -211,9 +216,13 @@ class EnginePool:
         """The engines that could take a request for `model`.
 
         Prefers engines known to serve the model, then those whose models are unknown. For a model that nobody has seen,
-        all are candidates, and the chosen one returns the error. Engines that are down, then sleeping, then suspect,
-        then prefill-only ones are left out as long as others remain, and stalled ones always. `may_probe`: see
-        `EngineState`. Do not change the result."""
+        all are candidates, and the chosen one returns the error. Stalled engines are always excluded. Then engines that
+        are down, asleep, suspect and prefill-only are filtered out in that order, each only if other engines remain.
+
+        `may_probe`: the request may go to a suspect engine as a probe (see `EngineState`).
+
+        The returned list may be cached, so do not mutate it.
+        """
         now = time.monotonic() if may_probe else -inf
         is_probe_due = any(engine.state.admits(engine.known_name(model), now) for engine in self._suspects)
         if len(self._known) <= parameters.DEFAULT.compared_engines_max or is_probe_due:
@@ -226,7 +235,8 @@ class EnginePool:
         return engines
 
     def why_unavailable(self, model: str) -> str:
-        """Why the last engine of `model` gets no requests, for clients. It names the node, not the address."""
+        """Text for a client's error message: the state of one unavailable engine of `model`, and its cause. It names
+        the engine's node, not its address. Empty if all are up."""
         unavailable = [engine for engine in self.all() if engine.may_have(model) and engine.state.name != "up"]
         if not unavailable:
             return ""
@@ -313,13 +323,13 @@ class EnginePool:
             rank.state.slept(time.monotonic(), is_asleep=self._sleep.is_asleep(engine.url))
 
     async def read_models(self, key: Mapping[str, str], model: str) -> None:
-        """Have the models of engines that require an API key read in the background, with a client's `key` headers.
-        Waits for that only as long as no engine is known to serve `model`."""
+        """Fetch the model lists of engines that require an API key in the background, using a client's `key` headers.
+        Blocks only while no engine is known to serve `model`."""
         has_started = False
         while key and any(map(_must_read, self._known.values())):
             if self._reading is None and has_started:
                 return
-            if self._reading is None:  # a read that is under way may have a wrong key, so ours may follow it
+            if self._reading is None:  # an earlier fetch may have used a wrong key, so run one with ours too
                 self._reading = asyncio.create_task(self._read_models(key))
                 has_started = True
 
@@ -328,7 +338,7 @@ class EnginePool:
             await self._models_read.wait()
 
     async def close(self) -> None:
-        """Cancel a read of the engines' models."""
+        """Cancel the background fetch of the engines' model lists, if one is running."""
         reading = self._reading
         if reading is not None:
             reading.cancel()
@@ -350,8 +360,12 @@ class EnginePool:
         self._models_read = asyncio.Event()
 
     async def _check(self, server: Engine, key: Mapping[str, str] | None = None, *, has_changed: bool = False) -> None:
-        """Health-check a server, and read its models. A check with a client's `key` can only add knowledge: its failure
-        may be that client's fault. `has_changed`: a request through this router has changed its adapters."""
+        """Health-check a server, and fetch its model list.
+
+        `key`: a client's API key headers. Such a check updates only the model list, not the engine's health, because a
+            failure may be that client's fault.
+        `has_changed`: a request through this router has just changed the server's LoRA adapters.
+        """
         address = server.address
         status = 0
         cards: list[ModelCard] = []
@@ -393,7 +407,7 @@ class EnginePool:
         engine.is_new = False
 
     def _warn_of_missing_adapters(self, server: Engine, cards: list[ModelCard]) -> None:
-        """An engine loses the adapters that were loaded at run time when it restarts."""
+        """Warn if `server` lacks LoRA adapters that it or its peers had: a restart drops adapters loaded at runtime."""
         listed = {card.id for card in cards}
         peers = []
         if server.is_new:
@@ -420,7 +434,7 @@ def _preferred(engines: list[Engine], model: str, now: float) -> list[Engine]:
 
 
 async def _paced(check: Callable[[Engine], Coroutine[Any, Any, None]], engines: Sequence[Engine]) -> None:
-    """Run `check` for all engines, and start only a few in each turn of the loop."""
+    """Run `check` on all engines concurrently, starting them in batches of `CHECKS_AT_ONCE`."""
     async with asyncio.TaskGroup() as checks:
         for number, engine in enumerate(engines):
             if number and not number % CHECKS_AT_ONCE:

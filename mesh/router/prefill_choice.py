@@ -19,9 +19,11 @@ from kvmesh.routing.score import Cost
 
 WAIT_S_MIN: Final = 10.0
 WAIT_FACTOR: Final = 3.0
-"""A decode engine waits for a chunk up to this multiple of the prefill engine's expected TTFT, a rough estimate."""
+"""The decode engine's timeout for the next chunk, as a multiple of the prefill engine's expected TTFT. The margin is
+wide because that TTFT is a rough estimate."""
 QUEUE_S_MAX: Final = PREFILL_WAIT_S_SAFE / 2
-"""A prefill engine with a longer queue gets only prompts whose own prefill takes longer still."""
+"""The longest acceptable queueing delay at a prefill engine. A longer delay is accepted only if prefilling on the
+decode engine would take even longer."""
 
 
 class Prefill(NamedTuple):
@@ -40,7 +42,7 @@ class Prefill(NamedTuple):
 
     @property
     def work(self) -> SentRequest:
-        """What the request adds to the prefill engine's load."""
+        """The load that the request adds to the prefill engine."""
         return SentRequest(self.prompt, self.cost.prefill_s, is_stream=False)
 
 
@@ -49,7 +51,7 @@ class NoPrefill(NamedTuple):
 
     why: str
     queue_s: float = 0.0
-    """The shortest queue of the prefill engines, if that is the reason."""
+    """If the prefill engines were rejected as too busy: the shortest queueing delay among them."""
 
 
 class PrefillChooser:
@@ -106,8 +108,8 @@ class PrefillChooser:
 
 
 def _wait_s(cost: Cost) -> float:
-    """How long a decode engine waits without a new chunk. A long prefill saves chunks with each step, so only the wait
-    in the queue can need more than `PREFILL_WAIT_S_SAFE`."""
+    """The decode engine's timeout for the next chunk. Even a long prefill saves chunks at every step, so only queueing
+    delay can push the timeout above `PREFILL_WAIT_S_SAFE`."""
     usual_s = min(max(WAIT_FACTOR * cost.total_s, WAIT_S_MIN), PREFILL_WAIT_S_SAFE)
     return max(usual_s, WAIT_FACTOR * cost.queue_s)
 

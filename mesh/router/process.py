@@ -50,7 +50,7 @@ PREFETCHES_MAX: Final = 1024
 """Concurrent prefetch calls to agents. Beyond this limit, chunks are fetched only when the engine requests them."""
 
 BACKLOG: Final = 4096
-"""How many clients may connect at the same moment."""
+"""The listen backlog of the proxy's socket."""
 
 T = TypeVar("T")
 
@@ -69,19 +69,19 @@ class RouterTasks:
         """The agents whose engines and tags this router has read."""
 
     def start(self, learner: KeyLearner) -> None:
-        """Begin to follow the agents and the engines."""
+        """Start polling the agents' load reports, and checking the engines' health and sleep state."""
         self._learner = learner
         self._tasks.add(supervised_task("the load poll", self._follow))
         self._tasks.add(supervised_task("the health check", self._engines.watch))
         self._tasks.add(supervised_task("the sleep check", self._engines.watch_sleep))
 
     def knows_engines(self) -> bool:
-        """Whether all agents have named their engines and their tags, and each engine was checked."""
+        """Whether every agent's engines and prompt tags have been read, and every engine has been health-checked."""
         agents = self._node.queries.views.route.engine_nodes()
         return agents.keys() <= set(self._followed) and all(engine.is_checked for engine in self._engines.all())
 
     async def stop(self) -> None:
-        """End all tasks."""
+        """Cancel all background tasks, and wait for them to finish."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -97,7 +97,7 @@ class RouterTasks:
             self._spawn(self._copy_session(node, target, tag))
 
     async def _copy_session(self, node: str, target: str, tag: bytes) -> None:
-        await asyncio.sleep(MAP_DELAY_S)  # until its last chunks are saved
+        await asyncio.sleep(MAP_DELAY_S)  # wait until the prompt's last chunks are saved
         await self.ask_agent(node, queries.CopyPromptQuery(target, tag), object)
 
     async def ask_agent(self, node: str, query: queries.ClusterQuery, answer: type[T]) -> T | None:
@@ -108,7 +108,7 @@ class RouterTasks:
         return await queries.ask_peer(self._node.transport.call, member.address, query, answer, LOAD_TIMEOUT_S)
 
     def signal_failure(self, node: str, handover_id: str) -> None:
-        """End the wait of the decode engine that expects this handover from `node`."""
+        """Tell `node` that this handover's prefill has failed, so that the decode engine stops waiting for it."""
         self._spawn(self._signal(queries.EndHandoverQuery(node, handover_id, "failed")))
 
     async def _signal(self, query: queries.EndHandoverQuery) -> None:
@@ -135,8 +135,8 @@ class RouterTasks:
             await queries.ask_peer(self._node.transport.call, member.address, query, object, PREFETCH_TIMEOUT_S)
 
     async def _chains_of(self, prompt: ChunkedPrompt) -> list[tuple[bytes, bytes, AttentionWindow]]:
-        """A prompt's keys in all namespaces of its engine; none if some are unknown. For an earlier prompt, this router
-        has only the first chain, and queries an agent for the others."""
+        """A prompt's keys in all namespaces of its engine; empty if any are unknown. If the keys were taken from an
+        earlier prompt, the router has them only for the first namespace, and queries an agent for the others."""
         chains = prompt.chains()
         if prompt.earlier is not None and not all(keys for _, keys, _ in chains):
             reported = await self._learner.all_chains(prompt.earlier)
@@ -152,7 +152,7 @@ class RouterTasks:
         while True:
             loads = await self._node.queries.views.route.loads()
             for load in loads.values():
-                load.ranks_at("")  # parses its engines' reports, one node in each turn of the loop
+                load.ranks_at("")  # parse the engine reports eagerly, yielding to the event loop after each node
                 await asyncio.sleep(0)
 
             self._engines.update_from_agents(loads)
@@ -179,7 +179,8 @@ def run(settings: RouterSettings, on_ready: Ready) -> None:
 async def open_router(
     settings: RouterSettings, open_transport: OpenTransport = open_zmq
 ) -> AsyncIterator[tuple[MeshProcess, dict[str, str]]]:
-    """A router that runs on this loop until the block ends, and the addresses that it serves, by name."""
+    """Run a router on the current event loop until the block exits. Yields its `MeshProcess`, and its listening
+    addresses by name."""
     gateway = None if settings.gateway_port is None else _gateway()
     if settings.gateway_tls and gateway is None:
         log.warning("--gateway-tls has no effect without --gateway-port")
@@ -246,13 +247,14 @@ def _new_proxy(
 
 
 def _tag_key(keyring: Keyring | None) -> bytes:
-    """The key of the prompts' hashes. It follows the cluster key, so after a rotation prompts are tokenized once."""
+    """The secret key for hashing prompts into tags. It is derived from the cluster key, so a key rotation invalidates
+    the known tags, and each prompt is tokenized once more."""
     return b"" if keyring is None else hmac.digest(keyring.keys[0], b"kvmesh prompt tags", "sha256")
 
 
 def _gateway() -> ModuleType:
     try:
-        from kvmesh.router import gateway  # imported here because it needs packages that are often missing
+        from kvmesh.router import gateway  # imported lazily, because it needs optional dependencies
     except ModuleNotFoundError:
         raise SettingsError(f"--gateway-port needs packages that are missing: {install_command('gateway')}") from None
     return gateway

@@ -1,8 +1,8 @@
 """Reads the model, the salt and the prompt of an inference request.
 
-A prompt that continues an earlier one, or mostly repeats it, is routed by that one's keys (`kvmesh.routing.history`).
-Other prompts wait for an engine's tokenizer (`kvmesh.prompts.tokenizing`). If that fails too, the request is routed by
-load only, and the log says so once a minute. Runs on the loop.
+A prompt that continues an earlier one, or mostly repeats it, is routed by the earlier prompt's chunk keys
+(`kvmesh.routing.history`). Other prompts wait for an engine's tokenizer (`kvmesh.prompts.tokenizing`). If that fails
+too, the request is routed by load only, and a warning is logged at most once a minute. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ ANSWER_TIMEOUT_S: Final = 1.0
 ASSUMED_TOKENS_MAX: Final = 8192
 """Caps the length estimated from the body's size when the tokens are unknown, since the bytes may be an image."""
 SOURCES: Final = ("history", "tokenizer")
-"""How a prompt is read: by earlier prompts, or after a wait for a tokenizer."""
+"""Where a prompt's chunk keys come from: a matching earlier prompt, or a call to an engine's tokenizer."""
 _ABSENT: Final = msgspec.Raw()
 _UNREADABLE: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
 
@@ -84,8 +84,10 @@ _head_and_body: Final = msgspec.json.Decoder(msgspec.defstruct("HeadAndBody", _F
 
 
 def _decode(body: bytes, *, has_prompt: bool) -> tuple[_Head, Body | None]:
-    """Decode both in one pass over a long body. There is no `Body` if its fields are invalid. Raises one of
-    `_UNREADABLE`."""
+    """Decode the common fields (`_Head`) and the prompt fields (`Body`) in a single pass, since the body may be long.
+
+    The `Body` is None without `has_prompt`, or if its fields are invalid. Raises one of `_UNREADABLE`.
+    """
     if has_prompt:
         with suppress(*_UNREADABLE):
             both = _head_and_body.decode(body)
@@ -107,7 +109,10 @@ def _with_head(request: InferenceRequest, head: _Head) -> InferenceRequest:
 
 
 class PromptReader:
-    """Reads requests, with the help of engines and agents. `tag_key` returns the key of the prompts' hashes."""
+    """Parses requests for routing, using engines to tokenize prompts and agents to look up earlier prompts' keys.
+
+    `tag_key`: returns the secret key for hashing prompts into tags.
+    """
 
     def __init__(
         self,
@@ -133,9 +138,12 @@ class PromptReader:
         key_headers: Mapping[str, str],
         analyse: Callable[[bytes, str, Body], object] | None = None,
     ) -> InferenceRequest:
-        """Read the request `body` to `target`, a path with its query. `key_headers`: those with the client's API key.
-        An invalid request raises nothing: the engine that gets it returns the error. `analyse` gets the scope, the path
-        and the fields of a chat request."""
+        """Parse a request. An invalid one raises nothing: the engine that receives it returns the error.
+
+        `target`: the request's path, with its query string.
+        `key_headers`: the headers that carry the client's API key.
+        `analyse`: for a chat request, called with its cache scope (salt, API key and so on), path and parsed fields.
+        """
         path = target.partition("?")[0]
         request = InferenceRequest(
             more_tokens=min(len(body) // CHARS_PER_TOKEN, ASSUMED_TOKENS_MAX),
@@ -181,7 +189,7 @@ class PromptReader:
         key_headers: Mapping[str, str],
         analyse: Callable[[bytes, str, Body], object] | None,
     ) -> InferenceRequest | None:
-        """`request` with its relation to earlier prompts; None if its prompt cannot be hashed."""
+        """Return `request` with its `history` (matching earlier prompts) set; None if its prompt cannot be hashed."""
         keys = sorted((name.lower(), value) for name, value in key_headers.items())
         try:
             scope = msgspec.json.encode([path, head.cache_salt, head.extra_key, head.lora_path, repr(keys)])
@@ -214,7 +222,8 @@ class PromptReader:
         fields: Body,
         key_headers: Mapping[str, str],
     ) -> InferenceRequest:
-        """`request` with its tokens, as an estimate, or with the reason why it has neither."""
+        """Return `request` with its token ids set, or marked as estimated from earlier prompts, or else with the reason
+        for falling back to load-only routing."""
         history = request.history
         if not self._engines.loads:
             return request._replace(fallback="no_agent")
@@ -231,7 +240,7 @@ class PromptReader:
 
         tokens: PromptTokens | str
         if head.extra_key or head.lora_path or (plan.has_media and history is not None and history.is_known):
-            tokens = "no_namespace"  # its tokens would not give its keys
+            tokens = "no_namespace"  # the chunk keys cannot be derived from the token ids alone
         else:
             tokens = plan.given_tokens() or await self._tokenize(plan, request.model, key_headers)
 
@@ -242,7 +251,7 @@ class PromptReader:
         return request._replace(fallback=tokens)
 
     def _is_enough(self, history: History, model: str) -> bool:
-        """Whether a request can be routed without its tokens."""
+        """Whether `history` suffices to route the request, so that it need not be tokenized."""
         hashes = history.hashes
         if self._engines.has_roles and (hashes.appends_user or hashes.appends_system):
             return False  # the template may rewrite the history, and a decode engine would have to prefill all of it
@@ -253,7 +262,7 @@ class PromptReader:
             return True
 
         engines = self._engines.eligible(model, may_probe=False)
-        if history.engine is not None:  # if that engine is gone, the tokens may find a copy
+        if history.engine is not None:  # if that engine is gone, tokenize: another node may hold a copy
             return any(engine.node == history.engine.node for engine in engines)
         return hashes.answered_bytes > 0 and not any(engine.reports_keys for engine in engines)
 
@@ -271,7 +280,7 @@ class PromptReader:
             except NO_TOKENS as error:
                 if not (isinstance(error, UNREACHABLE) and engine.is_up) or is_own_fault(error):
                     return self._fallback_after(error, engine)
-                engine.unreachable(error_text(error), is_cut_off=is_cut_off(error))  # the next engine tokenizes
+                engine.unreachable(error_text(error), is_cut_off=is_cut_off(error))  # retry on another engine
             else:
                 return tokens or self._fall_back("no_tokenizer", engine, "has no /tokenize endpoint")
             finally:
@@ -279,8 +288,8 @@ class PromptReader:
         return "tokenizer_error"
 
     def _least_busy(self, engines: Sequence[Engine]) -> Engine:
-        """The engine that tokenizes soonest: vLLM tokenizes one prompt at a time. Ties are broken at random, so that
-        routers do not pick the same."""
+        """The engine with the least pending tokenization work (vLLM tokenizes one prompt at a time). Ties are broken at
+        random, so that routers do not all pick the same engine."""
 
         def work(engine: Engine) -> tuple[int, int, float]:
             return self._tokenizing_bytes[engine.url], engine.running_requests, random.random()  # noqa: S311

@@ -23,7 +23,7 @@ _TYPES: Final = {
 _SERVER_TYPES: Final = ("server_error", "api_error")
 _CLIENT_TYPES: Final = ("invalid_request_error", "invalid_request_error")
 _READABLE: Final = {"Access-Control-Allow-Origin": "*", "Access-Control-Expose-Headers": hdrs.RETRY_AFTER}
-"""Lets a web page see that it should try again. Such an error has nothing private."""
+"""CORS headers that let cross-origin pages read a retryable error and its ``Retry-After``. It holds nothing private."""
 
 
 class _Refusal(web.Response):
@@ -31,7 +31,7 @@ class _Refusal(web.Response):
 
 
 def refusal(status: int, why: str, *, retry_after_s: float | None = None) -> web.Response:
-    """An error in the form of OpenAI's API. See also `in_api_form`."""
+    """An error response in the OpenAI API's format. See also `in_api_form`."""
     response = _Refusal(status=status, content_type="application/json")
     response.why = why
     if retry_after_s is not None:
@@ -42,7 +42,7 @@ def refusal(status: int, why: str, *, retry_after_s: float | None = None) -> web
 
 
 def in_api_form(response: web.StreamResponse, path: str) -> None:
-    """Give a `refusal` the form of the API at `path`. Other responses stay as they are."""
+    """Format a `refusal`'s body for the API at `path` (OpenAI or Anthropic). Other responses are left unchanged."""
     if not isinstance(response, _Refusal):
         return
 
@@ -56,7 +56,7 @@ def in_api_form(response: web.StreamResponse, path: str) -> None:
 
 
 def error_text(error: Exception) -> str:
-    """Why a request to an engine failed, without the address, which messages have already."""
+    """Why a request to an engine failed, without the engine's address, which the caller's message already has."""
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         why = getattr(error.certificate_error, "verify_message", error.certificate_error)
         return f"its TLS certificate is not trusted ({why}): set SSL_CERT_FILE to its CA for the router"

@@ -2,11 +2,12 @@
 
 Through aiohttp, each event of a stream is parsed, queued, and wakes the request's task, which frames it again. So while
 a stream is in its steady state, its HTTP chunks go from the engine's socket straight to the client's. aiohttp's parser
-never sees these chunks, and does not miss them. It still gets all else: a chunk that takes several reads, the last
-chunk, the end of the connection, and everything while the client is slow, so that its flow control works as usual.
+never sees these chunks, which is safe because only whole chunks are skipped. It still gets everything else: a chunk
+that spans several reads, the last chunk, the end of the connection, and all data while the client is slow, so that
+backpressure works as usual.
 
 This uses asyncio's public `set_protocol` on aiohttp's connection. If aiohttp's protocol is not of the expected kind,
-all bytes go through it. Runs on the loop.
+all bytes go through it. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ async def relay(
 
 
 class _Bypass(asyncio.Protocol):
-    """Stands between the engine's connection and aiohttp's protocol."""
+    """Wraps aiohttp's protocol on the engine connection, and writes whole HTTP chunks directly to the client."""
 
     def __init__(self, engine: Any, client: asyncio.Transport, body: aiohttp.StreamReader, attempt: Attempt) -> None:
         self._engine = engine
@@ -77,8 +78,8 @@ class _Bypass(asyncio.Protocol):
         return bypass
 
     def open_after(self, written: bytes) -> None:
-        """Open the bypass if the parser has received whole chunks, and all of them were `written`. Then it is between
-        two chunks and has nothing queued, so the next chunks may skip it."""
+        """Enable the bypass if aiohttp's parser has received only whole HTTP chunks, and all of them were `written` to
+        the client. The parser is then at a chunk boundary with nothing buffered, so later chunks can safely skip it."""
         self._is_open = _payload_of(b"".join(self._parsed)) == written
         self._parsed = []
 

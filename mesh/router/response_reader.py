@@ -16,7 +16,8 @@ import msgspec
 FAILED: Final = frozenset((500, 502, 503, 504))
 """The statuses that may be an engine's fault. Other errors are the client's."""
 PARSED_BYTES_MAX: Final = 1 << 20
-"""A longer event is taken for output. ``response.created`` repeats the request's instructions and tools."""
+"""An event longer than this is not parsed, and is assumed to be output. The limit is large because ``response.created``
+repeats the request's instructions and tools."""
 ABORTED: Final = "an abort without tokens"
 ERROR_EVENT: Final = "an error event"
 _PREAMBLE: Final = ("response.created", "response.queued", "response.in_progress", "message_start", "ping")
@@ -34,7 +35,7 @@ class ResponseReader:
         self.fault = f"status {status}" if status in FAILED else ""
         """An error that may be the engine's fault."""
         self.is_refusal = not self.fault and not 200 <= status < 300
-        """The request itself is at fault, so the response says nothing of the engine."""
+        """The request itself is at fault, so the response says nothing about the engine's health."""
 
         is_plain = "content-encoding" not in headers
         self._has_events = is_plain and headers.get("content-type", "").startswith("text/event-stream")
@@ -44,15 +45,15 @@ class ResponseReader:
 
     @property
     def is_decided(self) -> bool:
-        """Whether output or an error has come."""
+        """Whether the response has shown either generated output or an error."""
         return self.has_output or self.is_refusal or bool(self.fault)
 
     def feed(self, data: bytes) -> bool:
-        """Take the next bytes. Returns whether they show progress."""
+        """Process the next bytes of the response. Returns whether they show that the engine is generating output."""
         if self.fault or self.is_refusal:
             return False
         if self._is_streaming and data.endswith(b"\n") and not _MAY_BE_ERROR.search(data):
-            return b"data:" in data and b"event: ping" not in data  # most events end here
+            return b"data:" in data and b"event: ping" not in data  # fast path for most events
 
         if self._has_events:
             return self._feed_events(data)
@@ -104,8 +105,8 @@ class ResponseReader:
 
 
 def _has_text(choice: dict[str, Any]) -> bool:
-    """Whether a choice has output. A chat stream begins with the role alone. After that even an empty piece stands for
-    a token."""
+    """Whether a choice has output. A chat stream's first delta has only the role, which is not output. After that,
+    even an empty delta represents a token."""
     message = choice.get("delta") or choice.get("message") or {}
     if "role" not in message and not choice.get("finish_reason"):
         return True

@@ -1,7 +1,7 @@
-"""Counts how well a router knew the prompts that it has routed, and warns if it keeps failing at that.
+"""Checks the chunk keys that a router predicted against those that engines report, and warns of persistent failures.
 
-Every request succeeds even if the router knows nothing of its prompt, so only this shows that cache hits are lost. It
-counts the requests that an engine has accepted: a client's invalid ones say nothing of the router. No I/O but the log.
+A request succeeds even if the router knows nothing about its prompt, so only this check reveals lost cache hits. Only
+requests that an engine has accepted are counted: invalid ones say nothing about the router. No I/O except logging.
 """
 
 from __future__ import annotations
@@ -13,15 +13,20 @@ from typing import Any, Final, Literal, get_args
 from kvmesh.transport.throttle import ThrottledLog
 
 Outcome = Literal["confirmed", "mispredicted", "unreported", "blind"]
-"""The engine's keys begin with those that the router expected; they do not; the engine has reported none; or the router
-had no keys, and went by load alone."""
+"""The result of checking one request.
+
+confirmed: the engine's chunk keys begin with those that the router predicted.
+mispredicted: the engine's keys differ from the predicted ones.
+unreported: the engine reported no keys.
+blind: the router had no keys, and routed by load only."""
 OUTCOMES: Final = get_args(Outcome)
 
 RECENT_REQUESTS: Final = 100
 LASTING_REQUESTS_MIN: Final = 10
 LASTING_SHARE: Final = 0.25
-"""An outcome is lasting if at least this share of the recent requests have it, and `LASTING_REQUESTS_MIN` of them. A
-template that drops thinking causes fewer mispredictions in an agent's session: one for each question of the user."""
+"""Warn about an outcome once at least this fraction of recent requests, and at least `LASTING_REQUESTS_MIN`, have it.
+A chat template that drops reasoning tokens stays below this in an LLM agent's session: it causes only one misprediction
+per user message."""
 WARNING_INTERVAL_S: Final = 600.0
 
 _PROBLEMS: Final = {
@@ -46,7 +51,7 @@ log = logging.getLogger(__name__)
 
 
 class SelfCheck:
-    """The outcomes of one router."""
+    """Counts the key-prediction outcomes of one router's requests."""
 
     def __init__(self) -> None:
         self._totals = Counter(dict.fromkeys(OUTCOMES, 0))
@@ -54,7 +59,7 @@ class SelfCheck:
         self._warnings = ThrottledLog(log, WARNING_INTERVAL_S)
 
     def count(self, outcome: Outcome, cause: str = "") -> None:
-        """Count a request. `cause`: a key of `_REMEDIES`, unless it is confirmed."""
+        """Count one request's outcome. `cause` is a key of `_REMEDIES`, or empty if the outcome is "confirmed"."""
         self._totals[outcome] += 1
         self._recent.append((outcome, cause))
         warning = self._warning(outcome)
@@ -62,7 +67,7 @@ class SelfCheck:
             self._warnings.warn(warning)
 
     def document(self) -> dict[str, Any]:
-        """The counts and the current warnings, for *stats*."""
+        """The counts and the current warnings, for the stats query."""
         warnings = (self._warning(outcome) for outcome in OUTCOMES)
         return {
             "checks": dict(self._totals),

@@ -5,7 +5,7 @@ a handover (`disaggregation`) and its cached tokens (`usage`), and adds a tag th
 response has two more headers: the node that it came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an
 engine fails before its first output, another one gets the request, unless it may have had side effects. If the engine
 fails later, the client's connection breaks too. If a client disconnects, its request is cancelled, as without a proxy.
-Requests that change an engine are handled by `control`. Runs on the loop.
+Requests that change an engine are handled by `control`. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -69,12 +69,12 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Prepared:
-    """A request as engines get it."""
+    """A request after reading and rewriting, ready to forward to an engine."""
 
     body: bytes
     prompt: InferenceRequest
     order: list[int]
-    """The new order of its documents; empty if it has none."""
+    """The original indexes of the request's movable documents, in their new order; empty if it has none."""
     is_plain: bool
     """The body is not compressed, so the router can change it."""
     share: Body
@@ -107,8 +107,9 @@ class Proxy:
         ask_agent: AskAgent = ask_nobody,
         tag_key: Callable[[], bytes] = lambda: b"",
     ) -> None:
-        """`prefetch`: see `EngineSelector`. `new_connections`: a session that never reuses a connection. `tag_key`: see
-        `PromptReader`."""
+        """`prefetch`: asks a node to prefetch a prompt's chunks (see `EngineSelector`).
+        `new_connections`: an HTTP client session that never reuses a connection.
+        `tag_key`: returns the secret key for hashing prompts into tags (see `PromptReader`)."""
         self.engines = engines
         self.statistics = Statistics(logs_access=logs_access, analyses_breaks=analyses_breaks)
         self._sorts_tools = sorts_tools
@@ -126,7 +127,7 @@ class Proxy:
         self._warnings = ThrottledLog(log)
 
     async def read(self, target: str, body: bytes, headers: Mapping[str, str], record: Record) -> InferenceRequest:
-        """Read a request to `target`, a path with its query, with the help of an engine that has its model."""
+        """Parse a request for routing, tokenizing it on an engine if needed. `target`: its path and query string."""
 
         def analyse(scope: bytes, path: str, request: Any) -> None:
             if (counts := self.statistics.breaks) is not None:
@@ -150,7 +151,7 @@ class Proxy:
         await self.learner.close()
 
     def stats(self) -> dict[str, Any]:
-        """The counters, for *stats*."""
+        """The router's counters, for the stats query."""
         prompts = {"prompts_read_by": dict(self._prompts.sources), "tags": self.selector.histories.stats()}
         return self.statistics.document(self.engines, self.bodies.used_bytes) | prompts
 
@@ -169,7 +170,7 @@ class Proxy:
         return app
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Pass one request on, and count it."""
+        """Proxy one request, and record it in the statistics."""
         record = Record()
         share = Body(self.bodies)
         try:
@@ -190,7 +191,7 @@ class Proxy:
             self.statistics.end(record, request.method, request.path, request.remote, request_id)
 
     async def _forward(self, request: web.Request, record: Record, share: Body) -> web.StreamResponse:
-        """Try engines until one has served the request, or no other may get it."""
+        """Forward the request, retrying on other engines until one serves it or no further retry is allowed."""
         prepared = await self._prepare(request, record, share)
         if isinstance(prepared, web.Response):
             return prepared
@@ -240,8 +241,8 @@ class Proxy:
     async def _try_engine(
         self, request: web.Request, record: Record, prepared: _Prepared, decision: Decision, tries: Tries
     ) -> web.StreamResponse | None:
-        """Send a request to the engine of `decision`, and pass its response on. None: the engine has failed, and
-        another one may get the request."""
+        """Send a request to the engine of `decision`, and stream its response to the client. Returns None if the
+        engine failed and the request may be retried."""
         engine = decision.engine
         # No variable may refer to the body or the prompt, or `prepared.release` would not free them.
         model = prepared.prompt.model
@@ -267,7 +268,7 @@ class Proxy:
                 return None
 
             tries.settle(attempt)
-            scope.callback(tries.settle, attempt)  # its first output may be yet to come
+            scope.callback(tries.settle, attempt)  # again on exit: the first output may arrive later
             self._has_begun(request, record, begun, is_stream=is_stream)
             prepared.release()
             return await pass_on(request, begun, attempt, prepared.order, may_move)
@@ -289,8 +290,11 @@ class Proxy:
         return any(other.state.name == "up" for other in others)
 
     def _should_ask_another(self, prompt: InferenceRequest, tries: Tries, attempt: Attempt, status: int) -> bool:
-        """Whether to retry at another engine after a response with `status`. A stored response that this router has not
-        seen is searched for at all engines, and one that it has seen is at no other."""
+        """Whether to retry on another engine after a response with `status`.
+
+        If the request refers to a stored response whose engine is unknown, each 404 moves on to the next engine. If
+        that engine is known, the request is not retried elsewhere, because no other engine has the stored response.
+        """
         holder = self.selector.holder_of(prompt)
         is_search = status == 404 and bool(prompt.response_id) and holder is None
         has_failed = bool(attempt.fault) and not attempt.has_output and status != 504 and holder is None
@@ -333,7 +337,8 @@ class Proxy:
         body: bytes,
         model: str,
     ) -> BegunResponse:
-        """Send the request to its engine, or to both if it is disaggregated. A failed prefill changes the decision."""
+        """Send the request to its engine, or to a prefill and a decode engine if it is disaggregated. If the prefill
+        fails, the returned response carries an updated `Decision`."""
         to_decoder = partial(send, session, decision.engine, decision.tag, request)
         if decision.prefill is None:
             return BegunResponse(*await to_decoder(body), decision)
@@ -347,8 +352,8 @@ class Proxy:
         return BegunResponse(answer, data, decision, usage)
 
     async def _models(self, request: web.Request) -> web.Response | None:
-        """The models of all engines, each once, with the engines' CORS headers. None: forward the request, so that an
-        engine returns the error."""
+        """Answer ``/v1/models`` with the union of all engines' models, and their CORS headers. Returns None if no model
+        was listed: the caller then forwards the request, so that an engine returns the error."""
         headers = to_engine(request.headers)
         headers.popall(hdrs.ACCEPT_ENCODING, None)
         cards: dict[str, Any] = {}

@@ -1,7 +1,7 @@
 """A router's metrics and access log. `kvmesh.web.metrics` exports the metrics to Prometheus.
 
 No client-chosen string becomes a label: a model counts by name only if an engine lists it. An engine's counters are
-dropped when it leaves the pool. No I/O but the log.
+dropped when it leaves the pool. No I/O except logging.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class Record:
         self.on_accepted: Callable[[], object] | None = None
 
     def analyse(self) -> None:
-        """Look for a prefix break and learn the prompt's keys, if an engine has accepted the request. Further calls do
-        nothing."""
+        """If an engine has accepted the request, check it for a prefix-cache break and start fetching its chunk keys.
+        Idempotent."""
         on_accepted = self.on_accepted
         self.on_accepted = None
         if self.engine is None or self.status != 200:
@@ -64,7 +64,7 @@ class Record:
 
 
 class Statistics:
-    """The counts of one router."""
+    """The counters and latency histograms of one router."""
 
     def __init__(self, *, logs_access: bool = False, analyses_breaks: bool = True) -> None:
         self.breaks = BreakCounts() if analyses_breaks else None
@@ -73,7 +73,7 @@ class Statistics:
         self.self_check = SelfCheck()
         self.retries = 0
 
-        self._own_statuses = Counter(dict.fromkeys((429, 502, 503), 0))  # Prometheus needs a 0 to see the first one
+        self._own_statuses = Counter(dict.fromkeys((429, 502, 503), 0))  # start at 0, or Prometheus misses the first
         self._ttft = Histogram(BUCKETS_S)
         self._duration = Histogram(BUCKETS_S)
         self._by_model: dict[str, tuple[Counter[int], Histogram]] = {}
@@ -112,7 +112,7 @@ class Statistics:
             ttft.add(record.ttft_s)
 
     def document(self, pool: EnginePool, body_bytes: int) -> dict[str, Any]:
-        """All counts, for *stats*."""
+        """All counters, for the stats query."""
         return {
             "engines": [_engine_document(engine) for engine in pool.all()],
             "state_changes": dict(pool.changes),

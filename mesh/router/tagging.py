@@ -1,6 +1,6 @@
 """Puts a request's tag where its engine's connector finds it (`kvmesh.protocol.prompt_tags`). No I/O.
 
-| engine | request | the tag ends |
+| engine | request | the tag is appended to |
 |---|---|---|
 | vLLM | any | the header ``X-Session-ID`` |
 | | with ``session_id`` in its body, which overrides the header | that field |
@@ -8,7 +8,7 @@
 | | ``/generate``, which ignores headers | the field ``routing_key`` |
 | | any other | the routing key's header |
 
-An engine that does not report a `tag_header` gets the request as it came.
+An engine that does not report a `tag_header` gets the request unchanged.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _INVALID = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class TaggedRequest(NamedTuple):
-    """A request as its engine gets it."""
+    """The result of tagging a request: the headers to set, and the body to send."""
 
     headers: dict[str, str]
     """The headers that replace the client's."""
@@ -44,7 +44,7 @@ class TaggedRequest(NamedTuple):
 
 
 def tagged(tag_header: str, tag: PromptTag | None, path: str, headers: Mapping[str, str], body: bytes) -> TaggedRequest:
-    """A client's request for an engine that takes tags in `tag_header`."""
+    """Add `tag` to a client's request, for an engine that accepts tags in `tag_header` (empty: it accepts none)."""
     if not tag_header:
         return TaggedRequest({}, body)
 
@@ -62,7 +62,7 @@ def _for_vllm(tag: PromptTag | None, client_value: str, body: bytes) -> TaggedRe
     if _text(fields, "session_id"):
         return TaggedRequest({}, _in_field("session_id", tag, fields, body))
 
-    # The session id in ``vllm_xargs`` counts only without the header, which would hide it.
+    # vLLM ignores the session id in ``vllm_xargs`` if the header is set, so copy that id into the header that we add.
     if not client_value:
         client_value = _text(_fields(fields.get("vllm_xargs", b"")), "session_id")
         if not (client_value.isascii() and client_value.isprintable() and client_value == client_value.strip()):
@@ -78,7 +78,7 @@ def _for_sglang(tag_header: str, tag: PromptTag | None, path: str, client_value:
 
     if path == GENERATE and (fields := _fields(body)):
         body = _in_field("routing_key", tag, fields, body)
-        if not client_value:  # SGLang may be set to prefer headers, so a client's own one gets the tag too
+        if not client_value:  # if the client sent the header, tag it too: SGLang may be set to prefer it
             return TaggedRequest({}, body)
     return _in_header(tag_header, tag, client_value, body)
 
@@ -91,7 +91,7 @@ def _in_header(name: str, tag: PromptTag | None, client_value: str, body: bytes)
 
 
 def _in_field(name: str, tag: PromptTag | None, fields: dict[str, Any], body: bytes) -> bytes:
-    """`body`, whose `fields` these are, with the tag at the end of the field `name`."""
+    """Return `body` with the tag appended to its JSON field `name`. `fields` is the already decoded `body`."""
     client_value = _text(fields, name)
     value = with_tag(client_value, tag)
     if value == client_value:
@@ -100,7 +100,7 @@ def _in_field(name: str, tag: PromptTag | None, fields: dict[str, Any], body: by
 
 
 def with_rank(path: str, body: bytes, rank: int) -> bytes:
-    """A request for one data-parallel rank. SGLang's ``/generate`` ignores the rank's header, and takes a field."""
+    """Add the data-parallel rank to the body of an SGLang ``/generate`` request, which ignores the rank header."""
     fields = _fields(body) if path == GENERATE else {}
     if not fields or "routed_dp_rank" in fields or "data_parallel_rank" in fields:
         return body
@@ -115,7 +115,7 @@ def _with_request_id(body: bytes, tag: PromptTag) -> bytes:
 
 
 def _fields(text: bytes | msgspec.Raw) -> dict[str, Any]:
-    """The fields of a JSON object, which keep their bytes; none if it is not an object."""
+    """The fields of a JSON object, with their values left as raw JSON; empty if `text` is not an object."""
     try:
         return msgspec.json.decode(text, type=dict[str, msgspec.Raw])
     except _INVALID:
