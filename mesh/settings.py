@@ -56,7 +56,10 @@ SIZE_UNITS |= {unit.removesuffix("B"): size for unit, size in SIZE_UNITS.items()
 
 
 def install_command(extra: str) -> str:
-    """How to install an extra of kvmesh. It is not in the package index, where anybody could take the name."""
+    """The pip command that installs an optional extra of kvmesh.
+
+    It installs from git, because kvmesh is not on PyPI, where anybody could register the name.
+    """
     return f'pip install "kvmesh[{extra}] @ git+<the address you cloned from>"'
 
 
@@ -73,7 +76,7 @@ def socket_default() -> Path:
 
 
 def state_dir_default() -> Path:
-    """The default folder for what processes need to know after a crash."""
+    """The default directory for state that must survive a crash."""
     state = os.environ.get("XDG_STATE_HOME")
     if state:
         return Path(state) / "kvmesh"
@@ -88,22 +91,28 @@ def state_dir_default() -> Path:
 
 
 def transports_default() -> tuple[str, ...]:
-    """The default of ``--transports``: with NIXL only if an RDMA card is usable. Over plain TCP it is slower than zmq,
-    and UCX does not check keys there."""
+    """The default of ``--transports``: it includes NIXL only if an RDMA card is usable.
+
+    Over plain TCP, NIXL is slower than zmq, and UCX does not check access keys.
+    """
     if has_rdma():
         return TRANSPORTS
     return tuple(name for name in TRANSPORTS if name != "nixl")
 
 
 def name_default() -> str:
-    """The default name of a node: the host's whole name. Names of machines may differ only after the first dot, or be
-    IP addresses."""
+    """The default name of a node: the full hostname.
+
+    It is not cut at the first dot, since hostnames may differ only after that dot, or be IP addresses.
+    """
     return name_of_host(socket.gethostname())
 
 
 def name_of_host(host: str) -> str:
-    """A valid name for the node of `host`, which no other host has. If characters must be replaced, a hash of the whole
-    name follows."""
+    """Derive a valid node name from the hostname `host`.
+
+    If the hostname must be sanitized or truncated, a hash of the original is appended to keep the name unique.
+    """
     room = NAME_BYTES_MAX - len("-controller")
     if re.fullmatch(NAME, host) and len(host) <= room:
         return host
@@ -134,16 +143,16 @@ class NodeSettings:
     http_port: int | Literal["off"] | None = None
     """0: any free port. None: `HTTP_PORT_DEFAULT`, or no HTTP if another process uses that."""
     advertise: str = ""
-    """``IP[:PORT]``: the address of this node's gossip for others. The IP is also that of its mesh port. Empty: the
-    address on which it listens."""
+    """``IP[:PORT]``: the gossip address that this node advertises to peers. They also use this IP for its mesh port.
+    Empty: the address on which it listens."""
     advertise_mesh_port: int = 0
-    """This node's mesh port for others, if there is a container or a proxy between. 0: the port on which it listens."""
+    """The mesh port advertised to peers, for use behind a container port mapping or a proxy. 0: the listening port."""
     profile: str = "lan"
     label: str = ""
-    """Packets of meshes with other labels are refused."""
+    """The cluster's name. Gossip packets with a different label are rejected."""
     key_file: Path | None = None
-    """The cluster's keys, one a line in base64, the primary first. None: any process that reaches this node may use
-    it."""
+    """The file of cluster keys: one base64 key per line, the primary key first. None: no authentication, so any process
+    that can reach this node may use it."""
     insecure: bool = False
     """Listen beyond loopback without a key."""
     bulk: str = "sealed"
@@ -152,7 +161,7 @@ class NodeSettings:
     """HTTP is also served on 127.0.0.1, with the same token."""
     state_dir: Path = field(default_factory=state_dir_default)
     map_entries: int = MAP_ENTRIES_MAX
-    """Chunks of other nodes in this node's cluster index. Each takes 44 to 130 bytes of memory."""
+    """The maximum number of remote chunks in this node's cluster index. Each takes 44 to 130 bytes of memory."""
 
     @property
     def members_file(self) -> Path:
@@ -161,12 +170,12 @@ class NodeSettings:
 
     @property
     def peers_file(self) -> Path:
-        """The file of the peers' names, so that a restarted node does not take itself for the whole cluster."""
+        """The file of the peers' names, so that a restarted node does not assume that it is the only node."""
         return self.state_dir / f"{self.name}.peers"
 
     @property
     def labels_file(self) -> Path:
-        """The file of an agent's labels, so that a purge finds the copies of peers after a restart, too."""
+        """The file that persists an agent's chunk labels, so that a purge still finds peers' copies after a restart."""
         return self.state_dir / f"{self.name}.provenance"
 
     def check_bind(self, address: str) -> None:
@@ -229,7 +238,7 @@ class AgentSettings(NodeSettings):
     """Where engines publish their cache events: ``URL``, or ``URL,URL`` with the endpoint that replays lost
     messages."""
     engine_space: Path | None = None
-    """The namespace of these engines, as JSON. None: they report it through the connector."""
+    """A JSON file with the namespace of the `engine_events` engines. None: they report it through the connector."""
     engines: tuple[str, ...] = ()
     """The URLs of the engines that use this agent, for routers."""
     keep_share: float = 0.5
@@ -239,12 +248,12 @@ class AgentSettings(NodeSettings):
     disk_write: str = "asked"
     """Which chunks are written to the disks."""
     shutdown_s: float = 20.0
-    """How long an agent that shuts down may write chunks of its memory to disk, or without one hand them to peers."""
+    """The time allowed at shutdown for flushing chunks from memory to disk or, if there is no disk, to peers."""
     huge_pages: bool = False
     """Whether the arena is allocated from the host's pool of huge pages."""
     nixl: NixlSettings = NIXL_DEFAULTS
     is_cache_node: bool = False
-    """The agent has no engine, and takes what other agents are about to evict."""
+    """The agent has no engine, and stores the chunks that other agents are about to evict."""
     quotas: tuple[str, ...] = field(default=(), repr=False)
     """The values of ``--quota``, which `kvmesh.keys.quotas.parse_quotas` checks. They may contain salts."""
     quota_by: str = QUOTA_GROUPS[0]
@@ -252,7 +261,7 @@ class AgentSettings(NodeSettings):
     """The agent's disks go away with its host, so it drains to its peers when it stops."""
 
     def __post_init__(self) -> None:
-        # Not super(): a slotted dataclass is a second class, with which the zero-argument form does not work.
+        # Zero-argument super() fails here, because `dataclass(slots=True)` replaces the class with a new one.
         NodeSettings.__post_init__(self)
         if self.memory_bytes < EXTENT_ALIGNMENT_BYTES:
             raise SettingsError(f"--memory {self.memory_bytes}: too small to hold a chunk; write for example 4GiB")
@@ -263,7 +272,7 @@ class AgentSettings(NodeSettings):
         if self.engine_space is not None and not self.engine_events:
             raise SettingsError("--engine-space is for engines that publish KV events: give --engine-events, too")
         for url in self.engines:
-            parse_url(url, flag="--engine")  # the agent does the same, since settings do not change
+            parse_url(url, flag="--engine")  # only validates; settings are frozen, so the agent parses it again
 
         if not 0 <= self.keep_share <= 1:
             raise SettingsError(f"--keep-share {self.keep_share:g}: use a fraction from 0 to 1")
@@ -303,15 +312,15 @@ class RouterSettings(NodeSettings):
     max_wait_s: float = inf
     """A request is refused if it would wait longer than this at every engine."""
     gateway_port: int | None = None
-    """The port on which gateways ask for an engine for a request. 0: any free port. None: there is none."""
+    """The port on which gateways ask the router to pick an engine for a request. 0: any free port. None: disabled."""
     gateway_tls: bool = False
-    """Whether this port uses TLS."""
+    """Whether `gateway_port` uses TLS."""
     shutdown_s: float = 20.0
     """How long responses may continue after a signal to shut down."""
     prefill_tokens: int = PREFILL_TOKENS_MIN_DEFAULT
     """A request goes through a prefill engine if it has more uncached tokens than this."""
     body_memory_bytes: int = BODY_MEMORY_BYTES_DEFAULT
-    """The memory for all request bodies that wait for their response."""
+    """The memory limit for the buffered bodies of all requests that are waiting for a response."""
     control_all: bool = False
     """Requests to sleep, wake or reset go to all engines, unless they name one."""
     access_log: bool = False
@@ -357,14 +366,17 @@ def parse_backend(text: str) -> tuple[str, str]:
 
 
 def parse_url(text: str, *, flag: str) -> str:
-    """The URL of an engine as kvmesh uses it. People copy it with a slash or ``/v1`` at its end, and a template puts an
-    IPv6 address into it without brackets."""
+    """Validate and normalize an engine's URL.
+
+    Strips a trailing slash or ``/v1``, which users often paste, and adds the brackets around an IPv6 address that
+    templates omit.
+    """
     text = re.sub(r"^(https?://)([0-9A-Fa-f.]*(?::[0-9A-Fa-f.]*){2,}):(\d+)(?=/|$)", r"\1[\2]:\3", text)
     is_url = re.fullmatch(r"https?://[^\s/?#@]+(/[^\s?#]*)?", text) is not None
     try:
         url = urlsplit(text)
         is_url = is_url and url.port != 0 and bool((url.hostname or "").encode("idna"))
-    except ValueError:  # a port or a name that is not possible
+    except ValueError:  # invalid port or hostname
         is_url = False
 
     if not is_url:
@@ -419,7 +431,7 @@ def parse_http_port(text: str | None) -> int | Literal["off"] | None:
 
 
 def parse_transports(text: str) -> tuple[str, ...]:
-    """The backends of ``shm,nixl,zmq``, in that order. zmq is added if it is missing, and always the last."""
+    """Parse a list of backends such as ``shm,nixl,zmq``, keeping its order. zmq is always included, and put last."""
     given = tuple(dict.fromkeys(part.strip() for part in text.split(",") if part.strip()))
     for name in given:
         _one_of("--transports", name, TRANSPORTS)
@@ -427,8 +439,10 @@ def parse_transports(text: str) -> tuple[str, ...]:
 
 
 def parse_advertise(text: str) -> tuple[str, int | None]:
-    """(IP address, port or None) from ``IP``, ``IP:PORT``, ``[IPv6]`` or ``[IPv6]:PORT``. Gossip sends addresses, so a
-    name is not possible."""
+    """(IP address, port or None) from ``IP``, ``IP:PORT``, ``[IPv6]`` or ``[IPv6]:PORT``.
+
+    Hostnames are rejected, since gossip carries only IP addresses.
+    """
     match = re.fullmatch(r"(?:\[([^\[\]]+)\]|([^\[\]:]+))(?::(\d{1,5}))?", text)
     host = text
     port = None
@@ -482,7 +496,7 @@ def _one_of(flag: str, value: str, values: tuple[str, ...]) -> None:
 
 
 def parse_address(text: str, *, flag: str, port: int = MESH_PORT_DEFAULT) -> tuple[str, int]:
-    """(host, port) from ``HOST:PORT`` or ``[IPv6]:PORT``. `port` is that of the example in the error message."""
+    """(host, port) from ``HOST:PORT`` or ``[IPv6]:PORT``. `port` is only for the error message's example."""
     match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.%]+)\]|([^\[\]:/\s]+)):(\d{1,5})", text)
     if not match or not 0 < int(match[3]) <= 65535:
         raise SettingsError(f"{flag} {text!r} is not an address: write HOST:PORT, for example 127.0.0.1:{port}")

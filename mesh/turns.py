@@ -1,4 +1,4 @@
-"""Spreads work on many items over turns of the event loop, so that engines and peers are served in between."""
+"""Processes many items in batches, yielding to the event loop in between so that engines and peers are still served."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The tries of one request in the proxy: whether another engine may get it, and who is to blame. Runs on the loop."""
+"""Retry state of one proxied request: whether to retry it on another engine, and which engines caused its failures.
+
+Runs on the event loop."""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ class Tries:
 
     @property
     def is_over(self) -> bool:
-        """Whether no further engine may get the request."""
+        """Whether the request has used up its attempts and must not be retried."""
         return len(self._counted) >= (TRIES_MAX if self._may_repeat else 1)
 
     def fail(self, attempt: Attempt, *, counts: bool) -> None:
@@ -49,7 +51,7 @@ class Tries:
             self.gone.add(engine)
 
     def broke(self, attempt: Attempt, error: Exception) -> web.Response | None:
-        """Record a failure without a response. Returns an error for the client if no other engine would help."""
+        """Record an attempt that raised `error`. Returns an error response for the client if a retry would not help."""
         if isinstance(error, aiohttp.WSServerHandshakeError):
             return refusal(max(error.status, 400), f"{attempt.engine.node} refused the WebSocket: {error.message}")
         if is_own_fault(error):
@@ -62,7 +64,7 @@ class Tries:
         return None
 
     def settle(self, last: Attempt) -> None:
-        """Blame the earlier engines if the last try has output, which shows that the request was not at fault."""
+        """Count the earlier failures against their engines if `last` produced output, so the request was valid."""
         while last.has_output and self._counted:
             self._counted.pop().blame()
 

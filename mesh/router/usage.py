@@ -1,4 +1,4 @@
-"""Corrects the cached tokens in the response of a decode engine.
+"""Corrects the cached-token count in the response of a decode engine.
 
 That engine counts a handed-over prompt as cached, and gateways bill cached tokens at a lower price. So the count is
 lowered to the tokens that were cached before the request. All other fields are unchanged. No I/O.
@@ -34,7 +34,10 @@ class UsageCorrector:
         self._pending = bytearray()
 
     async def feed(self, data: bytes) -> bytes:
-        """The bytes to pass on: the whole lines of a stream, or any other body at its end. Empty `data` is the end."""
+        """Buffer `data` and return the corrected bytes that are ready to forward. Empty `data` ends the body.
+
+        A stream is forwarded in complete lines; any other body is held back until its end.
+        """
         end = 0
         if not data:
             end = len(self._pending)
@@ -95,6 +98,6 @@ def _lower_details(details: dict[str, Any], cached: int) -> None:
     if not (isinstance(turns, list) and turns and isinstance(turns[0], int)):
         turns = [reported]
 
-    excess = max(turns[0] - cached, 0)  # later turns, after calls of the engine's own tools, hit its cache
+    excess = max(turns[0] - cached, 0)  # only the first turn: turns after built-in tool calls are real cache hits
     turns[0] -= excess
     details["cached_tokens"] = reported - excess

@@ -1,4 +1,4 @@
-"""Passes on a WebSocket, such as vLLM's ``/v1/realtime``: one to the client, one to the engine."""
+"""Proxies a WebSocket, such as vLLM's ``/v1/realtime``, between a client and an engine."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ def is_websocket(request: web.BaseRequest) -> bool:
 
 
 async def pass_websocket(request: web.Request, session: aiohttp.ClientSession, engine: str) -> web.StreamResponse:
-    """Connect the client with `engine`, a URL, until one of them ends it. Raises aiohttp's `ClientError` if the engine
-    does not take it."""
+    """Relay messages between the client and the engine at the URL `engine`, until either side closes.
+
+    Raises aiohttp's `ClientError` if the engine does not accept the connection.
+    """
     headers = to_engine(request.headers)
     for name in [name for name in headers if name.lower().startswith(_HANDSHAKE)]:
         headers.popall(name, None)
@@ -41,13 +43,13 @@ async def pass_websocket(request: web.Request, session: aiohttp.ClientSession, e
 
 
 async def _copy(source: Any, target: Any) -> None:
-    """Forward the messages of `source` to `target`, and then its close."""
+    """Forward the messages of `source` to `target`, then close `target` with the same close code."""
     try:
         async for message in source:
             if message.type is aiohttp.WSMsgType.TEXT:
                 await target.send_str(message.data)
             elif message.type is aiohttp.WSMsgType.BINARY:
                 await target.send_bytes(message.data)
-    except ConnectionError:  # the target is gone: its own copy ends, too
+    except ConnectionError:  # the target has disconnected, which also ends the copy in the other direction
         pass
     await target.close(code=source.close_code or aiohttp.WSCloseCode.GOING_AWAY)

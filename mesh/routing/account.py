@@ -1,8 +1,8 @@
-"""A router's account of one engine: how long a new prompt would wait there.
+"""A router's load accounting for one engine, which estimates how long a new prompt would wait there.
 
-The router knows at once what it has sent itself, but not what other routers and direct clients have. The engine's
-report has all of it, but is up to a second old. So each value is the router's own, plus what the report had beyond the
-router's own value at the time of that report. No I/O, no clock.
+The router knows its own requests immediately, but not those of other routers and direct clients. The engine's load
+report covers all requests, but is up to a second old. So each estimate is the router's own current load plus the
+foreign load: the reported load minus the router's own load at the time of the report. No I/O, no clock.
 """
 
 from __future__ import annotations
@@ -22,13 +22,15 @@ from kvmesh.routing.score import Candidate
 ENDED_KEPT_S: Final = 5.0
 """How long an ended request is remembered, since a report may still include it."""
 LATE_SHARE: Final = 0.25
-"""A stream without a token has at least this share of its prefill left, however late it is."""
+"""Until its first token arrives, a streaming request is assumed to have at least this fraction of its prefill left,
+even if that token is overdue."""
 LATE_STREAMS_MIN: Final = 3
-"""This many late streams indicate a queue. A single one may be waiting for its own image or grammar."""
+"""This many streaming requests with an overdue first token indicate that the engine is queueing. A single one may just
+be waiting for its image to load or its grammar to compile."""
 DECODE_S_ASSUMED: Final = 2.0
 DECODE_NEW_SHARE: Final = 0.05
 PROMPTS_SHARE: Final = 0.95
-"""The rest of an engine's KV cache goes to responses, and to blocks that are not full."""
+"""The fraction of an engine's KV cache that holds prompts. The rest goes to responses and partly filled blocks."""
 CACHE_TOKENS_ASSUMED: Final = 1 << 20
 CACHE_TOKENS_MAX: Final = 1 << 25
 
@@ -40,7 +42,7 @@ class SentRequest:
     prompt: ChunkedPrompt
     prefill_s: float
     is_stream: bool
-    """The router will see its first token. Otherwise that token is assumed to come when it is due."""
+    """The response is streamed, so the router sees its first token. If not, that token is assumed at `due_at`."""
     sent_at: float = 0.0
     due_at: float = 0.0
     begun_at: float = inf
@@ -58,7 +60,10 @@ class SentRequest:
 
 
 class EngineAccount:
-    """The requests of one engine. `has_cache`: it has a prefix cache of its own, as all but those of `replay` do."""
+    """Tracks the requests and the load of one engine.
+
+    `has_cache`: the engine has its own GPU prefix cache. Only the simulated engines of `replay` have none.
+    """
 
     def __init__(self, *, has_cache: bool = True) -> None:
         self.open: dict[SentRequest, None] = {}
@@ -72,7 +77,7 @@ class EngineAccount:
         """This router's requests that the last report includes."""
         self._reported_prefill_s = 0.0
         self._foreign_tokens = 0.0
-        """The KV cache that other clients' requests occupy."""
+        """The tokens of KV cache that other clients' requests occupy."""
 
         self._rate = inf
         self._slowdown = 0.0
@@ -120,7 +125,7 @@ class EngineAccount:
             self._decode_s += max(DECODE_NEW_SHARE, 1 / self._decoded) * (decode_s - self._decode_s)
 
     def end_overdue(self, now: float) -> None:
-        """End the requests whose first token was due, as if served. This is for a caller that sees no responses."""
+        """Treat requests whose first token is overdue as served, and end them. For callers that never see responses."""
         for request in [sent for sent in self.open if sent.due_at <= now]:
             request.begun_at = request.due_at
             self.end(request, request.due_at)
@@ -142,7 +147,7 @@ class EngineAccount:
 
     @property
     def requests(self) -> float:
-        """The open requests of all clients, per rank."""
+        """The number of open requests from all clients, per data-parallel rank."""
         return len(self.open) / self._load.ranks + self._foreign_requests
 
     def wait_s(self, now: float, prompt: ChunkedPrompt | None = None) -> float:
@@ -151,7 +156,7 @@ class EngineAccount:
         return max(self._prefill_wait_s(now) + block_wait_s, self._slot_wait_s(now))
 
     def awaits(self, key: bytes) -> bool:
-        """Whether only requests without output have this chunk, so that it may not be computed yet."""
+        """Whether the chunk may still be awaiting prefill: open requests contain it, but none has produced output."""
         if key not in self.gpu.used:
             return False
 
@@ -174,8 +179,11 @@ class EngineAccount:
         )
 
     def _interleaving(self, prompt: ChunkedPrompt, now: float) -> Interleaving | None:
-        """The delay by sliced prefills. None also if the prompt would wait for a slot or for blocks: the prefills ahead
-        may be what holds them."""
+        """The delay from sharing engine steps with other prefills; None if the prompt must queue behind them.
+
+        The result is also None if the prompt would wait for a batch slot or for KV blocks, because the prefills ahead
+        of it may be holding those.
+        """
         report = self._load.report
         if not report.prefill_slice_tokens or self._load.ranks > 1:
             return None
@@ -200,13 +208,15 @@ class EngineAccount:
 
     @property
     def _cache_tokens(self) -> float:
-        """The capacity of the engine's KV cache for prompts; 0 if unknown."""
+        """The capacity of the engine's KV cache for prompts, in tokens; 0 if unknown."""
         report = self._load.report
         return min(PROMPTS_SHARE * report.blocks * report.block_tokens * self._load.ranks, CACHE_TOKENS_MAX)
 
     def _block_wait_s(self, prompt: ChunkedPrompt) -> float:
-        """The time until enough requests have ended for the prompt to fit. A full cache turns over once in a response's
-        time."""
+        """The time until enough requests have ended for the prompt to fit into the KV cache.
+
+        Assumes that a full cache is freed once per average decode duration.
+        """
         used = self.gpu.used_tokens + self._foreign_tokens
         capacity = self._cache_tokens
         if not capacity or not used:
@@ -225,7 +235,7 @@ class EngineAccount:
         own_s = sum(sent.prefill_left_s(now) for sent in self.open if sent.begun_at > now) / self._load.ranks
         is_all_ours = self._reported_prefill_s and not self._foreign_requests
         if is_all_ours and all(sent.begun_at <= now for sent in self._reported):
-            return own_s  # whatever else the report had, it belonged to requests that have begun since
+            return own_s  # the reported queue held only our requests, and all have finished prefill since
 
         reported_s = self._load.queue_work(self._slowdown) / self._rate
         return own_s + max(reported_s - self._reported_prefill_s / self._load.ranks, 0.0)

@@ -21,13 +21,14 @@ from kvmesh.routing.node_load import NO_REPORT, EngineStatus, NodeLoad, RelayedR
 ENGINES_MAX: Final = 64
 """How many processes an agent tracks. It keeps those with the newest reports."""
 QUEUE_KEPT_S: Final = 10.0
-"""An engine that has not reported its queue for this time has most likely ended."""
+"""A queue report expires after this time: an engine that is silent for so long has most likely exited."""
 RATE_KEPT_S: Final = 600.0
-"""A rate changes with the model and the machine, not with the load."""
+"""How long a reported prefill rate stays valid. The rate depends on the model and the machine, not on the load."""
 SERVED_KEPT_S: Final = 86_400.0
-"""An idle engine reports nothing, but its chunks are still there."""
+"""How long an engine's list of models stays valid. An idle engine reports nothing, but its chunks are still cached."""
 REPLACED_S: Final = 600.0
-"""How long an engine is listed as down while another one serves its model on the node, unless ``--engine`` names it."""
+"""How long an exited engine stays listed as down if another engine on the node serves its model. An engine that
+``--engine`` names stays listed beyond this time."""
 STALLED_S: Final = 30.0
 
 
@@ -38,7 +39,7 @@ class ProcessId(NamedTuple):
     token: str = ""
     """A random identifier. Older clients send none."""
     url: str = ""
-    """Tells the load reports of older clients apart."""
+    """The engine's URL, which distinguishes older clients that send no `token`."""
 
 
 def valid_rate(rate: float | None) -> float | None:
@@ -48,7 +49,7 @@ def valid_rate(rate: float | None) -> float | None:
 
 @dataclass(slots=True)
 class _Process:
-    """What one client has reported, each part with its time. A call may have any of the parts."""
+    """The latest values that one client has reported. Each has its own timestamp, since reports may be partial."""
 
     queue_tokens: float = 0.0
     open_requests: int = 0
@@ -97,8 +98,14 @@ class EngineLoads:
         namespaces: NamespaceSet | None = None,
         report: bytes = b"",
     ) -> None:
-        """Record a report of the process `engine`: its running and waiting tokens, its prefill rate, its models, or
-        where it takes requests. None: not in this report. `serves_all`, `role`: see `Mesh.tell_load`."""
+        """Record a report from the process `engine`. An argument that is None is not part of this report.
+
+        `queue_tokens`: its running and waiting tokens.
+        `rate`: its prefill rate.
+        `serves`: its models.
+        `url`: where it accepts requests.
+        `serves_all`, `role`: see `Mesh.tell_load`.
+        """
         if queue_tokens is None and not any((rate, serves, url, role, namespaces, report)):
             return
         if queue_tokens is not None and read_report(report) is None:
@@ -128,7 +135,10 @@ class EngineLoads:
             process.report_at = now
 
     def _newest(self, engine: ProcessId, url: str) -> _Process:
-        """The record of a process that reports. A full table forgets clients that serve no model first."""
+        """Get or create the record of a process, and mark it as the most recent.
+
+        If the table is full, clients that serve no model are evicted first.
+        """
         if not engine.token:
             engine = engine._replace(url=url)
 
@@ -141,13 +151,13 @@ class EngineLoads:
         return process
 
     def tell_rate(self, engine: ProcessId, now: float, rate: float | None) -> float | None:
-        """Record the prefill rate that comes with a call, which may be any number. Returns the rate if it is valid."""
+        """Validate and record the prefill rate that a client sent with a call. Returns the rate, or None if invalid."""
         rate = valid_rate(rate)
         self.tell(engine, now, rate=rate)
         return rate
 
     def ended(self, engine: ProcessId) -> None:
-        """A process has closed its last connection. Its models count only as long as no other one serves them."""
+        """Record that a process has closed its last connection. Its models stay listed until another serves them."""
         for name, process in self._processes.items():
             if name._replace(url="") == engine:
                 process.report = b""
@@ -191,7 +201,7 @@ class EngineLoads:
 
     def serves(self, now: float) -> dict[str, str]:
         """The namespaces of all models, as JSON, by the models' names in requests."""
-        ended = [process.serves for process in self._serving(now) if process.has_ended]  # they may come back
+        ended = [process.serves for process in self._serving(now) if process.has_ended]  # they may restart
         return {name: space for served in (*ended, *self.served(now)) for name, space in served.items()}
 
     def served(self, now: float) -> list[dict[str, str]]:
@@ -202,7 +212,8 @@ class EngineLoads:
         return [process.serves for process in running or serving]
 
     def served_at(self, url: str, is_loopback: bool, now: float) -> dict[str, str]:
-        """The namespaces of the engine at `url`, by model name, where they certainly have all of its chunks.
+        """The namespaces of the engine at `url`, by model name. Omits a model unless its namespace is unambiguous and
+        covers all of the engine's chunks for that model.
 
         An engine that reports no URL may be the one at ``--engine``, or without that flag at any loopback URL. Then all
         engines that serve a name must agree on its namespace.
@@ -230,8 +241,11 @@ class EngineLoads:
         return [process.url for process in self._processes.values() if now - process.url_at < QUEUE_KEPT_S]
 
     def _default_url(self, now: float) -> str:
-        """The ``--engine`` of processes that report no URL. Empty unless exactly one is left for them, and they all
-        serve one model: otherwise some belong to another server."""
+        """The ``--engine`` URL to assume for processes that report no URL; empty if that is ambiguous.
+
+        Exactly one ``--engine`` URL must be unclaimed, and those processes must all serve the same model. Otherwise
+        some of them belong to another server.
+        """
         reported_urls = self._fresh_urls(now)
         unclaimed_urls = [url for url in self.urls if url not in reported_urls]
         without_url = [process for process in self._serving(now) if not (process.url or process.has_ended)]
@@ -241,7 +255,7 @@ class EngineLoads:
         return ""
 
     def _roles(self, now: float) -> dict[str, str]:
-        """The value of `NodeLoad.roles`. A router cannot tell apart the processes at one URL."""
+        """The value of `NodeLoad.roles`. Processes at one URL share a role, since a router cannot tell them apart."""
         roles: dict[str, str] = {}
         for process in self._processes.values():
             if now - process.role_at < QUEUE_KEPT_S and not process.has_ended:
@@ -271,7 +285,10 @@ class EngineLoads:
         return (*statuses.values(), *self._absent(statuses))
 
     def _absent(self, statuses: Mapping[str, EngineStatus]) -> list[EngineStatus]:
-        """The engines that ``--engine`` names and that have not reported. One without a URL may be any of them."""
+        """The engines that ``--engine`` names but that have not reported.
+
+        Empty if some engine has reported without a URL, since it could be any of them.
+        """
         if not all(engine.url for engine in statuses.values()):
             return []
         return [EngineStatus(url, "", "absent") for url in self.urls if url not in statuses]

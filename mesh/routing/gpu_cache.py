@@ -1,7 +1,7 @@
 """A router's model of one engine's own KV cache: what its open requests occupy, and what LRU eviction has left.
 
-This is the router's only record of which chunk keys went where. It shows a prompt that is being prefilled, or whose
-engine has no agent, which the cluster index cannot.
+This is the router's only record of which chunk keys went where. Unlike the cluster index, it also covers prompts
+that are still being prefilled, and engines that have no agent.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvmesh.routing.prompt import ChunkedPrompt
 
 
 class GpuCache:
-    """The chunks in one engine's GPU cache, judged by this router's requests alone. No I/O."""
+    """The chunks in one engine's GPU cache, estimated from this router's requests alone. No I/O."""
 
     def __init__(self) -> None:
         self.used_tokens = 0
@@ -51,7 +51,7 @@ class GpuCache:
         self._unused.clear()
 
     def needed_tokens(self, prompt: ChunkedPrompt) -> int:
-        """The tokens of a prompt that it shares with no open request."""
+        """The extra cache tokens that a prompt needs: its length minus the prefix that it shares with open requests."""
         return prompt.tokens - _prefix_end(prompt.keys, self.used) * prompt.chunk_tokens
 
     def cached_chunks(self, keys: Sequence[bytes]) -> int:

@@ -5,10 +5,11 @@ entry is created in one of two ways:
 
 - This router sends a request. The entry is provisional: it has the keys that the router expected, from a tokenizer or
   from the previous turn. The engine's report replaces them (`report`). If none comes, they stay.
-- An agent lists a tag, which may be another router's. The entry has no keys until a request continues it.
+- An agent lists the tag (request hash) of a prompt that its engine has served, possibly for another router. The entry
+  has no keys until a later request extends that prompt.
 
-No engine says which tokens belong to which text, so the end of a shared prefix and the length of the rest are estimated
-in proportion. Only routing depends on that. No I/O, no clock.
+Engines do not report the text offsets of tokens, so the token counts of a shared prefix and of the remainder are
+estimated in proportion to their bytes. Only routing depends on these estimates. No I/O, no clock.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from kvmesh.routing.turn_table import TurnTable
 from kvmesh.transport.limits import MIB
 
 TABLE_BYTES_MAX: Final = 64 * MIB
-"""About 3,700 conversations of 100,000 tokens. The keys of others are queried from their agents again."""
+"""Enough for about 3,700 conversations of 100,000 tokens. The keys of evicted ones are queried from their agents."""
 SHARED_SHARE_MIN: Final = 0.5
-"""A prompt that shares less with earlier ones is tokenized, since the rest may decide its route. Any share will do if
-it continues a whole earlier prompt."""
+"""A prompt is tokenized if less than this fraction of it matches an earlier prompt, since the remainder may decide its
+route. The threshold does not apply if it extends a complete earlier prompt."""
 PREFIX_SPACING: Final = 1.35
-"""An entry is also found by some of its prefixes. Their distances from its end grow by this factor."""
+"""A prompt is also indexed under some of its prefixes, whose distances from the prompt's end grow by this factor."""
 NAMESPACES_MAX: Final = 4
 HOLDERS_MAX: Final = 2
 """A disaggregated request has two holders: its decode node and its prefill node."""
@@ -54,14 +55,14 @@ class KnownPrompt:
     engine: EngineId
     """The last engine that has served the prompt."""
     chains: dict[bytes, bytes] = field(default_factory=dict)
-    """Packed keys, by the id of their namespace, for the first namespace of each engine. They may cover only a
-    prefix."""
+    """The prompt's concatenated chunk keys, by namespace id. Only the first namespace of each engine is included, and
+    the keys may cover only a prefix of the prompt."""
     is_reported: bool = False
     """An engine has confirmed `tokens` and the keys in its namespace."""
     holders: tuple[str, ...] = ()
-    """The nodes whose agents have its report, or will get it."""
+    """The nodes whose agents have, or will receive, the engine's report of this prompt's keys."""
     foreign_at: float = -inf
-    """When `engine` got the prompt from another router; -inf once this router has accounted for that."""
+    """When `engine` got the prompt from another router; -inf once this router has added it to its GPU cache model."""
     size_bytes: int = 0
     prefixes: tuple[bytes, ...] = ()
     """The prefix hashes under which requests that share only a part of the prompt find it."""
@@ -92,7 +93,7 @@ class History(NamedTuple):
 
     @property
     def previous_tag(self) -> bytes:
-        """The value of `PromptTag.previous`."""
+        """The value of `PromptTag.previous`: the previous turn's tag, a first turn's own tag, or else empty."""
         if self.latest is not None and self.is_continued:
             return self.latest.tag
 
@@ -160,8 +161,11 @@ class PromptHistories:
     def sent(
         self, history: History, tokens: int, chains: dict[bytes, bytes], engine: EngineId, holders: tuple[str, ...]
     ) -> KnownPrompt:
-        """Record that a request of about `tokens` tokens goes to `engine`. `chains`: its expected keys. `holders`: the
-        nodes that will get a report of it."""
+        """Record that a request of about `tokens` tokens goes to `engine`.
+
+        `chains`: its expected chunk keys, by namespace id.
+        `holders`: the nodes whose agents will receive the report of its actual keys.
+        """
         hashes = history.hashes
         prompt = self._table.get(hashes.tag) or KnownPrompt(hashes.tag, tokens, engine)
         if not prompt.is_reported:
@@ -182,7 +186,7 @@ class PromptHistories:
         return prompt
 
     def listed(self, node: str, listed: ListedPrompt, now: float) -> KnownPrompt:
-        """Record that the agent `node` has listed a prompt."""
+        """Record a prompt from the agent `node`'s list of served prompts. The list does not include chunk keys."""
         engine = EngineId(node, listed.url, listed.rank)
         prompt = self._table.get(listed.tag)
         if prompt is None:
@@ -204,7 +208,7 @@ class PromptHistories:
         self._put(prompt)
 
     def stats(self) -> dict[str, int]:
-        """The size of the table, for *stats*."""
+        """The size of the table, for the stats query."""
         return {"prompts": len(self._table), "bytes": self._table.size_bytes}
 
     def _matches(self, hashes: PromptHashes) -> tuple[_Match | None, _Match | None]:

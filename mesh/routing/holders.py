@@ -1,8 +1,9 @@
-"""How much of a prompt each node holds, also if no node has its chunks in one piece.
+"""How much of a prompt each node holds, even if no node holds a contiguous prefix.
 
 An engine does not save chunks that a peer has, and a drain spreads the branches of a shared prefix. So a node may hold
 a long conversation without its system prompt, or with a gap. Loads take such pieces from several nodes. A router that
-counted only runs from the first chunk would take the conversation to be uncached, and send it anywhere. No I/O.
+counted only contiguous runs from the first chunk would treat the conversation as uncached, and route it to any node.
+No I/O.
 """
 
 from __future__ import annotations
@@ -13,12 +14,15 @@ from typing import Final
 from kvmesh.discovery import ClusterMap, Run
 
 PIECES_MAX: Final = 8
-"""How many pieces of a prompt are followed. Each costs a search in the index."""
+"""The maximum number of contiguous pieces of a prompt to look up. Each costs one search in the cluster index."""
 
 
 def holders_of(cluster: ClusterMap, keys: Sequence[bytes], *, in_gpu: bool = False) -> list[Run]:
-    """For each node, its part of the longest prefix that the cluster has, as if that part came first. A gap is thus
-    costed like a missing end. `in_gpu`: see `ClusterMap.runs`."""
+    """For each node, the chunks that it holds of the longest prefix cached anywhere in the cluster.
+
+    A node's pieces are merged into one run that starts at the first chunk, so a gap costs as much as a missing suffix
+    of the same length. `in_gpu`: see `ClusterMap.runs`.
+    """
     runs = cluster.runs(keys, in_gpu=in_gpu)
     end = _longest(runs)
 

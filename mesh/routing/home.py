@@ -1,4 +1,4 @@
-"""The *home* of a conversation: the engine that has its history, as far as a router knows or can guess.
+"""Session affinity. A conversation's *home* is the engine that a router knows or guesses to have its earlier turns.
 
 With the keys that engines report, the cluster index shows where a conversation is, and its home only breaks ties.
 Without them (an older connector, a dead agent, ``--backend``) the home keeps the conversation on its engine. A router
@@ -17,8 +17,8 @@ from kvmesh.routing.history import EngineId, History
 from kvmesh.routing.prompt import ChunkedPrompt
 
 FIRST_TURN_SLACK_SHARE: Final = 0.5
-"""A first turn goes to its guessed home unless that takes longer than the best engine by this share of its prefill. A
-later turn through another router would go there, and prefill it again."""
+"""A first turn goes to its guessed home unless that engine is slower than the best one by more than this fraction of
+the prefill time. Otherwise another router would send a later turn to the guessed home, and repeat the prefill."""
 
 
 class Home(NamedTuple):
@@ -29,23 +29,28 @@ class Home(NamedTuple):
     """The length of the prefix that the engine has served."""
     is_guess: bool = False
     slack_tokens: int = 0
-    """The request goes there even if that costs as much as the prefill of this many more tokens."""
+    """The extra cost that is accepted to send the request to `engine`, expressed in tokens of prefill."""
 
     def unkeyed_chunks(self, prompt: ChunkedPrompt) -> int:
-        """The served chunks, if the keys of `prompt` do not cover them; else 0. A draft model's keys lag by one."""
+        """The number of chunks that the engine has served, if `prompt` has too few keys to cover them; else 0.
+
+        One missing key is tolerated, since the keys lag by one chunk when the engine uses a draft model.
+        """
         chunks = self.served_tokens // prompt.chunk_tokens
         return chunks if chunks > len(prompt.keys) + 1 else 0
 
     def assumed_chunks(self, prompt: ChunkedPrompt, real_chunks: int, has_agent: bool) -> int:
-        """The chunks that the engine probably has, and that the cluster index cannot show. `real_chunks`: the longest
-        prefix that it does show, on any node."""
+        """The number of leading chunks that the engine probably has, although the cluster index cannot show them.
+
+        `real_chunks`: the longest prefix that the index does show, on any node.
+        """
         chunks = self.unkeyed_chunks(prompt) if has_agent else self.served_tokens // prompt.chunk_tokens
         threshold = 2 * real_chunks if self.is_guess else real_chunks
         return chunks if chunks > threshold else 0
 
 
 def home_of(history: History, engines: Collection[EngineId], unreporting: Sequence[EngineId]) -> Home | None:
-    """The home among the eligible `engines`, of which the `unreporting` ones take no tags."""
+    """The conversation's home among the eligible `engines`, if any. `unreporting`: those that report no chunk keys."""
     known = history.engine
     if known is not None:
         if known in engines:
@@ -66,5 +71,8 @@ def home_of(history: History, engines: Collection[EngineId], unreporting: Sequen
 
 
 def rendezvous_rank(conversation: bytes, engine: EngineId) -> int:
-    """A conversation prefers the engines with higher ranks. An engine that comes or goes moves only its own share."""
+    """The rendezvous hash of a conversation and an engine; the engine with the highest value wins.
+
+    Adding or removing an engine remaps only the conversations that it wins.
+    """
     return xxh3_64_intdigest(b"%s %d %s" % (conversation, engine.rank, engine.url.encode(errors="replace")))

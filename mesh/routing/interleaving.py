@@ -18,7 +18,7 @@ STEPS_IN_FLIGHT: Final = 1.5
 
 
 class PrefillAhead(NamedTuple):
-    """A prompt that an engine has yet to finish."""
+    """An unfinished prefill that is ahead of the new prompt on an engine."""
 
     left_s: float
     token_s: float
@@ -30,7 +30,7 @@ class Interleaving(NamedTuple):
 
     in_flight_s: float
     step_s: float
-    """The other prefills' part of each step in which the new prompt is computed."""
+    """The time that the other prefills add to each engine step of the new prompt's prefill."""
     slice_tokens: int
 
     def wait_s(self, tokens: float) -> float:
@@ -39,8 +39,11 @@ class Interleaving(NamedTuple):
 
 
 def interleaving_of(report: EngineReport, ahead: Sequence[PrefillAhead], open_requests: float) -> Interleaving | None:
-    """The delay by the prefills `ahead`. None if a new prompt has to wait its turn: the engine does not slice prefills,
-    or they fill its steps."""
+    """The delay that the prefills `ahead` cause for a new prompt that shares engine steps with them.
+
+    None if the prompt has to queue behind them: the engine does not slice prefills, or their slices already use up the
+    token budget of a step.
+    """
     slice_tokens = report.prefill_slice_tokens
     if not slice_tokens or (len(ahead) + 1) * slice_tokens > report.step_tokens:
         return None

@@ -2,7 +2,7 @@
 
 Loads are not part of gossip: a process that routes queries the agents, each at most once in `LOAD_FRESH_S`. A node that
 does not respond is not a candidate, and is not queried again for `SILENT_S`, so that prompts do not wait for it. Runs
-on the loop.
+on the event loop.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ LOAD_FRESH_S: Final = 0.5
 LOAD_TIMEOUT_S: Final = 0.25
 SILENT_S: Final = 5.0
 MAP_DELAY_S: Final = 1.0
-"""From the end of a prefill until its chunks are in the cluster index: a step of a busy engine, the save and the
-journal."""
+"""The delay from the end of a prefill until its chunks appear in the cluster index. It covers one step of a busy
+engine, saving the chunks, and propagating the journal."""
 
 
 class AgentEndpoints(NamedTuple):
@@ -40,12 +40,12 @@ class AgentLoads:
         self._call = call
         self._own_name = own_name
         self._own_load = own_load
-        self._known: dict[str, tuple[NodeLoad | None, float]] = {}  # name → load, end of its validity
+        self._known: dict[str, tuple[NodeLoad | None, float]] = {}  # agent name → (load, expiry time)
         self._asking = asyncio.Lock()
 
     async def of(self, agents: Mapping[str, str]) -> dict[str, NodeLoad]:
         """The loads of the agents that respond, by name. `agents`: addresses by name."""
-        async with self._asking:  # callers that wait here find fresh responses
+        async with self._asking:  # concurrent callers wait, then reuse the cached responses
             now = time.monotonic()
             self._known = {name: entry for name, entry in self._known.items() if entry[1] > now}
             await asyncio.gather(*(self._ask(name, agents[name]) for name in agents.keys() - self._known.keys()))

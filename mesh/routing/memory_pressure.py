@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 DECAY: Final = 0.99
-"""The share is taken over about the last hundred requests."""
+"""The decay per request, so the moving average covers about the last hundred requests."""
 
 
 class MemoryPressure:

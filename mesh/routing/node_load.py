@@ -22,7 +22,7 @@ Positive = Annotated[float, msgspec.Meta(gt=0)]
 
 
 class RelayedReport(msgspec.Struct):
-    """An `EngineReport` as its agent got it, `age_s` ago."""
+    """An `EngineReport` that an agent received `age_s` seconds ago and forwards unchanged."""
 
     url: str
     age_s: Annotated[float, msgspec.Meta(ge=0)]
@@ -55,10 +55,10 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     engines: tuple[str, ...] = ()
     """The URLs at which its engines take requests."""
     open_requests: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """Requests that wait, prefill or decode. Older agents neither send nor read it."""
+    """The number of requests that are waiting, prefilling or decoding. Older agents neither send nor read it."""
     serves_with_lookahead: dict[str, str] = {}
-    """On the wire, the entries of `serves` with `lookahead_tokens`. Older nodes refuse such a namespace, and ignore
-    this field."""
+    """Used only on the wire: the entries of `serves` whose namespace has `lookahead_tokens`. They are sent separately
+    because older nodes would reject such a namespace in `serves`, but ignore this field."""
     roles: dict[str, str] = {}
     """The role of its engines by their URLs; under "" the role of engines without a URL. Empty if all are "both"."""
     by_engine: dict[str, NodeLoad] = {}
@@ -79,7 +79,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     evicted_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
     """See `MemoryPressure`. Older nodes neither send nor read it."""
     report: EngineReport = NO_REPORT
-    """In the result of `of`: that engine's report. Like `reported_at`, it is not sent."""
+    """The engine's own report; set only on per-engine loads returned by `of`. Like `reported_at`, it is not sent."""
     reported_at: float = 0.0
     """When the load was reported, on this process's clock."""
 
@@ -142,7 +142,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
         return PrefillCost.measured_at(report.measured_position, self.prefill_tokens_per_s, slowdown)
 
     def queue_work(self, slowdown: float) -> float:
-        """`queue_tokens`, as the number of tokens at the start of a prompt that take as long."""
+        """`queue_tokens` weighted by position: the number of tokens at position 0 that take equally long to prefill."""
         return (self.queue_tokens or 0.0) * (1 + slowdown * self.newest_report.queue_position)
 
     def role_of(self, url: str) -> str | None:
@@ -192,13 +192,16 @@ NO_LOAD: Final = NodeLoad()
 
 
 def common_slowdown(loads: Iterable[NodeLoad]) -> float:
-    """The `PrefillCost.slowdown` of engines that serve one model. An engine knows it only after long prompts."""
+    """The median `PrefillCost.slowdown` of engines that serve the same model; 0 if none has measured it.
+
+    An engine can measure the slowdown only after it has prefilled long prompts.
+    """
     reported = (load.newest_report.prefill_slowdown for load in loads)
     known = [slowdown for slowdown in reported if slowdown is not None]
     return median(known) if known else 0.0
 
 
 def common_link_bytes_per_s(loads: Iterable[NodeLoad]) -> float:
-    """The bandwidth between these nodes; 0 if none has measured it."""
+    """The median peer bandwidth of the nodes in `loads`; 0 if none has measured it."""
     known = [load.link_bytes_per_s for load in loads if load.link_bytes_per_s]
     return median(known) if known else 0.0

@@ -25,11 +25,11 @@ SOURCES_MAX: Final = 4
 
 _NO_LOAD: Final = LoadPlan()
 Sources = dict[int, list[tuple[str, float]]]
-"""By the end of a prefix, the shorter first: the nodes that hold it, each with the bandwidth of its storage tier."""
+"""Maps a prefix length in chunks (ascending) to the nodes that hold that prefix, each with its tier's bandwidth."""
 
 
 class NodeSelector:
-    """Costs and compares the engines of one namespace."""
+    """Estimates and compares the cost of a prompt on the engines of one namespace."""
 
     def __init__(self, random: Random, parameters: RoutingParameters = DEFAULT) -> None:
         self._random = random
@@ -44,8 +44,11 @@ class NodeSelector:
         in_gpu: Sequence[Run] = (),
         is_memory_short: bool = False,
     ) -> list[Cost]:
-        """The cost of `prompt` on each candidate, in their order. `runs`: the nodes from which others can read its
-        chunks (`holders_of`). `in_gpu`: the same, with chunks that only the engines of a node can use."""
+        """The cost of `prompt` on each candidate, in the order of `candidates`.
+
+        `runs`: the prefix of the prompt that each node holds and that peers can fetch (`holders_of`).
+        `in_gpu`: like `runs`, but including chunks in GPU caches, which only the node's own engines can use.
+        """
         held = {run.node: run for run in (*runs, *in_gpu)}
         sources = self.sources(runs, candidates)
         situation = self._situation(prompt, candidates, max(sources), is_memory_short=is_memory_short)
@@ -80,11 +83,14 @@ class NodeSelector:
         return Situation(cached_chunks, burst_chunks, fewest_requests, is_memory_short)
 
     def choose(self, costs: Sequence[Cost]) -> Cost:
-        """The lowest score, or a random one of those that are as low."""
+        """The cost with the lowest score. Ties are broken at random."""
         return self._random.choice(self.ties(costs))
 
     def ties(self, costs: Sequence[Cost]) -> list[Cost]:
-        """The costs that count as the lowest. A conversation does not move for so small a gain."""
+        """The costs that tie for the lowest score, within a tolerance.
+
+        Engines that would fetch much of the prompt lose a tie, so that a negligible gain does not move a conversation.
+        """
         limit_s = self.tie_limit_s(costs)
         fetch_share = self._parameters.tie_fetch_share
         equal = [cost for cost in costs if cost.score.total_s <= limit_s]
@@ -97,7 +103,10 @@ class NodeSelector:
         return lowest_s + max(self._parameters.tie_s, self._parameters.tie_share * lowest_s)
 
     def sources(self, runs: Sequence[Run], candidates: Sequence[Candidate] = ()) -> Sources:
-        """The holders of the longest prefix in memory, and of the longest with disks. `candidates` have disk rates."""
+        """The holders of the longest prefix in memory and, if it is longer, of the longest prefix including disks.
+
+        `candidates` supplies the measured disk bandwidth of each node.
+        """
         in_memory = max((run.run_chunks - run.disk_chunks for run in runs), default=0)
         sources = {in_memory: [(run.node, inf) for run in runs if run.run_chunks - run.disk_chunks == in_memory]}
 
@@ -114,7 +123,10 @@ class NodeSelector:
         return sources
 
     def plan(self, prompt: ChunkedPrompt, engine: Candidate, have: int, disk_end: int, sources: Sources) -> LoadPlan:
-        """The loads that save most time for a node with `have` chunks in memory, and those up to `disk_end` on disk."""
+        """Plan the disk reads and peer fetches that save the most time compared with prefilling.
+
+        The engine's node has the first `have` chunks in memory, and the following ones up to `disk_end` on disk.
+        """
         if disk_end <= have and len(sources) == 1:
             return _fetch_plan(prompt, engine, have, sources, self._parameters)
 
@@ -165,7 +177,7 @@ def _fetch_rate(sources: Sources, end: int, paths: Mapping[str, float], link_rat
 def _fetch_plan(
     prompt: ChunkedPrompt, engine: Candidate, have: int, sources: Sources, assumed: RoutingParameters
 ) -> LoadPlan:
-    """`NodeSelector.plan` where no disk has anything to add. A router does this for each node and request."""
+    """Fast path of `NodeSelector.plan` for when no disk holds further chunks. It runs per node for every request."""
     ((end, holders),) = sources.items()
     chunks = end - have
     if chunks <= 0 or not holders:

@@ -1,8 +1,8 @@
 """Finds the order of a prompt's documents that has the longest cached prefix.
 
-A prefix cache finds a document only after the text that preceded it the last time. Retrievers return documents in
-changing order, so the prefixes of such prompts rarely match. Where the order does not matter, this finds one that
-does. The engine prefills the prompt like any other: nothing is approximate.
+A document hits the prefix cache only if it follows the same text as when it was cached. Retrievers return documents in
+varying order, so the prefixes of such prompts rarely match. For callers that accept any order, this module finds one
+that hits the cache. The engine prefills the reordered prompt like any other: nothing is approximate.
 
 Pure functions.
 """
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from kvmesh.keys.namespace import Tokens
 
 LOOKAHEAD_TRIES_MAX: Final = 2048
-"""How many documents one search tries after others that complete no chunk. Such sequences grow exponentially in number,
-and the search runs on the agent's loop."""
+"""The maximum number of lookahead steps in one search. A step appends a document to others that are too short to
+complete a chunk. The number of such sequences grows exponentially, and the search blocks the agent's event loop."""
 
 
 def best_order(
@@ -32,7 +32,7 @@ def best_order(
     keep_last: int = 0,
 ) -> tuple[list[int], int]:
     """The indexes of `documents` in the best order after the prefix `front`, and how many chunks are cached then.
-    Documents that continue no cached prefix stay in their order, and the last `keep_last` at the end.
+    Documents that extend no cached prefix keep their relative order. The last `keep_last` documents stay at the end.
 
     `run_of` returns how many leading chunks of a chain are cached.
     """
@@ -58,7 +58,7 @@ class _Extension(NamedTuple):
 
 
 class _Search:
-    """A prompt that grows by the best documents, among the first `movable` ones."""
+    """The state of a greedy search that builds a prompt by appending documents, chosen from the first `movable`."""
 
     def __init__(
         self,

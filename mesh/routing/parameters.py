@@ -1,6 +1,7 @@
 """The parameters of the routing rule (`score`), each with the evidence for it.
 
-The numbers are TTFT in `kvmesh replay` without the term, divided by TTFT with it, in the case where it matters most:
+The figures are ablation ratios: TTFT in `kvmesh replay` without the term, divided by TTFT with it. Each is from the
+scenario where the term matters most, given as (workload, nodes, memory). To reproduce them, run
 ``python -m benchmarks.routing_terms``. Terms that a replay does not simulate name the test that fails without them.
 """
 
@@ -16,32 +17,37 @@ class RoutingParameters:
 
     # --- the weights of the terms ------------------------------------------------------------------------------------
     prefill_weight: float = 3.0
-    """A prefill also delays the prompts after it. p90 1.07 (coding, 8 nodes, ample memory)."""
+    """The weight of prefill time, which also delays later prompts. Ablation: p90 TTFT 1.07x (coding, 8 nodes, ample
+    memory)."""
     moving_queue_weight: float = 3.0
-    """Weighs the queue of an engine that would have to fetch: a session gains from an idle engine, but not from
-    changing one queue for another. Mean 1.24, p90 1.50 (coding, 8, ample)."""
+    """The weight of the queueing time on an engine that would have to fetch the prefix. A session gains by moving to an
+    idle engine, but not by trading one queue for another. Ablation: mean TTFT 1.24x, p90 1.50x (coding, 8 nodes, ample
+    memory)."""
     scarce_fetch_weight: float = 3.0
-    """Weighs a fetch while memory is short, since its copy evicts other sessions. Mean 1.04 (coding, 8, short)."""
+    """The weight of fetch time while memory is short, when the fetched copy evicts other sessions. Ablation: mean TTFT
+    1.04x (coding, 8 nodes, scarce memory)."""
     evicted_share_max: float = 0.25
     """Memory is short if the agents report that more than this share of the prefilled chunks had been evicted.
-    If it always counts as short: mean 1.13, p90 1.18 (coding, 64, short)."""
+    Ablation, with memory always counted as short: mean TTFT 1.13x, p90 1.18x (coding, 64 nodes, scarce memory)."""
     gpu_copy_weight: float = 3.0
-    """Weighs a load from the host's memory, which also evicts other prompts from that GPU
+    """The weight of the time to copy chunks from host memory to a GPU, which also evicts other prompts from that GPU
     (``test_a_conversation_stays_in_its_gpu_though_its_host_has_it``)."""
     decode_tokens: float = 256
     """An open request counts as this many queued tokens, about one response: it slows all others, and will be followed
-    by its next turn. Mean 1.17, p90 1.25 (coding, 64, short)."""
+    by its next turn. Ablation: mean TTFT 1.17x, p90 1.25x (coding, 64 nodes, scarce memory)."""
 
     # --- bursts and ties ---------------------------------------------------------------------------------------------
     burst_share: float = 0.5
-    """If more of a prompt than this is being prefilled somewhere, it stays there, whatever the open requests
+    """If an engine is already prefilling more than this fraction of a prompt, the prompt goes to that engine regardless
+    of its number of open requests
     (``test_queued_requests_stay_with_the_node_that_prefills_their_prefix``)."""
     tie_share: float = 0.01
     tie_s: float = 0.001
-    """Scores that differ by less than one of these are equal: no measured rate is more exact. A random one is chosen,
-    or prompts that arrive together would all go to the first (``test_cold_start_is_spread_randomly_over_engines``)."""
+    """Scores within `tie_s` seconds or the fraction `tie_share` of the lowest are tied: measured rates are no more
+    precise. Ties are broken at random; otherwise simultaneous prompts would all go to the first engine
+    (``test_cold_start_is_spread_randomly_over_engines``)."""
     tie_fetch_share: float = 0.5
-    """A tie goes to no engine that would fetch more of the prompt than this
+    """An engine loses a tie if it would have to fetch more than this fraction of the prompt
     (``test_a_conversation_stays_though_fetching_it_would_cost_next_to_nothing``)."""
     rate_noise_share: float = 0.25
     """Identical engines measure prefill rates this far apart, so a rate within this share of the best counts as equal
@@ -57,7 +63,7 @@ class RoutingParameters:
     bus_bytes_per_s: float = 25e9
     """From a host's memory to one GPU: PCIe 4."""
     rtt_s: float = 0.001
-    """The round trip before a fetch, within one site."""
+    """The round-trip time that each fetch adds, within one data center."""
 
     # --- large fleets (`shortlist`) ----------------------------------------------------------------------------------
     compared_engines_max: int = 32

@@ -37,9 +37,10 @@ class InferenceRequest(NamedTuple):
     tokens: Sequence[int] | None = None
     """The token ids of the prompt; None if they are unknown."""
     is_stream: bool = False
-    """The response is streamed, so it begins with its first token."""
+    """The response is streamed, so its start marks the time of the first token."""
     more_tokens: int = 0
-    """The estimated tokens after `tokens`, from the first image on; without `tokens`, the estimated length."""
+    """The estimated number of tokens that follow `tokens`, which ends at the first image. If `tokens` is None, the
+    estimated length of the whole prompt."""
     has_transfer_params: bool = False
     """The client has set ``kv_transfer_params``."""
     may_disaggregate: bool = False
@@ -57,7 +58,7 @@ class InferenceRequest(NamedTuple):
 
     @property
     def is_blind(self) -> bool:
-        """Whether nothing is known of its prompt."""
+        """Whether the request has neither tokens nor a matching earlier prompt from which to derive chunk keys."""
         return self.tokens is None and not self.is_estimated
 
 
@@ -76,17 +77,17 @@ class ChunkedPrompt(NamedTuple):
     space: Namespace | None = None
     """The namespace of the keys, if it is known."""
     window_bytes: int = 0
-    """The further bytes that a hit needs, for sliding windows and recurrent states."""
+    """The additional bytes that a cache hit must load for sliding-window layers and recurrent states."""
     is_local: bool = False
     """The engine loads all chunks of a hit through its own agent, which can thus prefetch them."""
     chains: Callable[[], list[tuple[Namespace, Sequence[bytes], AttentionWindow]]] = _no_chains
-    """Returns the keys in all namespaces of the engine; none unless `is_local`. With `earlier`, a chain is empty if
-    only an agent has it."""
+    """Returns the prompt's chunk keys in each of the engine's namespaces; an empty list unless `is_local`. If the keys
+    come from `earlier`, a namespace has no keys if only an agent, not this router, knows them."""
     earlier: KnownPrompt | None = None
-    """The prompt whose keys these are, if they are an estimate."""
+    """The earlier prompt from which `keys` were taken, if the request was not tokenized."""
 
     def for_account(self) -> ChunkedPrompt:
-        """A copy to keep while the response lasts: plain keys, and neither the tokens nor the salt."""
+        """A lightweight copy for an `EngineAccount` to keep: plain `bytes` keys, without the token ids or the salt."""
         return ChunkedPrompt([bytes(key) for key in self.keys], self.tokens, self.chunk_tokens)
 
 
@@ -109,7 +110,11 @@ def space_for(request: InferenceRequest, description: str) -> Namespace | None:
 def prompt_of(
     request: InferenceRequest, description: str, length: int, sets: tuple[NamespaceSet, ...] = ()
 ) -> ChunkedPrompt:
-    """The prompt of `length` tokens, for engines that report the namespace `description`, on a node with `sets`."""
+    """Build the `ChunkedPrompt` of a request that has `length` tokens.
+
+    `description`: the namespace that the engine reports, as JSON.
+    `sets`: the namespace sets that the engine's node reports.
+    """
     space = None if request.is_blind else space_for(request, description)
     if space is None:
         return ChunkedPrompt((), length)
@@ -118,7 +123,7 @@ def prompt_of(
         keys = _keys_in(space, request)
         whole = _set_of(description, sets)
         chunk_bytes, window_bytes = whole.hit_bytes(len(keys))
-    except NamespaceError:  # some numbers are not tokens
+    except NamespaceError:  # the request has invalid token ids
         return ChunkedPrompt((), length)
 
     chains = functools.partial(_chains, request, space, whole)
@@ -131,7 +136,10 @@ def prompt_of(
 def with_set(
     prompt: ChunkedPrompt, base: bytes, description: str, sets: tuple[NamespaceSet, ...]
 ) -> ChunkedPrompt | None:
-    """`prompt` with the bytes of its whole set, if `description` is its namespace, whose unsalted id is `base`."""
+    """A copy of `prompt` whose byte sizes cover all namespaces of the engine's `NamespaceSet`.
+
+    `base` is the unsalted id of the prompt's namespace. Returns None if `description` is a different namespace.
+    """
     space = _space_of(description, "")
     if space is None or space.id_bytes != base:
         return None

@@ -1,8 +1,8 @@
 """Compares engines for a prompt. The proxy, the endpoint picker, `route`, ``/select`` and `replay` all use this.
 
-The cluster index has the holders of the prompt's first chunks, agents report the load and the rates of their engines
-(`loads`), and each engine's account adds what was sent there since (`account`). `score` has the rule. Values that were
-not measured are assumed. No I/O, no clock; the random source is an argument.
+The cluster index shows which nodes hold the prompt's prefix. Agents report the load and throughput of their engines
+(`loads`), and `account` adds the requests sent since the last report. `score` implements the routing rule. Defaults
+stand in for values that were not measured. No I/O, no clock; the random source is an argument.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvmesh.routing.score import Candidate, Cost
 
 
 class AssumedLoad(NodeLoad):
-    """The load of a node whose agent does not respond. Its engines work without it."""
+    """A placeholder load for a node whose agent does not respond. Its engines keep serving without the agent."""
 
 
 class Option(NamedTuple):
@@ -62,7 +62,7 @@ class PromptRouter:
         self, cluster: ClusterMap, parameters: RoutingParameters = DEFAULT, random: Random | None = None
     ) -> None:
         self.parameters = parameters
-        self.random = random or Random()  # noqa: S311 - it breaks ties
+        self.random = random or Random()  # noqa: S311 - only used to break ties
         self.selector = NodeSelector(self.random, parameters)
         self._map = cluster
 
@@ -75,9 +75,12 @@ class PromptRouter:
         home: Home | None = None,
         conversation: bytes = b"",
     ) -> Choice:
-        """Choose the best option. An engine whose queue takes longer than `max_wait_s` is chosen only if all do.
-        `home`: where the prompt's conversation is. `conversation`: its hash, by which all routers break a tie within a
-        host alike."""
+        """Choose the best option.
+
+        `max_wait_s`: an engine with a longer queueing time is chosen only if all engines exceed it.
+        `home`: the engine that has the earlier turns of the prompt's conversation. It wins ties.
+        `conversation`: the conversation's hash, so that all routers break ties between engines of one host alike.
+        """
         candidates = self._candidates(options, now)
         costs = self._all_costs(options, candidates, home)
 
@@ -105,8 +108,10 @@ class PromptRouter:
         return max((run.run_chunks for run in self.runs(prompt)), default=0) * prompt.chunk_tokens
 
     def uncached_tokens(self, option: Option, cost: Cost) -> int:
-        """The tokens of a prompt that no agent has, nor the engine. Chunks that the engine has yet to prefill count as
-        uncached."""
+        """The number of prompt tokens that neither an agent nor the engine has cached.
+
+        Chunks that the engine has yet to prefill for another request count as uncached.
+        """
         prompt = option.prompt
         held_chunks = cost.held_chunks
         if 0 < held_chunks <= len(prompt.keys) and option.account.awaits(bytes(prompt.keys[held_chunks - 1])):
@@ -123,14 +128,14 @@ class PromptRouter:
         for (engine, load, account, prompt, _), rate in zip(options, self._prefill_rates(loads, slowdown), strict=True):
             account.correct(load, rate, slowdown)
             candidate = account.candidate(engine.node, prompt, now)
-            candidate.open_requests *= fewest_slots / (load.report.slots or fewest_slots)  # a larger server takes more
+            candidate.open_requests *= fewest_slots / (load.report.slots or fewest_slots)  # normalize by batch slots
             candidate.has_agent = not isinstance(load, AssumedLoad) and not load.is_draining
             candidate.link_bytes_per_s = load.link_bytes_per_s or common_link  # else a new node would stay idle
             candidates.append(candidate)
         return candidates
 
     def _all_costs(self, options: Sequence[Option], candidates: Sequence[Candidate], home: Home | None) -> list[Cost]:
-        """The cost of each option. Each namespace has other keys, so its engines are costed as a group."""
+        """The cost of each option. Chunk keys differ by namespace, so engines are costed in groups by namespace."""
         is_memory_short = fmean(option.load.evicted_share for option in options) > self.parameters.evicted_share_max
 
         by_namespace: dict[int, list[int]] = {}
@@ -155,7 +160,7 @@ class PromptRouter:
 
         for option, candidate in group:
             if not candidate.has_agent and candidate.assumed_chunks <= real_chunks:
-                candidate.assumed_chunks = 0  # it may have failed together with its agent, so a real copy is better
+                candidate.assumed_chunks = 0  # the engine may have died with its agent: prefer a confirmed copy
             if home is not None and option.engine == home.engine:
                 at_home = home.assumed_chunks(prompt, real_chunks, candidate.has_agent)
                 candidate.assumed_chunks = max(candidate.assumed_chunks, at_home)
@@ -170,8 +175,8 @@ class PromptRouter:
         """The expected prefill throughput of each engine at the start of a prompt, so that an engine with long prompts
         does not look slow.
 
-        A rate that is poorly measured or old moves towards the best one. So an engine that looked slow, and was thus
-        avoided, gets a prompt again, which measures it. A rate close to the best counts as equal.
+        A stale or poorly sampled rate is blended towards the best engine's rate. An engine that was avoided because it
+        looked slow thus gets a prompt again, and is measured anew. A rate close to the best is treated as equal to it.
         """
         costs = [load.prefill_cost(slowdown) for load in loads]
         known = [cost.tokens_per_s for cost in costs if cost is not None] or [self.parameters.prefill_tokens_per_s]
@@ -196,6 +201,6 @@ def _index_of_home(options: Sequence[Option], home: Home | None) -> int | None:
 
 
 def assumed_load(reported: Sequence[NodeLoad]) -> AssumedLoad:
-    """The load of an engine that has reported none. It is assumed to serve what the others do."""
+    """A placeholder load for an engine without a report. It is assumed to serve the same models as the others."""
     like = next((load for load in reported if load.serves), NodeLoad())
     return AssumedLoad(serves=like.serves, sets=like.sets)

@@ -1,6 +1,6 @@
 """An agent's table of the chunk keys that its engines have computed for tagged requests (`prompt_tags`).
 
-Routers follow its list of tags, and query the keys of the prompts that their requests continue. No I/O, no clock.
+Routers poll the table for new tags, and query the keys of the prompts that their requests extend. No I/O, no clock.
 """
 
 from __future__ import annotations
@@ -19,17 +19,21 @@ from kvmesh.routing.turn_table import TurnTable
 from kvmesh.transport.limits import KEY_BYTES, MIB
 
 TABLE_BYTES_MAX: Final = 64 * MIB
-"""About 580 conversations of 100,000 tokens at TP 8. A host of the largest deployment has 30 live ones."""
+"""Enough for about 580 conversations of 100,000 tokens at TP 8. A host in the largest deployment has 30 active
+conversations."""
 LISTED_MAX: Final = 2048
-"""A router that starts, or has fallen behind, learns this many of the newest tags."""
+"""The most tags in one listing. A router that has just started, or has fallen behind, gets only the newest ones."""
 LOSSES_MAX: Final = 4096
-"""How many prefix losses are kept: more than the requests that ``explain --last`` shows."""
+"""How many `PrefixLoss` records are kept: more than the requests that ``explain --last`` shows."""
 _ENTRY_BYTES: Final = 600
 _CHAIN_BYTES: Final = 150
 
 
 class PrefixLoss(NamedTuple):
-    """What a prompt has lost of its conversation's previous turn. The rest of its missing tokens are new."""
+    """A prefix-cache break: how many tokens of the previous turn a prompt cannot reuse, and why.
+
+    The prompt's other uncached tokens are new in this turn.
+    """
 
     cause: str = ""
     tokens: int = 0
@@ -46,9 +50,9 @@ class _Reported:
     seq: int
     reported_at: float
     chains: dict[bytes, bytes]
-    """Packed keys, by the id of their namespace."""
+    """The prompt's concatenated chunk keys, by namespace id."""
     routed_by: dict[bytes, None]
-    """The namespace of each engine that routers compare: the first shard of its first kind of layers."""
+    """The ids of the namespaces that routers use, one per engine: the first shard of the engine's first layer type."""
 
     def listed(self, now: float) -> ListedPrompt:
         age_s = max(now - self.reported_at, 0.0)
@@ -56,15 +60,16 @@ class _Reported:
 
 
 class ReportedPrompts:
-    """The prompts of one agent. Sequence numbers begin with its `epoch`, so that they grow across restarts."""
+    """The prompts reported to one agent. Sequence numbers derive from its `epoch`, so they grow across restarts."""
 
     def __init__(self, epoch: int) -> None:
         self._table = TurnTable[_Reported](TABLE_BYTES_MAX)
         self._losses: OrderedDict[bytes, PrefixLoss] = OrderedDict()
-        """The losses by the last key of a prompt's first chain."""
+        """Prefix-cache breaks, by the prompt's last chunk key in its first namespace."""
         self._first_seq = 1000 * epoch
         self.seq = 0
-        """The number of the newest prompt; 0 before the first. Load reports have it, so routers know when to list."""
+        """The sequence number of the newest prompt; 0 before the first. Load reports include it, so that routers know
+        when there are new prompts to list."""
 
     def add(self, report: PromptReport, url: str, rank: int, now: float) -> None:
         """Record a report of the engine at `url`. The report has at least one chain."""
@@ -76,7 +81,7 @@ class ReportedPrompts:
         )
 
         earlier = self._table.get(report.tag)
-        if earlier is not None and earlier.is_prefill != new.is_prefill:  # both engines of a handover are here
+        if earlier is not None and earlier.is_prefill != new.is_prefill:  # prefill and decode both ran on this node
             decoder = earlier if new.is_prefill else new
             new.url = decoder.url
             new.rank = decoder.rank
@@ -90,7 +95,7 @@ class ReportedPrompts:
             self.note_break(new.tag, PrefixLoss())
 
     def note_break(self, tag: bytes, loss: PrefixLoss) -> None:
-        """Record the loss that a router has found by comparing a prompt with its previous turn."""
+        """Record the prefix-cache break that a router has found by comparing a prompt with its previous turn."""
         prompt = self._table.get(tag)
         if prompt is None:
             return
@@ -101,8 +106,10 @@ class ReportedPrompts:
             self._losses.popitem(last=False)
 
     def loss_of(self, last_key: bytes) -> PrefixLoss | None:
-        """The loss of the prompt whose first chain ends with `last_key`; None unless a router knows its previous
-        turn."""
+        """The prefix-cache break of the prompt whose last chunk key (in its first namespace) is `last_key`.
+
+        None unless a router knows the prompt's previous turn.
+        """
         return self._losses.get(last_key) if last_key else None
 
     def listed_since(self, seq: int, now: float) -> PromptList:
@@ -141,7 +148,7 @@ class ReportedPrompts:
         return [prompt.tag for prompt in self._table]
 
     def forget_if(self, tag: bytes, is_purged: Callable[[bytes, Sequence[bytes]], bool]) -> None:
-        """Delete a prompt if `is_purged` holds for a namespace's id and its keys there."""
+        """Delete the prompt `tag` if `is_purged(space_id, keys)` is true for any of the namespaces that routers use."""
         prompt = self._table.get(tag)
         if prompt is None:
             return
@@ -149,5 +156,5 @@ class ReportedPrompts:
             self._table.remove(tag)
 
     def stats(self) -> dict[str, int]:
-        """The size of the table, for *stats*."""
+        """The size of the table, for the stats query."""
         return {"prompts": len(self._table), "bytes": self._table.size_bytes}

@@ -1,8 +1,8 @@
-"""Answers *route* and ``/select``: which node has the lowest TTFT for a prompt.
+"""Answers the route query and ``/select``: which node has the lowest TTFT for a prompt.
 
 The caller sends the request itself, so this process sees no response. It compares hosts, each as the mean of its
-engines, by the same rule as a router (`prompt_router`). The response names the values that were assumed. Runs on the
-loop.
+engines, by the same rule as a router (`prompt_router`). The response lists the values that were assumed rather than
+measured. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvmesh.routing.score import Cost
 from kvmesh.transport.bounded import BoundedDict
 
 ACCOUNTS_MAX: Final = 1024
-"""How many nodes' accounts are kept: those that were compared last."""
+"""The maximum number of per-node `EngineAccount` objects. The least recently used one is dropped first."""
 NOBODY: Final[dict[str, Any]] = {"node": None, "reason": "no candidate agent responds", "candidates": []}
 
 
@@ -44,7 +44,7 @@ def prompt_maker(request: InferenceRequest, length: int) -> Callable[[NodeLoad],
 
 
 class RouteQueryHandler:
-    """Answers `RouteQuery`, and collects the loads for that."""
+    """Answers `RouteQuery`, and polls the agents for the load reports that it needs."""
 
     def __init__(self, discovery: Discovery, own_load: Callable[[], NodeLoad], call: queries.Call) -> None:
         self.routes = PromptRouter(discovery.map)
@@ -70,7 +70,7 @@ class RouteQueryHandler:
         return {name: address for name, address in self._discovery.agents().items() if name not in caches}
 
     async def answer(self, query: queries.RouteQuery) -> dict[str, Any]:
-        """The document of *route*: the selected node first, then the others by their cost."""
+        """The JSON response to a route query: the selected node first, then the others in order of cost."""
         prompt = ChunkedPrompt(unpack_keys(query.keys), query.tokens, query.chunk_tokens, query.chunk_bytes)
         reported = await self.loads(query.nodes)
         if not reported:
@@ -96,8 +96,11 @@ class RouteQueryHandler:
         *,
         will_send: bool,
     ) -> tuple[ChunkedPrompt, dict[str, Any]]:
-        """The prompt of a request in the namespace of the selected node, and the document. Only the nodes in `reserved`
-        are compared. `reserved`, `running`: by node, the tokens and the requests that the caller has booked."""
+        """Select a node for a request. Returns the prompt in that node's namespace, and the JSON response.
+
+        `reserved`: the tokens that the caller has reserved on each node. Only these nodes are compared.
+        `running`: the number of requests that the caller has running on each node.
+        """
         loads = await self.loads(reserved)
         if not loads:
             return ChunkedPrompt((), length), NOBODY
@@ -110,7 +113,7 @@ class RouteQueryHandler:
         chosen, best, document = self._choose(prompt_maker(request, length), booked, loads)
 
         if will_send and loads.get(best.node, assumed).queue_tokens is None:
-            chosen.account.add_cached(chosen.prompt.for_account())  # the caller's booking is its load
+            chosen.account.add_cached(chosen.prompt.for_account())  # its load is already counted in `reserved`
         elif will_send:
             _count_as_sent(chosen, best)
         return chosen.prompt, document
@@ -136,7 +139,10 @@ class RouteQueryHandler:
         loads: Mapping[str, NodeLoad],
         reported: Mapping[str, NodeLoad],
     ) -> tuple[Option, Cost, dict[str, Any]]:
-        """Select a node. Returns it, its cost and the response. `reported`: the loads without bookings."""
+        """Select a node. Returns the node, its cost and the JSON response.
+
+        `reported`: the loads as the agents reported them, without the caller's reservations.
+        """
         now = time.monotonic()
         options = [
             Option(EngineId(node, "", 0), load, self._account_of(node, now), prompt_for(load))
@@ -177,12 +183,12 @@ def _with_live_engines(loads: Mapping[str, NodeLoad]) -> dict[str, NodeLoad]:
 
 
 def _decoding(nodes: Collection[str], loads: Mapping[str, NodeLoad]) -> Collection[str]:
-    """`nodes` without those that only prefill, if any are left."""
+    """`nodes` without the prefill-only ones; all of `nodes` if that would leave none."""
     return [node for node in nodes if node not in loads or not loads[node].only_prefills] or nodes
 
 
 def _with_bookings(load: NodeLoad, reserved_tokens: float, running: int) -> NodeLoad:
-    """`load` with a caller's bookings, which stand in for the report of engines that make none."""
+    """`load` merged with the caller's reservations, which are the fallback for engines that report no load."""
     if load.queue_tokens is None:
         return msgspec.structs.replace(
             load, queue_tokens=reserved_tokens, open_requests=running, reported_at=time.monotonic()

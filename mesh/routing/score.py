@@ -3,7 +3,7 @@
     expected TTFT = queue + fetch + prefill
     score         = queue + transfer + prefill + GPU copy + decode, each with its weight (`parameters`)
 
-The score also counts what a request costs the others. docs/routing.md has the formula and an example. Pure functions.
+The score includes the delay caused to other requests. docs/routing.md has the formula and an example. Pure functions.
 """
 
 from __future__ import annotations
@@ -20,32 +20,37 @@ from kvmesh.routing.prompt import ChunkedPrompt
 
 
 class Candidate(msgspec.Struct, gc=False):
-    """An engine that could take the prompt. If a rate was not measured, the caller assumes one; paths may be
-    missing."""
+    """An engine that could take the prompt.
+
+    The caller fills in a default for any rate that was not measured, but `paths` may be incomplete.
+    """
 
     node: str
     queue_tokens: float
     prefill_tokens_per_s: float
     """This rate and `queue_tokens` refer to tokens at the start of a prompt."""
     paths: Mapping[str, float]
-    """Bytes per second from peers, by name, and from its own disks (`OWN_DISK`), as its node measured them."""
+    """The bandwidth that the engine's node has measured, in bytes/s: by peer name, and for its disks (`OWN_DISK`)."""
     open_requests: float = 0
-    """Requests that wait, prefill or decode there."""
+    """The number of requests that are waiting, prefilling or decoding on the engine."""
     has_agent: bool = True
     """Without an agent the engine fetches nothing."""
     assumed_chunks: int = 0
     """The prefix that the engine probably has or is about to prefill, whether or not the cluster index shows that."""
     gpu_chunks: int | None = None
-    """The prefix that is probably still in its own cache. None: unknown."""
+    """The number of leading chunks that are probably still in the engine's GPU cache. None: unknown."""
     slowdown: float = 0.0
     """See `PrefillCost`."""
     link_bytes_per_s: float = 0.0
-    """The bandwidth that other paths suggest for an unmeasured one; 0 if there is no estimate."""
+    """The estimated bandwidth from a peer that was not measured, based on other peers; 0 if there is no estimate."""
     interleaving: Interleaving | None = None
-    """Set if a prompt need not wait for all of `queue_tokens`."""
+    """Set if the engine interleaves prefills, so that a new prompt need not wait for all of `queue_tokens`."""
 
     def assumed_bytes_per_s(self, parameters: RoutingParameters) -> float:
-        """The bandwidth of an unmeasured path. Other paths only raise the default: one stalled peer makes them slow."""
+        """The bandwidth to assume from a peer that was not measured.
+
+        Measurements of other peers can raise the default but not lower it, since one stalled peer can skew them.
+        """
         return max(self.link_bytes_per_s, parameters.link_bytes_per_s)
 
     def prefill_s(self, first: float, end: float) -> float:
@@ -70,7 +75,7 @@ class Situation(NamedTuple):
     cached_chunks: int
     """The longest prefix that the cluster index shows, on any node."""
     burst_chunks: int
-    """The prefix that some engine is prefilling, if that is most of the prompt; else 0."""
+    """The length in chunks of a prefix that some engine is still prefilling, if that is most of the prompt; else 0."""
     fewest_requests: float
     is_memory_short: bool
 
@@ -118,8 +123,12 @@ def cost_of(
     situation: Situation,
     weights: RoutingParameters,
 ) -> Cost:
-    """The cost on an engine whose node has `held_chunks` in memory, `assumed_chunks` among them, and would load
-    `plan`."""
+    """The expected times and the score of `prompt` on `engine`.
+
+    `held_chunks`: the number of leading chunks in the memory of the engine's node.
+    `assumed_chunks`: how many of those are assumed, but not shown by the cluster index.
+    `plan`: the further chunks that the node would read from disk or fetch.
+    """
     held_chunks += plan.read_chunks
     hit_chunks = held_chunks + plan.fetch_chunks
     hit_tokens = min(hit_chunks * prompt.chunk_tokens, prompt.tokens - 1)
@@ -160,8 +169,11 @@ def _prefill_term(
     situation: Situation,
     weights: RoutingParameters,
 ) -> float:
-    """The weighted prefill time. An engine without an agent can get chunks that peers have only by prefilling them.
-    That part counts once, like a fetch, or the engine would get no requests."""
+    """The weighted prefill time.
+
+    An engine without an agent cannot fetch, so it must prefill the chunks that peers hold. That time has the weight 1,
+    like a fetch; otherwise the engine would never get a request.
+    """
     if engine.has_agent or held_chunks >= situation.cached_chunks:
         return weights.prefill_weight * computing_s
 
@@ -171,7 +183,7 @@ def _prefill_term(
 
 
 def _gpu_copy_term(prompt: ChunkedPrompt, engine: Candidate, hit_chunks: int, weights: RoutingParameters) -> float:
-    """The weighted time to copy the hit from the host's memory. Each shard has its own bus."""
+    """The weighted time to copy the cached prefix from host memory to the GPUs. Shards copy in parallel."""
     if engine.gpu_chunks is None or hit_chunks <= engine.gpu_chunks:
         return 0.0
 
@@ -183,8 +195,12 @@ def _gpu_copy_term(prompt: ChunkedPrompt, engine: Candidate, hit_chunks: int, we
 def _decode_term(
     prompt: ChunkedPrompt, engine: Candidate, held_chunks: int, situation: Situation, weights: RoutingParameters
 ) -> float:
-    """The cost of the open requests. In a burst with a new prefix they do not count against the engine that prefills
-    it, and a second prefill elsewhere counts once more for each request that it would stall."""
+    """The penalty for the engine's open requests.
+
+    During a burst of prompts that share a new prefix, the engine that is prefilling the prefix is scored as if it had
+    the fewest open requests. Any other engine would repeat that prefill, and is charged for it once per open request
+    that it would stall.
+    """
     requests = engine.open_requests
     tokens = weights.decode_tokens
     if held_chunks >= situation.burst_chunks > 0:

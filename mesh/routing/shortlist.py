@@ -29,7 +29,7 @@ EngineT = TypeVar("EngineT", bound=_HasAccount)
 
 
 class Shortlist(Generic[EngineT]):
-    """The engines of one namespace, until their next reports. `backlog` orders them by their load."""
+    """A snapshot of one namespace's engines, valid until their next load reports. `backlog` is the load to sort by."""
 
     def __init__(
         self,
@@ -44,14 +44,14 @@ class Shortlist(Generic[EngineT]):
         self._random = random
 
         self.engines = list(engines)
-        random.shuffle(self.engines)  # or all routers would try the same idle engine first
+        random.shuffle(self.engines)  # otherwise all routers would try the same idle engine first
         self._idlest_first = OrderedDict.fromkeys(sorted(self.engines, key=backlog))
         self._by_node: dict[str, list[EngineT]] = {}
         for engine in self._idlest_first:
             self._by_node.setdefault(node_of(engine), []).append(engine)
 
     def for_prompt(self, keys: Sequence[bytes], runs: Sequence[Run]) -> list[EngineT]:
-        """The engines to score. `runs`: the nodes that hold the prompt's first chunks. An engine may come twice."""
+        """The engines to score. `runs`: the nodes that hold the prompt's first chunks. May contain duplicates."""
         counts = self._parameters
         holders = [run for run in runs if run.node in self._by_node]
         first = self._random.randrange(len(holders) or 1)  # so that equal holders take turns
@@ -66,7 +66,7 @@ class Shortlist(Generic[EngineT]):
         ]
 
     def taken(self, engine: EngineT) -> None:
-        """Record that an engine gets a request, so that the next decision looks at others."""
+        """Record that an engine was given a request: move it to the back, so that the next shortlist favours others."""
         if engine in self._idlest_first:
             self._idlest_first.move_to_end(engine)
             on_node = self._by_node[self._node_of(engine)]

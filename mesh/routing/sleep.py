@@ -1,7 +1,7 @@
-"""Whether an engine sleeps or is paused. Such an engine answers ``/v1/models``, and queues requests until it is woken.
+"""Detects sleeping or paused engines, which still answer ``/v1/models`` but queue requests until they are woken.
 
 vLLM reports it at ``/is_sleeping`` and ``/is_paused``, which exist wherever ``/sleep`` and ``/pause`` do. SGLang
-answers ``/ready`` with 503. A path that an engine lacks is not queried again for a while. Runs on the loop.
+answers ``/ready`` with 503. An endpoint that an engine lacks is not queried again for a while. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SLEEP_TIMEOUT: Final = aiohttp.ClientTimeout(total=0.5)
 
 
 class _PathState(NamedTuple):
-    """The last response at one path of an engine, and when to query it again."""
+    """The last result from one sleep-state endpoint of an engine, and when to poll it again."""
 
     is_asleep: bool = False
     due_at: float = 0.0
@@ -36,10 +36,10 @@ class SleepProbe:
 
     def __init__(self) -> None:
         self._known: dict[str, _PathState] = {}
-        """The states by the URL of their path."""
+        """The last result from each sleep-state endpoint, by its full URL."""
 
     def is_asleep(self, engine: str) -> bool:
-        """Whether the engine was asleep by its last responses."""
+        """Whether the engine was asleep or paused when it was last polled."""
         return any(self._known.get(engine + path, _UNKNOWN).is_asleep for path in SLEEP_PATHS)
 
     def due(self, engines: Iterable[str]) -> list[str]:
@@ -52,12 +52,12 @@ class SleepProbe:
         self._known = {url: state for url, state in self._known.items() if url in urls}
 
     def expire(self, engine: str) -> None:
-        """Make an engine due: its state may have changed, or it may have restarted with other paths."""
+        """Make an engine due for polling: its state may have changed, or it may have restarted with other endpoints."""
         for path in SLEEP_PATHS:
             self._set_due_at(engine + path, 0.0)
 
     async def ask(self, session: aiohttp.ClientSession, engine: str) -> None:
-        """Query the paths that are due. If the engine does not respond, its last state holds."""
+        """Poll the engine's endpoints that are due. If it does not respond, its last known state is kept."""
         await asyncio.gather(*(self._query(session, engine, path) for path in self._due(engine)))
 
     async def _query(self, session: aiohttp.ClientSession, engine: str, path: str) -> None:

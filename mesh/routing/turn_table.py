@@ -1,8 +1,9 @@
 """A table of prompts by their tags, within a memory bound, for agents and routers.
 
 Each turn of a conversation adds a prompt, and makes the previous one nearly useless. If both stayed equally long, busy
-conversations would push the idle ones out. So a prompt that has been continued moves to a small share of the table. It
-stays there for a while, because a retry or a side request may continue it once more. No I/O, no clock.
+conversations would push the idle ones out. So once a later turn extends a prompt, that prompt moves to a small,
+separate partition of the table. It stays there for a while, because a retry or a side request may extend it again.
+No I/O, no clock.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class TurnTable(Generic[T]):
         return (value for value, _ in reversed(self._latest.entries.values()))
 
     def put(self, tag: bytes, value: T, size_bytes: int, previous: bytes = b"") -> None:
-        """Add or replace a value, as the newest. It continues the prompt with the tag `previous`."""
+        """Add or replace a value, and make it the newest. `previous`: the tag of the turn that this prompt extends."""
         if previous != tag and previous in self._latest.entries:
             self._append(self._continued, previous, *self._latest.pop(previous))
 

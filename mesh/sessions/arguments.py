@@ -21,8 +21,10 @@ def chain_of(blob: bytes) -> tuple[bytes, ...]:
 
 
 def served_space(held: HeldChunks, name: str, space: bytes) -> str:
-    """The namespace that an engine serves under `name`, as valid text for other nodes. Also records the name, for
-    `purge --model`."""
+    """Validate the namespace JSON that an engine serves under the model name `name`, and return it as text.
+
+    The text is passed on to other nodes. Also records the name, for `purge --model`.
+    """
     checked = spaces.namespace_from_json(space)
     held.provenance.serves(Served(name, checked.model, checked.revision))
     return space.decode()

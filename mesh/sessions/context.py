@@ -1,4 +1,4 @@
-"""What all sessions of an agent share."""
+"""The state that all client connections (sessions) of an agent share."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from kvmesh.transport.throttle import Throttle
 
 @dataclass(slots=True)
 class AgentContext:
-    """The parts of one agent, and what it knows of its clients."""
+    """The components of one agent, and its records of connected clients."""
 
     node: str
     epoch: int
@@ -49,7 +49,7 @@ class AgentContext:
     """How many connections each client process has open."""
     gpu_copies: GpuCopies = field(default_factory=GpuCopies)
     numbers: Iterator[int] = field(default_factory=itertools.count)
-    """The numbers of the next sessions."""
+    """Generates a unique number for each new session."""
     engine_processes: set[ProcessId] = field(default_factory=set)
     """The connected processes that are engines."""
     refused_clients: Counter[str] = field(default_factory=Counter)

@@ -1,12 +1,12 @@
-"""One get of a client: the held chunks of its chain are leased at once, the others are fetched and reported.
+"""Serves one get request: leases the locally held chunks at once, fetches the others, and reports progress.
 
-A get reports the chain in prompt order, and ends at the first chunk that it cannot have. It returns the leases of the
-chunks behind that one. The first report comes at once, and the last one at the end. Between them there are reports only
-if the client waits for the next chunk. If a part of each chunk is wanted, a whole chunk that is held serves as well. A
-get with a stall time also reports at that interval, so that its client can tell a slow peer from a hung agent.
+A get reports chunks to the client in prompt order. It stops at the first miss, and releases its leases on later chunks.
+The first progress message is sent at once and the last one at the end; others are sent only if the client is waiting
+for the next chunk. A request for a slice of each chunk can also be served from a whole chunk. A get with a stall
+timeout also sends a heartbeat at that interval, so that its client can tell a slow peer from a hung agent.
 
-`PendingGet` is a get that waits for peers. A get whose chunks are all here needs none (`lease_local`). Runs on the
-agent's loop.
+`PendingGet` is a get that waits for peers. If all chunks are local, `lease_local` is enough. Runs on the agent's event
+loop.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from kvmesh.transport.interface import Slice
 PROGRESS_GATHER_S_MIN: Final = 0.005
 PROGRESS_GATHER_S_MAX: Final = 0.05
 PROGRESS_GATHER_SHARE: Final = 1 / 8
-"""The time between two reports to a client, as a share of the time that its get has taken. Each report wakes two
-processes, and takes CPU time from the transfer."""
+"""The interval between progress messages, as a fraction of the get's elapsed time. Messages are batched because each
+one wakes two processes, and takes CPU time from the transfer."""
 
 
 log = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ def lease_local(store: Store, lease: ClientLease, keys: Sequence[bytes], part: S
 
 
 def by_key(chunks: Sequence[Chunk], keys: Sequence[bytes], part: Slice | None) -> dict[bytes, Chunk]:
-    """`chunks` by the keys of the request. A part of a chunk is stored under a key of its own."""
+    """Index `chunks` by the requested keys, which differ from the stored keys for slices of chunks."""
     if part is None:
         return {chunk.key: chunk for chunk in chunks}
     wholes = {part_key(key, part): key for key in keys}
@@ -73,7 +73,7 @@ def progress_message(
     moved: int = 0,
     misses: Sequence[Miss] = (),
 ) -> protocol.GetProgress:
-    """The message that `chunks` are leased."""
+    """Build the progress message that tells the client that `chunks` are leased to it."""
     return protocol.GetProgress(
         id_,
         [chunk.offset for chunk in chunks],
@@ -87,8 +87,10 @@ def progress_message(
 
 
 class PendingGet(msgspec.Struct, eq=False):
-    """One get that waits for peers. It continues in the same turn of the loop in which a chunk arrives: there is no
-    task that would have to be woken first."""
+    """One get that is waiting for chunks from peers.
+
+    It is driven by callbacks, not by a task, so it resumes in the same event-loop iteration in which a chunk arrives.
+    """
 
     id: int
     store: Store
@@ -96,15 +98,15 @@ class PendingGet(msgspec.Struct, eq=False):
     miss_reasons: MissReasons
     send: Callable[[protocol.Message], None]
     on_end: Callable[[PendingGet], None]
-    """Called once, when all is reported, or the get was cancelled."""
+    """Called once, after the final report or when the get is cancelled."""
     lease: ClientLease
     keys: Sequence[bytes]
     held: dict[bytes, Chunk]
-    """The chunks that were leased at the start, and that the prefix has not reached yet."""
+    """The local chunks that were leased at the start and have not been appended to `chunks` yet."""
     request: FetchRequest
     began_s: float
     misses: list[Miss] = msgspec.field(default_factory=list)
-    """The reasons of all chunks that were not found, at the end."""
+    """The miss reasons of the chunks not found; set when the get finishes."""
     fetched: int = 0
     chunks: list[Chunk] = msgspec.field(default_factory=list)
     """The prefix that has arrived."""
@@ -115,7 +117,7 @@ class PendingGet(msgspec.Struct, eq=False):
     """The cost model has refused a fetch once."""
     _report_at_s: float = 0.0
     _stalls_at_s: float = 0.0
-    """When to check the progress again."""
+    """The monotonic time of the next stall check."""
     _is_watched: bool = False
     _awaited: Flight | None = None
     _timer: asyncio.TimerHandle | None = None
@@ -167,8 +169,10 @@ class PendingGet(msgspec.Struct, eq=False):
         self._end()
 
     def _advance(self) -> Reason | None:
-        """Take the chunks that have arrived. Returns why the next one will not come; None if it is in transit, or if
-        there is no next one."""
+        """Append the chunks that have arrived to `chunks`.
+
+        Returns the miss reason of the next chunk; None if that chunk is still being fetched, or the get is complete.
+        """
         while self.found < len(self.keys):
             key = self.keys[self.found]
             if key in self.held:
@@ -179,7 +183,7 @@ class PendingGet(msgspec.Struct, eq=False):
             if flight is None:
                 return Reason.HOLDER_GONE if self.fetcher.is_closed else Reason.ABSENT
             if not flight.is_done:
-                # A flight belongs to all its waiters: the deadline of one must not end it for the others.
+                # Several gets may share an in-flight fetch, so this get's deadline must not cancel the fetch.
                 if time.monotonic() >= self.request.deadline or self._has_stalled(flight):
                     return Reason.DEADLINE
                 self._await(flight)
@@ -192,7 +196,7 @@ class PendingGet(msgspec.Struct, eq=False):
 
             chunk = flight.chunk
             if chunk is None or self.store.leased(self.lease, chunk.offset) is not chunk:
-                return Reason.EVICTED  # the lease has expired, or the chunk itself
+                return Reason.EVICTED  # either the lease or the chunk has expired
             self.chunks.append(chunk)
             del self._flights[key]
             if not flight.is_from_disk:
@@ -200,17 +204,17 @@ class PendingGet(msgspec.Struct, eq=False):
         return None
 
     def _fetch_rest(self, next_key: bytes) -> Flight | None:
-        """Fetch all chunks that are neither held nor in transit. Returns the flight of `next_key`, if it has one."""
+        """Start fetching all chunks that are neither held nor in flight. Returns the fetch of `next_key`, if any."""
         missing = [key for key in self.keys[self.found :] if key not in self.held and key not in self._flights]
         self._flights.update(self.fetcher.fetch(self.lease, missing, self.request))
         return self._flights.get(next_key)
 
     def _prepare_retry(self, reason: Reason) -> bool:
-        """Forget the failed flights, if a fetch that ended for `reason` is worth repeating. Returns whether it is.
+        """Return whether a fetch that failed for `reason` should be retried. If so, forget the failed fetches.
 
-        The deadline or the cost model of another get may have ended the fetch, and all its remaining chunks with it.
-        They are fetched again together, with this get's limits. After a refusal by the cost model that happens only
-        once: the next refusal may be due to this get's own prefill throughput.
+        A shared fetch may have been aborted, with all its remaining chunks, by another get's deadline or cost model.
+        Those chunks are retried together, with this get's limits. A refusal by the cost model is retried only once,
+        since the second refusal may be due to this get's own prefill throughput.
         """
         is_refusal = reason is Reason.SLOWER_THAN_COMPUTING
         may_be_due_to_another = reason is Reason.DEADLINE or (is_refusal and not self._was_refused)
@@ -225,8 +229,10 @@ class PendingGet(msgspec.Struct, eq=False):
         return True
 
     def _has_stalled(self, flight: Flight) -> bool:
-        """Whether the awaited chunk's holders have sent nothing for too long. If not, the client gets a sign of
-        life."""
+        """Whether the awaited chunk's holders have sent nothing within the stall timeout.
+
+        If a check is due and they are still sending, this sends the client a heartbeat.
+        """
         now = time.monotonic()
         if now < self._stalls_at_s or flight.progress_at is None:
             return False
@@ -242,13 +248,13 @@ class PendingGet(msgspec.Struct, eq=False):
         self._reported = self.found
 
     def _await(self, flight: Flight) -> None:
-        """Continue when the flight has ended; before that, when a report or a check is due, and at the deadline."""
+        """Arrange to resume when the fetch `flight` ends, or sooner for a progress report, stall check or deadline."""
         if flight is not self._awaited:
             self._awaited = flight
             flight.watchers.append(self._resume)
 
         wake_s = self._stalls_at_s
-        if flight.request is not self.request:  # a fetch that was made for this get ends at its deadline by itself
+        if flight.request is not self.request:  # only a fetch that this get started enforces this get's deadline
             wake_s = min(self.request.deadline, wake_s)
         if self._reported < self.found:
             now = time.monotonic()
@@ -290,7 +296,7 @@ class PendingGet(msgspec.Struct, eq=False):
             )
         )
 
-        # In the order in which the chunks arrived, the prefix would be evicted first.
+        # Refresh the eviction order: if it stayed in arrival order, the start of the prefix would be evicted first.
         self.store.touch_piece([chunk.key for chunk in self.chunks], is_hit=True)
 
     def _end(self) -> None:

@@ -1,4 +1,6 @@
-"""The handshake with a client: refuses it, or welcomes it and passes it the arena. Runs on the agent's loop."""
+"""The handshake with a client: refuses it, or accepts it and sends it the arena's file descriptor.
+
+Runs on the agent's event loop."""
 
 from __future__ import annotations
 
@@ -41,12 +43,12 @@ def refusal(context: AgentContext, version: int, refused_user: int | None) -> KV
 
 
 def send_welcome(context: AgentContext, descriptor: int, version: int, session: int) -> None:
-    """Accept the client of `version` at the socket `descriptor`, to which nothing was written yet."""
+    """Accept a client that speaks protocol `version`. Nothing may have been written to its socket `descriptor` yet."""
     agreed = min(version, AGENT_PROTOCOL_VERSION)
     welcome = protocol.Welcome(0, agreed, context.node, context.epoch, context.arena.size_bytes, session)
 
-    # The frame is sent without asyncio, together with the descriptor that belongs to it. The socket is not duplicated:
-    # there may be no descriptor left for that.
+    # Bypass asyncio, so that the frame and the arena's file descriptor go out in one message. Wrap the socket instead
+    # of duplicating it, since the process may have run out of file descriptors.
     raw = socket.socket(fileno=descriptor)
     try:
         socket.send_fds(raw, [protocol.frame(welcome)], [context.arena.fileno()])

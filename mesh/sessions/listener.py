@@ -2,7 +2,7 @@
 
 A client of another user is recognized by its credentials, refused, and told why. With ``--socket-group`` the kernel
 decides which processes may connect, by the permissions of the socket. `kvmesh.sessions.socket_file` makes the socket,
-and restores it if it was removed. Runs on the agent's loop.
+and restores it if it was removed. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvmesh.transport.limits import ACCEPT_RETRY_S
 from kvmesh.transport.supervisor import supervised_task
 
 CLIENTS_MAX: Final = 1024
-"""Connections that one agent serves at once. Each process of a busy engine has up to 20."""
+"""The maximum number of concurrent client connections. Each process of a busy engine has up to 20."""
 PATH_CHECK_INTERVAL_S: Final = 1.0
 """How often an agent checks whether its socket is still there."""
 REFUSED_USERS_MAX: Final = 64
@@ -41,7 +41,7 @@ class Listener:
     """Accepts clients at one path until closed."""
 
     def __init__(self, path: Path, context: AgentContext, group: str = "") -> None:
-        """Claims `path`, also for the members of `group`. Raises `SettingsError` if that is not possible."""
+        """Bind the socket at `path`, and let the members of `group` connect too. Raises `SettingsError` on failure."""
         self._socket_file = SocketFile(path, group)
         self._for_group = bool(group)
         self._context = context
@@ -71,7 +71,7 @@ class Listener:
         self._socket_file.close()
         for session in list(self._sessions):
             session.close()
-        await self._empty.wait()  # asyncio ends the connections in the next turns of the loop
+        await self._empty.wait()  # asyncio closes the connections in later event-loop iterations
         self._socket_file.unlock()
 
     async def _watch_path(self) -> None:
@@ -141,7 +141,7 @@ async def _cancel(task: asyncio.Task[None] | None) -> None:
 
 
 def _other_user(connection: socket.socket) -> int | None:
-    """The user of the client's process; None if it is this process's own, or root."""
+    """The uid of the client process; None if it runs as the agent's own user or as root."""
     raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     _, user, _ = _CREDENTIALS.unpack(raw)
     return None if user in (os.getuid(), 0) else int(user)

@@ -1,6 +1,6 @@
 """Lookups and prefetches, which lease nothing, and the fetch parameters that they share with gets.
 
-Runs on the agent's loop.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvmesh.transport.interface import Slice
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
 STALL_S_MIN: Final = 0.01
-"""The lowest stall time that a client may choose: a get wakes up at that interval."""
+"""The lower bound on a client's stall timeout, since a get wakes up once per timeout interval."""
 
 ChainRequest = protocol.GetRequest | protocol.LookupRequest | protocol.PrefetchRequest
 
@@ -35,12 +35,13 @@ def fetch_request(
     part: Slice | None = None,
 ) -> FetchRequest:
     """The fetch parameters of a request. Also records the engine's prefill throughput, which the request carries."""
-    # A connector's lookup of each chunk has the throughput at those chunks' position, which is not the engine's.
+    # A connector's per-chunk lookup carries the prefill rate at those chunks' position in the prompt. That rate must
+    # not be recorded as the engine's overall rate.
     is_positional = isinstance(request, protocol.LookupRequest) and request.shards > 0
     rate = valid_rate(request.prefill_tokens_per_s)
     context.engines.tell(engine, now, rate=None if is_positional else rate)
 
-    # A client may send any number as its deadline.
+    # Clamp the deadline, since a client may send any number.
     within_s = min(request.deadline_s, DEADLINE_MAX_S) if request.deadline_s > 0 else 0.0
     wanted = FetchRequest.of(space, now + within_s, rate, part)
     if isinstance(request, protocol.LookupRequest) or request.stall_s is None:
@@ -68,14 +69,14 @@ def lookup(
     estimate = context.fetcher.estimate(keys, wanted, other_node)
     if request.decides:
         context.held.retention.used(keys)
-        context.held.served(keys[estimate.chunks :], ())  # a get will request the others
+        context.held.served(keys[estimate.chunks :], ())  # the hits are counted by the get that follows
         misses = context.misses.find(keys, estimate.chunks, estimate.reason, wanted.space_id)
         record = get_record("lookup", engine.pid, space, now, chunks=len(keys), found=estimate.chunks, misses=misses)
         context.usage.count_lookup(record)
 
     local = estimate.missing[0] if estimate.missing else len(keys)
     if not other_node:
-        local = context.held.prefix_length(keys, local)  # with the chunks on disk
+        local = context.held.prefix_length(keys, local)  # also counts chunks on the local disks
 
     fetch_s: list[float] = []
     if request.each:

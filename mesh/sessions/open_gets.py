@@ -1,7 +1,7 @@
 """The gets of one client, from the request until the last lease is returned.
 
 Each get has a lease (`kvmesh.store.client_leases`). A get whose chunks are all in memory is answered at once; any other
-becomes a `PendingGet`. Runs on the agent's loop.
+becomes a `PendingGet`. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from kvmesh.transport.errors import CallerError, ProtocolError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 LEASES_PER_CLIENT_MAX: Final = 4096
-"""Gets of one connection that still have leases."""
+"""The maximum number of gets per connection that hold leases at the same time."""
 OWNED_CHUNKS_MAX: Final = 1_000_000
-"""Leases and reservations of one connection."""
+"""The maximum number of chunks that one connection may have leased."""
 
 
 class OpenGets:
@@ -40,7 +40,11 @@ class OpenGets:
         send: Callable[[protocol.Message], None],
         is_busy: Callable[[], bool],
     ) -> None:
-        """`session`: its number. `send` writes to its client. `is_busy`: whether no further request may wait."""
+        """Track the gets of the session with the number `session`.
+
+        `send`: writes a message to the client.
+        `is_busy`: returns whether the connection has reached its limit of pending requests.
+        """
         self._context = context
         self._session = session
         self._send = send
@@ -49,7 +53,7 @@ class OpenGets:
         """The gets that wait for peers."""
 
     def begin(self, engine: ProcessId, space: Namespace, request: protocol.GetRequest) -> None:
-        """Lease the local chunks of a chain, and fetch the others. Raises `CallerError` at a limit of the session."""
+        """Lease the local chunks of a chain, and fetch the others. Raises `CallerError` if a limit is exceeded."""
         context = self._context
         part = slice_of(space, request.part)
         keys = chain_of(request.keys)
@@ -163,9 +167,9 @@ class OpenGets:
         fetched: int = 0,
         misses: Sequence[Miss] = (),
     ) -> None:
-        """Count a get that is over. The client has its reply already."""
+        """Record the statistics of a finished get. The reply has already been sent."""
         if is_reported:
-            self._context.held.served((), keys[:found])  # the keys count as requested with the request's report
+            self._context.held.served((), keys[:found])  # the engine's `RequestReport` counts the requested keys
             self._context.usage.count_chunks(found, fetched)
             return
 
@@ -185,10 +189,10 @@ class OpenGets:
         self._context.usage.count_get(record, keys, wanted, space.shard[1], rate)
 
     def _end_if_unused(self, lease: ClientLease) -> None:
-        """End a lease if nothing is leased by it any more, and nothing will be."""
+        """End a lease once it covers no chunks and its get has finished."""
         leases = self._context.leases
         over = not lease.busy and not self._context.store.lease_count(lease)
-        if over and leases.find(lease.session, lease.get) is lease:  # a new get may have the same number
+        if over and leases.find(lease.session, lease.get) is lease:  # a newer get may have reused the id
             leases.end(lease.session, lease.get)
 
     def _leases_too_much(self) -> bool:

@@ -1,6 +1,6 @@
 """The agent's side of puts: reserves extents of the arena for one client, and commits them once they are written.
 
-Runs on the agent's loop.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class SessionPuts:
 
         now = time.monotonic()
         expires_s = None if request.ttl_s is None else now + request.ttl_s
-        self._store.touch_piece((*keys, *parents))  # so that the prefix of a chain is not evicted for its end
+        self._store.touch_piece((*keys, *parents))  # so that making room does not evict this chain's own prefix
         reserve = functools.partial(
             self._store.reserve,
             self,
@@ -52,7 +52,8 @@ class SessionPuts:
             now=now,
         )
 
-        # `request.places` ends at the last key. A key before its start has the place 0, which means none.
+        # `request.places` has the prompt's position ids (`Chunk.place`), and its last entry belongs to the last key. If
+        # it is shorter than `keys`, the first keys get 0, which means unknown.
         key_places = ([0] * len(keys) + request.places)[-len(keys) :]
         prefix_places = set(request.places[: -len(keys)])
         offsets = []
@@ -84,7 +85,7 @@ class SessionPuts:
             self._store.abandon(self, key)
 
     def scratch(self, size_bytes: int) -> int | None:
-        """Serve a `ScratchRequest`. The extent has an owner of its own, so no request can commit it."""
+        """Serve a `ScratchRequest`. The extent is reserved under a separate owner, so the client cannot commit it."""
         owner = (self, "scratch")
         self._store.drop_owner(owner)
         if not size_bytes:

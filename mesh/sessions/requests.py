@@ -1,9 +1,9 @@
 """Records an engine's reports: its load, its tagged prompts, and each request.
 
 A request's report says where the tokens of its prompt came from, and why the rest was not loaded. The engine knows how
-many tokens its own cache had, and how many it loaded. The agent knows how the loaded chunks came here: the first
-request that uses a chunk after a fetch or a prefetch counts it for the peer or the disk, and later ones for memory.
-Runs on the agent's loop.
+many tokens its own cache had, and how many it loaded. The agent knows where the loaded chunks came from. The first
+request that uses a fetched or prefetched chunk counts it as a peer or disk hit; later ones count it as a memory hit.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from kvmesh.transport.limits import DEADLINE_MAX_S
 
 
 def count_request(context: AgentContext, engine: ProcessId, space: Namespace | None, report: RequestReport) -> int:
-    """Count the report of the process `engine`. Returns how many chunks of the prompt were not computed."""
+    """Record a request report from the process `engine`. Returns how many chunks of the prompt were cache hits."""
     now = time.monotonic()
     cached = report.engine_tokens + report.loaded_tokens
     if cached > report.prompt_tokens:
@@ -146,7 +146,7 @@ def _tokens_by_source(
     else:
         chunks = [store.get(keys[index]) or store.get(part_key(keys[index], part)) for index in indexes]
 
-    # A load that is larger than memory has evicted some of its chunks. These count like the ones next to them.
+    # A load that is larger than the arena evicts some of its own chunks. Attribute those to their neighbours' source.
     source = next((chunk.fetched_from for chunk in chunks if chunk), "")
     for index, chunk in zip(indexes, chunks, strict=True):
         if chunk:
@@ -169,17 +169,21 @@ def _misses(
     wanted: FetchRequest,
     reported: Reason | None,
 ) -> list[Miss]:
-    """Why the chunks from `found` on were computed. `reported`: the engine's reason, if its load failed, or if it knows
-    of other shards and layers."""
+    """The miss reasons of the chunks from index `found` on, which the engine had to prefill.
+
+    `reported`: the engine's own miss reason. It is set if the load failed, or if the cause lies in another shard or
+    layer type, which only the engine knows about.
+    """
     if found >= len(keys):
         return []
 
     estimate = fetcher.estimate(keys[found:], wanted)
     is_here = not estimate.missing or estimate.missing[0] > 0
-    # No node has the chunks of another shard or layer type, or the request's own save has overtaken its report.
+    # The chunks are available but were not loaded. Either no node has the matching chunks of another shard or layer
+    # type, or this request saved the chunks itself before its report arrived.
     if estimate.chunks and (reported is Reason.ABSENT or (reported is None and is_here)):
         return [Miss(Reason.ABSENT, len(keys) - found)]
-    if reported is Reason.LATE and not estimate.chunks:  # a lookup reply in time would not have helped
+    if reported is Reason.LATE and not estimate.chunks:  # a timely lookup reply would also have been a miss
         reported = None
 
     estimated = Reason.LATE if estimate.chunks else estimate.reason

@@ -6,7 +6,7 @@ not matter whether the client exited, crashed, was killed or broke the protocol.
 
 Requests that need no peer are answered at once. A `GetRequest` or a query that waits for peers runs beside the others,
 so a slow chain never delays the requests behind it. A connection has at most `CLIENT_REQUESTS_MAX` of these. Runs on
-the agent's loop. It never touches the bytes of chunks.
+the agent's event loop. It never touches the bytes of chunks.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ from kvmesh.transport.limits import MIB
 from kvmesh.transport.tasks import spawn
 
 CLIENT_REQUESTS_MAX: Final = 64
-"""Requests of one connection that an agent works on at once."""
+"""The maximum number of pending requests per connection."""
 SESSION_BACKLOG_BYTES_MAX: Final = 16 * MIB
-"""Replies that wait because the client does not read them. Beyond this the connection is closed."""
+"""The limit on buffered replies that a client has not read. A connection that exceeds it is closed."""
 
 log = logging.getLogger(__name__)
 
 
 class Session(asyncio.Protocol):
-    """One connection. The loop calls its methods. `on_gone` is called at its end."""
+    """The asyncio protocol of one client connection. `on_gone` is called when the connection closes."""
 
     def __init__(
         self, context: AgentContext, on_gone: Callable[[Session], None], refused_user: int | None = None
     ) -> None:
-        """`refused_user`: the client is a process of this user, and is told that it may not use the agent."""
+        """`refused_user`: the client's uid, if that user may not use the agent. The handshake then sends an error."""
         self._context = context
         self._refused_user = refused_user
         self._on_gone = on_gone
@@ -66,7 +66,7 @@ class Session(asyncio.Protocol):
         self._hello_timer: asyncio.TimerHandle
 
         self._tasks: set[asyncio.Task[None]] = set()
-        """The requests other than gets that wait for peers or disks. They end with the connection."""
+        """Pending requests, other than gets, that wait for peers or disks. They are cancelled on disconnect."""
         self._spaces = SessionSpaces(context)
         self._puts = SessionPuts(context)
         self._gets = OpenGets(context, self._number, self._send, self._is_busy)
@@ -105,7 +105,7 @@ class Session(asyncio.Protocol):
             self._transport.close()
 
     def close(self) -> None:
-        """End the connection, and take back all that the client has."""
+        """Abort the connection, which releases the client's leases, reservations and namespaces."""
         self._transport.abort()
 
     # --- inside ----------------------------------------------------------------------------------------------------
@@ -128,7 +128,7 @@ class Session(asyncio.Protocol):
         context.connections[self._engine] += 1
 
     def _forget_connection(self) -> None:
-        """Count this connection as closed. With its last connection, the client's process has ended for the agent."""
+        """Count this connection as closed. If it was the client process's last one, treat the process as exited."""
         context = self._context
         engine = self._engine
         context.connections[engine] -= 1
@@ -270,7 +270,7 @@ class Session(asyncio.Protocol):
             log.info("the engine with pid %d has connected", self._engine.pid)
 
     def _is_busy(self) -> bool:
-        """Whether as many requests wait for peers as one connection may have."""
+        """Whether this connection has reached its limit of pending requests."""
         return len(self._tasks) + len(self._gets.pending) >= CLIENT_REQUESTS_MAX
 
     def _spawn_checked(self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: Any) -> None:

@@ -8,9 +8,8 @@ agent ends. So a socket that a killed agent left behind can simply be replaced.
 | none | 0700 | 0600 | the agent's own user, and root |
 | given | 0750, of the group | 0660, of the group | the members of the group as well |
 
-Cleaners of temporary folders, and the end of a login session, remove folders that a running agent uses.
-`SocketFile.restore` claims the path again. This module does not accept connections. Called on the agent's loop; no call
-waits.
+Temp-file cleaners and user logouts can remove directories that a running agent uses. `SocketFile.restore` then
+recreates the files. This module does not accept connections. It runs on the agent's event loop, and no call blocks.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ log = logging.getLogger(__name__)
 
 
 class SocketFile:
-    """One path, claimed until closed. `listening` is the socket that is bound there."""
+    """Exclusive ownership of one socket path, until closed. `listening` is the socket that is bound to it."""
 
     def __init__(self, path: Path, group: str = "") -> None:
         """Claims `path`. Raises `SettingsError` if that is not possible."""
@@ -59,8 +58,11 @@ class SocketFile:
         return self._has_lock() and _inode(self.path) == self._socket_inode
 
     def restore(self) -> None:
-        """Recreate the folder, lock and socket if they were removed. `listening` may be another socket afterwards, so
-        nobody may be using it. Raises `SettingsError` if the path cannot be used for now."""
+        """Recreate the folder, lock and socket if they were removed.
+
+        This may replace `listening`, so the caller must stop accepting on it first. Raises `SettingsError` if the path
+        is currently unusable.
+        """
         if not self._has_lock():
             _make_folder(self.path.parent, self._group)
             lock = _lock(self.path)
@@ -99,7 +101,7 @@ def check_free(path: Path) -> None:
 
 
 def listens(path: Path) -> bool:
-    """Whether a process accepts connections at the socket. If this cannot be known, it counts as yes."""
+    """Whether a process accepts connections at the socket. Returns True if that cannot be determined."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:
@@ -107,7 +109,7 @@ def listens(path: Path) -> bool:
         except (ConnectionRefusedError, FileNotFoundError):
             return False
         except OSError:
-            return True  # its queue is full, most likely
+            return True  # most likely the listen backlog is full
     return True
 
 
@@ -142,7 +144,7 @@ def _make_folder(folder: Path, group: int | None) -> None:
 
 
 def _give(path: Path, group: int, mode: int) -> None:
-    """Give `path` to the group."""
+    """Set the group and the permissions of `path`."""
     try:
         os.chown(path, -1, group, follow_symlinks=False)
     except PermissionError:
@@ -154,7 +156,7 @@ def _give(path: Path, group: int, mode: int) -> None:
 
 
 def _look_for_closed_folders(path: Path, group: int, name: str) -> None:
-    """Warn if the group's members cannot reach the socket. An ACL may let them, so this is not an error."""
+    """Warn if the group's members cannot reach the socket. Not an error, since an ACL may grant access."""
     for folder in path.absolute().parents:
         status = folder.stat()
         enter_bits = stat.S_IXOTH

@@ -1,4 +1,4 @@
-"""The namespaces that one client has opened on its connection. Runs on the agent's loop."""
+"""The namespaces that one client has opened on its connection. Runs on the agent's event loop."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class SessionSpaces:
         self._open = protocol.OpenSpaces()
 
     def open(self, request: protocol.OpenSpaceRequest) -> list[str]:
-        """Open a namespace. Returns notes on why it will miss the chunks that peers have of its model."""
+        """Open a namespace. Returns warnings that explain why it cannot use chunks that peers hold for its model."""
         space = namespace_from_json(request.space)
         if space.chunk_bytes > self._context.arena.size_bytes:
             raise ChunkTooLargeError(

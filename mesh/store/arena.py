@@ -37,7 +37,7 @@ class Arena:
         self._fd = self._tracked_fd = -1
         self._allocated_bytes = 0
         self.registered_bytes = 0
-        """How much of this mapping is registered with CUDA, from its start. Those pages are in the page table."""
+        """The number of leading bytes of this mapping that are registered with CUDA, and thus already faulted in."""
 
         try:
             self._map = syscalls.map_arena(fd, size_bytes, writable=writable)
@@ -84,7 +84,9 @@ class Arena:
         return self._fd
 
     def allocated_bytes(self) -> int:
-        """How many bytes from the start are allocated. A process that touches a later page is charged for it.
+        """The number of leading bytes that are backed by physical memory.
+
+        A later page is charged to the memory usage of the first process that touches it.
 
         This queries the kernel, not the agent, so it works with agents of every release. Huge pages have no holes.
         """
@@ -106,14 +108,17 @@ class Arena:
         self._map.move(target, source, size_bytes)
 
     def map_pages(self, offset: int, size_bytes: int) -> None:
-        """Map the pages of an extent before they are written. The first write to each takes a page fault, which costs
-        four times as much as copying the page. A read maps its neighbours too."""
+        """Prefault the pages of an extent before they are written.
+
+        Otherwise the first write to each page faults, which costs four times as much as copying the page. This uses
+        reads, since a read fault also maps the neighbouring pages (fault-around).
+        """
         if size_bytes >= 2 * FAULT_AROUND_BYTES:
             np.frombuffer(self.view(offset, size_bytes), np.uint8)[::FAULT_AROUND_BYTES].max()
 
     def close(self) -> None:
         """Unmap. If views are still alive, the mapping is removed with the last of them."""
-        # A memoryview or mmap with exports refuses to close. The exports keep the mapping, and free it at their end.
+        # A memoryview or mmap cannot be closed while it has exported buffers. The last of them frees the mapping.
         with contextlib.suppress(BufferError):
             self._bytes.release()
             self._map.close()
@@ -123,13 +128,16 @@ class Arena:
 
 
 def _allocate_huge_pages(fd: int, size_bytes: int) -> int:
-    """Allocate the pages for `size_bytes`, and return their size. The reservation that a mapping makes is not enough: a
-    cgroup's limit applies at the first write, which would kill an engine with SIGBUS."""
+    """Preallocate huge pages for `size_bytes`, and return their total size in bytes.
+
+    The reservation that mmap makes is not enough: a cgroup limit is enforced only at the first write, where it would
+    kill an engine with SIGBUS.
+    """
     page_bytes = os.fstat(fd).st_blksize
     pages = -(-size_bytes // page_bytes)
 
     try:
-        # NUMA policy is per thread, so use a temporary one.
+        # NUMA policy is per thread, so use a temporary thread.
         with ThreadPoolExecutor(1, initializer=syscalls.interleave_thread) as thread:
             thread.submit(os.posix_fallocate, fd, 0, pages * page_bytes).result()
     except OSError as error:

@@ -11,15 +11,15 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
 AWAITED_S: Final = 60.0
-"""How long a chunk is awaited. Without a GPU, an engine's step takes many seconds."""
+"""How long to wait for a chunk to arrive. This is generous because an engine step on a CPU takes many seconds."""
 AWAITED_MAX: Final = 1 << 18
-"""More than the chunks of a million tokens at TP 8, with five kinds of layers."""
+"""The maximum number of awaited chunks. It covers a million-token prompt at TP 8, with five layer types."""
 
 ValueT = TypeVar("ValueT")
 
 
 class AwaitedChunks(OrderedDict[bytes, tuple[ValueT, float]]):
-    """By chunk key, the oldest first: the value that waits for the chunk, and the end of the wait."""
+    """Maps a chunk key to (the value to apply when the chunk arrives, the deadline). The oldest entry comes first."""
 
     def expect(
         self, keys: Iterable[bytes], value: ValueT, now: float, merge: Callable[[ValueT, ValueT], ValueT] | None = None

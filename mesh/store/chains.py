@@ -1,4 +1,4 @@
-"""The held chunks of one store by key, and how they follow each other in their chains. No I/O."""
+"""The held chunks of one store by key, and the parent-child links between them. No I/O."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from typing import Final
 from kvmesh.store.chunk import Chunk
 
 WALKED_MAX: Final = 32
-"""How many chunks before a piece of a chain are marked as used at once."""
+"""When a piece of a chain is used, at most this many of its ancestors are marked as used immediately."""
 
 
 class Chains:
-    """Keeps `Chunk.followers` up to date."""
+    """Indexes the held chunks by key, and maintains each chunk's number of children (`Chunk.followers`)."""
 
     def __init__(self) -> None:
         self.chunks: dict[bytes, Chunk] = {}
         self._orphans: Counter[bytes] = Counter()
-        """By key that is not held: how many held chunks have it as their parent."""
+        """For each parent key that is not held itself, the number of its held children."""
 
     def followers(self, key: bytes) -> int:
         """How many held chunks have `key` as their parent, whether or not that is held."""
@@ -26,7 +26,7 @@ class Chains:
         return self._orphans[key] if chunk is None else chunk.followers
 
     def add(self, chunk: Chunk) -> None:
-        """A chunk is admitted."""
+        """Index a newly admitted chunk, and link it to its parent."""
         if self._closes_cycle(chunk):
             chunk.parent = b""
 
@@ -38,10 +38,10 @@ class Chains:
             self._orphans[chunk.parent] += 1
         else:
             parent.followers += 1
-            chunk.parent = parent.key  # one object for both saves 80 bytes
+            chunk.parent = parent.key  # sharing the parent's key object saves 80 bytes per chunk
 
     def remove(self, chunk: Chunk) -> None:
-        """A chunk is gone."""
+        """Remove a chunk from the index, and unlink it from its parent."""
         del self.chunks[chunk.key]
         if chunk.followers:
             self._orphans[chunk.key] = chunk.followers
@@ -91,7 +91,10 @@ class Chains:
         return found, is_cut
 
     def _closes_cycle(self, chunk: Chunk) -> bool:
-        """Client-chosen keys may form a cycle, whose chunks would all wait for each other's eviction."""
+        """Whether adding `chunk` would create a cycle of parent links.
+
+        Clients choose the keys, so that is possible. No chunk in a cycle could be evicted, since each has a child.
+        """
         if chunk.parent == chunk.key:
             return True
         if chunk.key not in self._orphans:
@@ -100,8 +103,10 @@ class Chains:
 
 
 def lineage(chunks: Mapping[bytes, Chunk], key: bytes, met: set[bytes]) -> Iterator[Chunk]:
-    """The chunk `key` and its prefix, backwards, up to a chunk that is missing or in `met`. Adds their keys to
-    `met`."""
+    """Yield the chunk `key` and then its ancestors, stopping at a chunk that is missing or already in `met`.
+
+    Adds the yielded keys to `met`.
+    """
     while key not in met and (chunk := chunks.get(key)) is not None:
         met.add(key)
         yield chunk

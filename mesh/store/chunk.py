@@ -9,7 +9,7 @@ import msgspec
 
 
 class ReserveRefusal(enum.IntEnum):
-    """Why a reservation got no extent. Negative, so that one field of a message can have an offset or one of these."""
+    """Why a reservation was refused. Negative, so that one message field can hold either an offset or a refusal."""
 
     EXISTS = -1
     """The chunk is held already."""
@@ -33,11 +33,11 @@ class Chunk(msgspec.Struct, eq=False, gc=False):
     whole: bytes = b""
     """For a slice: the key of its whole chunk. Only this node can use a slice, so it is not in the journal."""
     pinned: bool = False
-    """A pin of the `RetentionTable` protects this copy. A copy that was read back from a disk needs no pin."""
+    """A pin in the `RetentionTable` protects this copy from eviction. Not needed for a copy read back from disk."""
     is_kept: bool = False
-    """A retention hint protects this copy, within the store's share."""
+    """A retention hint protects this copy from eviction, subject to the store's limit on retained bytes."""
     copies: int = 0
-    """How many copies of this chunk, as to a disk or a cache node, are in progress."""
+    """The number of copy operations in progress on this chunk, for example to a disk or a cache node."""
     made_s: float = 0.0
     """When the chunk was stored on this node, in seconds since 1970."""
     maker: str = ""
@@ -45,7 +45,7 @@ class Chunk(msgspec.Struct, eq=False, gc=False):
     fetched_from: str = ""
     """The tier of a fetched chunk ("peer" or "disk"). Cleared once the first request that loads it is counted."""
     used_s: float = 0.0
-    """When the chunk was last used, on the clock of its store's order."""
+    """When the chunk was last used, on the clock of its store's `Eviction`."""
     is_duplicate: bool = False
     """The chunk is evicted early, since a peer has it (`duplicates`)."""
     reads: int = 0
@@ -55,15 +55,15 @@ class Chunk(msgspec.Struct, eq=False, gc=False):
     corrupt: bool = False
     """The chunk's bytes do not match its checksum."""
     place: int = 0
-    """Identifies a position of a prompt. The chunks of all shards and kinds of layers there share it, and are useful
-    only together. 0: unknown."""
+    """An id for this chunk's position in its prompt; 0 if unknown. The chunks of all shards and layer types at that
+    position have the same id, and are useful only together."""
     followers: int = 0
     """How many held chunks have this one as their parent."""
     is_transient: bool = False
     """The chunk only passes through memory to or from a disk, which has its whole chain. So it may be evicted before
-    its continuation."""
+    its children."""
     record: int = 0
-    """On a disk: the number of its record."""
+    """For a chunk on a disk: the number of its metadata record."""
 
     @property
     def is_evictable(self) -> bool:
@@ -78,8 +78,8 @@ class Reservation:
     chunk: Chunk
     is_speculative: bool
     prefix_end: bytes
-    """The last chunk of its prefix that was held at the time of the reservation. That chunk must not be evicted to make
-    room for its own continuation."""
+    """The key of the chunk's nearest ancestor that was held at the time of the reservation. That ancestor must not be
+    evicted to make room for its own descendants."""
     pinned: bool = False
     expires_s: float | None = None
     """The pin and expiry that the writers request. The commit enters them into the `RetentionTable`."""
@@ -95,8 +95,8 @@ class OwnerState:
     def __init__(self) -> None:
         self.reserved: set[bytes] = set()
         self.together: list[Chunk] = []
-        """Leases that were taken in one call. A chunk is listed once for each lease. Most of these leases also end
-        together, so they are counted by chunk only when one of them is looked up."""
+        """Chunks that were leased in one batch, listed once per lease. A batch is usually also released as a whole, so
+        it is moved into `counted` lazily, when a single lease is looked up."""
         self.counted: dict[int, tuple[Chunk, int]] = {}
         """All other leases: offset → chunk and number of leases."""
 
@@ -110,7 +110,7 @@ class OwnerState:
 
 @dataclass(frozen=True, slots=True)
 class StoreStats:
-    """The state of a store. The last five fields count since its start."""
+    """The state of a store. The last five fields are cumulative counters."""
 
     capacity_bytes: int
     used_bytes: int

@@ -1,13 +1,13 @@
 """Client leases, one for each get. A lease ends when all its chunks are released, the client exits, or it expires.
 
 A client sets how long a lease lasts, and renews it while it runs. A process that is stopped or hangs renews nothing. It
-loses its leases after seconds, even if its connection is still open. Before it uses a chunk again, it notices this by
-its own monotonic clock (`kvmesh.client.hit`), which is the agent's too: both run on one host.
+loses its leases after seconds, even if its connection is still open. Before it uses a chunk again, it detects the
+expiry on the monotonic clock (`kvmesh.client.hit`), which it shares with the agent since both run on one host.
 
 A reservation does not expire. A stopped writer may continue at any time, and would corrupt an extent that had been
 given to another chunk. So the extent is freed only when the kernel reports that the writer is gone.
 
-Sans-IO. A lease is an owner in the store. Runs on the agent's loop.
+Sans-IO. A lease is an owner in the store. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvmesh.store.store import Store
 
 
 class ClientLease(msgspec.Struct, eq=False):
-    """The leases of one get: an owner in the store."""
+    """The lease on all chunks of one get. It is registered with the store as the owner of those chunks' leases."""
 
     session: int
     get: int
@@ -58,7 +58,7 @@ class ClientLeaseTable:
         return list(self._sessions.get(session, {}).values())
 
     def open(self, session: int, get: int, lease_s: float, now: float) -> ClientLease:
-        """A lease for the get `get` of `session`. An open get with the same number ends."""
+        """Open a lease for the get with the id `get` in `session`. Ends any earlier lease with the same id."""
         self.end(session, get)
         lease_s = min(lease_s, LEASE_S_MAX) if lease_s > LEASE_S_MIN else LEASE_S_MIN  # NaN gets the minimum
 
@@ -84,7 +84,7 @@ class ClientLeaseTable:
         return True
 
     def end(self, session: int, get: int) -> None:
-        """Return all chunks that a get still leases."""
+        """End the lease of a get, and release all chunks that it still covers."""
         leases = self._sessions.get(session, {})
         lease = leases.pop(get, None)
         if lease is None:

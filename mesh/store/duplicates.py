@@ -1,16 +1,16 @@
-"""Evicts duplicates before last copies, so that the memories of the nodes add up.
+"""Evicts duplicates before last copies, so that the cluster's capacity is the sum of its nodes' memory.
 
 A conversation that moves to another node is fetched there, and its old copy would age through the whole LRU order. So
 a chunk that a peer has read is evicted first, unless
 
 - it is used here again, or is leased, pinned or kept;
-- another held chunk follows it: a node that lost a common prefix would seem to hold nothing;
+- it is the parent of another held chunk: a node that lost a shared prefix would seem to hold nothing;
 - the cluster index shows no new holder since the read. A new holder proves that the reader has the whole chunk in
-  memory, and two holders that served the same reader do not both evict it after that reader is gone.
+  memory. This check also keeps two nodes that served the same reader from both evicting it after that reader is gone.
 
-The same goes for the rest of its chain up to a branch, which the reader had already or takes from other holders.
+The unbranched rest of the chunk's chain is evicted early too: the reader already had it, or fetches it from others.
 
-No I/O. Runs on the agent's loop, and in `kvmesh replay`.
+No I/O. Runs on the agent's event loop, and in `kvmesh replay`.
 """
 
 from __future__ import annotations
@@ -23,14 +23,17 @@ from typing import Final
 from kvmesh.store.chunk import Chunk
 
 LOOKED_AT_MAX: Final = 16
-"""Candidates for one eviction."""
+"""The maximum number of candidate chains that one eviction examines."""
 READER_SHOWS_S: Final = 60.0
-"""If the cluster index shows no new holder this long after a read, the chunk returns to its usual place."""
+"""If the cluster index shows no new holder this long after a read, the chunk returns to the normal LRU order."""
 
 
 class Duplicates:
-    """The duplicates among `chunks`. `holders(key)`: the live nodes that have a chunk in memory, one bit for each.
-    Without it there are none."""
+    """Tracks which of `chunks` a peer has copied.
+
+    `holders(key)` returns a bitmask of the live nodes that have a chunk in memory. If `holders` is None, no chunk is
+    ever a duplicate.
+    """
 
     def __init__(
         self, chunks: Mapping[bytes, Chunk], holders: Callable[[bytes], int] | None, clock: Callable[[], float]
@@ -42,14 +45,17 @@ class Duplicates:
         self._holders = holders or (lambda _key: 0)
         self._clock = clock
         self._peer_reads: dict[bytes, tuple[int, float]] = {}
-        """By key: its holders when a peer last read it, and when that was."""
+        """Chunk key → (bitmask of holders, time) at the last read by a peer."""
         self._ends: OrderedDict[bytes, None] = OrderedDict()
-        """The keys in `_peer_reads` that had no follower: the candidates for early eviction."""
+        """The keys in `_peer_reads` that had no child chunk: the candidates for early eviction."""
         self._next: dict[bytes, bytes] = {}
-        """By key: its newest follower."""
+        """Chunk key → the key of its most recently added child."""
 
     def read_by_peer(self, key: bytes) -> None:
-        """Record a peer's read of a held chunk, which makes it and its unbranched continuation candidates."""
+        """Record a peer's read of a held chunk.
+
+        The chunk and its descendants, up to the next branch, become candidates for early eviction.
+        """
         now = self._clock()
         chunk = self._chunks.get(key)
         while chunk is not None:
@@ -68,12 +74,12 @@ class Duplicates:
         self._ends.clear()
 
     def add(self, chunk: Chunk) -> None:
-        """A chunk is admitted."""
+        """Record a newly admitted chunk as its parent's latest child."""
         if self._has_peers:
             self._next[chunk.parent] = chunk.key
 
     def remove(self, chunk: Chunk) -> None:
-        """A chunk is gone. If it went as a duplicate, its parent is the next candidate."""
+        """Forget a removed chunk. If it was evicted as a duplicate, its parent becomes the next candidate."""
         if self._next.get(chunk.parent) == chunk.key:
             del self._next[chunk.parent]
         if not self._peer_reads:
@@ -109,7 +115,7 @@ class Duplicates:
         return bool(self._holders(chunk.key) & ~holders_before)
 
     def victims(self) -> Iterator[Chunk]:
-        """Some of the duplicates, each chain from its end."""
+        """Yield evictable duplicates from up to `LOOKED_AT_MAX` chains, each from its last chunk backwards."""
         for key in list(islice(self._ends, LOOKED_AT_MAX)):
             end = self._chunks[key]
             _, read_s = self._peer_reads[key]

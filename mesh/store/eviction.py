@@ -1,4 +1,4 @@
-"""The one answer to "what is evicted next", for eviction itself, spills, drains and offloading to disks.
+"""The eviction order of a store, which eviction, spills, drains and offloading to disks all use. Victims come from:
 
 1. chunks that were demoted, as by ``keep_s: 0``;
 2. if there are second copies of sessions (`kvmesh.node.spill`): chunks that have been idle for `IDLE_S`, then those
@@ -8,12 +8,12 @@
 5. all others, by the policy (`order`).
 
 Pinned and retained chunks are in none of these lists, so no search for victims passes over them, however many there
-are. A prefix is evicted only after its continuations (`victim_search`).
+are. A chunk is evicted only after its children (`victim_search`).
 
-A use of a chunk is a use of its prefix. A long prompt is saved and loaded in hundreds of pieces, and walking its prefix
-for each would be quadratic. So `piece_used` defers that walk.
+Using a chunk also uses all its ancestors. A long prompt is saved and loaded in hundreds of pieces, and walking the
+ancestors for each piece would be quadratic. So `piece_used` defers that walk.
 
-Knows no memory or owners. Runs on the agent's loop, and in `kvmesh replay`.
+Independent of memory and lease owners. Runs on the agent's event loop, and in `kvmesh replay`.
 """
 
 from __future__ import annotations
@@ -35,11 +35,15 @@ from kvmesh.store.victim_search import VictimSearch
 IDLE_S: Final = 3600.0
 """A chunk that was not used for this long is unlikely to be used again."""
 DEFERRED_S_MAX: Final = 30.0
-"""How long the prefix of a piece may go on showing an earlier last use."""
+"""How long `piece_used` may defer updating the last-use time of a piece's ancestors."""
 
 
 class Eviction:
-    """The held chunks of one store. `clock` is for `Chunk.used_s`. `holders`: see `Duplicates`; a disk has none."""
+    """Ranks the held chunks of one store for eviction.
+
+    `clock`: the time source for `Chunk.used_s`.
+    `holders`: see `Duplicates`. None for a disk.
+    """
 
     def __init__(self, clock: Callable[[], float] = lambda: 0.0, holders: Callable[[bytes], int] | None = None) -> None:
         self._chains = Chains()
@@ -58,14 +62,15 @@ class Eviction:
         self._orders = list(dict.fromkeys([self._policy, self._by_age]))
 
         self._protected: dict[Chunk, None] = {}
-        """Pinned and retained chunks, which the orders do not have."""
+        """Pinned and retained chunks, which are left out of all eviction orders."""
         self._demoted: OrderedDict[Chunk, None] = OrderedDict()
         self._held_back: dict[Chunk, None] = {}
-        """Chunks that would have been evicted already, but for their continuations."""
+        """Chunks that are due for eviction, but still have child chunks."""
         self._overdue: OrderedDict[Chunk, None] = OrderedDict()
-        """Chunks whose turn has passed while a continuation, a pin or a retention held them back."""
+        """Chunks that became due for eviction while a child, pin or retention hint was still protecting them."""
         self._deferred: dict[bytes, float] = {}
-        """The ends of chains whose prefixes have yet to be marked as used, and since when; the last used last."""
+        """The keys of chunks whose ancestors have yet to be marked as used, each with the time since when that is
+        pending. The most recently used comes last."""
 
     def set_quotas(self, shares: TenantShares | None, capacity_bytes: int) -> None:
         """Give an empty store its quotas, if there are any."""
@@ -75,14 +80,19 @@ class Eviction:
 
     # --- changes ---------------------------------------------------------------------------------------------------
     def rank_ahead(self, chunks: Iterable[Chunk]) -> None:
-        """Give the policy chunks that will be added later, the coldest first. Nothing may be evicted until then."""
+        """Enter chunks into the eviction order, the coldest first, before they are added with `add`.
+
+        Nothing may be evicted until all of them have been added.
+        """
         for chunk in chunks:
             for ranking in self._orders:
                 ranking.add(chunk)
 
     def add(self, chunk: Chunk, *, is_ranked: bool = False) -> None:
-        """A chunk is admitted. It counts as used now, unless it has a time of its last use. `is_ranked`: by
-        `rank_ahead`."""
+        """Add a newly admitted chunk. It counts as just used, unless its `used_s` is already set.
+
+        `is_ranked`: `rank_ahead` has already entered the chunk into the eviction order.
+        """
         chunk.used_s = chunk.used_s or self._clock()
         self._chains.add(chunk)
         self.duplicates.add(chunk)
@@ -95,7 +105,7 @@ class Eviction:
             self.quotas.owners[chunk].order.add(chunk)
 
     def remove(self, chunk: Chunk) -> None:
-        """A chunk is gone."""
+        """Forget a chunk that has left the store."""
         if chunk in self._protected:
             del self._protected[chunk]
         else:
@@ -113,7 +123,7 @@ class Eviction:
             self._overdue.move_to_end(parent, last=False)
 
     def update_protection(self, chunk: Chunk) -> None:
-        """The pin or the retention of a held chunk may have begun or ended."""
+        """Move a held chunk out of or back into the eviction order, after its pin or retention may have changed."""
         is_protected = chunk.pinned or chunk.is_kept
         if is_protected == (chunk in self._protected):
             return
@@ -129,7 +139,7 @@ class Eviction:
         self._rank(chunk)
 
     def update_tenants(self, chunks: Iterable[Chunk]) -> None:
-        """Assign held chunks, the coldest first, to their tenants anew: those were not known at their admission."""
+        """Reassign held chunks whose tenant was unknown when they were admitted. Pass the coldest chunk first."""
         if self.quotas is not None:
             for chunk in chunks:
                 self.quotas.reassign(chunk, is_ranked=chunk not in self._protected)
@@ -152,20 +162,20 @@ class Eviction:
                 self.second_copy_bytes += chunk.size_bytes
 
     def unmark_second_copies(self, chunks: Iterable[Chunk]) -> None:
-        """Make those of these chunks that are second copies ordinary chunks."""
+        """Clear the second-copy mark of these chunks, so that they are evicted in the normal order."""
         for chunk in chunks:
             if chunk in self.second_copies:
                 del self.second_copies[chunk]
                 self.second_copy_bytes -= chunk.size_bytes
 
     def sort(self) -> None:
-        """Replay the last use of each chunk to the policy, after `Chunk.used_s` was set from outside."""
+        """Rebuild the eviction order from `Chunk.used_s`, after the caller has changed those times directly."""
         self.settle()
         self._report_use(sorted(self._by_age.victims(), key=attrgetter("used_s")), is_hit=False)
 
     # --- uses ------------------------------------------------------------------------------------------------------
     def used(self, keys: Iterable[bytes], *, is_hit: bool = False) -> None:
-        """These chunks were used, and so their prefixes. Some may not be held. `is_hit`: see `EvictionOrder.used`."""
+        """Mark these chunks and their ancestors as used, skipping unknown keys. `is_hit`: see `EvictionOrder.used`."""
         chunks = self._chains.with_prefixes(keys)
         self._use(chunks, is_hit=is_hit)
         self._take_deferred(chunks)
@@ -187,14 +197,14 @@ class Eviction:
             self.piece_used([chain[0].parent])
 
     def settle(self, age_s: float = 0.0) -> None:
-        """Mark the prefixes that `piece_used` has deferred as used, if the first of them has waited for `age_s`."""
+        """Apply the ancestor updates that `piece_used` has deferred, if the oldest is at least `age_s` seconds old."""
         if not self._deferred or self._clock() - min(self._deferred.values()) < age_s:
             return
 
         chunks = self._chains.with_prefixes(reversed(self._deferred))
         self._deferred = {}
         self._mark_used(chunks)
-        self._report_use(chunks, is_hit=False)  # not to `duplicates`: a peer's read since then still counts
+        self._report_use(chunks, is_hit=False)  # skips `duplicates`: a later peer read must stay valid
 
     # --- the order -------------------------------------------------------------------------------------------------
     def hottest(self) -> list[Chunk]:
@@ -213,14 +223,18 @@ class Eviction:
         return chunk in self.second_copies and self.duplicates.has_other_holder(chunk.key)
 
     def victims(self, prefix_end: bytes = b"", *, looked_at_max: int | None = None) -> Iterator[Chunk]:
-        """The coming victims, without `prefix_end` and its prefix. `looked_at_max` bounds the chunks that are listed
-        or passed over."""
+        """Yield the next eviction victims in order, excluding the chunk `prefix_end` and its ancestors.
+
+        `looked_at_max`: an upper bound on the chunks examined, whether they are yielded or skipped.
+        """
         ranking = itertools.islice(self._ranking(), looked_at_max)
         return VictimSearch(self.chunks, self._held_back, prefix_end, ()).victims(ranking)
 
     def victim(self, prefix_end: bytes, places: Container[int] = ()) -> Chunk | None:
-        """The next victim, as in `victims`; chunks at `places` (`Chunk.place`) stay too. The chunks that it passes over
-        are ranked anew, so that later searches are short."""
+        """The next victim, as in `victims`, but also excluding chunks at the prompt positions `places` (`Chunk.place`).
+
+        Skipped chunks are moved back in the eviction order, so that later searches are short.
+        """
         search = VictimSearch(self.chunks, self._held_back, prefix_end, places)
         victim = next(search.victims(self._ranking()), None)
         if victim is None:
@@ -254,7 +268,7 @@ class Eviction:
         yield from itertools.takewhile(self.is_idle, self._by_age.victims())
 
     def _hold_back(self, chunks: Sequence[Chunk]) -> None:
-        """Move chunks that wait for their continuations out of the way of later searches."""
+        """Exclude these chunks from victim searches until their child chunks are evicted."""
         self._report_use(chunks, is_hit=False)
         self._end_priority(chunks)
         self._held_back.update(dict.fromkeys(chunks))
@@ -299,7 +313,7 @@ class Eviction:
             self.unmark_second_copies(chunks)
 
     def _end_priority(self, chunks: Sequence[Chunk]) -> None:
-        """Take chunks out of the lists that go before the policy's."""
+        """Remove chunks from the demoted, held-back and overdue lists, so that only the policy ranks them."""
         for early in filter(None, (self._demoted, self._held_back, self._overdue)):
             for chunk in chunks:
                 early.pop(chunk, None)

@@ -1,11 +1,11 @@
-"""The free bytes of the arena or of a disk: best fit with coalescing, over plain numbers.
+"""The free-space allocator of the arena or a disk: best fit with coalescing, on plain offsets and sizes.
 
 The chunks of a namespace have one size. So the next put takes exactly the extent that an eviction has freed: best fit
 finds it, and there is hardly any fragmentation. Neighbouring holes are merged at once, so a larger chunk can take the
 place of many small ones.
 
-Only the holes are recorded, since the chunks know their own extents. Knows no memory and no keys. Runs on the agent's
-loop.
+Only the holes are recorded, since the chunks know their own extents. It touches neither memory nor chunk keys. Runs on
+the agent's event loop.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Extent(NamedTuple):
 
 
 def page_aligned(size_bytes: int) -> int:
-    """`size_bytes` rounded up to whole pages: the size of an extent for them."""
+    """`size_bytes` rounded up to whole pages, which is the size of the extent that stores that many bytes."""
     return -(-size_bytes // EXTENT_ALIGNMENT_BYTES) * EXTENT_ALIGNMENT_BYTES
 
 
@@ -102,7 +102,7 @@ class ExtentAllocator:
 
         offsets = self._offsets_of_size[size_bytes]
         if offset == next(reversed(offsets)):
-            offsets.popitem()  # unlike `del`, it leaves no gap for the next `reversed` to skip
+            offsets.popitem()  # `del` would leave a tombstone in the dict that slows down the next `reversed`
         else:
             del offsets[offset]
         if not offsets:

@@ -41,7 +41,8 @@ class Inspector:
         self._task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
         self.counts: Counter[str] = Counter()
-        """suspected: all reports; sound: the node's own copy was right; corrupt: it was wrong, and was removed."""
+        """Counts by outcome. "suspected": all reports. "sound": the local copy matched its checksum. "corrupt": it did
+        not match, and was removed."""
 
     def suspect(self, key: bytes) -> None:
         """Inspect the chunk `key` soon. Returns at once."""

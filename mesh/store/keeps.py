@@ -16,7 +16,8 @@ from kvmesh.store.extents import page_aligned
 
 GIVEN_UP_SHARE: Final = 1 / 8
 GIVEN_UP_MAX: Final = 1024
-"""If nothing else can be evicted, that fraction of the retained chunks loses its retention at once, up to so many."""
+"""If nothing else can be evicted, the fraction `GIVEN_UP_SHARE` of the retained chunks loses its retention in one
+batch, of at most `GIVEN_UP_MAX` chunks."""
 
 
 class KeptChunks:
@@ -26,7 +27,7 @@ class KeptChunks:
         """`room_bytes`: the limit on their total size. `on_give_up` gets each chunk that loses its retention early."""
         self.room_bytes = room_bytes
         self.chunks: OrderedDict[Chunk, str] = OrderedDict()
-        """Each with the label of its hint; the least recently used first."""
+        """Maps each retained chunk to the label of its retention hint. The least recently used comes first."""
         self.kept_bytes = 0
         self.bytes_by_label: Counter[str] = Counter()
         self.given_up = 0
@@ -44,13 +45,13 @@ class KeptChunks:
             self._give_up()
 
     def end(self, chunk: Chunk) -> None:
-        """The retention of a chunk has ended, or the chunk is gone."""
+        """Stop protecting a chunk, because its retention has ended or it has left the store."""
         if chunk.is_kept:
             chunk.is_kept = False
             self._count(self.chunks.pop(chunk), -page_aligned(chunk.size_bytes))
 
     def give_up_some(self) -> list[Chunk]:
-        """End some retention because nothing else can be evicted. Returns those chunks, the coldest first."""
+        """Unprotect a batch of the coldest chunks, when nothing else can be evicted. Returns them, coldest first."""
         count = min(math.ceil(GIVEN_UP_SHARE * len(self.chunks)), GIVEN_UP_MAX)
         return [self._give_up() for _ in range(count)]
 

@@ -1,10 +1,10 @@
 """The labels of a node's chunks, in memory and on disk. ``kvmesh purge --label`` selects chunks by them.
 
 A chunk may have any number of labels, and its disk record has 104 bytes for them. So a `LabelSet` is a Bloom filter. It
-never misses a label. A chunk with 20 labels is a false positive for 1 purge in a million. One with 300 is for most
-purges, so any purge is likely to delete such a widely shared prefix. Sets are merged by ``|``, and 0 is the empty one.
+never misses a label. With 20 labels, the false-positive rate is 1 in a million. With 300 labels, most queries are
+false positives, so any purge is likely to delete such a widely shared prefix. ``|`` merges sets; 0 is the empty set.
 
-Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's loop.
+Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ LabelSet: TypeAlias = int
 
 LABEL_SET_BYTES: Final = 104
 UNKNOWN: Final = 1
-"""The chunk may have further labels, because it passed through a release that does not store them."""
+"""Flag bit: the chunk may have further labels, because it passed through a kvmesh release that does not store them."""
 UNREADABLE_LABEL: Final = "\0unreadable"
 """The label that engines send in place of an invalid one. It sets `UNKNOWN`."""
 SATURATED_BITS: Final = 8 * LABEL_SET_BYTES // 3
-"""A set with more bits has over 40 labels, and falsely matches over 1 in 10,000 other labels."""
+"""A filter with more bits set than this has over 40 labels, and falsely matches over 1 in 10,000 other labels."""
 PENDING: Final = 2
-"""The chunk was just fetched, and its holder has not reported its labels yet."""
+"""Flag bit: the chunk was just fetched, and its holder has not reported its labels yet."""
 
 
 @functools.lru_cache(1024)
 def label_set(label: str) -> LabelSet:
-    """The set of one label. The empty label stands for `UNKNOWN`. docs/disk-format.md has the formula."""
+    """The Bloom filter for one label. An empty label gives `UNKNOWN`. docs/disk-format.md has the formula."""
     if label in ("", UNREADABLE_LABEL):
         return UNKNOWN
 
@@ -54,8 +54,11 @@ def unpack_labels(packed: bytes) -> LabelSet:
 
 
 class LabelTable:
-    """The label sets of one node. A key has one while some tier `holds` its chunk, or while that is expected.
-    `on_change` gets the keys whose disk records are out of date."""
+    """The label sets of one node's chunks. A set is kept while its chunk is held, or is expected to arrive.
+
+    `holds`: returns whether any tier has a chunk.
+    `on_change`: called with the keys whose labels have changed, so that their disk records can be rewritten.
+    """
 
     def __init__(self, holds: Callable[[bytes], bool], on_change: Callable[[Sequence[bytes]], None]) -> None:
         self.sets: dict[bytes, LabelSet] = {}

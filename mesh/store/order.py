@@ -1,8 +1,8 @@
 """The eviction policy. To try another one, implement `EvictionOrder`, and return it from `new_order`.
 
-Memory, disks, each tenant under ``--quota`` and `kvmesh replay` all get their order there. A policy only ranks chunks,
-in any order that it likes. `kvmesh.store.eviction` skips those that must stay, evicts a prefix only after its
-continuations, and applies the rules for quotas and duplicates.
+Memory, disks, each tenant under ``--quota`` and `kvmesh replay` all use `new_order`. A policy only ranks chunks, and is
+free to choose any order. `kvmesh.store.eviction` skips the chunks that must stay, evicts a chunk only after its
+children, and applies the rules for quotas and duplicates.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ class EvictionOrder(Protocol):
     """The chunks of a store that are neither pinned nor retained, in the order of their eviction."""
 
     def add(self, chunk: Chunk) -> None:
-        """A chunk is admitted, or its pin or retention has ended."""
+        """Start ranking a chunk that was just admitted, or whose pin or retention has ended."""
 
     def remove(self, chunk: Chunk) -> None:
-        """A chunk is gone, pinned or retained."""
+        """Stop ranking a chunk that was removed, pinned or retained."""
 
     def used(self, chunks: Sequence[Chunk], *, is_hit: bool) -> None:
         """These chunks are in use; a prompt's last chunk comes first.
@@ -35,7 +35,7 @@ class EvictionOrder(Protocol):
 
 
 class LruOrder:
-    """Least recently used first; of one prompt the end first."""
+    """Evicts the least recently used chunk first. Within a prompt, the last chunk is evicted first."""
 
     def __init__(self) -> None:
         self._chunks: OrderedDict[Chunk, None] = OrderedDict()

@@ -1,8 +1,8 @@
-"""The positions of a prompt's prefix, for a prompt that has several chains (`Chunk.place`).
+"""Caches the position ids (`Chunk.place`) of a prompt's prefix, while a prompt with several chains is being saved.
 
-A new chunk must not evict the prefix of another shard or kind of layers of its own prompt, so its eviction needs the
-places of its whole prefix. Collecting them for each put would make a save quadratic in the prompt's length. So the set
-is built once, and passed on from each chunk to the next. Sans-IO.
+Making room for a new chunk must not evict its own prompt's prefix in another shard or layer type. So the victim search
+needs the position ids of the whole prefix. Collecting them for each put would make a save quadratic in the
+prompt's length. So the set is built once, and passed on from each chunk to the next. Sans-IO.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
 
 CHAINS_MAX: Final = 128
-"""Chains that are being saved at once: 16 prompts at TP 8. A further one has its places collected again."""
+"""The maximum number of chains whose sets are cached: 16 concurrent saves at TP 8. A set that is dropped is rebuilt."""
 
 
 class PrefixPlaces:
@@ -32,8 +32,11 @@ class PrefixPlaces:
             self._by_end[key] = places
 
     def up_to(self, key: bytes, held_end: bytes, named: Collection[int]) -> set[int]:
-        """The places of the chunk `key` and its prefix. `held_end`: the last chunk of that prefix that is not merely
-        reserved. `named`: the places that the writer has named, at least those after `held_end`."""
+        """The position ids of the chunk `key` and its ancestors.
+
+        `held_end`: the nearest ancestor that is committed, not merely reserved.
+        `named`: the position ids that the writer has sent. They cover at least the chunks after `held_end`.
+        """
         places = self._by_end.get(key)
         if places is None:
             places = self._by_end[key] = {*named, *(chunk.place for chunk in lineage(self._chunks, held_end, set()))}

@@ -3,7 +3,7 @@
 Quotas act only when room is needed, and refuse no put. Then the coldest chunk of the tenant that is furthest over its
 quota goes first. Pinned and retained chunks count for their tenant, and stay.
 
-No I/O. Runs on the agent's loop, and in `kvmesh replay`.
+No I/O. Runs on the agent's event loop, and in `kvmesh replay`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 
 COMPARED_MAX: Final = 64
-"""Tenants over their quota that one eviction compares. With a share of 0, any number may be over it."""
+"""The maximum number of over-quota tenants that one eviction compares. With a quota of 0, their number is unbounded."""
 
 
 class TenantShares(NamedTuple):
@@ -51,7 +51,7 @@ class TenantOrders:
         self._over_quota: dict[Tenant, None] = {}
 
     def tenant_of(self, space_id: bytes) -> Tenant:
-        """The tenant of a namespace, with or without chunks."""
+        """The tenant that owns a namespace. Returns a new, unregistered `Tenant` if it has no chunks yet."""
         tag = self._shares.tenant_of(space_id)
         if tag in self._tenants:
             return self._tenants[tag]
@@ -100,14 +100,17 @@ class TenantOrders:
             tenant.order.used(list(own_chunks), is_hit=is_hit)
 
     def victims(self) -> Iterator[Chunk]:
-        """The chunks of the tenants over their quota. Those are expected to go on writing, so all are listed."""
+        """Yield the chunks of over-quota tenants, always from the tenant with the largest remaining excess.
+
+        All of a tenant's chunks are listed, not just its excess, since it is expected to keep writing.
+        """
         by_tenant = [_with_excess(tenant) for tenant in itertools.islice(self._over_quota, COMPARED_MAX)]
         for _, chunk in heapq.merge(*by_tenant, key=itemgetter(0), reverse=True):
             yield chunk
 
 
 def _with_excess(tenant: Tenant) -> Iterator[tuple[int, Chunk]]:
-    """A tenant's victims, each with the excess that the tenant has when its turn comes."""
+    """Yield (excess, victim) for a tenant. The excess is its bytes over quota once the earlier victims are gone."""
     excess_bytes = tenant.excess_bytes
     for chunk in tenant.order.victims():
         yield excess_bytes, chunk

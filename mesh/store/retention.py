@@ -3,17 +3,17 @@
 | column | means | ends |
 |---|---|---|
 | `pinned` | it is not evicted | by `unpin` |
-| `kept` | it is evicted last, within each tier's share (`keeps`) | in time, by `unpin`, or with its next use |
+| `kept` | it is evicted last, within each tier's share (`keeps`) | on timeout, by `unpin`, or with its next use |
 | `expiring` | it is deleted from all tiers at that time | when a longer lifetime is requested |
 | `finished` | it will not be reused, so it is evicted first and not offloaded | with its next use |
 
-One rule combines them, in `prolong`: each put, pin and retention hint requests a lifetime, on this node or on one that
-drains to it, and **the longest one counts**.
+Each put, pin and retention hint requests a lifetime, whether it is made on this node or on a node that drains to it.
+**The longest lifetime wins** (`prolong`).
 
 The tiers read the table, and are notified of changes. A key has entries only while some tier has its chunk, or a slice
-of it. A disk's records are the saved copy of the table, and of its `labels`.
+of it. The table and its `labels` are persisted in the disks' chunk records.
 
-Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's loop.
+Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, Protocol
 from kvmesh.store.label_table import LabelTable
 
 SWEPT_AT_ONCE: Final = 2048
-"""Entries that one call of `sweep` checks. Deleting so many chunks takes some tens of milliseconds."""
+"""The number of entries that one call of `sweep` checks. Deleting this many chunks takes some tens of milliseconds."""
 
 
 class Keep(NamedTuple):
@@ -59,13 +59,13 @@ class Tier(Protocol):
 
 
 class RetentionTable:
-    """The entries of one node, by chunk key. Change them by the methods only."""
+    """The pins, retention hints and expiry times of one node's chunks. Modify them only through the methods."""
 
     def __init__(self) -> None:
         self.tiers: list[Tier] = []
         self.pinned: set[bytes] = set()
         self.adopted: set[bytes] = set()
-        """The keys of `pinned` whose pin came only with a peer's drain."""
+        """The keys in `pinned` whose pin was inherited from a draining peer, and not requested on this node."""
         self.kept: dict[bytes, Keep] = {}
         self.expiring: dict[bytes, float] = {}
         self.finished: set[bytes] = set()
@@ -192,5 +192,5 @@ class RetentionTable:
 
 
 def later(first: float | None, second: float | None) -> float | None:
-    """The later of two ends. None means never."""
+    """The later of two expiry times. None means never."""
     return None if first is None or second is None else max(first, second)

@@ -1,14 +1,15 @@
 """Makes room for a chunk in a full store.
 
 Among chunks of one size, one eviction frees the extent that the next chunk takes. Among mixed sizes, which every hybrid
-model has, the victims are scattered, and evicting until a large enough hole happens would empty most of the store. So:
+model has, the victims are scattered, and evicting until a large enough hole appears would empty most of the store. So:
 
 1. Evict in the policy's order, until the victims add up to the size that is needed.
-2. If their holes do not join, clear one window of that size. In memory its chunks move into the holes, pinned ones too,
-   so the order of eviction is kept. On a disk, where moving is I/O, they are evicted.
+2. If the freed holes are not contiguous, clear one *window*: a contiguous range of that size. In memory, the window's
+   chunks (even pinned ones) are moved into the holes, which preserves the eviction order. On a disk, where moving needs
+   I/O, they are evicted.
 
 That evicts at most `EVICTED_MAX` times the size, unless a single victim is larger. A chunk that cannot fit is refused
-before anything is evicted for it. No I/O but `move`. Runs on the agent's loop.
+before anything is evicted for it. No I/O but `move`. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ from kvmesh.store.keeps import KeptChunks
 
 EVICTED_MAX: Final = 4
 WINDOWS_TRIED: Final = 16
-"""How many windows that begin at a cold chunk are tried before any other window."""
+"""How many candidate windows (contiguous ranges to clear) that start at a cold chunk are tried before any others."""
 
 
 class Occupancy(Protocol):
     """The parts of a store that cannot be evicted."""
 
     def room_bytes(self) -> int:
-        """The bytes outside those parts."""
+        """The store's capacity minus the bytes that cannot be evicted."""
 
     def fixed_extents(self) -> list[tuple[int, int]]:
-        """Those of the parts that cannot be moved either, (offset, size) each."""
+        """The (offset, size) of each extent that can be neither evicted nor moved."""
 
 
 @dataclass(slots=True)
@@ -46,32 +47,36 @@ class RoomRequest:
     size_bytes: int
     """Page-aligned."""
     prefix_end: bytes
-    """This chunk and its prefix stay."""
+    """The key of a chunk that must not be evicted, along with its ancestors."""
     places: Container[int]
-    """The chunks at these positions stay: see `Chunk.place`."""
+    """Chunks at these prompt positions must not be evicted: see `Chunk.place`."""
     evicts_kept: bool
-    """Retained chunks go if no others can."""
+    """Whether retained chunks may be evicted as a last resort."""
     evicted_bytes: int = 0
     needed: set[bytes] = field(default_factory=set)
-    """The keys that must stay, as far as a window has been checked for them."""
+    """The keys of chunks that must not be evicted. Filled in as candidate windows are examined."""
 
     def may_evict(self, chunk: Chunk, *, spares_kept: bool) -> bool:
-        """Whether a chunk in a window may be evicted out of its order."""
+        """Whether a chunk may be evicted ahead of the eviction order, to clear a contiguous range."""
         if chunk.leases or chunk.pinned or chunk.key in self.needed:
             return False
         return not (spares_kept and chunk.is_kept)
 
 
 class _Window(NamedTuple):
-    """Adjacent extents."""
+    """A contiguous range of holes and chunks that can be cleared to make room for a new chunk."""
 
     holes: list[int]
-    """Their offsets."""
+    """The offsets of the holes in the range."""
     chunks: list[Chunk]
 
 
 class RoomMaker:
-    """For one store. `evict` removes a chunk, but not its extent. `move` copies a chunk to another offset."""
+    """Frees contiguous space in one store.
+
+    `evict`: removes a chunk without freeing its extent.
+    `move`: copies a chunk to another offset. None if the store cannot move chunks.
+    """
 
     def __init__(
         self,
@@ -154,7 +159,7 @@ class RoomMaker:
         return window
 
     def _clear(self, window: _Window, request: RoomRequest) -> None:
-        """Empty a window, whose extents stay allocated meanwhile: nothing may move into it."""
+        """Move or evict a window's chunks. Its extents stay allocated until the end, so that nothing moves into it."""
         claimed = [Extent(offset, self._extents.claim(offset)) for offset in window.holes]
         for chunk in window.chunks:
             chunk.copies += 1  # so that the search for victims does not pick it
@@ -176,12 +181,15 @@ class RoomMaker:
             self._extents.free(*extent)
 
     def _relocate(self, chunk: Chunk, request: RoomRequest) -> bool:
-        """Move a chunk out of its window, if this store can. Others are evicted for one that must stay."""
+        """Try to move a chunk out of its window, and return whether it moved.
+
+        If the chunk must not be evicted and no hole fits it, other chunks are evicted to make one.
+        """
         if self._move is None:
             return False
 
         target = self._extents.allocate(chunk.size_bytes)
-        budget_bytes = (EVICTED_MAX - 2) * request.size_bytes  # the rest is for the window's own chunks
+        budget_bytes = (EVICTED_MAX - 2) * request.size_bytes  # leaves budget for evicting the window's own chunks
         while target is None and not request.may_evict(chunk, spares_kept=True):
             victim = self._order.victim(request.prefix_end, request.places)
             if victim is None or request.evicted_bytes + victim.size_bytes > budget_bytes:

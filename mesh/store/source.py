@@ -1,7 +1,7 @@
 """Lends the chunks of a node's store to its transport, so that peers can read them.
 
 Each loan has a lease of its own in the store. The transport may end a loan in any thread, but only the loop may use the
-store. Runs on the agent's loop, except for `StoreLoan.release`.
+store. Runs on the agent's event loop, except for `StoreLoan.release`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class StoreSource:
         bring: Callable[[Sequence[bytes]], asyncio.Future[Any] | None],
         on_lend: Callable[[bytes], None],
     ) -> None:
-        """Must be called on the agent's loop."""
+        """Must be called on the agent's event loop."""
         self._on_lend = on_lend
         self.bring = bring
         self._store = store
@@ -55,7 +55,7 @@ class StoreSource:
         return StoreLoan(self, chunk, self._arena.view(chunk.offset, chunk.size_bytes))
 
     def suspect(self, key: bytes) -> None:
-        """Have a chunk inspected, because it may be corrupt."""
+        """Schedule a checksum verification of a chunk that may be corrupt."""
         self._inspector.suspect(key)
 
     def take_back(self, chunk: Chunk) -> None:

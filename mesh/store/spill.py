@@ -6,7 +6,7 @@ in the last seconds if that is more, minus the free bytes. Each chunk in it that
 whole prefix, since routers and fetches match from the first chunk. Pinned and retained chunks stay anyway, and finished
 ones will not be reused. Chunks with a TTL are not offered: fetching them back would lose the TTL.
 
-No I/O. Runs on the agent's loop, and in `kvmesh replay`.
+No I/O. Runs on the agent's event loop, and in `kvmesh replay`.
 """
 
 from __future__ import annotations
@@ -24,13 +24,16 @@ from kvmesh.store.store import Store
 
 WINDOW_SHARE: Final = 1 / 16
 LEAD_S: Final = 2.0
-"""The window covers the admissions of about this many seconds."""
+"""Chunks are offered about this many seconds before their eviction, at the recent admission rate."""
 OVERLOAD: Final = 1.25
-"""A cache node gets at most this many times its share by size, so that a common prefix does not draw all to one."""
+"""A cache node gets at most this multiple of its capacity-proportional share of the spills. Otherwise all prompts with
+a common prefix would go to the same cache node."""
 FADE_MEMORIES: Final = 32
-"""Offered bytes are halved on reaching this multiple of the memory. Halving sooner stores more prefixes twice."""
+"""The per-node counts of offered bytes decay: they are halved when they reach this multiple of the memory size. A
+faster decay would store more prefixes on two cache nodes."""
 SCANNED_MAX: Final = 8192
-"""The most chunks that one scan checks: some milliseconds. Spilled chunks are evicted first, so later scans advance."""
+"""The maximum number of chunks per scan, which takes a few milliseconds. Later scans get further, since the chunks that
+were already spilled are evicted first."""
 
 
 class Spill(NamedTuple):
@@ -41,8 +44,11 @@ class Spill(NamedTuple):
 
 
 class SpillPlanner:
-    """Plans the spills of one node. `is_safe(key)`: another node has the chunk in memory, or a cache node has it at
-    all. `has(node, key)`: that node has it."""
+    """Plans the spills of one node.
+
+    `is_safe(key)`: whether another node has the chunk in memory, or a cache node has it in any tier.
+    `has(node, key)`: whether `node` has the chunk.
+    """
 
     def __init__(self, store: Store, is_safe: Callable[[bytes], bool], has: Callable[[str, bytes], bool]) -> None:
         self._store = store
@@ -59,14 +65,14 @@ class SpillPlanner:
         self._counted_at = now
 
     def is_last_copy(self, chunk: Chunk) -> bool:
-        """Whether the eviction of a chunk would be a loss that a cache node could prevent."""
+        """Whether a chunk should be spilled: it has no safe copy on another node, and is not exempt from spilling."""
         table = self._store.retention
         key = chunk.key
         is_exempt = chunk.whole or chunk.pinned or chunk.is_kept or key in table.finished or key in table.expiring
         return not is_exempt and not self._is_safe(key)
 
     def scan(self, now: float) -> int:
-        """Find the last copies in the window, for `next`. Returns how many chunks it has looked at."""
+        """Queue the soon-to-be-evicted chunks that have no other copy, for `next`. Returns how many it examined."""
         store = self._store
         quotas = store.order.quotas
         window_bytes = max(WINDOW_SHARE * store.capacity_bytes, self._recent_bytes(now))
@@ -89,8 +95,10 @@ class SpillPlanner:
         return looked_at
 
     def next(self, sizes: Mapping[str, int]) -> Spill | None:
-        """The next chain of the last scan, without the prefix that its cache node has. `sizes`: the capacity of each
-        cache node."""
+        """The next spill from the last `scan`, omitting the prefix that the chosen cache node already has.
+
+        `sizes`: the capacity of each cache node.
+        """
         while self._candidates and sizes:
             chunk = self._store.get(self._candidates.popleft())
             if chunk is None or not self.is_last_copy(chunk):
@@ -99,7 +107,7 @@ class SpillPlanner:
         return None
 
     def _plan(self, last: Chunk, sizes: Mapping[str, int]) -> Spill:
-        """The offer of the chunk `last` and its prefix."""
+        """Plan the spill of the chunk `last` and its ancestors."""
         expiring = self._store.retention.expiring
         ancestors = lineage(self._store.order.chunks, last.key, set())
         chain = list(takewhile(lambda chunk: chunk.key not in expiring, ancestors))[::-1]

@@ -20,7 +20,7 @@ An *owner* has leases and reservations: one connection of a client, one get, one
 all of them end at once.
 
 Sans-IO: the time comes in as `now` (monotonic seconds), and two callbacks report admissions and evictions. It never
-touches the bytes. Runs on the agent's loop.
+touches the bytes. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -44,9 +44,11 @@ may do so again."""
 KEEP_SHARE_DEFAULT: Final = 0.5
 """The default of ``--keep-share``. At 1.0, a few clients that always retain cost others more hits than they gain."""
 REFUSED_REMEMBERED_MAX: Final = 16_384
-"""Refused chunks that are remembered, to refuse their continuations too: an engine saves a prompt piece by piece."""
+"""How many refused chunk keys are remembered. An engine saves a prompt in pieces, and the chunks that follow a refused
+one must be refused too."""
 PINS_CHECKED_MAX: Final = 4096
-"""A disk with more pinned chunks does not check before an eviction that a large chunk fits between them."""
+"""Before evicting, a disk checks that the new chunk fits between its pinned chunks. Above this many pinned chunks, the
+check is skipped."""
 
 Owner = Hashable
 
@@ -65,9 +67,13 @@ class Store:
         order: Eviction | None = None,
         copy: Callable[[int, int, int], None] | None = None,
     ) -> None:
-        """`keep_share`: the fraction that retention hints may protect. `retention`: the node's table, if this store is
-        only part of a tier, as a disk's index is; by default the store is the tier of a new table. `copy(source,
-        target, size)` moves bytes; without it, chunks never change their offset."""
+        """Create an empty store.
+
+        `keep_share`: the fraction of the capacity that retention hints may protect.
+        `retention`: the node's table, if this store is only part of a tier, like the index of one disk. By default the
+            store creates a new table, and registers itself as its tier.
+        `copy(source, target, size)`: moves bytes between offsets. Without it, chunks never change their offset.
+        """
         self.retention = retention or RetentionTable()
         if retention is None:
             self.retention.tiers.append(self)
@@ -95,7 +101,7 @@ class Store:
         self._reserved: dict[tuple[bytes, Owner], Reservation] = {}
         self._writers: dict[bytes, Reservation] = {}  # the non-speculative reservations: one for each key
         self._refused: OrderedDict[bytes, None] = OrderedDict()
-        """Chunks that found no room, the newest last. The chunks that follow them are refused, too."""
+        """The keys of chunks that were refused for lack of room, the newest last. Their children are refused too."""
         self._quarantined: deque[Chunk] = deque()
 
         self._owners: dict[Owner, OwnerState] = {}
@@ -103,7 +109,7 @@ class Store:
         self._on_evict = on_evict
         self._leased: set[Chunk] = set()
         self._doomed_chunks = 0
-        """How many chunks of `_leased` were removed."""
+        """The number of chunks in `_leased` that were removed from the store, but still have readers."""
         self._counts: Counter[str] = Counter()
 
     # --- owners ----------------------------------------------------------------------------------------------------
@@ -128,7 +134,7 @@ class Store:
             if chunk.doomed:
                 self._return_leases(chunk, 1)
                 continue
-            chunk.leases -= 1  # as in `_return_leases`, without a call for each of many chunks
+            chunk.leases -= 1  # `_return_leases`, inlined to save a function call per chunk
             if not chunk.leases:
                 leased.remove(chunk)
 
@@ -161,8 +167,9 @@ class Store:
           owner is writing it.
         - `speculative`: the write sets no pin or expiry, and others may write the same chunk concurrently; the first
           commit wins. A fetch reserves in this way: it may fail, so it must not block other writers.
-        - `whole`, `is_transient`, `place`: see `Chunk`. No chunk at a place of the new chunk's prefix is evicted.
-        - `places`: further places of that prefix, which the held chunks of its own chain may not show.
+        - `whole`, `is_transient`, `place`: see `Chunk`. Chunks that share a position id (`place`) with the new chunk's
+          prefix are not evicted for it.
+        - `places`: further position ids of that prefix, which the held chunks of its own chain may not show.
         - `evicts_kept`: if false, the reservation is refused rather than evict a retained chunk.
         """
         if place:
@@ -229,7 +236,7 @@ class Store:
         return chunk
 
     def abandon(self, owner: Owner, key: bytes) -> None:
-        """Return a reservation. Call it only when nothing can write to its extent any more."""
+        """Cancel a reservation. Call it only when nothing can write to its extent any more."""
         reservation = self._take_reservation(owner, key)
         if reservation is not None:
             self.extents.free(reservation.chunk.offset, reservation.chunk.size_bytes)
@@ -289,7 +296,7 @@ class Store:
         self.order.piece_used(keys, is_hit=is_hit)
 
     def release(self, owner: Owner, chunk: Chunk) -> bool:
-        """Return one lease of `chunk`. False if `owner` has none."""
+        """Release one lease on `chunk`. Returns False if `owner` has none."""
         leases = self._counted(owner)
         leased_chunk, count = leases.get(chunk.offset, (None, 0))
         if leased_chunk is not chunk:
@@ -325,8 +332,11 @@ class Store:
 
     # --- restoring and copying -------------------------------------------------------------------------------------
     def prepare_restore(self, chunks: Sequence[Chunk]) -> None:
-        """Rank the chunks of a previous run, the coldest first, in a store that nothing uses yet. Any thread may call
-        it. Tables that are filled together also grow together, which would stall the loop in `restore`."""
+        """Enter the chunks of a previous run into the eviction order, the coldest first. The store must be unused.
+
+        Any thread may call this. It is separate from `restore` because hash tables that are filled in lockstep also
+        resize at the same moment, which would stall the event loop.
+        """
         for chunk in chunks:
             self.by_offset[chunk.offset] = chunk
         self.order.rank_ahead(chunks)
@@ -453,7 +463,7 @@ class Store:
         return reservation
 
     def _held_prefix_end(self, owner: Owner, parent: bytes) -> bytes:
-        """The last key of the prefix that ends with `parent`, skipping chunks that `owner` has only reserved."""
+        """The key `parent`, or if `owner` has only reserved that chunk, its nearest ancestor that is not reserved."""
         reservation = self._reserved.get((parent, owner))
         return parent if reservation is None else reservation.prefix_end
 

@@ -1,7 +1,7 @@
-"""One search for victims: turns a ranking of chunks into those that may be evicted, in that order. No I/O.
+"""Eviction victim search: filters a ranking of chunks down to those that may be evicted, in order. No I/O.
 
-A chunk is useless without its prefix. So whatever the ranking says, a chunk waits until all chunks that follow it are
-listed, and the prefix of a chunk that must stay is never listed.
+A chunk is useless without its prefix. So whatever the ranking says, a chunk is yielded only after all its children, and
+the ancestors of a chunk that must stay are never yielded.
 """
 
 from __future__ import annotations
@@ -14,8 +14,12 @@ from kvmesh.store.chunk import Chunk
 
 
 class VictimSearch:
-    """Leased chunks stay, as do the chunk `prefix_end` and those at `places` (`Chunk.place`). `held_back`: the chunks
-    that an earlier search has left waiting."""
+    """The state of one search. Leased chunks are never victims.
+
+    `held_back`: chunks that an earlier search skipped because they still had children.
+    `prefix_end`: the key of a chunk that must stay, along with its ancestors.
+    `places`: prompt positions (`Chunk.place`) whose chunks must stay.
+    """
 
     def __init__(
         self, chunks: Mapping[bytes, Chunk], held_back: Container[Chunk], prefix_end: bytes, places: Container[int]
@@ -23,7 +27,7 @@ class VictimSearch:
         self.spared: list[bytes] = []
         """The keys that were passed over because they must stay."""
         self.waiting: dict[Chunk, None] = {}
-        """The chunks that were ranked before a continuation that is not listed yet."""
+        """Chunks whose turn in the ranking has come, but that have a child which was not yielded yet."""
         self._held_back = held_back
         self._chunks = chunks
         self._prefix_end = prefix_end
@@ -33,7 +37,7 @@ class VictimSearch:
         self._listed_followers: Counter[bytes] = Counter()
 
     def victims(self, ranking: Iterable[Chunk]) -> Iterator[Chunk]:
-        """`ranking` may have a chunk more than once."""
+        """Yield the evictable chunks of `ranking`, children before their parents. `ranking` may contain duplicates."""
         for chunk in ranking:
             if chunk in self._seen:
                 continue
@@ -50,7 +54,7 @@ class VictimSearch:
                 yield from self._freed_prefix(chunk)
 
     def _freed_prefix(self, chunk: Chunk) -> Iterator[Chunk]:
-        """Count `chunk` as listed, and list the ancestors that have waited for nothing else."""
+        """Count `chunk` as yielded, and yield the ancestors that were waiting only for it."""
         while True:
             self._listed_followers[chunk.parent] += 1
             parent = self._chunks.get(chunk.parent)

@@ -1,8 +1,8 @@
 """The namespaces that an agent knows: it records their origins, describes them to peers, and forgets them.
 
-A salted namespace is only linked to its base, the same one without the salt. A namespace is forgotten when no tier
-holds a chunk of it, none is on its way, and no client has it open; a base lasts as long as its salted namespaces. Runs
-on the agent's loop.
+A salted namespace has no description of its own, only a *link* to its *base*: the same namespace without the salt. A
+namespace is forgotten when no tier holds a chunk of it, none is in flight, and no client has it open. A base is kept as
+long as any of its salted namespaces. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -36,11 +36,14 @@ class NamespaceCatalog:
         self._open: Counter[bytes] = Counter()
         self._unchecked: list[bytes] = []
         self._examples: dict[bytes, bytes] = {}
-        """By base: the salted namespace that is described for older peers."""
+        """For each unsalted namespace id, one salted variant that is described in full for older peers."""
         journal.link_of = self._link_of
 
     def add(self, space: Namespace) -> Namespace | None:
-        """Record a namespace before its chunks arrive. Returns its base, if that was not described yet."""
+        """Record a namespace before its chunks arrive.
+
+        Returns the namespace without its salt if this call published that namespace's description; else None.
+        """
         known = self._provenance.origins.get(space.id_bytes)
         described = self._journal.descriptions
         if known is not None and known.is_whole and described.get(known.base or known.id):
@@ -70,7 +73,7 @@ class NamespaceCatalog:
             del self._open[space_id]
 
     def restore(self, space_id: bytes, fields: dict[str, Any]) -> None:
-        """Publish a description from a disk or a peer. For a namespace with a link, publish that of its base."""
+        """Publish a description from a disk or a peer. For a salted namespace, publish the unsalted one instead."""
         origin = self._provenance.origins.get(space_id)
         if origin is not None and origin.base:
             space_id = origin.base
@@ -103,14 +106,17 @@ class NamespaceCatalog:
         return msgspec.json.encode(description_fields(text, self._provenance.origins[space_id].tag))
 
     def sweep(self, fetching: Iterable[bytes], *, has_old_peers: bool) -> None:
-        """Forget some unused namespaces. `fetching`: the namespaces of running fetches. `has_old_peers`: some peers do
-        not understand links."""
+        """Check a batch of namespaces, and forget the unused ones.
+
+        `fetching`: the namespaces of in-flight fetches.
+        `has_old_peers`: some peers run a release that cannot resolve a salted namespace to its unsalted base.
+        """
         provenance = self._provenance
         stores = self._held.indexes()
         tally = self._journal.holdings.tally
         self._describe_examples(tally.salted if has_old_peers else ())
         if provenance.opening:
-            return  # the file may yet link a held namespace to a base that looks unused
+            return  # the provenance file is still loading, and may show that an unsalted namespace is in use
 
         arriving = {*fetching, *(chunk.space_id for store in stores for chunk in store.arriving())}
         in_use: list[Collection[bytes]] = [tally.by_namespace, self._open, provenance.bases, arriving]
@@ -126,8 +132,10 @@ class NamespaceCatalog:
                 self._journal.describe(space_id, b"")
 
     def _describe_examples(self, bases: Collection[bytes]) -> None:
-        """Describe one held salted namespace of each base. Engines of older agents find other tensor-parallel sizes
-        only by the descriptions of held namespaces."""
+        """For each unsalted namespace in `bases`, publish the description of one salted variant that has chunks here.
+
+        Engines on older agents discover other tensor-parallel sizes only from descriptions of namespaces with chunks.
+        """
         tally = self._journal.holdings.tally
         for base, example in list(self._examples.items()):
             if base not in bases or example not in tally.by_namespace:

@@ -1,7 +1,7 @@
 """Lets decode engines wait at a prefill engine's agent for chunks, and for the signal that a prefill has ended.
 
-Signals are numbered. A decode engine follows all of them with one query, however many handovers it waits for. Runs on
-the agent's loop.
+Signals are numbered. A decode engine long-polls for all of them with one query, however many handovers it waits for.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from kvmesh.protocol.handover import PREFILL_WAIT_S_MAX, SIGNALS_MAX, PrefillEnd
 from kvmesh.protocol.queries import Signals
 
 WATCHERS_MAX: Final = 256
-"""Waiting queries that each new chunk is checked against. Further queries poll after `CROWDED_WAIT_S`."""
+"""The maximum number of queries that are woken when a chunk arrives, since each new chunk is checked against all of
+them. Further queries sleep for up to `CROWDED_WAIT_S`, and then check again."""
 CROWDED_WAIT_S: Final = 1.0
 
 
@@ -38,7 +39,7 @@ class Handovers:
         self._watchers: dict[asyncio.Event, frozenset[bytes]] = {}
         self._signals: deque[_Signal] = deque(maxlen=SIGNALS_MAX)
         self._cursor = time.time_ns() // 1000
-        """The number of the last signal. It starts at the clock, to exceed those sent before a restart."""
+        """The sequence number of the last signal. Seeded from the wall clock, so that it grows across restarts."""
         self._signalled = asyncio.Event()
 
     def admitted(self, key: bytes) -> None:
@@ -61,8 +62,11 @@ class Handovers:
             arrived.set()
 
     async def wait_for(self, keys: Sequence[bytes], known: int, wait_s: float) -> list[int] | None:
-        """The indexes of the held `keys`, once more than `known` are held, a new one arrives, or `wait_s` has passed.
-        None if a drain makes waiting futile: decode engines of every release then stop waiting."""
+        """Long-poll for chunks, and return the indexes of the `keys` that this node holds.
+
+        Returns as soon as more than `known` of them are held, a new one arrives, or `wait_s` has passed. Returns None
+        if the node is draining and has no new chunks, which makes decode engines of every release stop waiting.
+        """
 
         def held() -> list[int]:
             return [index for index, key in enumerate(keys) if self._holds(key)]
@@ -81,7 +85,7 @@ class Handovers:
 
     async def signals(self, cursor: int, wait_s: float) -> Signals:
         """The recent signals after the number `cursor`, as soon as there is one, or after `wait_s`."""
-        if cursor > self._cursor:  # the clock went back between two starts
+        if cursor > self._cursor:  # the agent has restarted, and the wall clock went backwards
             cursor = 0
         if cursor == self._cursor and not self.is_draining:
             await _wait(self._signalled, wait_s)

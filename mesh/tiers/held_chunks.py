@@ -3,7 +3,7 @@
 An engine sends a request's retention hint when the request ends, but may save the last chunks only in its next step. So
 a hint for a missing chunk is remembered, and applied when the chunk arrives.
 
-Runs on the agent's loop.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from kvmesh.tiers.handovers import Handovers
 from kvmesh.tiers.peer_reads import PeerReads
 
 SWEEP_TURNS_MAX: Final = 16
-"""With this many calls of `RetentionTable.sweep` a second, a round over a million entries takes half a minute."""
+"""The maximum number of `RetentionTable.sweep` calls per second. A pass over a million entries takes half a minute."""
 CONFIRM_S: Final = 4.0
-"""How long a delete waits for the disks to record it. A client waits longer for its reply."""
+"""How long a delete waits for the disks to record it. Shorter than a client's timeout for the reply."""
 
 _Hint = Keep | list[bytes]
 """A retention hint, or a chain that will not be reused."""
@@ -52,7 +52,7 @@ class HeldChunks:
         self._store = store
         self._disk = disk
         self._awaited: AwaitedChunks[_Hint] = AwaitedChunks()
-        """The hints for chunks that are missing."""
+        """Retention hints for chunks that have not been saved yet."""
         self._arrived: list[bytes] = []
         self.handovers = Handovers(self.get)
         self.peer_reads = PeerReads(store)
@@ -102,7 +102,7 @@ class HeldChunks:
         return self._store.get(key) is not None
 
     def is_kept(self, key: bytes) -> bool:
-        """Whether a retention hint really protects a copy: it is within the share of some tier."""
+        """Whether a retention hint is in effect for the chunk: some tier has a copy within its retention budget."""
         return any(store.get(key) in store.kept.chunks for store in self.indexes())
 
     def is_second_copy(self, chunk: Chunk) -> bool:
@@ -118,13 +118,16 @@ class HeldChunks:
         return key in self._disk.offloader and any(disk.takes_chunks for disk in self._disk.disks)
 
     def keep_room_bytes(self) -> int:
-        """The bytes left in the retention share. Usable disks set the limit: they hold what memory evicts."""
+        """The number of bytes that retention hints may still protect.
+
+        If there are usable disks, their budget applies instead of the memory's, since they hold what memory evicts.
+        """
         stores = [disk.index for disk in self._disk.usable] or [self._store]
         return min(store.kept.room_bytes - store.kept.kept_bytes for store in stores)
 
     # --- labels ----------------------------------------------------------------------------------------------------
     def label(self, chain: Sequence[bytes], label: str, *, may_come: bool = True) -> None:
-        """Label all copies of these chunks. `may_come`: chunks that no node has are about to be saved here."""
+        """Label all copies of these chunks. `may_come`: missing chunks may be about to be saved on this node."""
         if not label:
             return
 
@@ -142,7 +145,7 @@ class HeldChunks:
             self.provenance.add_late([*exposed, *absent, *elsewhere], label)
 
     def labelled(self, label: str) -> list[bytes]:
-        """The keys that have `label` on this node, or got it as a late label (see `provenance`)."""
+        """The keys that have `label` on this node, plus those whose copies on peers may lack it (see `provenance`)."""
         wanted = label_set(label)
         local = [key for key, labels in self.retention.labels.sets.items() if labels & wanted == wanted]
         return list(dict.fromkeys([*self.provenance.late_labels.get(label, ()), *local]))
@@ -160,7 +163,7 @@ class HeldChunks:
         if purpose != "second copy":
             self._store.order.duplicates.read_by_peer(key)
         if purpose == "request":
-            self._disk.want([key])  # this is its second request: the first one saved it
+            self._disk.want([key])  # a second request (the first saved it) qualifies the chunk for disk
 
     def served(self, asked: Sequence[bytes], found: Sequence[bytes]) -> None:
         """After a lookup or get: count `asked` for ``--disk-write asked``, and mark `found` as used on the disks."""
@@ -213,7 +216,7 @@ class HeldChunks:
         return self.retention.unpin(keys)
 
     async def sweep_retention(self) -> None:
-        """Continue the round that `sweep` has begun over a large retention table."""
+        """Continue the pass over a large retention table that `sweep` began, yielding to the event loop as it goes."""
         for _ in range(SWEEP_TURNS_MAX):
             await asyncio.sleep(0)
             if not self.retention.unswept:
@@ -243,7 +246,7 @@ class HeldChunks:
         return count
 
     def disks_away(self) -> list[str]:
-        """The paths of the disks that a delete does not reach."""
+        """The paths of the disks that are unavailable, so that a delete cannot remove chunks from them."""
         return [str(disk.path) for disk in self._disk.disks if disk.is_away]
 
     async def confirm(self, *, syncs: bool = False) -> list[str]:

@@ -1,7 +1,7 @@
-"""Says why a peer reads a chunk. Only a read for a new request shows that the chunk is worth writing to disk.
+"""Classifies peers' reads by purpose. Only a read for a new request shows that the chunk is worth writing to disk.
 
 The holder knows of every other read beforehand: it has offered the chunk, or a decode engine has waited for it. So this
-works whatever the reader's release and transport. Runs on the agent's loop.
+works whatever the reader's release and transport. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from typing import Final, Literal
 from kvmesh.store.store import Store
 
 EXPECTED_MAX: Final = 1 << 18
-"""Eight handovers of a million tokens at TP 8. The read of an older chunk counts as a request, and costs a disk
-write."""
+"""The maximum number of expected reads: enough for eight handovers of a million tokens at TP 8. If an entry has been
+dropped, the read counts as a request, which costs a disk write."""
 
 Purpose = Literal["request", "handover", "move", "second copy"]
 
 
 class PeerReads:
-    """The reads that one node expects."""
+    """Tracks the peer reads that this node expects for a handover, a move or a second copy."""
 
     def __init__(self, store: Store) -> None:
         self._store = store

@@ -35,12 +35,12 @@ PAGE_HEADERS: Final = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
-"""The page shows names that peers chose. With this policy, a browser runs and loads only our own files, whatever the
-names are."""
+"""The web UI displays names chosen by peers. This content security policy prevents script injection through them: the
+browser runs and loads only kvmesh's own files."""
 
 
 class Api:
-    """Serves the documents of a `QueryHandler`."""
+    """Serves the JSON responses of a `QueryHandler` over HTTP."""
 
     def __init__(self, queries: QueryHandler, discovery: Discovery) -> None:
         self._queries = queries
@@ -48,7 +48,7 @@ class Api:
         self.overview = Overview(queries.views, discovery)
 
     def routes(self) -> list[web.RouteDef]:
-        """All paths."""
+        """The HTTP routes of the web UI, the API and the metrics."""
         views = self._queries.views
         collected = {"top": views.top.document, "nodes": views.nodes_and_engines, "map": views.map_and_models}
         return [

@@ -1,7 +1,7 @@
 """Closes a listening socket without losing track of the connections that it has just accepted.
 
-asyncio accepts a connection in one turn of the loop and gives it a protocol in the next two. If the server closes in
-between, nothing owns that connection, and it stays open until it is garbage collected.
+asyncio accepts a connection in one event-loop iteration and attaches its protocol in the next two. If the server closes
+in between, nothing owns that connection, and it stays open until it is garbage collected.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 from typing import Final
 
 ACCEPT_TURNS: Final = 3
-"""Turns of the loop after which a connection that was accepted has its protocol."""
+"""The number of event-loop iterations after which an accepted connection has its protocol attached."""
 
 
 async def close_server(server: asyncio.Server) -> None:

@@ -1,8 +1,8 @@
 """Decides which HTTP requests are allowed.
 
-Beyond loopback, a client needs the token of the cluster's key, as ``Authorization: Bearer TOKEN``. The token is
-HKDF-SHA256 of the key with its own label, so nobody can compute the key from it. The tokens of all keys in the ring are
-valid: when a cluster changes its key, Prometheus still has the old token.
+On a non-loopback address, a client needs a token derived from the cluster key, as ``Authorization: Bearer TOKEN``. The
+token is HKDF-SHA256 of the key with a dedicated label, so the key cannot be recovered from it. The tokens of all keys
+in the keyring are valid, since Prometheus still has the old token during a key rotation.
 
 On loopback every process of the host is allowed, but not a browser on behalf of a web site. Such a request has the site
 in ``Origin``. If the site's name was pointed at 127.0.0.1 (DNS rebinding), ``Host`` has that name.
@@ -28,7 +28,7 @@ READY_PATH = "/readyz"
 PAGE_PATHS: Final = {"/": "index.html"} | {
     f"/{name}": name for name in ("page.css", "page.js", "parts.js", "charts.js", "nodes.js")
 }
-"""The files of the web UI need no token either. They have no data of the mesh, and ask the user for the token."""
+"""The web UI's static files need no token. They contain no cluster data, and prompt the user for the token."""
 
 
 class Refusal(NamedTuple):

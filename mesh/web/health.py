@@ -1,4 +1,6 @@
-"""The liveness (``/healthz``) and readiness (``/readyz``) probes of a process. Ready means that it knows the mesh."""
+"""The liveness (``/healthz``) and readiness (``/readyz``) probes of a process.
+
+A process is ready once it has found its peers and synced the cluster index."""
 
 from __future__ import annotations
 
@@ -13,7 +15,8 @@ from kvmesh.web.guard import OPEN_PATH, READY_PATH
 from kvmesh.web.server import error_response, json_response
 
 LEARNING_S: Final = 30.0
-"""After this time a process is ready even if it does not know the mesh: its peers may be gone, or it is the first."""
+"""After this timeout a process is ready even if it has not synced with peers: they may be down, or it may be the first
+node."""
 
 
 class Health:
@@ -28,7 +31,11 @@ class Health:
         joins: bool,
         is_prepared: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`fault`: why the process should be restarted. `joins`: whether its settings name other nodes."""
+        """Set up the probes.
+
+        `fault`: returns why the process should be restarted; empty if it is healthy.
+        `joins`: whether the process is configured to join other nodes.
+        """
         self.fault = fault
         self._is_stopping = is_stopping
         self._discovery = discovery
@@ -37,10 +44,10 @@ class Health:
         self._learning_until = time.monotonic() + LEARNING_S
 
     def unready(self) -> str:
-        """Why the process should not get requests yet. Once it was ready, other nodes do not change that."""
+        """Why the process should not get requests yet. Once it is ready, peers cannot make it unready again."""
         if self._is_stopping():
             return "this node is shutting down"
-        if self._learning_until and (refusal := self._discovery.join_refusal):  # this stops a rollout
+        if self._learning_until and (refusal := self._discovery.join_refusal):  # halts a rolling update
             return refusal
         if time.monotonic() < self._learning_until and not self._knows_mesh():
             return "this node is still syncing the cluster index"

@@ -18,7 +18,7 @@ SPAN_S: Final = 3600.0
 POINTS_MAX: Final = 120
 """The most points in a chart. Neighboring samples are merged to stay within it."""
 GAP_S: Final = 6 * SAMPLE_S
-"""After a longer pause between two samples, the counts of that pause are dropped."""
+"""If two samples are further apart than this, the counter increases between them are discarded."""
 
 Counts = Mapping[str | float, float]
 """One node's counters: prompt tokens by source, "bytes" received, and TTFTs by the upper bound of their bucket."""

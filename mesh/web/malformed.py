@@ -25,7 +25,7 @@ class _Protocol(web.RequestHandler):
             return super().handle_error(request, status, exc, message)
 
         log.info("refused a connection from %s: %s", request.remote, MALFORMED)
-        # The path is unknown. This form is valid in OpenAI's API and in Anthropic's.
+        # The request path is unknown, so use an error format that is valid in both OpenAI's and Anthropic's API.
         error = {"message": MALFORMED, "type": "invalid_request_error"}
         response = web.json_response({"type": "error", "error": error}, status=400)
         response.force_close()
@@ -35,5 +35,5 @@ class _Protocol(web.RequestHandler):
 def new_protocol(server: web.Server) -> web.RequestHandler:
     """The protocol for a new connection to `server`."""
     protocol = server()
-    protocol.__class__ = _Protocol  # aiohttp has no other way to choose it
+    protocol.__class__ = _Protocol  # aiohttp offers no hook for a custom protocol class
     return protocol

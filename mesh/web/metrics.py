@@ -1,4 +1,4 @@
-"""The metrics at ``/metrics`` for Prometheus: the counters of *stats*, and the number of nodes in each state.
+"""The metrics at ``/metrics`` for Prometheus: the counters of the stats query, and the number of nodes in each state.
 
 One table has all names, their labels, and the paths of their values in the document. Each label has few values, so a
 scrape is small even in a large mesh. A metric that a process does not have is left out: a controller, for example,
@@ -29,10 +29,10 @@ class MetricSpec(NamedTuple):
     name: str
     help: str
     path: str
-    """The dotted path of the value in *stats*; for a metric with a label, the path of a group of values."""
+    """The dotted path of the value in the stats JSON. For a metric with a label, the path of an object of values."""
     label: str = ""
     keys: str = ""
-    """The keys of the group that are used. They are the values of the label. Empty: all."""
+    """The space-separated keys to export from the object at `path`; each becomes a label value. Empty: all keys."""
 
 
 METRICS: Final = (
@@ -111,8 +111,11 @@ class _Families(Collector):
 
 
 def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: str) -> tuple[bytes, str]:
-    """The text for a scrape, and its type. `states`: the number of nodes in each state. `accept`: the formats that
-    Prometheus accepts."""
+    """Render the response body of a Prometheus scrape, and its content type.
+
+    `states`: the number of nodes in each state.
+    `accept`: the ``Accept`` header of the request.
+    """
     members = {state: states.get(state, 0) for state in MemberState}
     stats = {**stats, "build": {__version__: 1}, "members": members, "started_s": stats["epoch"] / 1000}
     stats["join_refused"] = int(bool(stats.get("discovery", {}).get("join_refusal")))

@@ -4,9 +4,9 @@ A router registers its workers (``POST /workers``) and asks for one (``/select``
 (``/reservations``; ``/select_and_reserve`` does both), and reports when the prompt is prefilled and when the request
 has ended.
 
-*route* selects the node. This module only finds the nodes of the workers. A response has more fields than Dynamo's: the
-node, the reason, and the expected seconds for each candidate. If no agent responds, the worker with the fewest reserved
-tokens is selected, so a router works without the mesh.
+The route query selects the node; this module only maps workers to nodes. A response has more fields than Dynamo's: the
+node, the reason, and the expected seconds for each candidate. If no agent responds, the fallback is the worker with the
+fewest reserved tokens, so a router keeps working without the mesh.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ UNKNOWN: Final[dict[str, Any]] = {
 
 
 class RouteProvider(Protocol):
-    """Answers *route*, like `kvmesh.routing.route.RouteQueryHandler`."""
+    """Selects a node for a prompt, like `kvmesh.routing.route.RouteQueryHandler`."""
 
     async def agents(self) -> Mapping[str, AgentEndpoints]:
         """The agents that respond, by name."""
@@ -51,9 +51,13 @@ class RouteProvider(Protocol):
         *,
         will_send: bool,
     ) -> tuple[ChunkedPrompt, dict[str, Any]]:
-        """The prompt of `length` tokens in the namespace of the selected node, and the document of *route*. `reserved`:
-        the possible nodes, each with the tokens that count if its engines do not report their queue. `running`:
-        their open requests."""
+        """Select a node for a prompt of `length` tokens.
+
+        `reserved`: the candidate nodes, each with its reserved tokens, which are used if its engines report no queue.
+        `running`: the number of open requests on each candidate node.
+
+        Returns the prompt in the selected node's namespace, and the JSON response of the route query.
+        """
 
 
 class Selection(msgspec.Struct):
@@ -70,10 +74,10 @@ class Selection(msgspec.Struct):
     allowed_worker_ids: list[int] | None = None
     pinned_worker: dict[str, int] | None = None
     worker_id: int | None = None
-    """In a reservation: the worker, if none was selected for this id."""
+    """For a reservation without an earlier ``/select``: the worker that the router has chosen itself."""
     dp_rank: int | None = None
     effective_prefill_tokens: int | None = None
-    """In such a reservation: the tokens that are not yet prefilled."""
+    """For a reservation with `worker_id`: the number of prompt tokens that still need prefill."""
 
     @property
     def given_tokens(self) -> int | None:
@@ -99,16 +103,16 @@ class Selection(msgspec.Struct):
 
 
 class SelectionApi:
-    """Answers routers. Workers and reservations are known only to this process."""
+    """The HTTP handlers of the selection API. Workers and reservations are local to this process."""
 
     def __init__(self, router: RouteProvider) -> None:
         self._router = router
         self._workers = Workers()
         self._sleep = SleepProbe()
-        self._random = Random()  # noqa: S311 - it breaks ties
+        self._random = Random()  # noqa: S311 - only used to break ties
 
     def routes(self) -> list[web.RouteDef]:
-        """All paths."""
+        """The HTTP routes of the selection API."""
         return [
             web.post("/workers", self._register),
             web.get("/workers", self._list),
@@ -221,7 +225,7 @@ class SelectionApi:
             raise web.HTTPConflict(text=f"selection_id {selection_id!r} is already reserved: use another one")
 
     async def _answer(self, selection: Selection, *, is_reserved: bool) -> dict[str, Any]:
-        """The response to a router. If the selection has an id, the worker is booked."""
+        """Select a worker and build the response. If the request has a `selection_id`, record a `Booking` for it."""
         workers = [worker for worker in self._workers.known.values() if selection.may_go_to(worker)]
         if not workers:
             wanted = f"model_name {selection.model_name!r} and routing_group {selection.routing_group!r}"
@@ -271,7 +275,7 @@ class SelectionApi:
     async def _select_worker(
         self, selection: Selection, workers: list[Worker]
     ) -> tuple[ChunkedPrompt, Worker, dict[str, Any]]:
-        """The prompt in the namespace of the best worker, this worker, and the document of *route*."""
+        """Select the best worker. Returns the prompt in its namespace, the worker, and the route query's response."""
         agents = await self._router.agents()
         waiting = self._workers.waiting(time.monotonic())
         node_of = self._workers.nodes(workers, agents)
@@ -279,13 +283,13 @@ class SelectionApi:
 
         workers = await self._awake(workers, node_of, agents)
         workers.sort(key=lambda worker: (waiting[worker.worker_id], requests[worker.worker_id], self._random.random()))
-        # Of a node's workers, the one with the fewest tokens gets the prompt. So it must come last here.
+        # Map each node to its least loaded worker. Iterate in reverse, since later entries overwrite earlier ones.
         ids = {node: worker.worker_id for worker in reversed(workers) if (node := node_of.get(worker.worker_id))}
         if agents.keys().isdisjoint(ids):
             return ChunkedPrompt((), selection.tokens), workers[0], UNKNOWN
 
         is_served = any(selection.model_name in agents[node].models for node in ids if node in agents)
-        # If no engine has a model of this name, it is the router's own name for the only model.
+        # If no engine serves a model of this name, treat the name as the router's alias for the only model.
         model = selection.lora_name or (selection.model_name if is_served else "")
         request = InferenceRequest(model, selection.cache_salt or "", selection.token_ids)
 

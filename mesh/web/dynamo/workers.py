@@ -19,7 +19,7 @@ from kvmesh.web.guard import host_of
 
 WORKERS_MAX: Final = 4096
 BOOKINGS_MAX: Final = 16_384
-"""Beyond this, the oldest booking is dropped."""
+"""The maximum number of selections and reservations that are kept. Beyond it, the oldest is dropped."""
 BOOKED_S: Final = 300.0
 RANKS_MAX: Final = 4096
 """The most data-parallel engines of one worker. A response lists each of them."""
@@ -40,8 +40,8 @@ class Worker(msgspec.Struct):
     data_parallel_start_rank: int | None = None
     data_parallel_size: Annotated[int, msgspec.Meta(ge=1, le=RANKS_MAX)] | None = None
     node: Name | None = None
-    """The node whose agent it uses. None: the node whose agent has the endpoint as ``--engine``, or else the one whose
-    name or address is the endpoint's host."""
+    """The kvmesh node that this worker runs on. If None, it is inferred: the node whose agent has `endpoint` as its
+    ``--engine``, or else the node whose name or address is the endpoint's host."""
 
     lifecycle: Name = "schedulable"
     """Dynamo's word for a worker that may be selected. kvmesh may select every worker."""
@@ -77,7 +77,7 @@ class Booking(msgspec.Struct):
 
 
 class Workers:
-    """The workers and the bookings."""
+    """The registered workers, and the selections and reservations (`Booking`) made on them."""
 
     def __init__(self) -> None:
         self.known: dict[int, Worker] = {}
@@ -93,7 +93,7 @@ class Workers:
         self.last_nodes.pop(worker.worker_id, None)
 
     def book(self, booking_id: str, booking: Booking, now: float) -> bool:
-        """Add a booking, in place of an earlier one with this id. False: the earlier one is reserved."""
+        """Add or replace the booking `booking_id`. Returns False, and keeps the old one, if that is a reservation."""
         bookings = self.bookings(now)
         earlier = bookings.get(booking_id)
         if earlier is not None and earlier.is_reserved:
@@ -116,7 +116,7 @@ class Workers:
         return self._bookings
 
     def reserved(self, now: float, worker: Worker, rank: int) -> list[Booking]:
-        """The prompts that a rank of a worker has now, or will soon have."""
+        """The active reservations on one data-parallel rank of a worker."""
         bookings = self.bookings(now).values()
         return [
             booking
@@ -137,7 +137,7 @@ class Workers:
         return Counter(booking.worker.worker_id for booking in self.bookings(now).values() if booking.is_reserved)
 
     def nodes(self, workers: Iterable[Worker], agents: Mapping[str, AgentEndpoints]) -> dict[int, str]:
-        """Like `nodes_of`, but a worker keeps its node when the agent is gone: its engine works without one."""
+        """Like `nodes_of`, but a worker keeps its last known node if the agent is down: the engine still serves."""
         nodes = self.last_nodes | nodes_of(workers, agents)
         self.last_nodes = {worker_id: node for worker_id, node in nodes.items() if worker_id in self.known}
         return self.last_nodes
