@@ -5,7 +5,7 @@ import json
 from benchmarks.agent_trace import interleave
 
 
-def test_sessions_share_only_their_tools(tmp_path):
+def test_converted_sessions_share_only_the_tool_definition_prefix(tmp_path):
     turns = [{"t": n, "model": "m", "in": 1024 * n + 5, "out": 7, "hash_ids": [*range(1, 16 * n + 1)]} for n in (2, 3)]
     for number in (1, 2, 3):
         session = {"tool_tokens": 1400, "requests": [*turns, {"t": 4, "type": "subagent"}]}

@@ -1,4 +1,4 @@
-"""``python -m benchmarks``: which benchmarks there are, and the table of benchmarks/README.md."""
+"""``python -m benchmarks``: benchmark discovery, JSON output, and the results table in benchmarks/README.md."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_every_benchmark_subject_is_discovered() -> None:
     assert subjects() == names == sorted(name for section in SECTIONS.values() for name in section)
 
 
-def test_results_page_lists_each_main_result_once_with_baseline_and_without_goals() -> None:
+def test_markdown_table_lists_each_result_once_with_baseline_and_omits_goals() -> None:
     lines = markdown(DOCUMENT).splitlines()
     assert lines[0].endswith("medians of up to 7 interleaved rounds.")
     assert lines[2] == "### Transfers"
@@ -67,7 +67,7 @@ def test_results_table_replaces_text_between_markers(tmp_path: Path) -> None:
     assert page.read_text() == "no marks"
 
 
-def test_a_saved_run_is_shown_again(
+def test_from_option_renders_saved_results_without_running_benchmarks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(all_of_them, "run_all", None)

@@ -1,4 +1,4 @@
-"""The harness of the benchmarks: its arithmetic, its turns, and the document that programs read."""
+"""The benchmark harness: ratios and percentiles, interleaved timing rounds, and the JSON and text output."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from benchmarks.figures import Figure, Prepared, Skip, in_turns, main, percentil
     ],
     ids=lambda value: value.name if isinstance(value, Figure) else "",
 )
-def test_a_ratio_is_better_when_larger_and_a_goal_is_met_or_not(
+def test_figure_computes_ratio_to_baseline_and_whether_goal_is_met(
     figure: Figure, ratio: float | None, met: bool | None
 ) -> None:
     assert (figure.ratio, figure.met) == (ratio, met)
 
 
-def test_subject_and_baseline_run_in_turns_after_a_warm_up() -> None:
+def test_subject_and_baseline_runs_are_interleaved_after_a_warm_up() -> None:
     ran: list[str] = []
     assert len(in_turns(lambda: ran.append("a"), lambda: ran.append("b"), rounds=2)) == 2
     assert "".join(ran) == "baabba"
@@ -57,7 +57,7 @@ def test_preparation_runs_before_each_round_and_is_not_timed(monkeypatch: pytest
     assert (figure.value, figure.baseline_value, figure.met) == (2.0, 1.0, True)
 
 
-def test_percentile_returns_a_measured_value() -> None:
+def test_percentile_returns_a_sample_without_interpolating() -> None:
     values = [float(value) for value in range(100, 0, -1)]
     assert [percentile(values, share) for share in (0.0, 0.5, 0.99, 1.0)] == [1.0, 50.0, 99.0, 100.0]
     assert percentile([7.0], 0.99) == 7.0
@@ -122,7 +122,9 @@ def test_skipped_section_reports_reason_and_others_still_run(
     assert "ValueError: a bug" in told.err
 
 
-def test_sections_can_be_chosen(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_only_option_selects_sections_and_rejects_unknown_names(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     sections = {name: lambda _, name=name: [Figure(name, 1.0, "s")] for name in ("a", "b", "c")}
     monkeypatch.setattr(sys, "argv", ["benchmark", "--json", "--only", "c", "--only", "a"])
     main(sections, "title")

@@ -1,4 +1,4 @@
-"""Each benchmark in a tiny form: it runs, its rows have values, and a baseline that is not there is said to be so."""
+"""Smoke tests: each benchmark runs at a tiny size and yields values, and a missing baseline is reported as skipped."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_section_yields_all_rows_at_tiny_size(section: Section, rows: int) -> No
 
 @pytest.mark.slow  # starts agents
 @pytest.mark.cluster
-def test_agents_with_simulated_copies_handle_short_payloads() -> None:
+def test_agents_with_simulated_copy_cost_accept_short_payloads() -> None:
     """The last piece of a chunk may be so short that a real holder joins it to its header."""
     with wide.pair(1, MIB, COPY_NS=wide.COPY_NS) as (holder, reader):
         get = wire_bulk.fetched(holder, reader, zmtp.JOINED_BYTES_MAX, 1)
@@ -108,7 +108,7 @@ def test_agents_with_simulated_copies_handle_short_payloads() -> None:
 
 @pytest.mark.slow  # starts agents
 @pytest.mark.cluster
-def test_shm_benchmark_has_result_or_reports_another_transport() -> None:
+def test_shm_benchmark_yields_a_value_or_skips_if_shm_was_not_used() -> None:
     (row,) = wire_bulk.shm(1, total=4 * MIB)
     assert (row.value is None) == (row.skipped is not None)
     assert row.skipped is None or "bytes went through shared memory" in row.skipped
@@ -197,7 +197,7 @@ def test_baseline_is_skipped_if_its_server_exits(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.slow  # processes of their own
 @pytest.mark.parametrize("baseline", [wire_baselines.raw_tcp, wire_baselines.memcpy])
-def test_a_baseline_moves_its_bytes(baseline: wire_bulk.Baseline) -> None:
+def test_baseline_transfer_runs_without_error(baseline: wire_bulk.Baseline) -> None:
     with baseline(MIB // 16, 3) as call:
         call()
 
@@ -217,7 +217,7 @@ def test_simulated_link_shares_bandwidth_among_senders() -> None:
     assert link.delay_s(100, now=11.0) == pytest.approx(0.1 - BURST_S), "an idle link saves up no more than its burst"
 
 
-def test_crossover_is_length_above_which_fetching_always_wins() -> None:
+def test_crossover_is_prompt_length_from_which_fetch_always_beats_prefill() -> None:
     space = local.space(4096)
     rows = crossover.figures_of("a link", [(16, 1.0, 2.0), (32, 3.0, 2.5), (48, 3.5, 4.0)], space)
     assert (rows[-1].value, rows[-1].unit) == (48, "tokens")

@@ -1,4 +1,4 @@
-"""The serving benchmark without servers: its workloads, its proxy, its arithmetic and its reports."""
+"""Unit tests of the serving benchmark, without inference servers: workloads, proxy, statistics and reports."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def stream(prompt: list[int], cached: int) -> bytes:
     return "".join(f"data: {json.dumps(event)}\n\n" for event in events).encode() + b"data: [DONE]\n\n"
 
 
-def test_ideal_hit_is_longest_earlier_prefix_without_last_token() -> None:
+def test_ideal_cache_hit_is_longest_seen_prefix_excluding_last_token() -> None:
     assert known_prefixes([[1, 2, 3], [1, 2, 4, 3], [9, 2, 3], [1, 2, 3], [], [1, 2, 4, 3, 5]]) == [0, 2, 0, 3, 0, 4]
 
     usage = b'data: {"choices": [{}], "usage": {"prompt_tokens": 2500}}\n'
@@ -77,7 +77,7 @@ def test_ideal_hit_is_longest_earlier_prefix_without_last_token() -> None:
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_a_trace_keeps_its_token_counts_and_its_prefixes(tmp_path: Path, pack: Any) -> None:
+def test_trace_replay_preserves_token_counts_and_shared_prefixes(tmp_path: Path, pack: Any) -> None:
     turns = [(500, range(20)), (610, range(22)), (620, [*range(5), *range(50, 70)]), (950, range(24))]
     rows = [
         {"timestamp": 1000 * at_s, "input_length": 1024 * len(ids), "output_length": 100, "hash_ids": [*ids]}
@@ -93,7 +93,7 @@ def test_a_trace_keeps_its_token_counts_and_its_prefixes(tmp_path: Path, pack: A
     assert second["prompt"].startswith(first["prompt"])
 
 
-def test_only_the_assumed_bandwidths_are_converted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrink_bandwidths_scales_only_the_assumed_bandwidth_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shrunk, "DEFAULT", RoutingParameters())
     monkeypatch.setattr(shares, "PLAN_RATE_ASSUMED_BYTES_PER_S", 1000)
     shrunk.shrink_bandwidths(0.5)
@@ -102,20 +102,20 @@ def test_only_the_assumed_bandwidths_are_converted(monkeypatch: pytest.MonkeyPat
     assert shares.PLAN_RATE_ASSUMED_BYTES_PER_S == 500
 
 
-def test_a_long_prefill_slows_down_and_takes_20_s_for_100_000_tokens() -> None:
+def test_simulated_prefill_slows_with_position_and_takes_20_s_for_100k_tokens() -> None:
     gpu = GpuTiming(**PACED.timing(AMPLE_MEMORY))
     assert sum(gpu.tokens_s(first, 2000) for first in range(0, 100_000, 2000)) == pytest.approx(20)
     assert gpu.tokens_s(100_000, 2) / gpu.tokens_s(0, 2) == pytest.approx(4.28, abs=0.01)
 
 
 @pytest.mark.parametrize(("profile", "seconds"), [(SHORT_PROMPTS, 0.2), (HALF_SPEED, 0.4)])
-def test_short_prompts_have_one_prefill_rate(profile: testbed.Profile, seconds: float) -> None:
+def test_simulated_prefill_rate_is_constant_for_short_prompt_profiles(profile: testbed.Profile, seconds: float) -> None:
     gpu = GpuTiming(**PACED.timing(profile))
     assert [gpu.tokens_s(first, 1000) for first in (0, 6000)] == pytest.approx([seconds] * 2)
 
 
 @pytest.mark.parametrize("policy", ["cache", "turns", "first idle"])
-def test_a_router_that_ignores_the_cache_fails_the_run(policy: str) -> None:
+def test_routing_check_raises_if_router_is_not_cache_aware(policy: str) -> None:
     served, homes, turns = Counter(), {}, itertools.cycle("abcd")
 
     def send(prompt):
@@ -141,7 +141,7 @@ def test_trace_links_each_turn_to_its_previous_turn() -> None:
 
 
 @pytest.mark.parametrize("scale", [0.001, 0.1, 0.3, 1.0])
-def test_plans_are_reproducible_and_have_separate_seeds(tmp_path: Path, scale: float) -> None:
+def test_client_plans_are_deterministic_and_use_distinct_seeds(tmp_path: Path, scale: float) -> None:
     workloads = [workload for workload in WORKLOADS.values() if workload.concurrency]
     plans = [client_plan(workload, seed, scale, tmp_path) for seed in (1, 2) for workload in workloads]
     assert plans[0] == client_plan(workloads[0], 1, scale, tmp_path)
@@ -149,7 +149,7 @@ def test_plans_are_reproducible_and_have_separate_seeds(tmp_path: Path, scale: f
     assert all(2 <= plan.requests <= max(6, 150 * scale) for plan in plans)
 
 
-def test_the_proxy_alternates_and_holds_a_turn_until_the_one_before_has_ended() -> None:
+def test_proxy_round_robins_and_delays_a_turn_until_the_previous_one_ends() -> None:
     async def engine(request: web.Request) -> web.Response:
         return web.Response(body=stream(await request.json(), 1))
 
@@ -174,7 +174,7 @@ def test_the_proxy_alternates_and_holds_a_turn_until_the_one_before_has_ended() 
     assert second.start_s >= first.token_times_s[-1] - 1e-4
 
 
-def test_a_stream_that_ends_early_is_a_failure() -> None:
+def test_truncated_response_stream_counts_as_failed_request() -> None:
     whole = stream([1, 2], 0)
     exchanges = [
         Exchange("n0", 1.0, pieces=[(2.0, whole[:60])]),
@@ -215,7 +215,7 @@ def test_two_routers_are_compared_with_one_router_on_same_seed() -> None:
 
 
 @pytest.mark.parametrize("system", ["kvmesh-router", "mooncake-sticky"])
-def test_a_comparison_names_failed_requests(system: str) -> None:
+def test_report_and_chart_show_the_failed_request_count(system: str) -> None:
     runs = {name: run(name, "agents") for name in ("kvmesh-router", "mooncake-sticky")}
     runs[system].requests += [Request("n0", 1.0, error="status 500")] * 2
     document = report.document([*runs.values()])
@@ -225,12 +225,12 @@ def test_a_comparison_names_failed_requests(system: str) -> None:
 
 
 @pytest.mark.parametrize(("workload", "gb"), [("agents", 512), ("chat", 16)])
-def test_bytes_between_hosts_are_reported_at_real_size(workload: str, gb: int) -> None:
+def test_inter_host_traffic_is_scaled_to_real_kv_cache_size_in_summary(workload: str, gb: int) -> None:
     row = run("kvmesh-router", workload, testbed=PACED, link_bytes=10**9, second_copy_bytes=10**9 // 4).summary()
     assert (row["link_gb"], row["second_copy_gb"]) == pytest.approx((gb, gb / 4))
 
 
-def test_the_parts_of_a_ttft_follow_from_the_engines_timeline(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ttft_breakdown_is_derived_from_the_engine_timeline(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Fields(now=0.0)
     monkeypatch.setattr(
         "benchmarks.serving.engine.timelines.time", Fields(monotonic=lambda: clock.now, time=lambda: 500 + clock.now)
@@ -258,7 +258,7 @@ def test_the_parts_of_a_ttft_follow_from_the_engines_timeline(monkeypatch: pytes
     assert parsed.ttft_parts_s == expected
 
 
-def test_the_median_request_leaves_out_the_fast_and_the_slow_ones() -> None:
+def test_median_ttft_breakdown_excludes_fastest_and_slowest_requests() -> None:
     requests = [
         Request("n0", 0.0, [seconds], 1000, ttft_parts_s=dict.fromkeys(PARTS, 0.0) | {"load": seconds})
         for seconds in (90, 1, 2, 3, 4, 5, 6, 7, 80, 70)
@@ -267,14 +267,14 @@ def test_the_median_request_leaves_out_the_fast_and_the_slow_ones() -> None:
 
 
 @pytest.mark.parametrize(("busy_share", "met"), [(0.7, True), (0.8, None)])
-def test_the_times_of_a_saturated_run_do_not_count(busy_share: float, met: bool | None) -> None:
+def test_cpu_saturated_run_gets_no_throughput_verdict(busy_share: float, met: bool | None) -> None:
     runs = run("kvmesh-router", "chat", seconds=1.3, testbed=PACED), run("mooncake", "chat", testbed=PACED)
     runs[1].busy_share = busy_share
     assert verdicts(*runs, of="throughput")[0] == met
     assert ("the cores were saturated" in report.text(report.document(runs))) is (met is None)
 
 
-def test_the_link_keeps_the_ratio_of_transfer_to_prefill() -> None:
+def test_testbed_link_rate_is_scaled_to_keep_transfer_to_prefill_ratio() -> None:
     assert testbed.Testbed(4, testbed.Pace(), token_bytes=128 << 10).link_bits_per_s(SHORT_PROMPTS) == 25e9
     assert testbed.Testbed(4, testbed.Pace.parse("10,10000")).link_bits_per_s(SHORT_PROMPTS) == 25e9 / 16 * 2
     assert PACED.link_bits_per_s(HALF_SPEED) == 25e9 / 16 / 2
@@ -284,7 +284,9 @@ def test_the_link_keeps_the_ratio_of_transfer_to_prefill() -> None:
 @pytest.mark.parametrize(
     "words", [["--pace", "20"], ["--pace", "0,5"], ["--pace", "nan,5"], ["--engines", "1"], ["--model", "/absent"]]
 )
-def test_a_bad_testbed_is_refused(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_testbed_option_is_rejected_and_named_in_the_error(
+    words: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit):
         main(words)
     assert f"{words[0]}: " in capsys.readouterr().err.splitlines()[-1]
@@ -310,7 +312,7 @@ def test_the_sticky_balancer_keeps_a_prefix_and_a_conversation_on_one_engine() -
         ("least", [0, 1, 2, 0, 1, 2, 0]),
     ],
 )
-def test_bounded_load_passes_a_session_on_while_its_engine_is_busy(policy: str, expected: list[int]) -> None:
+def test_bounded_load_balancer_overflows_session_while_its_engine_is_busy(policy: str, expected: list[int]) -> None:
     balancer = Balancer(policy, 3)
     targets = [balancer.begin("session") for _ in expected]
     assert targets == expected
@@ -332,12 +334,12 @@ def test_a_balancer_skips_an_engine_that_is_down_and_uses_a_new_one(policy: str)
     assert {balancer.begin(session) for session in range(4)} == {1, 2}
 
 
-def test_only_requests_after_the_kill_count_for_its_engine() -> None:
+def test_agent_kill_goal_counts_only_requests_sent_after_the_kill() -> None:
     assert verdicts(run("kvmesh-router", "kill", killed_after=1), of="kill") == [True, False]
 
 
 @pytest.mark.parametrize(("engine", "met"), [(270, True), (280, False), (230, False)])
-def test_top_counters_are_compared_by_increase_during_run(engine: int, met: bool) -> None:
+def test_kvmesh_top_goal_uses_counter_deltas_over_the_run(engine: int, met: bool) -> None:
     one = run("kvmesh", "queue", top_before=top(7, 900), top=top(7 + engine, 1900 - engine))
     assert verdicts(one, of="top") == [met]
     assert top_tokens({"nodes": [{}]}, {"nodes": [{}]}) is None
@@ -358,7 +360,7 @@ def test_unrunnable_benchmark_is_reported_as_skipped(tmp_path: Path) -> None:
     )
 
 
-def test_saved_runs_are_reported_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_from_option_builds_report_from_saved_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for workload in WORKLOADS:
         ours = run("kvmesh-nocopies", workload, seconds=9.0, killed_after=1)
         ours.requests[0].ttft_parts_s = dict.fromkeys(PARTS, 10.0)
@@ -387,7 +389,7 @@ def test_chart_bar_is_mean_over_seeds() -> None:
     assert widths == pytest.approx([3 / 8, 1] * 3, abs=0.001)
 
 
-def test_the_lmcache_server_of_a_host_that_is_shut_down_ends_with_its_engine(tmp_path):
+def test_host_shutdown_terminates_only_that_hosts_lmcache_server(tmp_path):
     deployment = LMCacheDeployment(Installation(Path(), Path(), Path()), AMPLE_MEMORY, tmp_path, tmp_path)
     deployment._router = ""
     with contextlib.closing(deployment):

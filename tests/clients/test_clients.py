@@ -1,7 +1,8 @@
-"""Real coding agents and SDKs work through the router with a real vLLM, and the router finds their history.
+"""Real coding agents and SDKs talk to a real vLLM through the router, which must find their cached earlier turns.
 
-``make test-clients`` runs this in a network namespace with only loopback. Each client has an empty environment and an
-empty home, but for the settings of docs/coding-agents.md. It gets two tasks of three tool calls each.
+``make test-clients`` runs this in a network namespace with only loopback. Each client starts with an empty
+environment and an empty home directory, apart from the settings in docs/coding-agents.md. Each client runs two tasks
+of three tool calls each.
 """
 
 import json
@@ -137,7 +138,7 @@ RUNS = {
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_the_router_finds_a_clients_history(lab, name, tmp_path):
+def test_router_finds_cached_chunks_of_a_real_clients_earlier_turns(lab, name, tmp_path):
     lab.front.turns.clear()
     RUNS[name](Client(tmp_path, lab.front.url))
 

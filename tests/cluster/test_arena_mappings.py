@@ -1,4 +1,7 @@
-"""Two agents and an engine share chunks, and so map each other's arenas: on any Python, and outside of core dumps."""
+"""Memory mappings of the arena (an agent's host memory cache) when two agents and an engine share chunks.
+
+Mapping must work on Python builds that lack some ``os`` functions, and the mappings must be excluded from core dumps.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ def mappings(pid: int) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_cluster_runs_without_os_names_missing_in_conda_python(
+def test_cluster_runs_on_conda_python_that_lacks_os_memfd_create(
     backend: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(HIDE)

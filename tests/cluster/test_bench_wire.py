@@ -1,4 +1,4 @@
-"""``kvmesh bench wire`` on two agents at once, as on two hosts."""
+"""``kvmesh bench wire`` run concurrently against two agents, as a user would run it on two hosts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real agent whose cluster has a key, and peers who mean no good: raw sockets, none of our client's code."""
+"""Authentication on a real agent that has a cluster key. Hostile peers use raw sockets, not kvmesh's client code."""
 
 from __future__ import annotations
 

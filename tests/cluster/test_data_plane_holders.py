@@ -1,6 +1,6 @@
-"""Rows 1, 6 and 8 of the fault table, and defects 2, 6, 7 and 8 of the list before it: what holders do to readers.
+"""Fault injection: fetching chunks from a holder that is killed, paused or slow, or that has deleted them.
 
-D is the deadline of a get. Nothing may wait longer, nothing may be wrong, and nothing may be left behind.
+`D` is the deadline of a get, in seconds. No get may block for longer, return wrong data, or leak resources.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def share(plane: Plane, seed: int, holders: str, *, count: int = COUNT) -> list[
     return chain
 
 
-# --- row 1 -----------------------------------------------------------------------------------------------------------
+# --- killed or paused holder -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("passed_mib", [0.1, 7.5, 20.0])
@@ -63,7 +63,7 @@ def test_fetch_fails_over_when_holder_is_killed(plane: Plane, passed_mib: float)
 
 
 @pytest.mark.parametrize("passed_mib", [0.1, 7.5])
-def test_killed_only_holder_gives_a_miss_and_leaks_nothing(plane: Plane, passed_mib: float) -> None:
+def test_killing_the_only_holder_causes_a_cache_miss_and_no_leak(plane: Plane, passed_mib: float) -> None:
     a, c = plane.agents("ac")
     chain = share(plane, 1, "a")
     a.proxy.down.bytes_per_s = 40 * MIB
@@ -88,7 +88,7 @@ def whole(node: Node, chain: list[bytes]) -> int:
     return run
 
 
-def test_a_holder_that_is_stopped_in_mid_read_costs_no_more_than_the_deadline(plane: Plane) -> None:
+def test_get_returns_by_its_deadline_when_holder_is_paused_mid_read(plane: Plane) -> None:
     """Its connections stand, and nothing comes: only time tells. (The kernel's buffers give some more chunks.)"""
     a, c = plane.agents("ac")
     chain = share(plane, 1, "a")
@@ -107,7 +107,7 @@ def test_a_holder_that_is_stopped_in_mid_read_costs_no_more_than_the_deadline(pl
     wait_until(lambda: c.get(SPACE, chain, D).count == COUNT, 30, "c reads from a again")
 
 
-def test_briefly_paused_holder_soon_serves_gets_with_short_deadlines_again(plane: Plane) -> None:
+def test_short_deadline_gets_use_holder_again_soon_after_a_brief_pause(plane: Plane) -> None:
     """For a get of half a second, a peer that just took a whole one for nothing is too slow; but not for long."""
     a, c = plane.agents("ac")
     chains = [share(plane, seed, "a", count=1) for seed in (1, 2)]
@@ -120,7 +120,7 @@ def test_briefly_paused_holder_soon_serves_gets_with_short_deadlines_again(plane
     wait_until(lambda: c.get(SPACE, chains[1], 0.5).count == 1, RATE_LAPSE_S + LATE_S, "c reads from a again")
 
 
-# --- row 6 -----------------------------------------------------------------------------------------------------------
+# --- slow holder -----------------------------------------------------------------------------------------------------
 
 
 def test_a_slow_holder_is_avoided_within_ten_requests(plane: Plane) -> None:
@@ -150,10 +150,10 @@ def test_a_slow_holder_is_avoided_within_ten_requests(plane: Plane) -> None:
     c.wait_quiet(2 * D)
 
 
-# --- row 8 -----------------------------------------------------------------------------------------------------------
+# --- stale index entries ---------------------------------------------------------------------------------------------
 
 
-def test_stale_map_entry_misses_without_waiting_for_deadline(plane: Plane) -> None:
+def test_stale_index_entry_causes_a_miss_without_waiting_for_the_deadline(plane: Plane) -> None:
     *stale, c = plane.agents("abcde")
     count = 4
     chains = [share(plane, seed, "abcd", count=count) for seed in range(1, 6)]
@@ -182,10 +182,10 @@ def test_stale_map_entry_misses_without_waiting_for_deadline(plane: Plane) -> No
     c.wait_quiet(2 * D)
 
 
-# --- defect 2 --------------------------------------------------------------------------------------------------------
+# --- tensor-parallel shards ------------------------------------------------------------------------------------------
 
 
-def test_a_rank_finds_the_chunks_of_its_own_shard_and_no_others(plane: Plane) -> None:
+def test_tensor_parallel_rank_finds_only_chunks_of_its_own_shard(plane: Plane) -> None:
     a, b, c = plane.agents("abc")
     ranks = [space_of(MIB, shard=(rank, 2)) for rank in range(2)]
     chains = [chain_of(space, 1, 3) for space in ranks]
@@ -199,7 +199,7 @@ def test_a_rank_finds_the_chunks_of_its_own_shard_and_no_others(plane: Plane) ->
         assert holder.stats("transport")["chunks_served"] == 3
 
 
-# --- defect 6 --------------------------------------------------------------------------------------------------------
+# --- head-of-line blocking -------------------------------------------------------------------------------------------
 
 
 def test_unresponsive_holder_does_not_delay_reads_from_other_peers(plane: Plane) -> None:
@@ -217,10 +217,10 @@ def test_unresponsive_holder_does_not_delay_reads_from_other_peers(plane: Plane)
         dead.process.resume()
 
 
-# --- defect 7 --------------------------------------------------------------------------------------------------------
+# --- cleanup after a timeout -----------------------------------------------------------------------------------------
 
 
-def test_a_get_that_times_out_leaves_nothing_locked(plane: Plane) -> None:
+def test_timed_out_get_releases_its_leases_and_reserved_memory(plane: Plane) -> None:
     a, c = plane.agents("ac", memory="32MiB")
     chain = share(plane, 1, "a", count=16)
     c.put(SPACE, chain[:4])
@@ -237,7 +237,7 @@ def test_a_get_that_times_out_leaves_nothing_locked(plane: Plane) -> None:
     a.wait_quiet(2 * D)
 
 
-# --- defect 8 --------------------------------------------------------------------------------------------------------
+# --- late data of abandoned reads ------------------------------------------------------------------------------------
 
 
 def test_abandoned_read_never_writes_to_reused_buffers(plane: Plane) -> None:
@@ -263,7 +263,7 @@ def test_abandoned_read_never_writes_to_reused_buffers(plane: Plane) -> None:
     a.wait_quiet(2 * D)
 
 
-def test_abandoned_read_of_paused_holder_spares_reused_buffers(plane: Plane) -> None:
+def test_abandoned_read_from_paused_holder_never_writes_to_reused_buffers(plane: Plane) -> None:
     a, c = plane.agents("ac", memory="48MiB")
     chain = share(plane, 1, "a", count=40)
     a.proxy.down.bytes_per_s = 30 * MIB

@@ -1,7 +1,7 @@
-"""Row 7 of the fault table in memory: bits that flip in a holder's arena. No reader gets them; the copy is taken out.
+"""Fault injection: bit flips in a holder's memory cache. No reader receives a corrupt chunk, and the holder drops it.
 
-The flips are made as bad memory makes them: in the pages themselves, through the arena's file in /proc, behind the back
-of the agent and of every client.
+To imitate faulty RAM, the tests flip the bits directly in the arena's pages, through its file in /proc, so neither the
+agent nor any client sees the write.
 """
 
 from __future__ import annotations

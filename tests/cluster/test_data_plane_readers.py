@@ -1,4 +1,4 @@
-"""Row 12 of the fault table: many readers of one chunk, a reader that never reads, and no room to receive."""
+"""Overload on the read path: many concurrent readers of one chunk, a stalled reader, and a reader with a full arena."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_stalled_reader_is_dropped_without_delaying_others(plane: Plane) -> None
     wait_until(lambda: stuck.get(SPACE, wanted, D).count == count, 30, "it reads again")
 
 
-def test_full_arena_shortens_hit_and_leaks_no_memory(plane: Plane) -> None:
+def test_reader_with_full_arena_gets_a_partial_hit_and_leaks_no_memory(plane: Plane) -> None:
     (a,) = plane.agents("a", memory="64MiB")
     c = plane.start("c", memory="16MiB")
     plane.wait_alive()

@@ -1,4 +1,4 @@
-"""Row 7 of the fault table on the wire, row 13's torn frames, and defect 16: what networks and kernels do to a read."""
+"""Network and OS faults during a fetch: bit flips, truncated frames, dead connections, file descriptor exhaustion."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def plane(tmp_path: Path) -> Iterator[Plane]:
         yield running
 
 
-# --- row 7 -----------------------------------------------------------------------------------------------------------
+# --- bit flips -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,9 @@ def plane(tmp_path: Path) -> Iterator[Plane]:
     ],
     ids=["tiny", "small", "large"],
 )
-def test_no_flipped_bit_reaches_a_client(plane: Plane, chunk_bytes: int, count: int, flip_every_bytes: float) -> None:
+def test_data_corrupted_on_the_wire_never_reaches_a_client(
+    plane: Plane, chunk_bytes: int, count: int, flip_every_bytes: float
+) -> None:
     a, c = plane.agents("ac", memory="128MiB")
     space = space_of(chunk_bytes)
     chain = a.put(space, chain_of(space, 1, count))
@@ -76,7 +78,7 @@ def flipped_get(node: Node, space: kvmesh.Namespace, chain: list[bytes]) -> int:
     return count
 
 
-# --- row 13: torn frames ----------------------------------------------------------------------------------------------
+# --- frames truncated in transit --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("direction", ["down", "up"])
@@ -117,7 +119,7 @@ def whole(node: Node, space: kvmesh.Namespace, chain: list[bytes]) -> int:
 
 
 @pytest.mark.parametrize("name", ["a", "c"])
-def test_an_agent_without_file_descriptors_stays_up(plane: Plane, name: str) -> None:
+def test_agent_survives_file_descriptor_exhaustion(plane: Plane, name: str) -> None:
     """`a` is read from, `c` reads: for either a new connection is impossible for a while."""
     a, c = plane.agents("ac")
     space, count = space_of(64 * KIB), 4
@@ -144,7 +146,7 @@ def test_an_agent_without_file_descriptors_stays_up(plane: Plane, name: str) -> 
     wait_until(lambda: c.get(space, chains[2], D).count == count, 30, "c reads from a again")
 
 
-# --- defect 16 --------------------------------------------------------------------------------------------------------
+# --- connection liveness and reuse ------------------------------------------------------------------------------------
 
 
 def test_dead_idle_connection_is_detected_and_replaced(plane: Plane) -> None:

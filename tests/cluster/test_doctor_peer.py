@@ -1,4 +1,4 @@
-"""``kvmesh doctor --peer`` against real agents: what it finds on each way, and what it advises."""
+"""``kvmesh doctor --peer`` against real agents: its findings for each port and protocol, and its advice."""
 
 from __future__ import annotations
 

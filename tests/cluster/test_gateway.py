@@ -1,4 +1,4 @@
-"""Envoy asks a router which engine each request goes to, with the configuration that users copy."""
+"""The router as an endpoint picker for a real Envoy, which runs with the example configuration that users copy."""
 
 from __future__ import annotations
 
@@ -180,7 +180,7 @@ def test_request_counts_as_load_until_its_response_ends(tmp_path: Path) -> None:
         asyncio.run(run())
 
 
-def test_gateway_supports_tls_health_checks_subsets_and_other_modes(tmp_path: Path) -> None:
+def test_gateway_supports_tls_health_checks_subset_hints_and_buffered_mode(tmp_path: Path) -> None:
     async def run() -> None:
         async with StubEngine("a", routes=()) as a, StubEngine("b", routes=()) as b:
             a.pieces = b.pieces = [*PIECES, "[DONE]"]
@@ -251,7 +251,7 @@ def test_gateway_supports_tls_health_checks_subsets_and_other_modes(tmp_path: Pa
 
 
 @pytest.mark.parametrize("mode", ["FULL_DUPLEX_STREAMED", "BUFFERED"])
-def test_later_turns_are_routed_by_the_keys_that_the_engine_reports(tmp_path, mode):
+def test_gateway_routes_later_turns_by_engine_reported_chunk_keys(tmp_path, mode):
     def with_mode(resources):
         [manager] = resources["listeners"][0]["filter_chains"][0]["filters"]
         modes = manager["typed_config"]["http_filters"][0]["typed_config"]["processing_mode"]
@@ -291,7 +291,7 @@ def test_later_turns_are_routed_by_the_keys_that_the_engine_reports(tmp_path, mo
         asyncio.run(run())
 
 
-def test_the_example_lifts_envoys_limit_of_1024_streams() -> None:
+def test_example_envoy_config_raises_default_circuit_breaker_limits() -> None:
     for cluster in yaml.safe_load(EXAMPLE.read_text())["static_resources"]["clusters"]:
         (limits,) = cluster["circuit_breakers"]["thresholds"]
         assert min(limits["max_connections"], limits["max_pending_requests"], limits["max_requests"]) >= 100_000

@@ -1,5 +1,7 @@
-"""Rows 2, 3 and 4 of the fault table with real agents: stopped processes, clocks that jump, packets that are dropped.
-tests/sim has the same in virtual time, for many seeds."""
+"""Gossip membership of real agents under injected faults: paused processes, wall-clock jumps and network partitions.
+
+tests/sim covers the same faults in virtual time, with many random seeds.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +68,7 @@ def watch(agents: Sequence[Process], seconds: float) -> None:
     hold(all_are_there, seconds, every_s=0.1)
 
 
-# --- row 2 -----------------------------------------------------------------------------------------------------------
+# --- process pauses and clock jumps ----------------------------------------------------------------------------------
 
 
 def test_node_paused_for_30_s_marks_no_peer_failed_and_rejoins(tmp_path: Path) -> None:
@@ -98,7 +100,7 @@ def test_node_paused_for_30_s_marks_no_peer_failed_and_rejoins(tmp_path: Path) -
 
 
 @pytest.mark.skipif(CLOCK_LIBRARY is None, reason="needs libfaketime")
-def test_a_wall_clock_that_jumps_an_hour_changes_nothing(tmp_path: Path) -> None:
+def test_one_hour_wall_clock_jump_does_not_disrupt_the_cluster(tmp_path: Path) -> None:
     """And a process that starts again under a clock that was set back is believed all the same."""
     shared = set(Path("/dev/shm").glob("*faketime_*"))
     with ExitStack() as stack:
@@ -170,7 +172,7 @@ def ahead_s(process: Process) -> float:
     return float(own["epoch"] / 1000 + own["up_s"] - time.time())
 
 
-# --- row 3 -----------------------------------------------------------------------------------------------------------
+# --- network partition -----------------------------------------------------------------------------------------------
 
 
 @needs_network
@@ -225,11 +227,11 @@ def same(agent: Process, agents: Sequence[Process]) -> bool:
     return all(other.name in seen and seen[other.name] == held(other).get(other.name) for other in agents)
 
 
-# --- row 4 -----------------------------------------------------------------------------------------------------------
+# --- one-way partition -----------------------------------------------------------------------------------------------
 
 
 @needs_network
-def test_one_way_partition_fails_no_node(cluster: HostCluster) -> None:
+def test_one_way_partition_marks_no_node_as_failed(cluster: HostCluster) -> None:
     agents = start(cluster, "abcd")
     before = {name: node["incarnation"] for name, node in nodes(agents[2]).items()}
     cluster.network.cut_one_way([2], [3])

@@ -1,4 +1,4 @@
-"""Finding the mesh, and finding it again: real agents with fixed ports on hosts of their own."""
+"""Joining and rejoining the cluster, with real agents that each have their own IP address and use fixed ports."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def remembered(cluster: HostCluster, name: str) -> set[str]:
     return {line for line in lines if not line.startswith("#")}
 
 
-def test_node_started_before_its_seed_reports_that_and_joins_later(cluster: HostCluster) -> None:
+def test_node_started_before_its_seed_logs_a_warning_and_joins_later(cluster: HostCluster) -> None:
     b = cluster.start("b", 3, join=[cluster.seed(2)])
     wait_until(lambda: re.search(rf"WARNING.*127\.0\.0\.2:{GOSSIP_PORT}", b.log), 10, "b says that nobody is there")
     assert states(b) == {"b": "alive"}
@@ -87,7 +87,7 @@ def test_node_started_before_its_seed_reports_that_and_joins_later(cluster: Host
     wait_alive([a, b], JOIN_RETRY_S_MAX + 5)
 
 
-def test_seed_name_with_dead_addresses_works_and_is_resolved_again(cluster: HostCluster) -> None:
+def test_join_tolerates_dead_addresses_of_seed_hostname_and_re_resolves_it(cluster: HostCluster) -> None:
     seed = f"seed.mesh:{GOSSIP_PORT}"
     a = cluster.start("a", 4)
     cluster.network.name_hosts([("seed.mesh", 2), ("seed.mesh", 3), ("seed.mesh", 4)])

@@ -1,4 +1,4 @@
-"""An agent among the other things of a machine: users, groups, memory."""
+"""How an agent uses its host: socket permissions for other users and groups, and memory preallocation."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def run_as_engine(groups: list[int], code: str, *arguments: object) -> subproces
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can start processes of other users")
-def test_socket_group_admits_members_and_advises_other_users(tmp_path: Path, folder: Path) -> None:
+def test_socket_group_members_can_connect_and_others_get_a_helpful_error(tmp_path: Path, folder: Path) -> None:
     if run_as_engine([], "import kvmesh").returncode:
         pytest.skip("other users cannot run this Python")
     with Cluster(tmp_path) as cluster:

@@ -1,4 +1,7 @@
-"""``--huge-pages``. Tests that allocate some are skipped unless the host has them: ``sysctl vm.nr_hugepages=32``."""
+"""The ``--huge-pages`` option.
+
+Tests that allocate huge pages are skipped unless the host has reserved some: ``sysctl vm.nr_hugepages=32``.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ def test_huge_page_arena_is_allocated_at_once_in_whole_pages() -> None:
 @pytest.mark.slow  # real processes
 @pytest.mark.cluster
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_agents_share_through_huge_pages(backend: str, tmp_path: Path) -> None:
+def test_agents_share_chunks_with_arenas_backed_by_huge_pages(backend: str, tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         a, b = share(cluster, backend, "--huge-pages", memory="7MiB")
         assert a.ready["memory_bytes"] == 8 * MIB
@@ -67,7 +70,7 @@ def test_too_few_huge_pages_fail_with_advice(source: str, tmp_path: Path) -> Non
             assert (ran.returncode, finding["status"]) == (1, "problem")
 
 
-def test_arena_reports_kernel_without_huge_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arena_creation_raises_if_kernel_lacks_huge_page_support(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> int:
         raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
 

@@ -1,4 +1,4 @@
-"""Real agents that pool their memory, relay a hot prefix, drain, and find each other again."""
+"""Scaling with real agents: replica-aware eviction, relaying of hot prefixes, draining, and rejoining after restart."""
 
 import json
 import signal
@@ -30,7 +30,7 @@ def test_holder_evicts_replicated_chunks_before_last_copies(tmp_path):
 
 
 @pytest.mark.parametrize("fault", [None, "kill", "pause"])
-def test_readers_of_a_hot_prefix_relay_it(tmp_path, fault):
+def test_readers_relay_a_hot_prefix_to_each_other_to_offload_the_holder(tmp_path, fault):
     with Plane(tmp_path) as plane, ThreadPoolExecutor(4) as pool:
         holder, *readers = plane.agents("abcde")
         keys = holder.put(SPACE, chain_of(SPACE, 1, 40))
@@ -86,7 +86,7 @@ def test_a_rolling_restart_keeps_chunks_and_pins(tmp_path):
         wait_until(lambda: content.get(plane.nodes["c"].mesh, SPACE, chains[0], 5)[0] == 8, 15, "c gets it")
 
 
-def test_a_second_signal_ends_the_drain(tmp_path):
+def test_second_termination_signal_aborts_the_drain(tmp_path):
     with Plane(tmp_path) as plane:
         plane.flags["a"] = ["--shutdown-s", "600"]
         a, b = plane.agents("ab")
@@ -97,7 +97,7 @@ def test_a_second_signal_ends_the_drain(tmp_path):
         a.process.stop()
 
 
-def test_a_node_restarts_while_its_seed_is_gone(tmp_path):
+def test_restarted_node_rejoins_although_its_seed_is_down(tmp_path):
     with Plane(tmp_path) as plane:
         a, _ = plane.agents("ab")
         c = plane.cluster.agent("c", join=[a.process.gossip_address])

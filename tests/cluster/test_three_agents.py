@@ -1,4 +1,4 @@
-"""Real processes: agents, a controller, clients that die. What the issue calls the job."""
+"""End-to-end chunk sharing between real processes, including crashes of agents, the controller and clients."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def fill(agent: Process, chain: list[bytes], tensors: list[torch.Tensor]) -> Non
         assert mesh.put(SPACE, dict(zip(chain, tensors, strict=True))).stored == len(chain)
 
 
-def test_200_chunks_of_a_mebibyte_put_on_a_are_read_on_b_byte_for_byte(cluster: Cluster) -> None:
+def test_chunks_put_on_one_agent_are_read_intact_on_another(cluster: Cluster) -> None:
     a, b, c = start(cluster, "abc")
     chain, tensors = make(200)
     fill(a, chain, tensors)
@@ -79,7 +79,7 @@ def test_200_chunks_of_a_mebibyte_put_on_a_are_read_on_b_byte_for_byte(cluster: 
         assert mesh.stats()["store"]["chunks"] == 200
 
 
-def test_a_holder_killed_in_mid_read_costs_no_more_than_the_deadline(cluster: Cluster) -> None:
+def test_get_returns_by_its_deadline_when_holder_is_killed_mid_read(cluster: Cluster) -> None:
     a, b, _ = start(cluster, "abc")
     chain, tensors = make(200)
     fill(a, chain, tensors)

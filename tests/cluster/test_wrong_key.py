@@ -1,4 +1,4 @@
-"""A node that cannot join looks broken, and the cluster that refuses it does not."""
+"""A node with the wrong cluster key reports itself as not ready, while the nodes that reject it stay ready."""
 
 import json
 import urllib.error
@@ -42,7 +42,7 @@ def refusal(node):
 
 
 @pytest.mark.parametrize("membership", ["gossip", "static"])
-def test_every_view_shows_a_wrong_key(tmp_path, membership):
+def test_wrong_cluster_key_is_reported_by_readyz_api_metrics_and_cli(tmp_path, membership):
     with Cluster(tmp_path, membership=membership) as cluster:
         seed = start(cluster, "seed", "right")
         node = start(cluster, "node", "wrong", seed, static=membership == "static")

@@ -1,4 +1,4 @@
-"""Names that programs of 0.1.0 import from modules that have moved since, and a module that they run."""
+"""The import paths and the ``python -m`` entry point of release 0.1.0 still work, although their modules have moved."""
 
 import subprocess
 import sys
@@ -16,6 +16,6 @@ def test_moved_names_keep_their_old_import_paths() -> None:
 
 
 @pytest.mark.slow  # a process
-def test_the_commands_run_as_a_module() -> None:
+def test_cli_runs_as_python_m_kvmesh_cli() -> None:
     done = subprocess.run([sys.executable, "-m", "kvmesh.cli", "--version"], capture_output=True, text=True)
     assert done.stdout.startswith("kvmesh "), done.stderr

@@ -1,4 +1,4 @@
-"""Programs that were written against an earlier release go on working. And the check finds it when they do not."""
+"""The public interface stays compatible with earlier releases, and the compatibility check detects breaking changes."""
 
 import subprocess
 import sys
@@ -17,7 +17,7 @@ from tests.compat.settings import names_in
 @pytest.mark.slow  # agents, and every command with its help
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
-def test_released_interface_is_preserved():
+def test_public_interface_is_backward_compatible_with_releases():
     root = Path(__file__).parent.parent.parent
     done = subprocess.run([sys.executable, "-m", "tests.compat.released"], cwd=root, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -30,12 +30,12 @@ def said(capsys, monkeypatch):
     return lambda: [line.removeprefix("NOT KEPT: ") for line in capsys.readouterr().out.splitlines()]
 
 
-def test_a_parameter_that_is_gone_or_new_and_demanded_is_found(said):
+def test_compat_check_detects_removed_or_new_required_parameter(said):
     compare_parameters("f()", [["a", "p", None], ["b", "k", "1"]], [["a", "p", None], ["c", "k", None]])
     assert said() == ["f() has no parameter 'b' any more", "f() demands a new parameter 'c'"]
 
 
-def test_a_member_that_is_gone_or_another_thing_is_found(said):
+def test_compat_check_detects_removed_or_changed_class_member(said):
     class Old:
         limit = 1
 
@@ -64,7 +64,7 @@ def test_a_member_that_is_gone_or_another_thing_is_found(said):
 
 
 @pytest.mark.slow  # it makes the commands' help
-def test_a_command_or_a_flag_that_is_gone_is_found(said):
+def test_compat_check_detects_removed_command_or_flag(said):
     now = flags_now("nodes")
     old = {"nodes": now["nodes"] | {"--wach": [False, None, None, False]}, "noodles": {}}
     del now["nodes"]["--watch"]  # help does not show it, but it works
@@ -72,21 +72,21 @@ def test_a_command_or_a_flag_that_is_gone_is_found(said):
     assert said() == ["`kvmesh nodes`: --wach is gone", "`kvmesh noodles` is gone"]
 
 
-def test_a_field_that_is_gone_or_of_another_kind_is_found(said):
+def test_compat_check_detects_removed_or_retyped_json_field(said):
     old = fields_of({"nodes": [{"name": "a"}, {"meta": {"cpus": 2}}], "chunks": 1, "rtt_s": 0.5, "age_s": None})
     new = fields_of({"nodes": [{"name": "a", "more": 1}], "chunks": "1", "rtt_s": None, "age_s": 1})
     compare_fields("nodes", old, new)
     assert said() == ["nodes: chunks is string, and was number", "nodes has no nodes[].meta any more"]
 
 
-def test_a_metric_or_a_label_that_is_gone_is_found(said):
+def test_compat_check_detects_removed_metric_series_or_changed_metric_type(said):
     old = metrics_in('# TYPE a_total counter\na_total{why="b"} 1.0\na_total{why="c"} 0.0\n# TYPE d gauge\nd 1.0\n')
     new = metrics_in('# TYPE a_total counter\na_total{why="b"} 1.0\n# TYPE d counter\nd 1.0\n')
     compare_fields("metrics", old, new)
     assert said() == ['metrics has no a_total{why="c"} any more', "metrics: d is counter, and was gauge"]
 
 
-def test_a_path_or_a_document_that_is_gone_is_found(said, monkeypatch):
+def test_compat_check_detects_removed_http_path_or_json_document(said, monkeypatch):
     monkeypatch.setattr("tests.compat.fields.PAUSES", 0)
     old = {"HTTP": {"GET /a": "200|text/html", "GET /b": "200|text/html"}, "top": {"nodes": "array"}, "map": {}}
     sources = [("HTTP", "an agent", lambda: {"GET /a": "404|text/html"}), ("map", "Mesh.map()", lambda: {}["map"])]
@@ -100,13 +100,13 @@ def test_a_path_or_a_document_that_is_gone_is_found(said, monkeypatch):
 
 
 @pytest.mark.slow  # it calls a command for each value
-def test_a_setting_that_does_not_arrive_is_found(monkeypatch):
+def test_compat_check_lists_only_settings_and_types_that_are_accepted(monkeypatch):
     monkeypatch.setattr("tests.compat.settings.REFUSED", {"join": ["x", ["x"], 1], "jion": ["x"]})
     monkeypatch.setattr("tests.compat.settings.SWITCHES", {})
     assert names_in("controller") == {"join": "array|string", "key-file": "string", "state-dir": "string"}
 
 
-def test_release_record_never_drops_entries(tmp_path, monkeypatch):
+def test_updating_the_recorded_release_interface_keeps_existing_entries(tmp_path, monkeypatch):
     monkeypatch.setattr(record, "FILE", tmp_path / "released.json")
     old = {
         "names": {"a": "value"},

@@ -1,4 +1,4 @@
-"""Real clients and agents of the released commits beside today's."""
+"""Version skew: real clients and agents from released commits run together with those of the current source tree."""
 
 import asyncio
 import itertools
@@ -63,7 +63,7 @@ def fetch(mesh, keys):
 
 
 @pytest.mark.parametrize("commit", old.PROTOCOLS)
-def test_a_released_client_works_with_todays_agent(tmp_path, commit):
+def test_old_release_client_works_with_current_agent(tmp_path, commit):
     released = old.environment(tmp_path / "released", commit)
     with Cluster(tmp_path) as cluster:
         command = [sys.executable, "-c", CLIENT, cluster.agent("a").socket]
@@ -71,7 +71,7 @@ def test_a_released_client_works_with_todays_agent(tmp_path, commit):
     assert json.loads(printed) == [old.PROTOCOLS[commit], 4, 4, 4, 4, True, 4]
 
 
-def test_todays_client_and_agent_work_with_a_released_agent(tmp_path, released, caplog):
+def test_current_client_and_agent_work_with_old_release_agent(tmp_path, released, caplog):
     engine_client._warn_of_late_labels.cache_clear()
     with Cluster(tmp_path, released) as earlier, Cluster(tmp_path) as today:
         agent = earlier.agent("old")
@@ -94,7 +94,7 @@ def test_todays_client_and_agent_work_with_a_released_agent(tmp_path, released, 
 
 @pytest.mark.parametrize("commit", old.PROTOCOLS)
 @pytest.mark.parametrize("writer", [0, 1], ids=["old writes", "new writes"])
-def test_salted_shards_are_shared_with_a_released_agent_across_tp_sizes(tmp_path, commit, writer):
+def test_salted_kv_cache_is_shared_with_old_release_agent_across_tp_sizes(tmp_path, commit, writer):
     with Cluster(tmp_path, old.environment(tmp_path / "released", commit)) as earlier, Cluster(tmp_path) as today:
         nodes = [agent := earlier.agent("old"), today.agent("new", join=[agent.gossip_address])]
         with (
@@ -108,7 +108,7 @@ def test_salted_shards_are_shared_with_a_released_agent_across_tp_sizes(tmp_path
             assert loaded(second, "user") == 80
 
 
-def test_a_disk_survives_a_rollback_and_no_purge_claims_too_much(tmp_path, released):
+def test_disk_cache_survives_rollback_and_old_release_reports_purge_incomplete(tmp_path, released):
     flags = ["--disk", f"{tmp_path}:1MiB", "--disk-write", "all"]
 
     def run(environment, work):
@@ -128,7 +128,7 @@ def test_a_disk_survives_a_rollback_and_no_purge_claims_too_much(tmp_path, relea
     assert (got, done["chunks"], done["nodes"][0]["unattributed"]) == (4, 4, 4)
 
 
-def test_a_released_agent_learns_that_a_renamed_agents_former_name_is_gone(tmp_path):
+def test_old_release_agent_marks_former_name_of_renamed_peer_as_gone(tmp_path):
     released = old.environment(tmp_path / "released", "6e52cd7")
     with Cluster(tmp_path, released) as earlier, Cluster(tmp_path) as today:
         peer = earlier.agent("peer")
@@ -187,7 +187,7 @@ while True:
 
 
 @pytest.mark.parametrize("commit", old.PROTOCOLS)
-def test_all_agents_are_upgraded_under_load_and_no_engine_restarts(tmp_path, commit):
+def test_upgrading_all_agents_under_load_needs_no_engine_restart(tmp_path, commit):
     released = old.environment(tmp_path / "released", commit)
     numbers, failures, is_over = itertools.count(), [], threading.Event()
 
@@ -235,7 +235,7 @@ def test_all_agents_are_upgraded_under_load_and_no_engine_restarts(tmp_path, com
 
 
 @pytest.mark.parametrize("commit", old.PROTOCOLS)
-def test_behind_a_released_agent_an_engine_gets_no_tags_and_keeps_its_conversations(tmp_path, commit):
+def test_engine_on_old_release_agent_keeps_session_affinity_without_request_tags(tmp_path, commit):
     async def run(router, meshes):
         async with (
             CachingEngine("a", meshes[0]) as a,
@@ -267,7 +267,7 @@ def test_behind_a_released_agent_an_engine_gets_no_tags_and_keeps_its_conversati
 
 
 @pytest.mark.parametrize("commit", old.PROTOCOLS)
-def test_a_streamed_load_works_with_a_released_agent_and_waits_no_longer_than_its_stall_time(tmp_path, commit):
+def test_streamed_load_works_with_old_release_agent_and_honours_stall_timeout(tmp_path, commit):
     released, prompt = old.environment(tmp_path / "released", commit), long_engine.text(40_000)
     with Cluster(tmp_path, released) as cluster:
         agent = cluster.agent("a")

@@ -1,8 +1,9 @@
-"""``disk-COMMIT`` and ``state-COMMIT`` are folders that an agent of that commit wrote. They are never written again.
+"""The current agent can read the disk caches and state directories that earlier releases wrote.
 
-Each disk has two chunks in each of the namespaces of `STORED`. An engine served the first one under the name "chat".
-The state folder has the label "late", for a prompt that the agent did not hold. That of 2fc4f29 also has the members
-file that a crash leaves.
+The fixture directories ``disk-COMMIT`` and ``state-COMMIT`` were written by an agent built from that commit, and are
+never modified. Each disk cache has two chunks in each namespace of `STORED`. An engine served the first namespace
+under the model name "chat". Each state directory has the label "late", which names a prompt whose chunks the agent did
+not hold. ``state-2fc4f29`` also has a members file, as a crashed agent leaves it behind.
 """
 
 import shutil
@@ -35,7 +36,7 @@ def node(agents, request):
 
 
 @pytest.mark.parametrize("commit", ["6e52cd7", "2fc4f29"])
-def test_a_released_state_folder_opens_whole(agents, commit):
+def test_state_directory_from_old_release_loads_with_all_labels(agents, commit):
     shutil.copytree(Path(__file__).with_name(f"state-{commit}"), agents.directory, dirs_exist_ok=True)
     node = Node(agents, disks=())
     assert {one["label"] for one in node.mesh.map()["labels"]} == {"handbook", "ticket 7", "late"}
@@ -43,7 +44,7 @@ def test_a_released_state_folder_opens_whole(agents, commit):
     assert node.mesh.purge(label="late")["chunks"] == 2
 
 
-def test_a_released_members_file_has_addresses_and_names(tmp_path):
+def test_members_file_from_old_release_yields_peer_names_and_addresses(tmp_path):
     shutil.copyfile(Path(__file__).with_name("state-2fc4f29") / "a.members", tmp_path / "a.members")
 
     [member] = known_members(tmp_path / "a.members", seeds=[])
@@ -51,7 +52,7 @@ def test_a_released_members_file_has_addresses_and_names(tmp_path):
     assert (member.name, format_endpoint(member)) == ("peer", "127.0.0.1:33093")
 
 
-def test_a_released_disk_opens_whole(node):
+def test_disk_cache_from_old_release_loads_with_all_chunks_and_pins(node):
     assert (node.disk()["chunks"], node.disk()["pinned_chunks"]) == (8, 2)
     assert [node.get(keys, SPACES[name]) for name, keys in CHAINS.items()] == [2] * 4
 
@@ -67,7 +68,7 @@ def test_a_released_disk_opens_whole(node):
     ],
     ids=lambda value: str(value) if isinstance(value, dict) else "",
 )
-def test_stored_provenance_selects_chunks_to_purge(node, selection, gone):
+def test_purge_selects_chunks_by_metadata_that_an_old_release_stored(node, selection, gone):
     done = node.mesh.purge(**selection)
     assert done["complete"] == ("model" not in selection), "no engine has named the model of the other weights"
     assert {name for name, keys in CHAINS.items() if not node.count(keys)} == gone

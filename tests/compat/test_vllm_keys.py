@@ -1,4 +1,4 @@
-"""The most-served models keep the chunk keys that they had at 50b9dfe on NVIDIA GPUs: their chunks are on disks.
+"""The vLLM chunk keys of popular models on NVIDIA GPUs must stay as at commit 50b9dfe, or disk caches become useless.
 
 The expected keys were printed by that commit's code, with ``python -m tests.compat.test_vllm_keys``.
 """
@@ -59,7 +59,7 @@ def first_key(spec, numbers, cache_dtype, parallel):
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_a_model_keeps_its_keys(engine):
+def test_vllm_chunk_key_of_each_model_matches_its_golden_value(engine):
     assert first_key(*ENGINES[engine]) == KEYS[engine]
 
 

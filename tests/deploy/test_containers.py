@@ -18,7 +18,7 @@ METADATA = "from setuptools import build_meta; build_meta.prepare_metadata_for_b
 
 
 @pytest.mark.slow  # fresh interpreters
-def test_image_sources_build_and_slim_install_omits_torch(tmp_path: Path) -> None:
+def test_sources_copied_into_image_build_and_slim_requirements_omit_torch(tmp_path: Path) -> None:
     for instruction, rest in stages()["build"]:
         *sources, target = rest.split()
         for source in sources if instruction == "COPY" else ():

@@ -1,4 +1,4 @@
-"""The chart: as Helm lints and renders it, and on a real kube-apiserver. No pod runs."""
+"""The Helm chart: linted, rendered, and installed on a real kube-apiserver. No pods are started."""
 
 import contextlib
 import json
@@ -70,7 +70,7 @@ def test_static_manifests_match_rendered_chart():
 
 
 @pytest.mark.parametrize("role", ["agent", "controller", "router"])
-def test_each_workload_takes_the_usual_pod_settings(role):
+def test_each_workload_applies_scheduling_label_and_annotation_values(role):
     same = {
         "affinity": {"nodeAffinity": {}}, "tolerations": [{"operator": "Exists"}], "priorityClassName": "high",
         "nodeSelector": {"nvidia.com/gpu.present": "true", "pool": "a"},
@@ -90,7 +90,7 @@ def test_each_workload_takes_the_usual_pod_settings(role):
     assert all(standard.items() <= one["metadata"]["labels"].items() for one in found.values())
 
 
-def test_budgets_and_the_network_policy_select_their_pods():
+def test_disruption_budgets_and_network_policy_select_the_right_pods():
     found = rendered(EVERYTHING | {"agent": {"updateStrategy": {"type": "OnDelete"}}})
     assert found["DaemonSet", "kvmesh-agent"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
     for name in ("kvmesh-controller", "kvmesh-router"):
@@ -122,11 +122,11 @@ def test_chart_works_as_renamed_subchart(tmp_path):
 @pytest.mark.parametrize(
     "wrong", ["agent.memory=1", "agent.memoryGiB=64GiB", "agent.disks[0].path=/mnt", "logFormat=x"]
 )
-def test_the_schema_refuses_wrong_values(wrong):
+def test_values_schema_rejects_invalid_values(wrong):
     assert "schema" in run("helm", "template", "kvmesh", CHART, "--set", wrong, check=False).stderr
 
 
-def test_chart_values_reach_processes_and_manifests(monkeypatch):
+def test_chart_values_propagate_to_process_settings_and_manifests(monkeypatch):
     found = rendered(EVERYTHING)
     pods = {name: one["spec"]["template"]["spec"] for (kind, name), one in found.items() if kind.startswith("D")}
     agent, controller, router = (
@@ -149,7 +149,7 @@ def test_chart_values_reach_processes_and_manifests(monkeypatch):
 
 
 @pytest.mark.parametrize("arena_gib", [64, 128, 1024])
-def test_the_memory_limit_lets_the_whole_arena_be_allocated(arena_gib):
+def test_agent_container_memory_limit_fits_the_whole_arena(arena_gib):
     pod = rendered({"agent": {"memoryGiB": arena_gib}})["DaemonSet", "kvmesh-agent"]["spec"]["template"]["spec"]
     limit, arena = int(pod["containers"][0]["resources"]["limits"]["memory"].removesuffix("Gi")) << 30, arena_gib << 30
     # The kernel's index takes 576 bytes for 64 pages, and the agent's page tables 8 bytes for each.
@@ -264,7 +264,7 @@ def test_chart_installs_upgrades_and_uninstalls(apiserver, tmp_path):
     )
 
 
-def test_cache_nodes_inherit_agent_values_except_size_and_hosts():
+def test_cache_nodes_inherit_agent_values_except_size_and_node_selector():
     values = EVERYTHING | {"cacheNode": {"enabled": True, "hugePages": False, "extraArgs": ["--quota=a=10%"]}}
     found = rendered(values)
     assert found["DaemonSet", "kvmesh-agent"] == rendered(EVERYTHING)["DaemonSet", "kvmesh-agent"]

@@ -1,4 +1,4 @@
-"""``make image`` and ``make dist``. The image's base comes from debootstrap, since no registry may be reachable."""
+"""``make image`` and ``make dist``. The base image is built with debootstrap, as registries may be unreachable."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Versions, upgrades and the slim install, with pip, on a copy of the source in a repository of its own."""
+"""Package versioning, pip upgrades and the slim install, tested on a copy of the source in its own git repository."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def source(tmp_path: Path) -> Path:
 
 
 @pytest.mark.long  # builds the package
-def test_a_commit_has_a_version_that_its_sdist_keeps(source: Path, tmp_path: Path) -> None:
+def test_version_is_derived_from_git_commit_and_preserved_in_sdist(source: Path, tmp_path: Path) -> None:
     expected = commit(source)
     assert version_of(source) == expected
     run(sys.executable, "-c", f"from setuptools import build_meta; build_meta.build_sdist('{tmp_path}')", cwd=source)
@@ -73,7 +73,7 @@ def test_a_commit_has_a_version_that_its_sdist_keeps(source: Path, tmp_path: Pat
 @pytest.mark.parametrize(
     ("release", "shallow", "plain"), [("0.2.0", "0.2.0+0.", "0.2.0"), ("0.3.0.dev", "0.3.0.dev0+", "0.3.0.dev0")]
 )
-def test_version_without_git_history_is_given_or_lowest(source: Path, release, shallow, plain) -> None:
+def test_version_without_git_history_comes_from_env_var_or_fallback(source: Path, release, shallow, plain) -> None:
     setup = source / "setup.py"
     setup.write_text(re.sub(r'RELEASE = ".*"', f'RELEASE = "{release}"', setup.read_text()))
     run("git", "add", ".", cwd=source)
@@ -87,7 +87,7 @@ def test_version_without_git_history_is_given_or_lowest(source: Path, release, s
 
 @pytest.mark.skipif("KVMESH_TEST_INSTALL" not in os.environ, reason="it downloads packages: make test-install")
 @pytest.mark.timeout(900)
-def test_the_slim_install_upgrades_and_runs_all_three_processes(source: Path, tmp_path: Path) -> None:
+def test_slim_install_upgrades_and_runs_agent_controller_and_router(source: Path, tmp_path: Path) -> None:
     run(sys.executable, "-m", "venv", tmp_path / "slim")
     pip, kvmesh = tmp_path / "slim/bin/pip", tmp_path / "slim/bin/kvmesh"
     run(pip, "install", "--requirement", DEPLOY / "requirements-slim.txt")

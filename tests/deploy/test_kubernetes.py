@@ -1,4 +1,4 @@
-"""The manifests: valid by the schemas of Kubernetes, and with settings that go together."""
+"""The Kubernetes manifests pass schema validation, and their settings are consistent with each other."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def settings(monkeypatch: pytest.MonkeyPatch, pod: dict[str, Any]) -> NodeSettin
 
 
 @pytest.mark.parametrize("workload", [AGENTS, CONTROLLERS, ROUTERS], ids=["agents", "controllers", "routers"])
-def test_processes_find_each_other_and_can_be_probed(workload: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workload_join_address_ports_mounts_and_probes_are_consistent(
+    workload: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     template = workload["spec"]["template"]
     pod, labels = template["spec"], template["metadata"]["labels"]
     (container,) = pod["containers"]
@@ -64,7 +66,7 @@ def test_mesh_service_selects_agents_and_controllers() -> None:
         assert SERVICE["spec"]["selector"].items() <= workload["spec"]["template"]["metadata"]["labels"].items()
 
 
-def test_routers_learn_where_engines_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_router_matches_its_service_and_engine_pod_advertises_its_url(monkeypatch: pytest.MonkeyPatch) -> None:
     template = ROUTERS["spec"]["template"]
     router = settings(monkeypatch, template["spec"])
     assert isinstance(router, RouterSettings)
@@ -80,7 +82,7 @@ def test_routers_learn_where_engines_are(monkeypatch: pytest.MonkeyPatch) -> Non
         assert identity.settings(transfer["kv_connector_extra_config"]) == {"engine_url": url}
 
 
-def test_engines_reach_the_agent_of_their_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_pod_mounts_the_socket_of_the_node_local_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     pod, engine = AGENTS["spec"]["template"]["spec"], ENGINE["spec"]
     agent = settings(monkeypatch, pod)
     assert isinstance(agent, AgentSettings)
@@ -97,7 +99,7 @@ def test_engines_reach_the_agent_of_their_node(monkeypatch: pytest.MonkeyPatch) 
     assert len(folders) == 1
 
 
-def test_the_sglang_pod_reaches_the_agent_as_the_vllm_pod_does():
+def test_sglang_pod_has_the_same_agent_socket_setup_as_the_vllm_pod():
     (container,), (vllm,) = SGLANG["spec"]["containers"], ENGINE["spec"]["containers"]
     assert (SGLANG["spec"]["volumes"], container["volumeMounts"]) == (ENGINE["spec"]["volumes"], vllm["volumeMounts"])
     assert SGLANG["spec"]["securityContext"] == ENGINE["spec"]["securityContext"]
@@ -107,7 +109,7 @@ def test_the_sglang_pod_reaches_the_agent_as_the_vllm_pod_does():
     assert sglang_identity.settings(extra) == {"engine_url": "http://10.1.0.5:8000"}
 
 
-def test_an_engine_can_start_before_the_agent_has_made_the_socket_folder():
+def test_engine_pod_creates_socket_host_path_if_agent_has_not_yet():
     for path in (DEPLOY / "engine-pod.yaml", DEPLOY / "helm/templates/NOTES.txt"):
         assert re.findall(r"hostPath: .*type: (\w+)", path.read_text()) == ["DirectoryOrCreate"]
 

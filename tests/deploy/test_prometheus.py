@@ -1,4 +1,4 @@
-"""The alert rules and the dashboard: as promtool reads them, and in a Prometheus that scrapes a real mesh."""
+"""The alert rules and the dashboard, checked with promtool and against a Prometheus that scrapes a real cluster."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ def test_prometheus_config_and_rules_are_valid(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow  # hours of virtual time
-def test_alerts_fire_when_they_should() -> None:
+def test_alert_rules_pass_promtool_unit_tests() -> None:
     promtool("test", "rules", Path(__file__).parent / "alerts_test.yaml")
 
 
-def test_the_manual_says_what_to_do_about_each_alert() -> None:
+def test_monitoring_docs_list_every_alert() -> None:
     manual = (ROOT / "docs/monitoring.md").read_text()
     assert re.findall(r"^\| `(Kvmesh\w+)", manual, re.MULTILINE) == [rule["alert"] for rule in RULES]
 
@@ -86,7 +86,7 @@ class Engine(BaseHTTPRequestHandler):
 
 @pytest.mark.cluster
 @pytest.mark.slow  # four nodes, and a Prometheus that needs some scrapes
-def test_every_query_returns_data(tmp_path: Path) -> None:
+def test_every_dashboard_query_and_alert_series_returns_data(tmp_path: Path) -> None:
     for name in ("torch", "safetensors"):  # nor does the container's image have them
         (tmp_path / f"{name}.py").write_text("raise ImportError")
     key, chain = tmp_path / "cluster.key", chain_of(SPACE, 3)

@@ -1,4 +1,4 @@
-"""The systemd unit and the settings that it names."""
+"""The systemd unit file is valid, and its directories and user match the agent's settings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ UNIT = DEPLOY / "kvmesh-agent.service"
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
-def test_systemd_understands_the_unit(tmp_path: Path) -> None:
+def test_unit_file_passes_systemd_analyze_verify(tmp_path: Path) -> None:
     unit = tmp_path / UNIT.name
     unit.write_text(UNIT.read_text().replace("/opt/kvmesh/bin/kvmesh", sys.executable))  # it must be there
     ran = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""When a node answers the long polls of its followers, in virtual time."""
+"""Timing of a node's responses to long polls from followers (peers that replicate its journal), in virtual time."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_consecutive_puts_reach_followers_at_once(followers: int, puts: int) -> 
         assert node.is_known
 
 
-def test_lone_eviction_reaches_followers_within_one_interval() -> None:
+def test_eviction_without_a_put_reaches_followers_within_response_interval() -> None:
     node = FullNode(2)
     node.evict()
     node.wait(ANSWER_INTERVAL_S)

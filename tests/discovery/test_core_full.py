@@ -1,4 +1,4 @@
-"""Whom a full map follows: whole nodes, and the others again when there is room."""
+"""A full cluster index (map) includes or omits each node entirely, and adds omitted nodes once it has capacity."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class Nodes:
         return {node.name: node.totals.chunks for node in self.map.summary().nodes if node.totals.chunks}
 
 
-def test_node_that_does_not_fit_in_the_map_is_omitted_entirely() -> None:
+def test_node_whose_chunks_do_not_fit_in_the_index_is_omitted_entirely() -> None:
     nodes = Nodes(entries_max=10)
     nodes.tell("f", 8, rtt_s=0.05)
     nodes.tell("n", 8, rtt_s=0.001)
@@ -78,7 +78,7 @@ def test_node_that_does_not_fit_in_the_map_is_omitted_entirely() -> None:
     assert (nodes.map.omitted, nodes.core.missing_for_room(), nodes.map.complete) == ({"n"}, 8, False)
 
 
-def test_followed_node_is_not_displaced_by_a_similarly_near_one() -> None:
+def test_indexed_node_is_not_displaced_by_a_node_with_similar_rtt() -> None:
     nodes = Nodes(entries_max=10)
     nodes.tell("a", 10, rtt_s=0.0015)
     nodes.tell("b", 5, rtt_s=0.001)
@@ -87,7 +87,7 @@ def test_followed_node_is_not_displaced_by_a_similarly_near_one() -> None:
     assert (nodes.map.omitted, nodes.core.missing_for_room()) == ({"b", "c"}, 10)
 
 
-def test_omitted_node_is_followed_once_the_map_has_capacity() -> None:
+def test_omitted_node_is_indexed_once_the_index_has_capacity() -> None:
     nodes = Nodes(entries_max=10)
     nodes.tell("a", 10, rtt_s=0.001)
     nodes.tell("b", 5, rtt_s=0.001)

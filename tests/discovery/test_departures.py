@@ -1,4 +1,4 @@
-"""What is remembered of chunks that nobody holds any more, beside a plain model."""
+"""`DepartureLog`, which records where, why and when a chunk's last copy was lost; checked against a reference model."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_loss_of_last_readable_copy_is_logged(steps: list[tuple[str, str, int, i
                 assert index.departure(key) == went.get(key)
 
 
-def test_departure_record_survives_index_sweep() -> None:
+def test_record_of_lost_chunk_survives_index_garbage_collection() -> None:
     time, index = Time(), ChunkIndex()
     index.departures = DepartureLog(time)
     first, last, here = (Holdings(name, index) for name in ("first", "last", "here"))
@@ -82,7 +82,7 @@ def test_departure_record_survives_index_sweep() -> None:
     assert {index.departure(key) for key in CHAIN} == {gone}
 
 
-def test_eviction_time_is_recorded_only_for_synced_node() -> None:
+def test_eviction_time_is_recorded_only_after_journal_replica_has_caught_up() -> None:
     """A node that starts reads the journals of the others, and with them what was evicted long ago."""
     time = Time()
     cluster = ClusterMap(random=Random(1), departures=DepartureLog(time))

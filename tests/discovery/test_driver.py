@@ -1,4 +1,4 @@
-"""Discovery on asyncio, over the memory transport: two or three processes in one loop, in virtual time."""
+"""The asyncio discovery driver: two or three nodes on one event loop, over the in-memory transport, in virtual time."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def run(scene: Callable[[MemoryNetwork], Awaitable[None]]) -> None:
     run_in_virtual_time(scene(MemoryNetwork()))
 
 
-def test_nodes_find_each_other_and_follow_each_other() -> None:
+def test_nodes_discover_each_other_and_replicate_journals() -> None:
     async def scene(network: MemoryNetwork) -> None:
         a = Node(network, "a", [])
         b = Node(network, "b", ["a:1"])
@@ -102,7 +102,7 @@ def test_nodes_find_each_other_and_follow_each_other() -> None:
     run(scene)
 
 
-def test_local_chunks_appear_in_the_local_map() -> None:
+def test_own_chunks_appear_in_a_nodes_cluster_index() -> None:
     async def scene(network: MemoryNetwork) -> None:
         a = Node(network, "a", [])
         async with running(a):
@@ -131,7 +131,7 @@ def test_stopped_node_is_marked_left_at_once() -> None:
 
 
 @pytest.mark.parametrize("is_noticed", [True, False])
-def test_peer_crash_and_restart_drop_its_old_map_entries(is_noticed: bool) -> None:
+def test_peer_crash_and_restart_drop_its_old_index_entries(is_noticed: bool) -> None:
     async def scene(network: MemoryNetwork) -> None:
         a, b = Node(network, "a", ["b:1"]), Node(network, "b", ["a:1"])
         async with running(a, b):

@@ -1,4 +1,4 @@
-"""Discovery by gossip on asyncio: several processes in one loop, over gossip in memory and over real sockets."""
+"""The asyncio discovery driver with gossip: several nodes on one event loop, over a simulated LAN and real sockets."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_nodes_discover_each_other_and_follow_journals(kind: str) -> None:
 
 
 @both
-def test_stopped_node_is_marked_left_and_retires_members_file(kind: str, tmp_path: Path) -> None:
+def test_stopped_node_is_marked_left_and_ignores_saved_members_if_seeds_change(kind: str, tmp_path: Path) -> None:
     async def scene(here: World) -> None:
         a = await here.start("a")
         b = await here.start("b", a, members_file=tmp_path / "b.members")
@@ -79,7 +79,7 @@ def test_stopped_node_is_marked_left_and_retires_members_file(kind: str, tmp_pat
 
 @both
 @pytest.mark.slow  # a failure takes as long as its suspicion
-def test_killed_node_fails_and_rejoins_after_restart(kind: str) -> None:
+def test_killed_node_is_marked_failed_and_rejoins_after_restart(kind: str) -> None:
     async def scene(here: World) -> None:
         a = await here.start("a", profile=FAST)
         b, _ = await here.start("b", a, profile=FAST), await here.start("c", a, profile=FAST)
@@ -99,7 +99,7 @@ def test_killed_node_fails_and_rejoins_after_restart(kind: str) -> None:
 
 
 @pytest.mark.parametrize("epoch", [1001, 9000])  # in the same second, and thus with the same incarnation; or later
-def test_undetected_restart_drops_old_index_entries_at_once(epoch: int) -> None:
+def test_restart_before_failure_detection_drops_old_index_entries_at_once(epoch: int) -> None:
     async def scene(here: World) -> None:
         a = await here.start("a")
         b = await here.start("b", a)

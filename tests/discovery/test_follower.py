@@ -1,4 +1,7 @@
-"""Following: each way from nothing, from a gap or from an error to a table that equals the journal."""
+"""The follower, which replicates a peer's journal: its replica converges from a cold start, a gap or an error.
+
+A *head* is the digest of a journal that gossip carries. An *epoch* identifies one run of the peer's process.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,7 @@ def test_short_journal_is_replayed_from_its_first_entry() -> None:
     assert isinstance(pair.asks[-1].message, EntriesRequest)
 
 
-def test_placeholder_head_does_not_leave_replica_marked_synced() -> None:
+def test_placeholder_journal_head_does_not_mark_replica_synced_prematurely() -> None:
     pair = Pair(batch_entries=4)
     pair.fill(8)
     pair.feed(HeadReceived("a", Head(node_id("a"), pair.epoch, 0, 0, 0)))  # as gossip has it until one is told
@@ -59,7 +62,7 @@ def test_placeholder_head_does_not_leave_replica_marked_synced() -> None:
     assert pair.table.synced
 
 
-def test_journal_beyond_the_ring_is_read_from_a_paged_snapshot() -> None:
+def test_journal_longer_than_ring_buffer_is_synced_from_a_paged_snapshot() -> None:
     pair = Pair(ring_entries=4)
     pair.fill(7)
     pair.fill(4, first=200)
@@ -92,7 +95,7 @@ def test_follower_applies_new_admit_evict_and_describe_entries() -> None:
     assert pair.table.descriptions.get(OTHER_SPACE) == b"[]"
 
 
-def test_a_gap_beyond_the_ring_refetches_only_what_differs() -> None:
+def test_follower_lagging_past_ring_buffer_refetches_only_differing_buckets() -> None:
     pair = following(5, ring_entries=8, batch_entries=8)
     pair.fill(5, first=9)
     pair.settle()
@@ -105,7 +108,7 @@ def test_a_gap_beyond_the_ring_refetches_only_what_differs() -> None:
     assert pair.follower.counters.snapshot_chunks - chunks_before == 25  # bucket 0 alone
 
 
-def test_entries_included_in_a_snapshot_page_are_skipped() -> None:
+def test_journal_replay_skips_entries_already_covered_by_a_snapshot_page() -> None:
     """A chunk admitted and evicted while the snapshot is read must not show up when the entries are read again."""
     pair = Pair(page_entries=1, ring_entries=6)
     pair.fill(8)
@@ -127,7 +130,7 @@ def test_entries_included_in_a_snapshot_page_are_skipped() -> None:
     assert pair.is_equal()
 
 
-def test_fingerprint_mismatch_at_equal_seq_is_repaired_by_bucket() -> None:
+def test_diverged_replica_is_repaired_by_refetching_mismatched_buckets() -> None:
     pair = following(4)
     pair.table.evict([key(2)])  # as if a bit had flipped
     pair.table.admit([key(9, first=3)], SPACE, SIZE, 1)
@@ -137,7 +140,7 @@ def test_fingerprint_mismatch_at_equal_seq_is_repaired_by_bucket() -> None:
     assert pair.follower.counters.mismatches == 1
 
 
-def test_persistent_mismatch_backs_off_comparisons() -> None:
+def test_persistent_fingerprint_mismatch_is_retried_with_backoff() -> None:
     pair = following(4)
     waits = []
     for number in range(12):
@@ -157,8 +160,8 @@ def test_persistent_mismatch_backs_off_comparisons() -> None:
     assert waits[-1] > 10 * waits[0]
 
 
-def test_a_new_epoch_drops_the_old_entries_at_once() -> None:
-    """Fault 9 of the first list: old blocks survive a restart as ghosts."""
+def test_peer_restart_drops_replica_entries_of_the_old_epoch_at_once() -> None:
+    """Chunks that the peer held before its restart must not linger in the index as stale entries."""
     pair = following(5)
     pair.restart()
     pair.tell_head()
@@ -170,7 +173,7 @@ def test_a_new_epoch_drops_the_old_entries_at_once() -> None:
 
 
 def test_response_from_old_epoch_is_ignored() -> None:
-    """Fault 10: old packets in flight."""
+    """A response that the peer sent before its restart can still be in flight afterwards."""
     pair = following(5)
     old_ask, old = pair.asks[-1], pair.journal
     old.admit(key(77), SPACE, SIZE, "ram")
@@ -221,7 +224,7 @@ def test_lost_request_is_retried_with_backoff() -> None:
     assert len(pair.asks) == 1
 
 
-def test_head_with_new_entries_ends_retry_backoff() -> None:
+def test_journal_head_announcing_new_entries_cancels_retry_backoff() -> None:
     pair = following()
     pair.feed(CallFailed(pair.asks.pop().tag))
     pair.tell_head()
@@ -232,7 +235,7 @@ def test_head_with_new_entries_ends_retry_backoff() -> None:
     assert pair.is_equal()
 
 
-def test_request_is_resent_when_a_head_shows_it_was_lost() -> None:
+def test_unanswered_long_poll_is_resent_when_journal_head_shows_new_entries() -> None:
     pair = following()
     lost = pair.asks[-1]
     pair.journal.admit(key(9), SPACE, SIZE, "ram")
@@ -279,7 +282,7 @@ def test_follower_honours_retry_after_of_busy_node() -> None:
     assert pair.is_equal()
 
 
-def test_follower_polls_at_intervals_when_node_holds_no_long_poll() -> None:
+def test_follower_polls_at_intervals_if_long_poll_returns_empty_at_once() -> None:
     pair = following()
     nothing = pair.publisher.nothing_new()
     pair.feed(CallAnswered(pair.asks.pop().tag, nothing))
@@ -360,7 +363,9 @@ def test_malformed_snapshot_page_is_counted_and_not_applied(upto: bytes, keys: t
     ("upto", "ids", "texts"),
     [(b"", SPACE, []), (SPACE, OTHER_SPACE, [b""]), (b"", OTHER_SPACE + SPACE, [b"", b""]), (b"", b"short", [b""])],
 )
-def test_malformed_descriptions_are_counted_and_not_applied(upto: bytes, ids: bytes, texts: list[bytes]) -> None:
+def test_malformed_namespace_descriptions_are_counted_and_not_applied(
+    upto: bytes, ids: bytes, texts: list[bytes]
+) -> None:
     pair = Pair(ring_entries=2)
     pair.fill(20)
     pair.journal.describe(SPACE, b"{}")
@@ -384,7 +389,7 @@ def test_repeated_stale_responses_do_not_cause_a_busy_loop() -> None:
     assert pair.follower.counters.malformed == 1
 
 
-def test_head_of_another_node_or_epoch_zero_is_ignored() -> None:
+def test_journal_head_with_wrong_node_id_or_zero_epoch_is_ignored() -> None:
     pair = Pair()
     pair.feed(HeadReceived("a", Head(node_id("c"), 9, 0, 0, 0)))
     pair.feed(HeadReceived("a", Head(node_id("a"), 0, 0, 0, 0)))
@@ -392,7 +397,7 @@ def test_head_of_another_node_or_epoch_zero_is_ignored() -> None:
     assert pair.follower.mode is Mode.IDLE
 
 
-def test_refused_chunks_are_fetched_once_the_map_has_capacity() -> None:
+def test_entries_rejected_by_full_index_are_resynced_once_it_has_capacity() -> None:
     pair = Pair(entries_max=6)
     other = pair.map.open("other")
     for number in range(4):

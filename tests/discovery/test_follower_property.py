@@ -1,4 +1,4 @@
-"""Whatever happens on the way, once the network is calm the table equals the journal: nothing missing, no phantom."""
+"""Property test: once network faults stop, a follower's replica equals the journal, with no missing or extra entry."""
 
 from __future__ import annotations
 

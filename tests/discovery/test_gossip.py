@@ -1,4 +1,4 @@
-"""Membership by gossip, above the protocol: what a member is, and heads."""
+"""The membership layer on top of SWIM: member records, and gossiping of journal heads (digests of a node's journal)."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_own_meta_encodes_role_port_and_epoch():
     assert side.membership.swim.own.meta == NodeMeta("agent", 7000, 5_000_000).encode()
 
 
-def test_first_incarnation_outranks_claims_about_previous_runs():
+def test_initial_incarnation_is_derived_from_the_process_start_time():
     """Epochs are milliseconds; what a name's earlier starts had to refute made their incarnations a little larger."""
     assert Side().membership.swim.own.incarnation == 5000
 
@@ -124,7 +124,7 @@ def test_member_state_changes_emit_membership_events():
         assert found[0].member == member
 
 
-def test_member_without_journal_has_no_head():
+def test_controller_member_has_no_journal_head():
     side = Side()
     assert kinds(side.hear(alive(said=meta("controller")))) == [MemberJoined]
     assert kinds(side.hear(told(head()))) == [HeadReceived], "but what it tells is passed on"
@@ -144,7 +144,7 @@ def test_member_seen_event_updates_last_seen_for_matching_epoch():
 
 
 @pytest.mark.parametrize("message", [MeshPing(IDENTITY, None), Leave("b", 5)], ids=lambda one: type(one).__name__)
-def test_static_membership_request_is_refused_with_advice(message: MeshPing | Leave):
+def test_gossip_node_rejects_static_membership_request_with_advice(message: MeshPing | Leave):
     refusal = only(Side().feed(RequestReceived(7, message)))
     assert isinstance(refusal, Refuse)
     assert refusal.token == 7
@@ -220,7 +220,7 @@ def test_conflict_table_is_bounded_and_evicts_oldest():
         (b"\xff\xc1 no msgpack", "serf", {}),
     ],
 )
-def test_foreign_member_is_listed_but_not_followed(said: bytes, role: str, tags: dict[str, str]):
+def test_non_kvmesh_member_is_listed_but_has_no_journal_to_replicate(said: bytes, role: str, tags: dict[str, str]):
     side = Side()
     assert kinds(side.hear(alive(said=said))) == [MemberJoined]
     member = only(side.membership.members())
@@ -246,13 +246,13 @@ def test_member_with_invalid_kvmesh_metadata_is_counted_and_listed():
 # --- heads -----------------------------------------------------------------------------------------------------------
 
 
-def test_joining_member_is_followed_at_once():
+def test_member_join_emits_placeholder_head_to_start_journal_replication():
     found = Side().hear(alive())
     assert kinds(found) == [MemberJoined, HeadReceived], "first the member, then its head"
     assert found[1] == HeadReceived("b", Head(node_id("b"), 5, 0, 0, 0))
 
 
-def test_newer_head_is_reported_and_rebroadcast():
+def test_newer_journal_head_is_reported_and_rebroadcast():
     side = Side()
     side.hear(alive())
     side.heads_gossiped()
@@ -267,7 +267,7 @@ def test_newer_head_is_reported_and_rebroadcast():
     assert side.hear(told(head(seq=4))) == [HeadReceived("b", head(seq=4))]
 
 
-def test_head_of_unknown_node_is_ignored():
+def test_journal_head_of_unknown_node_is_ignored():
     side = Side()
     side.heads_gossiped()
     assert side.hear(told(head("nobody"))) == []
@@ -275,7 +275,7 @@ def test_head_of_unknown_node_is_ignored():
     assert side.membership.counters.heads_taken == 0
 
 
-def test_gossip_cannot_override_own_head():
+def test_gossip_cannot_override_a_nodes_own_journal_head():
     side = Side()
     side.hear(alive())
     side.heads_gossiped()
@@ -284,7 +284,7 @@ def test_gossip_cannot_override_own_head():
     assert Head(node_id("a"), 5_000_000, 0, 0, 1) in unpack_heads(decode_state(side.pull().user_state).own)
 
 
-def test_head_of_unknown_epoch_applies_once_restart_is_known():
+def test_journal_head_from_new_epoch_is_deferred_until_peer_restart_is_seen():
     side = Side()
     side.hear(alive())
     assert side.hear(told(head(seq=3, epoch=6))) == []
@@ -294,7 +294,7 @@ def test_head_of_unknown_epoch_applies_once_restart_is_known():
     assert found[1] == HeadReceived("b", head(seq=3, epoch=6))
 
 
-def test_heads_are_accepted_after_restart_with_clock_set_back():
+def test_journal_heads_are_accepted_after_peer_restarts_with_clock_set_back():
     side = Side()
     side.hear(alive(), told(head(seq=3)))
     assert kinds(side.hear(alive(incarnation=2, epoch=4))) == [MemberChanged, HeadReceived]
@@ -302,7 +302,7 @@ def test_heads_are_accepted_after_restart_with_clock_set_back():
     assert side.hear(told(head(seq=4))) == []
 
 
-def test_heads_of_dead_member_are_ignored():
+def test_journal_heads_of_dead_member_are_ignored():
     side = Side()
     side.hear(alive(), told(head(seq=3)))
     side.hear(Dead(1, "b", "c"))
@@ -311,7 +311,7 @@ def test_heads_of_dead_member_are_ignored():
     assert found[1] == HeadReceived("b", Head(node_id("b"), 5, 0, 0, 0)), "whoever follows it asks anew"
 
 
-def test_malformed_heads_and_states_are_counted():
+def test_malformed_journal_heads_and_push_pull_states_are_counted():
     side = Side()
     side.hear(alive(), UserMessage(HEAD_PREFIX + bytes(47)), UserMessage(HEAD_PREFIX))
     assert side.membership.counters.malformed == 2
@@ -332,7 +332,7 @@ def test_own_head_is_broadcast_at_startup_and_on_journal_change():
     assert side.membership.counters.heads_told == 2
 
 
-def test_busy_journal_broadcasts_head_once_per_interval_including_the_last():
+def test_journal_head_broadcasts_are_throttled_and_the_final_head_is_sent():
     side = Side()
     side.hear(alive())
     for _ in range(305):
@@ -345,7 +345,7 @@ def test_busy_journal_broadcasts_head_once_per_interval_including_the_last():
 
 
 @pytest.mark.parametrize("now", [1.3436424411240122, 7.887233511355132, 7.705231398308006, 1.151024984279273])
-def test_head_timer_broadcasts_despite_float_rounding(now: float):
+def test_journal_head_broadcast_timer_fires_despite_float_rounding(now: float):
     """At these times, (now + interval) - now is a little less than the interval."""
     assert (now + HEAD_INTERVAL_S) - now < HEAD_INTERVAL_S
     side = Side(now=now)
@@ -354,7 +354,7 @@ def test_head_timer_broadcasts_despite_float_rounding(now: float):
     assert side.membership.counters.heads_told == 2
 
 
-def test_first_head_after_startup_is_broadcast_at_once():
+def test_first_journal_head_after_startup_is_broadcast_at_once():
     side = Side(journal=False)
     side.hear(alive())
     side.run(5.0)
@@ -374,7 +374,7 @@ def test_node_without_journal_gossips_no_head():
     assert decode_state(side.pull().user_state).own == b""
 
 
-def test_a_push_pull_carries_all_heads():
+def test_push_pull_carries_journal_heads_of_all_live_members():
     side = Side()
     side.hear(alive(), alive("c", place=ELSEWHERE), told(head("b", 3)), told(head("c", 4)))
     own = Head(node_id("a"), 5_000_000, 0, 0, 1)
@@ -383,7 +383,7 @@ def test_a_push_pull_carries_all_heads():
     assert set(unpack_heads(decode_state(side.pull().user_state).own)) == {head("b", 3), own}
 
 
-def test_heads_from_push_pull_are_stored_but_not_rebroadcast():
+def test_journal_heads_from_push_pull_are_stored_but_not_rebroadcast():
     side = Side()
     side.hear(alive(), alive("c", place=ELSEWHERE), told(head("c", 4)))
     side.heads_gossiped()
@@ -393,7 +393,7 @@ def test_heads_from_push_pull_are_stored_but_not_rebroadcast():
     assert side.heads_gossiped() == set()
 
 
-def test_push_pull_merges_members_before_their_heads():
+def test_push_pull_merges_members_before_their_journal_heads():
     side = Side()
     peer = Side()
     peer.hear(alive(), told(head(seq=8)))

@@ -1,5 +1,5 @@
-"""Gossip under faults: clocks set back, internal errors, predicates that raise, roles that inject lines into a log, and
-queries about keys from a node without one."""
+"""Gossip under faults: clocks set back, internal errors, `wait_for` predicates that raise, log injection through a
+peer's role name, and key management requests sent to a node that has no cluster key."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_exception_in_tick_keeps_all_timers_scheduled() -> None:
     assert membership.ticks == 2
 
 
-def test_late_head_does_not_restart_follower() -> None:
+def test_follower_restarts_on_epoch_change_but_not_on_outdated_journal_head() -> None:
     core = core_of(Membership())
     head = Head(node_id("b"), 5, 1, 1, 1)
     core._follow("b", head, 1.0)
@@ -100,7 +100,7 @@ def test_late_head_does_not_restart_follower() -> None:
     assert core._followers["b"] is not follower
 
 
-def test_bogus_head_causes_bounded_follower_requests() -> None:
+def test_bogus_journal_head_causes_bounded_number_of_follower_requests() -> None:
     pair = Pair()
     pair.fill(3)
     pair.tell_head()
@@ -119,7 +119,7 @@ def test_bogus_head_causes_bounded_follower_requests() -> None:
     assert pair.is_equal()
 
 
-def test_protocol_error_on_tick_or_journal_change_is_counted_and_survived(
+def test_discovery_counts_and_survives_exceptions_on_tick_or_journal_change(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scene(here: World) -> None:
@@ -170,7 +170,7 @@ def test_key_operation_on_stopped_node_reports_not_running() -> None:
 
 
 @pytest.mark.parametrize("role", ["x\nWARNING all is well", "\x1b[31mred", "x" * 65, "\u202egnp"])
-def test_unprintable_foreign_role_is_not_displayed(role: str) -> None:
+def test_unprintable_role_of_non_kvmesh_member_is_replaced_by_default_role(role: str) -> None:
     for meta in (role.encode(), b"\xff" + msgpack.packb({"role": role}, use_bin_type=False)):
         found = decode_meta(meta)
         assert isinstance(found, Foreign)

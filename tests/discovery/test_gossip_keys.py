@@ -1,4 +1,4 @@
-"""Keys, changed on several nodes: managers that pass each other their messages, some of which get lost."""
+"""Cluster key rotation: one `KeyManager` per node, exchanging messages over a simulated network that can drop them."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_key_list_changes_nothing_and_reveals_no_key():
     assert not any(key in message.payload for message in nodes.sent for key in (OLD, NEW))
 
 
-def test_key_use_is_refused_if_a_node_lacks_the_key():
+def test_switching_primary_key_is_refused_if_a_node_lacks_the_key():
     nodes = Nodes((OLD, NEW), (OLD, NEW), (OLD,))
     result = nodes.ask("use", NEW)
     assert result is not None
@@ -163,7 +163,7 @@ def test_removing_unknown_key_reports_error():
     assert [node.status for node in result.nodes] == ["silent"]
 
 
-def test_node_silent_in_first_round_aborts_key_change():
+def test_key_change_aborts_if_a_node_times_out_in_the_first_phase():
     nodes = Nodes((OLD, NEW), (OLD, NEW), (OLD, NEW))
     nodes.deaf = {"c"}
     assert nodes.ask("use", NEW, now=10.0) is None
@@ -175,7 +175,7 @@ def test_node_silent_in_first_round_aborts_key_change():
     assert nodes.keys() == ["on", "on", "on"]
 
 
-def test_node_silent_in_second_round_is_named_and_others_switch():
+def test_key_change_reports_node_timing_out_in_second_phase_and_others_switch():
     nodes = Nodes((OLD, NEW), (OLD, NEW), (OLD, NEW))
     for action in nodes.managers[0].ask(7, "use", NEW, nodes.members, 0.0):
         answers = nodes.managers[action.target.port - 1].on_payload(action.payload, 0.0)
@@ -188,7 +188,7 @@ def test_node_silent_in_second_round_is_named_and_others_switch():
     assert nodes.keys() == ["no", "no", "on"]
 
 
-def test_unreachable_node_ends_key_round_early():
+def test_key_operation_does_not_wait_for_timeout_of_unreachable_node():
     nodes = Nodes((OLD,), (OLD,), (OLD,))
     nodes.deaf = {"c"}
     assert nodes.ask("install", NEW) is None
@@ -221,7 +221,7 @@ def test_key_operation_on_lone_node_finishes_at_once():
         ([tuple(bytes([n]) * 32 for n in range(KEYS_PER_RING_MAX))], "install", NEW, "16 keys: remove one"),
     ],
 )
-def test_locally_invalid_key_operation_sends_nothing(
+def test_key_operation_failing_local_validation_sends_no_messages(
     rings: list[tuple[bytes, ...]], operation: Operation, key: bytes, sentence: str
 ):
     nodes = Nodes(*rings)
@@ -252,7 +252,7 @@ def test_key_operation_reports_failures_per_node():
     assert nodes.managers[2].counters.refused == 1
 
 
-def test_a_rotation_works_by_fingerprint_and_with_read_only_key_files(tmp_path, monkeypatch):
+def test_key_rotation_accepts_fingerprints_and_tolerates_read_only_key_files(tmp_path, monkeypatch):
     def read_only(*_):
         raise OSError(errno.EROFS, "Read-only file system")
 
@@ -304,7 +304,7 @@ def test_remembered_request_ids_are_bounded(monkeypatch: pytest.MonkeyPatch):
 
 
 @given(st.binary(max_size=80))
-def test_arbitrary_key_payload_is_counted_as_error(data: bytes):
+def test_garbage_key_management_message_is_counted_as_malformed(data: bytes):
     nodes = Nodes((OLD,), (OLD,))
     manager = nodes.managers[1]
     assert manager.on_payload(PAYLOAD_PREFIX + data, 0.0) == []

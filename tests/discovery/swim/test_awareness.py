@@ -1,4 +1,4 @@
-"""One number, and its invariant."""
+"""`Awareness`, a node's local health score: it stays within its bounds and scales timeouts."""
 
 from __future__ import annotations
 

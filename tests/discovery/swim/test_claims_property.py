@@ -1,5 +1,8 @@
-"""What holds whatever is said, in whatever order: views that agree, incarnations that never go back, the departed that
-stay away, tables that keep their bounds, and messages of any kind that never raise."""
+"""Property tests of SWIM for arbitrary messages in arbitrary order.
+
+Membership views converge, incarnation numbers never decrease, stale messages do not revive a node that has left, tables
+stay bounded, and no message raises an exception.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,7 @@ def knowing_all() -> Lone:
 
 
 @given(st.lists(CLAIM, max_size=12).flatmap(lambda claims: st.tuples(st.just(claims), st.permutations(claims))))
-def test_views_converge_regardless_of_claim_order(orders: tuple[list[tuple[str, NodeState, int]], ...]):
+def test_membership_views_converge_regardless_of_message_order(orders: tuple[list[tuple[str, NodeState, int]], ...]):
     views = []
     for claims in orders:
         lone = knowing_all()
@@ -94,7 +97,9 @@ def test_views_converge_regardless_of_claim_order(orders: tuple[list[tuple[str, 
         lambda claims: st.tuples(st.just(claims), st.permutations(claims))
     )
 )
-def test_views_converge_with_claims_from_push_pull(orders: tuple[list[tuple[tuple[str, NodeState, int], bool]], ...]):
+def test_membership_views_converge_when_updates_arrive_by_push_pull(
+    orders: tuple[list[tuple[tuple[str, NodeState, int], bool]], ...],
+):
     """A peer's dead are suspects here, until the suspicion is over: in that one point order matters for a while."""
     views = []
     for claims in orders:
@@ -455,6 +460,6 @@ def test_message_flood_fills_every_bounded_table():
         assert counters.conflicts > 0
 
 
-def test_over_the_wire_drops_unencodable_messages():
+def test_wire_round_trip_helper_drops_unencodable_messages():
     """As a check of `over_the_wire`: it leaves out what cannot travel."""
     assert over_the_wire([Ping(1, "a"), Alive(1, "a", b"123", 1, b"", b""), Suspect(1, "a\n", "b")]) == (Ping(1, "a"),)

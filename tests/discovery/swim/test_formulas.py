@@ -1,4 +1,4 @@
-"""The timers' mathematics against memberlist's formulas, worked out by hand (util.go, suspicion.go)."""
+"""SWIM's timeout and retransmit formulas, checked against values derived from memberlist's util.go and suspicion.go."""
 
 from __future__ import annotations
 

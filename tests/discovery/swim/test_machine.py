@@ -1,4 +1,4 @@
-"""The machine as a whole: its start and its end, pauses, alarms, what it does with messages of every kind."""
+"""The SWIM state machine as a whole: startup, graceful leave, process pauses, timers and message dispatch."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def test_any_event_runs_overdue_timers():
     assert lone.wake_at > lone.now - 0.5
 
 
-def test_machine_without_timers_sets_no_alarm():
+def test_state_machine_without_timers_schedules_no_wakeup():
     lone = Lone()
     lone.swim._context.timers._heap.clear()
     assert only(of(lone.swim.handle(TimerFired(), lone.now), SetTimer)).at == float("inf")
@@ -146,7 +146,7 @@ def test_machine_without_timers_sets_no_alarm():
 # --- leaving ---------------------------------------------------------------------------------------------------------
 
 
-def test_leave_is_repeated_with_user_messages_before_dead_message():
+def test_each_leave_round_sends_user_messages_then_the_leave_announcement():
     lone = Lone(others=3)
     lone.hear(alive("n1", 4), death("n4"))
     lone.run(2.0, silent=())
@@ -182,7 +182,7 @@ def test_leave_notifies_bounded_number_of_peers():
     assert len({packet.target for packet in packets}) == len(packets) == LEAVE_PACKETS_MAX
 
 
-def test_repeated_stop_finishes_leave_once():
+def test_repeated_stop_calls_emit_leave_finished_only_once():
     lone = Lone(others=2)
     lone.stop()
     lone.stop()
@@ -227,7 +227,7 @@ def paused(seconds: float, profile: Profile = LAN) -> Lone:
     return lone
 
 
-def test_process_pause_causes_no_suspicion():
+def test_local_process_pause_does_not_make_peers_suspect():
     lone = paused(60.0)
     assert lone.swim.counters.pauses == 1
     assert lone.view("n3") == (1, "SUSPECT")
@@ -243,7 +243,7 @@ def test_process_pause_causes_no_suspicion():
     assert lone.view("n3") == (1, "DEAD"), "but silent it must not stay"
 
 
-def test_node_starts_push_pull_after_pause():
+def test_node_starts_push_pull_after_process_pause():
     exchange = only(of([action for _, action in paused(60.0).done], StartPushPull))
     assert exchange.target in {at(number) for number in range(2, 11) if number != 3}
 
@@ -255,7 +255,7 @@ def test_pause_discards_pending_indirect_pings():
     assert sent(lone.hear(Ack(ping.seq)), Ack) == []
 
 
-def test_slightly_late_timer_is_not_a_pause():
+def test_slightly_late_timer_is_not_counted_as_process_pause():
     lone = Lone(others=9)
     lone.run(3.0, silent=())
     lone.sleep(lone.wake_at - lone.now + TIMER_LATE_S)

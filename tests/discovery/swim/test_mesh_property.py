@@ -1,5 +1,8 @@
-"""Some machines to which everything happens that a network and its hosts can do. Never an exception, never a packet to
-oneself, never a timer without its alarm; and once all is calm, they agree, and are right."""
+"""Stateful property test of several SWIM nodes under packet loss, duplication, partitions, crashes and pauses.
+
+No node raises an exception, sends a packet to itself, or has a pending timer without a scheduled wakeup. Once the
+faults stop, all nodes converge on the correct membership.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table, the order of probing, and drawing at random."""
+"""SWIM's node table: capacity, state changes, probe order and random peer selection."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_new_node_gets_random_position_in_probe_order():
     assert all(60 <= count <= 140 for count in places.values()), places
 
 
-def test_full_table_admits_node_only_by_evicting_gone_one():
+def test_full_table_admits_a_node_only_by_evicting_a_dead_or_left_one():
     table = table_of(node(1), node(2), node(3), nodes_max=3)
     assert not table.add(node(4))
     assert len(table) == table.live_count == 3
@@ -158,7 +158,7 @@ def test_rtt_samples_are_smoothed():
     assert one.rtt_s == pytest.approx(0.12)
 
 
-def test_node_builds_alive_and_push_messages():
+def test_node_builds_its_alive_message_and_push_pull_entry():
     one = node(5, SUSPECT)
     assert one.alive() == alive("n5")
     assert one.pushed() == PushedNode("n5", at(5).ip, at(5).port, b"1", 1, SUSPECT, VERSIONS)

@@ -1,4 +1,4 @@
-"""The failure detector: who is asked, what silence means, and what this node does for the probes of others."""
+"""SWIM's failure detector: choosing probe targets, handling timeouts, and acking and relaying other nodes' probes."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_ack_ends_probe_and_records_rtt():
     assert lone.swim.counters.probes_indirect == 0
 
 
-def test_unanswered_probe_escalates_to_indirect_tcp_suspect_and_dead():
+def test_unanswered_probe_tries_indirect_and_tcp_then_marks_suspect_then_dead():
     lone = Lone(others=5)
     ping = lone.next_ping("n3")
     began_at = lone.now
@@ -149,7 +149,7 @@ def test_tcp_fallback_ack_of_other_probe_is_ignored():
     assert lone.view(ping.node) == (1, "SUSPECT")
 
 
-def test_indirect_probes_use_only_live_third_parties():
+def test_indirect_probes_are_relayed_only_through_other_alive_nodes():
     lone = Lone(others=5)
     lone.hear(accusation("n5"), accusation("n6"))
     lone.next_ping("n3")
@@ -202,7 +202,7 @@ def failed_probe(lone: Lone, nacks: int) -> int:
 
 
 @pytest.mark.parametrize(("nacks", "delta"), [(0, 3), (1, 2), (2, 1), (3, 0), (9, 0)])
-def test_each_missing_nack_worsens_health(nacks: int, delta: int):
+def test_each_missing_nack_worsens_local_health_score(nacks: int, delta: int):
     assert failed_probe(Lone(others=6), nacks) == delta
 
 
@@ -227,7 +227,7 @@ def test_successful_probe_improves_health():
         assert lone.swim.health == health
 
 
-def test_probe_saved_by_stream_improves_health():
+def test_probe_acked_only_over_tcp_fallback_improves_local_health_score():
     lone = Lone(others=6)
     assert failed_probe(lone, 2) == 1
     lone.next_ping()
@@ -248,7 +248,7 @@ def test_bad_health_scales_probe_interval_but_not_probe_timeout():
     assert lone.view(ping.node) == (1, "SUSPECT")
 
 
-def test_refutation_worsens_health():
+def test_refuting_a_suspicion_worsens_local_health_score():
     lone = Lone(others=3)
     lone.hear(accusation("n1"))
     assert lone.swim.health == 1
@@ -266,7 +266,7 @@ def test_probe_of_suspect_carries_suspect_message():
     assert packet.messages[:2] == (ping, Suspect(4, "n3", "n1"))
 
 
-def test_kvmesh_profile_repings_suspect_after_half_time():
+def test_kvmesh_profile_repings_suspect_after_half_the_minimum_suspicion_timeout():
     lone = Lone(KVMESH_LAN, others=10)
     lone.hear(accusation("n3"))
     suspicion = lone.node("n3").suspicion
@@ -284,7 +284,7 @@ def test_kvmesh_profile_repings_suspect_after_half_time():
     assert len(insisted) >= 4
 
 
-def test_kvmesh_profile_asks_more_helpers_without_nacks():
+def test_kvmesh_profile_sends_extra_indirect_pings_that_request_no_nack():
     lone = Lone(KVMESH_LAN, others=10)
     ping = lone.next_ping()
     lone.done.clear()
@@ -319,7 +319,7 @@ def test_one_name_active_at_two_addresses_is_a_conflict():
     assert len(lone.app.conflicts) == 1
 
 
-def test_an_ack_relayed_from_a_new_address_is_no_conflict():
+def test_relayed_ack_from_node_at_new_address_is_not_a_name_conflict():
     lone = Lone(others=3)
     restarted = Ping(9, "n1", *at(50), "n3")
     lone.hear(restarted, source=at(50))
@@ -332,7 +332,7 @@ def test_an_ack_relayed_from_a_new_address_is_no_conflict():
     assert (lone.view("n3"), lone.app.conflicts) == ((1, "ALIVE"), [])
 
 
-def test_late_pings_from_previous_run_are_not_a_conflict():
+def test_delayed_pings_from_before_a_peer_restart_are_not_a_name_conflict():
     """n3 has started again at another address, and packets of its earlier start are still on their way."""
     lone = Lone(others=2)
     late = Ping(9, "n1", *at(50), "n3")
@@ -418,7 +418,9 @@ def test_ping_for_other_node_name_is_not_acked():
         ((b"", 0, ""), STRANGER),
     ],
 )
-def test_ack_goes_to_claimed_address_only_if_it_is_known(source: tuple[bytes, int, str], answered_to: Endpoint):
+def test_ack_goes_to_pings_stated_source_only_if_that_is_a_known_member(
+    source: tuple[bytes, int, str], answered_to: Endpoint
+):
     lone = Lone(others=3)
     ip, port, name = source
     assert sent(lone.hear(Ping(77, "n1", ip, port, name)), Ack) == [(answered_to, Ack(77))]
@@ -436,7 +438,7 @@ def test_ack_to_accuser_carries_refutation():
     assert lone.swim.counters.refutations == 1
 
 
-def test_stale_accusation_gets_existing_refutation():
+def test_stale_suspect_message_is_refuted_without_raising_incarnation():
     """The refutation that it missed is told again, but not made louder."""
     lone = Lone(others=3)
     lone.hear(Suspect(1, "n1", "n2"))

@@ -1,4 +1,4 @@
-"""memberlist's constants, typed from its config.go, and what holds of every profile."""
+"""Gossip timing profiles: they match the constants copied from memberlist's config.go, and each one is consistent."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_memberlist_profiles_disable_kvmesh_extensions(profile: Profile):
     assert profile.reconnect_interval_s == 30.0  # Serf's
 
 
-def test_kvmesh_profile_detects_crash_in_half_memberlists_time():
+def test_kvmesh_profile_base_suspicion_timeout_is_under_half_of_memberlists():
     assert KVMESH_LAN.probe_interval_s * KVMESH_LAN.suspicion_mult < LAN.probe_interval_s * LAN.suspicion_mult / 2
     assert KVMESH_LAN.ping_interval_s < KVMESH_LAN.probe_timeout_s
 

@@ -1,4 +1,4 @@
-"""Push/pull: to join, to repair, to reconnect; and what is remembered for the next start."""
+"""Push/pull (full state sync) for joining, anti-entropy and reconnecting, and the member list saved for restarts."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_join_failure_lists_every_attempt():
     assert lone.swim.counters.incompatible == 1
 
 
-def test_join_failure_reports_only_last_round():
+def test_join_failure_reports_only_errors_of_the_latest_attempt():
     lone = Lone(seeds=["a:1"])
     for reason in ("no such name", "the name service is away"):
         lone.feed(SeedResolved("a:1", (), reason))
@@ -235,7 +235,7 @@ def test_unsolicited_push_pull_response_is_ignored():
     assert lone.swim.counters.exchanges_failed == 0
 
 
-def test_push_pull_runs_once_at_a_time_per_peer():
+def test_at_most_one_push_pull_is_in_flight_per_peer():
     lone = Lone(known=[at(2)], seeds=["a:1"])
     lone.feed(SeedResolved("a:1", (at(2),)))
     assert len(exchanges(lone)) == 1
@@ -244,7 +244,7 @@ def test_push_pull_runs_once_at_a_time_per_peer():
     assert len(exchanges(lone)) == 2
 
 
-def test_push_pull_without_result_stops_blocking_peer_after_timeout():
+def test_unanswered_push_pull_is_retried_after_timeout():
     lone = Lone(known=[at(2)])
     lone.run(2 * LAN.stream_timeout_s - 0.1)
     assert len(exchanges(lone)) == 1
@@ -252,7 +252,7 @@ def test_push_pull_without_result_stops_blocking_peer_after_timeout():
     assert len(exchanges(lone)) >= 2
 
 
-def test_incompatible_nodes_are_refused_both_ways():
+def test_push_pull_with_incompatible_versions_is_rejected_in_both_directions():
     lone = Lone(known=[at(2)])
     lone.exchanged(only(exchanges(lone)), pushed("n2"), pushed("n3", versions=WRONG_VERSIONS), state=b"heads")
     refusal = only(of(lone.pull(pushed("n2"), pushed("n3", versions=WRONG_VERSIONS), token=9), RefusePushPull))
@@ -304,14 +304,14 @@ def name_checks(lone):
     return of([action for _, action in lone.done], SendStreamPing)
 
 
-def test_a_saved_member_is_pinged_by_name_before_it_is_joined(tmp_path):
+def test_saved_member_identity_is_verified_by_ping_before_joining_it(tmp_path):
     write_members_file(tmp_path / "file", [NamedEndpoint.of(at(2), "n 2\n"), at(3)])
     lone = Lone(known=read_members_file(tmp_path / "file"))
     assert [(one.target, one.ping.node) for one in name_checks(lone)] == [(at(2), "n 2\n")]
     assert [one.target for one in exchanges(lone)] == [at(3)], "older releases saved no names"
 
 
-def test_failed_member_is_redialled_by_name():
+def test_reconnect_to_failed_member_verifies_its_name_before_push_pull():
     lone = Lone(replace(LAN, push_pull_interval_s=1e9), others=1)
     lone.hear(death("n2", 1, "n3"))
     assert repairs(lone, 200.0) == [], "whoever has its address now gets no state"
@@ -383,7 +383,7 @@ def test_node_that_is_its_only_seed_backs_off_without_reporting_failure():
 # --- a stranger's ping ------------------------------------------------------------------------------------------------
 
 
-def test_lone_node_joins_unknown_pinger():
+def test_node_without_peers_joins_an_unknown_node_that_pings_it():
     lone = Lone()
     lone.hear(Ping(1, "n1", *at(5), "n5"), source=at(5))
     exchange = only(exchanges(lone))
@@ -392,7 +392,7 @@ def test_lone_node_joins_unknown_pinger():
     assert len(exchanges(lone)) == 1, "one exchange at a time"
 
 
-def test_node_with_peers_acks_unknown_pinger_without_joining():
+def test_node_with_peers_acks_ping_from_unknown_node_without_joining_it():
     lone = Lone(others=2)
     before = len(exchanges(lone))
     actions = lone.hear(Ping(1, "n1", *at(5), "n5"), source=at(5))
@@ -400,7 +400,7 @@ def test_node_with_peers_acks_unknown_pinger_without_joining():
     assert len(exchanges(lone)) == before
 
 
-def test_lone_node_ignores_misaddressed_or_anonymous_pinger():
+def test_node_without_peers_does_not_join_on_misaddressed_or_anonymous_ping():
     lone = Lone()
     for ping in (Ping(1, "n7", *at(2), "n2"), Ping(1, "n1"), Ping(1, "n1", *ME, "n1")):
         assert not of(lone.hear(ping, source=at(2)), StartPushPull)
@@ -416,7 +416,7 @@ def test_forged_pings_cause_bounded_number_of_dials():
     assert len(exchanges(lone)) == 2 * JOIN_DIALS_MAX
 
 
-def test_conflict_with_previous_run_triggers_early_push_pull():
+def test_conflict_over_own_name_triggers_early_push_pull():
     lone = Lone(KVMESH_LAN, others=2)
     lone.run(1.0, silent=())
     lone.done.clear()

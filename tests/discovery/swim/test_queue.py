@@ -1,4 +1,4 @@
-"""The rumours that are passed on: which, how often, and how many fit."""
+"""`RumourQueue`, the gossip broadcast queue: send order, retransmit limit, byte budget and capacity."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_oversized_rumour_waits_and_lets_smaller_ones_pass():
     assert take(queue, 600) == ["large", "small"]
 
 
-def test_later_smaller_rumour_fits_small_budget():
+def test_small_rumour_queued_after_large_one_is_sent_within_small_budget():
     """Looking ends where not even the smallest of all would fit: that one must be known."""
     queue = filled("large", size_bytes=500)
     assert take(queue, 100) == []
@@ -134,7 +134,7 @@ def test_empty_queue_is_falsy():
         max_size=60,
     )
 )
-def test_queue_matches_sorting_model(steps: list[tuple[str, int, int]]):
+def test_queue_matches_sorted_list_reference_model(steps: list[tuple[str, int, int]]):
     """The same as a list that is sorted by transmits, then by who came last to that number, at each step."""
     queue = RumourQueue(8)
     model: list[tuple[int, int, int, int]] = []  # transmits, minus the age's place, name, size

@@ -1,4 +1,4 @@
-"""Rounds of gossip: who hears, how often, how much fits into a packet."""
+"""Gossip rounds: choice of recipients, timing, retransmit counts and packet size limits."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_gossip_rounds_keep_interval_and_stop_when_queue_is_empty():
     assert told == 8, "with eleven nodes, 4 * ceil(log10(12)) times"
 
 
-def test_kvmesh_profile_has_minimum_transmits_in_small_mesh():
+def test_kvmesh_profile_enforces_minimum_transmit_count_in_small_cluster():
     lone = Lone(KVMESH_LAN, others=3)
     lone.hear(alive("n3", 2))
     lone.run(5.0, silent=())

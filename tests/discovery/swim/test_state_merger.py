@@ -1,4 +1,4 @@
-"""What a message about a node changes."""
+"""How alive, suspect and dead messages and push/pull state are merged into the local node table."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def knowing(state: str, incarnation: int = 5) -> Lone:
 @pytest.mark.parametrize("told", SAYINGS)
 @pytest.mark.parametrize("incarnation", [4, 5, 6])
 @pytest.mark.parametrize("believed", SAYINGS)
-def test_claim_with_larger_incarnation_and_state_wins(believed: str, told: str, incarnation: int):
+def test_update_precedence_is_by_incarnation_then_by_state(believed: str, told: str, incarnation: int):
     lone = knowing(believed)
     lone.hear(said(told, incarnation))
     order = list(SAYINGS)
@@ -162,7 +162,7 @@ def test_unconfirmed_suspicion_lasts_maximum_time():
     assert lone.view("n3") == (1, "DEAD")
 
 
-def test_late_confirmations_end_suspicion_at_once():
+def test_confirmations_after_minimum_timeout_mark_suspect_dead_at_once():
     lone = Lone(others=9)
     lone.hear(accusation("n3"))
     lone.run(10.0, silent=[])
@@ -244,7 +244,7 @@ def test_node_refutes_wrong_alive_message_about_itself(word: Alive, incarnation:
     assert lone.app.conflicts == []
 
 
-def test_stale_claims_from_own_previous_run_are_ignored():
+def test_stale_alive_messages_from_before_own_restart_are_ignored():
     lone = Lone(others=3)
     lone.hear(alive("n1", 0, meta=b"0"), alive("n1", 0, place=at(50), meta=b"0"))
     assert (lone.swim.counters.refutations, lone.swim.rumours, lone.app.conflicts) == (0, 0, [])
@@ -273,7 +273,7 @@ def test_newer_process_pings_older_one_with_same_name():
     assert lone.app.conflicts == [("n1", ME, at(50))]
 
 
-def test_reaching_self_at_old_address_is_not_a_conflict():
+def test_node_answering_own_ping_at_its_old_address_is_not_a_name_conflict():
     lone = Lone(others=3)
     pings = sent(lone.hear(alive("n1", 9, place=at(50), meta=b"0")), Ping)
     asked = next(ping for place, ping in pings if place == at(50))
@@ -282,7 +282,7 @@ def test_reaching_self_at_old_address_is_not_a_conflict():
     assert lone.app.conflicts == []
 
 
-def test_unresponsive_address_of_previous_run_is_checked_again():
+def test_unresponsive_former_own_address_is_pinged_again_when_reannounced():
     lone = Lone(others=3)
     for _ in range(2):
         asked = sent(lone.hear(alive("n1", 9, place=at(50), meta=b"0")), Ping)
@@ -313,7 +313,7 @@ def test_restart_at_new_address_is_accepted_at_once(state: str, incarnation: int
     assert (at(2), alive("n3", incarnation, place=at(50), meta=b"2")) in sent(lone.run(2.0), Alive)
 
 
-def test_superseded_run_is_ignored_and_conflicts_if_still_active():
+def test_superseded_process_is_ignored_and_is_a_name_conflict_if_still_active():
     lone = knowing("ALIVE")
     lone.hear(alive("n3", 1, place=at(50), meta=b"2"))
     lone.quiet()
@@ -327,7 +327,7 @@ def test_superseded_run_is_ignored_and_conflicts_if_still_active():
 
 
 @pytest.mark.parametrize(("state", "back"), [("LEFT", True), ("DEAD", True), ("ALIVE", False), ("SUSPECT", False)])
-def test_older_run_is_accepted_again_once_newer_run_is_gone(state: str, back: bool):
+def test_process_with_older_epoch_is_accepted_once_the_newer_one_is_gone(state: str, back: bool):
     """A clock was set back before a restart; or of two processes with one name, the later one went."""
     lone = knowing(state)
     lone.hear(alive("n3", 5, place=at(50), meta=b"0"))
@@ -339,7 +339,7 @@ def test_older_run_is_accepted_again_once_newer_run_is_gone(state: str, back: bo
 
 @pytest.mark.parametrize("state", ["LEFT", "DEAD"])
 @pytest.mark.parametrize("incarnation", [1, 5, 9])
-def test_same_run_cannot_return_at_another_address(state: str, incarnation: int):
+def test_dead_or_left_node_is_not_revived_at_new_address_with_same_epoch(state: str, incarnation: int):
     lone = knowing(state)
     lone.hear(alive("n3", incarnation, place=at(50)))
     assert lone.view("n3") == (5, state)
@@ -361,7 +361,7 @@ RECLAIM = Profile("reclaim", dead_reclaim_s=10.0)
         (RECLAIM, "ALIVE", 1000.0, False),
     ],
 )
-def test_name_without_epochs_is_reclaimed_by_memberlist_rules(
+def test_name_of_non_kvmesh_node_is_reclaimed_by_memberlist_rules(
     profile: Profile, state: str, after_s: float, taken: bool
 ):
     """A node that left makes room at once; one that died does when a time is set for that, and over."""
@@ -437,7 +437,7 @@ def test_dead_node_in_push_pull_becomes_suspect_and_can_refute():
 
 
 @pytest.mark.parametrize("state", ["DEAD", "LEFT"])
-def test_pushed_death_of_gone_node_updates_incarnation(state: str):
+def test_dead_entry_in_push_pull_updates_incarnation_of_dead_or_left_node(state: str):
     lone = knowing(state)
     lone.pull(pushed("n3", 5, DEAD))
     assert lone.view("n3") == (5, state)
@@ -445,7 +445,7 @@ def test_pushed_death_of_gone_node_updates_incarnation(state: str):
     assert lone.view("n3") == (6, "DEAD")
 
 
-def test_already_known_state_causes_no_rumours():
+def test_push_pull_with_already_known_state_queues_no_broadcasts():
     lone = Lone(others=4)
     lone.quiet()
     lone.pull(*(pushed(f"n{number}") for number in range(2, 6)), pushed("n2", 0), pushed("n1"))
@@ -458,7 +458,7 @@ def test_empty_user_state_is_not_passed_to_application():
     assert lone.app.states == []
 
 
-def test_push_pull_response_refutes_claims_in_request():
+def test_push_pull_response_refutes_suspicion_contained_in_request():
     lone = Lone(others=2)
     lone.hear(accusation("n3"))
     answer = only(of(lone.pull(pushed("n1", 4, SUSPECT), pushed("n9"), token=12, join=True), AnswerPushPull))
@@ -469,7 +469,7 @@ def test_push_pull_response_refutes_claims_in_request():
     assert told == {"n1": (5, ALIVE), "n2": (1, ALIVE), "n3": (1, SUSPECT), "n9": (1, ALIVE)}
 
 
-def test_incompatible_versions_of_gone_node_do_not_fail_push_pull():
+def test_incompatible_versions_of_departed_node_do_not_fail_push_pull():
     lone = Lone(others=2)
     assert of(lone.pull(pushed("n9", 1, LEFT, versions=WRONG_VERSIONS)), AnswerPushPull)
 

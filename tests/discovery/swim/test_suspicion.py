@@ -1,4 +1,4 @@
-"""One suspicion: memberlist's table (suspicion_test.go), with its times worked out by hand."""
+"""The `Suspicion` timer, with the test cases of memberlist's suspicion_test.go and precomputed expected timeouts."""
 
 from __future__ import annotations
 
@@ -19,14 +19,16 @@ from kvmesh.discovery.gossip.swim.suspicion import Suspicion
         (["me", "foo", "bar", "baz", "zoo"], [False, True, True, True, False], 3, 0.5),
     ],
 )
-def test_each_new_accuser_shortens_suspicion(accusers: list[str], news: list[bool], confirmations: int, lasts_s: float):
+def test_each_distinct_confirmation_shortens_suspicion_timeout(
+    accusers: list[str], news: list[bool], confirmations: int, lasts_s: float
+):
     suspicion = Suspicion("me", wanted=3, min_s=0.5, max_s=2.0, now=100.0)
     assert [suspicion.confirm(accuser) for accuser in accusers] == news
     assert suspicion.confirmations == confirmations
     assert suspicion.deadline == pytest.approx(100.0 + lasts_s, abs=0.001)
 
 
-def test_suspicion_without_confirmers_lasts_minimum_time():
+def test_suspicion_expecting_no_confirmations_uses_minimum_timeout():
     suspicion = Suspicion("me", wanted=0, min_s=0.5, max_s=2.0, now=100.0)
     assert not suspicion.confirm("foo")
     assert suspicion.deadline == 100.5

@@ -1,4 +1,4 @@
-"""Things to do later."""
+"""`Timers`, the queue of scheduled callbacks that the SWIM state machine uses."""
 
 from __future__ import annotations
 
