@@ -1,4 +1,4 @@
-"""Membership by gossip: Serf agents in the same gossip, and the keys."""
+"""Gossip membership: coexistence with Serf agents in the same cluster, and cluster key operations."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def words_gossiped(side: Side, seconds: float = 3.0) -> list[Intent | None]:
     return [decode_intent(one) for one in payloads if one[0] <= 1]
 
 
-def test_foreign_member_triggers_join_intent():
+def test_first_serf_member_triggers_a_single_join_intent():
     side = Side()
     side.hear(alive())
     assert words_gossiped(side) == []
@@ -83,7 +83,7 @@ def test_push_pull_listing_self_as_left_triggers_join_intent():
 
 
 @pytest.mark.parametrize("is_foreign", [True, False])
-def test_leave_intent_precedes_dead_message_with_foreign_members(is_foreign: bool):
+def test_shutdown_sends_leave_intent_only_if_cluster_has_serf_members(is_foreign: bool):
     side = Side()
     side.hear(alive("s", said=SERF_META if is_foreign else meta()))
     side.run(3.0)
@@ -139,7 +139,7 @@ def test_key_request_is_answered_over_stream_and_result_is_reported():
     ]
 
 
-def test_key_round_times_out_on_silent_members():
+def test_key_operation_times_out_and_reports_unresponsive_members():
     side = with_members()
     asked(side)
     assert not [one for one in events(side.run(KEYS_ROUND_S - 0.01)) if isinstance(one, KeyOperationFinished)]
@@ -163,7 +163,7 @@ def test_key_operation_without_keyring_suggests_key_file():
     assert "--key-file" in result.result.error
 
 
-def test_unrelated_stream_failure_does_not_end_key_round():
+def test_unrelated_stream_failure_does_not_end_key_operation():
     side = with_members()
     numbers = {one.number for one in asked(side)}
     assert events(side.feed(StreamFailed(max(numbers) + 1000, "of an exchange"))) == []

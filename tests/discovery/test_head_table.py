@@ -1,4 +1,4 @@
-"""The newest head of each node: which one counts, and when."""
+"""The table of each node's newest journal head (the digest that gossip carries): which heads it accepts and keeps."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def knowing(*names: str) -> HeadTable:
     return table
 
 
-def test_head_is_accepted_only_for_known_node():
+def test_journal_head_is_accepted_only_for_known_node():
     table = knowing("b")
     assert table.take(head("c"), 1.0) is None
     assert table.take(head("b"), 1.0) == "b"
@@ -35,7 +35,7 @@ def test_head_is_accepted_only_for_known_node():
     ("epoch", "seq", "is_news"),
     [(5, 8, True), (5, 7, False), (5, 6, False), (6, 100, False), (4, 100, False)],
 )
-def test_only_newer_head_of_known_epoch_is_accepted(epoch: int, seq: int, is_news: bool):
+def test_journal_head_is_accepted_only_if_newer_than_the_stored_one(epoch: int, seq: int, is_news: bool):
     table = knowing("b")
     table.take(head(epoch=5, seq=7), 1.0)
     assert table.take(head(epoch=epoch, seq=seq), 2.0) == ("b" if is_news else None)
@@ -44,7 +44,7 @@ def test_only_newer_head_of_known_epoch_is_accepted(epoch: int, seq: int, is_new
     assert table.of("b", newest.epoch) == (newest, 2.0 if is_news else 1.0)
 
 
-def test_head_defaults_to_empty_journal():
+def test_node_without_received_head_is_treated_as_having_an_empty_journal():
     table = knowing("b")
     empty = Head(node_id("b"), 5, 0, 0, 0)
     assert table.of("b", 5) == (empty, None)
@@ -53,7 +53,7 @@ def test_head_defaults_to_empty_journal():
     assert table.of("b", 5) == (empty, 1.0)
 
 
-def test_head_of_other_epoch_is_kept_until_epoch_is_known():
+def test_head_from_unknown_epoch_is_stored_but_returned_only_for_that_epoch():
     table = knowing("b")
     table.take(head(epoch=6, seq=3), 1.0)
     assert table.of("b", 5) == (Head(node_id("b"), 5, 0, 0, 0), None)
@@ -61,7 +61,7 @@ def test_head_of_other_epoch_is_kept_until_epoch_is_known():
     assert list(table.all()) == [head(epoch=6, seq=3)], "and is told on"
 
 
-def test_latest_head_of_unknown_epochs_is_kept():
+def test_head_of_members_current_epoch_wins_otherwise_the_newest_does():
     table = knowing("b")
     told = [(3, 9, True), (4, 2, True), (4, 2, False), (3, 10, False), (7, 1, True), (5, 1, True), (7, 2, False)]
     for epoch, seq, is_news in told:
@@ -69,7 +69,7 @@ def test_latest_head_of_unknown_epochs_is_kept():
 
 
 def test_head_is_accepted_after_restart_with_smaller_epoch():
-    """A clock was set back."""
+    """A node restarts with a smaller epoch if its host's clock was set back."""
     table = knowing("b")
     table.take(head(epoch=5, seq=100), 1.0)
     table.know("b", 3)

@@ -1,4 +1,4 @@
-"""The index of many nodes, beside a plain model: a table of tiers for each node."""
+"""The chunk index of many nodes, checked against a reference model: one dict per node that maps chunks to tiers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def expected(truth: dict[str, dict[bytes, int]], start: int) -> dict[str, Run]:
 
 
 @given(STEPS)
-def test_shared_index_runs_match_a_per_node_model(steps: list[tuple[str, str, int, int, int]]) -> None:
+def test_chunk_index_matches_a_per_node_reference_model(steps: list[tuple[str, str, int, int, int]]) -> None:
     index = ChunkIndex()
     nodes = {name: Holdings(name, index) for name in "abcd"}
     truth: dict[str, dict[bytes, int]] = {name: {} for name in "abcd"}
@@ -63,7 +63,7 @@ def test_shared_index_runs_match_a_per_node_model(steps: list[tuple[str, str, in
             assert len(holdings) == len(held) == holdings.tally.total[0]
 
 
-def test_later_writes_sweep_entries_of_lost_node() -> None:
+def test_index_entries_of_a_removed_node_are_lazily_purged_by_later_writes() -> None:
     index = ChunkIndex()
     gone, here = Holdings("gone", index), Holdings("here", index)
     gone.admit(CHAIN, SPACE, SIZE, 1)

@@ -1,4 +1,4 @@
-"""The journal, and the holdings that it and every copy of it are made of."""
+"""A node's journal of saved and evicted chunks, and `Holdings`, the chunk table behind a journal and its replicas."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_no_op_change_adds_no_journal_entry() -> None:
     assert len(calls) == 2
 
 
-def test_batch_changes_add_one_journal_entry_per_key() -> None:
+def test_admit_all_writes_the_same_journal_entries_as_individual_admits() -> None:
     one, many = Journal("a", 1), Journal("a", 1)
     for journal in (one, many):
         journal.admit(key(3), SPACE, SIZE, "disk")
@@ -68,7 +68,7 @@ def test_eviction_from_one_tier_keeps_copies_on_other_tiers() -> None:
     assert (journal.head.count, journal.head.fingerprint) == (0, 0)
 
 
-def test_the_ring_keeps_the_newest_entries_in_order() -> None:
+def test_journal_ring_buffer_keeps_the_newest_entries_in_order() -> None:
     journal = Journal("a", 1, ring_entries=4)
     for number in range(10):
         journal.admit(key(number), SPACE, SIZE, "ram")
@@ -78,7 +78,7 @@ def test_the_ring_keeps_the_newest_entries_in_order() -> None:
     assert journal.since(10, 5) == []
 
 
-def test_descriptions_are_bounded_and_may_change() -> None:
+def test_namespace_descriptions_are_limited_in_size_and_count_but_updatable() -> None:
     journal = Journal("a", 1)
     assert not journal.describe(SPACE, b"x" * (DESCRIPTION_BYTES_MAX + 1))
     for number in range(DESCRIPTIONS_MAX):
@@ -114,7 +114,7 @@ def test_fingerprints_and_totals_depend_only_on_held_chunks(changes: list[tuple[
     assert len(holdings) == len({name for name, _ in truth}) == holdings.tally.total[0]
 
 
-def test_a_swap_of_tiers_changes_the_fingerprint() -> None:
+def test_swapping_the_tiers_of_two_chunks_changes_the_fingerprint() -> None:
     one, other = Holdings(), Holdings()
     one.admit([key(1)], SPACE, SIZE, 1)
     one.admit([key(2)], SPACE, SIZE, 2)
@@ -124,7 +124,7 @@ def test_a_swap_of_tiers_changes_the_fingerprint() -> None:
     assert list(one.differing(other.fingerprints())) == [0]
 
 
-def test_totals_count_a_chunk_once_and_on_each_tier() -> None:
+def test_multi_tier_chunk_counts_once_overall_and_once_per_tier() -> None:
     totals = Totals()
     totals.add(Record(SPACE, 10, TIER_BITS["ram"] | TIER_BITS["disk"]), 3)
     totals.add(Record(OTHER_SPACE, 1, TIER_BITS["ram"]), 2)

@@ -1,4 +1,4 @@
-"""The map: runs, totals, and its bound."""
+"""The cluster map: lookups of runs (consecutive chunks of a prompt that one node holds), totals, and the size limit."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def filled(**runs: int) -> ClusterMap:
     return cluster
 
 
-def test_locate_returns_the_longest_run_first() -> None:
+def test_locate_lists_the_node_with_the_longest_cached_prefix_first() -> None:
     cluster = filled(a=1, b=3, c=2, d=0)
     assert [(run.node, run.run_chunks) for run in cluster.locate(CHAIN)] == [("b", 3), ("c", 2), ("a", 1)]
     assert cluster.locate(CHAIN)[0].size_bytes == 3 * SIZE
     assert cluster.locate([]) == []
 
 
-def test_a_run_ends_at_the_first_gap_and_may_start_later() -> None:
+def test_chunk_run_starts_at_given_index_and_ends_at_first_missing_chunk() -> None:
     cluster = filled(a=5)
     cluster.forget("a", CHAIN[2])
     assert cluster.runs(CHAIN)[0].run_chunks == 2
@@ -42,7 +42,7 @@ def test_a_run_ends_at_the_first_gap_and_may_start_later() -> None:
 
 
 def test_run_lookup_does_not_scan_keys_before_start_or_for_excluded_nodes() -> None:
-    """Whoever asks from each place of a long chain would keep the loop for seconds."""
+    """Otherwise a lookup from every position of a long chain would block the event loop for seconds."""
 
     class Looked(list[bytes]):
         def __iter__(self) -> Iterator[bytes]:
@@ -53,7 +53,7 @@ def test_run_lookup_does_not_scan_keys_before_start_or_for_excluded_nodes() -> N
     assert cluster.runs(Looked(CHAIN), exclude={"a"}) == []
 
 
-def test_run_tier_is_the_slowest_of_each_chunks_fastest_copy() -> None:
+def test_run_reports_the_slowest_tier_needed_to_read_all_its_chunks() -> None:
     cluster = filled(a=2, b=2)
     table = cluster.replica("a")
     assert table is not None
@@ -64,7 +64,7 @@ def test_run_tier_is_the_slowest_of_each_chunks_fastest_copy() -> None:
     assert [(run.node, run.tier) for run in cluster.locate(CHAIN)] == [("a", "gpu"), ("b", "ram")]
 
 
-def test_locate_orders_equal_runs_randomly() -> None:
+def test_locate_breaks_ties_between_holders_randomly() -> None:
     """Otherwise a cold start would send all requests to the first node."""
     cluster = filled(a=2, b=2, c=2)
     assert {cluster.locate(CHAIN)[0].node for _ in range(50)} == {"a", "b", "c"}
@@ -100,7 +100,7 @@ def test_attached_local_journal_is_reflected_live_in_the_map() -> None:
     assert [(node.name, node.epoch, node.seq) for node in cluster.summary().nodes] == [("a", 0, 0), ("me", 9, 2)]
 
 
-def test_the_summary_adds_up_by_node_and_by_namespace() -> None:
+def test_map_summary_aggregates_by_node_and_by_namespace() -> None:
     cluster = filled(a=2, b=1)
     table = cluster.replica("b")
     assert table is not None

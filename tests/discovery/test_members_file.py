@@ -1,4 +1,4 @@
-"""The file of the last known members: private, whole, and never a way into other files."""
+"""The file that stores the last known members: owner-only, written atomically, and never accessed through a symlink."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def test_members_file_of_another_user_is_not_read(path: Path, monkeypatch: pytes
     assert read_members_file(path) == []
 
 
-def test_saved_members_are_used_after_leave_only_with_same_seeds(tmp_path: Path) -> None:
+def test_after_leaving_saved_members_are_reused_only_if_seeds_are_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "a.members"
     write_members_file(path, [V4, V6])
     retire_members_file(path, ["one:7951", "two:7951"])

@@ -1,4 +1,4 @@
-"""Messages: what goes out comes back; whatever a peer may send instead is one ordinary error."""
+"""Discovery messages: valid ones round-trip, and malformed input from a peer raises `ProtocolError`."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ ANSWERS = [
 ]
 
 
-def test_head_round_trips_in_48_bytes() -> None:
+def test_journal_head_round_trips_in_48_bytes() -> None:
     assert HEAD_BYTES == 48
     assert Head.from_bytes(HEAD.to_bytes()) == HEAD
     for length in (0, 47, 49):

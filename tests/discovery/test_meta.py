@@ -1,4 +1,4 @@
-"""A node's meta: what goes out comes back, in Serf's form; whatever else may come is foreign, or one ordinary error."""
+"""Node metadata round-trips in Serf's tag format. Any other input decodes as `Foreign` or raises `ProtocolError`."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_meta_round_trips(meta: NodeMeta):
     assert found.encode() == data
 
 
-def test_oversized_meta_omits_least_useful_facts_first():
+def test_oversized_meta_drops_lowest_priority_host_facts_first():
     wide = {**FACTS, "zone": "z" * 300, "boot": "b" * 300, "gpus": "g" * 100}
     found = decode_meta(NodeMeta("agent", 1, 1, (1, 1), KEY, wide).encode())
     assert isinstance(found, NodeMeta)
@@ -98,7 +98,7 @@ def test_host_fact_cannot_override_reserved_tag():
         (b"\xff\xd6\xff\0\0\0\0", {}, "serf"),
     ],
 )
-def test_foreign_meta_decodes_to_tags_and_role(data: bytes, tags: dict[str, str], role: str):
+def test_meta_of_non_kvmesh_member_decodes_to_tags_and_role(data: bytes, tags: dict[str, str], role: str):
     found = decode_meta(data)
     assert isinstance(found, Foreign)
     assert (found.tags, found.role) == (tags, role)

@@ -1,4 +1,4 @@
-"""The contract of a network of gossip, over memory and over real sockets: one test file for both."""
+"""Contract tests of the gossip network, run against both the in-memory implementation and real sockets."""
 
 from __future__ import annotations
 
@@ -117,7 +117,9 @@ def test_network_can_be_closed_from_event_handler(at: Callable[[Scene], None], c
 
 
 @pytest.mark.parametrize("keyring", [None, Keyring([KEY])])
-def test_push_pull_is_answered_by_the_protocol(at: Callable[[Scene], None], keyring: Keyring | None) -> None:
+def test_push_pull_exchanges_state_and_counts_stream_bytes(
+    at: Callable[[Scene], None], keyring: Keyring | None
+) -> None:
     async def scene(here: Place) -> None:
         a = await here.open("a", keyring=keyring, label="x")
         b = await here.open("b", keyring=keyring, label="x")
@@ -183,7 +185,7 @@ def test_stream_ping_is_acked_only_by_named_node(at: Callable[[Scene], None]) ->
     at(scene)
 
 
-def test_stream_user_message_is_delivered_and_only_failure_is_reported(at: Callable[[Scene], None]) -> None:
+def test_user_message_is_delivered_over_stream_and_sender_sees_only_failures(at: Callable[[Scene], None]) -> None:
     async def scene(here: Place) -> None:
         a, b = await here.open("a"), await here.open("b")
         nobody = await here.nowhere()
@@ -278,7 +280,7 @@ def test_wrong_key_or_label_is_refused_counted_and_logged_once(
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
-def test_protocol_exceptions_are_survived_and_logged_once_per_kind(
+def test_network_survives_handler_exceptions_and_logs_once_per_event_type(
     at: Callable[[Scene], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scene(here: Place) -> None:
@@ -326,7 +328,9 @@ def test_seed_names_are_resolved(at: Callable[[Scene], None]) -> None:
     at(scene)
 
 
-def test_members_file_is_saved_until_forget_members(at: Callable[[Scene], None], tmp_path: Path) -> None:
+def test_forget_members_deletes_the_members_file_and_stops_later_saves(
+    at: Callable[[Scene], None], tmp_path: Path
+) -> None:
     async def scene(here: Place) -> None:
         path = tmp_path / "state" / "a.members"
         members = [Endpoint(b"\x0a\0\0" + bytes([number]), 7000 + number) for number in range(100)]

@@ -1,4 +1,4 @@
-"""Binding: one port for UDP and TCP, the address that others are told, and what is said when it cannot be."""
+"""Binding the gossip sockets: one port for UDP and TCP, the advertised address, and the errors when binding fails."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_unbindable_address_is_refused() -> None:
         ("::ffff:10.1.2.3", "10.1.2.3", None),
     ],
 )
-def test_advertised_address_becomes_endpoint(advertise: str, ip: str, port: int | None) -> None:
+def test_advertise_option_sets_the_nodes_gossip_endpoint(advertise: str, ip: str, port: int | None) -> None:
     async def play() -> None:
         network = await open_network("127.0.0.1", 0, name="a", advertise=advertise)
         family = socket.AF_INET6 if ":" in ip else socket.AF_INET

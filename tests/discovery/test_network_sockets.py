@@ -1,4 +1,4 @@
-"""The carrier over UDP and TCP: whatever a kernel may say, it goes on."""
+"""The gossip network over UDP and TCP sockets: it keeps running after socket errors."""
 
 from __future__ import annotations
 
@@ -173,7 +173,7 @@ def test_accept_pauses_and_resumes_when_out_of_file_descriptors(monkeypatch: pyt
     run(scene)
 
 
-def test_ipv6_wildcard_accepts_ipv4_with_four_byte_addresses() -> None:
+def test_dual_stack_socket_reports_ipv4_peers_with_four_byte_addresses() -> None:
     if not has_v6():
         pytest.skip("this machine has no IPv6")
 

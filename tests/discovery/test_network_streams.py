@@ -1,4 +1,4 @@
-"""The bounds on streams: time, number and bytes, with peers that do what no honest peer does."""
+"""The limits on gossip streams (timeouts, stream count and memory), tested with misbehaving peers."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def test_stream_message_may_arrive_byte_by_byte() -> None:
     run(scene)
 
 
-def test_garbage_gets_error_reply_and_lingering_peer_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_garbage_on_stream_gets_error_reply_and_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_LINGER_S", 0.02)
 
     async def scene(world: World) -> None:
@@ -147,7 +147,7 @@ def test_garbage_gets_error_reply_and_lingering_peer_is_closed(monkeypatch: pyte
     run(scene)
 
 
-def test_peer_refused_mid_message_can_read_error_reply() -> None:
+def test_peer_rejected_while_still_sending_receives_the_error_reply() -> None:
     async def scene(world: World) -> None:
         peer = await world.peer()
         await peer.send(CODEC.seal(state_of("b", 2000, os.urandom(400)), answer=False))  # not encrypted
@@ -188,7 +188,7 @@ def test_inbound_stream_is_closed_if_peer_never_reads_response(monkeypatch: pyte
     run(scene)
 
 
-def test_inbound_push_pull_times_out_if_protocol_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inbound_push_pull_times_out_if_local_handler_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_SERVE_TIMEOUT_S", 0.03)
 
     async def scene(world: World) -> None:
@@ -277,7 +277,7 @@ def test_internal_error_in_stream_is_counted_and_survived(
 # --- opened ----------------------------------------------------------------------------------------------------------
 
 
-def test_outbound_streams_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outbound_stream_over_the_concurrency_limit_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAMS_OPENED_MAX", 2)
 
     async def scene(world: World) -> None:
@@ -304,7 +304,7 @@ def test_outbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("says", [b"", b"\x06\x83"])
-def test_outbound_stream_to_half_open_peer_times_out(says: bytes) -> None:
+def test_outbound_stream_times_out_on_missing_or_partial_response(says: bytes) -> None:
     async def scene(world: World) -> None:
         listener, endpoint = world.listen()
         world.a.do(StartPushPull(1, endpoint, state_of("a"), 0.05))

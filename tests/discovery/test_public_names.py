@@ -1,11 +1,11 @@
-"""The public names of kvmesh.discovery. A change here is a change for every user."""
+"""The public API of `kvmesh.discovery`. Changing this list of names affects every user of the package."""
 
 from __future__ import annotations
 
 import kvmesh.discovery
 
 
-def test_discovery_public_names_are_pinned_and_documented() -> None:
+def test_discovery_exports_match_the_expected_list_and_have_docstrings() -> None:
     assert kvmesh.discovery.__all__ == [
         "CALL_PREFIX", "HEAD_BYTES", "TIERS", "ClusterMap", "Conflict", "Discovery", "DiscoveryStats",
         "FollowerCounters", "Gossip", "GossipMembership", "GossipStats", "Head", "Identity", "Journal", "MapSummary",

@@ -1,4 +1,6 @@
-"""The answering side of following: reach, pages, and the bound on snapshots."""
+"""`Publisher`, which serves a node's journal to the peers that replicate it (its followers).
+
+Covers which entries are still available, snapshot paging, and the limit on concurrent snapshots."""
 
 from __future__ import annotations
 
@@ -33,7 +35,7 @@ def journal(count: int = 0, *, ring_entries: int = 64) -> Journal:
     return made
 
 
-def test_request_with_wrong_epoch_or_seq_outside_the_ring_is_stale() -> None:
+def test_publisher_replies_stale_to_wrong_epoch_or_unavailable_sequence_number() -> None:
     publisher = Publisher(journal(10, ring_entries=4))
     for question in (
         EntriesRequest("b", 4, 10, 1),
@@ -49,7 +51,7 @@ def test_request_with_wrong_epoch_or_seq_outside_the_ring_is_stale() -> None:
     assert isinstance(publisher.answer(SnapshotRequest("b", 4, b"\0", b""), 0.0), Stale)
 
 
-def test_entries_are_served_in_order_up_to_the_limit_until_none_are_new() -> None:
+def test_publisher_serves_new_journal_entries_in_order_up_to_requested_limit() -> None:
     publisher = Publisher(journal(10))
     answer = publisher.answer(EntriesRequest("b", 5, 3, 4), 0.0)
     assert isinstance(answer, Entries)
@@ -60,7 +62,7 @@ def test_entries_are_served_in_order_up_to_the_limit_until_none_are_new() -> Non
     assert (nothing.first_seq, nothing.packed.keys) == (11, b"")
 
 
-def test_snapshot_pages_cover_the_buckets_in_key_order() -> None:
+def test_snapshot_pages_return_all_chunks_in_key_order() -> None:
     made = journal(9)
     publisher = Publisher(made, page_entries=2)
     seen: list[bytes] = []
@@ -115,7 +117,7 @@ def test_concurrent_snapshots_are_bounded_and_slots_are_released() -> None:
     assert isinstance(publisher.answer(SnapshotRequest("later", 5, question, b""), SNAPSHOT_IDLE_S), SnapshotPage)
 
 
-def test_long_descriptions_are_split_to_fit_the_message_limit() -> None:
+def test_namespace_descriptions_are_paginated_to_fit_the_message_size_limit() -> None:
     made = Journal("a", 5)
     for number in range(1000):
         made.describe(number.to_bytes(16, "big"), bytes(DESCRIPTION_BYTES_MAX))
@@ -144,7 +146,7 @@ def test_published_fingerprints_match_the_holdings() -> None:
     assert not made.holdings.differing(answer.buckets)
 
 
-def test_followers_that_join_together_share_one_snapshot_of_a_busy_journal(monkeypatch) -> None:
+def test_followers_share_cached_snapshot_pages_while_the_journal_changes(monkeypatch) -> None:
     made = journal(40, ring_entries=4096)
     publisher = Publisher(made, page_entries=4)
     built = []
@@ -166,7 +168,7 @@ def test_followers_that_join_together_share_one_snapshot_of_a_busy_journal(monke
 
 
 @pytest.mark.parametrize("why", ["it is over", "it is far behind", "the follower compares again"])
-def test_current_fingerprints_are_served_if_shared_snapshot_is_unusable(monkeypatch, why) -> None:
+def test_expired_lagging_or_already_read_snapshot_is_not_reused(monkeypatch, why) -> None:
     made = journal(40)
     publisher = Publisher(made, page_entries=4)
     publisher.answer(FingerprintsRequest("first", 5), 0.0)

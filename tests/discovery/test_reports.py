@@ -1,4 +1,4 @@
-"""What the log says of other nodes."""
+"""Log messages about other nodes."""
 
 from __future__ import annotations
 

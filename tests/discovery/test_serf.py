@@ -1,4 +1,4 @@
-"""Serf's clock and intents. The bytes are those that a Serf agent (0.8.2) sent and took."""
+"""Serf's Lamport clock and join/leave intents. The byte fixtures were sent or accepted by a real Serf agent (0.8.2)."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_leave_intent_about_self_is_refuted_unless_leaving():
     assert side.merge(state_of_serf(3, ("ours",))) == (b"", [])
 
 
-def test_unhandled_serf_messages_are_ignored():
+def test_serf_messages_other_than_intents_are_ignored():
     side = SerfIntents("ours")
     for kind in range(2, 10):
         assert side.on_message(bytes([kind]) + b"\x81\xa5LTime\x63") == []
@@ -109,7 +109,7 @@ def test_unhandled_serf_messages_are_ignored():
     assert not is_serf(b"")
 
 
-def test_remembered_intents_are_bounded(monkeypatch: pytest.MonkeyPatch):
+def test_intent_deduplication_table_is_bounded(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("kvmesh.discovery.gossip.serf.SERF_NAMES_MAX", 2)
     side = SerfIntents("ours")
     words = [encode_intent(Intent(JOIN, 5, name)) for name in "abc"]
@@ -148,7 +148,7 @@ def packed(fields: Any) -> bytes:
         b"\x01" + packed({"LTime": 1, "Node": "n", "More": "m" * 300}),
     ],
 )
-def test_a_malformed_intent_is_an_error(payload: bytes):
+def test_malformed_serf_intent_raises_protocol_error(payload: bytes):
     with pytest.raises(ProtocolError):
         decode_intent(payload)
 
@@ -165,7 +165,7 @@ def test_a_malformed_intent_is_an_error(payload: bytes):
         bytes([2]) * (SERF_STATE_BYTES_MAX + 1),
     ],
 )
-def test_a_malformed_state_is_an_error(data: bytes):
+def test_malformed_serf_state_raises_protocol_error(data: bytes):
     with pytest.raises(ProtocolError):
         decode_state(data)
 

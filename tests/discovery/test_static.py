@@ -1,4 +1,4 @@
-"""Static membership as a table of situations: who is what, after which messages and silences."""
+"""Static (ping-based) membership: the state of each member after a given sequence of messages and timeouts."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_pinging_peer_becomes_member_and_is_pinged_back() -> None:
     assert table.pinged == ["b:1"]
 
 
-def test_a_controller_has_no_head() -> None:
+def test_controller_member_has_no_journal_head() -> None:
     table = Table()
     controller = peer("c", role="controller")
     table.feed(RequestReceived(1, MeshPing(controller, b"")))
@@ -66,7 +66,7 @@ def test_a_controller_has_no_head() -> None:
     assert member.head is None
 
 
-def test_head_that_does_not_belong_to_its_sender_is_ignored() -> None:
+def test_journal_head_of_a_node_other_than_the_ping_sender_is_ignored() -> None:
     table = Table()
     table.feed(RequestReceived(1, MeshPing(peer("c"), head(peer("d")))))
     assert [type(event) for event in table.events] == [MemberJoined]
@@ -81,7 +81,7 @@ def test_one_seed_is_enough_to_discover_all_members() -> None:
     assert "me:1" not in table.pinged
 
 
-def test_pongs_rotate_through_members_advertised_addresses() -> None:
+def test_successive_pongs_together_list_all_member_addresses() -> None:
     table = Table()
     count = 2 * PEERS_TOLD_MAX + 10
     for number in range(count):
@@ -115,8 +115,8 @@ def test_own_address_is_dropped_from_the_ping_schedule() -> None:
     assert [member.name for member in table.membership.members()] == ["a"]
 
 
-def test_alias_address_of_a_member_is_not_pinged_forever() -> None:
-    """The list says localhost, the node calls itself by its host's name: told by others, it must not count twice."""
+def test_member_with_two_addresses_is_listed_once_and_pinged_at_only_one() -> None:
+    """The seed list says localhost, but peers report the node by its host name. It must not be counted twice."""
     table = Table("localhost:9")
     table.answering = {"localhost:9": peer(), "a:1": peer(), "b:1": peer("b")}
     table.known = ["a:1", "b:1"]
@@ -183,8 +183,8 @@ def test_failed_member_is_pinged_less_often_and_eventually_forgotten() -> None:
 
 
 @pytest.mark.parametrize("sign", ["ping", "answer to its follower"])
-def test_a_member_that_reaches_us_stays_alive_and_does_not_flap(sign: str) -> None:
-    """Fault 4: a one-way partition, at most one state change a minute."""
+def test_member_stays_alive_in_one_way_partition_while_its_messages_arrive(sign: str) -> None:
+    """A one-way partition: the member's messages arrive, but pings to it go unanswered. Its state must not flap."""
     table = joined("a")
     table.answering.clear()
     for _ in range(60):
@@ -197,7 +197,7 @@ def test_a_member_that_reaches_us_stays_alive_and_does_not_flap(sign: str) -> No
     assert table.kinds() == []
 
 
-def test_member_seen_with_wrong_epoch_or_name_is_ignored() -> None:
+def test_member_seen_event_with_wrong_epoch_or_name_is_ignored() -> None:
     table = joined("a")
     table.answering.clear()
     for _ in range(8):
@@ -207,8 +207,8 @@ def test_member_seen_with_wrong_epoch_or_name_is_ignored() -> None:
     assert table.state() is MemberState.FAILED
 
 
-def test_local_process_pause_fails_no_member() -> None:
-    """Fault 2: SIGSTOP for 30 s. What timed out meanwhile is told first, as a real loop would."""
+def test_local_process_pause_does_not_mark_members_as_failed() -> None:
+    """Simulates SIGSTOP for 30 s. Calls that timed out during the pause are reported first, as in a real event loop."""
     table = joined("a", "b")
     table.answering.clear()
     while not table.calls:
@@ -236,8 +236,8 @@ def test_local_process_pause_restarts_the_suspicion_timer() -> None:
     assert table.state() is MemberState.FAILED
 
 
-def test_a_newer_epoch_takes_its_new_address_and_the_old_one_is_dropped() -> None:
-    """Fault 4 of the first list: the old address stays in use."""
+def test_member_restarted_at_new_address_is_pinged_only_at_that_address() -> None:
+    """Guards against still using a member's old address after it restarts at a new one."""
     table = Table()
     table.hear_ping(peer())
     table.hear_ping(peer(epoch=11, address="elsewhere:1"))
@@ -252,7 +252,7 @@ def test_a_newer_epoch_takes_its_new_address_and_the_old_one_is_dropped() -> Non
 
 
 @pytest.mark.parametrize("away_s", [0.0, 60.0])
-def test_a_restart_after_the_clock_was_set_back_is_noticed(away_s: float) -> None:
+def test_member_restart_is_detected_even_if_its_clock_was_set_back(away_s: float) -> None:
     table = joined("a")
     table.answering.clear()
     table.run(away_s)
@@ -263,7 +263,7 @@ def test_a_restart_after_the_clock_was_set_back_is_noticed(away_s: float) -> Non
     assert (member.epoch, member.state) == (9, MemberState.ALIVE)
 
 
-def test_an_older_epoch_is_ignored_and_a_late_packet_is_no_conflict() -> None:
+def test_single_ping_from_older_epoch_is_ignored_without_a_name_conflict() -> None:
     table = joined("a")
     table.hear_ping(peer(epoch=9, address="old:1"))
     assert table.kinds() == []
@@ -274,7 +274,7 @@ def test_an_older_epoch_is_ignored_and_a_late_packet_is_no_conflict() -> None:
     assert table.membership.conflicts() == []
 
 
-def test_continued_messages_of_an_older_epoch_are_a_name_conflict() -> None:
+def test_repeated_pings_from_older_epoch_are_reported_as_a_name_conflict() -> None:
     table = joined("a")
     table.run(NAME_CONFLICT_S)
     for _ in range(3):
@@ -290,7 +290,7 @@ def test_same_epoch_at_two_addresses_is_a_name_conflict() -> None:
     assert table.membership.conflicts() == [Conflict("a", "a:1", "copy:1")]
 
 
-def test_another_process_with_our_name_is_a_conflict_and_no_member() -> None:
+def test_process_using_our_name_is_reported_as_conflict_and_not_added() -> None:
     table = Table("twin:1")
     table.hear_ping(Identity("me", "agent", 49, "me:1"))  # a late ping of our own earlier start
     assert table.membership.conflicts() == []
@@ -318,7 +318,7 @@ def test_new_name_at_a_members_address_replaces_that_member() -> None:
     assert table.state("b") is MemberState.ALIVE
 
 
-def test_a_member_that_answers_at_another_of_its_addresses_is_reached_there() -> None:
+def test_member_behind_nat_is_contacted_at_the_address_that_responds() -> None:
     table = Table("nat:1")
     table.hear_ping(peer(address="inside:1"))
     table.answering["nat:1"] = peer(address="inside:1")
@@ -328,7 +328,7 @@ def test_a_member_that_answers_at_another_of_its_addresses_is_reached_there() ->
     assert (member.state, member.address) == (MemberState.ALIVE, "nat:1")
 
 
-def test_leave_applies_at_once_and_only_a_new_epoch_rejoins() -> None:
+def test_leave_takes_effect_immediately_and_rejoining_needs_a_new_epoch() -> None:
     table = joined("a")
     table.feed(RequestReceived(2, Leave("a", 9)))
     assert table.state() is MemberState.ALIVE
@@ -379,7 +379,7 @@ def test_pings_in_flight_are_bounded_and_every_address_is_pinged() -> None:
 
 
 @pytest.mark.slow  # 4,096 members are the bound that is tested
-def test_full_member_table_evicts_the_longest_gone_member() -> None:
+def test_full_member_table_admits_a_node_only_by_evicting_one_that_left() -> None:
     table = Table()
     for number in range(PEERS_MAX):
         table.hear_ping(peer(f"p{number}"))
@@ -409,7 +409,7 @@ def test_membership_events_carry_the_member() -> None:
 
 
 @pytest.mark.parametrize("end", ["leaves", "fails"])
-def test_older_node_gets_its_name_back_when_the_newer_one_is_gone(end: str) -> None:
+def test_older_of_two_same_named_nodes_rejoins_after_newer_leaves_or_fails(end: str) -> None:
     table = Table()  # no list: the older one came by itself, and its address is not pinged any more once it has moved
     older, newer = peer(epoch=10), peer(epoch=20, address="a:2")
     table.answering = {"a:1": older}

@@ -1,4 +1,4 @@
-"""Text files as editors and shells save them."""
+"""Decoding text files in the encodings that editors and shells write."""
 
 import codecs
 

@@ -1,4 +1,4 @@
-"""The check of the documentation: a small project where all is true, and what it says of each thing that is not."""
+"""The documentation checker: it passes a small project with correct docs, and reports each error added to them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def root(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_correct_docs_have_no_faults(root: Path) -> None:
+def test_docs_checker_reports_nothing_for_correct_docs(root: Path) -> None:
     assert faults(root) == []
 
 
@@ -58,7 +58,7 @@ def test_correct_docs_have_no_faults(root: Path) -> None:
         ("mesh/store/disk.py", "# gone.py has it", "there is no gone.py"),
     ],
 )
-def test_doc_fault_is_reported_with_its_line(root: Path, page: str, text: str, fault: str) -> None:
+def test_docs_checker_reports_an_error_with_its_file_and_line(root: Path, page: str, text: str, fault: str) -> None:
     before = (root / page).read_text()
     (root / page).write_text(f"{before}{text}\n")
     (found,) = faults(root)
@@ -66,7 +66,7 @@ def test_doc_fault_is_reported_with_its_line(root: Path, page: str, text: str, f
     assert found.endswith(fault)
 
 
-def test_packages_are_described_as_they_describe_themselves(root: Path) -> None:
+def test_package_descriptions_in_architecture_page_must_match_docstrings(root: Path) -> None:
     (root / "mesh/store/__init__.py").write_text('"""What was kept."""\n')
     (root / "mesh/keys").mkdir()
     (root / "mesh/keys/__init__.py").write_text('"""What names a chunk."""\n')

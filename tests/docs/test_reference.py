@@ -1,4 +1,4 @@
-"""The generated references: complete, and reported when they are stale."""
+"""The generated CLI and Python API reference pages are complete, and `--check` reports stale ones."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def has_flag(section: str, flag: str) -> bool:
     return f"`{flag}" in section or f" / {flag} " in section  # the second name of a flag follows the first
 
 
-def test_every_released_flag_is_in_the_section_of_its_command(docs: Path) -> None:
+def test_cli_reference_lists_every_released_flag_under_its_command(docs: Path) -> None:
     parts = (docs / "cli.md").read_text().split("\n## kvmesh ")
     sections = dict(part.split("\n", 1) for part in parts[1:])
     released = json.loads((Path(__file__).parents[1] / "compat/released.json").read_text())["flags"]
@@ -34,14 +34,14 @@ def test_every_released_flag_is_in_the_section_of_its_command(docs: Path) -> Non
     assert "| `4GiB` | `KVMESH_MEMORY` | `memory` |" in sections["agent"]
 
 
-def test_every_public_name_and_method_is_there(docs: Path) -> None:
+def test_api_reference_lists_every_public_name_and_mesh_method(docs: Path) -> None:
     text = (docs / "python-api.md").read_text()
     assert [name for name in kvmesh.__all__ if f"## kvmesh.{name}\n" not in text and f"| `{name}` |" not in text] == []
     methods = [name for name in dir(kvmesh.Mesh) if name[0] != "_"]
     assert [name for name in methods if f"### Mesh.{name}\n" not in text and f"| `{name}` |" not in text] == []
 
 
-def test_a_stale_or_missing_page_is_reported_and_left_alone(docs: Path, tmp_path: Path) -> None:
+def test_check_mode_reports_stale_or_missing_pages_without_rewriting_them(docs: Path, tmp_path: Path) -> None:
     assert main(["--check"], docs) is None
     (tmp_path / "cli.md").write_text("old")
     assert main(["--check"], tmp_path).splitlines() == [

@@ -1,4 +1,4 @@
-"""The fuzz target itself, and as much fuzzing as a test run has time for. `python -m tests.fuzz` does more."""
+"""Tests of the fuzzer itself, plus a short fuzzing run. `python -m tests.fuzz` runs longer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hosts whose address changes while an agent runs, with several networks, and with IPv6 alone."""
+"""Agents on hosts that change their address at runtime, are on several networks, or have only IPv6."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ pytestmark = pytest.mark.slow  # two real agents each time
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0", "::"])
-def test_agent_advertises_the_new_address_of_its_host(tmp_path: Path, bind: str) -> None:
-    """Of the node that joined, and of the one that was joined and knows its peers only by gossip."""
+def test_agent_advertises_new_address_after_its_hosts_ip_changes(tmp_path: Path, bind: str) -> None:
+    """Covers both the joining node and the seed node, which knows its peers only through gossip."""
     with Cables([2, 3]) as cables, HostCluster(tmp_path, cables) as cluster:
 
         def address(host: int, port: int) -> str:
@@ -52,8 +52,8 @@ def test_agent_advertises_the_new_address_of_its_host(tmp_path: Path, bind: str)
         wait_alive([a, b])
 
 
-def test_the_first_node_learns_its_address_from_the_one_that_joins(tmp_path: Path) -> None:
-    """It has no peer to ask the way to, and the default route leads elsewhere."""
+def test_seed_node_learns_its_own_address_when_a_peer_joins(tmp_path: Path) -> None:
+    """The first node has no peer to look up a route to, and its default route leads to another network."""
     with Cables([2, 3]) as cables, HostCluster(tmp_path, cables) as cluster:
         for host in (2, 3):
             cables.add_docker(host)
@@ -71,8 +71,8 @@ def test_the_first_node_learns_its_address_from_the_one_that_joins(tmp_path: Pat
         wait_until(lambda: get(b, 1, 3, 1.0) == 3, LOST_S, "they share")
 
 
-def test_pods_work_in_an_ipv6_only_cluster(tmp_path: Path) -> None:
-    """As in deploy/kubernetes.yaml, they listen on their own address."""
+def test_agents_share_chunks_in_an_ipv6_only_cluster(tmp_path: Path) -> None:
+    """As in deploy/kubernetes.yaml, each agent binds to its own pod's address."""
     with Cables([2, 3]) as cables, HostCluster(tmp_path, cables) as cluster:
         for host in (2, 3):
             cables.lose_ipv4(host)

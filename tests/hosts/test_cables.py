@@ -1,4 +1,4 @@
-"""The hosts themselves."""
+"""`Cables`, the test helper that simulates hosts with network namespaces."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ with Cables([2, 3]) as cables:
 """
 
 
-def test_killed_run_leaves_no_network_namespaces() -> None:
+def test_killed_test_process_leaks_no_network_namespaces() -> None:
     with subprocess.Popen([sys.executable, "-c", HOLD], stdout=subprocess.PIPE, text=True) as run:
         assert run.stdout is not None
         holders = [Path("/proc", pid) for pid in run.stdout.readline().split()]

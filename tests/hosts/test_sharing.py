@@ -1,5 +1,5 @@
-"""Two hosts with real engines share while a cable is cut, a host gets another address and the key is changed; a third
-host has no key."""
+"""Two hosts with real engines keep sharing their KV cache through a link failure, an address change and a rotation of
+the cluster key. A third host has no key."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Mesh:
         return self.cluster.start(name, host, join=[self.cluster.seed(A)] if host != A else [], flags=flags)
 
 
-def test_engines_keep_sharing_through_network_faults(tmp_path: Path) -> None:
+def test_engines_keep_sharing_kv_cache_through_network_faults(tmp_path: Path) -> None:
     model = real_model()
     began = time.monotonic()
     with Children() as children, Cables([A, B, C]) as cables, HostCluster(tmp_path, cables) as cluster:

@@ -1,4 +1,4 @@
-"""What crosses the cable between two hosts that share: nothing that could be read there, over IPv4 and IPv6."""
+"""Captured IPv4 and IPv6 traffic between two hosts reveals no tokens, no key and, unless `--bulk clear`, no chunks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ CHUNKS = 4
 
 
 @pytest.mark.parametrize(("bind", "bulk"), [("0.0.0.0", "sealed"), ("::", "sealed"), ("::", "clear")])
-def test_wire_hides_tokens_key_and_sealed_chunks(tmp_path: Path, rng: random.Random, bind: str, bulk: str) -> None:
+def test_captured_traffic_reveals_no_tokens_cluster_key_or_encrypted_chunks(
+    tmp_path: Path, rng: random.Random, bind: str, bulk: str
+) -> None:
     tokens = [rng.randrange(1000, 49152) for _ in range(CHUNKS * SPACE.chunk_tokens)]
     shape = next(iter(SPACE.tensors.values())).shape
     chain = SPACE.chain(tokens)

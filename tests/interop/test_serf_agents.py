@@ -1,5 +1,5 @@
-"""Real agents of ours and of Serf in one mesh, over real sockets: what each says of the other, and that Serf does not
-complain. Every test runs in the clear and encrypted, and ends with a look at the logs of all Serf agents."""
+"""Real kvmesh and Serf agents in one cluster, over real sockets: the member states that each reports for the other.
+Every test runs both unencrypted and encrypted, and ends by checking all Serf agents' logs for unexpected warnings."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def mesh(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mesh]:
 
 
 def test_kvmesh_and_serf_agents_see_joins_leaves_and_failures(mesh: Mesh) -> None:
-    """They join either way and list each other alive. Who leaves is left, who is killed is failed, to both kinds."""
+    """Either kind of agent can join the other. Both kinds list members as alive, as left, or as failed if killed."""
     s = mesh.serf("s")
     a, b, c = (mesh.ours(name, join=[s.address] if name != "b" else []) for name in "abc")
     for process in (a, b, c):
@@ -72,7 +72,8 @@ def test_kvmesh_and_serf_agents_see_joins_leaves_and_failures(mesh: Mesh) -> Non
 
 
 def test_paused_node_refutes_suspicion_to_kvmesh_and_serf_peers(mesh: Mesh) -> None:
-    """SIGSTOP and SIGCONT: of ours until it is suspected, and until it is failed; of Serf's until it is failed."""
+    """Uses SIGSTOP and SIGCONT for three pauses: a kvmesh agent until it is suspected, the same agent until it is
+    declared failed, and a Serf agent until it is declared failed."""
     s = mesh.serf("s")
     a, b = (mesh.ours(name, join=[s.address]) for name in "ab")
     for process in (a, b):

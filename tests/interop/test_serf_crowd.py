@@ -1,4 +1,6 @@
-"""Twenty of ours and three Serf agents: one mesh, one view. Ours share a process, and have sockets of their own."""
+"""Twenty kvmesh nodes and three Serf agents converge on one membership view.
+
+The kvmesh nodes share a process, but each has its own sockets."""
 
 from __future__ import annotations
 

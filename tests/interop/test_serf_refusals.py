@@ -1,4 +1,4 @@
-"""Who has another key, or another label, is refused and counted, by ours and by Serf alike."""
+"""Both kvmesh and Serf reject a node with a different cluster key or label, and the rejections are counted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages as bytes: Go's very bytes, whatever Go of any age may send, and one error for everything else."""
+"""The gossip message codec: byte-identical to Go's, accepts other Go versions' encodings, else raises `WireError`."""
 
 from __future__ import annotations
 
@@ -145,7 +145,9 @@ def test_decode_accepts_encodings_of_other_go_versions(data: bytes, message: Mes
         ({"Incarnation": None}, Kind.SUSPECT, ALIVE),
     ],
 )
-def test_out_of_bounds_field_is_rejected_by_name(changes: dict[str, Any], kind: Kind, fields: dict[str, Any]) -> None:
+def test_out_of_bounds_field_raises_an_error_naming_the_field(
+    changes: dict[str, Any], kind: Kind, fields: dict[str, Any]
+) -> None:
     with pytest.raises(WireError) as caught:
         decode(raw(kind, **fields | changes))
     assert caught.value.cause is Cause.FIELD

@@ -1,4 +1,4 @@
-"""The keyring: rotation by memberlist's rules, and a file that only its owner can read."""
+"""The keyring: key rotation following memberlist's rules, and the owner-only key file."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_keyring_rejects_invalid_changes() -> None:
     assert ring.keys == (A, B)
 
 
-def test_keys_are_shown_by_their_fingerprints() -> None:
+def test_keyring_repr_shows_fingerprints_instead_of_keys() -> None:
     assert key_fingerprint(A) == key_fingerprint(bytes(A))
     assert len({key_fingerprint(key) for key in (A, B, C)}) == 3
     assert len(key_fingerprint(A)) == 16

@@ -1,4 +1,4 @@
-"""LZW as Go writes it: what a Serf agent sent, what an independent encoder writes, and what is none."""
+"""Decompression of Go's LZW format: a packet from a Serf agent, an independent encoder's output, and invalid input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Packets: every way of wrapping comes off again, nothing that was changed does, and one bad message harms no other."""
+"""The gossip packet codec.
+
+Every combination of wrappers round-trips, tampered packets are rejected, and one invalid message in a compound packet
+does not affect the others."""
 
 from __future__ import annotations
 
@@ -58,7 +61,9 @@ def test_packet_codec_matches_serf_golden_packets() -> None:
     st.lists(packet_messages, min_size=1, max_size=5),
     st.sampled_from(list(itertools.product(RINGS, LABELS, (False, True)))),
 )
-def test_sealed_packet_round_trips(messages: list[Message], way: tuple[Keyring | None, str, bool]) -> None:
+def test_packet_round_trips_with_expected_size_overhead(
+    messages: list[Message], way: tuple[Keyring | None, str, bool]
+) -> None:
     ring, label, crc = way
     codec = PacketCodec(ring, label)
     packet = codec.seal(messages, crc=crc)
@@ -103,7 +108,7 @@ def test_packet_with_wrong_key_or_label_is_rejected() -> None:
         PacketCodec(None, "x" * 256)
 
 
-def test_the_label_is_authenticated() -> None:
+def test_stripping_the_cluster_label_makes_a_packet_undecryptable() -> None:
     ring = Keyring([KEYS[0]])
     moved = PacketCodec(ring, "mesh").seal([PING], crc=False)[6:]
     assert refused(PacketCodec(ring), moved) is Cause.UNDECRYPTABLE
@@ -111,7 +116,7 @@ def test_the_label_is_authenticated() -> None:
 
 @pytest.mark.parametrize("number", range(50))
 def test_keyless_node_reports_encrypted_packet_as_encrypted(number: int) -> None:
-    """By chance some ciphertexts begin as a map does."""
+    """Some ciphertexts happen to start with a msgpack map header."""
     sealed = PacketCodec(Keyring([KEYS[0]])).seal([PING], crc=False)
     sealed = sealed[:1] + bytes([0x80 + number]) + sealed[2:]
     assert refused(PacketCodec(None), sealed) is Cause.ENCRYPTED
@@ -211,7 +216,7 @@ def test_compound_with_maximum_message_count_round_trips() -> None:
     assert codec.open(codec.seal(messages, crc=True)) == messages
 
 
-def test_version_0_padding_is_stripped_and_validated() -> None:
+def test_padding_of_encryption_version_0_is_stripped_and_validated() -> None:
     ring = Keyring([KEYS[0]])
     for length in range(33):
         sealed = seal(ring, bytes(length), b"", 0)

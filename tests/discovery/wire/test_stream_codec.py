@@ -1,4 +1,6 @@
-"""Streams: a message comes whole or in pieces; what is too long, or not of this cluster, is refused early."""
+"""The gossip stream codec.
+
+Messages decode whole or in fragments. Oversized messages, and those from another cluster, are rejected early."""
 
 from __future__ import annotations
 
@@ -84,7 +86,9 @@ def test_stream_codec_writes_go_golden_bytes() -> None:
     st.sampled_from(list(itertools.product((None, RING), ("", "mesh"), (False, True)))),
     st.integers(1, 4000),
 )
-def test_sealed_stream_round_trips(message: Message, way: tuple[Keyring | None, str, bool], piece_bytes: int) -> None:
+def test_stream_message_round_trips_when_read_in_fragments(
+    message: Message, way: tuple[Keyring | None, str, bool], piece_bytes: int
+) -> None:
     ring, label, answer = way
     codec = StreamCodec(ring, label)
     data = codec.seal(message, answer=answer)
@@ -103,7 +107,7 @@ def test_compressed_stream_is_decoded(message: Message, piece_bytes: int) -> Non
         assert keyed.reader(answer=True).feed(header + seal(RING, data, header, version)) == message
 
 
-def test_label_prefixes_requests_but_not_responses() -> None:
+def test_cluster_label_is_prepended_to_requests_but_not_to_responses() -> None:
     codec, without = StreamCodec(RING, "mesh"), StreamCodec(RING)
     asked, answered = codec.seal(Ack(1), answer=False), codec.seal(Ack(1), answer=True)
     assert asked[:6] == b"\xf4\x04mesh"
@@ -186,7 +190,7 @@ def test_oversized_length_is_rejected_before_body_arrives() -> None:
     assert refused(StreamCodec(RING), b"\x0a" + (STREAM_BYTES_MAX + 1).to_bytes(4, "big")) is Cause.TOO_LARGE
 
 
-def test_unterminated_map_is_rejected_early() -> None:
+def test_incomplete_msgpack_map_is_rejected_once_it_exceeds_the_size_limit() -> None:
     data = b"\x81\xa1x\xdc\x00\x20" + (b"\xda\x03\xe8" + bytes(1000)) * 32
     reader = StreamCodec(None).reader(answer=True)
     reader.feed(b"\x06" + header(Nodes=1))

@@ -1,6 +1,6 @@
-"""The wire against a real ``serf agent``: it reads what we write, and we read what it writes, compressed and encrypted.
+"""Wire compatibility with a real ``serf agent``, in both directions, including compression and encryption.
 
-Sockets are handled by hand here, so that nothing but the wire is tested. `tests/interop` has whole nodes.
+These tests use plain sockets, so that only the wire format is tested. `tests/interop` tests complete nodes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``kvmesh breaks``: on logs, and through a router."""
+"""``kvmesh breaks``, which finds prefix-cache breaks, both in request logs and in a router's live traffic."""
 
 import gzip
 import json
@@ -67,14 +67,14 @@ def router(agents, **flags):
 
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_log_analysis_finds_exactly_the_planted_break_causes(breaks, seed, path):
+def test_log_analysis_finds_exactly_the_injected_prefix_breaks_and_causes(breaks, seed, path):
     bodies, causes = zip(*log(seed), strict=True)
     found = json.loads(breaks([in_api(path, body) for body in bodies], "--json").out)["breaks"]
     assert [(one["request"], one["cause"]) for one in found] == [one for one in enumerate(causes, 1) if one[1]]
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_router_counts_and_logs_the_same_breaks_as_log_analysis(agents, capsys, monkeypatch, caplog, path):
+def test_router_counts_and_logs_the_same_prefix_breaks_as_log_analysis(agents, capsys, monkeypatch, caplog, path):
     with router(agents) as (node, post):
         for body, _ in log(1):
             post(path, in_api(path, body))
@@ -87,14 +87,14 @@ def test_router_counts_and_logs_the_same_breaks_as_log_analysis(agents, capsys, 
 
 
 @pytest.mark.parametrize("how", ["key", "salt", "sort_tools", "off"])
-def test_no_break_is_counted_across_clients_or_with_sorted_tools(agents, how):
+def test_router_counts_no_prefix_break_across_clients_or_when_sorting_tools(agents, how):
     with router(agents, sort_tools=how == "sort_tools", analyses_breaks=how != "off") as (node, post):
         for turn, (body, _) in enumerate(log(1, ["shuffled tools"])):
             post(PATHS[0], body | {"cache_salt": str(turn * (how == "salt"))}, str(turn * (how == "key")))
         assert agents.do(node.queries.stats)["router"]["breaks"] == (None if how == "off" else [])
 
 
-def test_sorting_tools_changes_nothing_else():
+def test_sorting_tools_preserves_the_rest_of_the_request_body():
     body = b'{"seed":1e400,"tools":[{"name":"b","z":1.10,"a":0},{"function":{"name":"a"}}]}'
     assert with_sorted_tools(body) == b'{"seed":1e400,"tools":[{"function":{"name":"a"}},{"name":"b","z":1.10,"a":0}]}'
     assert all(with_sorted_tools(one) is one for one in (b"", b"{}", b"[]", b'{"tools":[1,2]}', b'{"tools":null}'))
@@ -102,7 +102,7 @@ def test_sorting_tools_changes_nothing_else():
 
 @pytest.mark.parametrize("seen_share", [1.0, 0.5], ids=["one router", "one of two"])
 @pytest.mark.parametrize("seed", range(3))
-def test_branches_regenerated_answers_and_few_shot_examples_are_no_breaks(breaks, seed, seen_share):
+def test_chat_branches_regenerations_and_few_shot_prompts_are_not_prefix_breaks(breaks, seed, seen_share):
     rng, chats = Random(seed), []
     shots = [[said("user", text(rng)), said("assistant", text(rng))] for _ in range(4)]
     for _ in range(300):
@@ -122,7 +122,7 @@ def test_branches_regenerated_answers_and_few_shot_examples_are_no_breaks(breaks
     assert (found["breaks"], found["continued"] > 50) == ([], True)
 
 
-def test_break_detector_memory_is_bounded_and_keeps_no_text(monkeypatch):
+def test_prefix_break_detector_has_bounded_memory_and_stores_no_prompt_text(monkeypatch):
     monkeypatch.setattr(detector, "MEMORY_BYTES_MAX", 50_000)
     known = detector.BreakDetector()
     for body, _ in log(1) + log(2) + log(3):
@@ -132,7 +132,7 @@ def test_break_detector_memory_is_bounded_and_keeps_no_text(monkeypatch):
 
 
 @pytest.mark.parametrize("form", ["lines", "gzip", "utf-16", "bom and crlf", "list", "indented"])
-def test_break_example_shows_both_texts_escaped(breaks, form):
+def test_prefix_break_report_shows_old_and_new_text_with_control_codes_escaped(breaks, form):
     bodies = [body for body, _ in log(1, ["clock"])]
     bodies[1]["messages"][0]["content"] = bodies[1]["messages"][0]["content"].replace(".", "\x1b[2J")
     content = {
@@ -149,6 +149,6 @@ def test_break_example_shows_both_texts_escaped(breaks, form):
 
 
 @pytest.mark.parametrize("line", [b"{", b"7", b'{"level": "info"}', b'{"messages": [], "tools": 1}', b"\xff"])
-def test_invalid_log_line_is_named_in_the_error(breaks, line):
+def test_invalid_log_line_is_reported_with_its_line_number(breaks, line):
     ran = breaks(b'{"prompt": "x"}\n\n' + line, "--json")
     assert (ran.code, ran.out, "line 3" in ran.err) == (2, "", True)

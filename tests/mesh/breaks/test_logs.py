@@ -1,4 +1,4 @@
-"""``kvmesh breaks`` on the logs that users can get: folders, LiteLLM's payloads and HAR files."""
+"""``kvmesh breaks`` on the request logs that users typically have: directories, LiteLLM payloads and HAR files."""
 
 import json
 
@@ -61,7 +61,7 @@ def har(entries):
 
 
 @pytest.mark.parametrize("path", APIS)
-def test_litellms_log_is_read_with_its_tools(write, found, path):
+def test_litellm_log_is_parsed_including_tool_definitions(write, found, path):
     payloads = [litellm(path, body) for body in reordered(path)]
     payloads.insert(1, payloads[4] | {"status": "failure"})
     payloads.insert(0, {"call_type": "aembedding", "messages": ["x"], "model_parameters": {}})
@@ -69,21 +69,21 @@ def test_litellms_log_is_read_with_its_tools(write, found, path):
 
 
 @pytest.mark.parametrize("path", APIS)
-def test_a_har_file_is_read_in_the_order_of_time(write, found, path):
+def test_har_entries_are_read_in_chronological_order(write, found, path):
     entries = [har_entry(second, path, body) for second, body in enumerate(reordered(path))]
     entries += [har_entry(1, path, {"messages": 1}, status=400), har_entry(1, f"{MESSAGES}/count_tokens", {})]
     entries.append({"request": {"method": "GET", "url": "http://localhost/v1/models"}})
     assert found(write(har(entries[::-1]))) == [(4, "tools_reordered")]
 
 
-def test_warm_and_explain_read_gateway_logs(write):
+def test_request_reader_of_warm_and_explain_parses_litellm_and_har_logs(write):
     body = next(sessions.chat())
     for log in (write(litellm(CHAT, body), name="a"), write(har([har_entry(0, CHAT, body)]), name="b")):
         [request] = requests_in(log.read_text(), log).values()
         assert [request[name] for name in ("model", "tools", "messages")] == ["m", body["tools"], body["messages"]]
 
 
-def test_a_folder_is_read_in_the_order_of_its_names(write, found, run, tmp_path):
+def test_log_directory_is_read_in_natural_filename_order(write, found, run, tmp_path):
     for number, body in zip((8, 9, 10, 11, 100), reordered(CHAT), strict=True):
         write({"timestamp": "", "request": body, "response": {}}, name=f"logs/openai-{number}.json")
     write({"theme": "dark"}, name="logs/settings.json")
@@ -115,7 +115,7 @@ UNSEEN = {
 
 
 @pytest.mark.parametrize("gap", UNSEEN)
-def test_report_never_claims_that_unlogged_parts_have_no_breaks(write, run, gap):
+def test_report_notes_request_parts_that_the_log_omits_as_unchecked(write, run, gap):
     log = write(*UNSEEN[gap])
     [unseen] = json.loads(run(log, "--json").out)["unseen"]
     assert (unseen["gap"], unseen["requests"]) == (gap, 5)
@@ -128,13 +128,13 @@ def test_report_never_claims_that_unlogged_parts_have_no_breaks(write, run, gap)
 
 
 @pytest.mark.parametrize("path", APIS)
-def test_sessions_that_only_append_have_no_breaks_but_the_template_is_not_seen(write, run, path):
+def test_append_only_chat_reports_no_prefix_breaks_with_chat_template_caveat(write, run, path):
     out = run(write(*BY_PATH[path]())).out
     assert "5 requests; 4 continue a chat\n\nno prefix breaks were found in the requests" in out
     assert "does not show what the chat template does" in out
 
 
-def test_the_billing_line_is_no_break_in_chats_either(write, found):
+def test_anthropic_billing_header_in_chat_system_prompt_is_not_a_prefix_break(write, found):
     bodies = list(sessions.chat())
     for turn, body in enumerate(bodies):
         lines = (f"x-anthropic-billing-header: cch={turn};", body["messages"][0]["content"])
@@ -143,7 +143,7 @@ def test_the_billing_line_is_no_break_in_chats_either(write, found):
 
 
 @pytest.mark.parametrize("changed", [1, 2], ids=["a namespace", "a custom tool"])
-def test_breaks_are_found_in_all_tool_kinds_of_the_responses_api(write, found, changed):
+def test_tool_change_is_detected_for_each_responses_api_tool_type(write, found, changed):
     bodies = json.loads(json.dumps(list(sessions.responses())))
     for body in bodies[3:]:
         tool = body["tools"][changed]
@@ -151,12 +151,12 @@ def test_breaks_are_found_in_all_tool_kinds_of_the_responses_api(write, found, c
     assert found(write(*bodies)) == [(4, "tools_changed")]
 
 
-def test_an_appended_system_message_is_a_break_that_depends_on_the_template(write, found, run):
+def test_appended_system_message_is_reported_as_template_dependent_prefix_break(write, found, run):
     log = write(*sessions.messages(turns=3, reminds=True))
     assert found(log) == [(2, "system_appended"), (3, "system_appended")]
     assert "a break only if the template" in run(log).out
 
 
-def test_a_request_for_a_summary_is_a_compaction(write, found):
+def test_same_chat_history_sent_without_tools_is_classified_as_compaction(write, found):
     *bodies, last = sessions.chat()
     assert found(write(*bodies, {"model": "m", "messages": last["messages"]})) == [(5, "history_compacted")]

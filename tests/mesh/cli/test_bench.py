@@ -1,4 +1,4 @@
-"""``kvmesh bench crossover``: its table, and its errors for wrong flags."""
+"""``kvmesh bench crossover`` (the prompt length at which fetching beats prefill): its table and its usage errors."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_kv_bytes_per_token_follow_from_model_shape(cli: Cli, model: str, dtype:
     assert {row["kv_bytes_per_token"] for row in document["crossover"]} == {kv_bytes}
 
 
-def test_crossover_cells_match_cost_model(cli: Cli) -> None:
+def test_crossover_token_counts_match_the_cost_model(cli: Cli) -> None:
     flags = ["--layers", "32", "--kv-heads", "8", "--head-dim", "128", "--link", "10", "--link", "1"]
     flags += ["--prefill", "5000", "--prefill", "9500", "--rtt-ms", "20", "--chunk-tokens", "64"]
     document = json.loads(cli("bench", "crossover", *flags, "--json").out)
@@ -62,7 +62,9 @@ def test_crossover_bench_covers_every_listed_model(cli: Cli) -> None:
     assert [line.split(":")[0] for line in ran.out.splitlines() if "of KV cache per token" in line] == list(MODELS)
 
 
-def test_crossover_includes_measured_link(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crossover_measure_flag_adds_a_row_for_the_measured_bandwidth(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(bench, "loopback_bytes_per_s", lambda: 2.5e9)
     flags = ["--measure", "--link", "1", "--prefill", "1000", "--model", "SmolLM2-135M"]
     assert "20 Gbit/s measured" in cli("bench", "crossover", *flags).out
@@ -72,7 +74,7 @@ def test_crossover_includes_measured_link(cli: Cli, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.slow  # two agents
 @pytest.mark.cluster
-def test_loopback_measurement_stops_its_agents() -> None:
+def test_loopback_benchmark_completes_and_measures_over_1_mb_per_second() -> None:
     assert bench.loopback_bytes_per_s(chunks=2, rounds=1) > 1e6
 
 

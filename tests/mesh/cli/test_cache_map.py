@@ -1,4 +1,4 @@
-"""What a user asks about a cluster: what is cached where, who has a request, and which engine is down."""
+"""Commands that inspect a cluster: what is cached where, which nodes hold a request's chunks, which engine is down."""
 
 import asyncio
 import json
@@ -35,7 +35,7 @@ def store(mesh, space, tokens=TOKENS):
         put(mesh, shard := replace(space, shard=(rank, 2)), shard.chain(tokens))
 
 
-def test_map_merges_shards_tails_salts_and_copies_into_one_row(cli, agents):
+def test_map_command_aggregates_a_models_namespaces_and_replicas_in_one_row(cli, agents):
     agents.start("a")
     b = agents.start("b", join=("a",))
     (mesh := agents.mesh("a")).tell_load(0, serves={"tiny": CHAT})
@@ -77,7 +77,7 @@ def test_map_of_64_nodes_and_10000_salts_fits_one_screen(cli, monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["locate", "route", "explain"])
-def test_cache_node_answers_queries_about_salted_request(cli, agents, tmp_path, monkeypatch, command):
+def test_cache_node_answers_queries_for_a_request_with_cache_salt(cli, agents, tmp_path, monkeypatch, command):
     agents.start("a")
     cache = agents.start("c", join=("a",), is_cache_node=True)
     (mesh := agents.mesh("a")).tell_load(0, serves={"tiny": CHAT}, url="http://127.0.0.1:1")
@@ -91,7 +91,7 @@ def test_cache_node_answers_queries_about_salted_request(cli, agents, tmp_path, 
     assert expected not in " ".join(cli(command, "--text", "no salt", *at(agents, "c")).out.split())
 
 
-def test_route_shows_the_terms_of_the_score_that_decides(cli, agents, tmp_path):
+def test_route_command_shows_the_breakdown_of_each_candidates_score(cli, agents, tmp_path):
     agents.start("a")
     agents.wait_alive(agents.start("b", join=("a",)), "a")
     for name, queue_tokens in (("a", 3000), ("b", 1000)):
@@ -113,7 +113,7 @@ def test_route_shows_the_terms_of_the_score_that_decides(cli, agents, tmp_path):
     assert "node queue + transfer + prefill + GPU copy + decode = score b 1" in " ".join(route().split())
 
 
-def test_a_node_whose_engine_is_down_says_so_and_gets_no_route(cli, agents):
+def test_node_with_engine_down_is_reported_and_excluded_from_routing(cli, agents):
     agents.start("a")
     agents.wait_alive(agents.start("b", join=("a",)), "a")
     asker = agents.mesh("b")
@@ -127,7 +127,7 @@ def test_a_node_whose_engine_is_down_says_so_and_gets_no_route(cli, agents):
     assert (finding.name, finding.status) == ("engine", "problem")
 
 
-def test_a_node_that_serves_another_model_gets_no_route(cli, agents, tmp_path):
+def test_node_serving_another_model_is_excluded_from_routing(cli, agents, tmp_path):
     agents.start("a")
     agents.start("b", join=("a",))
     agents.wait_alive(c := agents.start("c", join=("a", "b")), "a")
@@ -141,7 +141,7 @@ def test_a_node_that_serves_another_model_gets_no_route(cli, agents, tmp_path):
         assert {one["node"] for one in found["candidates"]} == set(nodes)
 
 
-def test_engine_state_follows_its_reports():
+def test_engine_health_state_tracks_load_reports_and_process_exit():
     def states(now):
         return [engine.state for engine in loads.load(now, {}).statuses]
 
@@ -155,13 +155,13 @@ def test_engine_state_follows_its_reports():
     assert states(62) == ["up"]
 
 
-def test_doctor_checks_engine_health(agents):
+def test_doctor_warns_when_a_configured_engine_does_not_respond(agents):
     settings = replace(agents.start("a").settings, engines=(f"http://127.0.0.1:{free_port()}",))
     [finding] = check_settings(settings, agent_runs=True)
     assert (finding.status, "does not respond" in finding.what) == ("warning", True)
 
 
-def test_drain_dry_run_moves_nothing_and_top_shows_tenant_tag(cli, agents):
+def test_drain_dry_run_moves_no_chunks_and_top_shows_hashed_tenant_name(cli, agents):
     agents.start("a")
     agents.wait_alive(agents.start("b", join=("a",)), "a")
     store(mesh := agents.mesh("b"), CHAT)

@@ -147,7 +147,9 @@ def test_put_rejects_tensors_that_mismatch_namespace(
     assert ran.err.count("\n") == 1
 
 
-def test_put_rejects_file_of_other_chunks(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
+def test_put_rejects_file_saved_for_another_namespace_or_prompt(
+    cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path
+):
     cli.connect(FakeMesh())
     path = tmp_path / "in.safetensors"
     save_file(some_chunks(), path, {"namespace": "f" * 32})
@@ -156,7 +158,9 @@ def test_put_rejects_file_of_other_chunks(cli: Cli, prompt: Callable[..., list[s
     assert "is for another prompt" in cli("put", path, *prompt()).err
 
 
-def test_unusable_chunk_files_are_reported(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
+def test_put_and_get_report_unusable_files_and_invalid_ttl_or_deadline(
+    cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path
+):
     mesh = FakeMesh()
     cli.connect(mesh)
     arguments = prompt()
@@ -174,7 +178,7 @@ def test_unusable_chunk_files_are_reported(cli: Cli, prompt: Callable[..., list[
         assert "seconds, 0 or more" in cli("get", *arguments, "--out", "x", "--deadline", deadline).err
 
 
-def test_a_failed_write_leaves_the_old_file(tmp_path: Path):
+def test_failed_chunk_file_write_preserves_the_existing_file(tmp_path: Path):
     space = Namespace(**SPACE)
     path = tmp_path / "x.safetensors"
     path.write_text("old")
@@ -187,7 +191,9 @@ def test_a_failed_write_leaves_the_old_file(tmp_path: Path):
     assert sorted(one.name for one in tmp_path.iterdir()) == ["directory", "x.safetensors"]
 
 
-def test_pin_unpin_and_evict(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
+def test_pin_unpin_and_evict_report_how_many_chunks_they_changed(
+    cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path
+):
     mesh = FakeMesh()
     cli.connect(mesh)
     save_file(some_chunks(2), tmp_path / "in.safetensors")

@@ -1,4 +1,4 @@
-"""All commands with real agents and a real controller, as in a shell script."""
+"""End-to-end tests of the commands against real agents and a real controller, as a shell script would run them."""
 
 import json
 from collections.abc import Iterator

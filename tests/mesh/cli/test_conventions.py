@@ -1,4 +1,4 @@
-"""What people expect from other tools: sizes as in Kubernetes, ``-h``, a model's own file, and a log of JSON alone."""
+"""Conventions familiar from other tools: Kubernetes size units, ``-h``, a model's config.json, JSON-only logs."""
 
 import json
 import re
@@ -50,7 +50,7 @@ def test_invalid_model_config_is_refused(tmp_path, text):
         kv_bytes_per_token(tmp_path / "config.json", "auto")
 
 
-def test_replay_reads_a_models_config(cli, tmp_path):
+def test_replay_derives_kv_size_from_model_config_json(cli, tmp_path):
     (tmp_path / "config.json").write_text(json.dumps(DEEPSEEK_V3))
     rows = [{"timestamp": n * 1000, "input_length": 1024, "output_length": 1, "hash_ids": [1, 2]} for n in range(3)]
     (tmp_path / "trace").write_text("\n".join(map(json.dumps, rows)))
@@ -66,7 +66,7 @@ def test_startup_failure_is_logged_as_json(tmp_path):
     assert (ran.returncode, line["level"], "--memory" in line["message"]) == (2, "critical", True)
 
 
-def test_every_vllm_command_that_we_show_reports_cached_tokens():
+def test_documented_vllm_commands_enable_prompt_tokens_details():
     root = Path(__file__).parents[3]
     for path in (root / "README.md", *root.glob("docs/*.md"), *root.glob("examples/*.sh")):
         for command in re.findall(r"vllm serve .*--kv-.*", path.read_text()):

@@ -1,4 +1,4 @@
-"""Exit codes, help and version, the sentences for errors, and no error for a closed pipe."""
+"""The CLI entry point: exit codes, help, version, error messages, and exiting silently on a broken pipe."""
 
 import json
 import os
@@ -21,7 +21,7 @@ COMMANDS = [
 
 
 @pytest.mark.slow  # a fresh interpreter
-def test_help_imports_nothing_heavy():
+def test_help_does_not_import_heavy_dependencies():
     heavy = ("numpy", "torch", "zmq", "transformers", "asyncio", "msgspec", "psutil", "safetensors", "rich")
     program = (
         "import sys; from kvmesh.cli import main\n"
@@ -33,7 +33,7 @@ def test_help_imports_nothing_heavy():
 
 
 @pytest.mark.slow  # a fresh interpreter
-def test_the_module_runs_and_a_closed_pipe_is_silent():
+def test_cli_module_exits_141_silently_on_broken_pipe():
     read, write = os.pipe()
     os.close(read)
     command = [sys.executable, "-m", "kvmesh.cli", "--help"]
@@ -42,7 +42,7 @@ def test_the_module_runs_and_a_closed_pipe_is_silent():
     assert (ran.returncode, ran.stderr) == (141, "")
 
 
-def test_every_command_is_in_one_group():
+def test_every_command_is_in_exactly_one_help_group():
     grouped = [name for names in COMMAND_GROUPS.values() for name in names]
     assert sorted(grouped) == sorted(COMMANDS) == sorted(typer.main.get_command(app).commands)
 
@@ -58,14 +58,14 @@ def test_help_fits_each_command_summary_on_one_line_at_80_columns(cli: Cli):
     assert "..." not in listed
 
 
-def test_a_narrow_terminal_wraps_the_summaries(cli: Cli):
+def test_help_wraps_command_summaries_in_a_narrow_terminal(cli: Cli):
     narrow, wide = (cli("--help", env={"COLUMNS": width}).out.split("Commands:")[1] for width in ("55", "120"))
     assert narrow != wide
     assert "".join(narrow.split()) == "".join(wide.split())
 
 
 @pytest.mark.parametrize("command", ["warm", "check", "put"])
-def test_help_shows_no_python_type_of_an_argument(cli: Cli, command: str):
+def test_help_does_not_show_python_types_for_arguments(cli: Cli, command: str):
     arguments = cli(command, "--help").out.split("Arguments:")[1].split("Options:")[0]
     assert "FILE  " in arguments
     assert not [kind for kind in ("list[", "<path>", "<str>") if kind in arguments]
@@ -83,7 +83,7 @@ def test_version_flag_prints_version(cli: Cli):
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_every_command_has_json(cli: Cli, command: str):
+def test_every_command_offers_a_json_flag(cli: Cli, command: str):
     ran = cli(command, "--help")
     assert ran.code == 0
     assert "--json" in ran.out
@@ -148,14 +148,14 @@ def test_an_error_is_reported_even_when_stderr_is_closed(monkeypatch: pytest.Mon
     assert entry.main(["nope"]) == 2
 
 
-def test_json_is_one_document(cli: Cli):
+def test_json_flag_prints_a_single_json_document(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": {"nodes": []}}))
     ran = cli("nodes", "--json")
     assert (ran.code, json.loads(ran.out)) == (1, {"nodes": []})
 
 
-def test_a_shell_can_complete_commands(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
-    """The library answers the shell, and ends the process."""
+def test_shell_completion_suggests_matching_flags(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+    """Typer handles the shell's completion request itself and then exits, hence `SystemExit`."""
     monkeypatch.setattr("shellingham.detect_shell", lambda: ("bash", "/bin/bash"))
     with pytest.raises(SystemExit):
         main(["--show-completion"])

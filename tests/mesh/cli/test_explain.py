@@ -133,7 +133,7 @@ def test_top_shows_disks_of_all_nodes(cli: Cli, agents: LocalAgents, tmp_path: P
 
 
 @pytest.mark.slow  # a silent node counts as failed after 5 s
-def test_a_prompt_that_is_shorter_than_a_chunk_is_shown(cli: Cli, agents: LocalAgents) -> None:
+def test_explain_last_notes_that_a_prompt_is_shorter_than_one_chunk(cli: Cli, agents: LocalAgents) -> None:
     agents.start("a")
     with kvmesh.connect(agents.directory / "a.sock") as mesh:
         mesh.report_request(OURS, [[]], prompt_tokens=5)
@@ -180,8 +180,8 @@ def test_explain_and_top_report_usage_errors(cli: Cli, agents: LocalAgents, file
         assert "start `kvmesh controller`" in cli(*command, "--controller", "127.0.0.1:1").err
 
 
-def test_each_miss_reason_is_explained(cli: Cli) -> None:
-    """By the command and in the documentation."""
+def test_every_cache_miss_reason_is_in_help_and_troubleshooting_docs(cli: Cli) -> None:
+    """Each reason appears in `kvmesh explain --help` and in docs/troubleshooting.md."""
     pages = Path(__file__).parents[3] / "docs"
     for text in (cli("explain", "--help").out, (pages / "troubleshooting.md").read_text()):
         assert not [reason for reason in Reason if reason not in text]

@@ -1,4 +1,4 @@
-"""SPACE.json, T.json and keys: for each mistake there is one sentence with the file and the field."""
+"""Parsing `--space` files, `--tokens` files and chunk keys. Each error message names the file and the field."""
 
 import io
 import json
@@ -23,7 +23,7 @@ def written(tmp_path: Path, document: Any, name: str = "space.json") -> Path:
     return path
 
 
-def test_space_file_is_read_as_namespace(tmp_path: Path):
+def test_space_json_file_is_parsed_into_a_namespace(tmp_path: Path):
     assert read_space(written(tmp_path, SPACE)) == Namespace(**SPACE)
     tensors = {"k": {"dtype": "int8", "shape": [2, 3]}, "v": {"dtype": "float32", "shape": [5]}}
     full = {**SPACE, "layout": "x", "shard": [1, 2], "tenant": "t", "tensors": tensors}
@@ -53,7 +53,7 @@ def test_space_file_is_read_as_namespace(tmp_path: Path):
         ("[" * 100_000, "is not JSON"),
     ],
 )
-def test_invalid_space_file_is_explained(tmp_path: Path, document: Any, sentence: str):
+def test_invalid_namespace_file_error_names_the_file_and_the_problem(tmp_path: Path, document: Any, sentence: str):
     path = written(tmp_path, document)
     with pytest.raises(CallerError) as caught:
         read_space(path)
@@ -85,7 +85,7 @@ def test_files_may_have_a_byte_order_mark(tmp_path: Path):
     assert read_tokens(tmp_path / "t.json") == [1, 2]
 
 
-def test_chain_covers_only_whole_chunks(tmp_path: Path):
+def test_chunk_keys_from_token_file_cover_only_whole_chunks(tmp_path: Path):
     space = written(tmp_path, SPACE)
     tokens = written(tmp_path, list(range(20)), "t.json")
     assert read_chain(tokens, space, None) == Namespace(**SPACE).chain(list(range(16)))
@@ -115,8 +115,8 @@ def test_namespace_defaults_to_the_one_an_engine_reports(tmp_path: Path):
         read_chunks(None, None, None, "chat")
 
 
-def test_changing_only_one_shard_or_layer_kind_is_refused(tmp_path: Path):
-    """What is pinned of one worker, or of some layers, would be of no use without the rest."""
+def test_mutating_commands_refuse_a_model_split_across_several_namespaces(tmp_path: Path):
+    """Pinning the chunks of only one worker, or of only some layers, would be useless without the rest."""
     tokens = written(tmp_path, list(range(20)), "t.json")
     layout = "vllm 0.32 {} cuda {} block 16 cache auto{}"
     mine = replace(Namespace(**SPACE), layout=layout.format("FLASH_ATTN", "FullAttentionSpec", ""))

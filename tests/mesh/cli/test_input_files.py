@@ -1,4 +1,4 @@
-"""Files as people have them, for warm, replay, check and keys; and what reaches the terminal."""
+"""The input formats and encodings that `warm`, `replay`, `check` and `keys` accept, and sanitizing terminal output."""
 
 import base64
 import gzip
@@ -44,7 +44,7 @@ def documents(path, form="auto"):
 @pytest.mark.parametrize("saved", SAVED)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("name", ["log.jsonl", "LOG.JSONL", "log.json", "log.jsonl.txt", "log"])
-def test_requests_are_recognized_by_their_content(tmp_path, saved, form, name):
+def test_request_file_format_is_detected_from_content(tmp_path, saved, form, name):
     assert documents(save(tmp_path, name, SAVED[saved](FORMS[form]([CHAT, CHAT])))) == [CHAT, CHAT]
 
 
@@ -57,7 +57,7 @@ def test_requests_are_recognized_by_their_content(tmp_path, saved, form, name):
         {"id": "c", "conversations": [{"from": "human", "value": "Grüße"}]},
     ],
 )
-def test_single_request_is_recognized_in_any_envelope(tmp_path, item):
+def test_single_request_is_detected_in_each_supported_json_wrapper(tmp_path, item):
     assert [one["messages"] for one in documents(save(tmp_path, "a.json", json.dumps(item, indent=1)))] == [HELLO]
 
 
@@ -66,7 +66,7 @@ def test_single_request_is_recognized_in_any_envelope(tmp_path, item):
     ['{"openapi": "3.1"}', "[1, 2]", "[]", "[a link](x)", '[{"instruction": "a", "input": "b"}]', '{"messages": ["a"]}',
      "[" * 5000],
 )  # fmt: skip
-def test_json_that_is_no_request_stays_a_document(tmp_path, text):
+def test_json_file_without_requests_is_read_as_plain_text(tmp_path, text):
     assert documents(save(tmp_path, "a.json", text)) == [text]
 
 
@@ -105,7 +105,7 @@ def test_unreadable_file_error_names_cause(tmp_path, monkeypatch, data, said):
         ({"input": "x", "background": True}, "/v1/responses", {"instructions": "S", "max_output_tokens": 1}),
     ],
 )
-def test_each_request_goes_to_its_own_api(request_, path, fields):
+def test_warm_up_request_uses_the_api_endpoint_that_matches_its_format(request_, path, fields):
     found, body = _one_token(request_, "S")
     assert (found, {name: body[name] for name in fields}, "background" in body) == (path, fields, False)
 
@@ -125,12 +125,12 @@ def replay(tmp_path, capsys, data, *flags):
 
 @pytest.mark.parametrize("saved", SAVED)
 @pytest.mark.parametrize("form", FORMS)
-def test_replay_says_how_it_understood_a_trace(tmp_path, capsys, saved, form):
+def test_replay_reports_duration_and_chunk_size_for_each_trace_format(tmp_path, capsys, saved, form):
     document, notes = replay(tmp_path, capsys, SAVED[saved](FORMS[form](trace())))
     assert (document["trace"], notes) == ({"duration_s": 9.9, "chunk_tokens": 512}, "")
 
 
-def test_replay_finds_another_block_size_unless_one_is_given(tmp_path, capsys):
+def test_replay_infers_trace_block_size_unless_chunk_tokens_is_given(tmp_path, capsys):
     text = json.dumps(trace(16))
     found, notes = replay(tmp_path, capsys, text)
     assert "using --chunk-tokens 16" in notes
@@ -147,7 +147,7 @@ def test_replay_warns_if_timestamps_look_like_seconds(tmp_path, capsys, step, st
     assert (found["trace"]["duration_s"], notes) == (99 * step, "")
 
 
-def test_replay_chains_ids_that_stand_for_single_blocks(tmp_path, capsys):
+def test_replay_treats_same_block_id_after_different_prefixes_as_distinct(tmp_path, capsys):
     found, notes = replay(tmp_path, capsys, json.dumps(trace(ids=lambda number: [number % 50, 100 + number // 50, 7])))
     assert (found["unbounded_hit_rate"], "follow different prefixes" in notes) == (50 / 300, True)
 
@@ -166,7 +166,7 @@ def test_deeply_nested_config_is_rejected(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_check_reads_questions_from_evaluation_sets_and_spreadsheets(tmp_path, capsys, form):
+def test_check_command_reads_questions_from_eval_datasets_and_spreadsheets(tmp_path, capsys, form):
     items = [
         {"question": "a", "answers": ["38 euros", "38"]}, {"Question": "b", "Answer ": 38, "id": 7},
         {"question": "c", "answers": {"text": ["x"], "answer_start": [4]}}, {"question": "d", "answer": " "},
@@ -185,12 +185,12 @@ def test_answer_matching_ignores_whitespace_differences():
 
 
 @pytest.mark.parametrize("saved", SAVED)
-def test_stdin_is_read_as_files_are(monkeypatch, saved):
+def test_stdin_is_decoded_the_same_way_as_files(monkeypatch, saved):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(SAVED[saved]("Grüße"))))
     assert files.read_text(Path("-"), "--text") == "Grüße"
 
 
-def test_keys_takes_a_key_file_as_nodes_write_it(monkeypatch):
+def test_keys_command_reads_key_file_format_on_stdin_but_rejects_multiple_keys(monkeypatch):
     def key(*keys):
         text = "# gossip keys of kvmesh, the primary first\n" + "".join(
             f"{base64.b64encode(one).decode()}\n" for one in keys

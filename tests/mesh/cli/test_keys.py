@@ -35,7 +35,7 @@ def test_keygen_prints_a_new_key_each_time(cli: Cli):
     assert document["fingerprint"] == key_fingerprint(key_from_text(document["key"]))
 
 
-def test_keygen_writes_a_file_that_only_its_owner_reads_and_never_overwrites(cli: Cli, tmp_path: Path):
+def test_keygen_writes_owner_only_file_and_refuses_to_overwrite(cli: Cli, tmp_path: Path):
     path = tmp_path / "gossip.keys"
     ran = cli("keygen", path)
     assert ran.code == 0
@@ -53,7 +53,7 @@ def test_keygen_writes_a_file_that_only_its_owner_reads_and_never_overwrites(cli
     }
 
 
-def test_keygen_gives_the_token_of_a_cluster_alone_on_a_line(cli: Cli, tmp_path: Path):
+def test_keygen_token_flag_outputs_the_token_derived_from_the_primary_key(cli: Cli, tmp_path: Path):
     path, other = tmp_path / "cluster.key", tmp_path / "token"
     path.write_text(f"{key_to_text(OLD)}\n{key_to_text(NEW)}\n")
     path.chmod(0o600)
@@ -64,7 +64,7 @@ def test_keygen_gives_the_token_of_a_cluster_alone_on_a_line(cli: Cli, tmp_path:
     assert "one at a time" in cli("keygen", "--token", path, "--reader", path).err
 
 
-def test_keygen_follows_no_link_and_says_what_cannot_be_written(cli: Cli, tmp_path: Path):
+def test_keygen_refuses_symlinks_and_reports_unwritable_paths(cli: Cli, tmp_path: Path):
     (tmp_path / "link").symlink_to(tmp_path / "elsewhere")
     assert cli("keygen", tmp_path / "link").code == 2
     assert not (tmp_path / "elsewhere").exists()
@@ -89,7 +89,7 @@ def test_keys_list_shows_fingerprints_and_node_counts(cli: Cli):
 @pytest.mark.parametrize(
     ("operation", "verb"), [("install", "installed on"), ("use", "used by"), ("remove", "removed from")]
 )
-def test_keys_reports_change_on_all_nodes(cli: Cli, operation: str, verb: str):
+def test_keys_command_reports_how_many_nodes_applied_the_change(cli: Cli, operation: str, verb: str):
     client = FakeClusterClient({"nodes": NODES, "keys": result(operation, ok("a"), ok("b"))})
     cli.answer(client)
     ran = cli("keys", operation, key_to_text(NEW), "--controller", "127.0.0.1:1")
@@ -97,7 +97,7 @@ def test_keys_reports_change_on_all_nodes(cli: Cli, operation: str, verb: str):
     assert client.asked[:2] == [(None, "127.0.0.1:1"), (operation, NEW)]
 
 
-def test_a_key_may_come_from_stdin(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+def test_keys_command_reads_key_from_stdin(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     client = FakeClusterClient({"nodes": NODES, "keys": result("use", ok("a"))})
     cli.answer(client)
     for encoding in ("utf-8", "utf-16"):  # the second one is PowerShell's
@@ -107,7 +107,7 @@ def test_a_key_may_come_from_stdin(cli: Cli, monkeypatch: pytest.MonkeyPatch):
         assert client.asked[1] == ("use", NEW)
 
 
-def test_keys_names_nodes_where_operation_failed(cli: Cli):
+def test_keys_command_lists_nodes_where_the_operation_failed(cli: Cli):
     silent = NodeKeys("b", "silent", "it did not respond within 2 s")
     cli.answer(
         FakeClusterClient(
@@ -135,7 +135,7 @@ def test_keys_use_fails_if_a_node_lacks_the_key(cli: Cli):
     assert ran.err == "kvmesh: b: it does not have this key\nkvmesh: nothing was changed\n"
 
 
-def test_keys_names_skipped_unreachable_nodes(cli: Cli):
+def test_keys_command_lists_the_unreachable_nodes_it_skipped(cli: Cli):
     found = [("a", "alive", 1), ("c\x1b", "failed", 3), ("b", "failed", 2), ("s", "failed", 0), ("l", "left", 4)]
     nodes = {"nodes": [{"name": name, "state": state, "epoch": epoch} for name, state, epoch in found]}
     cli.answer(FakeClusterClient({"nodes": nodes, "keys": result("use", ok("a"))}))
@@ -147,7 +147,7 @@ def test_keys_names_skipped_unreachable_nodes(cli: Cli):
     assert "n19 and 10 more. A node" in cli("keys", "use", key_to_text(NEW)).err
 
 
-def test_keys_fails_with_advice_without_cluster_key(cli: Cli):
+def test_keys_command_suggests_key_file_if_node_has_no_cluster_key(cli: Cli):
     cli.answer(
         FakeClusterClient(
             {"nodes": NODES, "keys": result("list", error="a: it has no cluster key: start it with --key-file")}

@@ -1,4 +1,4 @@
-"""``kvmesh doctor`` and ``demo``: their tables, documents and exit codes."""
+"""``kvmesh doctor`` and ``demo``: their text and JSON output, and their exit codes."""
 
 import json
 import sys
@@ -41,7 +41,7 @@ def test_doctor_exits_1_on_problem(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     assert "what to do" not in cli("doctor").out
 
 
-def test_doctor_takes_agent_flags(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+def test_doctor_passes_agent_flags_and_environment_variables_to_its_checks(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     told: list[Any] = []
     monkeypatch.setattr(checks, "examine", lambda *arguments: told.append(arguments) or [])
     cli("doctor", "--mesh-port", "0", "--gossip-port", "7", env={"KVMESH_SOCKET": "/a.sock", "KVMESH_MEMORY": "1MiB"})

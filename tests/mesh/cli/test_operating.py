@@ -1,4 +1,4 @@
-"""Logs, totals, requests for explain, and the names of flags."""
+"""Features for operators: logs, `--http-loopback`, the totals in `top`, `explain --request`, and file system checks."""
 
 import json
 import logging
@@ -37,7 +37,7 @@ def test_agent_json_log_reports_disk_engine_and_shutdown(tmp_path):
     assert [text.count(part) for part in said] == [1] * len(said)
 
 
-def test_a_name_in_a_log_can_forge_no_line():
+def test_log_formatters_prevent_log_injection_through_names():
     record = logging.LogRecord("kvmesh", logging.INFO, "", 0, "%s joined", ("x\x1b[2J\n2026 ERROR",), None)
     record.fields = {"status": 200}
     assert TextFormatter().format(record).endswith("x\N{REPLACEMENT CHARACTER}[2J\n    2026 ERROR joined")
@@ -47,7 +47,7 @@ def test_a_name_in_a_log_can_forge_no_line():
 
 @pytest.mark.cluster
 @pytest.mark.slow  # a process
-def test_http_is_served_on_loopback_beside_another_address(tmp_path):
+def test_http_loopback_flag_serves_on_localhost_despite_other_bind_address(tmp_path):
     with Cluster(tmp_path) as cluster:
         flags = ["--bind", "127.0.0.2", "--http-port", "0", "--http-loopback"]
         url = f"http://127.0.0.1:{cluster.controller('c', flags=flags).ready['http_address'].rpartition(':')[2]}"
@@ -55,7 +55,7 @@ def test_http_is_served_on_loopback_beside_another_address(tmp_path):
             assert json.load(answer)["nodes"][0]["address"].startswith("127.0.0.2:")
 
 
-def test_top_has_a_line_of_totals():
+def test_top_table_ends_with_a_totals_row():
     def node(name, tokens):
         counts = dict.fromkeys(("requests", "local_chunks", "fetched_chunks", "saved_prefill_s"), 2)
         sizes = {"bytes_in": 1024, "bytes_out": 0, "held_bytes": 256, "memory_bytes": 1024}
@@ -75,7 +75,7 @@ def test_top_has_a_line_of_totals():
     assert _table(By.SOURCE, {"nodes": nodes})[1][-1]["prompt_tokens"] == {"peer": 300, "computed": 100}
 
 
-def test_explain_takes_a_request_which_the_engine_tokenizes_and_shows_labels(agents, tmp_path, capsys):
+def test_explain_tokenizes_chat_request_via_engine_and_shows_chunk_labels(agents, tmp_path, capsys):
     engine = agents.run(StubEngine().__aenter__())
     agents.start("a", engines=(engine.url,))
     mesh = agents.mesh("a")
@@ -100,7 +100,7 @@ def test_explain_takes_a_request_which_the_engine_tokenizes_and_shows_labels(age
 
 
 @pytest.mark.parametrize(("path", "said"), [("/tank/my disk/kv", "ZFS"), ("/tank/fast/kv", None), ("/home", "NFS")])
-def test_doctor_notes_file_systems_that_do_not_reserve_space(tmp_path, path, said):
+def test_doctor_flags_disk_cache_paths_on_zfs_or_nfs(tmp_path, path, said):
     lines = ("a / ext4 rw", r"b /tank/my\040disk zfs rw", "c /tank btrfs rw", "d /tank/fast xfs rw", "e /home nfs4 rw")
     (mounts := tmp_path / "mounts").write_text("\n".join(lines))
     found = check_file_system(path, mounts)

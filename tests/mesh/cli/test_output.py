@@ -1,4 +1,4 @@
-"""Sizes, times and tables."""
+"""Formatting of sizes, durations and tables in the CLI's output."""
 
 import io
 import re
@@ -84,7 +84,7 @@ def test_names_wrap_after_dot_or_dash(capsys: pytest.CaptureFixture[str], monkey
     assert all(part[-1] in "-." for part in parts[:-1])
 
 
-def test_a_terminal_gets_colour(monkeypatch: pytest.MonkeyPatch):
+def test_table_is_coloured_on_a_tty_and_markup_in_cells_is_not_interpreted(monkeypatch: pytest.MonkeyPatch):
     class Terminal(io.StringIO):
         def isatty(self) -> bool:
             return True

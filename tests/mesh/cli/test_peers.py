@@ -1,4 +1,4 @@
-"""`--peer` as people write it: the same in `doctor`, `bench wire` and `bench crossover`."""
+"""Resolving the value of `--peer`, which works the same way in `doctor`, `bench wire` and `bench crossover`."""
 
 import socket
 
@@ -46,7 +46,7 @@ def names(monkeypatch):
         ("127.0.0.4:8951", "d"),
     ],
 )
-def test_a_peer_is_found_by_its_name_its_host_or_one_of_its_ports(peer, name):
+def test_peer_flag_resolves_by_node_name_host_or_host_and_port(peer, name):
     assert find_peer(peer, NODES)["name"] == name
 
 

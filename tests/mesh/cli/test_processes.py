@@ -1,4 +1,4 @@
-"""``kvmesh agent``, ``controller`` and ``router``: the sources of each setting, and the ready line."""
+"""``kvmesh agent``, ``controller`` and ``router``: their flags, env vars, config files and ready message."""
 
 import json
 import logging
@@ -133,7 +133,7 @@ def test_agent_prints_ready_line(cli: Cli, given: Given):
     assert json.loads(ran.out)["mesh_address"] == "127.0.0.1:41235"
 
 
-def test_the_ready_line_names_every_port(capsys: pytest.CaptureFixture[str]):
+def test_ready_message_lists_mesh_gossip_and_http_addresses(capsys: pytest.CaptureFixture[str]):
     facts = {"role": "controller", "name": "c1", "mesh_address": "127.0.0.1:1", "gossip_address": "127.0.0.1:2"}
     print_ready(facts | {"http_address": "127.0.0.1:3", "version": "7"}, as_json=False)
     assert capsys.readouterr().out.endswith(
@@ -270,13 +270,13 @@ def test_missing_config_file_is_reported(cli: Cli, given: Given, tmp_path: Path)
         (["--log-level", "loud"], "--log-level 'loud'"),
     ],
 )
-def test_mistakes_in_flags_are_named(cli: Cli, given: Given, arguments: list[str], sentence: str):
+def test_invalid_agent_flag_exits_2_with_an_explanation(cli: Cli, given: Given, arguments: list[str], sentence: str):
     ran = cli("agent", *arguments)
     assert (ran.code, ran.out, given) == (2, "", [])
     assert sentence in ran.err
 
 
-def test_logs_go_to_stderr_at_the_level(cli: Cli, given: Given, capsys: pytest.CaptureFixture[str]):
+def test_logs_go_to_stderr_filtered_by_log_level(cli: Cli, given: Given, capsys: pytest.CaptureFixture[str]):
     cli("agent", "--log-level", "WARNING")  # as many programs write it
     logging.getLogger("kvmesh.x").info("quiet")
     logging.getLogger("kvmesh.x").warning("loud")

@@ -1,4 +1,4 @@
-"""``kvmesh nodes``, ``map``, ``locate`` and ``route``, on fixed documents."""
+"""``kvmesh nodes``, ``map``, ``locate`` and ``route``, mostly against canned responses."""
 
 import json
 from pathlib import Path
@@ -75,7 +75,7 @@ def test_nodes_table_fits_80_columns(cli: Cli):
     assert not {"host", "up", "changed"} & set(out.splitlines()[0].split())
 
 
-def test_nodes_table_with_short_names_keeps_changed_column_at_80_columns(cli: Cli):
+def test_80_column_nodes_table_includes_last_change_time_if_names_are_short(cli: Cli):
     serf = {**PLAIN, "name": "s1", "role": "serf", "epoch": 0, "meta": {"dc": "x"}}
     cli.answer(FakeClusterClient({"nodes": {"nodes": [{**NODE, "name": "n1"}, serf]}}))
     header, first, second = cli("nodes", env={"COLUMNS": "80"}).out.splitlines()
@@ -85,7 +85,7 @@ def test_nodes_table_with_short_names_keeps_changed_column_at_80_columns(cli: Cl
     assert second.split()[-2:] == ["-", "-"]
 
 
-def test_a_pipe_gets_every_column_in_one_line(cli: Cli):
+def test_piped_nodes_table_has_all_columns_and_one_line_per_node(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": NODES}))
     header, first, second = cli("nodes").out.splitlines()
     titles = ["name", "role", "state", "address", "up", "chunks", "bytes", "changed", "rtt", "host"]
@@ -120,7 +120,7 @@ def test_map_summary_fits_terminal_width(cli: Cli):
 
 @pytest.mark.parametrize("command", ["nodes", "map", "top"])
 @pytest.mark.parametrize("join", [(), ("a",), ("b",)], ids=["alone", "the seed", "its seed is down"])
-def test_a_node_says_that_it_has_not_joined_until_it_has(agents, cli: Cli, command, join):
+def test_commands_print_join_hint_until_the_node_has_reached_a_seed(agents, cli: Cli, command, join):
     agent = agents.start("a", join=join)
 
     def printed():
@@ -135,7 +135,7 @@ def test_a_node_says_that_it_has_not_joined_until_it_has(agents, cli: Cli, comma
 
 
 @pytest.mark.parametrize("command", ["locate", "route", "explain"])
-def test_a_node_that_has_not_joined_says_so_when_it_knows_no_model(agents, cli: Cli, command):
+def test_prompt_query_error_mentions_that_the_node_has_not_joined(agents, cli: Cli, command):
     ran = cli(command, "--text=hello", f"--agent={agents.start('a', join=('b',)).settings.socket}")
     assert (ran.code, "has not reached a peer at --join" in ran.err) == (2, True)
 
@@ -143,7 +143,7 @@ def test_a_node_that_has_not_joined_says_so_when_it_knows_no_model(agents, cli: 
 @pytest.mark.parametrize(
     ("peers", "is_cut_off"), [("failed", True), ("failed left", True), ("failed alive", False), ("left", False)]
 )
-def test_the_map_of_a_node_that_has_lost_all_peers_is_not_called_complete(cli: Cli, peers, is_cut_off):
+def test_map_does_not_report_complete_index_after_losing_all_peers(cli: Cli, peers, is_cut_off):
     view = {"nodes": [NODE | {"state": state} for state in ["alive", *peers.split()]]}
     cli.answer(FakeClusterClient({"nodes": view, "map": MAP | {"complete": True}}))
     ran = cli("map")
@@ -240,7 +240,7 @@ def test_cluster_client_rejects_conflicting_or_invalid_target():
         options.open_cluster_client(None, "c1")
 
 
-def test_watching_follows_and_survives_an_agent_that_restarts(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+def test_nodes_watch_keeps_refreshing_across_an_agent_restart(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     conflict = {"name": "n3", "address": "127.0.0.1:1", "other_address": "127.0.0.1:2"}
     last = {"nodes": [{**PLAIN, "name": "n3"}], "conflicts": [conflict]}
     answers = [NODES, AgentUnavailableError("it is gone"), last]
@@ -265,7 +265,7 @@ def test_watching_follows_and_survives_an_agent_that_restarts(cli: Cli, monkeypa
     assert "duplicate node name n3: at 127.0.0.1:1 and at 127.0.0.1:2" in shown
 
 
-def test_watching_needs_a_terminal(cli: Cli):
+def test_nodes_watch_requires_a_terminal_and_rejects_json_flag(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": NODES}))
     assert "needs a terminal" in cli("nodes", "--watch").err
     assert "exclude each other" in cli("nodes", "--watch", "--json").err

@@ -1,4 +1,4 @@
-"""Flags as people type them."""
+"""Flag values with units: durations, percentages and sizes."""
 
 import json
 
@@ -7,7 +7,7 @@ import pytest
 from kvmesh.cli.node_flags import OutputFlags
 
 
-def test_durations_and_percentages_in_flags_variables_and_files(cli, monkeypatch, tmp_path):
+def test_flags_env_vars_and_config_accept_duration_and_percent_units(cli, monkeypatch, tmp_path):
     given = []
     monkeypatch.setattr(OutputFlags, "run", lambda *args: given.append((args[2].shutdown_s, args[2].keep_share)) or 0)
     (tmp_path / "c.toml").write_text('shutdown-s = "2m"\nkeep-share = "25%"')
@@ -24,7 +24,7 @@ def test_invalid_unit_error_gives_example(cli, flag, example):
     assert (ran.code, flag in ran.err, example in ran.err) == (2, True, True)
 
 
-def test_replay_takes_sizes(cli, tmp_path):
+def test_replay_accepts_sizes_with_units(cli, tmp_path):
     line = '{"timestamp": 0, "input_length": 512, "output_length": 1, "hash_ids": [1]}'
     (trace := tmp_path / "t").write_text(line)
     flags = ("--memory=10GiB", "--disk=20GiB", "--cache-nodes=1", "--cache-memory=5GiB", "--load=50%", "--json")
@@ -35,5 +35,5 @@ def test_replay_takes_sizes(cli, tmp_path):
     assert "timestamp" in cli("replay", trace).err
 
 
-def test_the_agents_help_begins_with_the_essential_flags(cli):
+def test_agent_help_lists_memory_flag_first_in_essential_section(cli):
     assert "Essential:\n  --memory" in cli("agent", "--help").out

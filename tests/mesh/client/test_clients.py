@@ -1,4 +1,4 @@
-"""Clients: threads, asyncio, agents that go away, other versions, and clients that break the protocol."""
+"""The agent's clients: threads, asyncio, agent exits and restarts, version mismatches, and protocol violations."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.chunks import SPACE, chain_of, leases, pair, put, tensor
 THREADS = CLIENT_CONNECTIONS_MAX + 8
 
 
-def test_the_mesh_is_thread_safe(agents: LocalAgents) -> None:
+def test_mesh_client_is_thread_safe(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     wrong = []
@@ -51,7 +51,7 @@ def test_the_mesh_is_thread_safe(agents: LocalAgents) -> None:
     assert a.listener.clients <= CLIENT_CONNECTIONS_MAX + 1, "the last one renews leases"
 
 
-def test_the_asyncio_client_has_all_calls() -> None:
+def test_asyncio_client_has_every_blocking_client_method_except_start_pinning() -> None:
     calls = {name for name, one in inspect.getmembers(kvmesh.Mesh, inspect.isfunction) if not name.startswith("_")}
     assert {name for name in calls if not hasattr(aio.AsyncMesh, name)} == {"start_pinning"}, "that is for engines"
 
@@ -84,7 +84,7 @@ def test_asyncio_client_behaves_like_the_blocking_client(agents: LocalAgents) ->
     del b
 
 
-def test_a_cancelled_asyncio_get_keeps_no_lease(agents: LocalAgents) -> None:
+def test_cancelled_asyncio_get_leaks_no_lease(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 3)
     put(agents.mesh("a"), SPACE, chain)
@@ -110,7 +110,7 @@ def test_a_cancelled_asyncio_get_keeps_no_lease(agents: LocalAgents) -> None:
     agents.wait_for(lambda: b.store.stats().leases == 0 and b.store.stats().reserved_chunks == 0)
 
 
-def test_cancelled_asyncio_put_stops_reading_tensors_before_it_returns(agents: LocalAgents) -> None:
+def test_cancelled_asyncio_put_waits_for_its_running_tensor_copy(agents: LocalAgents) -> None:
     agents.start("a")
     [key] = chain_of(SPACE, 1)
     value, began, cancelled = tensor(SPACE, 1), threading.Event(), threading.Event()
@@ -163,7 +163,7 @@ def test_client_reconnects_after_agent_restart(agents: LocalAgents) -> None:
 
 
 @pytest.mark.parametrize("ends", ["in order", "at once"])
-def test_waiting_hit_handles_agent_exit(agents: LocalAgents, ends: str) -> None:
+def test_pending_get_misses_on_agent_shutdown_and_raises_on_disconnect(agents: LocalAgents, ends: str) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 1)
     put(agents.mesh("a"), SPACE, chain)
@@ -239,7 +239,7 @@ def test_newer_client_negotiates_agent_version_and_may_send_extra_fields(agents:
     assert protocol.decode_reply(msgspec.msgpack.encode(["counted", 1, 4, [], "more"])) == protocol.CountReply(1, 4)
 
 
-def test_an_agent_of_another_version_is_refused_by_the_client(tmp_path: Path) -> None:
+def test_client_rejects_agent_with_incompatible_protocol_version(tmp_path: Path) -> None:
     path = tmp_path / "old.sock"
     refusal = protocol.frame(protocol.failure(0, kvmesh.ProtocolError("the agent speaks protocol version 7")))
     with socket.socket(socket.AF_UNIX) as listening:
@@ -283,7 +283,9 @@ def test_protocol_violation_disconnects_only_that_client(agents: LocalAgents, bo
     put(mesh, SPACE, chain_of(SPACE, 1))
 
 
-def test_tenant_count_may_exceed_namespace_limits(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_can_use_more_tenants_than_the_per_connection_namespace_limit(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvmesh.protocol.messages.SESSION_SPACES_MAX", 5)
     agents.start("a")
     mesh = agents.mesh("a")
@@ -327,7 +329,7 @@ def test_disconnect_frees_leases_and_reservations(agents: LocalAgents) -> None:
 
 
 def test_dtype_mismatch_with_peers_is_reported(agents: LocalAgents) -> None:
-    """A hit rate of zero must not be the only sign."""
+    """Without this report, a hit rate of zero would be the only symptom of the mismatch."""
     _, b = pair(agents)
     put(agents.mesh("a"), SPACE, chain_of(SPACE, 1))
     agents.wait(b, lambda: b.node.discovery.map.has("a", chain_of(SPACE, 1)[0]))
@@ -346,7 +348,7 @@ def test_malformed_peer_namespace_description_is_ignored(description: bytes) -> 
     assert mismatch_notes(SPACE, [description]) == []
 
 
-def test_ending_a_get_spares_a_newer_get_with_the_same_id(agents: LocalAgents) -> None:
+def test_finished_get_does_not_release_leases_of_newer_get_reusing_its_id(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 2)
     put(agents.mesh("a"), SPACE, chain)

@@ -1,4 +1,4 @@
-"""What hangs on a client's connection: leases behind views, and answers that are late or wrong."""
+"""A client's connection to its agent: the leases that protect tensor views, and late or invalid replies."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def stalled_peer(agents: LocalAgents, chain: list[bytes]) -> agent.Agent:
     return b
 
 
-def test_closing_a_get_early_keeps_leases_of_older_views(agents: LocalAgents) -> None:
+def test_abandoning_a_get_keeps_leases_of_tensor_views_from_earlier_gets(agents: LocalAgents) -> None:
     near, far = chain_of(1), chain_of(2, first=500)
     stalled_peer(agents, far)
     mesh = agents.mesh("b")
@@ -74,7 +74,9 @@ def test_closing_a_get_early_keeps_leases_of_older_views(agents: LocalAgents) ->
     wait_until(lambda: mesh.stats()["store"]["leases"] == 0, 10, "all leases are back")
 
 
-def test_agent_timeout_keeps_leases_of_live_views(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_timeout_does_not_release_leases_of_live_tensor_views(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
     a = agents.start("a", memory=8 * SPACE.chunk_bytes)
     chain = chain_of(1)
     with kvmesh.connect(agents.directory / "a.sock") as mesh:
@@ -100,7 +102,7 @@ def test_agent_timeout_keeps_leases_of_live_views(agents: LocalAgents, monkeypat
     agents.wait_for(lambda: a.store.stats().leases == 0)
 
 
-def test_a_forked_child_returns_no_lease_of_its_parent(agents: LocalAgents) -> None:
+def test_forked_child_does_not_release_its_parents_leases(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(1)
@@ -152,7 +154,7 @@ def test_invalid_deadline_is_rejected(agents: LocalAgents, deadline_s: Any) -> N
 
 
 @pytest.mark.parametrize("way", ["threads", "asyncio"])
-def test_deadline_includes_the_wait_for_a_connection(
+def test_get_deadline_includes_time_spent_waiting_for_a_pooled_connection(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
     agents.start("a")
@@ -198,7 +200,7 @@ def test_invalid_prefill_throughput_is_rejected(agents: LocalAgents, rate: Any) 
             call(SPACE, [], prefill_tokens_per_s=rate)
 
 
-def test_closing_a_hit_early_does_not_block_while_its_view_lives(agents: LocalAgents) -> None:
+def test_closing_a_hit_mid_fetch_does_not_block_on_a_live_tensor_view(agents: LocalAgents) -> None:
     near = chain_of(3)
     stalled_peer(agents, near[1:])
     mesh, other = agents.mesh("b"), agents.mesh("b")
@@ -214,7 +216,7 @@ def test_closing_a_hit_early_does_not_block_while_its_view_lives(agents: LocalAg
     wait_until(lambda: other.stats()["store"]["leases"] == 0, 10, "every lease is back")
 
 
-def test_a_chain_that_names_a_chunk_twice_is_refused(agents: LocalAgents) -> None:
+def test_get_with_duplicate_chunk_key_is_rejected(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(1)
@@ -240,7 +242,7 @@ def test_lease_limit_also_applies_to_local_hits(agents: LocalAgents, monkeypatch
     agents.wait_for(lambda: a.store.stats().leases == 0)
 
 
-def test_prefetch_with_duplicate_key_is_rejected_and_harms_no_other_fetch(agents: LocalAgents) -> None:
+def test_prefetch_with_duplicate_key_is_rejected_and_later_get_succeeds(agents: LocalAgents) -> None:
     chain = chain_of(1)
     b = stalled_peer(agents, chain)
     agents.do(lambda: agents.network.resume("a"))
@@ -273,7 +275,7 @@ def test_view_freed_during_hit_close_releases_its_lease_once() -> None:
 
 
 def test_finalizing_a_view_twice_does_not_release_another_view() -> None:
-    """As when making it fails half-way: whoever was making it says so, and the garbage collector, later."""
+    """If creating a view fails halfway, it is finalized twice: by the error handler and by the garbage collector."""
     to_agent = Mock()
     leases = HitLeases(to_agent, 1, float("inf"))
     half_made, other = leases.look_at(4096), leases.look_at(4096)
@@ -286,7 +288,9 @@ def test_finalizing_a_view_twice_does_not_release_another_view() -> None:
     to_agent.release.assert_called_once()
 
 
-def test_after_half_a_frame_nothing_more_is_sent(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_send_timeout_on_stalled_agent_raises_but_keeps_leases_of_live_views(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connection, "CLIENT_REPLY_GRACE_S", 0.0)
     a = agents.start("a")
     mesh = agents.mesh("a")
@@ -325,7 +329,7 @@ def test_oversized_reply_is_a_recoverable_error(agents: LocalAgents, monkeypatch
     assert mesh.prefetch(SPACE, []) == 0
 
 
-def test_an_agent_without_a_free_file_descriptor_accepts_again_when_it_has_one(
+def test_agent_resumes_accepting_after_running_out_of_file_descriptors(
     agents: LocalAgents, caplog: pytest.LogCaptureFixture
 ) -> None:
     agents.start("a")
@@ -340,7 +344,7 @@ def test_an_agent_without_a_free_file_descriptor_accepts_again_when_it_has_one(
     assert agents.mesh("a").node == "a"
 
 
-def test_closing_the_asyncio_client_does_not_hold_up_the_loop(agents: LocalAgents) -> None:
+def test_closing_the_asyncio_client_does_not_block_the_event_loop(agents: LocalAgents) -> None:
     b = stalled_peer(agents, chain_of(1))
 
     async def use() -> None:
@@ -370,7 +374,7 @@ def pipe() -> Iterator[tuple[select.poll, socket.socket]]:
         yield readable, far
 
 
-def test_spin_wait_sees_data_and_times_out(pipe: tuple[select.poll, socket.socket]) -> None:
+def test_spin_wait_times_out_without_data_and_succeeds_when_readable(pipe: tuple[select.poll, socket.socket]) -> None:
     readable, far = pipe
     lookout = connection._SpinWait()
     began_s = time.monotonic()
@@ -384,7 +388,7 @@ def test_spin_wait_sees_data_and_times_out(pipe: tuple[select.poll, socket.socke
 def test_spin_wait_backs_off_under_cpu_contention(
     pipe: tuple[select.poll, socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To let go of the processor takes as long as they want it."""
+    """Under contention, yielding the CPU takes as long as the other processes keep running."""
     readable, far = pipe
     lookout = connection._SpinWait()
     now_s = 100.0

@@ -1,4 +1,4 @@
-"""Where look-at commands get their answers."""
+"""The cluster client, through which commands such as `nodes` and `map` query an agent or a controller."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_controller_answers_all_cluster_queries(tmp_path: Path) -> None:
 
 
 def test_query_is_retried_after_controller_restart(tmp_path: Path) -> None:
-    """Nobody runs the client's loop meanwhile, so it hears of the lost connection only with the next question."""
+    """The client's event loop only runs during a query, so it detects the lost connection on the next query."""
     with ExitStack() as stack:
         with controller(tmp_path, mesh_port=free_port()) as address:
             seen = stack.enter_context(controller_client.open_cluster_client(controller=address))
@@ -74,7 +74,7 @@ def test_query_is_retried_after_controller_restart(tmp_path: Path) -> None:
             assert seen.stats()["node"] == "c"
 
 
-def test_an_agent_is_found_by_its_socket(tmp_path: Path) -> None:
+def test_cluster_client_connects_to_an_agent_by_socket_path(tmp_path: Path) -> None:
     with LocalAgents(tmp_path) as agents:
         agents.start("a")
         with controller_client.open_cluster_client(agent=str(tmp_path / "a.sock")) as seen:
@@ -120,7 +120,7 @@ def test_controller_client_explains_missing_or_wrong_key(tmp_path: Path, monkeyp
                     seen.nodes()
 
 
-def test_controller_client_explains_unneeded_key(tmp_path: Path) -> None:
+def test_key_file_for_keyless_controller_gives_an_error_advising_to_omit_it(tmp_path: Path) -> None:
     key = tmp_path / "cluster.key"
     Keyring([generate_key()]).save(key)
     with (

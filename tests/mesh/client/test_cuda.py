@@ -1,5 +1,6 @@
-"""Copies between a real agent's arena and a simulated GPU with CUDA's rules (`tests.support.cuda_runtime`):
-registration, the self-test, and the fallback."""
+"""Copies between a real agent's arena and a simulated GPU that enforces CUDA's rules (`tests.support.cuda_runtime`).
+
+Covers registering the arena as pinned memory, the self-test of pinned copies, and the fallback to pageable copies."""
 
 from __future__ import annotations
 
@@ -83,7 +84,7 @@ def cache_of(layers, heads, blocks=17, size=512):
 
 
 # --- CUDA's rules ----------------------------------------------------------------------------------------------------
-def test_the_simulated_gpu_refuses_a_copy_that_spans_two_registrations(runtime):
+def test_simulated_gpu_rejects_a_copy_spanning_two_registered_host_ranges(runtime):
     host = torch.zeros(8192, dtype=torch.uint8)
     assert not runtime.cudaHostRegister(host.data_ptr(), 4096, 1)
     assert not runtime.cudaHostRegister(host.data_ptr() + 4096, 4096, 1)
@@ -94,7 +95,7 @@ def test_the_simulated_gpu_refuses_a_copy_that_spans_two_registrations(runtime):
 
 @pytest.mark.slow  # chunks of their real sizes
 @pytest.mark.parametrize(("layers", "heads"), [(32, 8), (80, 1)], ids=["8B", "70B at TP 8"])
-def test_chunks_larger_than_a_registration_are_copied_pinned(agents, runtime, layers, heads):
+def test_chunk_spanning_several_registered_ranges_still_uses_pinned_copies(agents, runtime, layers, heads):
     agents.start("a", memory=64 * MIB, allocated=True)
     mesh = agents.mesh("a")
     whole, cache = cache_of(layers, heads, blocks=33)
@@ -113,7 +114,7 @@ def test_chunks_larger_than_a_registration_are_copied_pinned(agents, runtime, la
     assert not cuda.fallback_error()
 
 
-def test_a_put_from_a_gpu_registers_the_arena_and_one_from_memory_does_not(mesh, runtime):
+def test_put_from_gpu_registers_the_arena_with_cuda_but_put_from_cpu_does_not(mesh, runtime):
     space = space_of(8)
     mesh.put(space, {space.chain([1])[0]: random_bytes(8)})
     assert not runtime.registered
@@ -126,8 +127,8 @@ def test_a_put_from_a_gpu_registers_the_arena_and_one_from_memory_does_not(mesh,
 
 
 @pytest.mark.parametrize("views_are_pinned", [False, True])
-def test_caller_copies_of_views_may_span_registration_steps(mesh, runtime, views_are_pinned):
-    """They do not know where registrations end."""
+def test_caller_can_copy_a_chunk_view_that_spans_several_registered_ranges(mesh, runtime, views_are_pinned):
+    """Callers do not know where one registered range ends and the next begins."""
     round_trip(mesh)
     assert not views_are_pinned or mesh.pin_memory()
     space, content = space_of(3 * STEP), random_bytes(3 * STEP)
@@ -162,7 +163,7 @@ def test_copies_are_pageable_until_the_arena_is_registered(mesh, runtime):
     wait_until(cache.gpu.has_passed, 10, "the self-test has passed")
 
 
-def test_only_allocated_memory_is_registered_and_copies_work_meanwhile(agents, runtime, monkeypatch):
+def test_only_prefaulted_arena_pages_are_registered_and_the_rest_copy_pageable(agents, runtime, monkeypatch):
     monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
     monkeypatch.setattr(cuda, "REGISTER_AGAIN_S", 0.0)
     arena, mesh = agents.start("a", memory=4 * MIB).arena, agents.mesh("a")
@@ -186,7 +187,7 @@ def test_only_allocated_memory_is_registered_and_copies_work_meanwhile(agents, r
     assert (len(runtime.registered), runtime.allocated_bytes, cuda.fallback_error()) == (64, 0, "")
 
 
-def test_failed_later_registration_falls_back_and_unregisters_with_the_arena(agents, runtime, monkeypatch):
+def test_failed_incremental_registration_falls_back_and_close_unregisters_arena(agents, runtime, monkeypatch):
     monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
     monkeypatch.setattr(cuda, "REGISTER_AGAIN_S", 0.0)
     arena, mesh = agents.start("a", memory=4 * MIB).arena, agents.mesh("a")
@@ -200,7 +201,7 @@ def test_failed_later_registration_falls_back_and_unregisters_with_the_arena(age
     wait_until(lambda: gc.collect() >= 0 and not runtime.registered, 10, "the arena is unregistered")
 
 
-def test_pin_memory_does_not_allocate_pages_for_the_agent(agents, runtime, monkeypatch, caplog):
+def test_pin_memory_fails_until_the_agent_has_prefaulted_the_arena(agents, runtime, monkeypatch, caplog):
     monkeypatch.setattr(cuda, "ALLOCATION_STALL_S", 0.0)
     arena, mesh = agents.start("a", memory=MIB).arena, agents.mesh("a")
     assert not mesh.pin_memory()
@@ -210,7 +211,7 @@ def test_pin_memory_does_not_allocate_pages_for_the_agent(agents, runtime, monke
     assert runtime.allocated_bytes == 0
 
 
-def test_a_worker_registers_after_graph_capture_and_unregisters_on_its_own_gpu(agents, runtime, monkeypatch):
+def test_worker_registers_arena_after_graph_capture_and_unregisters_on_agent_exit(agents, runtime, monkeypatch):
     monkeypatch.setattr("kvmesh.client.watch.WATCH_INTERVAL_S", 0.01)
     agents.start("a", allocated=True)
     _, cache = cache_of(2, 1, blocks=4)
@@ -229,7 +230,7 @@ def test_a_worker_registers_after_graph_capture_and_unregisters_on_its_own_gpu(a
         worker.close()
 
 
-def test_the_arena_of_a_restarted_agent_is_tested_again(mesh, agents, runtime):
+def test_pinned_copy_self_test_reruns_after_agent_restart(mesh, agents, runtime):
     round_trip(mesh)
     agents.stop("a")
     agents.start("a", memory=2 * MIB, allocated=True)
@@ -239,7 +240,9 @@ def test_the_arena_of_a_restarted_agent_is_tested_again(mesh, agents, runtime):
 
 
 @pytest.mark.parametrize(("free_bytes", "steps"), [(1 << 30, 16), (256 * MIB + 1024, 8), (20 << 30, 32)])
-def test_registration_leaves_the_engines_gpu_memory_reserve(mesh, runtime, monkeypatch, caplog, free_bytes, steps):
+def test_arena_registration_stops_early_and_warns_when_gpu_memory_is_low(
+    mesh, runtime, monkeypatch, caplog, free_bytes, steps
+):
     _, cache = cache_of(2, 1, blocks=4)
     monkeypatch.setattr(registration, "STEPS_MEASURED", 4)
     monkeypatch.setattr(registration, "GPU_BYTES_MAX", MIB // 512)
@@ -256,7 +259,7 @@ def test_registration_leaves_the_engines_gpu_memory_reserve(mesh, runtime, monke
     )
 
 
-def test_nothing_is_registered_while_the_engine_sleeps(mesh, runtime, monkeypatch):
+def test_arena_is_not_registered_while_the_engine_is_in_sleep_mode(mesh, runtime, monkeypatch):
     monkeypatch.setattr(cuda, "REGISTER_AGAIN_S", 0.0)
     _, cache = cache_of(2, 1, blocks=4)
 
@@ -269,7 +272,7 @@ def test_nothing_is_registered_while_the_engine_sleeps(mesh, runtime, monkeypatc
     assert (len(runtime.registered), cache.gpu.has_passed()) == (32, True)
 
 
-def test_the_caches_of_a_worker_pass_their_self_tests_with_shared_buffers(mesh, runtime):
+def test_paged_caches_sharing_staging_buffers_all_pass_the_copy_self_test(mesh, runtime):
     staging = StagingBuffers(3 * 4096)
     layers = [list(GpuTensor(torch.zeros(4, 4, 2, 16, 256, dtype=torch.uint8), 3)) for _ in range(4)]
     caches = [PagedCache(own, 4, staging=staging) for own in layers]
@@ -293,8 +296,8 @@ GIB = 1 << 30
     ],
     ids=["awake", "falls asleep", "wakes up", "wakes up at once", "another allocation"],
 )
-def test_unrelated_gpu_memory_changes_do_not_move_the_registration_limit(monkeypatch, free_bytes):
-    """Of 1 TiB, which is only counted. Its page tables take 1/512."""
+def test_arena_registration_limit_ignores_unrelated_gpu_memory_changes(monkeypatch, free_bytes):
+    """The arena is a 1 TiB mock that is never allocated. Its GPU page tables take 1/512 of the registered size."""
     arena, registered = mock.Mock(size_bytes=1024 * GIB, registered_bytes=0, address=0), [0]
     monkeypatch.setattr(registration, "_register_steps", lambda _, offsets, *__: registered.append(offsets.stop) or "")
     monkeypatch.setattr(
@@ -308,7 +311,7 @@ def test_unrelated_gpu_memory_changes_do_not_move_the_registration_limit(monkeyp
     assert 180 * GIB <= arena.registered_bytes <= 195 * GIB
 
 
-def test_partly_registered_arena_uses_pinned_copies_for_that_part(mesh, runtime, monkeypatch):
+def test_pinned_copies_are_enabled_before_the_whole_arena_is_registered(mesh, runtime, monkeypatch):
     (_, cache), register, in_use = cache_of(2, 1, blocks=4), runtime.cudaHostRegister, []
     monkeypatch.setattr(cuda, "FIRST_BYTES", 4 * STEP)
     monkeypatch.setattr(runtime, "cudaHostRegister", lambda *at: in_use.append(cache.gpu.has_passed()) or register(*at))
@@ -316,7 +319,7 @@ def test_partly_registered_arena_uses_pinned_copies_for_that_part(mesh, runtime,
     assert in_use == [False] * 4 + [True] * 28
 
 
-def test_verifying_a_registered_chunk_takes_no_page_faults(agents):
+def test_verifying_a_chunk_in_registered_memory_causes_few_page_faults(agents):
     agents.start("a", memory=32 * MIB, allocated=True)
     space, mesh = space_of(32 * MIB), agents.mesh("a")
     mesh.start_pinning(wait=True)
@@ -327,7 +330,7 @@ def test_verifying_a_registered_chunk_takes_no_page_faults(agents):
         assert resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before < 128  # 512 through another mapping
 
 
-def test_a_corrupt_chunk_ends_its_batch_and_each_copy_is_waited_for(mesh, agents):
+def test_batched_load_stops_at_corrupt_chunk_and_waits_for_all_started_copies(mesh, agents):
     space, agent, events = space_of(64), agents.entered["a"], []
     mesh.put(space, {key: random_bytes(64) for key in space.chain(range(8))})
     agent.arena.view(agent.store.get(space.chain(range(8))[5]).offset, 1)[0] ^= 1
@@ -362,7 +365,7 @@ def test_failed_self_test_falls_back_to_pageable_copies_and_is_reported(mesh, ag
 
 @pytest.mark.parametrize("size", [4096, STEP, STEP + 4096, 5 * STEP])
 @pytest.mark.parametrize("taken", [0, 4096, STEP - 4096, STEP])
-def test_the_self_test_crosses_a_registration_wherever_its_extent_is(mesh, runtime, size, taken):
+def test_self_test_detects_faults_at_registration_boundaries_at_any_arena_offset(mesh, runtime, size, taken):
     if taken:
         mesh.put(space_of(taken), {space_of(taken).chain([1])[0]: random_bytes(taken)})
     runtime.faults.add("copies that begin a registration are lost")
@@ -422,7 +425,7 @@ def test_failed_pinned_block_copy_is_retried_as_pageable(mesh, runtime, fault, b
     assert cache.gpu.error.startswith("CUDA error")
 
 
-def test_a_self_test_without_room_or_during_sleep_is_tried_again(mesh, runtime, monkeypatch):
+def test_copy_self_test_is_retried_after_full_arena_or_engine_sleep(mesh, runtime, monkeypatch):
     monkeypatch.setattr(cuda, "SELF_TEST_RETRY_S", 0.0)
     _, cache = cache_of(4, 2, blocks=5, size=1024)
     space = space_of(2 * MIB)
@@ -437,7 +440,7 @@ def test_a_self_test_without_room_or_during_sleep_is_tried_again(mesh, runtime, 
     assert cache.gpu.has_passed()
 
 
-def test_disconnect_during_self_test_frees_the_scratch_extent(mesh, agents):
+def test_disconnect_during_self_test_frees_its_scratch_memory_in_the_arena(mesh, agents):
     with mesh._connection() as connection:
         connection.call(kvmesh.protocol.messages.ScratchRequest(5, STEP), timeout_s=5)
     other = agents.mesh("a")
@@ -456,7 +459,7 @@ def test_copies_work_when_the_registration_thread_cannot_start(mesh, runtime, mo
     assert not runtime.registered
 
 
-def test_registering_stops_when_the_process_exits(mesh, runtime, monkeypatch):
+def test_arena_registration_thread_stops_early_at_process_exit(mesh, runtime, monkeypatch):
     monkeypatch.setattr(registration, "_exiting", threading.Event())
     register = runtime.cudaHostRegister
     monkeypatch.setattr(runtime, "cudaHostRegister", lambda *place: time.sleep(0.01) or register(*place))

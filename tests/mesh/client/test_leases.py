@@ -1,4 +1,4 @@
-"""Leases of clients by time: who renews keeps them, who does not loses them, and finds out before it uses a byte."""
+"""Lease expiry: a client that renews keeps its leases; one that does not loses them, and is told before using data."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_lease_expires_without_renewal() -> None:
     assert not grants.renew(1, 5, 119.9)
 
 
-def test_expired_lease_cannot_be_renewed_before_the_sweep() -> None:
+def test_expired_lease_cannot_be_renewed_even_before_expiry_sweep_runs() -> None:
     store = store_with_a_chunk()
     grants = ClientLeaseTable(store)
     grant = grants.open(1, 5, 10.0, now=0.0)
@@ -57,7 +57,7 @@ def test_expired_lease_cannot_be_renewed_before_the_sweep() -> None:
     assert store.stats().leases == 0
 
 
-def test_ending_a_session_ends_only_its_leases() -> None:
+def test_ending_a_client_session_releases_only_its_own_leases() -> None:
     grants = ClientLeaseTable(store_with_a_chunk())
     for session, get in [(1, 1), (1, 2), (2, 1)]:
         grants.open(session, get, 10.0, now=0.0)
@@ -201,7 +201,7 @@ def test_lease_time_out_of_range_is_rejected(agents: LocalAgents, lease_s: float
         kvmesh.connect(agents.directory / "a.sock", lease_s=lease_s)
 
 
-def test_renewal_before_the_get_arrives_does_not_expire_it(
+def test_renewal_sent_before_its_get_request_does_not_expire_the_lease(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agents.start("a")
@@ -223,7 +223,7 @@ def test_renewal_before_the_get_arrives_does_not_expire_it(
 def test_renewal_racing_with_release_does_not_invalidate_the_hit(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, last: str
 ) -> None:
-    """`last`: what returns the last lease."""
+    """The parameter `last` selects what releases the last lease."""
     a = agents.start("a")
     mesh = agents.mesh("a")
     put(mesh)
@@ -248,7 +248,7 @@ def test_renewal_racing_with_release_does_not_invalidate_the_hit(
 
 
 @pytest.mark.parametrize("case", ["closed in time", "closed too late", "a view is left"])
-def test_lease_expiry_after_the_last_release_is_not_an_error(
+def test_lease_expiry_raises_only_if_a_hit_or_view_still_holds_the_lease(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
     agents.start("a")
@@ -265,10 +265,10 @@ def test_lease_expiry_after_the_last_release_is_not_an_error(
     views.clear()
 
 
-def test_expired_leases_are_raised_even_after_another_kvmesh_error(
+def test_lease_expiry_error_takes_precedence_over_another_kvmesh_error(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else an engine would use what it copied before, and some of that may be of another chunk."""
+    """Otherwise an engine would use the data it has already copied, part of which may belong to another chunk."""
     a = agents.start("a")
     monkeypatch.setattr(LeaseRenewer, "add", lambda *_: None)  # as if this process did not run
     with kvmesh.connect(agents.directory / "a.sock", lease_s=0.05) as mesh:
@@ -280,7 +280,9 @@ def test_expired_leases_are_raised_even_after_another_kvmesh_error(
             raise kvmesh.AgentUnavailableError("disconnected")
 
 
-def test_lease_expiry_during_fetch_ends_the_hit(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_expiry_during_fetch_turns_the_get_into_a_miss(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
     _, b = pair(agents)
     put(agents.mesh("a"))
     agents.wait(b, lambda: b.node.discovery.map.has("a", CHAIN[-1]))

@@ -1,4 +1,4 @@
-"""A client's connections and what came with them: places in the pool, the arena, extents that are being written."""
+"""A client's connection pool and the resources tied to it: pool slots, arena mappings, and write reservations."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from tests.support.chunks import SPACE, chain_of, leases, pair, put, tensor
 from tests.support.waiting import wait_until
 
 
-def test_reservation_is_freed_although_forked_child_lives(agents: LocalAgents) -> None:
-    """The connection closes with the last copy of the socket: a forked child must not keep one."""
+def test_dead_clients_reservation_is_freed_even_if_its_forked_child_is_alive(agents: LocalAgents) -> None:
+    """A connection stays open until every copy of its socket is closed, so a forked child must not keep a copy."""
     a = agents.start("a")
     mesh = agents.mesh("a")
     near, far = os.pipe()
@@ -83,7 +83,7 @@ def test_idle_client_unmaps_the_arena_after_agent_exit(agents: LocalAgents, monk
     assert mesh._pool._arenas
 
 
-def test_an_idle_client_unmaps_the_arena_however_many_connections_it_has(
+def test_idle_client_with_several_connections_unmaps_arena_after_agent_exit(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch, "WATCH_INTERVAL_S", 0.01)
@@ -136,7 +136,7 @@ def test_closing_a_hit_early_stops_its_fetch(agents: LocalAgents) -> None:
     assert a.store.stats().chunks == 20
 
 
-def test_closing_a_hit_with_unread_final_report_keeps_only_leases_of_views(agents: LocalAgents) -> None:
+def test_closing_a_partly_read_hit_releases_all_leases_except_live_views(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 20)
     put(agents.mesh("a"), SPACE, chain)

@@ -1,4 +1,4 @@
-"""The checks of ``kvmesh doctor``, with values in place of a real machine."""
+"""The checks of ``kvmesh doctor``, run on fake values instead of a real machine's."""
 
 import errno
 import os
@@ -120,7 +120,7 @@ def test_doctor_checks_package_versions(installed: str | None, needed: bool, sta
     assert bool(finding.advice) == (status != "ok")
 
 
-def test_versions_come_from_metadata():
+def test_version_of_reads_installed_package_metadata():
     assert software.version_of("kvmesh")
     assert software.version_of("no-such-package-anywhere") is None
 
@@ -138,7 +138,7 @@ def test_doctor_checks_socket_directory(tmp_path: Path):
     assert endpoints.check_socket_directory(tmp_path / "file" / "below", UID).status == "problem"
 
 
-def test_doctor_judges_foreign_socket_directory_like_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_doctor_rates_another_users_socket_directory_by_owner_and_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     def owned(uid: int, mode: int) -> str:
         found = SimpleNamespace(st_uid=uid, st_mode=stat.S_IFDIR | mode)
         monkeypatch.setattr(Path, "lstat", lambda path: found)
@@ -154,7 +154,7 @@ def test_doctor_accepts_socket_directory_of_running_agent(tmp_path: Path):
     assert endpoints.check_socket_directory(tmp_path, UID, agent_runs=True).status == "ok"
 
 
-def test_no_advice_changes_or_removes_a_path_that_the_user_named():
+def test_doctor_never_suggests_rm_or_chmod_on_a_user_supplied_path():
     root = endpoints.check_socket_directory(Path("/"), UID)
     file, _ = checks.check_agent(Path(__file__), UID, refuse(AgentUnavailableError("no")))
     for finding in (root, file, endpoints.check_socket_directory(Path(__file__), UID)):
@@ -188,7 +188,7 @@ def test_doctor_reports_responding_agent(listening: Path):
     assert mesh.closed
 
 
-def test_doctor_reports_unusable_agent(listening: Path):
+def test_doctor_reports_incompatible_or_unresponsive_agent_as_a_problem(listening: Path):
     for error in (VersionMismatchError("it speaks 2, we speak 1"), AgentUnavailableError("no answer in 5 s")):
         finding, _ = checks.check_agent(listening, UID, refuse(error))
         assert (finding.status, finding.what) == ("problem", str(error))
@@ -208,7 +208,7 @@ def test_doctor_reports_inaccessible_agent_of_another_user(listening: Path, monk
     assert hidden.advice == refused.advice
 
 
-def test_doctor_reports_whether_other_hosts_reach_agent():
+def test_doctor_reports_whether_agent_listens_on_loopback_only():
     for agent in (None, Addresses("127.0.0.1:7950", None), Addresses("[::1]:7950", None)):
         assert "loopback only" in endpoints.check_other_hosts(agent).what
     assert endpoints.check_other_hosts(Addresses("10.0.0.5:7950", None)).status == "ok"
@@ -299,7 +299,7 @@ def test_doctor_checks_nixl_and_rdma_nics(missing: str | None, rdma: dict[str, s
     assert says in finding.what
 
 
-def test_examine_runs_all_checks_on_this_host(tmp_path: Path):
+def test_doctor_checks_have_unique_names_and_find_no_problem_on_this_host(tmp_path: Path):
     findings = checks.examine(tmp_path / "agent.sock", "127.0.0.1", 0, 0, 1 << 20, refuse(AssertionError()))
     assert len({finding.name for finding in findings}) == len(findings)
     assert [finding for finding in findings if finding.status == "problem"] == []
