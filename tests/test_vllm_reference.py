@@ -1,4 +1,4 @@
-"""The kept answers of vLLM's reference servers are used only where the server would give the same."""
+"""Recorded responses of the reference vLLM servers are reused only if a live server would respond identically."""
 
 import io
 
@@ -45,7 +45,7 @@ def reference(tmp_path, monkeypatch, started):
     return lambda *flags: Reference(start, tmp_path, flags)
 
 
-def test_the_same_requests_start_no_second_server(reference, started):
+def test_repeated_request_sequence_is_served_from_the_recording(reference, started):
     for plain in (reference() for _ in range(2)):
         assert [plain.ask([1]).cached, plain.ask([1]).cached] == [0, 1]
         plain.reset_prefix_cache()
@@ -54,7 +54,7 @@ def test_the_same_requests_start_no_second_server(reference, started):
     assert len(started) == 1
 
 
-def test_a_new_request_is_answered_after_the_earlier_ones(reference, started):
+def test_unrecorded_request_starts_a_server_and_replays_earlier_requests_first(reference, started):
     reference().ask([1])
     plain = reference()
 
@@ -63,7 +63,7 @@ def test_a_new_request_is_answered_after_the_earlier_ones(reference, started):
 
 
 @pytest.mark.parametrize("changed", ["model/weights", "venv/lib/python3/site-packages/vllm-9.dist-info", "flags"])
-def test_another_setup_has_other_answers(reference, started, tmp_path, changed):
+def test_changed_weights_vllm_version_or_flags_invalidate_the_recording(reference, started, tmp_path, changed):
     reference().ask([1])
     (tmp_path / changed).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / changed).write_text("new")

@@ -1,4 +1,4 @@
-"""Pieces become chunks, and a peer's lies become errors that write nothing."""
+"""`Assembly` reassembles chunks from received pieces, and rejects invalid pieces without writing to any buffer."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_interleaved_pieces_of_two_chunks_are_reassembled() -> None:
 
 
 @pytest.mark.parametrize("at_once", [1, 7, 99, 100, 101, 1000])
-def test_one_message_may_carry_several_items(at_once: int) -> None:
+def test_one_message_may_carry_results_for_several_chunks(at_once: int) -> None:
     wanted = wants([0, 1, 2, 3, 4], [100, 4, 100, 5, 6])
     items = [
         piece(2, 0, 100),
@@ -89,7 +89,7 @@ def test_piece_offsets_are_relative_to_the_slice() -> None:
 
 @pytest.mark.parametrize("part", [None, Slice(5000, 100), Slice(5000, 50, 901, 2)])
 def test_valid_bytes_of_another_chunk_or_slice_count_as_corrupt(part: Slice | None) -> None:
-    """A bit that flips in an index, or in the number of a slice, must not give one chunk the bytes of another."""
+    """A bit flip in a chunk index or a slice number must not deliver one chunk's bytes as another's."""
     right = Slice(5000, 50, 900, 2)
     into = [memoryview(bytearray(100)) for _ in range(2)]
     assembly = Assembly([Want(key(0), into[0], right, 1 << 20), Want(key(1), into[1], right, 1 << 20)])
@@ -134,7 +134,7 @@ LIES = [
 
 
 @pytest.mark.parametrize("lie", LIES)
-def test_invalid_item_is_rejected_and_writes_nothing(lie: Item) -> None:
+def test_invalid_piece_header_is_rejected_and_leaves_buffers_unchanged(lie: Item) -> None:
     wanted = wants([0, 1], 100)
     assembly = Assembly(wanted)
     accept(assembly, piece(0, 0, 40), CONTENT[:40])
@@ -151,7 +151,7 @@ def test_two_pieces_of_a_chunk_in_one_message_are_rejected() -> None:
         assembly.announce([piece(0, 0, 60), piece(0, 60, 100)])
 
 
-def test_a_chunk_that_has_ended_is_not_written_again() -> None:
+def test_piece_for_an_already_completed_chunk_is_rejected() -> None:
     wanted = wants([0], 100)
     assembly = Assembly(wanted)
     accept(assembly, piece(0, 0, 100), bytes(100))
@@ -161,7 +161,7 @@ def test_a_chunk_that_has_ended_is_not_written_again() -> None:
 
 
 @given(st.lists(st.tuples(*[st.integers(0, n) for n in (3, 3, 1, 12, 12)]), min_size=1, max_size=30), st.integers(1, 9))
-def test_random_items_are_accepted_or_rejected_cleanly(
+def test_random_piece_headers_never_complete_a_chunk_twice(
     drawn: list[tuple[int, int, int, int, int]], at_once: int
 ) -> None:
     assembly = Assembly(wants([0, 1, 2], 10))

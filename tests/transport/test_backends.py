@@ -1,4 +1,7 @@
-"""The choice of backend: what is learned of a peer and when, what happens when one fails, and that nothing leaks."""
+"""Selection of the backend (shared memory, NIXL or TCP) that reads chunks from a peer.
+
+Covers when a peer is asked for its offers (the backends that it supports), fallback after a backend fails, and cleanup.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +93,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 
 # --- what is learned -------------------------------------------------------------------------------------------------
-def test_small_first_read_does_not_wait_and_the_next_uses_shared_memory() -> None:
+def test_small_first_read_uses_tcp_and_later_reads_use_shared_memory() -> None:
     async def main() -> None:
         source = Chunks.filled()
         async with nodes() as opened:
@@ -125,7 +128,7 @@ def test_large_first_read_waits_for_shared_memory(monkeypatch: pytest.MonkeyPatc
     asyncio.run(main())
 
 
-def test_large_first_read_waits_only_briefly_for_offers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_first_read_uses_tcp_if_backend_negotiation_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         source = Chunks.filled(1, OFFER_WAIT_BYTES_MIN)
         answer = asyncio.Event()
@@ -146,7 +149,7 @@ def test_large_first_read_waits_only_briefly_for_offers(monkeypatch: pytest.Monk
     asyncio.run(main())
 
 
-def test_reads_share_one_query_for_a_peers_offers(asked: list[bytes]) -> None:
+def test_concurrent_reads_from_a_peer_share_one_backend_negotiation(asked: list[bytes]) -> None:
     async def main() -> None:
         source = Chunks.filled(8)
         async with nodes() as opened:
@@ -161,7 +164,7 @@ def test_reads_share_one_query_for_a_peers_offers(asked: list[bytes]) -> None:
 
 
 @pytest.mark.parametrize("why", ["reader", "holder", "host", "container", "arena"])
-def test_reads_use_tcp_without_shared_memory(monkeypatch: pytest.MonkeyPatch, why: str) -> None:
+def test_reads_use_tcp_when_shared_memory_is_unavailable(monkeypatch: pytest.MonkeyPatch, why: str) -> None:
     async def main() -> None:
         source = Chunks.filled(1, OFFER_WAIT_BYTES_MIN)
         async with nodes() as opened:
@@ -184,7 +187,7 @@ def test_reads_use_tcp_without_shared_memory(monkeypatch: pytest.MonkeyPatch, wh
     asyncio.run(main())
 
 
-def test_peer_without_offer_support_is_read_over_tcp() -> None:
+def test_peer_that_does_not_support_backend_negotiation_is_read_over_tcp() -> None:
     async def main() -> None:
         source, calls = Chunks.filled(), 0
 
@@ -260,7 +263,7 @@ def test_read_falls_back_when_its_backend_fails_midway(monkeypatch: pytest.Monke
     asyncio.run(main())
 
 
-def test_holder_restarted_on_the_same_port_gets_a_new_link() -> None:
+def test_shared_memory_is_reconnected_after_holder_restarts_on_the_same_port() -> None:
     async def main() -> None:
         source, other = Chunks.filled(), Chunks()
         other.add(0, bytes(100))
@@ -280,7 +283,7 @@ def test_holder_restarted_on_the_same_port_gets_a_new_link() -> None:
     asyncio.run(main())
 
 
-def test_failed_call_marks_the_peers_offers_stale(asked: list[bytes]) -> None:
+def test_failed_call_to_a_peer_triggers_backend_renegotiation(asked: list[bytes]) -> None:
     async def main() -> None:
         source = Chunks.filled()
         stuck = asyncio.Event()
@@ -304,7 +307,7 @@ def test_failed_call_marks_the_peers_offers_stale(asked: list[bytes]) -> None:
     asyncio.run(main())
 
 
-def test_idle_link_is_closed_and_reopened(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_shared_memory_connection_is_closed_and_reopened_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         source = Chunks.filled()
         async with nodes() as opened:
@@ -327,7 +330,7 @@ def test_idle_link_is_closed_and_reopened(monkeypatch: pytest.MonkeyPatch) -> No
     asyncio.run(main())
 
 
-def test_cached_peer_offers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_of_negotiated_peer_backends_evicts_the_oldest_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "OFFERS_KEPT_MAX", 2)
 
     async def main() -> None:
@@ -343,7 +346,7 @@ def test_cached_peer_offers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_full_route_table_never_evicts_the_new_peer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All others are being asked, or read."""
+    """The new peer is kept even if no other entry can be evicted because all have a query or read in progress."""
     monkeypatch.setattr(peers, "OFFERS_KEPT_MAX", 1)
 
     async def main() -> None:
@@ -357,7 +360,7 @@ def test_full_route_table_never_evicts_the_new_peer(monkeypatch: pytest.MonkeyPa
 
 
 # --- nixl ------------------------------------------------------------------------------------------------------------
-def test_without_its_package_nixl_is_not_offered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_use_tcp_when_the_nixl_package_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.transport.nixl.nixl_backend.installed", lambda: None)
 
     async def main() -> None:
@@ -371,7 +374,7 @@ def test_without_its_package_nixl_is_not_offered(monkeypatch: pytest.MonkeyPatch
     asyncio.run(main())
 
 
-def test_nixl_is_used_when_shared_memory_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_memory_is_preferred_and_nixl_is_the_second_choice(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         source = Chunks.filled()
         mapped = MappedChunks(source)
@@ -413,7 +416,7 @@ def test_busy_port_or_unknown_backend_raises_settings_error() -> None:
     asyncio.run(main())
 
 
-def test_lease_calls_never_reach_the_handler() -> None:
+def test_malformed_lease_requests_are_not_passed_to_the_application_handler() -> None:
     async def main() -> None:
         async def handler(request: bytes) -> bytes:
             raise AssertionError(request)
@@ -453,7 +456,7 @@ def test_closing_during_a_read_leaks_nothing(closing: str) -> None:
     asyncio.run(main())
 
 
-def test_transport_closes_while_a_query_for_offers_is_pending(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_does_not_hang_on_a_pending_backend_negotiation(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         never = asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""A holder that has chunks elsewhere brings them before it sends them, on every transport."""
+"""On every transport, a holder loads requested chunks that are not in its memory cache before it sends them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The thread that receives bulk: who runs a command, and its end."""
+"""`BulkThread`, which receives chunk data: which thread runs its commands, in what order, and how it shuts down."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S
 
 
-def test_bulk_thread_exits_after_the_loop_is_closed() -> None:
+def test_bulk_thread_can_be_stopped_after_the_event_loop_is_closed() -> None:
     async def main() -> BulkThread:
         return BulkThread(Counters(), lambda: ZmtpConnection(Null()))
 
@@ -46,7 +46,7 @@ def test_command_runs_inline_unless_the_bulk_thread_is_busy() -> None:
     asyncio.run(main())
 
 
-def test_commands_run_in_their_order() -> None:
+def test_bulk_thread_commands_run_in_submission_order() -> None:
     """Otherwise a cancel could overtake the start of its read, which would then go on until its lease ends."""
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""What reads are on every transport (interface.py), on both backends."""
+"""Contract tests for chunk reads: the behaviour that interface.py requires of every transport backend."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ PARTS = {
 
 @pytest.mark.parametrize("scale", [1, 40])
 def test_slices_arrive_byte_for_byte(backend: str, scale: int) -> None:
-    """Several parts of each chunk, with the whole of it, in one read: of small chunks, and of ones in many frames."""
+    """One read requests several slices of each chunk plus whole chunks, with small and with multi-frame chunks."""
 
     async def main() -> None:
         source = Chunks.filled(3, scale * CHUNK)
@@ -183,7 +183,7 @@ def test_holder_is_notified_of_a_corrupt_chunk(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_a_node_without_a_source_holds_nothing(backend: str) -> None:
+def test_node_without_a_chunk_source_reports_every_chunk_as_not_held(backend: str) -> None:
     async def main() -> None:
         async with Ends(backend) as ends:
             a, b = await ends.open(), await ends.open(None)
@@ -193,7 +193,9 @@ def test_a_node_without_a_source_holds_nothing(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_chunk_source_error_is_a_miss(backend: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_exception_in_the_holders_chunk_source_is_logged_and_reported_as_a_miss(
+    backend: str, caplog: pytest.LogCaptureFixture
+) -> None:
     class Failing(Chunks):
         def lend(self, key: bytes) -> None:
             raise ZeroDivisionError
@@ -207,7 +209,7 @@ def test_chunk_source_error_is_a_miss(backend: str, caplog: pytest.LogCaptureFix
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_read_callbacks_report_each_chunk_and_end_once(backend: str) -> None:
+def test_read_reports_every_chunk_and_calls_the_ended_callback_once(backend: str) -> None:
     async def main() -> None:
         source = Chunks.filled(20, 300 * KIB)
         async with two(backend, source) as (holder, reader):
@@ -232,7 +234,7 @@ def test_read_callbacks_report_each_chunk_and_end_once(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_a_read_that_is_cancelled_ends(backend: str) -> None:
+def test_cancelled_read_calls_the_ended_callback_and_releases_its_chunks(backend: str) -> None:
     async def main() -> None:
         source = Chunks.filled(40, MIB)
         async with two(backend, source) as (holder, reader):
@@ -285,7 +287,7 @@ def test_invalid_read_raises_caller_error(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_the_deadline_ends_a_read_whose_holder_is_silent(backend: str) -> None:
+def test_read_from_an_unresponsive_holder_ends_at_the_deadline(backend: str) -> None:
     async def main() -> None:
         async with Ends(backend) as ends:
             reader, stalled = await ends.open(), await ends.stalled()
@@ -296,7 +298,7 @@ def test_the_deadline_ends_a_read_whose_holder_is_silent(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_a_holder_that_does_not_exist_ends_the_read_at_once(backend: str) -> None:
+def test_read_from_an_unused_address_ends_without_waiting_for_the_deadline(backend: str) -> None:
     async def main() -> None:
         async with Ends(backend) as ends:
             reader, nobody = await ends.open(), await ends.nobody()
@@ -318,7 +320,7 @@ def until_cut_off(attempt: Callable[[], Awaitable[bool]]) -> None:
     asyncio.run(main())
 
 
-def test_after_close_no_buffer_changes(backend: str) -> None:
+def test_destination_buffers_are_not_written_after_the_read_is_closed(backend: str) -> None:
     async def attempt() -> bool:
         count, size = 24, 2 * MIB
         source = Chunks.filled(count, size)
@@ -358,7 +360,7 @@ def test_deadline_keeps_the_chunks_already_received(backend: str) -> None:
 
 
 @pytest.mark.parametrize("closing", ["holder", "reader"])
-def test_read_ends_when_the_peer_closes_midway(backend: str, closing: str) -> None:
+def test_read_ends_when_either_transport_is_closed_mid_transfer(backend: str, closing: str) -> None:
     async def attempt() -> bool:
         source = Chunks.filled(60, 2 * MIB)
         async with two(backend, source) as (holder, reader):
@@ -428,7 +430,7 @@ def test_32_concurrent_readers_get_all_chunks_and_calls_succeed(backend: str) ->
     asyncio.run(main())
 
 
-def test_a_node_reads_from_itself(backend: str) -> None:
+def test_node_can_read_chunks_from_its_own_address(backend: str) -> None:
     async def main() -> None:
         source = Chunks.filled(5, 300 * KIB)
         async with two(backend, source) as (holder, _):
@@ -439,7 +441,7 @@ def test_a_node_reads_from_itself(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_reading_with_a_closed_transport_ends(backend: str) -> None:
+def test_read_on_a_closed_transport_returns_no_chunks(backend: str) -> None:
     async def main() -> None:
         async with two(backend, Chunks()) as (holder, reader):
             await reader.close()

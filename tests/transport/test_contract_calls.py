@@ -1,4 +1,4 @@
-"""What calls are on every transport (interface.py)."""
+"""Contract tests for calls (request-response RPCs): the behaviour that interface.py requires of every transport."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.transport.ends import (
 )
 
 
-def test_a_call_is_answered(backend: str) -> None:
+def test_call_round_trips_payloads_from_empty_to_the_maximum_size(backend: str) -> None:
     async def main() -> None:
         async with Ends(backend) as ends:
             a, b = await ends.open(), await ends.open()
@@ -128,7 +128,7 @@ def test_abandoned_call_cancels_the_peers_handler(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_closing_ends_calls_on_both_sides(backend: str) -> None:
+def test_closing_either_transport_fails_the_pending_call(backend: str) -> None:
     async def main() -> None:
         began = asyncio.Event()
 

@@ -1,5 +1,5 @@
-"""A process without one more descriptor, socket or thread to give: what cannot be opened is a miss, and the next read
-is served again."""
+"""Resource exhaustion: a read that cannot get a file descriptor, socket or thread is a cache miss, and later reads
+succeed again."""
 
 from __future__ import annotations
 
@@ -60,10 +60,10 @@ def test_read_without_a_free_descriptor_misses_and_the_next_succeeds(
     assert not caplog.records
 
 
-def test_shared_memory_is_skipped_without_a_free_descriptor(
+def test_shm_connect_without_free_descriptors_raises_only_peer_error(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whichever it is that cannot be had: of the connection, at either end, or of the arena."""
+    """Covers each descriptor that can be unavailable: the connection's, at either end, and the arena's."""
     monkeypatch.setattr(shm, "HANDSHAKE_TIMEOUT_S", 0.02)  # a holder that has none tries again for so long
 
     async def main() -> None:
@@ -100,7 +100,9 @@ def test_read_misses_if_no_dns_thread_can_start(monkeypatch: pytest.MonkeyPatch)
     asyncio.run(main())
 
 
-def test_a_call_without_a_descriptor_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_without_a_free_descriptor_raises_unreachable_and_the_next_succeeds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(zmq_links, "numeric", lambda host, port: (socket.AF_INET, (host, port)))
 
     async def main() -> None:
@@ -113,11 +115,11 @@ def test_a_call_without_a_descriptor_is_unreachable(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("missing", ["socketpair", "pidfd_open", "sense"])
-def test_nixl_supervisor_restarts_its_child_without_a_free_descriptor(
+def test_nixl_supervisor_restarts_child_after_emfile_or_a_malformed_message(
     missing: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What waits for the end of its process hears of it, and there is a next process. So it is when what a process says
-    makes no sense."""
+    """The supervisor reports the child's exit to its callback and starts a new child. It does the same if the child
+    sends a malformed message."""
 
     def full(*_: object) -> None:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))

@@ -1,4 +1,4 @@
-"""What stands on the wire, and that nothing else is taken for it."""
+"""The wire format of transport messages: valid messages round-trip, and malformed ones are rejected."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ def test_every_message_round_trips(message: Message, payload: bytes | None) -> N
     assert decode(parts) == (message, payload or b"")
 
 
-def test_the_largest_bulk_header_fits() -> None:
+def test_largest_bulk_header_is_within_the_header_size_limit() -> None:
     message = Bulk(V, 2**64 - 1, [ITEM] * ITEMS_PER_MESSAGE_MAX)
     assert len(encode(message)) <= HEADER_BYTES_MAX
 
 
-def test_bulk_header_decodes_alone_and_costs_credit_for_bytes_and_items() -> None:
+def test_bulk_header_round_trips_and_credit_cost_includes_per_item_overhead() -> None:
     message = Bulk(V, 1, [Item(0, 0, 7, 0, 3), Item(1, 1, 0, 0, 0), Item(2, 0, 9, 0, 2)])
     assert frames.cost(message.items) == 5 + 3 * ITEM_COST_BYTES
     assert decode_at_reader(encode(message)) == message
@@ -91,7 +91,7 @@ def test_bulk_header_decodes_alone_and_costs_credit_for_bytes_and_items() -> Non
     assert decode_at_reader(encode(nothing)) == nothing
 
 
-def test_the_list_of_wanted_chunks_costs_40_bytes_each() -> None:
+def test_read_request_encodes_each_chunk_in_40_bytes() -> None:
     header, payload = encode_read(1, READ_WINDOW_BYTES, 5, wants(range(CHAIN_CHUNKS_MAX), 1))
     message, same = decode_at_holder([header, payload])
     assert (message, len(payload)) == (ReadRequest(V, 1, READ_WINDOW_BYTES, 5.0, 0), 40 * CHAIN_CHUNKS_MAX)
@@ -131,7 +131,7 @@ def test_slice_shared_by_many_chunks_is_encoded_once() -> None:
         max_size=20,
     )
 )
-def test_wanted_lists_with_slices_round_trip(drawn: list[tuple[int, int, int, int, bool]]) -> None:
+def test_read_requests_with_slices_round_trip(drawn: list[tuple[int, int, int, int, bool]]) -> None:
     listed = []
     for number, (offset, run, gap, count, whole) in enumerate(drawn):
         part = Slice(offset, run, run + gap if count > 1 else gap, count)
@@ -236,7 +236,7 @@ def test_malformed_messages_are_rejected(parts: list[bytes]) -> None:
             decode(parts)
 
 
-def test_messages_of_the_wrong_direction_are_malformed() -> None:
+def test_messages_sent_in_the_wrong_direction_are_rejected() -> None:
     for parts in ([encode(Answer(V, 1)), b""], [encode(Refusal(V, 1, "no"))]):
         with pytest.raises(FrameError):
             decode_at_holder(parts)

@@ -1,4 +1,4 @@
-"""Both kinds of `HashedBuffer`: the same bytes, the same checksum, the same errors."""
+"""The C and Python implementations of `HashedBuffer` write the same bytes and give the same checksums and errors."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_copy_fills_buffer_and_hashes_it(make: Make, size: int, past_cache: bool
 
 @pytest.mark.long  # thousands of draws
 @given(st.data())
-def test_any_mix_of_copy_and_written_gives_the_same_checksum(data: st.DataObject) -> None:
+def test_any_mix_of_copies_and_in_place_writes_gives_the_same_checksum(data: st.DataObject) -> None:
     size = data.draw(st.integers(1, 5000))
     content = memoryview(os.urandom(size))
     for make in (PlainHashedBuffer, COMPILED or PlainHashedBuffer):
@@ -102,7 +102,7 @@ def test_receive_takes_no_more_than_requested(make: Make, pair: tuple[socket.soc
 
 
 @pytest.mark.parametrize("is_woken", [False, True])
-def test_wake_fd_interrupts_a_receive_whose_bytes_keep_coming(
+def test_wake_fd_interrupts_receive_even_while_data_is_available(
     pair: tuple[socket.socket, socket.socket], is_woken: bool
 ) -> None:
     ours, theirs = pair
@@ -154,7 +154,7 @@ def test_hashed_buffer_requires_writable_memory(make: Make) -> None:
         make(memoryview(b"read only")).copy(memoryview(b"x"))
 
 
-def test_buffer_is_released_when_freed_or_closed(make: Make) -> None:
+def test_underlying_memory_is_released_on_close_or_garbage_collection(make: Make) -> None:
     into = bytearray(10)
     one = make(memoryview(into))
     one.close()
@@ -167,7 +167,7 @@ def test_buffer_is_released_when_freed_or_closed(make: Make) -> None:
 
 
 def test_concurrent_use_by_two_threads_is_refused() -> None:
-    """The plain one is as safe as the interpreter's lock makes it; the other one is without it."""
+    """Only the C implementation needs this check: it releases the GIL, which protects the Python implementation."""
     if COMPILED is None:
         pytest.skip("the C one was not compiled here")
     size = 256 * MIB

@@ -4,7 +4,7 @@ from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.throttle import Throttle
 
 
-def test_a_bounded_dict_drops_the_entry_that_was_put_longest_ago():
+def test_bounded_dict_evicts_the_least_recently_written_entry():
     table = BoundedDict(2)
     for number, key in enumerate("abac"):
         table.put(key, number)
@@ -12,7 +12,7 @@ def test_a_bounded_dict_drops_the_entry_that_was_put_longest_ago():
     assert list(table.items()) == [("a", 2), ("c", 3)]
 
 
-def test_a_throttle_passes_each_topic_once_per_interval():
+def test_log_throttle_allows_each_topic_once_per_interval():
     throttle = Throttle(10.0)
     events = [("a", 0.0), ("a", 9.9), ("b", 9.9), ("a", 10.0), ("b", 10.0)]
 

@@ -1,4 +1,7 @@
-"""Bulk over several threads: how a read is dealt, lost lanes, waits without Python's lock, and shares by node."""
+"""Chunk transfers over several lanes (parallel receiver threads with their own connections).
+
+Covers how a read is split across lanes, lane failure, blocking with the GIL released, and per-node bandwidth fairness.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ def test_lane_count_follows_the_core_count(cores: int, lanes: int, monkeypatch: 
     assert lane_count() == lanes
 
 
-def test_read_is_split_round_robin_and_chunks_stay_whole() -> None:
+def test_read_is_split_round_robin_across_lanes_without_splitting_a_chunk() -> None:
     large = wants(range(5), LANE_BYTES_MIN)
     assert module._deal(large, 2) == [[0, 2, 4], [1, 3]]
     assert module._deal(large, 8) == [[0], [1], [2], [3], [4]]
@@ -41,7 +44,7 @@ def test_read_is_split_round_robin_and_chunks_stay_whole() -> None:
     assert module._deal(parts, 2) == [[0, 1, 4, 5], [2, 3]]
 
 
-def test_read_continues_when_one_lane_is_lost_and_ends_once() -> None:
+def test_read_continues_on_other_lanes_when_one_connection_is_lost() -> None:
     async def main() -> None:
         source = Chunks.filled(64, 4 * MIB)
         async with Ends("lanes") as ends:
@@ -80,8 +83,8 @@ def item(index: int) -> Item:
     return Item(index, HELD, mask_checksum(checksum(CONTENT), key(index), None), 0, CHUNK)
 
 
-def test_blocked_receive_yields_to_commands_and_pending_reports(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread waits for the rest of a chunk, which does not come, without Python's lock."""
+def test_blocked_receiver_still_reports_finished_chunks_and_can_be_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The receiver thread blocks with the GIL released, waiting for the rest of a chunk that never arrives."""
     monkeypatch.setattr(zmq_reads, "WAIT_MS", 60_000)
     message = Bulk(MESH_PROTOCOL_VERSION, 1, [item(0), item(1)])
 
@@ -123,7 +126,7 @@ def test_node_gets_one_bandwidth_share_across_its_connections() -> None:
     run(test)
 
 
-def test_frames_and_credit_follow_the_speed_of_a_connection() -> None:
+def test_frame_size_scales_with_connection_throughput() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: object) -> None:
         source.fill(4, 16 * MIB)
 
@@ -150,8 +153,8 @@ def test_frames_and_credit_follow_the_speed_of_a_connection() -> None:
 
 
 @pytest.mark.parametrize(("lanes", "frame_mib"), [(1, 2), (4, 8)])
-def test_frames_follow_the_speed_of_all_lanes_of_a_node(lanes: int, frame_mib: int) -> None:
-    """Each lane brings 2 MiB in `FRAME_S`."""
+def test_frame_size_scales_with_the_combined_throughput_of_a_nodes_lanes(lanes: int, frame_mib: int) -> None:
+    """Each lane transfers 2 MiB per `FRAME_S` seconds."""
 
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: object) -> None:
         source.fill(5, 16 * MIB)

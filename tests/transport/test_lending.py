@@ -1,4 +1,4 @@
-"""The table of leases for one-sided readers, its messages, and the server that answers them."""
+"""Leases for one-sided reads, in which a reader copies from the holder's memory: the table, messages and server."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def lent(table: LeaseTable, reader: bytes, number: int, *numbers: int, lease_s: 
 
 
 # --- the table -------------------------------------------------------------------------------------------------------
-def test_lease_release_returns_loans_once() -> None:
+def test_releasing_a_lease_frees_its_chunks_and_is_idempotent() -> None:
     source = Chunks.filled()
     table = LeaseTable(source)
     lease = lent(table, A, 1, 0, 1, 2)
@@ -98,7 +98,7 @@ def test_missing_or_wrong_size_chunks_are_reported_not_leased() -> None:
     assert source.out == 0
 
 
-def test_adjacent_parts_of_one_chunk_are_one_loan() -> None:
+def test_consecutive_slices_of_one_chunk_borrow_the_chunk_only_once() -> None:
     source = Chunks.filled()
     table = LeaseTable(source)
     parts = [(key(0), 100, Slice(at, 10)) for at in (0, 20, 40)]
@@ -141,7 +141,7 @@ def test_dropping_a_reader_ends_only_its_leases() -> None:
     assert source.out == 0
 
 
-def test_leases_of_one_reader_are_bounded() -> None:
+def test_lease_count_is_limited_per_reader() -> None:
     source = Chunks.filled()
     table = LeaseTable(source)
     for number in range(LEASES_PER_READER_MAX):
@@ -219,7 +219,7 @@ def test_lease_responses_round_trip() -> None:
         Acknowledgement(True),
     ],
 )
-def test_out_of_bounds_lending_request_is_malformed(message: Request) -> None:
+def test_lease_request_with_out_of_range_fields_is_rejected(message: Request) -> None:
     with pytest.raises(ProtocolError, match="not a message about lending"):
         decode_request(encode_request(message))
 
@@ -326,7 +326,7 @@ def test_slice_of_a_corrupt_chunk_is_refused_and_reported() -> None:
     asyncio.run(main())
 
 
-def test_release_reports_corrupt_chunks() -> None:
+def test_corruption_reported_on_release_is_accepted_only_for_a_live_lease() -> None:
     async def main() -> None:
         async with Served(Chunks.filled()) as served:
             await served.lend(wants(0, 1, 2))
@@ -414,8 +414,9 @@ def test_lease_that_ends_during_verification_is_refused() -> None:
     asyncio.run(main())
 
 
-def test_copies_do_not_wait_for_verification_on_behalf_of_peers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nor does the end of a read, which waits for its copies: peers may have any number of chunks verified."""
+def test_own_reads_are_not_blocked_by_checksum_verification_for_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Peers can request any amount of checksum verification. It must not delay this node's own copies, or the end
+    of a read, which waits for those copies."""
     begun, go_on = threading.Semaphore(0), threading.Event()
 
     def slow(*_: object) -> list[LeasedChunk]:

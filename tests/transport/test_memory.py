@@ -1,4 +1,4 @@
-"""What a memory network can have happen to it."""
+"""Fault injection in `MemoryNetwork`, the in-process transport: partitions, stalled and stopped nodes, and limits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, CountedLoan, collect, echo, outcomes, wants
 
 
-def test_partition_delays_only_its_two_nodes_until_healed() -> None:
+def test_partition_blocks_traffic_only_between_its_two_nodes_until_healed() -> None:
     async def main() -> None:
         network, source = MemoryNetwork(), Chunks()
         source.fill(2, 100)
@@ -35,7 +35,7 @@ def test_partition_delays_only_its_two_nodes_until_healed() -> None:
     asyncio.run(main())
 
 
-def test_landed_chunks_are_reported_although_holder_stalls() -> None:
+def test_chunks_received_before_the_holder_stalls_are_reported() -> None:
     async def main() -> None:
         network = MemoryNetwork()
 

@@ -1,4 +1,8 @@
-"""Reads through NIXL: offers and bounds without the package; with it, NIXL in its own processes, over UCX's TCP."""
+"""Chunk reads through NIXL.
+
+The tests of offers (a peer's NIXL connection details) and of bounds checks do not need the NIXL package. The others run
+NIXL in its child processes, over UCX's TCP transport.
+"""
 
 from __future__ import annotations
 
@@ -141,7 +145,7 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("data", HOSTILE.values(), ids=HOSTILE.keys())
-def test_a_hostile_offer_is_refused_before_nixl_sees_it(data: bytes) -> None:
+def test_malformed_nixl_offer_is_rejected_by_the_parser(data: bytes) -> None:
     with pytest.raises(ProtocolError):
         parse_offer(data)
 
@@ -167,7 +171,7 @@ def test_open_nixl_returns_none_without_the_package(monkeypatch: pytest.MonkeyPa
     asyncio.run(main())
 
 
-def test_pieces_outside_of_either_arena_are_refused_at_once() -> None:
+def test_transfer_outside_the_local_or_remote_arena_is_rejected_immediately() -> None:
     async def main() -> None:
         async with side() as here:
             mover = nixl.NixlRemoteArena(here.end, nixl.NixlPeer(1, GOOD), ADDRESS)
@@ -188,7 +192,7 @@ def test_pieces_outside_of_either_arena_are_refused_at_once() -> None:
     asyncio.run(main())
 
 
-def test_the_environment_keeps_ucx_on_loopback_and_from_handling_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ucx_environment_uses_tcp_on_loopback_and_disables_ucx_signal_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("UCX_NET_DEVICES", raising=False)
     assert environment("127.0.0.1")["UCX_NET_DEVICES"] == "lo"
     assert environment("::1")["UCX_TLS"] == environment("localhost")["UCX_TLS"] == "tcp"
@@ -221,7 +225,7 @@ def test_nixl_transfer_delivers_exact_bytes() -> None:
 
 
 @slow
-def test_stopped_transfer_writes_no_more() -> None:
+def test_stopped_transfer_no_longer_writes_to_the_arena() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
@@ -280,7 +284,7 @@ async def offered(node: Side) -> bytes:
 
 @pytest.mark.long  # NIXL's processes start several times
 @slow
-def test_no_transfer_waits_for_the_next_reader_process() -> None:
+def test_transfers_fail_fast_while_the_reader_process_restarts() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
@@ -365,7 +369,7 @@ def test_peer_that_dies_during_a_transfer_is_readable_after_restart() -> None:
 
 @pytest.mark.long  # NIXL's processes start several times
 @slow
-def test_forged_metadata_affects_only_its_peer() -> None:
+def test_forged_nixl_metadata_does_not_break_reads_from_other_peers() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             good = parse_offer(there.end.offer())
@@ -392,7 +396,7 @@ def test_forged_metadata_affects_only_its_peer() -> None:
 
 @pytest.mark.long  # NIXL's processes start several times
 @slow
-def test_many_reads_leave_no_descriptors_and_no_threads() -> None:
+def test_repeated_reads_do_not_leak_descriptors_or_threads() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             counts = []
@@ -456,7 +460,7 @@ def node_process() -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
 
 @pytest.mark.long  # NIXL's processes start several times
 @slow
-def test_an_agent_that_is_killed_leaves_no_process() -> None:
+def test_nixl_child_processes_exit_when_the_agent_is_killed() -> None:
     with node_process() as (process, children):
         assert len(children) == 2
         assert all(Path(f"/proc/{pid}").exists() for pid in children)

@@ -1,4 +1,4 @@
-"""Which RDMA cards count, what NIXL's processes are told, and how they start. No card is needed."""
+"""RDMA NIC detection, and the configuration and startup of the NIXL child processes. Needs no RDMA hardware."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_device_and_plugin_settings_are_ignored_on_loopback(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize(("size_bytes", "is_in_time"), [(1, False), (512 * GIB, True)])
-def test_a_large_arena_may_take_longer_to_register(
+def test_nixl_startup_timeout_allows_extra_time_to_register_a_large_arena(
     size_bytes: int, is_in_time: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def spawn(self: ProcessSupervisor, theirs: socket.socket) -> subprocess.Popen[bytes]:
@@ -125,7 +125,7 @@ def test_a_large_arena_may_take_longer_to_register(
 
 
 @slow
-def test_the_reader_starts_before_the_first_read() -> None:
+def test_nixl_reader_process_starts_eagerly_before_any_read() -> None:
     async def main() -> None:
         with closing(Arena.create(MIB)) as arena:
             backend = await open_nixl(Region(arena.fileno(), arena.address, MIB), "127.0.0.1")
@@ -138,7 +138,7 @@ def test_the_reader_starts_before_the_first_read() -> None:
 
 
 @slow
-def test_flags_reach_ucx_and_its_warnings_the_agents_log(tmp_path: Path) -> None:
+def test_nixl_settings_are_passed_to_ucx_and_ucx_warnings_are_logged(tmp_path: Path) -> None:
     (tmp_path / "kvmesh.toml").write_text('transports = "nixl"\nnixl-rails = 4\nnixl-plugin = "ucx"')
     with Cluster(tmp_path, {"UCX_NET_DEVICES": "lo,mlx5_99:1"}) as cluster:
         agent = cluster.agent("a", flags=("--config", str(tmp_path / "kvmesh.toml")))

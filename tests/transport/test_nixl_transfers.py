@@ -1,4 +1,4 @@
-"""What the reading process of NIXL copies when (transport/nixl/transfers.py), on an engine of the tests' own."""
+"""Transfer scheduling in the NIXL reader process (transport/nixl/transfers.py), tested with a fake NIXL engine."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ class Bench:
         ]
 
 
-def test_connecting_probes_the_peer_into_scratch_memory() -> None:
+def test_connect_probes_the_peer_with_a_read_into_scratch_memory() -> None:
     engine, told = FakeEngine(), []
     transfers = TransferScheduler(engine, ARENA, SCRATCH, told.append)
     transfers.handle(ConnectPeer(1, "a", b"good", BASE, 1 << 30))
@@ -112,14 +112,14 @@ def test_connecting_probes_the_peer_into_scratch_memory() -> None:
     assert not transfers.busy
 
 
-def test_a_probe_reads_no_more_than_the_arena_has() -> None:
+def test_probe_read_is_capped_at_the_peers_arena_size() -> None:
     engine = FakeEngine()
     TransferScheduler(engine, ARENA, SCRATCH, [].append).handle(ConnectPeer(1, "a", b"good", BASE, 3))
     assert engine.under_way == {1: ([(BASE, 3)], [SCRATCH])}
 
 
 @pytest.mark.parametrize("failing", ["read", "done"])
-def test_failed_probe_loses_the_peer_but_not_the_process(failing: str) -> None:
+def test_failed_probe_marks_the_peer_unreachable_without_a_fatal_error(failing: str) -> None:
     bench = Bench()
     bench.engine.failing = failing
     bench.transfers.handle(ConnectPeer(2, "b", b"good", BASE, 1 << 30))
@@ -128,7 +128,7 @@ def test_failed_probe_loses_the_peer_but_not_the_process(failing: str) -> None:
     assert bench.engine.known == {"a"}
 
 
-def test_metadata_rejected_by_nixl_loses_only_that_peer() -> None:
+def test_peer_whose_metadata_nixl_rejects_is_marked_unreachable() -> None:
     bench = Bench()
     bench.transfers.handle(ConnectPeer(2, "b", b"bad", BASE, 1 << 30))
     assert bench.told == [PeerUnreachable(2, "NIXL rejected its metadata: no metadata")]
@@ -136,7 +136,7 @@ def test_metadata_rejected_by_nixl_loses_only_that_peer() -> None:
     assert bench.told[1:] == [TransferEnded(9, False)]
 
 
-def test_long_run_is_split_and_stays_within_the_window() -> None:
+def test_large_transfer_is_split_into_requests_within_the_in_flight_limit() -> None:
     bench = Bench()
     size = 3 * NIXL_WINDOW_BYTES + 5
     bench.copy(1, (100, 200, size))
@@ -186,7 +186,7 @@ def test_stop_of_an_unknown_transfer_is_acknowledged() -> None:
 
 
 @pytest.mark.parametrize("failing", ["read", "done"])
-def test_a_transfer_into_the_arena_that_fails_ends_the_process(failing: str) -> None:
+def test_failed_transfer_into_the_arena_is_fatal_to_the_reader_process(failing: str) -> None:
     bench = Bench()
     bench.copy(1, (0, 0, 10))
     bench.engine.failing = failing
@@ -196,7 +196,7 @@ def test_a_transfer_into_the_arena_that_fails_ends_the_process(failing: str) -> 
     assert bench.told == [PeerUnreachable(1, "disconnected")]
 
 
-def test_a_peer_that_is_forgotten_is_forgotten_by_nixl() -> None:
+def test_forget_peer_removes_it_from_nixl_and_fails_later_transfers() -> None:
     bench = Bench()
     bench.transfers.handle(ForgetPeer(1))
     bench.transfers.handle(ForgetPeer(1))

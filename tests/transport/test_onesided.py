@@ -1,5 +1,8 @@
-"""Reads in which the reader takes the bytes itself: leases, checksums, quarantine and ways out, with a mover that
-delays, fails and writes late."""
+"""One-sided reads, in which the reader copies directly from the holder's memory.
+
+Covers leases, checksums, fallback to another backend, and quarantine (a buffer is not handed back while a transfer may
+still write to it). A fake backend injects delays, failures and late writes.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ from tests.transport.movers import ADDRESS, FakeMove, Stage
 TAGS = {kind: kind.__struct_config__.tag for kind in (OfferRequest, LeaseRequest, RenewRequest, ReleaseRequest)}
 
 
-def test_slice_is_split_into_contiguous_runs() -> None:
+def test_slice_is_split_into_contiguous_byte_ranges() -> None:
     assert list(runs(Slice(7, 5))) == [(7, 5)]
     assert list(runs(Slice(7, 5, 10, 3))) == [(7, 5), (17, 5), (27, 5)]
     assert list(runs(Slice(7, 5, 5, 3))) == [(7, 15)]
@@ -77,7 +80,7 @@ def test_one_sided_reads_exclude_fragmented_slices() -> None:
     assert [index for index, _ in taking.one_sided_wants(enumerate(wanted))] == [0, 1, 2, 7]
 
 
-def test_parts_of_one_chunk_are_one_batch_whatever_their_size() -> None:
+def test_slices_of_one_chunk_stay_in_one_batch_regardless_of_byte_size() -> None:
     size = BATCH_BYTES_MIN // 2
     buffer = memoryview(bytearray(size))
     parts = [Want(key(0), buffer, Slice(at, size), 8 * size) for at in range(0, 4 * size, size)]
@@ -92,7 +95,7 @@ def test_parts_of_one_chunk_are_one_batch_whatever_their_size() -> None:
     assert [len(batch) for batch in taking._batches(enumerate(many))] == [1, 1]
 
 
-def test_batches_leased_at_once_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_concurrently_leased_batches_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(taking, "BATCH_BYTES_MAX", BATCH_BYTES_MIN)
 
     async def main() -> None:
@@ -150,7 +153,7 @@ def test_read_reports_missing_corrupt_and_wrong_size_chunks() -> None:
 
 
 @pytest.mark.parametrize("ending", ["close", "deadline"])
-def test_buffer_is_quarantined_until_the_transfer_has_stopped(ending: str) -> None:
+def test_buffer_is_not_handed_back_until_its_transfer_has_stopped(ending: str) -> None:
     async def main() -> None:
         source = Chunks.filled(1, 100)
         async with Stage(source) as stage:
@@ -181,7 +184,7 @@ def test_buffer_is_quarantined_until_the_transfer_has_stopped(ending: str) -> No
     asyncio.run(main())
 
 
-def test_a_second_cancellation_does_not_cut_the_quarantine_short(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_cancelled_repeatedly_still_waits_for_its_transfers_to_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(taking, "BATCH_BYTES_MAX", BATCH_BYTES_MIN)
 
     async def main() -> None:
@@ -203,7 +206,7 @@ def test_a_second_cancellation_does_not_cut_the_quarantine_short(monkeypatch: py
     asyncio.run(main())
 
 
-def test_failed_backend_is_skipped_and_the_next_one_continues() -> None:
+def test_read_falls_back_to_the_next_backend_and_later_reads_skip_the_failed_one() -> None:
     async def main() -> None:
         source = Chunks.filled(20, MIB)
         async with Stage(source, "shm", "nixl") as stage:
@@ -222,7 +225,7 @@ def test_failed_backend_is_skipped_and_the_next_one_continues() -> None:
     asyncio.run(main())
 
 
-def test_landed_chunks_are_reported_although_rest_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_received_chunks_are_reported_even_if_the_rest_miss_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with Stage(Chunks.filled(2, BATCH_BYTES_MIN)) as stage:
             wait = FakeMove.wait
@@ -239,8 +242,8 @@ def test_landed_chunks_are_reported_although_rest_is_late(monkeypatch: pytest.Mo
     asyncio.run(main())
 
 
-def test_the_last_backend_gets_the_time_that_is_left() -> None:
-    """Else it would report after the deadline what landed before it."""
+def test_tcp_fallback_gets_only_the_time_remaining_until_the_deadline() -> None:
+    """With more time, it would report chunks that arrived before the deadline only after the deadline."""
 
     class Fallback:
         def start(self, *_: object, lease_s: float, ended: OnReadEnded, **__: object) -> CancelRead:
@@ -274,7 +277,7 @@ def test_read_ends_when_no_backend_can_serve_it(how: str) -> None:
     asyncio.run(main())
 
 
-def test_a_holder_that_does_not_answer_ends_the_read() -> None:
+def test_read_from_an_unreachable_or_unresponsive_holder_returns_no_chunks() -> None:
     async def main() -> None:
         async with Stage(Chunks.filled(3, 100)) as stage:
             stage.unreachable = True
@@ -301,11 +304,11 @@ def test_read_continues_after_the_holder_restarts() -> None:
 
 
 @pytest.mark.parametrize("instances", [1, 1000])
-def test_read_tries_few_links_to_a_holder_that_keeps_disconnecting(
+def test_reconnects_per_read_are_limited_when_the_holder_keeps_disconnecting(
     instances: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its connection ends, so it is gone, for all we know; but when it is asked again it is there, with an offer. The
-    same process, or another each time."""
+    """The holder drops every connection, so it appears dead, yet it offers a backend whenever it is asked again. It
+    is either the same process throughout or a new one each time."""
 
     async def main() -> None:
         async with Stage(Chunks.filled(3, 100)) as stage:
@@ -358,7 +361,7 @@ def test_transfer_is_aborted_if_its_lease_cannot_be_renewed(monkeypatch: pytest.
     asyncio.run(main())
 
 
-def test_checksum_mismatch_after_lease_expiry_is_not_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checksum_mismatch_after_lease_expiry_is_not_counted_as_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(taking, "LEASE_MARGIN_S", taking.LEASE_S_MAX)  # to the reader each lease has just ended
 
     async def main() -> None:
@@ -393,7 +396,7 @@ def test_invalid_chunk_offset_from_the_holder_is_rejected() -> None:
     asyncio.run(main())
 
 
-def test_large_batch_is_hashed_off_the_loop() -> None:
+def test_read_succeeds_with_a_batch_too_large_to_hash_on_the_event_loop() -> None:
     async def main() -> None:
         source = Chunks.filled(2, 2 * MIB)
         async with Stage(source) as stage:

@@ -1,4 +1,4 @@
-"""The iterator over a read's landings, on a transport whose reports the tests time."""
+"""`ReadIterator`, which yields a read's per-chunk results, on a fake transport whose timing the tests control."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def read_until_deadline(on_cancel: Report) -> list[list[Landing]]:
         return [landed async for landed in ReadIterator(2, 0.01, start)]
 
 
-def test_landings_reported_after_cancel_are_returned() -> None:
+def test_chunks_reported_after_the_deadline_cancels_the_read_are_still_yielded() -> None:
     def report(landed: OnLandings, ended: OnReadEnded) -> None:
         landed(LANDED)
         ended()

@@ -1,4 +1,4 @@
-"""The CURVE handshake and what follows it: between our own ends, with libzmq, and for whoever has the wrong key."""
+"""The CURVE handshake and traffic encryption: between kvmesh nodes, with libzmq clients, and with wrong keys."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def shake(client: CurveClient, server: CurveServer) -> None:
 
 
 @pytest.mark.parametrize("ring", [(ONE,), (TWO, ONE)])
-def test_handshake_succeeds_with_any_key_of_the_ring(ring: tuple[bytes, ...]) -> None:
+def test_handshake_succeeds_with_any_key_in_the_servers_keyring(ring: tuple[bytes, ...]) -> None:
     client, server = CurveClient(keys(ONE)), CurveServer(keys(*ring))
     shake(client, server)
     assert client.ready
@@ -73,14 +73,14 @@ def test_handshake_succeeds_with_any_key_of_the_ring(ring: tuple[bytes, ...]) ->
     assert not server.is_read_only
 
 
-def test_wrong_cluster_key_is_refused_as_wrong_key() -> None:
+def test_wrong_cluster_key_is_refused_with_the_wrong_key_counter() -> None:
     with pytest.raises(RefusedError) as caught:
         shake(CurveClient(keys(TWO)), CurveServer(keys(ONE)))
     assert (caught.value.counter, caught.value.reason) == ("wrong_key", b"400")
 
 
 def test_server_public_key_alone_does_not_authenticate() -> None:
-    """The server's public key is in every reader's file."""
+    """The server's public key is not secret: every read-only key file contains it."""
     stranger = ReadOnlyKey.of(ONE)
     stranger._credentials = type(stranger._credentials)(stranger._credentials.server_public, derive(TWO).member)
     with pytest.raises(RefusedError, match="different cluster key"):
@@ -108,7 +108,7 @@ def test_replayed_handshake_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", [b"HELLO", b"INITIATE"])
-def test_any_changed_or_missing_byte_ends_the_handshake(name: bytes) -> None:
+def test_corrupted_or_truncated_command_fails_the_handshake(name: bytes) -> None:
     for place in range(0, 248, 7):
         for cut in (False, True):
             client, server = CurveClient(keys(ONE)), CurveServer(keys(ONE))
@@ -243,7 +243,7 @@ def test_modified_replayed_reordered_or_reflected_curve_frame_is_refused() -> No
 
 # --- whole transports ------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("clear", [False, True])
-def test_members_exchange_calls_and_chunks(clear: bool) -> None:
+def test_nodes_with_the_same_cluster_key_can_call_and_read_chunks(clear: bool) -> None:
     async def main() -> None:
         source = Chunks.filled(3, 700 * KIB)
         async with end(keys(ONE, clear=clear), source) as holder, end(keys(ONE, clear=clear)) as reader:
@@ -309,7 +309,7 @@ def test_key_rotation_closes_old_connections_and_allows_new_ones() -> None:
 
 
 def test_plain_pyzmq_with_the_right_keys_can_call() -> None:
-    """Other languages reach an agent with libzmq and four lines."""
+    """Clients in other languages need only libzmq and four lines of setup to call an agent."""
 
     async def main() -> None:
         async with end(keys(TWO, ONE)) as holder:
@@ -346,7 +346,7 @@ def test_forbidden_call_with_a_read_only_key_names_the_reason() -> None:
     asyncio.run(main())
 
 
-def test_host_with_many_refusals_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_with_many_failed_handshakes_is_temporarily_blocked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(router_socket, "REFUSALS_PER_S_MAX", 3)
 
     async def run() -> None:
@@ -376,8 +376,8 @@ def test_host_with_many_refusals_is_rate_limited(monkeypatch: pytest.MonkeyPatch
     asyncio.run(run())
 
 
-def test_a_connection_for_calls_carries_no_chunks() -> None:
-    """The loop would encrypt them, which takes it milliseconds each."""
+def test_chunk_read_over_an_encrypted_rpc_connection_is_refused() -> None:
+    """On such a connection the event loop would encrypt the chunks, blocking for milliseconds per chunk."""
 
     async def main() -> None:
         source = Chunks.filled(1, 1000)
@@ -390,7 +390,7 @@ def test_a_connection_for_calls_carries_no_chunks() -> None:
 
 
 def test_larger_records_are_sent_only_to_peers_that_advertise_them() -> None:
-    """Earlier releases say nothing, and refuse them."""
+    """Earlier releases do not advertise a record size, and reject larger records."""
     told = {None: RECORD_BYTES, b"": RECORD_BYTES, b"x": RECORD_BYTES, b"9" * 99: RECORD_BYTES, b"262144": 256 * KIB}
     for value, most in told.items():
         record_bytes = secure._record_bytes({} if value is None else {b"x-kvmesh-record": value})

@@ -1,4 +1,4 @@
-"""Shared memory between two processes: the handshake and who is refused, copies that stop, and death of either side."""
+"""The shared-memory backend: the handshake, access control, cancelled copies, and a crash of either process."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def closed(stranger: socket.socket) -> bool:
 
 # --- copying ---------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("size_bytes", [1, 1000, COPY_ON_LOOP_BYTES_MAX, COPY_ON_LOOP_BYTES_MAX + 1, 3 * MIB])
-def test_pieces_are_copied_and_hashed(size_bytes: int) -> None:
+def test_byte_ranges_are_copied_from_the_peers_arena_and_checksummed(size_bytes: int) -> None:
     async def main() -> None:
         async with pair() as made:
             mover = await made.mover()
@@ -117,7 +117,7 @@ def test_pieces_are_copied_and_hashed(size_bytes: int) -> None:
     asyncio.run(main())
 
 
-def test_thread_shares_keep_the_runs_of_a_chunk_together() -> None:
+def test_splitting_a_copy_across_threads_keeps_each_chunk_on_one_thread() -> None:
     a, b = (hashed_buffer(memoryview(bytearray(30))) for _ in range(2))
     pieces = [piece(0, 10, whole) for whole in (a, a, a, b, None, None, None)]
     cut = list(shares(pieces, 20))
@@ -125,7 +125,7 @@ def test_thread_shares_keep_the_runs_of_a_chunk_together() -> None:
     assert [each for share in cut for each in share] == pieces
 
 
-def test_a_copy_that_is_stopped_copies_no_further() -> None:
+def test_stopped_copy_writes_no_more_bytes() -> None:
     async def main() -> None:
         arena = np.ones(4 * COPY_STEP_BYTES, np.uint8).data
         threads = ThreadPoolExecutor(1)
@@ -188,7 +188,7 @@ def test_peer_arena_is_mapped_read_only() -> None:
     asyncio.run(main())
 
 
-def test_backend_without_an_arena_offers_nothing() -> None:
+def test_backend_without_an_arena_does_not_advertise_shared_memory() -> None:
     async def main() -> None:
         async with pair() as made:
             assert made.reader.offer() == b""
@@ -218,7 +218,7 @@ def test_each_shm_connection_failure_has_its_own_error() -> None:
     asyncio.run(main())
 
 
-def test_another_user_is_refused_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_and_holder_both_refuse_a_peer_with_a_different_uid(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with pair() as made:
             monkeypatch.setattr(os, "geteuid", lambda: 1_000_000)
@@ -244,7 +244,7 @@ def test_client_with_a_malformed_hello_is_disconnected(noise: bytes) -> None:
     asyncio.run(main())
 
 
-def test_silent_client_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_client_is_disconnected_after_the_handshake_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shm, "HANDSHAKE_TIMEOUT_S", 0.02)
 
     async def main() -> None:
@@ -255,7 +255,7 @@ def test_silent_client_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.run(main())
 
 
-def test_more_readers_than_the_bound_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readers_over_the_peer_limit_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     assert SHM_PEERS_MAX > 2
     monkeypatch.setattr(shm, "SHM_PEERS_MAX", 2)
 
@@ -336,7 +336,7 @@ def process(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
 
 @pytest.mark.slow  # starts a process
 @pytest.mark.cluster
-def test_a_reader_that_is_killed_gives_its_leases_back_at_once() -> None:
+def test_killed_readers_leases_are_released_without_waiting_for_expiry() -> None:
     async def main() -> None:
         source = Chunks.filled(8, MIB)
         mapped = MappedChunks(source)
@@ -358,7 +358,7 @@ def test_a_reader_that_is_killed_gives_its_leases_back_at_once() -> None:
 
 @pytest.mark.slow  # starts a process
 @pytest.mark.cluster
-def test_a_holder_that_is_killed_ends_the_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_ends_when_the_holder_process_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(taking, "BATCH_BYTES_MAX", 4 * MIB)
 
     async def main() -> None:

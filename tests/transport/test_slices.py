@@ -1,4 +1,4 @@
-"""Slices of a chunk against numpy's own indexing."""
+"""Extraction of slices (some layers or KV heads) from a chunk, checked against NumPy indexing."""
 
 from __future__ import annotations
 
@@ -38,6 +38,6 @@ def test_contiguous_slice_is_not_copied() -> None:
         chunk[part.offset_bytes + KIB // 2] = 0
 
 
-def test_runs_beyond_the_chunk_are_never_read() -> None:
+def test_slice_that_extends_past_the_chunk_raises_value_error() -> None:
     with pytest.raises(ValueError, match="size of buffer"):
         extract_slice(memoryview(bytearray(100)), Slice(0, 10, 31, 4))

@@ -1,4 +1,4 @@
-"""System calls by their numbers, and the NUMA policy of an arena."""
+"""Raw system calls, invoked by syscall number, and the NUMA memory policy of an arena."""
 
 import ctypes
 import errno
@@ -82,7 +82,7 @@ def test_syscall_numbers_match_the_kernel_headers(machine: str, header: str) -> 
 
 
 @needs_numa
-def test_an_arena_is_interleaved_in_every_mapping() -> None:
+def test_numa_interleave_policy_applies_to_a_second_mapping_of_the_arena() -> None:
     with closing(Arena.create(MIB)) as arena, closing(Arena(arena.fileno(), MIB, writable=True)) as engine:
         assert policy(engine).startswith("interleave:")
     assert thread_mode() == syscalls.MPOL_DEFAULT
@@ -96,7 +96,7 @@ def test_interleave_thread_affects_only_the_calling_thread() -> None:
 
 
 @needs_numa
-def test_operators_numa_policy_is_kept() -> None:
+def test_arena_does_not_override_an_explicitly_set_numa_policy() -> None:
     def create() -> str:
         syscalls._call("set_mempolicy", MPOL_LOCAL, 0, 0)
         with closing(Arena.create(MIB)) as arena:
@@ -117,7 +117,7 @@ def test_only_numa_nodes_with_cpus_are_used(
     assert (int.from_bytes(data, "little"), 8 * len(data)) == (mask, bits - 1)
 
 
-def test_an_arena_works_where_policies_and_advice_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arena_works_when_numa_syscalls_and_madvise_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     call = syscalls._call
 
     def refuse(name: str, *arguments: int | bytes) -> int:

@@ -1,4 +1,4 @@
-"""What only the ZeroMQ transport has: a port, connections, and a thread."""
+"""Behaviour specific to the ZeroMQ transport: its listening port, its connections and its receiver thread."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.transport.strangers import bulk_links, transport
 
 # --- the port ----------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "example.org", ""])
-def test_listening_beyond_loopback_without_a_key_is_refused(host: str) -> None:
+def test_listening_on_a_non_loopback_address_requires_a_cluster_key(host: str) -> None:
     with pytest.raises(SettingsError, match="cannot listen on"):
         asyncio.run(open_zmq(host, 0, None, echo))
 
@@ -64,7 +64,7 @@ def test_calls_and_reads_work_over_ipv6() -> None:
 
 
 @pytest.mark.parametrize("address", ["", "nowhere", "127.0.0.1", "127.0.0.1:99999", "[::1]", "a b:1", "h:1;h:2"])
-def test_invalid_address_is_unreachable(address: str) -> None:
+def test_invalid_peer_address_fails_calls_and_reads(address: str) -> None:
     async def main() -> None:
         async with transport() as node:
             with pytest.raises(UnreachableError, match=r"address|cannot connect"):
@@ -94,7 +94,7 @@ def full() -> Iterator[str]:
 @pytest.mark.parametrize(
     ("peer", "module", "timeout"), [(full, zmq_links, "CONNECT_TIMEOUT_S"), (mute, zmtp, "HANDSHAKE_TIMEOUT_S")]
 )
-def test_a_peer_is_lost_if_connect_or_handshake_times_out(monkeypatch, peer, module, timeout) -> None:
+def test_peer_is_unreachable_if_connect_or_handshake_times_out(monkeypatch, peer, module, timeout) -> None:
     monkeypatch.setattr(module, timeout, 0.05)
 
     async def main() -> None:
@@ -108,8 +108,8 @@ def test_a_peer_is_lost_if_connect_or_handshake_times_out(monkeypatch, peer, mod
     asyncio.run(main())
 
 
-def test_call_after_a_pause_replaces_a_connection_about_to_time_out() -> None:
-    """Whoever asks now and then has a loop that stands still between two questions, and answers no heartbeat."""
+def test_call_reconnects_if_the_idle_connection_is_near_its_heartbeat_timeout() -> None:
+    """An occasional caller does not run its event loop between calls, so it does not answer heartbeats."""
 
     async def main() -> None:
         async with transport() as caller, transport() as peer:
@@ -124,7 +124,7 @@ def test_call_after_a_pause_replaces_a_connection_about_to_time_out() -> None:
     asyncio.run(main())
 
 
-def test_timely_response_counts_although_the_loop_was_blocked() -> None:
+def test_response_that_arrives_while_the_event_loop_is_blocked_does_not_time_out() -> None:
     def serve(peer: zmq.Socket[bytes], rest_s: float = 0.0) -> None:
         identity, header, request = peer.recv_multipart()
         message, _ = decode_at_holder([header, request])
@@ -177,7 +177,7 @@ def test_concurrent_reads_spread_over_a_bounded_number_of_connections() -> None:
     asyncio.run(main())
 
 
-def test_internal_error_ends_reads_but_not_calls(
+def test_internal_receiver_error_fails_reads_but_calls_keep_working(
     receiver: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:
@@ -199,7 +199,7 @@ def test_internal_error_ends_reads_but_not_calls(
 
 
 def test_opening_and_closing_leaks_nothing() -> None:
-    """What is left of threads, descriptors and contexts is for the leak detector to find; here: no object is either."""
+    """Checks for leaked transport objects. The leak detector checks for leaked threads, descriptors and contexts."""
 
     def transports() -> list[ZmqTransport]:
         gc.collect()
@@ -220,7 +220,7 @@ def test_opening_and_closing_leaks_nothing() -> None:
     assert all(one in before for one in transports())
 
 
-def test_close_never_blocks_the_loop() -> None:
+def test_close_returns_promptly_during_a_read() -> None:
     async def main() -> None:
         source = Chunks.filled(60, MIB)
         async with transport(source) as holder:

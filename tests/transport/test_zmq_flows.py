@@ -1,4 +1,4 @@
-"""Whose message goes next on one connection: order within a flow, turns between them, and nobody waits for ever."""
+"""Fair queuing of the flows (message streams) on one connection: FIFO within a flow, and no flow starves."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvmesh.transport.zmq.zmtp import Buffer
 from tests.transport.outboxes import LARGE, Gate, Ways, hear, in_thread, really_send
 
 
-def test_flows_of_one_connection_take_turns_and_keep_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flows_on_one_connection_are_interleaved_and_each_stays_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         with Gate() as gate:
 
@@ -38,7 +38,7 @@ def test_flows_of_one_connection_take_turns_and_keep_their_order(monkeypatch: py
     asyncio.run(main())
 
 
-def test_late_flow_catches_up_without_starving_others() -> None:
+def test_new_flow_gets_priority_for_one_window_without_starving_older_flows() -> None:
     flows, sending = FairQueue(), deque[Buffer]()
     window = OLDEST_FLOW_EVERY + 10  # in messages
     for place in range(40):

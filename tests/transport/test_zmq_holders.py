@@ -1,4 +1,4 @@
-"""Holders that lie, refuse, or speak another version: the read ends, and nothing wrong is written."""
+"""Holders that send invalid data, refuse, or use another protocol version: the read ends with no buffer corrupted."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def lies() -> Iterator[tuple[str, list[bytes | Message]]]:
 
 
 @pytest.mark.parametrize("lie", [pytest.param(lie, id=name) for name, lie in lies()])
-def test_invalid_item_from_the_holder_ends_the_read(lie: list[bytes | Message]) -> None:
+def test_invalid_piece_from_the_holder_cancels_the_read_and_writes_nothing(lie: list[bytes | Message]) -> None:
     heard: list[Message] = []
 
     def reply(parts: list[bytes]) -> list[list[bytes]]:
@@ -56,7 +56,7 @@ def test_invalid_item_from_the_holder_ends_the_read(lie: list[bytes | Message]) 
     asyncio.run(main())
 
 
-def test_garbage_on_a_read_is_counted_and_the_rest_still_lands() -> None:
+def test_malformed_messages_during_a_read_are_counted_and_skipped() -> None:
     good = [encode(Bulk(V, 1, [Item(0, 1, 0, 0, 0)]))]
 
     def reply(_: list[bytes]) -> list[list[bytes]]:
@@ -77,7 +77,7 @@ def test_garbage_on_a_read_is_counted_and_the_rest_still_lands() -> None:
     asyncio.run(main())
 
 
-def test_a_holder_that_refuses_ends_the_read(caplog: pytest.LogCaptureFixture) -> None:
+def test_refusal_from_the_holder_ends_the_read_and_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with peer(lambda _: [[encode(Refusal(V, 1, "too busy"))]]) as address, transport() as reader:
             assert await collect(reader.read(address, wants([0], 10), deadline_s=1000)) == {}
@@ -119,7 +119,7 @@ def test_caller_ignores_unsolicited_responses_and_garbage() -> None:
     asyncio.run(main())
 
 
-def test_late_pieces_of_a_cancelled_read_change_nothing() -> None:
+def test_data_that_arrives_after_a_read_is_cancelled_is_discarded() -> None:
     started = asyncio.Event()
 
     def reply(parts: list[bytes]) -> list[list[bytes]]:

@@ -1,4 +1,4 @@
-"""What goes out of the mesh port, and connections that end while much is under way."""
+"""Outgoing traffic on a node's listening port, and connections that close with a lot of data in flight."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ async def stuck_reader() -> AsyncIterator[tuple[Chunks, Plain]]:
 
 
 @ends
-def test_loans_to_a_stalled_reader_are_released_on_disconnect(resets: bool) -> None:
+def test_chunks_leased_to_a_stalled_reader_are_released_on_disconnect(resets: bool) -> None:
     async def main() -> None:
         async with stuck_reader() as (source, plain):
             plain.end(resets=resets)
@@ -106,7 +106,7 @@ def test_loans_to_a_stalled_reader_are_released_on_disconnect(resets: bool) -> N
     asyncio.run(main())
 
 
-def test_cancel_drops_queued_chunks_of_read() -> None:
+def test_cancelling_a_read_drops_its_chunks_from_the_send_queue() -> None:
     async def main() -> None:
         async with stuck_reader() as (source, plain):
             await plain.say(frames(encode(Cancel(MESH_PROTOCOL_VERSION, 1))))
@@ -123,7 +123,7 @@ def test_cancel_drops_queued_chunks_of_read() -> None:
 
 @ends
 def test_peer_that_disconnects_during_a_send_leaks_nothing(resets: bool) -> None:
-    """With luck, at a moment that no other test thinks of; test_zmq_sending.py has those that are known."""
+    """May hit a race that no other test covers. test_zmq_sending.py tests the known races deterministically."""
 
     async def main() -> None:
         async with Node(echoes=False) as node:

@@ -1,4 +1,7 @@
-"""The holder's turns: fair, within the credit and the lease, and ended when the reader is of no use."""
+"""`ReadScheduler`, which sends a holder's chunks to its readers.
+
+It serves readers fairly, respects each read's flow-control credit and lease, and drops stalled or lost readers.
+"""
 
 from __future__ import annotations
 
@@ -156,7 +159,7 @@ def test_holder_sends_as_much_as_the_credit_allows(size: int, window: int) -> No
     run(test)
 
 
-def test_readers_get_equal_bytes_whatever_they_request() -> None:
+def test_readers_get_equal_bandwidth_regardless_of_request_pattern() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(16, MIB)
         source.add(100, pattern(100, 3000))
@@ -201,7 +204,7 @@ def test_32_readers_get_equal_shares_and_none_starves() -> None:
     run(test)
 
 
-def test_chunk_verification_does_not_block_the_loop() -> None:
+def test_checksum_verification_does_not_block_the_event_loop() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(1, MIB)
         may_verify = threading.Event()
@@ -219,7 +222,7 @@ def test_chunk_verification_does_not_block_the_loop() -> None:
     run(test)
 
 
-def test_only_adjacent_slices_of_a_chunk_share_its_verification() -> None:
+def test_only_consecutive_slices_of_a_chunk_share_one_checksum_verification() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, counters: Counters) -> None:
         source.fill(2, 300 * KIB)
         one, two = Slice(0, 1000), Slice(10, 7, 100, 500)
@@ -257,7 +260,7 @@ def test_only_adjacent_slices_of_a_chunk_share_its_verification() -> None:
     ],
 )
 @pytest.mark.parametrize("window", [READ_WINDOW_BYTES_MIN, 16 * MIB])
-def test_parts_arrive_in_pieces(part: Slice, window: int) -> None:
+def test_slice_is_sent_in_ordered_frames_sized_to_the_credit_window(part: Slice, window: int) -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         size = 6 * MIB + 1
         source.fill(1, size)
@@ -325,7 +328,7 @@ def test_served_read_expires_with_its_lease() -> None:
     run(test)
 
 
-def test_a_chunk_is_leased_only_when_its_turn_comes() -> None:
+def test_chunks_are_leased_lazily_just_before_they_are_sent() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(100, MIB)
         assert read(scheduler, b"r", 1, range(100), MIB) is None
@@ -338,7 +341,7 @@ def test_a_chunk_is_leased_only_when_its_turn_comes() -> None:
     run(test)
 
 
-def test_loan_is_held_until_all_its_buffers_are_freed() -> None:
+def test_chunk_stays_leased_until_all_its_send_buffers_are_freed() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(1, 200 * KIB)
         assert read(scheduler, b"r", 1, [0], 200 * KIB) is None
@@ -353,7 +356,7 @@ def test_loan_is_held_until_all_its_buffers_are_freed() -> None:
     run(test)
 
 
-def test_a_reader_without_credit_is_dropped_in_time() -> None:
+def test_reader_that_grants_no_credit_is_dropped_after_the_idle_timeout() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, counters: Counters) -> None:
         source.fill(10, MIB)
         assert read(scheduler, b"r", 1, range(10), MIB) is None
@@ -401,7 +404,7 @@ def test_credit_over_the_limit_ends_the_read() -> None:
     run(test)
 
 
-def test_a_reader_may_grant_more_than_it_began_with() -> None:
+def test_reader_may_grant_credit_beyond_its_initial_window() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(4, 8 * MIB)
         assert read(scheduler, b"r", 1, range(4), 8 * MIB, 16 * MIB) is None
@@ -434,7 +437,7 @@ def test_reads_over_the_serving_limits_are_refused(monkeypatch: pytest.MonkeyPat
     run(test)
 
 
-def test_a_read_that_cannot_be_served_ends_no_other(caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_in_one_read_does_not_affect_other_reads(caplog: pytest.LogCaptureFixture) -> None:
     class Broken(Chunks):
         def lend(self, wanted: bytes) -> CountedLoan | None:
             loan = super().lend(wanted)

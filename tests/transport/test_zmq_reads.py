@@ -1,4 +1,4 @@
-"""What comes over a bulk connection, byte by byte: bodies in any cut, peers that stop in the middle, and names."""
+"""Receiving chunk data over TCP: arbitrary fragmentation, peers that stop mid-frame, and host name resolution."""
 
 from __future__ import annotations
 
@@ -54,10 +54,10 @@ def whole(index: int, sum_: int = SUM) -> Item:
 # --- bodies ------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("turn_bytes", [1, 999, 1 << 20])
 @pytest.mark.parametrize("at_once", [1, 7, 1000, 100_000])
-def test_payload_frames_need_not_line_up_with_items(
+def test_payload_frames_need_not_align_with_chunk_boundaries(
     turn_bytes: int, at_once: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Three chunks in five parts, in packets of any size."""
+    """Three chunks are split across five payload frames, which arrive in packets of various sizes."""
     monkeypatch.setattr(zmq_reads, "TURN_BYTES", max(turn_bytes, at_once // 10))
     stream = CONTENT * 3
     cuts = [0, 1, 2900, 3100, 3100, len(stream)]
@@ -85,8 +85,8 @@ def test_payload_frames_need_not_line_up_with_items(
 
 
 @pytest.mark.slow  # the deadline must pass, and be long enough for a busy machine
-def test_landed_chunks_are_reported_before_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The deadline runs from the call, also if the thread is busy and the read begins late."""
+def test_received_chunks_are_reported_before_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The deadline is measured from the `read` call, even if a busy receiver thread starts the read late."""
     monkeypatch.setattr(zmq_reads, "REPORT_S_MAX", 1e9)
     monkeypatch.setattr(zmq_reads, "REPORT_SHARE", 1e15)
 
@@ -123,7 +123,7 @@ def test_corrupt_chunk_is_reported_to_holder() -> None:
 
 
 # --- peers that stop in the middle, or go on too long --------------------------------------------------------------
-def test_a_connection_cut_in_mid_frame_ends_the_read() -> None:
+def test_disconnect_mid_frame_ends_the_read() -> None:
     async def say(writer: asyncio.StreamWriter) -> None:
         writer.write(frames(bulk(whole(1), whole(0)), CONTENT + CONTENT)[:-1500])
         await writer.drain()
@@ -142,7 +142,7 @@ def test_a_connection_cut_in_mid_frame_ends_the_read() -> None:
     asyncio.run(main())
 
 
-def test_a_reset_ends_the_read() -> None:
+def test_tcp_reset_ends_the_read() -> None:
     async def say(writer: asyncio.StreamWriter) -> None:
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         writer.transport.abort()
@@ -155,7 +155,7 @@ def test_a_reset_ends_the_read() -> None:
     asyncio.run(main())
 
 
-def test_a_peer_silent_in_mid_frame_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_that_stalls_mid_frame_is_dropped_by_the_heartbeat_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmtp, "HEARTBEAT_TIMEOUT_S", 0.05)
     monkeypatch.setattr(zmtp, "HEARTBEAT_INTERVAL_S", 0.02)
     monkeypatch.setattr(zmq_links, "HEARTBEAT_INTERVAL_S", 0.02)
@@ -174,7 +174,7 @@ def test_a_peer_silent_in_mid_frame_is_lost(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.slow  # longer than a time-out that is long enough for a busy machine
 def test_slow_connection_is_not_mistaken_for_a_silent_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Many bytes are waited for together; what comes in drops must be seen all the same."""
+    """The receiver waits for large amounts of data at a time, but a trickle must still count as activity."""
     monkeypatch.setattr(zmtp, "HEARTBEAT_TIMEOUT_S", 0.5)
     monkeypatch.setattr(zmtp, "HEARTBEAT_INTERVAL_S", 0.02)
     monkeypatch.setattr(zmq_links, "HEARTBEAT_INTERVAL_S", 0.02)
@@ -197,7 +197,7 @@ def test_slow_connection_is_not_mistaken_for_a_silent_one(monkeypatch: pytest.Mo
 
 
 def test_rest_of_a_frame_is_discarded_after_the_read_closes() -> None:
-    """A peer stalls in mid frame; the read is given up; what comes then is dropped, and the connection goes on."""
+    """The peer stalls mid-frame and the read is abandoned. The late bytes are dropped; the connection stays usable."""
     first = frames(bulk(whole(0)), CONTENT)
     closed = asyncio.Event()
 
@@ -233,7 +233,7 @@ MISFITS: dict[str, tuple[bytes | Message, ...]] = {
 
 
 @pytest.mark.parametrize("message", [pytest.param(message, id=name) for name, message in MISFITS.items()])
-def test_mismatched_message_ends_only_its_read(message: tuple[bytes | Message, ...]) -> None:
+def test_response_that_does_not_match_the_request_fails_only_that_read(message: tuple[bytes | Message, ...]) -> None:
     second = asyncio.Event()
 
     async def say(writer: asyncio.StreamWriter) -> None:
@@ -293,7 +293,7 @@ def test_unexpected_payload_is_counted_and_dropped() -> None:
 
 
 # --- both ways: heartbeats, and peers that do not read -------------------------------------------------------------
-def test_reads_beyond_the_limit_of_two_connections_are_served(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_reads_exceeding_the_per_connection_limit_all_succeed(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (zmq_links, read_scheduler):
         monkeypatch.setattr(module, "READS_PER_CONNECTION_MAX", 4)
     size = 300 * KIB
@@ -311,7 +311,7 @@ def test_reads_beyond_the_limit_of_two_connections_are_served(monkeypatch: pytes
 
 @pytest.mark.slow  # two time-outs must pass that are long enough for a busy machine
 def test_heartbeats_keep_an_idle_connection_alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A real ROUTER that insists on signs of life, and a reader that does."""
+    """Both the reader and the peer, a real libzmq ROUTER socket, enforce a heartbeat timeout."""
     monkeypatch.setattr(zmtp, "HEARTBEAT_TIMEOUT_S", 1.0)
     monkeypatch.setattr(zmtp, "HEARTBEAT_INTERVAL_S", 0.02)
     monkeypatch.setattr(zmq_links, "HEARTBEAT_INTERVAL_S", 0.02)
@@ -374,8 +374,11 @@ def test_read_request_that_overflows_the_send_queue_is_refused(monkeypatch: pyte
     asyncio.run(main())
 
 
-def test_buffered_messages_are_handled_in_next_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Many messages come with one system call that uses the share up: nothing but memory tells of the rest."""
+def test_messages_left_in_the_receive_buffer_are_handled_without_new_socket_data(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """One system call receives many messages and exhausts the connection's per-turn byte budget. The remaining
+    messages are already buffered, so no socket event announces them."""
     monkeypatch.setattr(zmq_reads, "TURN_BYTES", 1)
 
     async def say(writer: asyncio.StreamWriter) -> None:
@@ -388,8 +391,8 @@ def test_buffered_messages_are_handled_in_next_turn(monkeypatch: pytest.MonkeyPa
     asyncio.run(main())
 
 
-def test_a_connection_gets_no_more_than_its_share_of_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While another one has a read. A connection that is alone gets whole frames."""
+def test_receiver_limits_the_bytes_per_connection_in_each_round_robin_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The budget applies while another connection has an active read. A sole connection receives whole frames."""
     monkeypatch.setattr(zmq_reads, "TURN_BYTES", 10 * KIB)
     turns: list[int] = []
     receive = zmq_reads.ReadReceiver.receive
@@ -418,7 +421,7 @@ def test_a_connection_gets_no_more_than_its_share_of_a_turn(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("said", [frames(b"") * 40_000, b"\x04\x02\x01x" * 40_000], ids=["messages", "commands"])
-def test_tiny_frames_count_against_a_connections_turn(said: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tiny_frames_count_against_the_per_turn_receive_budget(said: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     turns: list[int] = []
     receive = zmq_reads.ReadReceiver.receive
 
@@ -478,7 +481,7 @@ def test_slow_dns_lookup_blocks_no_other_read(monkeypatch: pytest.MonkeyPatch) -
     asyncio.run(main())
 
 
-def test_late_dns_result_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dns_result_that_arrives_after_transport_close_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     go_on, asked = threading.Event(), threading.Event()
 
     def slow(host: str, port: int) -> None:

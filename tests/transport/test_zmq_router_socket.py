@@ -1,7 +1,7 @@
-"""The mesh port: whatever connects, and however its bytes are cut.
+"""Incoming traffic on a node's listening port: any kind of client, and any fragmentation of the byte stream.
 
-The port is tested alone (mesh_ports.py). Time is a test's own wherever the port would wait for seconds. What goes out
-of it, and how connections end, is in test_zmq_port_ends.py.
+The port is tested in isolation (see mesh_ports.py), with a fake clock wherever it would wait for seconds.
+test_zmq_port_ends.py covers outgoing traffic and disconnects.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ def test_messages_sent_byte_by_byte_are_reassembled(at_once: int, rng: random.Ra
 
 
 @pytest.mark.parametrize("largest", [300, 5000, 3 * STAGE_BYTES, 100 * KIB])
-def test_messages_in_any_segments_are_whole_and_in_order(largest: int, rng: random.Random) -> None:
-    """Several peers at once, each with messages of its own, of which every system call brings any number of bytes."""
+def test_randomly_fragmented_messages_are_delivered_intact_and_in_order(largest: int, rng: random.Random) -> None:
+    """Several peers send different messages concurrently, and each system call receives a random number of bytes."""
 
     def sizes() -> Iterator[int]:
         mine = random.Random(rng.random())
@@ -97,7 +97,7 @@ def _short(parts: list[bytes]) -> list[bytes]:
 
 
 def test_message_sent_with_greeting_is_answered_after_handshake() -> None:
-    """A peer that says everything at once: its first message must not be answered before it is told `READY`."""
+    """The peer pipelines its handshake and first message. The port must send `READY` before the response."""
 
     async def main() -> None:
         async with Node() as node:
@@ -109,7 +109,7 @@ def test_message_sent_with_greeting_is_answered_after_handshake() -> None:
     asyncio.run(main())
 
 
-def test_port_sends_greeting_first() -> None:
+def test_server_sends_its_zmtp_greeting_without_waiting_for_the_client() -> None:
     async def main() -> None:
         async with Node() as node:
             with Plain(node.address) as plain:
@@ -245,8 +245,10 @@ def test_accept_is_retried_when_no_descriptor_is_free(closes: bool, monkeypatch:
     asyncio.run(main())
 
 
-def test_peer_with_many_queued_chunks_is_not_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a path that pauses for some seconds, a heartbeat is due while they wait."""
+def test_ping_from_a_peer_with_a_long_send_queue_is_answered_without_disconnect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """If the network stalls for a few seconds, a heartbeat becomes due while the chunks are still queued."""
     monkeypatch.setattr(zmq_port, "SEND_QUEUE_BUFFERS", 8)
 
     async def main() -> None:
@@ -317,7 +319,7 @@ def test_handshake_timeout_closes_the_connection(said: bytes, monkeypatch: pytes
         pytest.param(frames(b"head", bytes(100 * KIB))[:-1], 9 + 100 * KIB - 1, id="in a payload"),
     ],
 )
-def test_port_pings_a_silent_peer_and_then_drops_it(
+def test_server_pings_a_silent_peer_and_then_disconnects_it(
     unfinished: bytes, taken_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = Clock(monkeypatch)
@@ -352,7 +354,7 @@ def test_port_pings_a_silent_peer_and_then_drops_it(
 
 
 # --- libzmq ------------------------------------------------------------------------------------------------------
-def test_port_serves_libzmq_dealers_and_plain_sockets(rng: random.Random) -> None:
+def test_server_accepts_libzmq_dealer_and_raw_tcp_clients(rng: random.Random) -> None:
     async def zmq_dealer(address: str, said: list[list[bytes]]) -> None:
         with Stranger(zmq.DEALER, address) as dealer:
             for parts in said:

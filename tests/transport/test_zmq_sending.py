@@ -1,7 +1,7 @@
-"""The thread that sends bulk, and the loop's way to it: order, fairness, and what becomes of a connection that ends.
+"""The sender thread for large messages, and the event loop's handoff to it: ordering, fairness and disconnects.
 
-Where the outcome depends on who is first, loop or thread, the test makes it so: it holds the thread in `_send`, or
-where it lets go of an outbox.
+Where the outcome depends on a race between the event loop and the thread, the test forces the order: it blocks the
+thread in `_send`, or at the point where the thread releases an outbox (a connection's send queue).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.transport.outboxes import LARGE, Gate, Ways, end_of, hear, in_thread,
 
 
 # --- order -------------------------------------------------------------------------------------------------------
-def test_bytes_keep_their_order_from_loop_to_thread_and_back() -> None:
+def test_byte_order_is_kept_across_handoffs_between_event_loop_and_sender_thread() -> None:
     async def main() -> None:
         async with Ways() as made:
             outbox, reading = made.connect()
@@ -52,7 +52,7 @@ def test_bytes_keep_their_order_from_loop_to_thread_and_back() -> None:
     asyncio.run(main())
 
 
-def test_bytes_keep_their_order_whatever_their_sizes(rng: random.Random) -> None:
+def test_messages_of_mixed_sizes_are_sent_in_order(rng: random.Random) -> None:
     sizes = (1, 100, 4 * KIB, 20 * KIB, LARGE)
 
     async def main() -> None:
@@ -73,12 +73,12 @@ def test_bytes_keep_their_order_whatever_their_sizes(rng: random.Random) -> None
     asyncio.run(main())
 
 
-def test_loop_sends_small_messages_and_the_thread_large_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_loop_sends_small_messages_and_sender_thread_sends_large_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     senders: list[bool] = []
     takes: list[int] = []
 
     def send(outbox: Outbox, *_: int) -> None:
-        """A socket that takes so many bytes of a buffer, and then all."""
+        """Simulate a socket that first accepts only the byte counts in `takes`, and then everything."""
         senders.append(in_thread())
         if takes:
             outbox.sending[0] = memoryview(outbox.sending[0])[takes.pop() :]
@@ -131,12 +131,12 @@ def test_blocked_send_waits_for_writable_socket(monkeypatch: pytest.MonkeyPatch)
     asyncio.run(main())
 
 
-def test_sender_thread_never_pushes_outbox_owned_by_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loop says more in the very moment in which the thread lets go of the outbox."""
+def test_sender_thread_never_sends_from_a_queue_that_the_event_loop_owns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The event loop sends more data at the exact moment when the thread releases the connection's send queue."""
     pushes: list[bool] = []
 
     class Letting:
-        """A lock that holds the thread up right after it has let go of the outbox."""
+        """A lock that blocks the sender thread right after it has released the outbox."""
 
         def __init__(self, outbox: Outbox) -> None:
             self.outbox = outbox
@@ -260,7 +260,9 @@ def test_queued_buffers_are_held_by_reference_until_close() -> None:
 
 
 @pytest.mark.parametrize("how", ["all goes out", "some goes out", "nothing goes out", "the connection has failed"])
-def test_connection_that_ends_during_a_threaded_send_is_closed(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_socket_close_is_deferred_until_the_sender_threads_send_returns(
+    how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def main() -> None:
         async with Ways() as made:
             outbox, _ = made.connect()
@@ -314,7 +316,7 @@ def test_disconnected_peer_leaks_nothing(resets: bool) -> None:
 
 @pytest.mark.parametrize("who", ["loop", "thread"])
 def test_nothing_is_sent_after_an_error_in_mid_frame(who: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An error that is not the connection's end (no memory; a page that cannot be read) leaves a hole in the bytes."""
+    """A send error other than a disconnect (out of memory, an unreadable page) leaves a gap in the byte stream."""
     failed = threading.Event()
 
     def send(outbox: Outbox, *_: int) -> None:
@@ -337,7 +339,7 @@ def test_nothing_is_sent_after_an_error_in_mid_frame(who: str, monkeypatch: pyte
     asyncio.run(main())
 
 
-def test_reused_descriptor_belongs_to_the_new_connection() -> None:
+def test_new_connection_that_reuses_a_file_descriptor_sends_correctly() -> None:
     async def main() -> None:
         async with Ways() as made:
             for round_ in range(4):
@@ -402,7 +404,7 @@ def test_internal_error_closes_only_one_connection(
 
 
 @pytest.mark.parametrize("closes_first", [False, True])
-def test_loop_still_sends_and_stops_after_sender_thread_fails(
+def test_event_loop_can_still_send_and_shut_down_after_sender_thread_crashes(
     closes_first: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     really_turn = Sender._turn

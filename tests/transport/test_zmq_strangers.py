@@ -1,4 +1,4 @@
-"""Strangers at the port, and readers that are of no use: all counted, none of harm."""
+"""Misbehaving clients and stalled readers are counted in the node's statistics and do not disrupt the node."""
 
 from __future__ import annotations
 
@@ -173,7 +173,7 @@ def test_caller_with_another_protocol_version_gets_a_refusal() -> None:
     asyncio.run(main())
 
 
-def test_calls_beyond_the_bounds_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_over_the_client_or_server_concurrency_limit_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq_serve, "CALLS_PER_PEER_MAX", 1)
     monkeypatch.setattr(zmq_calls, "CALLS_PER_PEER_MAX", 3)
 
@@ -196,7 +196,7 @@ def test_calls_beyond_the_bounds_are_refused(monkeypatch: pytest.MonkeyPatch) ->
     asyncio.run(main())
 
 
-def test_call_during_close_is_not_handled() -> None:
+def test_call_that_arrives_during_shutdown_does_not_reach_the_handler() -> None:
     async def main() -> None:
         began, asked_to_end, may_end = asyncio.Event(), asyncio.Event(), asyncio.Event()
         calls: list[bytes] = []
@@ -233,7 +233,9 @@ def test_call_during_close_is_not_handled() -> None:
     asyncio.run(main())
 
 
-def test_corruption_reports_reach_source_and_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corruption_reports_reach_the_chunk_source_and_are_rate_limited_per_peer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(zmq_serve, "SUSPECTS_PER_SWEEP_MAX", 3)
 
     async def main() -> None:
@@ -272,7 +274,7 @@ def test_chunk_source_error_is_logged_and_the_connection_survives(caplog: pytest
 
 
 # --- readers that are of no use -----------------------------------------------------------------------------------
-def test_a_reader_that_never_grants_gets_its_window_and_no_more() -> None:
+def test_reader_that_grants_no_credit_receives_only_its_initial_window() -> None:
     async def main() -> None:
         source = Chunks.filled(60, MIB)
         async with transport(source) as node:
@@ -289,7 +291,7 @@ def test_a_reader_that_never_grants_gets_its_window_and_no_more() -> None:
     asyncio.run(main())
 
 
-def test_a_reader_that_grants_nothing_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_that_grants_no_credit_is_dropped_with_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq_serve, "SWEEP_INTERVAL_S", 0.01)
     monkeypatch.setattr(ReadScheduler.sweep, "__defaults__", (0.05,))
 
@@ -307,7 +309,7 @@ def test_a_reader_that_grants_nothing_is_dropped(monkeypatch: pytest.MonkeyPatch
     asyncio.run(main())
 
 
-def test_a_read_is_kept_no_longer_than_its_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_holder_aborts_a_read_when_its_lease_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq_serve, "SWEEP_INTERVAL_S", 0.01)
 
     async def main() -> None:
@@ -324,7 +326,7 @@ def test_a_read_is_kept_no_longer_than_its_lease(monkeypatch: pytest.MonkeyPatch
     asyncio.run(main())
 
 
-def test_a_reader_that_disappears_is_forgotten() -> None:
+def test_disconnected_readers_state_and_leased_chunks_are_released() -> None:
     async def main() -> None:
         source = Chunks.filled(60, MIB)
         handler = Endless()

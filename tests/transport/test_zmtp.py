@@ -1,4 +1,4 @@
-"""The connecting side of ZMTP against golden bytes, in any fragments, and against whatever a liar may say."""
+"""The client side of ZMTP (ZeroMQ's wire protocol): golden bytes, arbitrary fragmentation and malformed input."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_greeting_and_handshake_follow_zmtp() -> None:
     assert bytes(connection.outgoing) == GREETING + OUR_READY
 
 
-def test_messages_wait_for_the_handshake() -> None:
+def test_outgoing_messages_are_queued_until_the_handshake_completes() -> None:
     connection = ZmtpConnection(Null())
     connection.open(0.0)
     assert connection.send(b"early", bytes(300))
@@ -132,7 +132,7 @@ def test_later_zmtp_version_with_other_padding_and_metadata_is_accepted() -> Non
     assert opened(greeting + frame(4, ready)).ready
 
 
-def test_a_ping_is_answered_with_its_context() -> None:
+def test_pong_echoes_the_context_bytes_of_the_ping() -> None:
     connection = opened()
     assert drain(connection, b"\x04\x0b\x04PING\0\x64abcd") == []
     assert bytes(connection.outgoing) == b"\x04\x09\x04PONGabcd"
@@ -267,7 +267,7 @@ def test_handshake_times_out() -> None:
         connection.tick(100.0 + HANDSHAKE_TIMEOUT_S)
 
 
-def test_silent_peer_is_pinged_and_then_lost() -> None:
+def test_silent_peer_is_pinged_and_then_times_out() -> None:
     connection = opened()
     connection.received_s = 50.0
     connection.tick(50.0)
@@ -286,8 +286,8 @@ def test_silent_peer_is_pinged_and_then_lost() -> None:
     connection.tick(50.0 + HEARTBEAT_TIMEOUT_S)
 
 
-def test_sending_peer_gets_heartbeats_too() -> None:
-    """Behind megabytes that a slow path has not carried yet its own PING stands in line, and so does our PONG."""
+def test_heartbeats_are_sent_even_while_the_peer_keeps_sending_data() -> None:
+    """On a slow network, the peer's own PING is queued behind megabytes of data, which also delays our PONG."""
     connection = opened()
     said: list[float] = []
     for now in range(60):
@@ -301,7 +301,7 @@ def test_sending_peer_gets_heartbeats_too() -> None:
     assert connection.due_s == said[-1] + HEARTBEAT_INTERVAL_S
 
 
-def test_another_mechanism_has_its_own_commands() -> None:
+def test_custom_security_mechanism_exchanges_its_own_handshake_commands() -> None:
     class Riddle:
         name = b"RIDDLE"
         as_server = False
@@ -324,7 +324,7 @@ def test_another_mechanism_has_its_own_commands() -> None:
     assert bytes(connection.outgoing[zmtp.GREETING_BYTES :]) == b"\x04\x04\x03ASK\x04\x08\x05GUESS12\x04\x07\x05GUESS3"
 
 
-def test_a_quiet_connection_pings_rarely_but_notices_a_dead_peer_when_it_is_used() -> None:
+def test_quiet_mode_pings_rarely_but_detects_a_dead_peer_on_next_use() -> None:
     connection = opened()
     connection.is_quiet, connection.received_s = True, 50.0
     connection.outgoing.clear()
@@ -336,7 +336,7 @@ def test_a_quiet_connection_pings_rarely_but_notices_a_dead_peer_when_it_is_used
         connection.tick(60.0 + HEARTBEAT_TIMEOUT_S)
 
 
-def test_a_peer_that_does_not_know_quiet_connections_gets_the_usual_heartbeats() -> None:
+def test_peer_without_quiet_mode_support_gets_the_normal_heartbeat_interval() -> None:
     connection = opened()
     connection.is_quiet = True
     Receiver(connection).feed(PING)

@@ -1,4 +1,4 @@
-"""Prefix breaks beside the ``cached_tokens`` of a real vLLM server."""
+"""The prefix-cache breaks that the router reports, checked against the ``cached_tokens`` of a real vLLM server."""
 
 from random import Random
 
@@ -16,7 +16,7 @@ TEMPLATE = """{{ tools | tojson if tools }}
 """As Qwen3's, it drops the thinking before the user's last message."""
 
 
-def test_dropped_thinking_is_found_and_sorted_tools_hit(tmp_path, model):
+def test_router_reports_break_from_dropped_reasoning_and_sort_tools_keeps_hits(tmp_path, model):
     def ask(messages, **more):
         usage = client.chat.completions.create(model="m", messages=messages, max_tokens=1, **more).usage
         return usage.prompt_tokens, getattr(usage.prompt_tokens_details, "cached_tokens", 0)

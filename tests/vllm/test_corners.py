@@ -1,4 +1,4 @@
-"""An engine in trouble: few blocks, drafts that are refused, and adapters. Requests lose their blocks and come back."""
+"""Edge cases on a vLLM server with few KV blocks: preemption, rejected draft tokens, LoRA adapters, cache resets."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_external_cache_reset_hides_earlier_chunks(small: Server, prompts: Calla
 
 
 def test_prefix_cache_reset_succeeds_during_a_save(small: Server, prompts: Callable[[int], list[int]]) -> None:
-    """Right after an answer, while it is being saved."""
+    """The reset comes right after a response, while that request's KV cache is being saved."""
     for query in ("", "?reset_running_requests=true", "?reset_external=true"):
         small.ask(prompts(900), max_tokens=1)
         assert json.load(small.post(f"/reset_prefix_cache{query}")) == {"success": True}

@@ -1,4 +1,4 @@
-"""``examples/disaggregate.sh``, with real servers."""
+"""Runs the prefill/decode disaggregation example, ``examples/disaggregate.sh``, with real vLLM servers."""
 
 import contextlib
 import json
@@ -23,7 +23,7 @@ from tests.vllm.test_hybrid import FLAGS
 EXAMPLE = Path(__file__).parents[2] / "examples/disaggregate.sh"
 
 
-def test_the_example_disaggregates(tmp_path):
+def test_example_script_serves_with_disaggregated_prefill_and_decode(tmp_path):
     model = hybrid_models.save(hybrid_models.llama(2), tmp_path / "model", torch.float32)
     environment = environment_of("nobind") | {"OMP_NUM_THREADS": "1", "KVMESH_MEMORY": "64MiB"}
     environment |= {name: str(free_port()) for name in ("PORT", "PREFILL_PORT", "DECODE_PORT", "GOSSIP_PORT")}

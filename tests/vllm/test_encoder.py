@@ -1,5 +1,5 @@
-"""Two servers with a vision-language model: an image that one has seen is not encoded by the other, and answers are
-equal."""
+"""Two vLLM servers with a vision-language model share encoder outputs: an image that one has encoded is not encoded
+again by the other, and both give the same response."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def ask_first(plane: Plane, server: Server, number: int) -> tuple[str, float]:
     return answer
 
 
-def test_an_image_is_encoded_once(pair: tuple[Plane, Server, Server]) -> None:
+def test_second_server_loads_encoder_output_instead_of_encoding_the_image(pair: tuple[Plane, Server, Server]) -> None:
     plane, a, b = pair
     first, encoding_s = ask_first(plane, a, 1)
     again, loading_s = ask(b, 1)
@@ -85,7 +85,7 @@ def test_encoder_output_is_recomputed_when_agent_dies(pair: tuple[Plane, Server,
     plane.wait_alive()
 
 
-def test_a_request_that_is_aborted_leaves_nothing_behind(pair: tuple[Plane, Server, Server]) -> None:
+def test_request_aborted_during_encoding_does_not_break_later_requests(pair: tuple[Plane, Server, Server]) -> None:
     plane, a, b = pair
     first, _ = ask_first(plane, a, 9)
     with pytest.raises(TimeoutError):
@@ -94,7 +94,9 @@ def test_a_request_that_is_aborted_leaves_nothing_behind(pair: tuple[Plane, Serv
     assert ask(b, 10)[0]
 
 
-def test_an_output_that_was_evicted_is_encoded_again(pair: tuple[Plane, Server, Server], tmp_path: Path) -> None:
+def test_image_is_encoded_again_after_its_cached_encoder_output_is_lost(
+    pair: tuple[Plane, Server, Server], tmp_path: Path
+) -> None:
     plane, a, b = pair
     first, _ = ask_first(plane, a, 7)
     for name in "ab":

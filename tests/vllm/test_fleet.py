@@ -44,7 +44,7 @@ def terminate(server):
     assert server._process.poll() is not None, f"still running 120 s after SIGTERM:\n{server.log[-8000:]}"
 
 
-def test_an_idle_engine_exits_and_leaves_no_request_open(tmp_path, model):
+def test_idle_engine_shuts_down_without_leaving_routed_requests_hanging(tmp_path, model):
     with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
         agent = cluster.agent("a", memory="1GiB")
         (server := start(servers, agent, "idle", 0, "--shutdown-timeout=300")).wait_ready()

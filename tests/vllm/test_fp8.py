@@ -1,4 +1,4 @@
-"""Two servers with a cache in 8 bits share it."""
+"""Two vLLM servers share an FP8 KV cache."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-def test_engines_with_an_fp8_cache_share(tmp_path: Path, model: str, prompts: Callable[[int], list[int]]) -> None:
+def test_fp8_kv_cache_saved_by_one_engine_loads_on_another(
+    tmp_path: Path, model: str, prompts: Callable[[int], list[int]]
+) -> None:
     with Plane(tmp_path) as plane, Servers(tmp_path, model) as servers:
         nodes = plane.agents("ab")
         flags = ("--kv-cache-dtype", "fp8")

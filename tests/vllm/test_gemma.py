@@ -1,4 +1,4 @@
-"""A real model with sliding windows, which a hit needs the end of."""
+"""Gemma, a real model with sliding-window layers: a cache hit needs their KV cache at the end of the prefix."""
 
 from __future__ import annotations
 

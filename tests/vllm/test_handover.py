@@ -1,4 +1,4 @@
-"""One real server prefills, and another one decodes."""
+"""Prefill/decode disaggregation with real vLLM servers: one prefills and hands the KV cache over to the other."""
 
 import copy
 import dataclasses
@@ -132,7 +132,7 @@ def check_some(pair, prompts, answers, cached=None):
         check(pair, prompt, answer, cached)
 
 
-def test_every_handover_is_found_singly_and_in_bursts(pair):
+def test_decoder_loads_the_kv_cache_of_sequential_and_concurrent_handovers(pair):
     prompts = [text() for _ in range(count(pair))]
 
     def hand_over(prompt):
@@ -163,7 +163,7 @@ def test_handover_works_behind_kvmesh_router(pair, router):
     assert prefill_node(router, prompts[0] + text()[:100]) == "", "a cached prompt skips the prefiller"
 
 
-def test_the_next_turn_at_the_prefiller_loads_what_the_decoder_has_computed(pair, router):
+def test_prefiller_loads_the_decoders_kv_cache_on_the_next_turn(pair, router):
     prompt = text()
     turn = [*prompt, *answer_of(router, prompt, 400).tokens]
     if pair.case.states:  # decoding rounds a state differently from a prefill, so `plain` must decode it, too
@@ -229,7 +229,7 @@ def test_handover_works_across_tensor_parallel_sizes(pair):
     two.stop()
 
 
-def test_forged_parameters_cost_only_a_prefill(pair):
+def test_decoder_falls_back_to_local_prefill_on_forged_handover_parameters(pair):
     params = prefill(pair.a, text())
     chains = params["kvmesh_handover"]["chains"]
     for forged in (chains, [[tag, "127.0.0.1:9", 9] for tag, *_ in chains], [["other", "a", 9]]):
@@ -239,7 +239,7 @@ def test_forged_parameters_cost_only_a_prefill(pair):
 
 
 @pytest.mark.parametrize("fault", ["pause", "kill"])
-def test_a_prefillers_agent_that_fails_fails_no_request(pair, fault):
+def test_requests_succeed_when_the_prefillers_agent_fails(pair, fault):
     agent, prompt = pair.plane.nodes["a"].process, text()
     params = wait_until(lambda: prefill(pair.a, prompt), 30, "it hands over")
     getattr(agent, fault)()
@@ -253,7 +253,7 @@ def test_a_prefillers_agent_that_fails_fails_no_request(pair, fault):
 
 
 @pytest.mark.parametrize("victim", ["agent", "engine"])
-def test_a_prefiller_that_is_killed_under_load_fails_no_request(pair, router, victim):
+def test_requests_succeed_when_the_prefiller_is_killed_under_load(pair, router, victim):
     if not pair.plane.nodes["a"].process.alive:
         pair.plane.start("a", memory="512MiB")
     wait_until(lambda: prefill_node(router, text()) == "a", 60, "it disaggregates again")

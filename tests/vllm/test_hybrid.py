@@ -1,7 +1,7 @@
-"""Models with layers of several kinds: sliding windows, also with sinks, chunked attention and recurrent states.
+"""Hybrid models: sliding-window attention (with or without attention sinks), chunked attention and recurrent layers.
 
-vLLM's hybrid cache manager is on, as it is by default. Answers are compared by their log probabilities, too: a random
-model may keep its tokens when some of its cache is wrong.
+vLLM's hybrid cache manager is enabled, as it is by default. Outputs are compared by log probabilities as well as by
+tokens, because a model with random weights may generate the same tokens from a partly wrong KV cache.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ def test_hybrid_prompt_computed_by_one_engine_loads_on_another(hybrids: Hybrids,
 
 
 def test_each_recurrent_state_matches_its_chunk_boundary(hybrids: Hybrids, prompt: list[int]) -> None:
-    """A random model soon forgets a wrong state, so each prompt ends right behind its hit."""
+    """With random weights a wrong state's effect fades quickly, so each prompt ends just after its cached prefix."""
     if not hybrids.case.states:
         pytest.skip("it has no recurrent layers")
     chunk = hybrids.case.chunk_tokens
@@ -157,7 +157,7 @@ def test_each_recurrent_state_matches_its_chunk_boundary(hybrids: Hybrids, promp
 
 @pytest.mark.parametrize("dies", ["b", "a"])
 def test_hybrid_request_survives_agent_death_during_load(hybrids: Hybrids, prompt: list[int], dies: str) -> None:
-    """Of the peer that has it, or the engine's own. vLLM gives up the whole load, and the engine goes on."""
+    """Either the holder's agent or the engine's own dies. vLLM abandons the whole load, and the engine keeps going."""
     plane = hybrids.plane
     hybrids.ask(hybrids.a, prompt)
     hybrids.empty(hybrids.a)
@@ -177,7 +177,7 @@ def test_hybrid_request_survives_agent_death_during_load(hybrids: Hybrids, promp
 
 
 def test_preempted_hybrid_request_resumes_correctly(hybrids: Hybrids, prompt: list[int]) -> None:
-    """It loses its blocks in the middle of its prompt, and loads what was saved by then."""
+    """The request is preempted mid-prefill, and on resuming loads the chunks that were saved before the preemption."""
     a = hybrids.a
     saved, loads = a.metric("vllm:kvmesh_saved_chunks_total"), a.metric("vllm:kvmesh_loads_total")
     preemptions, blocks = a.metric("vllm:num_preemptions_total"), a.metric("vllm:kvmesh_loaded_blocks_total")
@@ -193,7 +193,7 @@ def test_preempted_hybrid_request_resumes_correctly(hybrids: Hybrids, prompt: li
 
 
 def test_hybrid_model_loads_with_two_tensor_parallel_workers(hybrids: Hybrids, prompt: list[int]) -> None:
-    """They add numbers in another order than one worker does, so they are compared with themselves."""
+    """Two workers sum floats in a different order than one does, so the reference is the same server's own output."""
     agent, chunk = hybrids.plane.nodes["b"].process.socket, hybrids.case.chunk_tokens
     two = hybrids.start("two", agent, core="0|1", flags=(*hybrids.flags, "--tensor-parallel-size", "2"), wait=True)
     assert answer_of(two, prompt).cached == 0

@@ -1,4 +1,4 @@
-"""A conversation with ``keep_s`` is there after a pause in which the memory was filled several times."""
+"""A conversation retained with ``keep_s`` stays cached while other traffic fills the cache several times over."""
 
 from __future__ import annotations
 

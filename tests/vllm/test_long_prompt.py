@@ -13,7 +13,7 @@ CHUNKS = 391
 CACHED = CHUNKS * 256
 
 
-def test_a_long_prompt_gives_equal_output_from_a_peer_and_from_disk(tmp_path):
+def test_long_prompt_output_is_unchanged_when_loaded_from_a_peer_or_from_disk(tmp_path):
     model, prompt = scripted_model.save_model(tmp_path / "model"), random.Random(0).choices(range(256), k=CACHED + 1)
     (tmp_path / "disk").mkdir()
     disk = ["--disk", f"{tmp_path / 'disk'}:64MiB", "--shutdown-s", "0"]

@@ -1,4 +1,4 @@
-"""Engines of one and of two workers share: each worker takes its heads, wherever they are."""
+"""Engines with tensor-parallel sizes 1 and 2 share a KV cache: each worker loads its KV heads from either layout."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ def tiny(tmp_path: Path) -> Path:
     return tmp_path / "tiny"
 
 
-def test_tensor_parallel_sizes_1_and_2_share(tmp_path: Path, tiny: Path, prompts: Callable[[int], list[int]]) -> None:
+def test_engines_with_tensor_parallel_sizes_1_and_2_load_each_others_kv_cache(
+    tmp_path: Path, tiny: Path, prompts: Callable[[int], list[int]]
+) -> None:
     with Plane(tmp_path) as plane, Servers(tmp_path, tiny) as servers:
         a, b = plane.agents("ab", memory="256MiB")
         one = servers.start("one", a.process.socket, flags=FLAGS, wait=False)

@@ -17,7 +17,7 @@ FLAGS = ("--max-num-seqs", "2", "--max-model-len", "2048", "--num-gpu-blocks-ove
 """An engine's own cache holds four prompts."""
 
 
-def test_requests_that_waited_load_what_was_stored_meanwhile(
+def test_queued_requests_load_prefixes_saved_after_their_arrival(
     tmp_path: Path, prompts: Callable[[int], list[int]]
 ) -> None:
     with Plane(tmp_path) as plane, Servers(tmp_path, small_model()) as servers:

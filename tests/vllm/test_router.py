@@ -1,4 +1,4 @@
-"""The official client speaks to two vLLM servers through ``kvmesh router``, which finds them by their agents."""
+"""The OpenAI client calls two vLLM servers through ``kvmesh router``, which discovers them via their agents."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def _queue_s(agent: kvmesh.Mesh, node: str) -> float:
     return float(costs[0]["queue_s"]) if costs else 0.0
 
 
-def test_a_conversation_goes_where_its_cache_is(mesh: Mesh) -> None:
+def test_conversation_is_routed_to_its_cache_unless_that_engine_is_busy_or_dead(mesh: Mesh) -> None:
     messages: list[dict[str, str]] = [{"role": "system", "content": TEXT}]
     first = mesh.say(messages, "What did he write down?")
     assert first.pieces > 5
@@ -134,7 +134,7 @@ def test_a_conversation_goes_where_its_cache_is(mesh: Mesh) -> None:
     assert (fourth.node, fourth.pieces > 1) == (here, True)
 
 
-def test_engines_in_two_pid_namespaces_count_as_two(tmp_path, model):
+def test_agent_distinguishes_engines_in_separate_pid_namespaces(tmp_path, model):
     container = ["unshare", *["--map-current-user"] * bool(os.getuid()), "--pid", "--fork", "--mount-proc"]
     with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
         agent, started = cluster.agent("a", memory="1GiB"), []

@@ -1,5 +1,5 @@
-"""What others learn from vLLM's cache events: a router of what its agent holds, and the agent of what vLLM's own cache
-holds."""
+"""vLLM's KV cache events: they tell a router which chunks the engine's agent holds, and tell the agent which chunks
+are in vLLM's own prefix cache."""
 
 from __future__ import annotations
 

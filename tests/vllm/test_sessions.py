@@ -1,4 +1,4 @@
-"""The router finds the history of sessions as coding agents send them, by the keys that a real vLLM reports."""
+"""The router locates the cached history of coding-agent conversations by the chunk keys that a real vLLM reports."""
 
 import json
 
@@ -32,7 +32,7 @@ def checks_after(lab, before, requests):
 
 
 @pytest.mark.parametrize("path", APIS)
-def test_every_turn_is_routed_by_the_engines_keys(lab, path, tmp_path):
+def test_later_turns_are_routed_by_the_chunk_keys_that_the_engine_reports(lab, path, tmp_path):
     before = lab.stats()
     turns = lab.front.send(path, BY_PATH[path](words=1000))
     assert found_share(turns) >= 0.98
@@ -46,11 +46,11 @@ def test_every_turn_is_routed_by_the_engines_keys(lab, path, tmp_path):
     assert explained["found"] == explained["chunks"] > turns[-1].cached_tokens // CHUNK_TOKENS
 
 
-def test_the_history_with_an_adapter_is_found(lab):
+def test_router_finds_the_cached_history_of_a_lora_conversation(lab):
     assert found_share(lab.front.send(CHAT, sessions.chat(1, words=1000, model="tuned"))) >= 0.95
 
 
-def test_system_messages_that_vllm_moves_to_the_front_are_breaks(lab):
+def test_system_messages_that_vllm_moves_to_the_front_count_as_prefix_cache_breaks(lab):
     lab.front.send(MESSAGES, sessions.messages(2, words=1000, reminds=True))
 
     def counted():
@@ -61,7 +61,7 @@ def test_system_messages_that_vllm_moves_to_the_front_are_breaks(lab):
     assert (last["break"], last["lost_chunks"] > 50, 0 < last["new_chunks"] < 30) == ("system_appended", True, True)
 
 
-def test_the_history_after_an_image_is_found(tmp_path):
+def test_router_finds_the_cached_history_of_a_conversation_with_an_image(tmp_path):
     def conversation():
         messages = [{"role": "user", "content": [images.picture(1), {"type": "text", "text": "Look. " * 300}]}]
         for turn in range(4):

@@ -1,4 +1,4 @@
-"""Two vLLM servers with an agent each share what they compute, and their answers are those of a server alone."""
+"""Two vLLM servers, each with its own agent, share their KV cache and give the same output as a standalone server."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_concurrent_requests_match_sequential_outputs(engines: Engines, prompts:
     assert engines.b.metric("vllm:external_prefix_cache_hits_total") - before >= 3 * 512
 
 
-def test_a_salt_keeps_tenants_apart(engines: Engines, prompts: Prompts) -> None:
+def test_cache_salt_isolates_cached_prefixes_between_tenants(engines: Engines, prompts: Prompts) -> None:
     prompt = prompts(600)
     engines.a.ask(prompt, max_tokens=1, cache_salt="green")
     settle(engines, engines.a)
@@ -93,7 +93,9 @@ def test_a_salt_keeps_tenants_apart(engines: Engines, prompts: Prompts) -> None:
     assert engines.b.ask(prompt, max_tokens=1, cache_salt="green").cached == 512
 
 
-def test_a_router_learns_over_http_which_engine_has_a_prompt(engines: Engines, prompts: Prompts, model: str) -> None:
+def test_controller_select_endpoint_returns_the_engine_that_cached_the_prompt(
+    engines: Engines, prompts: Prompts, model: str
+) -> None:
     prompt = prompts(513)  # with more to prefill, an engine that happened to get more CPU time could win
     engines.b.ask(prompt, max_tokens=1, cache_salt="green")
     settle(engines, engines.b)

@@ -1,4 +1,4 @@
-"""Draft models beside recurrent states (Qwen3-Next with MTP) and sliding windows (gpt-oss with EAGLE-3)."""
+"""Speculative decoding with recurrent layers (Qwen3-Next with MTP) and sliding windows (gpt-oss with EAGLE-3)."""
 
 import functools
 import json
@@ -52,7 +52,7 @@ def check(hybrids, loaded, prompt):
     hybrids.check(loaded, right)
 
 
-def test_another_engine_loads_a_prompt(hybrids):
+def test_prompt_cached_with_a_draft_model_loads_on_another_engine(hybrids):
     prompt = text(1600, 1)
     # With a draft model, vLLM makes no state at the last block boundary of a prompt.
     assert answer_of(hybrids.a, prompt[:1200] + text(400, 9), 1).cached == 0
@@ -74,7 +74,7 @@ def test_handover_includes_last_recurrent_state_with_draft_model(hybrids):
     hybrids.check(loaded, answer_of(hybrids.plain, prompt, 8))
 
 
-def test_the_next_turn_loads_an_answer_that_was_made_with_drafts(hybrids):
+def test_next_turn_loads_the_kv_cache_of_a_speculatively_decoded_response(hybrids):
     a, states = hybrids.a, hybrids.case.states
     counters = [f"vllm:spec_decode_num_{what}_tokens_total" for what in ("accepted", "draft")]
     before = [a.metric(name) for name in counters]

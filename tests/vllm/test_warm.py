@@ -1,4 +1,4 @@
-"""``kvmesh warm`` with a real engine: killed in the middle and started again, it computes nothing twice."""
+"""``kvmesh warm`` with a real engine: if the command is killed midway and rerun, no document is prefilled twice."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from tests.vllm.conftest import Engines
 DOCUMENTS = 100
 
 
-def test_a_hundred_documents_are_computed_once(
+def test_warm_killed_and_rerun_prefills_each_document_only_once(
     engines: Engines, prompts: Callable[[int], list[int]], tmp_path: Path
 ) -> None:
-    """Each has one chunk."""
+    """Each document is one chunk long."""
     engine, agent = engines.a, engines.plane.nodes["a"]
     wait_until(engine.idle, 60, "the engine is idle")
     file = tmp_path / "documents.jsonl"

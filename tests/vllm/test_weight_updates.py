@@ -1,4 +1,4 @@
-"""Rollout replicas of reinforcement learning: two servers get new weights while they run."""
+"""Live weight updates on two running vLLM servers, as on the rollout replicas in reinforcement learning."""
 
 import json
 import random
@@ -23,7 +23,7 @@ def update(server, weights, version=None):
     server.post("/resume").close()
 
 
-def test_servers_share_within_a_version_and_never_across_versions(tmp_path):
+def test_servers_share_kv_cache_only_within_the_same_weight_version(tmp_path):
     weights = []
     for seed in range(3):
         torch.manual_seed(seed)
