@@ -1,4 +1,6 @@
-"""The public surface on one node: what is put is got, and what cannot be is an ordinary result or a clear error."""
+"""The client API on one node: `get` returns what `put` stored.
+
+A miss or a full arena is reported in the result; invalid input raises a clear error."""
 
 from __future__ import annotations
 
@@ -37,7 +39,9 @@ def test_get_returns_put_chunks_as_leased_views(agents: LocalAgents) -> None:
     assert mesh.node == "a"
 
 
-def test_several_threads_verify_large_chunks(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_chunk_checksums_are_verified_on_multiple_threads(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 5)
@@ -68,7 +72,7 @@ def test_put_of_cached_chunks_counts_them_as_existing(agents: LocalAgents) -> No
         assert torch.equal(hit[0], tensor(SPACE, 0)), "a chunk is immutable"
 
 
-def test_a_miss_is_a_shorter_hit(agents: LocalAgents) -> None:
+def test_get_returns_only_the_prefix_before_the_first_missing_chunk(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 4)
@@ -115,7 +119,7 @@ def test_view_keeps_its_lease_and_closed_hit_gives_no_new_views(agents: LocalAge
     agents.wait_for(lambda: a.store.stats().leases == 0)
 
 
-def test_a_view_outlives_even_the_mesh(agents: LocalAgents) -> None:
+def test_chunk_view_stays_valid_after_client_is_closed(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 1)
@@ -230,7 +234,7 @@ def test_full_arena_refuses_puts_until_space_is_free(agents: LocalAgents) -> Non
     assert mesh.delete([*chain, other]) == 4
 
 
-def test_chunks_expire(agents: LocalAgents) -> None:
+def test_chunk_expires_after_its_ttl(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 1)
@@ -254,7 +258,7 @@ def test_chunks_expire(agents: LocalAgents) -> None:
         ([1, 2], "must be a torch tensor, not list"),
     ],
 )
-def test_a_wrong_tensor_is_refused_before_anything_is_reserved(agents: LocalAgents, value: object, says: str) -> None:
+def test_put_rejects_invalid_tensor_before_reserving_memory(agents: LocalAgents, value: object, says: str) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     with pytest.raises(kvmesh.TensorError, match=says):
@@ -262,7 +266,7 @@ def test_a_wrong_tensor_is_refused_before_anything_is_reserved(agents: LocalAgen
     assert mesh.stats()["store"]["admitted"] == 0
 
 
-def test_a_chunk_larger_than_the_arena_is_a_clear_error(agents: LocalAgents) -> None:
+def test_chunk_larger_than_arena_raises_chunk_too_large_error(agents: LocalAgents) -> None:
     agents.start("a", memory=MIB)
     mesh = agents.mesh("a")
     for call in (

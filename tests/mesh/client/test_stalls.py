@@ -1,5 +1,6 @@
-"""A get or prefetch with a long deadline ends when it stops making progress, and only then. A busy agent is no hung
-one."""
+"""Stall timeouts: a get or prefetch with a long deadline is aborted only when it stops making progress.
+
+A busy agent is not mistaken for a hung one."""
 
 from __future__ import annotations
 
@@ -43,14 +44,14 @@ def delay_chunks(monkeypatch, before):
     monkeypatch.setattr(MemoryTransport, "_copy", delayed)
 
 
-def test_a_get_from_a_peer_that_stops_sending_ends_with_its_prefix(reader, monkeypatch):
+def test_get_from_stalled_peer_returns_the_chunks_received_so_far(reader, monkeypatch):
     delay_chunks(monkeypatch, lambda key: asyncio.sleep(3600 if key in CHAIN[10:] else 0))
 
     with reader.get(SPACE, CHAIN, deadline_s=3600, stall_s=1) as hit:
         assert (hit.count, hit.reason) == (10, "deadline")
 
 
-def test_a_prefetch_from_a_peer_that_stops_sending_ends(reader, monkeypatch):
+def test_prefetch_from_stalled_peer_times_out_and_frees_its_memory(reader, monkeypatch):
     delay_chunks(monkeypatch, lambda _: asyncio.sleep(3600))
 
     assert reader.prefetch(SPACE, CHAIN, deadline_s=3600, stall_s=0.2) == len(CHAIN)
@@ -58,7 +59,7 @@ def test_a_prefetch_from_a_peer_that_stops_sending_ends(reader, monkeypatch):
     wait_until(lambda: not reader.stats()["store"]["reserved_chunks"], 10, "its memory is free")
 
 
-def test_a_get_that_queues_behind_another_shard_has_not_stalled(reader, monkeypatch):
+def test_get_queued_behind_another_shard_does_not_hit_stall_timeout(reader, monkeypatch):
     other_is_sent = asyncio.Event()
 
     async def one_after_the_other(key):
@@ -73,7 +74,7 @@ def test_a_get_that_queues_behind_another_shard_has_not_stalled(reader, monkeypa
         assert hit.count == len(CHAIN)
 
 
-def test_a_hung_agent_holds_a_get_only_for_its_stall_time(reader, agents, monkeypatch):
+def test_get_from_hung_agent_fails_after_stall_timeout(reader, agents, monkeypatch):
     goes_on = threading.Event()
 
     async def hang(_key):
@@ -89,7 +90,7 @@ def test_a_hung_agent_holds_a_get_only_for_its_stall_time(reader, agents, monkey
 
 
 @pytest.mark.parametrize("stall_s", [0, -1, float("nan"), "1"])
-def test_a_stall_time_must_be_positive(reader, stall_s):
+def test_get_rejects_non_positive_stall_timeout(reader, stall_s):
     with pytest.raises(kvmesh.CallerError, match="stall_s"):
         reader.get(SPACE, CHAIN, stall_s=stall_s)
 
@@ -114,20 +115,20 @@ def busy_for(agents, seconds):
     assert has_begun.wait(10)
 
 
-def test_a_further_connection_waits_for_a_busy_agent(reader, agents):
+def test_additional_connection_to_busy_agent_outlasts_connect_timeout(reader, agents):
     with kvmesh.connect(reader.socket, timeout_s=0.5) as mesh, mesh.get(SPACE, CHAIN, deadline_s=60):
         busy_for(agents, 1.0)
         assert mesh.lookup(SPACE, []).chunks == 0
 
 
-def test_the_connection_for_renewals_waits_for_a_busy_agent(reader, agents):
+def test_lease_renewal_connection_to_busy_agent_outlasts_connect_timeout(reader, agents):
     with kvmesh.connect(reader.socket, timeout_s=0.5) as mesh:
         busy_for(agents, 1.0)
         assert mesh._renewal_connection.renew([]) is not None
         mesh._renewal_connection.close()
 
 
-def test_unanswered_renewal_is_retried_sooner(monkeypatch):
+def test_unanswered_lease_renewal_is_retried_before_the_regular_interval(monkeypatch):
     waits_s, held = [], type("Leases", (), {"session": 1, "get": 1, "begun": True})()
     renewer = leases.LeaseRenewer(30, lambda _: renewer.discard(held) if waits_s[1:] else None, bool)
     monkeypatch.setattr(renewer._wake, "wait", waits_s.append)

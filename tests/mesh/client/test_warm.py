@@ -1,4 +1,4 @@
-"""``kvmesh warm``: an engine computes documents ahead of time, each once, and after everybody else."""
+"""``kvmesh warm``: an engine prefills each document once, ahead of time, at a lower priority than other requests."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_warm_retains_and_labels_cached_documents(mesh: Mesh, engine: Engine) ->
     assert mesh.inspect(label="page")["chunks"]
 
 
-def test_warm_with_keep_sends_document_that_only_a_peer_has(
+def test_warm_with_retention_resends_document_cached_only_on_a_peer(
     mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mesh, "locate", lambda chain: {"holders": [{"node": "b", "run_chunks": len(chain)}]})
@@ -151,7 +151,7 @@ def test_warm_with_keep_sends_document_that_only_a_peer_has(
 
 
 @pytest.mark.parametrize("tells_url", [False, True])
-def test_a_new_model_is_warmed_beside_the_old_one(
+def test_warm_recomputes_documents_for_new_model_revision_while_old_one_runs(
     mesh: Mesh, engine: Engine, agents: LocalAgents, tells_url: bool
 ) -> None:
     mesh.warm(engine.url, texts(2))
@@ -190,7 +190,7 @@ def test_a_document_is_skipped_only_if_all_shards_are_cached(mesh: Mesh, engine:
     assert mesh.warm(engine.url, texts(1)).skipped == 1
 
 
-def test_the_system_prompt_is_sent_as_the_file_has_it(
+def test_system_prompt_file_is_sent_verbatim(
     mesh: Mesh, engine: Engine, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (file := tmp_path / "a.txt").write_bytes(b" You help.\r\n\n")
@@ -225,7 +225,7 @@ def test_warm_command_reports_actually_retained_chunks(
     assert 0 < done["kept_chunks"] == mesh.stats()["store"]["kept_chunks"] < done["asked_chunks"]
 
 
-def test_retention_that_follows_the_response_is_counted(
+def test_warm_counts_chunks_that_are_retained_after_the_engine_responds(
     mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     count = mesh.count_retained
@@ -243,7 +243,7 @@ def test_retention_that_follows_the_response_is_counted(
     assert done.kept_chunks == done.asked_chunks > 0
 
 
-def test_warm_handles_unusual_logged_requests(mesh: Mesh, engine: Engine) -> None:
+def test_warm_handles_edge_case_requests_from_a_request_log(mesh: Mesh, engine: Engine) -> None:
     own = [{"role": "system", "content": "Mine."}, {"role": "user", "content": "x" * 50}]
     requests = {
         "cut": {"messages": [{"role": "user", "content": "half an emoji \ud800"}]},
@@ -260,7 +260,7 @@ def test_warm_handles_unusual_logged_requests(mesh: Mesh, engine: Engine) -> Non
     assert mesh.warm(engine.url, {"two": requests["two"]}).computed == 1, "the second of them is not there"
 
 
-def test_warm_accepts_file_names_with_any_bytes(mesh: Mesh, engine: Engine) -> None:
+def test_warm_accepts_non_utf8_file_names(mesh: Mesh, engine: Engine) -> None:
     documents = {os.fsdecode(b"M\xfcnchen.txt"): "document " + "x" * 40}
     done = mesh.warm(engine.url, documents)
     assert (done.computed, done.failed) == (1, {})
@@ -289,7 +289,7 @@ def test_interrupted_warm_does_not_wait_for_engine(mesh: Mesh, engine: Engine, m
 
 
 @pytest.mark.parametrize("engine_is", ["busy", "slow"])
-def test_closing_an_asyncio_client_ends_its_warming(
+def test_closing_asyncio_client_does_not_wait_for_cancelled_warm(
     mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch, engine_is: str
 ) -> None:
     engine.waiting, go_on, ask = int(engine_is == "busy"), threading.Event(), warming.Engine.ask
@@ -428,7 +428,7 @@ def test_warm_sends_nothing_to_sleeping_engine(mesh: Mesh, engine: Engine) -> No
     assert not engine.requests()
 
 
-def test_the_given_model_replaces_one_that_the_engine_lacks(mesh: Mesh, engine: Engine) -> None:
+def test_model_argument_overrides_only_models_the_engine_does_not_serve(mesh: Mesh, engine: Engine) -> None:
     engine.models = ["m", "adapter"]
     mesh.warm(engine.url, {name: {"model": name, "prompt": name} for name in ("hosted", "adapter")}, model="m")
     assert {one["prompt"]: one["model"] for one in engine.requests()} == {"hosted": "m", "adapter": "adapter"}

@@ -1,5 +1,6 @@
-"""The whole demo with a tiny random model: real agents, a controller and engines. What it shows, and that it leaves
-nothing.
+"""End-to-end tests of the demo with a tiny random model and real agents, controller and engines.
+
+They check the demo's output, and that it leaves nothing behind when it exits.
 """
 
 from __future__ import annotations

@@ -93,7 +93,7 @@ def test_a_folder_without_a_model_is_refused(tmp_path: Path) -> None:
     assert model.given_model(str(tmp_path)) == tmp_path
 
 
-def test_missing_packages_are_named_with_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_package_error_names_the_extra_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "find_spec", lambda name: None)
     with pytest.raises(SettingsError, match=r"kvmesh\[demo\]"):
         model.check_packages()
@@ -115,7 +115,7 @@ def hub(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[str]:
     return asked
 
 
-def test_a_model_in_the_cache_of_hugging_face_is_not_downloaded(hub: list[str], tmp_path: Path) -> None:
+def test_model_in_hugging_face_cache_is_not_downloaded_again(hub: list[str], tmp_path: Path) -> None:
     repository = tmp_path / "hub" / f"models--{model.REPOSITORY.replace('/', '--')}"
     (snapshot := repository / "snapshots" / "abc").mkdir(parents=True)
     (repository / "refs").mkdir()
@@ -209,6 +209,6 @@ def test_sizes_are_human_readable(value: int, text: str) -> None:
     assert size_of(value) == text
 
 
-def test_the_document_is_long_enough_and_its_lines_are_prose() -> None:
+def test_demo_document_has_over_1400_words_and_bounded_line_length() -> None:
     assert len(document.DOCUMENT.split()) > 1400
     assert max(map(len, document.DOCUMENT.splitlines())) <= 112

@@ -1,4 +1,6 @@
-"""``--disk-write asked`` with long prompts: a hit ends at the first chunk that is missing."""
+"""The disk admission filter (``--disk-write asked``) with long prompts.
+
+A prompt must be admitted without gaps, because a cache hit ends at the first missing chunk."""
 
 from __future__ import annotations
 
@@ -36,14 +38,14 @@ def node(agents, tmp_path):
 
 
 @pytest.mark.parametrize("tokens", [100_000, 250_000, 1_000_000])
-def test_the_second_request_admits_all_shards_of_a_prompt(tokens):
+def test_admission_filter_admits_all_shards_of_a_prompt_on_second_request(tokens):
     for seed in range(5):
         keys, prompt = AskedKeys(), chains(tokens, seed)
         assert sum(len(keys.add(chain)) for chain in prompt) == 0
         assert min(len(keys.add(chain)) for chain in prompt) >= len(prompt[0]) - PROVING_RUN
 
 
-def test_a_prompt_is_admitted_after_other_requests_took_a_fifth_of_its_slots(monkeypatch):
+def test_admission_filter_admits_prompt_with_a_fifth_of_its_slots_overwritten(monkeypatch):
     monkeypatch.setattr(asked, "PLACES", 1 << 20)
     keys, prompt = AskedKeys(), chains(1_000_000)
     for seed in range(8):
@@ -53,7 +55,7 @@ def test_a_prompt_is_admitted_after_other_requests_took_a_fifth_of_its_slots(mon
     assert min(len(keys.add(chain)) for chain in prompt) > 0.99 * len(prompt[0])
 
 
-def test_new_prompts_are_not_admitted_by_a_full_table(monkeypatch):
+def test_saturated_admission_filter_rarely_admits_unseen_prompts(monkeypatch):
     monkeypatch.setattr(asked, "PLACES", 1 << 16)
     keys = AskedKeys()
     admitted = sum(len(keys.add(chain)) for seed in range(20) for chain in chains(1_000_000, seed))
@@ -68,7 +70,7 @@ def test_only_the_shared_prefix_of_two_prompts_is_admitted():
     assert keys.add([*first[:100], *second[100:]]) == first[:100]
 
 
-def test_the_keys_that_wait_for_their_chunks_are_bounded(monkeypatch):
+def test_admission_filter_keeps_only_newest_pending_keys_up_to_its_limit(monkeypatch):
     monkeypatch.setattr(asked, "WANTED_MAX", 100)
     keys, chain = AskedKeys(), chains(100_000)[0]
     keys.want(chain)
@@ -76,7 +78,7 @@ def test_the_keys_that_wait_for_their_chunks_are_bounded(monkeypatch):
     assert list(filter(keys.is_wanted, chain)) == chain[-100:]
 
 
-def test_a_long_prompt_reaches_the_disk_with_its_second_request_and_in_batches(node, monkeypatch):
+def test_long_prompt_is_written_to_disk_in_batches_on_second_request(node, monkeypatch):
     prompt, calls, submit = chains(250_000), [], DiskThreads.submit
     monkeypatch.setattr(DiskThreads, "submit", lambda *arguments: calls.append(1) or submit(*arguments))
     report(node.mesh, prompt)
@@ -102,7 +104,7 @@ def test_a_long_prompt_is_read_from_disk_in_batches(node, agents, monkeypatch):
     assert len(calls) < 390 / 4
 
 
-def test_a_prompt_that_is_saved_only_after_its_second_request_has_no_hole(node):
+def test_prompt_saved_after_its_second_request_is_written_to_disk_without_gaps(node):
     prompt = chains(250_000)
     for requested in (prompt, prompt, chains(1_000_000, seed=1)):
         report(node.mesh, requested)
@@ -111,7 +113,7 @@ def test_a_prompt_that_is_saved_only_after_its_second_request_has_no_hole(node):
     assert node.on_disk(prompt) == len(prompt[0])
 
 
-def test_a_prompt_that_is_requested_in_pieces_has_no_hole(node, agents):
+def test_prompt_requested_in_pieces_is_written_to_disk_without_gaps(node, agents):
     (chain,) = prompt = chains(100_000, ranks=1)
     save(node.mesh, prompt)
     agents.do(lambda: node.agent.disk.asked(chain[:126] + chain[127:]))  # one key was forgotten

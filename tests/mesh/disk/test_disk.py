@@ -1,4 +1,4 @@
-"""Chunks on disk: more than memory holds, and after a restart, too."""
+"""The disk tier: it holds more chunks than fit in memory, and keeps them across restarts."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_chunk_counts_as_unwritten_until_it_would_survive_a_crash(
     node.wait_written(1)
 
 
-def test_an_agent_that_is_stopped_saves_its_memory(agents: LocalAgents, folder: Path) -> None:
+def test_agent_flushes_memory_cache_to_disk_on_shutdown(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder, disk_write="asked")
     node.wait_loaded()
     [chain] = prompts(1)
@@ -71,7 +71,9 @@ def test_an_agent_that_is_stopped_saves_its_memory(agents: LocalAgents, folder: 
 
 
 @pytest.mark.parametrize("disk_write", ["asked", "all"])
-def test_a_disk_smaller_than_memory_gets_what_was_used_last(agents: LocalAgents, folder: Path, disk_write: str) -> None:
+def test_disk_smaller_than_memory_keeps_most_recently_used_prompt(
+    agents: LocalAgents, folder: Path, disk_write: str
+) -> None:
     small = {"disk_write": disk_write, "disks": (f"{folder}:{5 * SPACE.chunk_bytes}",)}
     node = Node(agents, folder, **small)
     node.wait_loaded()
@@ -85,7 +87,7 @@ def test_a_disk_smaller_than_memory_gets_what_was_used_last(agents: LocalAgents,
     assert read(again.mesh, last, tensors) == 5
 
 
-def test_after_a_restart_what_was_used_last_is_evicted_last(agents: LocalAgents, folder: Path) -> None:
+def test_disk_lru_order_survives_restart(agents: LocalAgents, folder: Path) -> None:
     small = {"disk_write": "asked", "disks": (f"{folder}:{15 * SPACE.chunk_bytes}",)}
     node = Node(agents, folder, **small)
     node.wait_loaded()
@@ -101,7 +103,7 @@ def test_after_a_restart_what_was_used_last_is_evicted_last(agents: LocalAgents,
     assert [again.mesh.lookup(SPACE, chain).local for chain in (old, last, new)] == [1, 7, 7]
 
 
-def test_an_agent_that_is_stopped_while_it_writes_frees_its_memory(
+def test_shutdown_during_disk_write_saves_chunks_and_unmaps_arena(
     agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Node(agents, folder)
@@ -159,7 +161,7 @@ def test_chunks_requested_twice_are_written_to_disk(agents: LocalAgents, folder:
     node.wait_written(10)
 
 
-def test_kept_chunks_are_written_to_disk(agents: LocalAgents, folder: Path) -> None:
+def test_retained_chunks_are_written_to_disk(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder, disk_write="asked")
     kept, other = prompts(2)
     put(node.mesh, SPACE, other[:5])
@@ -168,7 +170,7 @@ def test_kept_chunks_are_written_to_disk(agents: LocalAgents, folder: Path) -> N
     node.wait_written(5)
 
 
-def test_kept_chunks_survive_disk_eviction_and_restart(agents: LocalAgents, folder: Path) -> None:
+def test_retained_chunks_survive_disk_eviction_and_restart(agents: LocalAgents, folder: Path) -> None:
     small = {"disks": (f"{folder}:{2 * PROMPT * SPACE.chunk_bytes}",)}
     node = Node(agents, folder, **small)
     kept, *others = prompts(6)
@@ -206,7 +208,7 @@ def test_memory_hits_protect_disk_copy_from_eviction(agents: LocalAgents, folder
     assert agents.do(lambda: [node.agent.disk.get(key) is not None for key in hot]) == [True] * 3
 
 
-def test_a_chunk_that_is_unpinned_while_it_is_written_is_unpinned_there(
+def test_unpin_during_disk_write_also_unpins_the_disk_copy(
     agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Node(agents, folder)
@@ -221,7 +223,7 @@ def test_a_chunk_that_is_unpinned_while_it_is_written_is_unpinned_there(
 
 
 @pytest.mark.virtual_time
-def test_extended_lifetime_applies_on_disk(agents: LocalAgents, folder: Path) -> None:
+def test_extending_ttl_or_pinning_keeps_disk_copy_from_expiring(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
     longer, pinned, forgotten = (chain[:3] for chain in prompts(3))
     for chain in (longer, pinned, forgotten):
@@ -253,7 +255,7 @@ def test_a_deleted_chunk_is_deleted_on_disk(agents: LocalAgents, folder: Path) -
     again.wait(lambda stats: stats["disks"][0]["loaded"] == 5)
 
 
-def test_a_chunk_that_is_deleted_while_it_is_written_is_deleted(
+def test_delete_during_disk_write_leaves_no_disk_copy(
     agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Node(agents, folder)
@@ -316,7 +318,7 @@ def test_unreadable_chunk_is_removed_from_disk(
     assert node.stats()["disks"][0]["chunks"] < 3 * PROMPT
 
 
-def test_a_part_of_a_chunk_is_read_from_disk(agents: LocalAgents, folder: Path) -> None:
+def test_subset_of_kv_heads_can_be_read_from_disk(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
     chains = prompts(3)
     tensors = node.fill(chains)
@@ -326,7 +328,7 @@ def test_a_part_of_a_chunk_is_read_from_disk(agents: LocalAgents, folder: Path) 
         assert torch.equal(hit[3], tensors[3][:, :, 1:2])
 
 
-def test_peers_read_from_a_disk_also_after_a_restart(agents: LocalAgents, folder: Path) -> None:
+def test_peers_can_fetch_chunks_from_disk_after_holder_restarts(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
     chains = prompts(4)
     tensors = node.fill(chains)
@@ -345,7 +347,7 @@ def test_peers_read_from_a_disk_also_after_a_restart(agents: LocalAgents, folder
             assert all(torch.equal(got, want) for got, want in zip(hit, tensors, strict=True))
 
 
-def test_a_peer_is_told_when_a_disk_has_lost_a_chunk(agents: LocalAgents, folder: Path) -> None:
+def test_deleting_chunks_from_disk_updates_peer_index(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
     peer = agents.start("peer", join=("a",))
     [chain] = prompts(1)
@@ -368,7 +370,7 @@ def test_overfilled_disk_evicts_and_serves_newest_prompt(agents: LocalAgents, fo
     assert node.stats()["disks"][0]["evicted"] >= 35
 
 
-def test_a_disk_may_be_given_another_size(agents: LocalAgents, folder: Path) -> None:
+def test_disk_can_be_resized_between_restarts(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder, disks=(f"{folder}:1MiB",))
     [chain] = prompts(1)
     put(node.mesh, SPACE, chain)

@@ -1,4 +1,4 @@
-"""Disks that fail, hang, change bytes or cannot be used: the agent goes on, and gives out no wrong chunk."""
+"""Disks that fail, hang, corrupt data or are unusable: the agent keeps running and never serves a corrupt chunk."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_hung_disk_is_skipped_until_it_recovers(
     assert read(node.mesh, chains[0], tensors) == PROMPT
 
 
-def test_an_agent_starts_without_a_disk_that_does_not_answer(agents, folder, hanging, caplog):
+def test_disk_that_hangs_on_open_does_not_block_agent_startup(agents, folder, hanging, caplog):
     begun = hanging(folder, "_open")
     node = Node(agents, folder)
     assert begun.wait(10)
@@ -139,7 +139,7 @@ def test_an_agent_starts_without_a_disk_that_does_not_answer(agents, folder, han
     assert "does not respond; the agent exits without it" in caplog.text
 
 
-def test_no_flipped_bit_gets_through(folder: Path, rng: Any) -> None:
+def test_injected_bit_flips_on_disk_are_all_detected(folder: Path, rng: Any) -> None:
     """Row 7 of the fault table, on a disk."""
     size = 5000  # its end does not fill a page
 
@@ -181,7 +181,7 @@ def flip(file: Path, at: int, bit: int) -> None:
     ],
     ids=["no folder", "a file", "a link", "newer", "not ours", "a folder as a file"],
 )
-def test_an_agent_goes_on_without_a_disk_that_it_cannot_use(
+def test_agent_runs_without_unusable_disk_and_leaves_its_files_untouched(
     agents: LocalAgents, folder: Path, caplog: pytest.LogCaptureFixture, spoil: Callable[[Path], Any], message: str
 ) -> None:
     spoil(folder)
@@ -216,7 +216,7 @@ def test_agent_waits_for_a_disk_locked_by_another_agent(
     assert read(second.mesh, prompts(1)[0], tensors) == 5
 
 
-def test_too_small_disk_is_reported(folder: Path) -> None:
+def test_disk_size_above_free_space_is_rejected(folder: Path) -> None:
     with pytest.raises(SettingsError, match=r"not enough free space for .* GiB: use a smaller size"):
         Volume(folder, 1 << 60).load()
 

@@ -1,4 +1,4 @@
-"""Disks beside peers, salts, metrics and full file systems."""
+"""How the disk tier interacts with peers, cache salts, metrics and full file systems."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ from tests.mesh.tiers.support import SPACE, Node, chain
 
 
 @pytest.mark.parametrize(("is_handover", "written"), [(False, 4), (True, 0)])
-def test_a_read_by_a_peer_counts_as_reuse(agents, is_handover, written):
+def test_peer_read_counts_toward_disk_admission_unless_it_is_a_handover(agents, is_handover, written):
     a, b = Node(agents, "a", disk_write="asked"), Node(agents, "b", (), join=("a",))
     a.put(keys := chain(0))
     agents.wait_for(lambda: all(map(b.agent.node.discovery.map.holders, keys)))
@@ -26,7 +26,7 @@ def test_a_read_by_a_peer_counts_as_reuse(agents, is_handover, written):
     assert a.disk()["chunks"] == written
 
 
-def test_the_cost_of_a_new_salt_is_constant():
+def test_saving_a_new_namespace_description_has_amortized_constant_cost():
     saved = []
     spaces = SpaceDescriptions(lambda all_: saved.append(len(all_)))
     spaces.loaded({})
@@ -35,7 +35,7 @@ def test_the_cost_of_a_new_salt_is_constant():
     assert sum(saved) < 10 * 10_000
 
 
-def test_the_descriptions_of_salts_survive_a_restart(agents):
+def test_model_and_tenant_of_salted_namespaces_survive_restart(agents):
     node = Node(agents)
     for number in range(30):
         node.put(chain(0, 1, space := replace(SPACE, tenant=salted("", str(number)))), space)
@@ -58,7 +58,7 @@ def test_a_metric_shows_a_dead_disk(agents):
     assert (states(), node.disk()["errors"]) == (['kvmesh_disks{state="out_of_use"} 1.0'], 1)
 
 
-def test_a_disk_that_leaves_no_room_for_its_records_is_refused_but_one_that_exists_opens(tmp_path, monkeypatch):
+def test_existing_volume_opens_on_nearly_full_file_system_but_cannot_grow(tmp_path, monkeypatch):
     def load(size_bytes):
         volume = Volume(tmp_path, size_bytes)
         volume.load()
@@ -73,7 +73,7 @@ def test_a_disk_that_leaves_no_room_for_its_records_is_refused_but_one_that_exis
 
 
 @pytest.mark.parametrize("disks", [(16,), (16, 16)], ids=["one disk", "two disks"])
-def test_a_prompt_as_long_as_a_disk_ends_no_retention(agents, disks):
+def test_prompt_that_fills_a_whole_disk_does_not_evict_retained_chunks(agents, disks):
     node = Node(agents, disks=disks)
     kept, other = (SPACE.chain([7] * 16 + [number] * 16) for number in (1, 2))
     node.put(kept)

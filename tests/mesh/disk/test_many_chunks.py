@@ -1,5 +1,6 @@
-"""An agent with many chunks does bounded work in each turn of its loop, and linear work in all. These tests count the
-work; `benchmarks.large_disk` measures it with a million chunks."""
+"""An agent with many chunks does bounded work per event loop iteration, and linear work in total.
+
+These tests count operations; `benchmarks.large_disk` measures the cost with a million chunks."""
 
 import asyncio
 import gc
@@ -64,7 +65,7 @@ def calls_by_turn(monkeypatch):
     return watch
 
 
-def test_a_disk_is_loaded_published_and_withdrawn_in_turns(agents, start, calls_by_turn):
+def test_disk_load_publish_and_withdrawal_do_bounded_work_per_loop_iteration(agents, start, calls_by_turn):
     watched = [(Eviction, "add"), (TenantOrders, "reassign"), (Journal, "_append")]
     counts = [calls_by_turn(*method) for method in watched]
 
@@ -79,7 +80,7 @@ def test_a_disk_is_loaded_published_and_withdrawn_in_turns(agents, start, calls_
         assert max(by_turn.values()) <= 2000
 
 
-def test_a_chunk_on_disk_takes_at_most_800_bytes(agents, start):
+def test_metadata_of_a_chunk_on_disk_takes_at_most_800_bytes_of_memory(agents, start):
     tracemalloc.start()
     try:
         agent = start(has_terms=False, disk_write="all")
@@ -94,7 +95,7 @@ def test_a_chunk_on_disk_takes_at_most_800_bytes(agents, start):
 
 
 @pytest.mark.parametrize("selection", [{"all": True}, {"label": LABEL}])
-def test_a_purge_in_many_steps_looks_at_each_chunk_once(agents, start, monkeypatch, selection):
+def test_incremental_purge_scans_each_chunk_once(agents, start, monkeypatch, selection):
     agent = start()
     scanned, disk_calls = [], []
     candidates, submit = purger.NodePurger._candidates, DiskThreads.submit
@@ -114,7 +115,7 @@ def test_a_purge_in_many_steps_looks_at_each_chunk_once(agents, start, monkeypat
     assert len(disk_calls) < CHUNKS / 20
 
 
-def test_a_purge_does_not_rely_on_the_scan_of_an_abandoned_one(agents, start, monkeypatch):
+def test_new_purge_does_not_reuse_stale_scan_of_an_abandoned_purge(agents, start, monkeypatch):
     agent, mesh = start(), agents.mesh("a")
     monkeypatch.setattr(purger, "DELETE_S", 0.0)
     with monkeypatch.context() as patch:
@@ -148,7 +149,7 @@ def retaining_store(*, pins):
 
 
 @pytest.mark.parametrize("pins", [False, True])
-def test_no_search_for_victims_passes_over_retained_chunks(monkeypatch, pins):
+def test_eviction_victim_search_does_not_scan_retained_chunks(monkeypatch, pins):
     store, looked_at, must_stay = retaining_store(pins=pins), [], VictimSearch._must_stay
     monkeypatch.setattr(VictimSearch, "_must_stay", lambda *call: looked_at.append(1) or must_stay(*call))
 
@@ -158,7 +159,7 @@ def test_no_search_for_victims_passes_over_retained_chunks(monkeypatch, pins):
 
 
 @pytest.mark.parametrize("pins", [False, True])
-def test_stats_walk_no_retained_chunks(pins):
+def test_store_stats_do_not_iterate_over_retained_chunks(pins):
     store = retaining_store(pins=pins)
     store.kept.chunks, store.pins.chunks = Uncounted(store.kept.chunks), Uncounted(store.pins.chunks)
 
@@ -167,7 +168,7 @@ def test_stats_walk_no_retained_chunks(pins):
     assert store.room_bytes() == (half_bytes if pins else 2 * half_bytes)
 
 
-def test_retentions_that_end_together_are_swept_in_turns():
+def test_retentions_that_expire_together_are_swept_in_bounded_batches():
     store = retaining_store(pins=False)
 
     store.retention.sweep(100.0)
@@ -176,7 +177,7 @@ def test_retentions_that_end_together_are_swept_in_turns():
     assert store.stats().kept_chunks == 0
 
 
-def test_an_agent_goes_on_with_a_long_sweep_within_the_second(agents, start):
+def test_one_sweep_retention_call_clears_all_batches_of_expired_retentions(agents, start):
     agent = start()
 
     async def expire_all():
@@ -189,7 +190,7 @@ def test_an_agent_goes_on_with_a_long_sweep_within_the_second(agents, start):
     assert agents.run(expire_all()) == 0
 
 
-def test_a_drain_begins_before_a_whole_disk_is_batched(agents, start, monkeypatch):
+def test_drain_offers_hottest_chunks_before_batching_the_rest_of_the_disk(agents, start, monkeypatch):
     monkeypatch.setattr("kvmesh.node.drain.BATCHED_AT_ONCE", 400)
     agent = start(has_terms=False)
     agents.start("b", memory=400 * PAGE, join=("a",))

@@ -1,4 +1,4 @@
-"""The parts of the disk tier: its format, its index, and the count of requests for a key."""
+"""Unit tests of the disk tier: its on-disk format, its index and its eviction order."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.chunks import SPACE
 __all__ = ["folder"]
 
 
-def test_a_torn_record_counts_as_free() -> None:
+def test_torn_metadata_record_is_treated_as_a_free_slot() -> None:
     record = Record(b"k" * 32, b"p" * 32, b"s" * 16, 8192, 4096, 7, 1.5, 0.0, 1)
     packed = pack(record)
     assert len(packed) == 256
@@ -39,7 +39,7 @@ def test_disk_format_v1_is_unchanged() -> None:
     )
 
 
-def test_a_disk_of_the_first_format_opens(agents: LocalAgents, folder: Path) -> None:
+def test_disk_written_in_format_v1_is_readable(agents: LocalAgents, folder: Path) -> None:
     """``tests/compat/disk-1`` is what the first release with disks has written, and is never written again."""
     shutil.copytree(Path(__file__).parents[2] / "compat/disk-1", folder / "kvmesh")
     node = Node(agents, folder, disks=(f"{folder}:24KiB",))
@@ -70,7 +70,7 @@ def test_copying_a_chunk_does_not_change_its_lru_position() -> None:
     assert evicted == [b"b", b"a"], "and it is as cold as before"
 
 
-def test_the_end_of_a_prompt_is_evicted_first_although_it_was_written_last(folder: Path) -> None:
+def test_disk_evicts_prompt_suffix_before_its_prefix(folder: Path) -> None:
     page = memoryview(mmap.mmap(-1, 4096))
     first, second = ([f"{name}{number}" for number in range(10)] for name in "ab")
 

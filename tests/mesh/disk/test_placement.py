@@ -1,4 +1,4 @@
-"""Several disks, what peers get from them, and files that go."""
+"""Chunk placement across several disks, peer reads from disk, and disk files that are removed under a running agent."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def talk(node: Node, count: int) -> list[list[bytes]]:
 
 
 @pytest.mark.slow  # hundreds of writes
-def test_a_conversation_survives_the_loss_of_another_disk(agents: LocalAgents) -> None:
+def test_losing_one_of_two_disks_leaves_about_half_of_conversations_intact(agents: LocalAgents) -> None:
     node = Node(agents, disks=(128, 128), memory=32)
     chains = talk(node, 20)
     node.stop()
@@ -48,7 +48,7 @@ def test_a_conversation_survives_the_loss_of_another_disk(agents: LocalAgents) -
 
 
 @pytest.mark.long  # hundreds of writes
-def test_two_disks_hold_twice_as_much_behind_one_system_prompt(agents: LocalAgents) -> None:
+def test_second_disk_nearly_doubles_capacity_despite_shared_system_prompt(agents: LocalAgents) -> None:
     held = []
     for name, disks in (("one", (64,)), ("two", (64, 64))):
         node = Node(agents, name, disks=disks, memory=32)
@@ -59,7 +59,7 @@ def test_two_disks_hold_twice_as_much_behind_one_system_prompt(agents: LocalAgen
     assert held[1] >= 1.8 * held[0]
 
 
-def test_chunks_that_a_disk_refuses_do_not_stop_others(agents: LocalAgents) -> None:
+def test_chunks_too_large_for_disk_do_not_block_later_writes(agents: LocalAgents) -> None:
     node, large = Node(agents, disks=(3,)), space_of(4 * SPACE.chunk_bytes)
     content.put(node.mesh, large, chain(0, 2, large))
     node.put(chain(1, 2))
@@ -90,7 +90,7 @@ def test_peer_reads_more_from_disk_than_fits_into_the_holders_memory(tmp_path, t
                 reader.delete(keys)
 
 
-def test_room_for_records_is_reserved_at_the_start(tmp_path) -> None:
+def test_metadata_records_file_is_preallocated_on_load(tmp_path) -> None:
     volume = Volume(tmp_path, 64 * MIB)
     assert volume.load() == (b"", 0)
     volume.close()
@@ -98,7 +98,7 @@ def test_room_for_records_is_reserved_at_the_start(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "data", "records"])
-def test_removed_files_are_noticed_and_doctor_says_so(agents: LocalAgents, name: str, caplog) -> None:
+def test_removed_disk_files_disable_the_disk_and_are_reported_by_doctor(agents: LocalAgents, name: str, caplog) -> None:
     node = Node(agents)
     node.put(chain(0))
     shutil.rmtree(node.folders[0] / "kvmesh") if not name else (node.folders[0] / "kvmesh" / name).unlink()
@@ -110,7 +110,7 @@ def test_removed_files_are_noticed_and_doctor_says_so(agents: LocalAgents, name:
     assert (node.disk()["state"], node.disk()["chunks"], node.disk()["corrupt"]) == ("used", 0, 0)
 
 
-def test_doctor_does_not_take_a_missing_folder_for_a_failing_drive(agents: LocalAgents) -> None:
+def test_doctor_reports_missing_disk_directory(agents: LocalAgents) -> None:
     node = Node(agents)
     node.folders = [agents.directory / "missing"]
     node.restart()

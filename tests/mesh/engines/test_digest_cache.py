@@ -1,4 +1,4 @@
-"""A host reads a file of weights once, and again in any doubt."""
+"""The digest cache: a host hashes each weights file once, and again whenever the cached digest cannot be trusted."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_digest_cache_key_covers_each_stat_field(field: str) -> None:
     [(60, 60, 1, True), (60, 1, 1, False), (1, 60, 1, False), (-60, 60, 1, False), (60, 60, 0, False)],
     ids=["old", "a recent ctime", "a recent mtime", "the future", "whole seconds"],
 )
-def test_only_old_subsecond_timestamps_are_trusted(
+def test_file_timestamps_are_trusted_only_if_old_and_of_subsecond_precision(
     monkeypatch: pytest.MonkeyPatch, mtime_age_s: int, ctime_age_s: int, ctime_ns: int, is_reliable: bool
 ) -> None:
     monkeypatch.setattr(digest_cache, "AGE_NS_MIN", AGE_NS_MIN)
@@ -156,7 +156,7 @@ def pipe_instead(path: Path) -> None:
     ],
     ids=["shared", "shared folder", "link", "linked folder", "pipe", "foreign", "no folder", "no locks", "full"],
 )
-def test_weights_are_read_if_cache_entry_is_not_private(
+def test_cached_digest_is_ignored_if_entry_is_not_private_to_the_user(
     file: Path, folder: Path, reads: Mock, monkeypatch: pytest.MonkeyPatch, spoil: Callable[[Path, Any], object]
 ) -> None:
     weights_fingerprint(file)
@@ -174,7 +174,7 @@ def test_weights_read_error_is_raised_and_releases_lock(file: Path, reads: Mock)
     assert reads.call_count == 2
 
 
-def test_one_rank_reads_while_the_others_wait(file: Path, reads: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_ranks_hash_weights_file_only_once(file: Path, reads: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
     waiting: set[int] = set()
 
     def sleep(seconds: float) -> None:

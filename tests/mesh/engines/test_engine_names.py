@@ -1,4 +1,6 @@
-"""The table of `engine_names` has all that we read with a default, and the engines have all of the table."""
+"""The `engine_names` table lists every engine attribute that kvmesh reads through `getattr` with a default.
+
+Each listed attribute must exist in the engine releases that the table gives for it."""
 
 import ast
 import logging
@@ -88,7 +90,7 @@ def test_a_release_newer_than_the_tested_ones_gets_one_warning(caplog, engine, v
 
 
 @pytest.mark.parametrize("engine", NEWEST_TESTED)
-def test_the_extra_and_the_checked_releases_include_the_newest_tested_one(engine):
+def test_pyproject_extra_and_setup_mk_match_newest_tested_engine_release(engine):
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     major, minor, patch = NEWEST_TESTED[engine]
     assert extras[engine.lower()][0].endswith(f",<{major}.{minor + 1}")

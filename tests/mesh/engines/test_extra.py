@@ -1,4 +1,4 @@
-"""An engine whose own package is not installed says which extra brings it."""
+"""If an engine's package is not installed, the import error names the pip extra that installs it."""
 
 from __future__ import annotations
 

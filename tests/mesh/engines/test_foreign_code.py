@@ -1,4 +1,4 @@
-"""Code that is not the engine's own counts by its content: a model's files, and packages that add models."""
+"""Third-party model code (a model's remote code, and plugin packages that add models) is fingerprinted by content."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_engine_package_is_not_fingerprinted(package: Path) -> None:
 
 
 @pytest.mark.parametrize("made_in", ["abc", "vllm.attention"])
-def test_engine_derived_class_is_fingerprinted_by_its_base(package: Path, made_in: str) -> None:
+def test_subclass_created_by_engine_is_fingerprinted_by_its_third_party_base(package: Path, made_in: str) -> None:
     def derived(module: str) -> type:
         return type("Chunked", (type("Backend", (), {"__module__": module}),), {"__module__": made_in})
 

@@ -53,7 +53,7 @@ def vllm_layout(folder, **spec):
 
 
 @pytest.mark.parametrize("name", [*variables.SGLANG, *variables.SGLANG_INDEXER])
-def test_an_sglang_variable_changes_the_layout_unless_it_has_its_default(monkeypatch, name):
+def test_non_default_sglang_env_var_changes_namespace_layout(monkeypatch, name):
     default = IN_NAMESPACE["sglang"][name]
     before = sglang_layout("DSAIndexerPoolHost")
 
@@ -67,7 +67,7 @@ def test_an_sglang_variable_changes_the_layout_unless_it_has_its_default(monkeyp
     assert (name in sglang_layout("MLATokenToKVPoolHost")) == (name in variables.SGLANG)
 
 
-def test_an_indexer_on_amd_depends_on_the_architecture_and_on_aiter(monkeypatch):
+def test_dsa_indexer_layout_on_amd_depends_on_gpu_architecture_and_aiter(monkeypatch):
     attention_layout, indexer_layouts = sglang_layout("MLATokenToKVPoolHost"), set()
     monkeypatch.setattr(torch.version, "hip", "7.0")
     monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
@@ -83,7 +83,7 @@ def test_an_indexer_on_amd_depends_on_the_architecture_and_on_aiter(monkeypatch)
 
 
 @pytest.mark.parametrize("name", IN_NAMESPACE["vllm"])
-def test_a_vllm_variable_changes_the_layout_unless_it_has_its_default(monkeypatch, tmp_path, name):
+def test_non_default_vllm_env_var_changes_namespace_layout(monkeypatch, tmp_path, name):
     state = {"shapes": [(4, 4)], "dtypes": [torch.float32]}
     before = vllm_layout(tmp_path, **state)
 
@@ -97,7 +97,7 @@ def test_a_vllm_variable_changes_the_layout_unless_it_has_its_default(monkeypatc
 
 @pytest.mark.slow  # it reads an engine's source
 @every_release("vllm", "sglang")
-def test_every_variable_in_the_files_that_write_the_cache_is_classified(release):
+def test_env_vars_read_by_kv_cache_writers_are_in_namespace_or_listed_harmless(release):
     found = read_by_writers(release)
     prefix = f"{release.engine.upper()}_"
     unknown = {
@@ -112,7 +112,7 @@ def test_every_variable_in_the_files_that_write_the_cache_is_classified(release)
 
 @pytest.mark.slow  # it reads an engine's source
 @every_release("vllm", "sglang")
-def test_the_listed_defaults_are_those_of_the_engine(release):
+def test_listed_env_var_defaults_match_engine_source(release):
     source = (release.folder / ("envs.py" if release.engine == "vllm" else "srt/environ.py")).read_text()
     spellings = {"False": "0", "True": "1", "None": "", "": ""}
 
@@ -124,7 +124,7 @@ def test_the_listed_defaults_are_those_of_the_engine(release):
 
 @pytest.mark.slow  # it reads the source of all releases
 @pytest.mark.parametrize("engine", IN_NAMESPACE)
-def test_every_listed_variable_exists_in_some_release(engine):
+def test_every_listed_env_var_exists_in_some_engine_release(engine):
     own = [release for release in releases() if release.engine == engine]
     if len(own) < 2:
         pytest.skip("this needs all supported releases: make test-releases")

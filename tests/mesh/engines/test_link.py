@@ -1,4 +1,4 @@
-"""The engine's connection to its agent: when it is made again, and how little a dead agent costs."""
+"""An engine's connection to its agent: reconnection, and the backoff that makes calls to a dead agent fail fast."""
 
 from __future__ import annotations
 
@@ -121,14 +121,14 @@ def test_agent_response_resets_backoff() -> None:
     use(link)
 
 
-def test_other_errors_propagate_without_backoff() -> None:
+def test_errors_unrelated_to_the_agent_propagate_without_backoff() -> None:
     link = Agent().link()
     with pytest.raises(ValueError, match="mine"), link.use():
         raise ValueError("mine")
     use(link)
 
 
-def test_a_closed_link_stays_closed() -> None:
+def test_closed_link_raises_instead_of_reconnecting() -> None:
     agent = Agent()
     link = agent.link()
     first = use(link)

@@ -1,4 +1,4 @@
-"""The cost of prefill at later positions: how an engine fits it, and what follows from it."""
+"""The model of prefill cost by token position: how an engine fits it, and the load decisions and deadlines it gives."""
 
 from random import Random
 
@@ -29,7 +29,7 @@ def test_fit_from_20k_token_prompt_predicts_prefill_of_1m_tokens():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_noise_outliers_and_many_short_prompts_leave_the_fit_near_the_truth(seed):
+def test_prefill_cost_fit_is_robust_to_noise_outliers_and_many_short_prompts(seed):
     rng, rate = Random(seed), PrefillRate()
 
     def disturb(seconds):
@@ -44,7 +44,7 @@ def test_noise_outliers_and_many_short_prompts_leave_the_fit_near_the_truth(seed
 
 
 @pytest.mark.parametrize("tokens", [500, 8000])
-def test_with_short_prompts_alone_all_positions_have_the_average_rate(tokens):
+def test_prefill_rate_is_position_independent_if_only_short_prompts_were_seen(tokens):
     rate = PrefillRate()
     for _ in range(50):
         prefill(rate, tokens)
@@ -53,7 +53,7 @@ def test_with_short_prompts_alone_all_positions_have_the_average_rate(tokens):
     assert rate.add_to(EngineReport()).prefill_slowdown is None
 
 
-def test_neither_noise_nor_the_fixed_cost_of_small_steps_counts_as_a_slowdown():
+def test_noise_and_per_step_overhead_are_not_fitted_as_positional_slowdown():
     rng, rate, flat = Random(0), PrefillRate(), Pace(4e-5)
     prefill(rate, 50_000, pace=flat, step=8192, disturb=lambda seconds: 0.02 + seconds * rng.uniform(0.9, 1.1))
     for first in range(50_000, 100_000, 1000):
@@ -62,7 +62,7 @@ def test_neither_noise_nor_the_fixed_cost_of_small_steps_counts_as_a_slowdown():
     assert rate.cost.slowdown == 0
 
 
-def test_peer_slowdown_is_used_until_engine_measures_its_own():
+def test_prefill_slowdown_from_peer_is_used_until_engine_measures_its_own():
     rate = prefill(PrefillRate(), 4000)
     rate.assume(1.0, 2 * SLOWDOWN)
     assert rate.cost.slowdown == 2 * SLOWDOWN
@@ -71,7 +71,7 @@ def test_peer_slowdown_is_used_until_engine_measures_its_own():
     assert prefill(rate, 20_000).cost.slowdown == pytest.approx(SLOWDOWN)
 
 
-def test_a_load_that_is_slower_than_early_prefill_is_worth_it_for_a_long_prompt():
+def test_slow_load_beats_prefill_for_long_prompt_but_not_for_short_one():
     cost = PrefillCost(1 / LLAMA_70B.token_s, SLOWDOWN)
     costs_s = [105 * chunks / 3906 for chunks in range(1, 3907)]  # 25 Gbit/s
 
@@ -80,7 +80,7 @@ def test_a_load_that_is_slower_than_early_prefill_is_worth_it_for_a_long_prompt(
     assert chunks_worth_loading(costs_s, 256, cost._replace(slowdown=0), 360) == 0
 
 
-def test_deadlines_follow_from_the_prompt_and_stall_times_are_bounded():
+def test_load_deadline_scales_with_prompt_length_and_stall_timeout_is_capped():
     rate, unknown = prefill(PrefillRate(), 20_000), PrefillRate()
 
     assert rate.deadline_s(MILLION) == pytest.approx(362)
@@ -92,7 +92,7 @@ def test_deadlines_follow_from_the_prompt_and_stall_times_are_bounded():
     assert (handover.stall_s(MILLION), handover.break_even) == (60, None)
 
 
-def test_the_users_deadline_is_strict():
+def test_configured_deadline_overrides_adaptive_deadline_and_break_even_rate():
     rate = prefill(PrefillRate(deadline_s=3.0), 20_000)
     rate.waiting_requests = 4
 
@@ -105,7 +105,7 @@ def ends_at(pace, load_s, rivals=1.0):
     return next((done for done in shares if (done + 0.01) * load_s > pace.due_s(done, done + 0.01, rivals)), 1.0)
 
 
-def test_a_load_ends_early_only_if_it_cannot_beat_prefill():
+def test_load_is_aborted_early_only_if_prefill_would_be_faster():
     rate = prefill(PrefillRate(), 20_000)
     pace = rate.load_pace(MILLION)
 

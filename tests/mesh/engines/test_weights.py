@@ -1,4 +1,4 @@
-"""Where an engine finds the files of a model, and what they are called."""
+"""How an engine locates a model's files and fingerprints its weights."""
 
 from __future__ import annotations
 

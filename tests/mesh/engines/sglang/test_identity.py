@@ -1,4 +1,4 @@
-"""What an SGLang engine's namespaces depend on: all that changes a page's bytes, and nothing that does not."""
+"""An SGLang engine's namespaces depend on everything that affects the bytes of a KV cache page, and on nothing else."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ CHANGES: dict[str, Callable[[Path, str], identity.ServedModel]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_page_affecting_changes_alter_revision(tmp_path: Path, scales: str, change: str) -> None:
+def test_changes_that_affect_kv_cache_contents_alter_model_revision(tmp_path: Path, scales: str, change: str) -> None:
     before = model_of(save_model(tmp_path / "a"))
     assert CHANGES[change](tmp_path, scales).revision != before.revision
 
@@ -112,7 +112,7 @@ def test_unreadable_weights_cannot_be_fingerprinted(tmp_path: Path) -> None:
         model_of(folder)
 
 
-def test_kv_cache_that_depends_on_other_requests_is_not_shared(tmp_path: Path) -> None:
+def test_longrope_model_is_rejected_even_with_explicit_revision(tmp_path: Path) -> None:
     folder = save_model(tmp_path / "model", rope_scaling={"type": "longrope"})
     with pytest.raises(UnsupportedModelError, match="longrope"):
         model_of(folder)
@@ -161,7 +161,7 @@ def test_engine_with_unidentified_weights_gets_private_namespace(caplog: pytest.
     assert caplog.text.count('set "revision"') == 2
 
 
-def test_an_engine_that_cannot_be_shared_has_no_namespaces(caplog: pytest.LogCaptureFixture) -> None:
+def test_unsupported_model_gets_no_namespace_and_logs_the_reason(caplog: pytest.LogCaptureFixture) -> None:
     def refused() -> identity.ServedModel:
         raise UnsupportedModelError("it looks ahead")
 

@@ -1,4 +1,4 @@
-"""What a load gives when it ends early: pages that are whole, from the front, or none."""
+"""A load into an SGLang host pool that ends early returns a prefix of complete pages, or no pages."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_load_deadline_matches_sglang_prefetch_timeout(given: float | None, expe
     assert mesh.deadlines == [expected]
 
 
-def test_pools_that_cannot_be_read_are_refused_with_a_reason() -> None:
+def test_host_pool_with_unsupported_layout_is_rejected_with_a_reason() -> None:
     pool = host_pool("page_first")
     pool.storage_format_tag = "interleaved"
     with pytest.raises(UnsupportedModelError, match="the unsupported format interleaved"):

@@ -1,4 +1,4 @@
-"""The storage backend for SGLang: with real agents, on SGLang's classes where they are installed, else on stand-ins."""
+"""The SGLang storage backend, tested with real agents. Uses SGLang's classes if it is installed, otherwise stubs."""
 
 from __future__ import annotations
 
@@ -73,7 +73,9 @@ def test_saved_pages_load_on_a_peer_at_other_pool_indices(agents: LocalAgents, a
 
 
 @pytest.mark.parametrize("layout", engine.LAYOUTS)
-def test_v1_and_generic_interfaces_share_bytes(agents: LocalAgents, attach: Attach, layout: str) -> None:
+def test_v1_and_generic_storage_interfaces_read_each_others_pages(
+    agents: LocalAgents, attach: Attach, layout: str
+) -> None:
     agents.start("a")
     pool, names = host_pool(layout), page_names(3)
     storage = attach("a", pool)
@@ -188,7 +190,7 @@ def test_mismatched_host_indices_and_keys_are_a_miss(
         assert storage.batch_get_v1(names, places(0)) == [False, False]
 
 
-def test_clear_hides_what_was_stored_from_engines_that_were_cleared(agents: LocalAgents, attach: Attach) -> None:
+def test_clear_hides_stored_pages_only_from_the_engine_that_called_it(agents: LocalAgents, attach: Attach) -> None:
     agents.start("a")
     names = page_names(2)
     one, other = attach("a", host_pool("page_first")), attach("a", host_pool("page_first"))
@@ -215,7 +217,7 @@ def test_weight_update_switches_to_private_namespace(agents: LocalAgents, attach
     assert attach("a", host_pool("page_first"), **named).batch_exists(names) == 2
 
 
-def test_weights_that_another_process_wrote_are_noticed(agents: LocalAgents, attach: Attach) -> None:
+def test_rdma_weight_update_invalidates_stored_pages(agents: LocalAgents, attach: Attach) -> None:
     agents.start("a")
     names = page_names(2)
     storage = attach("a", host_pool("page_first"))
@@ -288,7 +290,7 @@ class Unheard(SimpleNamespace):
     """A pool that nobody knows."""
 
 
-def test_a_pool_that_is_not_known_is_not_shared(
+def test_unsupported_pool_type_disables_hits_for_all_pools(
     agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture
 ) -> None:
     agents.start("a")
@@ -349,7 +351,7 @@ def transfer_of(name: str, keys: Sequence[str], policy: str = "TRAILING_PAGES") 
 
 
 @pytest.mark.parametrize("window", [1, 3])
-def test_all_windows_of_a_long_prompt_are_found_with_one_lookup(agents, attach, rng: random.Random, window) -> None:
+def test_sliding_window_pool_needs_one_lookup_for_a_long_prompt(agents, attach, rng: random.Random, window) -> None:
     agents.start("a", memory=16 << 20)
     storage, names = attach("a", host_pool("page_first")), page_names(400)
     storage.register_mem_host_pool_v2(host_pool("page_first"), "swa")
@@ -366,7 +368,7 @@ def test_all_windows_of_a_long_prompt_are_found_with_one_lookup(agents, attach, 
 
 
 @pytest.mark.parametrize(("tokens_per_s", "pages"), [(10.0, 6), (1e9, 2)], ids=["slow prefill", "fast prefill"])
-def test_a_remote_hit_that_is_slower_than_prefill_is_refused(agents, attach, tokens_per_s, pages) -> None:
+def test_remote_pages_count_as_misses_if_fetch_is_slower_than_prefill(agents, attach, tokens_per_s, pages) -> None:
     pair(agents)
     at_a, names = attach("a", host_pool("page_first")), page_names(6)
     at_b = attach("b", host_pool("page_first"))

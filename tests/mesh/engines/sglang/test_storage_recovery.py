@@ -1,4 +1,4 @@
-"""Pages that the mesh has lost are saved again, and pages that were cleared stay so."""
+"""The SGLang backend saves pages again that the mesh has lost, and `clear()` stays in effect across restarts."""
 
 import json
 import threading
@@ -42,7 +42,7 @@ def saved(agents, attach):
 
 
 @pytest.mark.slow  # a backend waits a second before it reconnects
-def test_a_lost_prefix_is_saved_again(saved):
+def test_saving_a_page_also_resaves_prefix_pages_that_the_agent_lost(saved):
     storage, pool = saved
     save_last(storage)
     assert all(storage.batch_get_v1(NAMES, places(4, 5, 6, 7)))
@@ -51,7 +51,7 @@ def test_a_lost_prefix_is_saved_again(saved):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "during the copy", "by a load"])
-def test_a_page_that_was_overwritten_is_not_saved(saved, monkeypatch, when):
+def test_lost_page_is_not_resaved_if_overwritten_in_host_pool(saved, monkeypatch, when):
     storage, pool = saved
 
     def overwrite():
@@ -69,7 +69,7 @@ def test_a_page_that_was_overwritten_is_not_saved(saved, monkeypatch, when):
 
 
 @pytest.mark.slow
-def test_pages_of_old_weights_are_not_saved_again(saved):
+def test_lost_pages_are_not_resaved_after_weight_update(saved):
     storage, _ = saved
     engine.replace_weights()
     save_last(storage)
@@ -85,7 +85,7 @@ def slow_weights(monkeypatch):
     return lambda: (may_end.set(), wait())
 
 
-def test_pages_computed_before_weights_are_read_are_saved_later(agents, attach, slow_weights):
+def test_pages_computed_before_weights_are_fingerprinted_are_saved_later(agents, attach, slow_weights):
     agents.start("a")
     storage = attach("a", host_pool("page_first"))
     assert all(storage.batch_set_v1(NAMES[:3], places(0, 1, 2)))
@@ -113,7 +113,7 @@ def test_clear_survives_restart_and_counts_once_for_all_ranks(agents, attach, tm
     assert attach("a", host_pool("page_first"), extra={"tenant": "other"}).batch_exists(NAMES) == 4
 
 
-def test_a_clear_before_the_weights_were_read_is_stored(agents, attach, slow_weights, tmp_path):
+def test_clear_before_weights_are_fingerprinted_is_persisted(agents, attach, slow_weights, tmp_path):
     agents.start("a")
     attach("a", host_pool("page_first")).clear()
     slow_weights()

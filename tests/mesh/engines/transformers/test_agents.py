@@ -82,7 +82,7 @@ def test_batch_fetches_shared_prefix_from_peer_once(tmp_path: Path) -> None:
         assert torch.equal(result.sequences, llama().generate(tokens, **options))
 
 
-def test_a_killed_agent_fails_no_request_and_a_new_one_is_used_again(tmp_path: Path) -> None:
+def test_requests_succeed_while_agent_is_dead_and_engine_reconnects_on_restart(tmp_path: Path) -> None:
     tokens = prompt(4 * CHUNK + 1)
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a")
@@ -104,7 +104,7 @@ def test_a_killed_agent_fails_no_request_and_a_new_one_is_used_again(tmp_path: P
             assert again.tokens_published == 4 * CHUNK
 
 
-def test_an_arena_smaller_than_the_prompt_keeps_what_fits(tmp_path: Path) -> None:
+def test_prompt_larger_than_arena_generates_correctly_without_error(tmp_path: Path) -> None:
     tokens = prompt(24 * CHUNK)
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a", memory="128KiB")

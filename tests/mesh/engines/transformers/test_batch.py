@@ -42,7 +42,7 @@ def ask(mesh: Any, *prompts: torch.Tensor, model: Any = None, **options: Any) ->
 
 
 # --- rows and columns ---
-def test_rows_exclude_left_padding() -> None:
+def test_batch_is_split_into_rows_with_left_padding_stripped() -> None:
     rows = rows_of(*padded(prompt(7), prompt(3, seed=2)))
     assert [row.padding for row in rows] == [0, 4]
     assert torch.equal(rows[1].tokens, prompt(3, seed=2)[0])
@@ -60,14 +60,14 @@ def test_rows_exclude_left_padding() -> None:
         ([4, 9], [0, 0], 0),  # filled with padding only
     ],
 )
-def test_prefill_skips_only_columns_that_every_row_has_cached(
+def test_batch_prefill_skips_only_positions_cached_for_every_row(
     paddings: list[int], held: list[int], columns: int
 ) -> None:
     rows = [Row(padding, torch.zeros(0)) for padding in paddings]
     assert common_columns(rows, held) == columns
 
 
-def test_row_needs_every_chunk_that_overlaps_the_filled_columns() -> None:
+def test_chunks_needed_by_a_row_exclude_padding_and_round_up() -> None:
     row = Row(10, torch.zeros(0))
     assert [chunks_needed(row, columns, 16) for columns in (5, 10, 11, 26, 27)] == [0, 0, 1, 1, 2]
 
@@ -201,7 +201,7 @@ def work_of(engine: MeshModel, *prompts: torch.Tensor) -> tuple[int, Generation]
     return sum(call.args[0].numel() for call in embedded.call_args_list), result
 
 
-def test_uncached_prompt_does_not_cost_batch_its_reuse() -> None:
+def test_uncached_prompt_is_prefilled_separately_so_other_rows_reuse_cache() -> None:
     model, mesh = make_llama(), MeshStandIn()
     known = [torch.cat([prompt(6 * CHUNK, seed), prompt(4, 9)], dim=1) for seed in (1, 2, 3)]
     for one in known:
@@ -223,7 +223,7 @@ def test_uncached_shared_prefix_is_prefilled_once() -> None:
     assert ask(MeshStandIn(), *batch, model=model).tokens_published >= 6 * CHUNK
 
 
-def test_prompts_that_are_all_new_are_computed_together() -> None:
+def test_fully_uncached_batch_prefills_each_token_once() -> None:
     model = make_llama()
     work, _ = work_of(engine_of(MeshStandIn(), model), *(prompt(50, seed) for seed in (1, 2, 3)))
     assert work == 150
@@ -280,7 +280,7 @@ def test_masks_other_than_left_padding_bypass_the_mesh(change: Any, reason: str)
     assert not mesh.chunks
 
 
-def test_a_model_without_position_ids_shares_only_what_is_not_padded() -> None:
+def test_model_without_position_ids_bypasses_mesh_for_padded_batches() -> None:
     auto: Any = AutoModelForCausalLM
     sizes = {"hidden_size": 32, "n_layer": 2, "n_head": 2, "vocab_size": 512}
     model = auto.from_config(AutoConfig.for_model("bloom", **sizes, pad_token_id=0)).eval()
@@ -289,7 +289,7 @@ def test_a_model_without_position_ids_shares_only_what_is_not_padded() -> None:
     assert ask(mesh, prompt(40), prompt(40, 2), model=model).bypass_reason is None
 
 
-def test_a_batch_survives_a_mesh_that_fails() -> None:
+def test_batch_generation_succeeds_and_reports_error_when_agent_fails() -> None:
     mesh = MeshStandIn()
     prompts = [prompt(4 * CHUNK + 2, 1), prompt(3 * CHUNK + 2, 2)]
     ask(mesh, *prompts)

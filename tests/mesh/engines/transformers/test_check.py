@@ -1,4 +1,4 @@
-"""What `kvmesh check` counts: equal next tokens, and right answers that are lost."""
+"""The accuracy metrics of `kvmesh check`: top-1 agreement with a full prefill, and correct answers that turn wrong."""
 
 from __future__ import annotations
 
@@ -47,17 +47,17 @@ def compared(computed: str, other: str, fact: str, *, state_of: list[int] = OTHE
         ("see (a+b)", "(a+b)"),
     ],
 )
-def test_a_fact_is_found_among_other_words(reply: str, fact: str) -> None:
+def test_has_fact_finds_expected_answer_inside_longer_reply(reply: str, fact: str) -> None:
     assert has_fact(reply, fact)
 
 
 @pytest.mark.parametrize("reply", ["138", "380", "38.50", "38,000", "0.38", "9:38", "1,38", "3.8", ""])
-def test_a_part_of_another_number_is_not_the_fact(reply: str) -> None:
+def test_has_fact_does_not_match_substring_of_a_number(reply: str) -> None:
     assert not has_fact(reply, "38")
 
 
 @pytest.mark.parametrize(("reply", "fact"), [("I do not know.", "no"), ("unsafe", "safe"), ("Sixteen", "six")])
-def test_a_part_of_another_word_is_not_the_fact(reply: str, fact: str) -> None:
+def test_has_fact_does_not_match_substring_of_a_word(reply: str, fact: str) -> None:
     assert not has_fact(reply, fact)
 
 
@@ -66,7 +66,7 @@ def test_identical_kv_cache_passes_accuracy_check() -> None:
     assert (verdict.passed, verdict.equal, verdict.kl, verdict.answers, verdict.lost) == (True, 1.0, 0.0, 1, 0)
 
 
-def test_reworded_reply_with_the_fact_is_not_counted_as_lost() -> None:
+def test_reworded_but_correct_reply_does_not_count_as_lost_answer() -> None:
     comparison = compared("38 euros", "The price is 38 euros.", "38")
     verdict = comparison.verdict(equal_min=0)
     assert (verdict.passed, verdict.answers, verdict.lost) == (True, 1, 0)
@@ -76,13 +76,13 @@ def test_reworded_reply_with_the_fact_is_not_counted_as_lost() -> None:
 
 
 @pytest.mark.parametrize("other", ["83 euros", "380 euros", "I do not know."])
-def test_a_reply_without_the_fact_is_lost(other: str) -> None:
+def test_reply_missing_the_expected_answer_fails_accuracy_check(other: str) -> None:
     verdict = compared("38 euros", other, "38").verdict(equal_min=0)
     assert (verdict.passed, verdict.answers, verdict.lost) == (False, 1, 1)
 
 
 @pytest.mark.parametrize(("computed", "fact"), [("380 euros", "38"), ("38 euros", "")], ids=["wrong", "not known"])
-def test_only_a_right_answer_can_be_lost(computed: str, fact: str) -> None:
+def test_accuracy_check_scores_only_questions_the_baseline_answers_correctly(computed: str, fact: str) -> None:
     verdict = compared(computed, "nothing", fact).verdict(equal_min=0)
     assert (verdict.answers, verdict.lost, verdict.passed) == (0, 0, False)
 

@@ -1,4 +1,4 @@
-"""The examples of the engine and of plain tensors run as they are written, against a real agent."""
+"""The example scripts for the transformers engine and for plain tensors run unmodified against a real agent."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Models with layers that need only a part of the past, through the transformers engine.
+"""Hybrid models (with sliding-window or recurrent layers) in the transformers engine.
 
-A random model may keep its greedy tokens even when such a layer has lost everything, so the log probabilities are
-compared as well.
+A random model may keep its greedy tokens even when such a layer has lost all its state, so the log probabilities
+are compared as well.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def ask(engine: MeshModel, *prompts: torch.Tensor) -> tuple[Generation, bool]:
 
 
 @pytest.mark.parametrize("kind", [*WINDOWS, *STATES])
-def test_hybrid_models_have_no_unknown_code(kind: str) -> None:
+def test_hybrid_models_are_not_flagged_as_containing_third_party_code(kind: str) -> None:
     assert unknown_part(model_of(kind), named=False) is None
 
 

@@ -1,4 +1,6 @@
-"""Whatever changes the cache of a transformers model changes its name, and what cannot be told is not shared."""
+"""Any change that affects a transformers model's KV cache changes its namespace.
+
+If the model cannot be identified reliably, its KV cache is not shared."""
 
 from __future__ import annotations
 
@@ -232,7 +234,7 @@ def test_attention_without_logit_softcapping_has_another_namespace(kind: str, sh
     assert (names[0] == names[1]) == shares
 
 
-def test_a_setting_that_changes_after_wrapping_is_noticed() -> None:
+def test_changing_attention_scaling_after_wrapping_model_invalidates_cache() -> None:
     mesh, model = MeshStandIn(), make_llama()
     engine = engine_of(mesh, model)
     ask(engine)
@@ -301,7 +303,7 @@ CODE: dict[str, tuple[Callable[[Any], Any], str]] = {
 
 
 @pytest.mark.parametrize("kind", CODE)
-def test_foreign_code_in_model_disables_sharing(kind: str) -> None:
+def test_third_party_code_in_model_disables_sharing(kind: str) -> None:
     mesh, model = MeshStandIn(), make_llama()
     change, reason = CODE[kind]
     engine = engine_of(mesh, model)
@@ -324,7 +326,7 @@ def test_output_capturing_hooks_do_not_disable_sharing() -> None:
     assert ask(engine).tokens_reused == 4 * CHUNK
 
 
-def test_explicit_revision_allows_foreign_code_until_model_changes() -> None:
+def test_explicit_revision_allows_third_party_code_until_model_changes() -> None:
     mesh, model = MeshStandIn(), make_llama()
     model.model.norm.forward = types.MethodType(steered_norm, model.model.norm)
     engine = engine_of(mesh, model, revision="steered")
@@ -346,7 +348,7 @@ def test_third_party_attention_function_disables_sharing() -> None:
     assert engine.generate(tokens, **OPTIONS).bypass_reason is None
 
 
-def test_the_log_says_once_why_calls_are_not_shared(caplog: pytest.LogCaptureFixture) -> None:
+def test_mesh_bypass_reason_is_logged_only_once(caplog: pytest.LogCaptureFixture) -> None:
     engine = engine_of(MeshStandIn(), make_llama())
     with caplog.at_level(logging.INFO, "kvmesh"):
         for _ in range(3):
@@ -358,7 +360,7 @@ def test_the_log_says_once_why_calls_are_not_shared(caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.parametrize(("owner", "known"), [("kernels-community", True), ("somebody", False)])
-def test_kernels_loaded_by_transformers_count_as_known_code(owner: str, known: bool) -> None:
+def test_hub_kernels_allow_sharing_only_if_published_by_kernels_community(owner: str, known: bool) -> None:
     """From 5.25 on it does so wherever it loads a model: as forward() of a module, or of a function beside it."""
     model = make_llama()
     norm, attention = model.model.norm, model.model.layers[0].self_attn

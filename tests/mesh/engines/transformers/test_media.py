@@ -1,4 +1,4 @@
-"""Vision-language models: what their encoder puts out is shared, and never that of another image."""
+"""Vision-language models: encoder outputs are shared, and never reused for a different image."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_multi_sequence_generation_leaves_correct_cache(kind: str, engine: MeshM
     assert ask(engine, question(kind, 1)) == (1, plain)
 
 
-def test_a_text_after_an_image_has_its_own_positions(kind: str, engine: MeshModel) -> None:
+def test_text_request_does_not_inherit_position_offset_of_earlier_image_request(kind: str, engine: MeshModel) -> None:
     """Some models keep by how much the image has moved the positions."""
     text: dict[str, Any] = {"input_ids": torch.arange(300).view(1, -1) % 40 + 3, "max_new_tokens": 1}
     wanted: dict[str, Any] = {"return_dict_in_generate": True, "output_logits": True}
@@ -111,6 +111,6 @@ def test_encoder_outputs_are_not_shared_across_weights(kind: str, engine: MeshMo
         weight.view(-1)[0] -= 1
 
 
-def test_without_an_agent_the_encoder_runs(kind: str, agents: LocalAgents) -> None:
+def test_image_is_encoded_locally_when_agent_is_unavailable(kind: str, agents: LocalAgents) -> None:
     with MeshModel(model_of(kind), "/nobody.sock") as engine:
         assert ask(engine, question(kind, 1)) == ask(engine, question(kind, 1), use_mesh=False)

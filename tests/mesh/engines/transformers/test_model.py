@@ -1,6 +1,4 @@
-"""The transformers engine against a stand-in for the mesh: what is reused, what is published, and what it costs when it
-fails.
-"""
+"""The transformers engine against a fake mesh: chunk reuse, publishing, and behaviour when the mesh fails."""
 
 from __future__ import annotations
 
@@ -113,7 +111,7 @@ def test_every_hit_is_released_and_its_views_are_not_used_afterwards() -> None:
     assert result.bytes_moved == 3 * engine.space.chunk_bytes
 
 
-def test_sampling_stopping_and_output_options_are_those_of_generate() -> None:
+def test_sampling_stopping_and_output_options_match_plain_generate() -> None:
     mesh, tokens = MeshStandIn(), prompt(4 * CHUNK + 3)
     engine = engine_of(mesh)
     engine.generate(tokens, max_new_tokens=1)
@@ -136,7 +134,7 @@ def test_sampling_stopping_and_output_options_are_those_of_generate() -> None:
     assert masked.tokens_reused == 4 * CHUNK
 
 
-def test_an_end_token_stops_the_answer_and_the_cache_stays_right() -> None:
+def test_generation_stops_at_eos_token_with_cold_and_warm_cache() -> None:
     tokens = prompt(2 * CHUNK + 1)
     end = int(plain(tokens)[0, tokens.shape[1] + 3])
     mesh = MeshStandIn()
@@ -151,7 +149,7 @@ def test_load_time_ttft_and_total_time_are_ordered() -> None:
     assert 0 <= result.load_s <= result.ttft_s <= result.total_s
 
 
-def test_bfloat16_runs_and_shares() -> None:
+def test_bfloat16_model_publishes_and_reuses_chunks() -> None:
     mesh, model = MeshStandIn(), make_llama(dtype=torch.bfloat16)
     engine = engine_of(mesh, model)
     tokens = prompt(4 * CHUNK + 12)
@@ -164,7 +162,7 @@ def test_bfloat16_runs_and_shares() -> None:
 
 # --- when the mesh fails ---
 @pytest.mark.parametrize("error", [AgentUnavailableError("gone"), ChunkTooLargeError("too large")])
-def test_a_failing_mesh_fails_no_request(error: Exception) -> None:
+def test_mesh_error_is_reported_without_failing_the_request(error: Exception) -> None:
     mesh, tokens = MeshStandIn(), prompt(4 * CHUNK)
     engine = engine_of(mesh)
     mesh.error = error  # type: ignore[assignment]
@@ -224,7 +222,7 @@ def test_missing_agent_sets_mesh_error_and_output_is_unchanged(tmp_path: Any) ->
         ({"attention_mask": torch.tensor([[1, 0] + [1] * (5 * CHUNK - 2)])}, "inside a prompt"),
     ],
 )
-def test_a_call_that_cannot_be_shared_runs_without_the_mesh_and_says_why(kwargs: dict[str, Any], reason: str) -> None:
+def test_unsupported_generate_options_bypass_mesh_with_a_reason(kwargs: dict[str, Any], reason: str) -> None:
     mesh, tokens = MeshStandIn(), prompt(5 * CHUNK)
     engine = engine_of(mesh)
     options = {"max_new_tokens": 4, "do_sample": False, **kwargs}
@@ -259,7 +257,7 @@ SHARED: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("options", SHARED, ids=lambda options: "-".join(options))
-def test_cache_neutral_options_use_mesh_with_equal_output(options: dict[str, Any]) -> None:
+def test_options_that_do_not_affect_kv_cache_use_mesh_with_equal_output(options: dict[str, Any]) -> None:
     mesh, tokens = MeshStandIn(), prompt(4 * CHUNK + 3)
     engine = engine_of(mesh)
     engine.generate(tokens, max_new_tokens=1)
@@ -307,7 +305,7 @@ def test_use_mesh_false_bypasses_the_mesh() -> None:
 
 
 # --- deadlines ---
-def test_the_deadline_is_the_time_to_compute_what_is_missing() -> None:
+def test_load_deadline_defaults_to_prefill_time_of_missing_tokens() -> None:
     mesh, tokens = MeshStandIn(), prompt(5 * CHUNK)
     engine = engine_of(mesh)
     engine._rate.tokens_per_s = 100.0

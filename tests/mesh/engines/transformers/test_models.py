@@ -1,4 +1,4 @@
-"""Which models the transformers engine takes, which it refuses and why, and what tells two models apart."""
+"""Which models the transformers engine supports, which it rejects and why, and how models are fingerprinted."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_models_with_unsupported_caches_are_refused(kind: str, changes: dict[str
         inspect_model(build(kind, **changes))
 
 
-def test_a_model_whose_layers_share_keys_is_refused() -> None:
+def test_model_with_cross_layer_kv_sharing_is_rejected() -> None:
     model = make_llama()
     model.config.num_kv_shared_layers = 1
     with pytest.raises(UnsupportedModelError, match="cannot share its KV cache"):
@@ -61,7 +61,7 @@ def test_weights_on_the_meta_device_are_refused() -> None:
         inspect_model(model)
 
 
-def test_a_quantised_cache_by_default_is_refused() -> None:
+def test_model_that_defaults_to_quantized_kv_cache_is_rejected() -> None:
     model = make_llama()
     model.generation_config.cache_implementation = "quantized"
     with pytest.raises(UnsupportedModelError, match="'quantized'"):
@@ -75,7 +75,7 @@ def test_non_causal_attention_is_refused() -> None:
         inspect_model(model)
 
 
-def test_a_switchable_adapter_is_refused() -> None:
+def test_model_with_unmerged_peft_adapter_is_rejected() -> None:
     model = make_llama()
     model._hf_peft_config_loaded = True
     with pytest.raises(UnsupportedModelError, match="merge it first"):
@@ -104,7 +104,7 @@ def test_keys_and_values_of_different_size_are_refused() -> None:
 
 # --- identity
 # -----------------------------------------------------------------------------------------------------------
-def test_equal_models_have_one_fingerprint_wherever_they_come_from() -> None:
+def test_model_fingerprint_is_independent_of_load_path() -> None:
     one, two = make_llama(seed=1), make_llama(seed=1)
     two.config._name_or_path = "/somewhere/else"
     assert fingerprint(one) == fingerprint(two)

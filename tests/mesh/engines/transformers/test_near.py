@@ -1,5 +1,6 @@
-"""`MeshModel.generate(near=…)`: state that is taken over from other places of other prompts, and never mixed with exact
-state."""
+"""Splicing with `MeshModel.generate(near=…)`: approximate reuse of KV cache from other positions of other prompts.
+
+Spliced KV cache is never served as exact KV cache."""
 
 from __future__ import annotations
 
@@ -72,7 +73,7 @@ def test_shared_token_runs_are_found_at_any_position() -> None:
 
 # --- the state -------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("length", [1, 28, 90])
-def test_splice_without_known_texts_equals_full_prefill(length: int) -> None:
+def test_splice_with_no_cached_texts_equals_full_prefill(length: int) -> None:
     tokens = text(length, 1)
     state, count = Splicer(llama(), inspect_model(llama())).splice(tokens, [])
     assert count == length
@@ -99,7 +100,7 @@ def test_splice_after_exact_prefix_stays_exact() -> None:
     torch.testing.assert_close(state, computed(tokens), rtol=1e-4, atol=1e-4)
 
 
-def test_moved_text_has_exact_keys_in_first_layer() -> None:
+def test_repositioned_text_has_exact_kv_in_first_layer_only() -> None:
     """The first layer's keys depend on the token and its place alone."""
     a, b = text(40, 1), text(50, 2)
     known = KnownText([*a, *b], computed([*a, *b]))
@@ -110,7 +111,7 @@ def test_moved_text_has_exact_keys_in_first_layer() -> None:
     assert not torch.allclose(state[1], right[1], atol=1e-3), "the second one saw another text before it"
 
 
-def test_keys_with_yarn_are_moved_without_scaling_them_again() -> None:
+def test_repositioning_keys_does_not_apply_yarn_scaling_twice() -> None:
     yarn = {"rope_type": "yarn", "rope_theta": 1e6, "factor": 4.0, "original_max_position_embeddings": 512}
     model = build("qwen3", rope_parameters=yarn, max_position_embeddings=2048)
     a, b, compute = list(range(3, 33)), list(range(33, 60)), Comparison(model, None).compute
@@ -142,7 +143,9 @@ def test_gap_between_spliced_texts_matches_model_prefill(kind: str, attention: s
         ("cohere", {}, "does not rotate K"),
     ],
 )
-def test_a_model_whose_keys_cannot_be_moved_is_refused(kind: str, changes: dict[str, Any], reason: str) -> None:
+def test_splicer_rejects_model_whose_keys_cannot_be_repositioned(
+    kind: str, changes: dict[str, Any], reason: str
+) -> None:
     model = build(kind, **changes)
     with pytest.raises(kvmesh.UnsupportedModelError, match=reason):
         Splicer(model, inspect_model(model))
@@ -166,7 +169,7 @@ def test_warmed_documents_are_reused_in_any_order() -> None:
 @pytest.mark.parametrize("front", [0, 16, 21, 80])
 @pytest.mark.parametrize("earlier", [False, True], ids=["", "an earlier prompt has the front"])
 @pytest.mark.parametrize("kept", [70, 40], ids=["whole", "its end has changed"])
-def test_common_prefix_and_first_document_are_exact(front: int, earlier: bool, kept: int) -> None:
+def test_common_prefix_and_first_document_are_reused_exactly_not_spliced(front: int, earlier: bool, kept: int) -> None:
     engine, before, document = engine_of(MeshStandIn()), text(front, 1), text(70, 2)
     engine.warm([document], front=before)
     if earlier:
@@ -177,7 +180,7 @@ def test_common_prefix_and_first_document_are_exact(front: int, earlier: bool, k
     torch.testing.assert_close(result.output.logits, llama().generate(ids, **LOGITS).logits, rtol=1e-3, atol=1e-3)
 
 
-def test_run_after_identical_prefix_is_not_recomputed() -> None:
+def test_cached_tokens_that_continue_an_identical_prefix_are_not_recomputed() -> None:
     tokens = text(90, 1)
     known = KnownText(tokens[:80], computed(tokens[:80]))
     assert Splicer(llama(), inspect_model(llama())).splice(tokens, [known], known.state[..., :32, :])[1] == 10
@@ -228,7 +231,7 @@ def test_accuracy_check_uses_same_kv_cache_as_generate(attention: str, borrows: 
         assert check(model, tokenizer, {"a": texts["a"]}, []).kl > 0.01, "a single document is spliced, too"
 
 
-def test_other_calls_stay_exact_while_one_splices() -> None:
+def test_splicing_does_not_affect_output_of_concurrent_generate_calls() -> None:
     engine = engine_of(MeshStandIn(), make_llama())
     ids, documents = composed(engine)
     alone, exact = engine.generate(ids, near=documents, **LOGITS), llama().generate(ids[:, :CHUNK], **LOGITS)
@@ -253,7 +256,9 @@ def test_other_calls_stay_exact_while_one_splices() -> None:
 
 
 @pytest.mark.parametrize("where", ["embedding", "multinomial"], ids=["in the first pass", "after it"])
-def test_a_call_that_fails_leaves_the_model_as_it_was(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_splice_leaves_no_forward_hooks_or_torch_function_modes(
+    where: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     engine = engine_of(MeshStandIn(), make_llama())
     ids, documents = composed(engine)
     engine.generate(ids, near=documents, max_new_tokens=1)
@@ -279,7 +284,7 @@ def test_warm_refuses_training_mode_and_autocast() -> None:
     assert engine.warm([text(60, 1)]) > 0
 
 
-def test_texts_that_the_prompt_does_not_have_are_not_loaded() -> None:
+def test_near_documents_absent_from_the_prompt_are_not_loaded() -> None:
     mesh = MeshStandIn()
     engine, texts = engine_of(mesh), [text(60, seed) for seed in range(1, 9)]
     engine.warm(texts, front=[5])
@@ -316,7 +321,7 @@ def test_spliced_call_reports_load_errors_once() -> None:
     assert result.mesh_error.count(";") == 0
 
 
-def test_without_an_agent_nothing_is_warmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_raises_before_prefill_if_agent_is_unavailable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody would get what it computes."""
     with engine_of(tmp_path / "none.sock") as engine:
         monkeypatch.setattr("kvmesh.engines.transformers.splice.reuse.forward_pass", pytest.fail)
@@ -345,13 +350,13 @@ def test_splicing_works_after_dtype_conversion() -> None:
         assert engine.generate(torch.tensor([[7, *tokens]]), near=[tokens], max_new_tokens=1).tokens_spliced > 0
 
 
-def test_verdict_applies_to_engine_with_custom_model_name() -> None:
+def test_saved_accuracy_check_result_applies_under_custom_model_name() -> None:
     save_verdict(MeshModel(make_llama(seed=3), MeshStandIn()).space, PASSED)
     engine = MeshModel(make_llama(seed=3), MeshStandIn(), name="ours")
     assert engine.generate(torch.tensor([text(60, 1)]), near=[text(60, 1)], max_new_tokens=1).sequences.shape[1] == 61
 
 
-def test_no_exact_get_finds_what_was_computed_on_spliced_state() -> None:
+def test_kv_cache_derived_from_splicing_is_never_served_to_exact_requests() -> None:
     mesh = MeshStandIn()
     a, b = text(70, 2), text(70, 3)
     engine = engine_of(mesh)
@@ -368,7 +373,7 @@ def test_no_exact_get_finds_what_was_computed_on_spliced_state() -> None:
     assert torch.equal(exact.sequences, llama().generate(other, max_new_tokens=8, do_sample=False))
 
 
-def test_a_model_that_was_not_checked_is_refused(state: Path) -> None:
+def test_generate_with_near_rejects_model_without_passed_accuracy_check(state: Path) -> None:
     engine = engine_of(MeshStandIn(), passed=False)
     ids = torch.tensor([text(60, 1)])
     with pytest.raises(kvmesh.UncheckedModelError, match="was not checked with this model: run `kvmesh check"):
@@ -426,14 +431,14 @@ def test_a_model_without_its_tokenizer_cannot_be_checked(
         assert f"{says} '{tmp_path / folder}' cannot be loaded" in ran.err
 
 
-def test_a_stored_pass_without_answers_is_valid_with_a_warning(caplog):
+def test_accuracy_check_passed_without_questions_is_accepted_with_a_warning(caplog):
     verdicts._warn_of_no_answers.cache_clear()
     save_verdict((engine := engine_of(MeshStandIn())).space, Verdict(True, 1.0, 0.0, 1, 0, 0))
     engine.generate(torch.tensor([text(96, 1)]), near=[text(96, 1)], max_new_tokens=1)
     assert "check it again with --questions" in caplog.text
 
 
-def test_cross_model_reuse_needs_its_own_check() -> None:
+def test_cross_model_reuse_needs_its_own_accuracy_check() -> None:
     mesh, tokens = MeshStandIn(), text(96, 1)
     other = MeshModel(make_llama(seed=5), mesh, revision="other", chunk_tokens=CHUNK)
     other.generate(torch.tensor([tokens]), max_new_tokens=1)
@@ -472,6 +477,6 @@ def test_documents_warmed_after_another_prefix_are_recomputed() -> None:
     assert engine_of(mesh).generate(ids, near=[document], max_new_tokens=1).tokens_spliced == 0
 
 
-def test_several_prompts_at_once_are_refused() -> None:
+def test_generate_with_near_rejects_batched_input() -> None:
     with pytest.raises(kvmesh.CallerError, match="one prompt at a time"):
         engine_of(MeshStandIn()).generate(prompt(60).repeat(2, 1), near=[text(60, 1)], max_new_tokens=2)

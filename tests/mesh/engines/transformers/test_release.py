@@ -1,4 +1,4 @@
-"""A release of transformers is judged by what it has, and refused by its name."""
+"""Compatibility with transformers is decided by feature detection; the error for an incompatible release names it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""16-bit models: how much is computed so that the answer is that of the run without the mesh."""
+"""How many tokens a 16-bit model recomputes so that its rounding, and thus its output, matches a full prefill."""
 
 from __future__ import annotations
 
@@ -32,13 +32,15 @@ pytestmark = pytest.mark.model
         (160, 160, 160),
     ],
 )
-def test_last_attention_block_is_small_only_if_it_is_in_full_prefill(missing: int, of: int, computed: int) -> None:
+def test_recomputed_suffix_ends_in_small_query_block_only_if_full_prefill_does(
+    missing: int, of: int, computed: int
+) -> None:
     assert tokens_to_compute(missing, of) == computed
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("length", [6 * CHUNK + 1, 6 * CHUNK + 3, 6 * CHUNK + 7, 10 * CHUNK + 1])
-def test_a_16_bit_model_answers_as_without_the_mesh(dtype: torch.dtype, length: int) -> None:
+def test_16_bit_model_output_after_cache_hit_matches_plain_generate(dtype: torch.dtype, length: int) -> None:
     model, mesh, tokens = make_llama(dtype=dtype), MeshStandIn(), prompt(length)
     engine = MeshModel(model, mesh, revision="test", chunk_tokens=CHUNK)  # type: ignore[arg-type]
     engine.generate(tokens, max_new_tokens=1)
@@ -47,7 +49,7 @@ def test_a_16_bit_model_answers_as_without_the_mesh(dtype: torch.dtype, length: 
     assert torch.equal(result.sequences, model.generate(tokens, max_new_tokens=24, do_sample=False))
 
 
-def test_16_bit_rounding_rule_counts_padded_batch_columns() -> None:
+def test_16_bit_batch_derives_recomputed_suffix_from_padded_length() -> None:
     model, mesh = make_llama(dtype=torch.bfloat16), MeshStandIn()
     tokens, mask = padded(prompt(6 * CHUNK + 5, 1), prompt(3 * CHUNK + 1, 2))
     engine = MeshModel(model, mesh, revision="test", chunk_tokens=CHUNK)  # type: ignore[arg-type]
@@ -58,7 +60,7 @@ def test_16_bit_rounding_rule_counts_padded_batch_columns() -> None:
     assert torch.equal(result.sequences, model.generate(tokens, max_new_tokens=24, **options))
 
 
-def test_a_32_bit_model_reuses_all_it_can() -> None:
+def test_float32_model_recomputes_only_the_last_token() -> None:
     mesh, tokens = MeshStandIn(), prompt(6 * CHUNK + 1)
     engine = MeshModel(make_llama(), mesh, revision="test", chunk_tokens=CHUNK)  # type: ignore[arg-type]
     engine.generate(tokens, max_new_tokens=1)

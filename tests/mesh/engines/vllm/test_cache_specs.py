@@ -1,4 +1,4 @@
-"""Which caches of vLLM are shared or refused, and how they are cut into chunks and heads."""
+"""Which vLLM KV cache types are supported or rejected, and how a cache is split into chunks and by KV head."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_unsupported_caches_are_refused_with_a_reason(
     assert reason in str(identity.unsupported_reason(config_of(tmp_path, **changes), cache_config_of(*specs), VERSION))
 
 
-def test_layers_of_one_kind_are_stored_together() -> None:
+def test_cache_groups_with_same_attention_type_and_window_are_merged() -> None:
     config = cache_config_of(window(64), window(64), attention(), state(), window(128))
     kinds = kinds_of(config)
     assert [(kind.groups, kind.reach, kind.is_state) for kind in kinds] == [
@@ -61,7 +61,7 @@ def test_layers_of_one_kind_are_stored_together() -> None:
     [(None, range(5), range(6, 8)), (1, range(4, 5), [7]), (17, range(4, 5), [6, 7]), (32, range(4, 5), [6, 7]),
      (33, range(3, 5), [6, 7]), (200, range(5), [6, 7])],
 )  # fmt: skip
-def test_sliding_window_reach_determines_needed_chunks(reach: int | None, needed: range, places: list[int]) -> None:
+def test_sliding_window_size_determines_needed_chunks(reach: int | None, needed: range, places: list[int]) -> None:
     cache = replace(CACHE, reach=reach)
     assert cache.window.needed_chunks(5, 32) == needed
     assert cache.block_indexes(range(3, 4), 32) == list(places)
@@ -83,7 +83,7 @@ class SinkManager(FullAttentionManager):
     """Keeps a part of the tokens."""
 
 
-def test_vllm_035_layer_kinds_also_differ_by_manager(tmp_path: Path) -> None:
+def test_vllm_035_cache_support_is_decided_by_manager_class(tmp_path: Path) -> None:
     def refusal(manager: type, *specs: Any) -> str | None:
         layers = {str(number): spec for number, spec in enumerate(specs)}
         group = Fields(kv_cache_specs=layers, manager_config=Fields(manager_cls=manager))
@@ -120,7 +120,7 @@ def test_paged_cache_rejects_unsupported_tensor_layouts() -> None:
         PagedCache([], 3)
 
 
-def test_worker_cache_spec_describes_the_workers_cache(tmp_path: Path) -> None:
+def test_worker_cache_spec_reports_shard_stage_heads_and_layout(tmp_path: Path) -> None:
     config = config_of(tmp_path, parallel_config__rank=3, parallel_config__tensor_parallel_size=4)
     pages = PagedCache([torch.zeros(8, 2, 16, 16)] * 2, 8)
     [kind] = kinds_of(cache_config_of(attention(num_kv_heads=2)))
@@ -170,7 +170,7 @@ def test_replicated_heads_are_stored_once_and_shared_with_fewer_ranks(tmp_path: 
         (attention(num_kv_heads=1), {"heads": 3}, (5, 8)),
     ],
 )
-def test_ranks_are_replicas_only_if_that_holds_for_every_layer(
+def test_tp_ranks_share_a_shard_only_if_kv_heads_are_replicated_in_every_layer(
     tmp_path: Path, spec: Any, model: Any, shard: Any
 ) -> None:
     assert spec_of(tmp_path, 8, 5, spec, **model).shard == shard
@@ -197,11 +197,11 @@ def test_nvidia_and_each_amd_format_have_their_own_layout(tmp_path, monkeypatch,
 @pytest.mark.parametrize(
     ("block", "wanted", "chunk"), [(16, None, 256), (128, None, 256), (96, None, 192), (400, None, 400), (16, 50, 48)]
 )
-def test_a_chunk_is_whole_blocks(block: int, wanted: int | None, chunk: int) -> None:
+def test_chunk_size_is_a_multiple_of_vllm_block_size(block: int, wanted: int | None, chunk: int) -> None:
     assert identity.chunk_tokens(block, wanted) == chunk
 
 
-def test_heads_are_found_for_any_writer_tp_size() -> None:
+def test_source_shards_map_kv_heads_between_tensor_parallel_sizes() -> None:
     whole = space_of(CACHE, "m", "r", "", 32)
     right = replace(CACHE, rank=1, shard=(1, 2), heads=2)
     of_one = source_shards(right, space_of(right, "m", "r", "", 32), 1)
@@ -215,7 +215,7 @@ def test_heads_are_found_for_any_writer_tp_size() -> None:
     assert source_shards(replace(CACHE, sliceable=False), whole, 2) == []
 
 
-def test_pages_are_copied_whole_with_kernel_blocks_that_are_smaller(rng: random.Random) -> None:
+def test_paged_cache_copies_whole_blocks_when_kernel_block_size_is_smaller(rng: random.Random) -> None:
     generator = torch.Generator().manual_seed(rng.randrange(1 << 30))
     first, second = (torch.rand(24, 4, 8, 6, generator=generator) for _ in range(2))
     pages, other = PagedCache([first, second], 12), PagedCache([torch.zeros_like(first), torch.zeros_like(second)], 12)
@@ -232,7 +232,7 @@ def test_pages_are_copied_whole_with_kernel_blocks_that_are_smaller(rng: random.
     assert not again[:, :, 0].any()
 
 
-def test_an_image_is_part_of_the_keys_of_its_chunks() -> None:
+def test_chunk_keys_depend_on_image_identity_and_position() -> None:
     space = space_of(CACHE, "m", "r", "", 32)
     tokens = list(range(160))
     plain = chain_of(space, tokens)

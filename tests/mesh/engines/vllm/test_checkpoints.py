@@ -1,4 +1,6 @@
-"""Windows and states at checkpoints only, through real agents. world.py checks every byte."""
+"""Sliding-window KV cache and recurrent states are saved only at checkpoints (selected chunk boundaries).
+
+These tests use real agents. The simulated engine in world.py verifies every byte."""
 
 import contextlib
 import functools
@@ -39,7 +41,7 @@ def held_ends(pair, name, tokens):
     return pair.agents.do(lambda: [end for end, key in enumerate(keys, 1) if store.get(key)])
 
 
-def test_only_checkpoints_are_saved(begin):
+def test_sliding_windows_and_recurrent_states_are_saved_only_at_checkpoints(begin):
     pair = begin()
     request = pair.a.answer(PROMPT, 3 * CHUNK)
 
@@ -71,7 +73,7 @@ def test_prefetch_fetches_only_the_last_checkpoint(begin):
     assert not pair.b.planner.take_counts()["fetched_bytes"]
 
 
-def test_a_prompt_is_handed_over_also_from_the_prefillers_own_cache(begin):
+def test_handover_works_when_prefill_engine_hits_its_own_prefix_cache(begin):
     pair = begin()
     assert hand_over(pair, [PROMPT]) == [25 * CHUNK]
     assert pair.b.pool.reset()
@@ -79,7 +81,7 @@ def test_a_prompt_is_handed_over_also_from_the_prefillers_own_cache(begin):
     assert hand_over(pair, [PROMPT]) == [25 * CHUNK]
 
 
-def test_a_window_that_only_the_engine_still_has_is_saved_again(begin):
+def test_sliding_window_lost_by_agent_is_resaved_from_engine_cache(begin):
     pair = begin(kinds=WINDOWS)
     pair.answer(pair.a, PROMPT)
     pair.agents.do(lambda: [pair.agents.entered["a"].store.delete([key]) for key in chains(pair.a, PROMPT)[1][1]])
@@ -90,7 +92,7 @@ def test_a_window_that_only_the_engine_still_has_is_saved_again(begin):
     assert held_ends(pair, "a", PROMPT) == [25]
 
 
-def test_checkpoints_reach_the_disk_with_a_prompt_that_is_used_again(begin, tmp_path):
+def test_checkpoints_of_a_reused_prompt_are_written_to_disk(begin, tmp_path):
     (tmp_path / "disk").mkdir()
     pair = begin(a={"memory": 64 * PAGE, "disks": (f"{tmp_path / 'disk'}:4MiB",)})
     for prompt in (PROMPT, PROMPT, PROMPT, *(text(200, seed) for seed in range(2, 6))):
@@ -101,7 +103,7 @@ def test_checkpoints_reach_the_disk_with_a_prompt_that_is_used_again(begin, tmp_
     assert sources(pair.answer(pair.a, PROMPT)) == {"disk": 25 * CHUNK, "computed": 2}
 
 
-def test_a_drain_hands_checkpoints_over(begin):
+def test_drain_moves_checkpoints_to_peer(begin):
     pair = begin()
     pair.answer(pair.a, PROMPT)
 
@@ -110,7 +112,7 @@ def test_a_drain_hands_checkpoints_over(begin):
     assert held_ends(pair, "b", PROMPT) == [10, 20, 21, 25]
 
 
-def test_retained_warm_up_is_not_evicted_from_a_full_agent(begin):
+def test_checkpoint_of_retained_prompt_survives_memory_pressure(begin):
     pair = begin(a={"memory": 100 * PAGE})
     pair.answer(pair.a, PROMPT, kv_transfer_params={"kvmesh": {"keep_s": 600}})
     for seed in range(2, 8):

@@ -1,5 +1,6 @@
-"""The connector's hooks, called as vLLM calls them, with a real agent: the interface is a stand-in where vLLM is not
-installed. ``make test-vllm`` runs the same connector in real servers."""
+"""The KV connector's hooks, called the way vLLM calls them, with a real agent.
+
+If vLLM is not installed, its connector interface is stubbed. ``make test-vllm`` runs the connector in real servers."""
 
 from __future__ import annotations
 
@@ -231,7 +232,7 @@ def test_a_request_is_stored_by_one_engine_and_loaded_by_another(start: Callable
 
 
 @pytest.mark.parametrize("is_recurrent", [False, True])
-def test_vllm_must_not_reset_the_block_size_of_a_recurrent_model(connector, tmp_path, is_recurrent):
+def test_connector_marks_block_size_as_user_specified_for_recurrent_models(connector, tmp_path, is_recurrent):
     config = config_of(tmp_path, cache_config__user_specified_block_size=False)
     config.kv_transfer_config = Fields(kv_connector="", kv_connector_extra_config={"socket": str(tmp_path / "none")})
     specs = [attention(), *[state(block_size=16)] * is_recurrent]
@@ -272,7 +273,7 @@ def test_a_request_that_arrives_during_a_prefill_is_prefetched(start) -> None:
     assert [lookup.prefetches for lookup in lookups] == [True] * 8 + [False] * 12
 
 
-def test_a_lookup_is_done_before_the_scheduler_sees_its_request(start, agents) -> None:
+def test_lookup_starts_on_request_arrival_and_is_reused_by_scheduler(start, agents) -> None:
     core, request, tag = Core(start), request_of("first"), PromptTag(b"t" * 12)
     request.session_id = with_tag("", tag)
     lookups = core.record_lookups()
@@ -286,7 +287,7 @@ def test_a_lookup_is_done_before_the_scheduler_sees_its_request(start, agents) -
 
 
 @pytest.mark.parametrize("between", ["weights change", "id is reused", "many more arrive", "it is for a decoder"])
-def test_a_lookup_from_the_arrival_is_used_only_for_the_same_request_and_weights(start, between) -> None:
+def test_scheduler_starts_new_lookup_if_the_one_from_arrival_is_unusable(start, between) -> None:
     core, request = Core(start), request_of("first")
     if between == "it is for a decoder":
         request.kv_transfer_params = {"do_remote_decode": True}
@@ -425,7 +426,7 @@ def test_shutdown_while_connecting_leaves_nothing_open(
     agents.wait_for(lambda: not agents.entered["a"].listener.clients)
 
 
-def test_reset_before_the_first_step_gives_a_private_revision(start: Callable[[], Engine]) -> None:
+def test_cache_reset_before_first_step_switches_to_private_revision(start: Callable[[], Engine]) -> None:
     """Other weights may have been written right after the start."""
     engines = start(), start()
     engines[0].scheduler.reset_cache()
@@ -435,7 +436,7 @@ def test_reset_before_the_first_step_gives_a_private_revision(start: Callable[[]
     assert names[0] != names[1] == "r-" + names[1][2:]
 
 
-def test_a_sleeping_engines_cache_is_not_touched(start: Callable[[], Engine]) -> None:
+def test_kv_cache_reads_fail_in_sleep_mode_and_work_after_wake_up(start: Callable[[], Engine]) -> None:
     engine = start()
     engine.worker.unregister_kv_caches()
     with pytest.raises(KVMeshError, match="sleep mode"):
@@ -445,7 +446,7 @@ def test_a_sleeping_engines_cache_is_not_touched(start: Callable[[], Engine]) ->
 
 
 @pytest.mark.parametrize("own", ["", "ses_1"])
-def test_a_tagged_request_gets_its_session_id_back_and_its_keys_are_reported(start, agents, own):
+def test_prompt_tag_is_stripped_from_session_id_and_reported_with_chunk_keys(start, agents, own):
     engine, request, tag = start(), request_of("first"), PromptTag(b"t" * 12)
     engine.step({})
     request.session_id = with_tag(own, tag)
@@ -460,7 +461,7 @@ def test_a_tagged_request_gets_its_session_id_back_and_its_keys_are_reported(sta
 
 
 @pytest.mark.parametrize(("is_adaptive", "slice_tokens"), [(False, 512), (True, 0)])
-def test_prefill_slice_tokens_are_reported_to_routers(start, is_adaptive, slice_tokens):
+def test_chunked_prefill_token_limits_are_reported_to_routers(start, is_adaptive, slice_tokens):
     engine = start()
     engine.config.scheduler_config.long_prefill_token_threshold_adaptive = is_adaptive
     engine.step({})

@@ -1,5 +1,7 @@
-"""The encoder connector with vLLM's own classes and a real agent, called in the order of a step. Identifiers are as a
-server makes them that has not imported kvmesh: ``--disable-log-stats``, or the class ``LLM``."""
+"""The encoder cache connector with vLLM's own classes and a real agent. Hooks are called in engine step order.
+
+Media identifiers are those of a server that has not imported kvmesh, as happens with ``--disable-log-stats`` or with
+the ``LLM`` class."""
 
 from __future__ import annotations
 
@@ -101,7 +103,7 @@ def start(agents, monkeypatch):
 
 @pytest.mark.parametrize("first", ["ec_both", "ec_producer", "ec_consumer"])
 @pytest.mark.parametrize("second", ["ec_both", "ec_producer", "ec_consumer"])
-def test_producers_store_and_consumers_load(start, first, second):
+def test_encoder_output_is_shared_only_from_producer_role_to_consumer_role(start, first, second):
     assert start(first).run(request("hash", 1)) == "encoded"
     is_shared = first != "ec_consumer" and second != "ec_producer"
     assert start(second).run(request("hash", 1)) == ("loaded" if is_shared else "encoded")
@@ -116,7 +118,7 @@ def test_consumer_derives_encoder_output_width_from_its_model(start, monkeypatch
 
 @pytest.mark.parametrize("asks_workers", [False, True], ids=["model runner V1", "model runner V2"])
 @pytest.mark.parametrize("outcome", ["encoder_saved", "encoder_dropped"])
-def test_worker_counts_reach_metrics_once(start, agents, asks_workers, outcome):
+def test_worker_encoder_counters_are_reported_to_metrics_exactly_once(start, agents, asks_workers, outcome):
     engine = start()
     assert engine.run(request("hash", 1), lambda: outcome == "encoder_saved" or agents.stop("a")) == "encoded"
     found = [engine.worker.get_ec_connector_stats()] if asks_workers else []
@@ -138,14 +140,14 @@ def test_another_image_with_the_same_identifier_is_encoded(start):
     assert start().run(request("logo", 2)) == "encoded"
 
 
-def test_an_output_is_not_stored_for_the_image_of_a_request_that_waits(start):
+def test_encoder_output_is_not_stored_under_waiting_image_with_same_identifier(start):
     engine = start()
     engine.wait_for_media(request("logo", 1))
     assert engine.run(request("logo", 2)) == "encoded"
     assert start().run(request("logo", 1)) == "encoded"
 
 
-def test_a_salt_separates_users(start):
+def test_cache_salt_isolates_encoder_outputs(start):
     assert start().run(request("hash", 1, "green")) == "encoded"
     found = [start().run(request("hash", 1, salt)) for salt in (None, "blue", "green")]
     assert found == ["encoded", "encoded", "loaded"]
@@ -154,18 +156,18 @@ def test_a_salt_separates_users(start):
 @pytest.mark.parametrize(
     "settings", [{"prefix_caching": False, "mm_processor_cache_gb": 0}, {"mm_processor_cache_type": "shm"}]
 )
-def test_encoder_outputs_are_not_shared_for_numbered_images(start, settings):
+def test_encoder_outputs_are_not_shared_if_media_ids_are_request_counters(start, settings):
     assert [start(**settings).run(request("renderer0-mm-1-image-0", 1)) for _ in range(2)] == ["encoded"] * 2
 
 
-def test_promised_encoder_output_is_loaded_after_the_agent_exits(start, agents):
+def test_encoder_output_reported_as_hit_still_loads_if_agent_then_exits(start, agents):
     assert start().run(request("hash", 1)) == "encoded"
     engine = start()
     assert engine.run(request("hash", 1), after_promise=lambda: agents.stop("a")) == "loaded"
     assert engine.run(request("hash", 1)) == "encoded"
 
 
-def test_the_thread_that_saves_chooses_the_gpu_of_the_output(agents, monkeypatch):
+def test_save_thread_selects_the_cuda_device_of_the_encoder_output(agents, monkeypatch):
     runtime = late_gpu.install(monkeypatch, gpus=2)
     agents.start("a")
     engine = Engine(agents.directory / "a.sock")

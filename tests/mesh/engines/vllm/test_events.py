@@ -1,4 +1,4 @@
-"""What routers are told of an engine's blocks follows what its agent holds."""
+"""The KV block events that an engine publishes to routers track the chunks that its agent holds."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_chunks_are_announced_again_after_a_cache_reset(agents: LocalAgents, tol
     told.wait(0, 1)
 
 
-def test_agent_loss_removes_its_announced_chunks(agents: LocalAgents, told: Told) -> None:
+def test_losing_the_agent_emits_removal_events_for_announced_chunks(agents: LocalAgents, told: Told) -> None:
     put(agents.mesh("a"), SPACE, CHAIN)
     told.name(0, 1)
     told.wait(0, 1)
@@ -119,7 +119,7 @@ def test_events_resume_after_an_error(agents, told, monkeypatch, caplog):
     told.wait(0, 1)
 
 
-def test_event_candidate_expires_if_never_stored(
+def test_pending_block_event_expires_if_its_chunk_is_never_stored(
     agents: LocalAgents, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "EVENT_NAMED_S", 0.0)

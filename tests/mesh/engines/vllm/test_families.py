@@ -1,4 +1,4 @@
-"""Families of models under vLLM 0.35's own scheduler, with every byte compared: ``make test-newest-vllm``."""
+"""Model families under vLLM 0.35's real scheduler, with every KV byte verified. Run by ``make test-newest-vllm``."""
 
 import itertools
 import json
@@ -107,7 +107,9 @@ def traffic(start, shelf, family, seed, **how):
 @every_family
 @every_draft
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
-def test_no_wrong_byte_with_preemptions_rejected_drafts_and_partial_loads(start, shelf, family, ahead, asynchronous):
+def test_kv_cache_is_correct_under_preemption_rejected_drafts_and_partial_loads(
+    start, shelf, family, ahead, asynchronous
+):
     seed = ahead
     if any(layer.manager_cls.__name__ == "MambaManager" for layer in family.layers):
         # vLLM 0.36 stalls if a prefill must stop at a state's block boundary and several MTP
@@ -120,7 +122,7 @@ def test_no_wrong_byte_with_preemptions_rejected_drafts_and_partial_loads(start,
 
 
 @pytest.mark.parametrize("short", [0, 1], ids=["indexer", "MLA"])
-def test_a_partial_load_of_one_form_is_used_as_far_as_all_forms_have_it(start, shelf, short):
+def test_partial_load_keeps_the_prefix_loaded_for_all_layer_formats(start, shelf, short):
     a, b = start(INDEXED), start(INDEXED)
     a.answer(text(6 * CHUNK + 1))
     shelf.troubles = [""] * short + ["short"]
@@ -131,7 +133,7 @@ def test_a_partial_load_of_one_form_is_used_as_far_as_all_forms_have_it(start, s
     b.run()
 
 
-def test_a_prefix_counts_only_where_all_forms_have_it(start, shelf):
+def test_hit_ends_at_first_chunk_missing_for_any_layer_format(start, shelf):
     a, b = start(INDEXED), start(INDEXED)
     a.answer(text(6 * CHUNK + 1))
     smallest = min(shelf.spaces.values(), key=lambda space: space.chunk_bytes)
@@ -139,7 +141,7 @@ def test_a_prefix_counts_only_where_all_forms_have_it(start, shelf):
     assert b.answer(text(6 * CHUNK + 1)) == 4 * CHUNK
 
 
-def test_a_load_that_vllm_never_admits_is_computed(start, shelf):
+def test_request_completes_when_vllm_lacks_blocks_to_retry_a_failed_load(start, shelf):
     """After a failed load vLLM still reserves blocks for the request, and asks for as many again for a second one."""
     family, prompt = FAMILIES["Gemma 4"], text(20 * CHUNK + 1)
     start(family).answer(prompt)
@@ -149,7 +151,7 @@ def test_a_load_that_vllm_never_admits_is_computed(start, shelf):
     assert b.short_loads == 1
 
 
-def test_a_manager_with_other_rules_is_refused(start, caplog):
+def test_unsupported_kv_cache_manager_disables_sharing(start, caplog):
     sinks = families.managers.SinkFullAttentionManager.layer_config(families.gqa(2, 8), sink_len=16)
     a, b = (start(families.Family([sinks])) for _ in range(2))
     assert a.answer(text(100)) == b.answer(text(100)) == 0
@@ -166,7 +168,7 @@ def test_byte_check_detects_a_missing_indexer_page(start, monkeypatch):
         b.answer(text(100))
 
 
-def test_byte_check_detects_a_state_saved_with_drafts(start, monkeypatch):
+def test_byte_check_detects_recurrent_state_saved_with_draft_tokens(start, monkeypatch):
     """The mistake: to save the state block of a step that reaches a chunk's end, where the step has left it."""
     add = saves.SavePlanner.add_pending_saves
 
@@ -236,7 +238,7 @@ def update(engine, weights, *steps):
     ],
     ids=lambda value: ", ".join(value) if isinstance(value, tuple) else "",
 )
-def test_replicas_share_after_an_update_with_a_new_version(start, steps, shares):
+def test_replicas_share_cache_after_weight_update_only_with_new_version(start, steps, shares):
     a, b = (start(PLAIN, training_run="run") for _ in range(2))
     for weights, how, loaded in ((0, (), True), (1, ("reset", "weights", "v1"), True), (2, steps, shares)):
         for engine in (a, b):
@@ -247,14 +249,14 @@ def test_replicas_share_after_an_update_with_a_new_version(start, steps, shares)
 
 
 @pytest.mark.parametrize(("run", "version"), [("other", "v1"), ("run", "v2"), ("", "v1")])
-def test_other_runs_and_versions_do_not_share(start, run, version):
+def test_different_training_runs_or_weight_versions_do_not_share_cache(start, run, version):
     a, b = start(PLAIN, training_run="run" if run else ""), start(PLAIN, training_run=run)
     update(a, 1, "reset", "weights", "v1")
     update(b, 2, "reset", "weights", version)
     assert a.answer(PROMPT) == b.answer(PROMPT) == 0
 
 
-def test_a_request_that_spans_an_update_is_never_saved(start, shelf):
+def test_request_that_spans_a_weight_update_is_never_saved(start, shelf):
     a = start(PLAIN, training_run="run", budget=16)
     request = a.ask(PROMPT, 2 * CHUNK)
     while not request.num_computed_tokens:
@@ -281,7 +283,7 @@ def test_failed_cache_reset_prevents_sharing_under_the_new_weight_version(start,
 
 @every_family
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
-def test_a_decoder_waits_for_the_saves_of_a_prefiller_whose_blocks_are_held(start, shelf, family, asynchronous):
+def test_prefill_engine_holds_blocks_and_decode_engine_waits_until_saves_finish(start, shelf, family, asynchronous):
     p, d = (start(family, asynchronous=asynchronous, budget=7 * CHUNK + 9) for _ in range(2))
     pool, may_save, put = p.scheduler.kv_cache_manager.block_pool, threading.Event(), shelf.put
     free, prompt = pool.get_num_free_blocks(), text(7 * CHUNK + 9)
@@ -311,7 +313,7 @@ def block_of(engine):
 
 @every_family
 @pytest.mark.parametrize(("ahead", "asynchronous"), [(0, False), (1, True), (3, False)])
-def test_loads_with_tails_return_correct_bytes(start, shelf, family, ahead, asynchronous):
+def test_loads_that_include_partial_tail_chunks_return_correct_bytes(start, shelf, family, ahead, asynchronous):
     engines = traffic(start, shelf, family, ahead, ahead=ahead, asynchronous=asynchronous, tails=True, chunk_tokens=64)
     if family is not FAMILIES["DeepSeek V4"]:  # its windows are shorter than a block, and gone when a request ends
         has_tails = bool(engines[0].scheduler.connector._connector_scheduler._request_lookups._tail_tokens)
@@ -331,7 +333,7 @@ def test_byte_check_detects_a_tail_with_an_unfinished_block(start, monkeypatch):
 @every_family
 @pytest.mark.parametrize("ahead", [0, 1], ids=["no draft", "EAGLE"])
 @pytest.mark.parametrize("budget", [3 * CHUNK, 16 * CHUNK], ids=["a chunk a step", "one step"])
-def test_a_decoder_computes_at_most_one_block(start, family, ahead, budget):
+def test_decode_engine_prefills_at_most_one_block_after_handover(start, family, ahead, budget):
     p, d = (start(family, ahead=ahead, chunk_tokens=3 * CHUNK, budget=budget) for _ in range(2))
     for length, at_once in itertools.product((CHUNK + 5, 6 * CHUNK, 6 * CHUNK + 1, 8 * CHUNK + 9), (False, True)):
         prompt, before = text(length, random.random()), d.loaded_tokens
@@ -346,7 +348,7 @@ def test_a_decoder_computes_at_most_one_block(start, family, ahead, budget):
         assert d.loaded_tokens - before == (length - 1) // block_of(d) * block_of(d), (length, at_once)
 
 
-def test_a_prefiller_saves_the_state_at_a_shared_prefix_and_at_the_handover(start):
+def test_prefill_engine_saves_recurrent_state_at_shared_prefix_and_for_handover(start):
     p, d = (start(STATES, chunk_tokens=3 * CHUNK, budget=16 * CHUNK) for _ in range(2))
     for seed in (1, 2):
         request = p.ask(prompt := text(3 * CHUNK + 1) + text(8 * CHUNK, seed), 1, {"do_remote_decode": True})
@@ -357,7 +359,7 @@ def test_a_prefiller_saves_the_state_at_a_shared_prefix_and_at_the_handover(star
     assert start(STATES, chunk_tokens=3 * CHUNK).answer(text(3 * CHUNK + 1) + text(9, 3)) == 3 * CHUNK
 
 
-def test_a_decoder_stops_waiting_for_a_prefill_that_never_comes(start, monkeypatch, caplog):
+def test_decode_engine_prefills_locally_after_handover_timeout(start, monkeypatch, caplog):
     monkeypatch.setattr("kvmesh.engines.vllm.scheduler.handover.wait.HANDOVER_WAIT_S", 0.0)
     d = start(PLAIN)
     request = d.ask(text(100), 4, Handover(1, node="shelf", wait_s=0.05).params())
@@ -365,7 +367,7 @@ def test_a_decoder_stops_waiting_for_a_prefill_that_never_comes(start, monkeypat
     assert (request.is_finished(), d.loaded_tokens) == (True, 0)
 
 
-def test_a_request_that_is_aborted_frees_its_waiting_thread(start):
+def test_aborting_a_request_ends_its_handover_wait(start):
     d = start(PLAIN)
     request = d.ask(text(100), 4, Handover(1, node="shelf", wait_s=60).params())
     lookup = d.scheduler.connector._connector_scheduler._requests[request.request_id].lookup

@@ -1,4 +1,6 @@
-"""Layers of several forms in one KV cache group, as vLLM up to 0.34 describes them. For 0.35 see `test_families`."""
+"""KV cache groups whose layers differ in format ("form"), such as in head count or head size.
+
+These tests use the cache specs of vLLM up to 0.34. For 0.35 see `test_families`."""
 
 from dataclasses import replace
 from types import SimpleNamespace as Fields
@@ -47,7 +49,7 @@ def caches_of(folder, *groups, tp=1, **parallel):
     return [spec for spec, _ in forms.worker_caches(config, cache_config, tensors, "0.32.0", chunk_tokens=32)]
 
 
-def test_each_form_is_stored_by_itself(tmp_path):
+def test_each_layer_format_in_a_cache_group_is_stored_separately(tmp_path):
     heads, keys = attention(), attention(num_kv_heads=1, head_size=4)
     found = caches_of(tmp_path, mixed(a=heads, a_keys=keys, b=heads, b_keys=keys), plain(window(64), "c"))
     assert [(one.layers, one.heads, one.groups) for one in found] == [(2, 4, (0,)), (2, 1, (0,)), (1, 4, (1,))]
@@ -55,29 +57,29 @@ def test_each_form_is_stored_by_itself(tmp_path):
     assert [" layers " in one.layout for one in found] == [True, True, False]
 
 
-def test_the_namespace_of_a_single_form_does_not_name_its_layers(tmp_path):
+def test_layout_omits_layer_list_if_all_layers_have_one_format(tmp_path):
     [found] = caches_of(tmp_path, mixed(a=attention(), b=attention(is_index_group_leader=True)))
     assert found.layout.endswith(" FullAttentionSpec block 16 cache auto")
 
 
-def test_recurrent_cpu_model_ignores_chunks_saved_without_pinned_block_size(tmp_path):
+def test_layouts_of_recurrent_model_on_cpu_are_marked_as_aligned(tmp_path):
     recurrent = state(block_size=16, num_kv_heads=1, head_size=8, page_size_bytes=512)
     found = caches_of(tmp_path, plain(attention(), "a"), plain(recurrent, "b"))
     assert [" aligned" in one.layout for one in found] == [True, True]
 
 
-def test_kinds_that_look_alike_have_their_own_keys(tmp_path):
+def test_same_shape_layers_with_different_kv_quantization_get_own_namespaces(tmp_path):
     found = caches_of(tmp_path, plain(window(64), "a"), plain(window(64, kv_quant_mode=1), "b"))
     assert len({space_of(one, "m", "r", "", 32).digest for one in found}) == 2
 
 
-def test_a_replicated_form_does_not_hide_a_sharded_one_of_the_same_shape(tmp_path):
+def test_replicated_and_sharded_layers_of_same_shape_are_stored_separately(tmp_path):
     sharded = attention(num_kv_heads=1, head_size_v=0)
     found = caches_of(tmp_path, mixed(a=FullAttentionSpec(**vars(sharded), max_tp_shards=1), b=sharded), tp=2)
     assert [one.shard for one in found] == [(0, 1), (1, 2)]
 
 
-def test_replicated_form_is_found_for_any_writer_tp_size():
+def test_replicated_layers_map_to_one_source_shard_at_larger_writer_tp_size():
     cache = replace(CACHE, heads=1, shards_max=1)
     space = space_of(cache, "m", "r", "", 32)
     assert source_shards(cache, space, 4) == [(space, (0, 1), (0, 1))]
@@ -94,17 +96,17 @@ def test_replicated_form_is_found_for_any_writer_tp_size():
     ],
     ids=["one group", "in order", "by group", "other heads", "first stage", "middle stage", "last stage"],
 )
-def test_layers_are_named_only_where_their_number_does_not_identify_them(tmp_path, groups, parallel, are_named):
+def test_layout_lists_layers_only_if_layer_count_is_ambiguous(tmp_path, groups, parallel, are_named):
     assert [" layers " in one.layout for one in caches_of(tmp_path, *groups, **parallel)] == are_named
 
 
-def test_slots_for_k_and_v_are_not_taken_for_two_heads(tmp_path):
+def test_separate_k_and_v_slots_are_not_mistaken_for_two_kv_heads(tmp_path):
     [heads], [slots] = (caches_of(tmp_path, plain(attention(num_kv_heads=2, num_head_slots=n), "a")) for n in (None, 2))
     assert heads.layout != slots.layout
     assert (heads.sliceable, slots.sliceable) == (True, False)
 
 
-def test_with_decode_context_parallelism_each_rank_has_its_own_chunks_also_of_mla(tmp_path):
+def test_decode_context_parallelism_gives_each_rank_its_own_mla_shard(tmp_path):
     mla = attention(num_kv_heads=1, max_tp_shards=1, dcp_sharded=True)
     [found] = caches_of(tmp_path, plain(mla, "a"), tp=4, decode_context_parallel_size=2, cp_kv_cache_interleave_size=16)
     assert (found.shard, found.block_tokens) == ((3, 4), 32)

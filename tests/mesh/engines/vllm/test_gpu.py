@@ -1,7 +1,7 @@
-"""vLLM's copies on a GPU that is as late as it may be (`tests.support.late_gpu`). The worker, its caches and its
-planner are the real ones.
+"""The vLLM connector's GPU copies, on a simulated GPU that runs each operation as late as stream ordering allows.
 
-Each wait is also taken out once: the tests must then fail, or they show nothing.
+The simulated GPU is `tests.support.late_gpu`; the worker, its caches and its planner are the real ones. As a negative
+control, each synchronization is also removed once, and the scenarios must then fail.
 """
 
 from __future__ import annotations
@@ -152,19 +152,23 @@ CASES = [save_and_load, save_while_a_drafter_still_writes, load_into_blocks_that
 
 @pytest.mark.parametrize("shelf", [Shelf, Arena])
 @pytest.mark.parametrize("case", CASES)
-def test_copies_wait_for_the_model_and_the_model_for_copies(case: Callable[[Shelf], None], shelf: type[Shelf]) -> None:
+def test_gpu_copies_and_forward_pass_synchronize_with_each_other(
+    case: Callable[[Shelf], None], shelf: type[Shelf]
+) -> None:
     case(shelf())
     assert gpu.runtime.threads_on_gpu_0 == {"MainThread"}, "vLLM chooses the device of its own thread"
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_gpu_cases_fail_without_wait_for_model(case: Callable[[Shelf], None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copies_give_wrong_data_if_sync_with_forward_pass_is_removed(
+    case: Callable[[Shelf], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
     with pytest.raises(AssertionError, match=r"== \{7\}"):
         case(Shelf())
 
 
-def test_without_the_wait_for_a_load_its_blocks_are_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_leaves_blocks_unwritten_if_staging_buffer_sync_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.engines.vllm.worker.staging.StagingBuffer.synchronize", lambda *_: None)
     with pytest.raises(AssertionError, match=r"== \{7\}"):
         save_and_load(Arena())
@@ -196,7 +200,7 @@ def test_gpu_and_cpu_copies_give_equal_bytes(order: str, heads: int, size: int) 
 @pytest.mark.parametrize("order", ["LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC"])
 @pytest.mark.parametrize("skip", [0, 1, 3])
 @pytest.mark.parametrize("has_fallen_back", [False, True])
-def test_a_batch_moves_the_bytes_of_its_chunks(order, skip, has_fallen_back):
+def test_batched_gpu_copy_transfers_correct_bytes(order, skip, has_fallen_back):
     sizes = {"L": 3, "B": 14, "H": 4, "N": 2, "C": 8}
     whole = torch.randint(255, [sizes[one] for one in order], dtype=torch.uint8).permute([*map(order.index, "LBHNC")])
     cache, expected = PagedCache(list(gpu.GpuTensor(whole)), 14, chunk_blocks=2), whole.clone()
@@ -236,14 +240,14 @@ def test_a_chunk_that_is_larger_than_a_staging_buffer_is_copied_in_pieces(pages,
 
 @pytest.mark.long  # chunks of their real sizes
 @pytest.mark.parametrize("shape", gpu_counts.MODELS, ids=lambda shape: shape.name)
-def test_a_batch_takes_one_kernel_and_one_wait_in_a_cache_of_real_size(agents, shape):
+def test_load_into_full_size_cache_uses_one_kernel_and_one_sync_per_batch(agents, shape):
     assert kernels_of("index_copy_", (torch.zeros(32, 7 << 28, dtype=torch.uint8, device="meta"), 1)) == 16
     agents.start("a", memory=1 << 30, allocated=True)  # in a small arena, a load leases less than a batch
     counts = gpu_counts.load_counts(agents.mesh("a"), shape, 14)
     assert counts["kernels"] == counts["waits"] == counts["batches"] > 1
 
 
-def test_evenly_spaced_layers_in_storages_of_their_own_take_one_kernel() -> None:
+def test_evenly_spaced_layers_in_separate_storages_are_copied_by_one_kernel() -> None:
     """As vLLM's extensible cache has them. What lies between the layers is not touched."""
     memory = torch.randint(0, 255, (5, 2, 12, 2, 4, 8), dtype=torch.uint8)
     layers = [torch.from_numpy(one[0].numpy()) for one in memory]
@@ -274,7 +278,7 @@ def test_gpu_copies_support_arbitrary_layer_addresses_and_block_ids() -> None:
     assert torch.equal(layers[2][[3, 4]], layers[2][[1, 2]])
 
 
-def test_a_chunk_of_transformers_crosses_the_bus_in_one_piece() -> None:
+def test_transformers_engine_copies_a_chunk_from_gpu_in_one_transfer() -> None:
     """In the caller's thread, which has launched what writes the cache."""
     from transformers.cache_utils import DynamicLayer
 
@@ -399,7 +403,9 @@ def engines_on_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("drafter", [False, True])
 @pytest.mark.usefixtures("engines_on_gpu")
-def test_no_request_reads_a_wrong_byte(drafter: bool, asynchronous: bool, rng: random.Random) -> None:
+def test_engines_on_simulated_gpu_load_only_correct_kv_bytes(
+    drafter: bool, asynchronous: bool, rng: random.Random
+) -> None:
     wrong, loaded = run_engines(rng.randrange(1 << 30), drafter=drafter, asynchronous=asynchronous)
     assert not wrong
     assert loaded
@@ -407,7 +413,7 @@ def test_no_request_reads_a_wrong_byte(drafter: bool, asynchronous: bool, rng: r
 
 @pytest.mark.long  # many schedules on the fake GPU
 @pytest.mark.usefixtures("engines_on_gpu")
-def test_without_the_wait_for_the_model_a_drafter_reads_wrong_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_draft_model_reads_wrong_bytes_if_sync_with_forward_pass_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
     assert any(run_engines(seed, drafter=True, asynchronous=True)[0] for seed in range(4))
 
@@ -415,7 +421,7 @@ def test_without_the_wait_for_the_model_a_drafter_reads_wrong_bytes(monkeypatch:
 @pytest.mark.long  # a real agent, and 24 requests with preemptions
 @pytest.mark.parametrize("fault", ["", *FAULTS])
 @pytest.mark.usefixtures("engines_on_gpu")
-def test_engines_share_and_read_no_wrong_byte_with_a_broken_gpu(
+def test_faulty_gpu_falls_back_to_pageable_copies_and_loads_correct_bytes(
     fault: str, agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(cuda, "STEP_BYTES", 768)  # chunks have 1,024 bytes

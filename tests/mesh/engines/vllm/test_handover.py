@@ -1,4 +1,6 @@
-"""What any client may send for a handover, and the bounds on held blocks. `test_families` has whole engines."""
+"""Parsing of client-supplied handover parameters, and the limits on the blocks that a prefill engine holds for saving.
+
+`test_families` tests handovers between complete engines."""
 
 import json
 import threading
@@ -34,7 +36,7 @@ def test_a_handover_survives_a_proxy_that_turns_all_numbers_into_floats():
 
 
 @pytest.mark.parametrize(("has_media", "media", "errors"), [(True, [], 1), (True, ["image"], 0), (False, [], 0)])
-def test_a_decode_request_that_has_lost_its_media_is_an_error(has_media, media, errors, caplog):
+def test_decode_request_missing_its_multimodal_inputs_logs_an_error(has_media, media, errors, caplog):
     params = Handover(1, has_media=has_media).params()
     log_unusable_handover(SimpleNamespace(request_id="r", kv_transfer_params=params, mm_features=media))
     assert [record.levelname for record in caplog.records] == ["ERROR"] * errors
@@ -45,7 +47,7 @@ def test_handover_params_round_trip():
     assert handover_of(SimpleNamespace(kv_transfer_params=handover.params())) == handover
 
 
-def test_blocks_are_held_within_a_share_and_a_time_and_each_request_is_signalled_once():
+def test_sender_bounds_held_blocks_and_hold_time_and_signals_each_request_once():
     now, saving, signals = [0.0], {"a", "b", "c"}, []
     saves = SimpleNamespace(
         savers=[SimpleNamespace(id=0, rank=0, kind=0, shard=(0, 1))],

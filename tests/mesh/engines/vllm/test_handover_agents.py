@@ -1,4 +1,6 @@
-"""Handovers through real agents: how they are counted, and beside disks and retention. world.py checks every byte."""
+"""Prefill-to-decode handovers through real agents: their statistics, and their interaction with disks and retention.
+
+The simulated engine in world.py verifies every byte."""
 
 import contextlib
 
@@ -36,7 +38,7 @@ def counted(pair, name):
 
 
 @pytest.mark.parametrize("pair", [{}, {"kinds": HYBRID, "blocks": 300, "budget": 16}], indirect=True)
-def test_a_handed_over_prompt_is_counted_once_and_is_no_hit(pair):
+def test_handed_over_prompt_is_counted_once_and_not_as_a_cache_hit(pair):
     pair.b.planner._rate.tokens_per_s = 1.0
     assert hand_over(pair, [text(50)]) == [48]
     assert pair.last_row(pair.a)["kind"] == "request"
@@ -45,13 +47,13 @@ def test_a_handed_over_prompt_is_counted_once_and_is_no_hit(pair):
     assert (counted(pair, "a"), counted(pair, "b")) == ((1, {"computed": 50}, 0), (0, {}, 0))
 
 
-def test_the_decoder_counts_a_prompt_whose_handover_failed(pair):
+def test_failed_handover_is_recorded_as_a_miss_on_the_decode_node(pair):
     row = pair.answer(pair.b, text(50), kv_transfer_params=Handover(1, node="gone", wait_s=20).params())
     assert (row["kind"], counted(pair, "b")) == ("request", (1, {"computed": 50}, 0))
     assert [miss["reason"] for miss in row["misses"]] == ["handover_failed"]
 
 
-def test_prompts_that_only_the_prefillers_disk_has_are_handed_over(agents, tmp_path):
+def test_handover_works_for_prompts_cached_only_on_prefill_nodes_disk(agents, tmp_path):
     (tmp_path / "disk").mkdir()
     settings = {"memory": 40 * PAGE, "disks": (f"{tmp_path / 'disk'}:1MiB",), "disk_write": "all"}
     with contextlib.closing(Pair(agents, a=settings)) as pair:
@@ -71,7 +73,7 @@ def test_handed_over_prompt_follows_its_retention_hint(pair):
         wait_until(lambda mesh=mesh: mesh.stats()["store"]["kept_bytes"] >= 6 * PAGE, 10, f"{name} keeps it")
 
 
-def test_a_decoder_whose_agent_has_no_room_computes_the_prompt(agents):
+def test_decode_engine_prefills_locally_if_its_agents_arena_is_full(agents):
     with contextlib.closing(Pair(agents, b={"memory": 4 * SPACE.chunk_bytes})) as pair:
         agents.mesh("b").put(SPACE, {key: content.fill(key) for key in chain(1)}, pin=True)
         hand_over(pair, [text(50)])

@@ -1,4 +1,4 @@
-"""Handovers that do not complete, through real agents: each ends by a signal, long before its timeout."""
+"""Incomplete handovers through real agents: a signal ends the decode engine's wait long before its timeout."""
 
 import contextlib
 import random
@@ -34,7 +34,7 @@ def parked(pair):
 
 
 @pytest.mark.parametrize("is_decoder_first", [True, False])
-def test_a_prefill_without_room_ends_the_wait_short(agents, is_decoder_first):
+def test_full_arena_on_prefill_node_ends_handover_wait_as_incomplete(agents, is_decoder_first):
     with contextlib.closing(Pair(agents, a={"memory": 4 * SPACE.chunk_bytes})) as pair:
         agents.mesh("a").put(SPACE, {key: content.fill(key) for key in chain(1)}, pin=True)
         if is_decoder_first:
@@ -102,7 +102,7 @@ def test_new_handover_is_not_blocked_by_older_ones(pair):
     assert (parked(pair), {one.end for _, one in older}) == (0, {End.CANCELLED})
 
 
-def test_an_engine_pauses_only_while_all_its_requests_wait_for_handovers(pair):
+def test_engine_step_sleeps_only_while_all_requests_wait_for_handovers(pair):
     pauses = []
     pair.b.lookups.answered = SimpleNamespace(set=lambda: None, clear=lambda: None, wait=pauses.append)
     decode(pair, text(20), "x")
@@ -115,7 +115,7 @@ def test_an_engine_pauses_only_while_all_its_requests_wait_for_handovers(pair):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_no_wait_or_block_is_left_after_prefills_and_aborts_in_any_order(pair, seed):
+def test_random_order_of_prefills_and_aborts_leaks_no_waiters_or_blocks(pair, seed):
     rng, requests, waits = random.Random(seed), [], []
     todo = [(start, str(number)) for number in range(12) for start in (decode, prefill)]
     rng.shuffle(todo)

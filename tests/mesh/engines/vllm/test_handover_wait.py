@@ -1,4 +1,4 @@
-"""The state machine of a handover's wait, against a simulated prefill node and events in any order."""
+"""The state machine of a decode engine's wait for a handover, with a simulated prefill node and events in any order."""
 
 import random
 
@@ -34,14 +34,14 @@ def respond(wait, held, now):
 @pytest.mark.parametrize(
     ("signal", "held", "end"), [("saved", 4, End.COMPLETE), ("saved", 2, End.SHORT), ("failed", 2, End.FAILED)]
 )
-def test_a_signal_ends_the_wait_with_one_poll_that_does_not_block(signal, held, end):
+def test_prefill_ended_signal_ends_wait_after_one_non_blocking_poll(signal, held, end):
     wait = waiting()
     wait.prefill_ended(signal, 1.0)
     assert not wait.must_wait
     assert (respond(wait, KEYS[:held], 1.0).wait_s, wait.end, wait.is_node_silent) == (0, end, False)
 
 
-def test_a_poll_from_before_the_signal_does_not_end_the_wait_short():
+def test_poll_sent_before_prefill_ended_does_not_mark_handover_incomplete():
     wait = waiting()
     early = wait.next_poll(0.0)
     wait.prefill_ended("saved", 1.0)
@@ -51,7 +51,7 @@ def test_a_poll_from_before_the_signal_does_not_end_the_wait_short():
     assert wait.end is End.COMPLETE
 
 
-def test_the_eviction_of_a_seen_chunk_hides_no_progress():
+def test_handover_wait_completes_even_if_already_seen_chunks_are_evicted():
     wait = waiting()
     respond(wait, KEYS[:2], 1.0)
     assert respond(wait, KEYS[3:], 2.0).keys == KEYS[2:]

@@ -1,4 +1,6 @@
-"""What names a vLLM engine's chunks: two engines share if they compute the same, and never else (pitfalls 8 and 9)."""
+"""What a vLLM engine's namespaces depend on.
+
+Two engines share chunks if and only if they compute the same KV cache."""
 
 from __future__ import annotations
 
@@ -36,7 +38,7 @@ def weights(tmp_path: Path) -> Callable[[str, bytes], Path]:
 
 
 # --- the revision ----------------------------------------------------------------------------------------------------
-def test_equal_weights_in_other_folders_are_one_revision(weights: Callable[[str, bytes], Path]) -> None:
+def test_identical_weights_in_different_folders_have_the_same_revision(weights: Callable[[str, bytes], Path]) -> None:
     here, there = weights("here", b"123"), weights("there", b"123")
     assert identity.model_revision(config_of(here)) == identity.model_revision(config_of(there))
 
@@ -156,7 +158,7 @@ def test_media_hash_uses_weights_downloaded_after_the_first_hash(tmp_path: Path)
     assert media.model_content(str(early)) == media.model_content(str(late))
 
 
-def test_random_weights_have_no_revision(tmp_path: Path) -> None:
+def test_weights_not_loaded_from_model_files_need_an_explicit_revision(tmp_path: Path) -> None:
     for load_format in ("dummy", "tensorizer", "somebody's own"):
         with pytest.raises(FileNotFoundError, match="do not come from the model's files"):
             identity.model_revision(config_of(tmp_path, load_config__load_format=load_format))
@@ -170,7 +172,7 @@ def spaces_of(revision: str | Callable[[], str], tenant: str = "") -> CacheSpace
     return CacheSpaces({CACHE.id: CACHE}, model="m", revision=revision, tenant=tenant, chunk_tokens=32)
 
 
-def test_a_salt_is_a_tenant_of_its_own() -> None:
+def test_each_combination_of_tenant_and_cache_salt_gets_its_own_namespace() -> None:
     digests = {
         spaces_of("r", tenant).of(salt, None)()[CACHE.id].digest
         for tenant, salt in [
@@ -220,7 +222,7 @@ def test_replaced_lora_adapter_gets_another_revision(weights: Callable[[str, byt
     assert len({replaced, revision(two, inplace=True), revision(spaces_of("r"))}) == 3
 
 
-def test_routers_are_told_the_model_and_the_adapters_of_requests(weights: Callable[[str, bytes], Path]) -> None:
+def test_served_models_include_base_model_and_requested_lora_adapters(weights: Callable[[str, bytes], Path]) -> None:
     spaces = spaces_of("r", "t")
     assert spaces.served(["chat"]) == {"chat": spaces.of(None, None)()[CACHE.id]}
     folder = weights("one", b"1")
@@ -236,7 +238,7 @@ def test_routers_are_told_the_model_and_the_adapters_of_requests(weights: Callab
     assert served["poet"] == spaces.of(None, here)()[CACHE.id] != served["chat"] == served["other name"]
 
 
-def test_routers_are_told_the_names_of_a_model_with_a_draft_model_too() -> None:
+def test_served_model_names_are_reported_with_or_without_draft_model() -> None:
     config = Fields(model_config=Fields(model="/m", served_model_name=["a", "b"]))
     assert identity.served_names(config) == ["a", "b"]
     assert identity.served_names(Fields(model_config=Fields(model="/m", served_model_name=None))) == ["/m"]
@@ -244,7 +246,7 @@ def test_routers_are_told_the_names_of_a_model_with_a_draft_model_too() -> None:
     assert identity.served_names(config) == ["a", "b"]
 
 
-def test_no_namespace_exists_until_the_weights_are_read(caplog: pytest.LogCaptureFixture) -> None:
+def test_no_namespace_exists_until_the_weights_are_fingerprinted(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "vllm.kvmesh")
     read = threading.Event()
 
@@ -263,7 +265,7 @@ def test_no_namespace_exists_until_the_weights_are_read(caplog: pytest.LogCaptur
     assert find()[CACHE.id].revision == "found"
 
 
-def test_weights_that_cannot_be_found_are_shared_with_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_engine_whose_weight_files_are_missing_gets_private_namespace(caplog: pytest.LogCaptureFixture) -> None:
     def revision() -> str:
         raise FileNotFoundError("there are none")
 
@@ -281,7 +283,7 @@ def test_cache_reset_changes_the_revision() -> None:
 
 
 # --- settings --------------------------------------------------------------------------------------------------------
-def test_settings_are_checked() -> None:
+def test_connector_settings_reject_unknown_names_and_wrong_types() -> None:
     assert identity.settings({"socket": "/x", "chunk_tokens": 64}) == {"socket": "/x", "chunk_tokens": 64}
     with pytest.raises(ValueError, match="valid: socket, model"):
         identity.settings({"sockets": "/x"})

@@ -1,4 +1,6 @@
-"""Cached keys are the keys that hashing gives: disks have them, and a wrong one would load another prompt's cache."""
+"""`KeyCache` must return the same chunk keys as hashing the prompt from scratch.
+
+Keys are persisted on disk, and a wrong key would load another prompt's KV cache."""
 
 from dataclasses import replace
 
@@ -13,7 +15,7 @@ SEGMENT = SEGMENT_CHUNKS * SPACE.chunk_tokens
 
 
 @pytest.mark.parametrize("ahead", [0, 1, 3])
-def test_prompts_that_differ_anywhere_get_their_own_keys(rng, ahead):
+def test_key_cache_matches_uncached_hashing_for_near_identical_prompts(rng, ahead):
     cache, base = KeyCache(), rng.choices(range(1000), k=4 * SEGMENT)
     spaces = [replace(SPACE, lookahead_tokens=ahead, **more) for more in ({}, {"tenant": "t"}, {"shard": (1, 2)})]
 

@@ -1,4 +1,4 @@
-"""What a load waits for."""
+"""The vLLM worker's load threads: what a KV cache load has to wait for, and when its completion is reported."""
 
 import threading
 from contextlib import closing
@@ -31,7 +31,7 @@ def worker(agents):
         yield made
 
 
-def test_a_local_hit_into_idle_blocks_waits_neither_for_other_loads_nor_for_the_model(worker):
+def test_local_hit_into_idle_blocks_does_not_wait_for_other_loads_or_forward_pass(worker):
     worker._wait_for_model = (step_ended := threading.Event()).wait
     try:
         worker.start_kv_transfers(StepPlan([*map(job, range(ENGINE_LOAD_THREADS))]))

@@ -1,6 +1,6 @@
-"""Loads of 100,000 tokens at TP 8, with real agents: the counts are real, and a chunk has one page.
+"""Loads of 100,000 tokens at TP 8, with real agents. Chunk counts are realistic, but each chunk is one memory page.
 
-Seconds are scaled down, and no test depends on a load being fast.
+Durations are scaled down, and no test depends on a load being fast.
 """
 
 import threading
@@ -76,7 +76,7 @@ def after_each_piece(monkeypatch, call):
     monkeypatch.setattr(LoadStream, "_copy", lambda stream, piece: (copy(stream, piece), call(stream, piece)))
 
 
-def test_a_prompt_of_twice_the_readers_memory_is_loaded_and_its_prefix_stays(site, monkeypatch):
+def test_prompt_twice_the_arena_size_loads_and_its_prefix_stays_cached(site, monkeypatch):
     prompt, blocked = text(TOKENS), []
     engine = site.reader_of([prompt], memory=PROMPT_BYTES // 2)
     store = site.reader.store
@@ -91,7 +91,7 @@ def test_a_prompt_of_twice_the_readers_memory_is_loaded_and_its_prefix_stays(sit
     assert site.stats("b")["gets"]["prompt_tokens"]["peer"] == CHUNKS * CHUNK
 
 
-def test_a_prompt_that_fits_stays_in_memory_and_its_end_is_evicted_first(site):
+def test_prompt_that_fits_in_arena_stays_cached_and_is_evicted_suffix_first(site):
     prompt = text(TOKENS)
     engine = site.reader_of([prompt])
     engine.answer(prompt)
@@ -102,7 +102,7 @@ def test_a_prompt_that_fits_stays_in_memory_and_its_end_is_evicted_first(site):
     assert [key for key in coldest if key in set(chain)] == chain[::-1]
 
 
-def test_five_loads_at_once_advance_together_through_a_small_memory(site, monkeypatch):
+def test_five_concurrent_loads_interleave_and_complete_with_small_arena(site, monkeypatch):
     prompts, pieces = [text(TOKENS, seed) for seed in range(5)], []
     engine = site.reader_of(prompts, memory=PROMPT_BYTES // 2)
     after_each_piece(monkeypatch, lambda stream, piece: pieces.append((stream, piece.chunks.stop)))
@@ -116,7 +116,7 @@ def test_five_loads_at_once_advance_together_through_a_small_memory(site, monkey
     assert len({stream for stream, _ in pieces[:first_end] if stream._rank == worker}) == 5 > ENGINE_LOAD_THREADS
 
 
-def test_a_load_gets_through_a_memory_that_is_nearly_all_pinned(site):
+def test_load_completes_when_arena_is_almost_entirely_pinned(site):
     prompt = text(20_000)
     engine = site.reader_of([prompt], memory=4 * MIB)
     space = Namespace(model="other", revision="1", dtype="uint8", layers=8, kv_heads=1, head_dim=1)
@@ -127,7 +127,7 @@ def test_a_load_gets_through_a_memory_that_is_nearly_all_pinned(site):
 
 
 @pytest.mark.parametrize("pace", [SLOW, None], ids=["measured", "no prefill was measured"])
-def test_a_load_that_makes_progress_outlasts_the_stall_time(site, monkeypatch, pace):
+def test_load_that_makes_progress_may_run_longer_than_stall_timeout(site, monkeypatch, pace):
     prompt = text(TOKENS)
     monkeypatch.setattr(rate, "ENGINE_STALL_S_MAX", 2.0)
     monkeypatch.setattr(rate, "ENGINE_FIRST_DEADLINE_S", 2.0)
@@ -139,7 +139,7 @@ def test_a_load_that_makes_progress_outlasts_the_stall_time(site, monkeypatch, p
     assert engine.answer(prompt).loaded_tokens == CHUNKS * CHUNK
 
 
-def test_the_users_deadline_ends_a_load_at_a_prefix_that_all_shards_have(site, monkeypatch):
+def test_configured_deadline_truncates_load_to_prefix_common_to_all_shards(site, monkeypatch):
     prompt, everybody = text(TOKENS), threading.Barrier(TP)
     engine = site.reader_of([prompt], deadline_s=60.0)
 
@@ -186,7 +186,7 @@ def test_scheduler_measures_and_reports_prefill_cost(site):
     wait_until(lambda: reported_s() == pytest.approx(pace.seconds(0, 1_000_000), rel=0.1), 10, "the agent has it")
 
 
-def test_a_turn_hashes_and_saves_only_what_is_new(site, monkeypatch):
+def test_follow_up_turn_hashes_and_saves_only_its_new_tokens(site, monkeypatch):
     prompt, hashed, extend = text(TOKENS + 2000), [], Namespace.extend
     engine = site.engine("a", len(prompt), pace=LLAMA_70B)
     engine.answer(prompt[:TOKENS])
