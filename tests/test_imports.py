@@ -1,4 +1,4 @@
-"""Inside the three folders, siblings are imported relatively or by their package's name, never by the folder's."""
+"""Code in `mesh`, `transport` and `discovery` imports relatively or by package name, never by source folder name."""
 
 import re
 from pathlib import Path

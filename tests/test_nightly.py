@@ -1,4 +1,4 @@
-"""The nightly runs every part, keeps their logs and times, and can repeat only those that failed."""
+"""The nightly runner runs every job ("part"), records its log and duration, and can rerun only the failed jobs."""
 
 import re
 
@@ -24,7 +24,7 @@ def run(tmp_path):
     return run_nightly
 
 
-def test_a_failure_stops_no_other_part_and_only_it_is_repeated(run, tmp_path, capsys):
+def test_failed_job_does_not_stop_the_others_and_can_be_rerun_alone(run, tmp_path, capsys):
     (tmp_path / "first").touch()
     assert run() == (1, ["first", "second", "report"])
     assert re.search(r"first +FAILED +0:0\d.*\nsecond +passed", capsys.readouterr().out)
@@ -36,7 +36,7 @@ def test_a_failure_stops_no_other_part_and_only_it_is_repeated(run, tmp_path, ca
     assert run() == (0, ["first", "second", "report"])
 
 
-def test_a_part_that_has_not_run_is_no_success(run):
+def test_job_that_has_not_run_does_not_count_as_passed(run):
     assert run("first") == (1, ["first"])
     assert run("--failed") == (0, ["second", "report"])
 
@@ -46,7 +46,7 @@ def test_a_failed_report_does_not_fail_the_nightly(run, tmp_path):
     assert run()[0] == 0
 
 
-def test_an_interrupted_part_loses_its_earlier_success(run, monkeypatch):
+def test_interrupted_job_does_not_keep_its_earlier_passed_status(run, monkeypatch):
     run()
     with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):  # noqa: PT012
         patch.setattr(nightly, "run_part", lambda *_: 1 / 0)
@@ -55,6 +55,6 @@ def test_an_interrupted_part_loses_its_earlier_success(run, monkeypatch):
     assert run("--failed") == (0, ["second"])
 
 
-def test_each_part_is_a_make_target():
+def test_each_nightly_job_is_a_make_target():
     targets = re.findall(r"^([\w-]+):", (nightly.ROOT / "Makefile").read_text(), re.MULTILINE)
     assert {part.command[2] for part in nightly.PARTS.values()} <= set(targets)

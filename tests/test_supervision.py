@@ -1,4 +1,4 @@
-"""No endless task or thread dies in silence."""
+"""Long-running background tasks and threads are supervised, so none of them can die silently."""
 
 import ast
 import asyncio
@@ -65,7 +65,7 @@ def bare_loops(sources):
 
 
 @pytest.mark.slow  # it parses all source
-def test_every_loop_is_supervised_or_known_to_end():
+def test_every_background_loop_is_supervised_or_explicitly_exempted():
     paths = [path for folder in ("mesh", "transport", "discovery") for path in (ROOT / folder).rglob("*.py")]
     assert bare_loops({str(path.relative_to(ROOT)): path.read_text() for path in paths}) == UNSUPERVISED.keys()
     assert bare_loops({"a": "async def poll():\n while 1: pass", "b": "asyncio.create_task(x.poll())"}) == {"b poll"}
@@ -101,7 +101,7 @@ def test_each_task_restarts_after_an_exception(agents, monkeypatch, caplog):
     assert b"kvmesh_task_errors_total %d" % len(TASKS) in exposition_text(agents.mesh("a").stats(), {}, "")[0]
 
 
-def test_a_thread_that_cannot_restart_is_a_fault_of_its_node(monkeypatch):
+def test_crash_of_a_non_restartable_thread_is_recorded_as_a_node_fault(monkeypatch):
     async def run():
         transport = await open_zmq("127.0.0.1", 0, None, None)
         await wait_until_async(lambda: supervisor.faults.get(asyncio.get_running_loop()), 10, "it is a fault")

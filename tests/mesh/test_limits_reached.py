@@ -1,4 +1,4 @@
-"""A limit that is reached is counted, logged once, and has its remedy in the docs."""
+"""Hitting a resource limit is counted in the metrics and logged once, and the docs say what to do about each limit."""
 
 from pathlib import Path
 from typing import get_args
@@ -44,7 +44,7 @@ def test_clients_beyond_the_limit_are_refused(agents, monkeypatch, caplog):
     assert b'kvmesh_limits_reached_total{limit="clients"} 2' in exposition_text(mesh.stats(), {}, "")[0]
 
 
-def test_prefetches_leave_fetches_for_gets_and_a_refused_get_is_counted(agents, monkeypatch):
+def test_prefetches_leave_fetch_slots_for_gets_and_hitting_the_limit_is_counted(agents, monkeypatch):
     pair(agents)
     chains, mesh = [chain_of(SPACE, 1, first) for first in range(3)], agents.mesh("b")
     for chain in chains:
@@ -64,7 +64,7 @@ def test_prefetches_leave_fetches_for_gets_and_a_refused_get_is_counted(agents, 
     assert mesh.stats()["limits_reached"]["fetches"]
 
 
-def test_a_prompt_of_too_many_chunks_is_shared_up_to_the_limit(start, shelf, monkeypatch):
+def test_overlong_prompt_is_cached_up_to_the_chunk_limit(start, shelf, monkeypatch):
     for module in (key_cache, lookups, saves):
         monkeypatch.setattr(module, "CHAIN_CHUNKS_MAX", 32)
     engine = start(blocks=200)
@@ -74,7 +74,7 @@ def test_a_prompt_of_too_many_chunks_is_shared_up_to_the_limit(start, shelf, mon
     assert engine.planner.take_counts()["limits_reached"] == 1
 
 
-def test_the_report_of_a_million_tokens_with_five_kinds_of_layers_reaches_the_agent(agents):
+def test_request_report_exceeding_the_key_limit_reaches_the_agent_in_full(agents):
     agent, prompt = agents.start("a"), long_prompts.chains(1_000_000, ranks=5 * long_prompts.TP)
     assert sum(map(len, prompt)) > engine_client.REPORT_KEYS_MAX
     mesh, requested = agents.mesh("a"), []

@@ -1,4 +1,4 @@
-"""The names that users import, and what importing them costs."""
+"""The package's public API, and that importing it loads no heavy dependencies."""
 
 import subprocess
 import sys
@@ -8,7 +8,7 @@ import pytest
 import kvmesh
 
 
-def test_public_names_are_pinned_and_documented() -> None:
+def test_public_api_matches_the_expected_list_and_has_docstrings() -> None:
     assert sorted(kvmesh.__all__) == [
         "AgentUnavailableError",
         "CallerError",

@@ -1,4 +1,4 @@
-"""The settings' own checks: each mistake is one sentence that names the flag."""
+"""Parsing and validation of settings: each invalid value gives a one-sentence error that names the flag."""
 
 from pathlib import Path
 
@@ -27,7 +27,7 @@ from kvmesh.settings import (
 from kvmesh.transport.errors import SettingsError
 
 
-def test_defaults_are_usable():
+def test_agent_settings_have_the_expected_defaults():
     settings = AgentSettings()
     assert settings.name == name_default()
     assert (settings.bind, settings.mesh_port, settings.join) == ("127.0.0.1", 7950, ())
@@ -96,7 +96,7 @@ def test_default_node_name_is_the_host_name(host: str):
     assert name_of_host(host) == host
 
 
-def test_every_host_has_a_valid_name_of_its_own():
+def test_unusual_host_names_map_to_valid_and_distinct_node_names():
     hosts = ["my host", "my-host", "my_host", "_x", "-", "büro", "b\udcfcro", "y" * 200, "y" * 201, ""]
     names = [name_of_host(host) for host in hosts]
     assert len(set(names)) == len(hosts)

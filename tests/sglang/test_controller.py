@@ -1,5 +1,8 @@
-"""The storage backend under SGLang's own cache controller: made by its factory from the settings that a user gives, and
-called by its threads in its order. Only the GPU is missing: pages are put into the host pools by hand."""
+"""kvmesh's storage backend, driven by SGLang's real cache controller.
+
+SGLang's factory builds the backend from user settings, and SGLang's threads call it in their usual order. There is no
+GPU, so the tests write pages directly into the host pools.
+"""
 
 from __future__ import annotations
 
@@ -222,7 +225,7 @@ def test_deepseek_v4_is_saved_by_one_rank_and_loaded_by_all(agents: LocalAgents,
     assert equal(contents(windows[0], 4, 5), contents(windows[1], 0, 1))
 
 
-def test_a_router_computes_the_keys_of_recurrent_states(agents: LocalAgents, start: Start) -> None:
+def test_router_computes_the_same_keys_as_sglang_for_mamba_states(agents: LocalAgents, start: Start) -> None:
     agents.start("a")
     with memory_to_spare():
         engine = start("a", {PoolName.KV: host_pool("page_first"), PoolName.MAMBA: test_pools.states("page_first")})
@@ -262,7 +265,7 @@ def test_sglang_has_the_arguments_used_for_model_identity() -> None:
     assert vars(server_args(Path("model"))).keys() <= set(ServerArgs.__struct_fields__)
 
 
-def test_invalid_setting_fails_startup_and_is_named(start: Start) -> None:
+def test_invalid_setting_fails_startup_with_an_error_that_names_it(start: Start) -> None:
     with pytest.raises(ValueError, match="'model' cannot be 7"):
         start("a", model=7)
 

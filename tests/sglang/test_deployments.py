@@ -1,4 +1,4 @@
-"""One real server for each way to deploy SGLang, with an agent and a router: ``make test-newest-sglang``."""
+"""Starts a real SGLang server, an agent and a router for each deployment mode. Run by ``make test-newest-sglang``."""
 
 import json
 import random
@@ -80,7 +80,7 @@ def generate(router, prompt):
 
 
 @pytest.mark.parametrize("case", FLAGS)
-def test_a_prompt_is_loaded_and_routed(case, tmp_path, monkeypatch):
+def test_cache_loading_and_routing_work_in_each_deployment_mode(case, tmp_path, monkeypatch):
     monkeypatch.setenv("SGLANG_CPU_OMP_THREADS_BIND", "0|1")
     monkeypatch.setenv("SGLANG_RUST_SERVER", str(int(case == "rust")))
     has_ranks = case == "dp_attention"

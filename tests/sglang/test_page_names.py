@@ -1,4 +1,4 @@
-"""Routers compute the names that SGLang gives its pages."""
+"""Routers compute the same hashes ("page names") that SGLang uses as storage keys for its KV pages."""
 
 import random
 from array import array

@@ -1,4 +1,4 @@
-"""Every kind of host pool that is shared, in every layout that SGLang lets a storage read: its pages as bytes."""
+"""Pages as raw bytes, for each supported SGLang host pool and each memory layout that a storage backend can read."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def test_page_round_trips_to_another_pool_slot(make: Callable[[str], Any], layou
 
 
 @pytest.mark.parametrize(("make", "layout"), [(indexer, "layer_first")])
-def test_a_layout_that_no_storage_can_read_is_refused(make: Callable[[str], Any], layout: str) -> None:
+def test_memory_layout_unusable_by_storage_backends_is_rejected(make: Callable[[str], Any], layout: str) -> None:
     with memory_to_spare():
         pool = make(layout)
     with pytest.raises(UnsupportedModelError, match="--hicache-mem-layout page_first"):
@@ -179,7 +179,7 @@ def test_a_layout_that_no_storage_can_read_is_refused(make: Callable[[str], Any]
 
 
 @pytest.mark.parametrize(("dtype", "layouts"), [(torch.uint8, 3), (torch.bfloat16, 1)], ids=["fp8", "bfloat16"])
-def test_fp8_pages_of_nvidia_and_of_each_amd_format_have_their_own_layout(monkeypatch, dtype, layouts):
+def test_nvidia_and_each_amd_fp8_format_get_distinct_layout_identifiers(monkeypatch, dtype, layouts):
     from sglang.kernels.ops.quantization import fp8_kernel
 
     pages, found = HostPages(host_pool("page_first")), []
@@ -207,7 +207,7 @@ def test_replicated_pools_have_one_namespace_at_all_tensor_parallel_sizes(make, 
     assert len(spaces) == namespaces
 
 
-def test_deepseek_v4_namespace_covers_settings_that_choose_its_format(monkeypatch):
+def test_deepseek_v4_namespace_depends_on_settings_that_change_the_kv_format(monkeypatch):
     with memory_to_spare():
         pages = HostPages(v4_paged("page_first"))
 

@@ -1,4 +1,4 @@
-"""Two real SGLang servers share through two agents. A third one, without kvmesh, gives the right answers."""
+"""Two real SGLang servers share KV cache through two agents. A third, without kvmesh, gives the reference outputs."""
 
 import json
 import random
@@ -119,21 +119,21 @@ def chat(lab, messages, **more):
 
 
 @pytest.mark.parametrize(("tokens", "cached"), [(250, 0), (300, 256), (1000, 960), (1024, 960)])
-def test_a_prompt_is_loaded_with_an_equal_answer(lab, tokens, cached):
-    """SGLang loads 256 tokens or more, and computes the last one."""
+def test_prompt_loaded_from_a_peer_gives_the_reference_output(lab, tokens, cached):
+    """SGLang loads from storage only if at least 256 tokens hit, and always computes the prompt's last token."""
     check(lab, lab.a, prompt := text(tokens), 0)
     wait_saved(lab, "b", prompt)
     check(lab, lab.b, prompt, cached)
 
 
-def test_the_next_turn_loads_the_answer(lab):
+def test_next_turn_loads_the_kv_cache_of_the_previous_response(lab):
     prompt = text(300)
     turn = [*prompt, *lab.a.ask(prompt, 100).tokens]
     wait_saved(lab, "b", turn)
     check(lab, lab.b, turn + text(20), 384)
 
 
-def test_only_the_same_salt_finds_a_prompt(lab):
+def test_cached_prompt_hits_only_with_the_same_cache_salt(lab):
     lab.a.ask(prompt := text(400), cache_salt="é")
     wait_saved(lab, "b", prompt, "é")
     check(lab, lab.b, prompt, 0, cache_salt="y")
@@ -159,7 +159,7 @@ def test_top_and_explain_count_each_request_once(lab, tmp_path):
 
 
 @pytest.mark.parametrize("more", [{}, {"cache_salt": "x"}], ids=["plain", "salted"])
-def test_behind_the_router_chats_stay_on_their_node(lab, more):
+def test_router_keeps_all_turns_of_a_chat_on_one_node(lab, more):
     """Each turn is short, since a faster engine would be worth a fetch of this small model's cache."""
     for _ in range(3):
         messages, nodes = [{"role": "user", "content": words(1536)}], set()
@@ -203,7 +203,7 @@ def test_later_turns_are_routed_by_the_keys_that_the_engine_reports(lab, path):
 
 
 def test_a_busy_engine_gets_fewer_requests(lab):
-    """Its queue comes from clients that bypass the router, so only its own reports can tell."""
+    """The backlog comes from clients that bypass the router, so only the engine's own load reports reveal it."""
     with ThreadPoolExecutor(16) as pool:
         backlog = [pool.submit(lab.a.ask, text(2000), 1) for _ in range(16)]
         wait_until(lambda: queue_s(lab, "a") > 1, 30, "a reports its queue")
@@ -214,7 +214,7 @@ def test_a_busy_engine_gets_fewer_requests(lab):
     wait_until(lambda: queue_s(lab, "a") == 0, 30, "a reports that it is idle")
 
 
-def test_warm_skips_what_is_cached_and_retains_it(lab, tmp_path):
+def test_warm_command_skips_cached_documents_but_still_retains_them(lab, tmp_path):
     (tmp_path / "doc.txt").write_text(words(700))
     warm = ["warm", str(tmp_path / "doc.txt"), "--engine"]
     done = kvmesh(lab, "a", *warm, lab.a.url, "--keep", "10m")
@@ -224,7 +224,7 @@ def test_warm_skips_what_is_cached_and_retains_it(lab, tmp_path):
     assert (done["computed"], done["kept_chunks"]) == (0, 10)
 
 
-def test_an_agent_that_hangs_or_dies_fails_no_request_and_its_prefixes_return(lab):
+def test_agent_hang_or_crash_fails_no_request_and_prefixes_are_saved_again(lab):
     agent, front, away = lab.plane.nodes["a"].process, text(512), text(600)
     lab.a.ask(front + text(10))
     wait_saved(lab, "b", front)
@@ -246,7 +246,7 @@ def test_an_agent_that_hangs_or_dies_fails_no_request_and_its_prefixes_return(la
         check(lab, lab.b, prompt, cached)
 
 
-def test_a_clear_outlasts_a_restart_and_deletes_nothing(lab):
+def test_storage_clear_survives_a_restart_and_hides_pages_without_deleting_them(lab):
     lab.a.ask(prompt := text(400))
     wait_saved(lab, "b", prompt)
     lab.b.flush()

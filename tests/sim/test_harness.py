@@ -1,4 +1,4 @@
-"""The simulator's own parts: its clock, its network, its streams."""
+"""The simulator itself: its clock, network and streams."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_quantile_picks_sample_and_is_nan_when_empty() -> None:
     assert quantile([], 0.5) != quantile([], 0.5)
 
 
-def test_spread_reports_time_to_reach_fraction_of_nodes() -> None:
+def test_spread_reports_propagation_time_to_a_given_fraction_of_nodes() -> None:
     spread = Spread(0.0, 200, [number / 100 for number in range(199)])
     assert spread.until(0.5) == pytest.approx(0.99)
     assert spread.until(0.99) == pytest.approx(1.97)

@@ -1,4 +1,4 @@
-"""Full maps and many journals, in virtual time."""
+"""Large clusters in virtual time: a cluster index at its capacity, and polling the journals of many nodes."""
 
 from collections import Counter
 from random import Random
@@ -64,7 +64,7 @@ class Mesh:
 
 
 @pytest.mark.parametrize(("seed", "loss"), [(0, 0.0), (1, 0.05), (2, 0.1)])
-def test_full_cluster_index_holds_whole_nodes_and_skips_other_snapshots(seed, loss):
+def test_cluster_index_at_capacity_indexes_each_node_completely_or_not_at_all(seed, loss):
     stock = SMALL_SNAPSHOT_COPIES + 1000
     mesh = Mesh(10, stock, seed=seed, loss=loss, entries_max=int(4.5 * stock))
     assert list(mesh.held().values()) == [stock] * 4

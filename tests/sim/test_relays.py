@@ -1,5 +1,7 @@
-"""Readers of one hot prefix in virtual time, with real plans and a real relay table. A link sends one chunk at a time,
-for its reads in turns."""
+"""Many nodes fetch one hot prefix in virtual time, using the real fetch planner and the real `RelayTable`.
+
+Each simulated link sends one chunk at a time and serves its reads round-robin.
+"""
 
 from collections import Counter, deque
 from random import Random
@@ -125,7 +127,7 @@ def test_readers_get_all_chunks_despite_faulty_relays(seed):
     assert all(len(host.has) == CHUNKS for host in world.run())
 
 
-def test_referrals_have_no_cycles_and_end_when_the_holder_is_idle():
+def test_referrals_to_relays_have_no_cycles_and_stop_once_the_holder_is_idle():
     table = RelayTable(set(KEYS[:10]).__contains__, lambda: False)
     asked = [("a", KEYS), ("b", KEYS[:4]), ("c", KEYS), ("a", KEYS), ("d", KEYS[5:]), ("e", KEYS[10:])]
     told = [(one.held, one.node, one.chunks) for one in (table.refer(*query, 0.0) for query in asked)]

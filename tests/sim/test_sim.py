@@ -1,4 +1,4 @@
-"""Some seeds of the simulator with every test run (``make sim`` runs hundreds), and proof that a seed can fail."""
+"""Runs the simulator with a few seeds (``make sim`` runs hundreds), and checks that it can detect a bug."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SEEDS = range(settings.default.max_examples // 25)
 
 @pytest.mark.long  # 90 to 160 virtual seconds of four nodes each
 @pytest.mark.parametrize(("membership", "seed"), [(kind, seed) for kind in ("static", "gossip") for seed in SEEDS])
-def test_memberships_and_maps_converge_after_faults(membership: str, seed: int) -> None:
+def test_membership_and_cluster_indexes_converge_after_faults(membership: str, seed: int) -> None:
     report = run_seed((seed, 4, LOSSES[seed % len(LOSSES)], membership))
     assert not report.problems, f"replay: {report.replay}"
 

@@ -1,4 +1,4 @@
-"""The soak's short form."""
+"""A short run of the soak test."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.soak.run import soak
 @pytest.mark.cluster
 @pytest.mark.slow  # real processes, for a while
 @pytest.mark.timeout(240)
-def test_short_soak_has_no_findings(tmp_path: Path, pytestconfig: pytest.Config) -> None:
+def test_short_soak_run_finds_no_problems(tmp_path: Path, pytestconfig: pytest.Config) -> None:
     outcome = soak(tmp_path, 20, pytestconfig.getoption("seed"), tell=print)
     print(outcome)
     assert not outcome.findings, str(outcome)

@@ -1,4 +1,4 @@
-"""The harness for real processes, on small processes that are none of ours."""
+"""The test harness that manages real processes, tested with small stand-in scripts instead of kvmesh processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a test can do to nodes of gossip on a network in memory: stop, stall, cut, lose."""
+"""Fault injection in the in-memory network for gossip tests: stopped and stalled hosts, partitions and packet loss."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The leak detector itself: what leaks fails and is named; what does not, passes."""
+"""The leak detector itself: a test that leaks a resource fails with the resource's name, and a clean test passes."""
 
 from __future__ import annotations
 
@@ -165,7 +165,7 @@ def test_leak_plugin_passes_clean_tests(inner: pytest.Pytester, source: str) -> 
     outcome.assert_outcomes(passed=source.count("def test"))
 
 
-def test_an_orphan_is_found_while_it_execs() -> None:
+def test_orphan_process_is_detected_even_in_the_middle_of_an_exec() -> None:
     pid = int(subprocess.check_output(["sh", "-c", f"{'env ' * 200} sleep 60 > /dev/null 2>&1 & echo $!"]))
     try:
         for _ in range(100):
@@ -174,7 +174,7 @@ def test_an_orphan_is_found_while_it_execs() -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-def test_a_failed_test_is_not_charged_twice(inner: pytest.Pytester) -> None:
+def test_leak_is_not_reported_for_a_test_that_already_failed(inner: pytest.Pytester) -> None:
     inner.makepyfile("""
         import os
         kept = []
@@ -187,7 +187,7 @@ def test_a_failed_test_is_not_charged_twice(inner: pytest.Pytester) -> None:
 
 
 @pytest.mark.slow  # starts an interpreter
-def test_shared_memory_of_a_running_process_is_no_leak(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_memory_counts_as_leaked_only_after_its_process_exits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leaks, "SETTLE_S", 0.05)
     name = f"kvmesh-test-engine-{os.getpid()}"
     engine = f"""
@@ -215,7 +215,9 @@ input()
         Path("/dev/shm", name).unlink()
 
 
-def test_old_shared_memory_whose_name_ends_like_a_passing_process_is_no_leak(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_preexisting_shm_named_like_a_short_lived_pid_is_not_reported_as_a_leak(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(leaks, "SETTLE_S", 0.0)
     entry = Path(f"/dev/shm/kvmesh-test-old-{os.getpid()}")
     entry.touch()
@@ -230,7 +232,7 @@ def test_old_shared_memory_whose_name_ends_like_a_passing_process_is_no_leak(mon
 
 @pytest.mark.parametrize("after_s", [0.0, 0.05], ids=["by its process", "by a resource tracker"])
 @pytest.mark.slow  # the detector waits
-def test_shared_memory_whose_process_ends_during_the_search_for_it_is_no_leak(
+def test_shm_whose_process_exits_during_the_leak_scan_is_not_reported_as_a_leak(
     monkeypatch: pytest.MonkeyPatch, after_s: float
 ) -> None:
     monkeypatch.setattr(leaks, "SETTLE_S", 1.0)

@@ -1,4 +1,4 @@
-"""The networks of the fault tests, with small processes that are none of ours."""
+"""The Linux network namespaces that the fault tests use, tested with small stand-in scripts instead of kvmesh."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def ask(process: subprocess.Popen[str], question: str) -> str:
 
 
 @pytest.mark.slow  # it waits for what does not come
-def test_packets_and_streams_are_dropped_either_way_or_one_way_and_pass_again_after_healing() -> None:
+def test_two_way_and_one_way_partitions_drop_traffic_until_healed() -> None:
     with (
         Network() as network,
         run(network, 3, ECHO) as echo,
@@ -114,7 +114,7 @@ def test_packets_and_streams_are_dropped_either_way_or_one_way_and_pass_again_af
         assert ask(asker, "connect") == "127.0.0.2"
 
 
-def test_a_name_may_have_several_addresses() -> None:
+def test_host_name_can_resolve_to_several_addresses() -> None:
     with Network() as network:
         network.name_hosts([("seed", 2), ("seed", 3)])
         source = "import socket; print(*sorted({i[4][0] for i in socket.getaddrinfo('seed', 1)}))"

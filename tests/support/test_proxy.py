@@ -1,4 +1,4 @@
-"""The proxy does what it is told, to the byte, and nothing else."""
+"""The fault-injecting TCP proxy applies exactly the configured faults and otherwise forwards bytes unchanged."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_client_close_is_forwarded_to_the_target(echo: Echo, proxy: Proxy) -> No
         receive(far, 1)
 
 
-def test_delay_and_jitter_keep_the_order(echo: Echo, proxy: Proxy) -> None:
+def test_delay_and_jitter_preserve_byte_order(echo: Echo, proxy: Proxy) -> None:
     near, far = echo.dial(proxy)
     proxy.down.delay_s, proxy.down.jitter_s = 0.03, 0.02
     began = time.monotonic()
@@ -123,7 +123,7 @@ def test_delay_and_jitter_keep_the_order(echo: Echo, proxy: Proxy) -> None:
     assert receive(far, 2) == b"up"  # the other direction is not delayed
 
 
-def test_a_delay_costs_no_throughput(echo: Echo, proxy: Proxy) -> None:
+def test_added_latency_does_not_block_the_sender(echo: Echo, proxy: Proxy) -> None:
     """The proxy reads on while the first block waits: far more than the kernel's buffers hold."""
     _, far = echo.dial(proxy)
     proxy.down.delay_s = 3600
@@ -133,7 +133,7 @@ def test_a_delay_costs_no_throughput(echo: Echo, proxy: Proxy) -> None:
 
 
 @pytest.mark.slow  # a rate takes time to see
-def test_a_throttled_direction_has_its_rate_over_all_connections(echo: Echo, proxy: Proxy) -> None:
+def test_bandwidth_limit_is_shared_by_all_connections_in_one_direction(echo: Echo, proxy: Proxy) -> None:
     ends = [echo.dial(proxy) for _ in range(2)]
     proxy.down.bytes_per_s = 4 * MIB
     began = time.monotonic()
@@ -145,7 +145,9 @@ def test_a_throttled_direction_has_its_rate_over_all_connections(echo: Echo, pro
 
 @pytest.mark.parametrize("resets", [True, False])
 @pytest.mark.parametrize("count", [0, 1, 1000, MIB + 1])
-def test_a_connection_is_cut_at_the_byte(echo: Echo, proxy: Proxy, count: int, resets: bool) -> None:
+def test_connection_is_cut_after_exactly_the_configured_byte_count(
+    echo: Echo, proxy: Proxy, count: int, resets: bool
+) -> None:
     proxy.down.cut_after_bytes, proxy.down.cut_resets = count, resets
     if not count:
         try:
@@ -189,7 +191,7 @@ def test_cut_closes_open_connections_and_allows_new_ones(echo: Echo, proxy: Prox
     assert receive(near, 1) == b"b"
 
 
-def test_a_black_hole_accepts_and_passes_nothing(echo: Echo, proxy: Proxy) -> None:
+def test_black_hole_mode_accepts_connections_but_forwards_nothing(echo: Echo, proxy: Proxy) -> None:
     proxy.black_hole = True
     near, far = echo.dial(proxy)
     with sending(near, PATTERN * 16):  # ends: it is thrown away, and nobody is held back
@@ -206,7 +208,7 @@ def test_a_black_hole_accepts_and_passes_nothing(echo: Echo, proxy: Proxy) -> No
     assert receive(far, 1) == b"a"
 
 
-def test_swallowed_connections_forward_neither_data_nor_close(echo: Echo, proxy: Proxy) -> None:
+def test_black_holing_open_connections_forwards_neither_data_nor_close(echo: Echo, proxy: Proxy) -> None:
     near, far = echo.dial(proxy)
     near.sendall(b"a")
     assert receive(far, 1) == b"a"
@@ -221,7 +223,7 @@ def test_swallowed_connections_forward_neither_data_nor_close(echo: Echo, proxy:
         far.recv(1)
 
 
-def test_a_pause_loses_nothing_and_holds_the_sender_back(echo: Echo, proxy: Proxy) -> None:
+def test_pause_applies_backpressure_and_loses_no_data(echo: Echo, proxy: Proxy) -> None:
     near, far = echo.dial(proxy)
     far.sendall(b"a")
     assert receive(near, 1) == b"a"
@@ -285,7 +287,7 @@ def test_bit_flips_are_counted_and_reproducible_for_any_segmentation() -> None:
     assert flipped(4, 1000.0, 5000, (100_000,)) != (got, flips)
 
 
-def test_connections_before_flip_first_are_not_corrupted(echo: Echo, proxy: Proxy) -> None:
+def test_bit_flips_start_only_at_the_configured_connection_number(echo: Echo, proxy: Proxy) -> None:
     first, second = echo.dial(proxy), echo.dial(proxy)
     proxy.down.flip_every_bytes, proxy.down.flip_first = 10.0, 1
     for (near, far), clean in ((first, True), (second, False)):

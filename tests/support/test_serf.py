@@ -1,4 +1,4 @@
-"""The harness for Serf, on Serf alone."""
+"""The test harness that runs HashiCorp Serf agents, tested without any kvmesh node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_two_serf_agents_join_and_one_leaves_without_warnings(tmp_path: Path) ->
         assert a.complaints() == []
 
 
-def test_killed_serf_agent_fails_in_time_and_complaints_show(tmp_path: Path) -> None:
+def test_killed_serf_agent_is_marked_failed_in_time_and_log_errors_are_exposed(tmp_path: Path) -> None:
     with (
         SerfAgent("a", tmp_path, profile=LOCAL) as a,
         SerfAgent("b", tmp_path, profile=LOCAL) as b,

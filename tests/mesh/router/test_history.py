@@ -1,4 +1,4 @@
-"""Later turns are routed by the keys that engines have reported, or at least stay on their engines."""
+"""Routing of a conversation's later turns: by the chunk keys that engines reported, or else by session affinity."""
 
 import asyncio
 import gc
@@ -69,7 +69,7 @@ def assert_history_is_found(site, answers):
 
 @pytest.mark.parametrize("template", [plain_template, unguessable])
 @pytest.mark.parametrize("path", PATHS)
-def test_later_turns_find_their_history_without_a_tokenizer(site, path, template):
+def test_later_turns_hit_the_cached_history_without_being_tokenized(site, path, template):
     use_template(site, template)
     router = site.router()
     answers = [router.send(path, body) for body in BY_PATH[path]()]
@@ -82,14 +82,14 @@ def test_later_turns_find_their_history_without_a_tokenizer(site, path, template
     assert site.wait_checked(router, 5) == ({"confirmed": 4, "mispredicted": 1} if is_misled else {"confirmed": 5})
 
 
-def test_the_estimated_length_follows_the_engines_count(site):
+def test_estimated_prompt_length_is_close_to_the_engines_token_count(site):
     router = site.router()
     *_, last = [router.send(CHAT, body) for body in sessions.chat(turns=8)]
     estimated_chunks = int(re.search(r"of (\d+) chunks", last.reason)[1])
     assert estimated_chunks == pytest.approx(site.engines[last.node].served[-1].tokens / CHUNK, rel=0.03)
 
 
-def test_the_history_after_an_image_is_found(site):
+def test_later_turns_hit_the_cached_history_when_it_contains_an_image(site):
     bodies = list(sessions.chat())
     for body in bodies:
         body["messages"].insert(1, {"role": "user", "content": [IMAGE]})
@@ -98,7 +98,7 @@ def test_the_history_after_an_image_is_found(site):
 
 
 @pytest.mark.parametrize("path", [CHAT, *(pytest.param(path, marks=pytest.mark.long) for path in PATHS[1:])])
-def test_four_routers_and_a_restarted_one_share_a_conversation(site, path):
+def test_cached_history_is_found_across_several_routers_and_a_new_router(site, path):
     use_template(site, unguessable)
     routers = [site.router(f"r{number}") for number in range(4)]
     *bodies, last = BY_PATH[path](turns=7)
@@ -128,7 +128,7 @@ def test_a_decision_queries_only_the_agent_that_has_the_previous_turn(agents, mo
 
 
 @pytest.mark.parametrize("how", [pytest.param("old connectors", marks=pytest.mark.long), "no agents"])
-def test_without_reports_conversations_stay_on_their_engines(agents, monkeypatch, how):
+def test_session_affinity_holds_when_engines_do_not_report_chunk_keys(agents, monkeypatch, how):
     with Site(agents, monkeypatch, "abc" * (how == "old connectors"), reports=False) as site:
         engines = [] if site.engines else [site.add_engine(name, None, reports=False) for name in "abc"]
         backends = tuple(f"{engine.name}={engine.url}" for engine in engines)
@@ -158,7 +158,7 @@ def test_a_conversation_stays_on_its_engine_when_the_agent_dies(site):
 
 
 @pytest.mark.parametrize("tp", [1, 8])
-def test_a_turn_that_leaves_a_busy_engine_has_all_its_shards_prefetched(agents, monkeypatch, tp):
+def test_turn_routed_away_from_a_busy_engine_prefetches_all_tp_shards(agents, monkeypatch, tp):
     with Site(agents, monkeypatch, tp=tp) as site:
         use_template(site, unguessable)
         router = site.router()
@@ -179,7 +179,7 @@ def test_a_turn_that_leaves_a_busy_engine_has_all_its_shards_prefetched(agents, 
         agents.wait_for(lambda: all(target.store.get(key) is not None for chain in keys for key in chain))
 
 
-def test_a_second_copy_has_the_newest_turn_in_all_shards(agents, monkeypatch):
+def test_session_replica_includes_the_latest_turn_for_all_tp_shards(agents, monkeypatch):
     monkeypatch.setattr("kvmesh.router.decision.SLOW_MOVE_S", 0.0)
     with Site(agents, monkeypatch, tp=8) as site:
         use_template(site, unguessable)
@@ -193,7 +193,7 @@ def test_a_second_copy_has_the_newest_turn_in_all_shards(agents, monkeypatch):
 
 
 @pytest.mark.parametrize("other", ["key", "salt"])
-def test_tags_match_only_within_one_api_key_and_salt(site, other):
+def test_earlier_turns_are_not_matched_across_api_keys_or_cache_salts(site, other):
     router = site.router()
     for turn, body in enumerate(sessions.chat(turns=3)):
         salt, key = (str(turn * (other == name)) for name in ("salt", "key"))
@@ -203,7 +203,7 @@ def test_tags_match_only_within_one_api_key_and_salt(site, other):
 
 @pytest.mark.parametrize("own", [None, "ses_1", "x-kvmesh-" + "0" * 24, "x-kvmesh-"])
 @pytest.mark.parametrize("place", ["header", "body"])
-def test_a_clients_session_id_arrives_as_it_was_sent(site, own, place):
+def test_client_session_id_reaches_the_engine_unchanged(site, own, place):
     router = site.router()
     headers = {"X-Session-ID": own} if own and place == "header" else {}
     fields = {"session_id": own} if own and place == "body" else {}
@@ -213,7 +213,7 @@ def test_a_clients_session_id_arrives_as_it_was_sent(site, own, place):
 
 
 @pytest.mark.parametrize(("by", "left"), [(("--salt", "s"), 1), (("--model", "m"), 0)])
-def test_a_purge_deletes_the_tags_of_its_prompts(site, cli, by, left):
+def test_purge_also_deletes_the_request_tags_of_the_purged_prompts(site, cli, by, left):
     router = site.router()
     for salt in "st":
         router.send(CHAT, next(sessions.chat()) | {"cache_salt": salt})
@@ -226,7 +226,7 @@ def test_a_purge_deletes_the_tags_of_its_prompts(site, cli, by, left):
     assert (ran.code, tags()) == (0, left), ran.err
 
 
-def test_a_template_that_drops_thinking_is_a_break_and_a_misprediction(site, cli):
+def test_template_dropping_old_thinking_counts_as_cache_break_and_misprediction(site, cli):
     use_template(site, without_old_thinking)
     router = site.router()
     *bodies, last = sessions.chat(turns=4)
@@ -248,7 +248,7 @@ def test_a_template_that_drops_thinking_is_a_break_and_a_misprediction(site, cli
 
 
 @pytest.mark.parametrize("is_blind", [False, True])
-def test_lost_tokens_of_a_break_come_from_the_engines_keys(site, is_blind):
+def test_tokens_lost_to_a_prefix_cache_break_are_counted_from_reported_keys(site, is_blind):
     router = site.router()
     first, second = list(sessions.chat(turns=3))[1:]
     second["messages"][0] = {"role": "system", "content": "It is 9:00."}
@@ -263,7 +263,7 @@ def test_lost_tokens_of_a_break_come_from_the_engines_keys(site, is_blind):
 
 
 @pytest.mark.parametrize(("template", "causes"), [(with_merged_system, {"system_appended": 3}), (plain_template, {})])
-def test_an_appended_system_message_is_a_break_if_the_engine_moves_it(site, template, causes):
+def test_appended_system_message_breaks_prefix_cache_if_the_template_moves_it(site, template, causes):
     use_template(site, template)
     router = site.router()
     for body in sessions.messages(turns=4, reminds=True):
@@ -282,7 +282,9 @@ def test_an_appended_system_message_is_a_break_if_the_engine_moves_it(site, temp
         ("lost header", "unreported", "removes the session header"),
     ],
 )
-def test_lasting_self_check_failure_is_shown_with_its_remedy(site, cli, monkeypatch, caplog, fault, outcome, remedy):
+def test_persistent_self_check_failure_is_shown_in_top_with_a_suggested_fix(
+    site, cli, monkeypatch, caplog, fault, outcome, remedy
+):
     monkeypatch.setattr(self_check, "LASTING_REQUESTS_MIN", 3)
     monkeypatch.setattr(learner, "RETRY_DELAYS_S", (0.0, 0.01))
     for engine in site.engines.values():
@@ -314,7 +316,7 @@ def test_tokenizing_is_spread_over_idle_engines(agents, monkeypatch):
     assert all(engine.tokenized for engine in site.engines.values())
 
 
-def test_with_roles_only_turns_that_a_template_may_rewrite_are_tokenized(agents, monkeypatch):
+def test_disaggregated_later_turn_is_tokenized_only_if_template_may_rewrite_history(agents, monkeypatch):
     with Site(agents, monkeypatch, "a", role="decode") as site:
         router = site.router()
         *bodies, last = sessions.chat()
@@ -326,7 +328,7 @@ def test_with_roles_only_turns_that_a_template_may_rewrite_are_tokenized(agents,
         assert site.tokenized() == 2
 
 
-def test_tags_are_keyed_by_the_cluster_key():
+def test_tag_hashing_key_is_derived_from_the_cluster_key():
     first, second = (Keyring([generate_key()]) for _ in "12")
     keys = [process._tag_key(keyring) for keyring in (first, Keyring(first.keys), second, None)]
     assert (keys[0] == keys[1], len(set(keys)), first.keys[0] in keys) == (True, 3, False)
@@ -344,7 +346,7 @@ def router_bytes(work):
         tracemalloc.stop()
 
 
-def test_open_streams_keep_neither_tokens_nor_text(site, monkeypatch):
+def test_router_does_not_hold_prompt_tokens_or_text_while_streaming(site, monkeypatch):
     monkeypatch.setattr("tests.mesh.router.site.put", lambda *_: None)
     router, streams = site.router(), []
     for engine in site.engines.values():
@@ -370,7 +372,7 @@ def test_open_streams_keep_neither_tokens_nor_text(site, monkeypatch):
     assert size / 5 < 200_000
 
 
-def test_long_salts_of_refused_requests_are_not_retained(site):
+def test_long_cache_salts_of_rejected_requests_do_not_leak_router_memory(site):
     router = site.router()
     for engine in site.engines.values():
         engine.handler = lambda path, _: web.Response(status=400) if path == COMPLETIONS else None

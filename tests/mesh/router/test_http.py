@@ -1,4 +1,4 @@
-"""The router is a proxy for all of HTTP: headers, redirects, WebSockets, requests that may be repeated."""
+"""The router as a general HTTP reverse proxy: headers, redirects, WebSockets and retries."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_request_lost_on_keepalive_connection_is_retried(
 
 
 @through(2)
-async def test_request_that_an_engine_cannot_take_is_retried_on_another(
+async def test_request_answered_with_503_is_retried_on_another_engine(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     a, b = engines
@@ -55,7 +55,7 @@ async def test_request_that_an_engine_cannot_take_is_retried_on_another(
 
 
 @through(2)
-async def test_request_is_routed_by_its_model_wherever_that_is_named(
+async def test_request_is_routed_by_model_name_wherever_the_request_carries_it(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     form = aiohttp.FormData({"model": "b"})
@@ -96,7 +96,7 @@ def test_undecodable_body_is_left_unchanged() -> None:
     [("http://127.0.0.1:8001/v1/x?y=%2F", "/v1/x?y=%2F"), ("http://127.0.0.1:8001/base/v1", "/v1"),
      ("http://elsewhere/v1", "http://elsewhere/v1"), ("/v1", "/v1"), ("http://[", "http://[")],
 )  # fmt: skip
-def test_redirects_lead_to_the_router(place: str, passed: str) -> None:
+def test_redirect_location_is_rewritten_to_point_at_the_router(place: str, passed: str) -> None:
     engine = "http://127.0.0.1:8001/base" if "/base" in place else "http://127.0.0.1:8001"
     assert from_engine({"Location": place}, engine)["Location"] == passed
 

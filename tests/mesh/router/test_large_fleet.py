@@ -1,4 +1,4 @@
-"""A router with 512 engines scores few of them, overlooks none that matters, and spreads its health checks."""
+"""A router with 512 engines scores only a few per request, still finds the best one, and staggers its health checks."""
 
 import asyncio
 import time
@@ -51,7 +51,7 @@ def load(queue_tokens, space=SPACE):
     return found
 
 
-def test_a_decision_scores_few_engines(monkeypatch):
+def test_routing_decision_scores_only_a_few_of_512_engines(monkeypatch):
     scored, candidate = [], EngineAccount.candidate
     monkeypatch.setattr(EngineAccount, "candidate", lambda *call: scored.append(call) or candidate(*call))
     router = Router()
@@ -64,27 +64,27 @@ def test_a_decision_scores_few_engines(monkeypatch):
 
 
 @pytest.mark.parametrize("max_wait_s", [1e9, 5])
-def test_the_last_idle_engine_is_found_at_once(max_wait_s):
+def test_only_idle_engine_in_a_busy_fleet_gets_the_next_request(max_wait_s):
     router = Router(max_wait_s)
     for node in NODES[::50]:
         router.report(50_000, **{node: load(0)})
         assert router.send(range_of(int(node[1:]), 100)) == node
 
 
-def test_the_only_engine_of_a_namespace_gets_the_prompts_that_it_has():
+def test_sole_engine_of_a_rare_namespace_is_chosen_for_a_prompt_it_has_cached():
     router = Router()
     router.report(n7=load(100, RARE))
     router.hold("n7", RARE, 100)
     assert router.send() == "n7"
 
 
-def test_a_burst_with_one_new_prefix_is_prefilled_once():
+def test_burst_sharing_an_uncached_prefix_goes_to_a_single_engine():
     router = Router()
     router.report()
     assert len({router.send(TOKENS + range_of(first, 5)) for first in range(8)}) == 1
 
 
-def test_a_burst_between_two_reports_is_spread():
+def test_burst_between_two_load_reports_is_spread_across_engines():
     router = Router()
     router.report()
     counts = Counter(router.send(range_of(first, 1000)) for first in range(512))

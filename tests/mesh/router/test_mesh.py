@@ -1,4 +1,7 @@
-"""A router in a mesh: it finds engines by their agents, and sends a prompt to its chunks, or lets a node fetch them."""
+"""A router in a mesh discovers engines through their agents.
+
+It sends a prompt to a node that holds the prompt's chunks, or has the chosen node prefetch them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a router shows of its work, and its limits."""
+"""Operating a router: metrics, the access log, draining, and limits on request size and memory."""
 
 import asyncio
 import json
@@ -77,7 +77,7 @@ def test_metrics_count_requests_decisions_and_engines():
     asyncio.run(scene())
 
 
-def test_the_manual_lists_the_metrics_and_the_causes_of_fallbacks():
+def test_docs_list_all_router_metrics_and_fallback_causes():
     stats = {"epoch": 0, "router": statistics.Statistics().document(EnginePool(None, [("a", "u")]), 0)}
     stats["router"]["models"] = {
         "m": {"statuses": {"200": 1}, "ttft": statistics.Histogram(statistics.BUCKETS_S).document()}
@@ -90,7 +90,7 @@ def test_the_manual_lists_the_metrics_and_the_causes_of_fallbacks():
     assert [name for name in (*statistics.FALLBACKS, *statistics.DECISIONS) if name not in manual] == []
 
 
-def test_the_access_log_has_one_line_without_prompt_key_or_escape_code(caplog):
+def test_access_log_line_contains_no_prompt_api_key_or_control_characters(caplog):
     async def scene():
         async with StubEngine() as a, router(f"a={a.url}", access_log=True) as url, aiohttp.ClientSession() as session:
             asked = {"model": "m\x1b]0;x\n" + "y" * 1000, "prompt": "secret", "stream": True}
@@ -109,7 +109,7 @@ def test_the_access_log_has_one_line_without_prompt_key_or_escape_code(caplog):
 
 @pytest.mark.cluster
 @pytest.mark.slow  # a process
-def test_a_router_that_drains_is_not_ready_and_ends_its_streams(tmp_path):
+def test_draining_router_fails_readiness_and_lets_open_streams_finish(tmp_path):
     def readyz(process):
         try:
             with urllib.request.urlopen(f"http://{process.ready['http_address']}/readyz") as answer:
@@ -147,7 +147,7 @@ async def head(reader):
 
 
 @pytest.mark.parametrize("lines", [(), ("Expect: 100-continue",)], ids=["plain", "expect"])
-def test_a_body_that_is_announced_too_large_is_refused_at_once(lines):
+def test_oversized_content_length_gets_413_before_the_body_is_sent(lines):
     async def scene():
         async with StubEngine() as a, router(f"a={a.url}") as url:
             reader, writer = await begin(url, 1 << 30, *lines)
@@ -178,7 +178,7 @@ def test_body_memory_is_bounded_and_silent_client_times_out(monkeypatch):
     asyncio.run(scene())
 
 
-def test_large_bodies_leave_room_for_small_ones():
+def test_large_request_bodies_cannot_exhaust_the_memory_for_small_ones():
     memory = bodies.BodyMemory()
     large = [bodies.Body(memory).grow(120 << 20) for _ in range(3)]
     assert [one and one.status for one in large] == [None, None, 503]

@@ -18,7 +18,7 @@ async def turns(count):
 
 
 @pytest.mark.parametrize("gap", range(4))
-def test_the_health_check_stops_though_an_engine_has_just_failed(monkeypatch, gap):
+def test_health_check_loop_can_be_cancelled_right_after_an_engine_failure(monkeypatch, gap):
     monkeypatch.setattr(pool, "CHECK_INTERVAL_MIN_S", 0)
 
     async def scene():
@@ -34,7 +34,7 @@ def test_the_health_check_stops_though_an_engine_has_just_failed(monkeypatch, ga
     asyncio.run(scene())
 
 
-def test_an_engine_gets_tags_while_its_agent_is_silent_but_not_after_its_restart():
+def test_engine_tag_header_survives_agent_silence_but_resets_when_engine_goes_down():
     table, engines = EngineLoads(), EnginePool(None, [])
     report = msgspec.json.encode(EngineReport(tag_header="x-session-id"))
     table.tell(ProcessId(1, "id"), time.monotonic(), queue_tokens=0, url="http://1", report=report)

@@ -1,4 +1,4 @@
-"""The model, the salt and the tokens of requests, with the help of engines."""
+"""The router extracts a request's model, cache salt and tokens, using an engine's endpoints to tokenize."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def text(request: InferenceRequest) -> str:
     return bytes(request.tokens).decode()
 
 
-def test_equal_tools_with_another_system_prompt_are_no_known_prefix() -> None:
+def test_same_tools_with_different_system_prompt_do_not_reuse_cached_tokens() -> None:
     tools = [{"type": "function", "function": {"name": "f", "description": "long " * 2000}}]
     asked = [(CHAT, {"tools": tools, "messages": [{"role": "system", "content": name}, HELLO]}) for name in "ab"]
     assert bytes(read(*asked)[0][1].tokens).startswith(b"<system>b")
@@ -69,7 +69,7 @@ def test_chat_messages_are_tokenized_with_the_engines_template() -> None:
     }
 
 
-def test_a_request_is_rendered_as_a_whole_where_the_engine_does_that() -> None:
+def test_whole_request_goes_to_the_render_endpoint_if_the_engine_has_one() -> None:
     (request,), engine = read((CHAT, {"messages": [HELLO], "max_tokens": 5}), routes=(f"{CHAT}/render",))
     assert text(request) == "<user>hi<assistant>"
     assert [(path, "max_tokens" in document) for path, document, _ in engine.asked] == [(f"{CHAT}/render", True)]
@@ -132,7 +132,9 @@ ANSWER = {"role": "assistant", "content": "x" * 9999}
                                      {"type": "function_call_output", "output": "x" * 8000}]}, 8, 2000),
     ],
 )  # fmt: skip
-def test_untokenized_content_is_estimated(path: str, document: dict[str, Any], known: int, more: int) -> None:
+def test_token_count_of_untokenized_content_is_estimated(
+    path: str, document: dict[str, Any], known: int, more: int
+) -> None:
     (request,), _ = read((path, document))
     assert request.tokens is not None
     assert (len(request.tokens), request.more_tokens) == (known, pytest.approx(more, abs=20))
@@ -158,7 +160,7 @@ def test_malformed_request_is_left_untokenized(body: object) -> None:
     assert request.tokens is None
 
 
-def test_a_long_prompt_gets_more_time_and_a_timeout_is_logged(monkeypatch, caplog) -> None:
+def test_tokenizer_timeout_grows_with_prompt_size_and_is_logged_once(monkeypatch, caplog) -> None:
     handle = StubEngine._handle
 
     async def slowly(self, request):
@@ -179,7 +181,7 @@ def test_responses_api_input_is_tokenized_up_to_an_unknown_item() -> None:
     assert text(request) == "<user>hi"
 
 
-def test_requests_to_other_paths_have_no_prompt() -> None:
+def test_embeddings_request_is_not_tokenized() -> None:
     requests, engine = read(("/v1/embeddings", {"model": "m", "input": ["x"]}))
     assert (requests[0].tokens, requests[0].is_inference, requests[0].fallback, engine.asked) == (
         None,

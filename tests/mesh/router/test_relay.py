@@ -1,4 +1,4 @@
-"""Streams that bypass aiohttp's parser arrive whole, however their chunks are cut and however slow the client is."""
+"""Streams relayed past aiohttp's parser arrive intact, however their HTTP chunks are split or slow the client is."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -62,7 +62,7 @@ async def in_lockstep(response, engine, events=5):
 
 
 @pytest.mark.parametrize("is_known_protocol", [True, False], ids=["bypass", "fallback"])
-def test_events_wake_no_task_and_an_error_among_them_is_noticed(is_known_protocol, monkeypatch):
+def test_relayed_events_bypass_aiohttp_writes_and_error_events_count_as_failures(is_known_protocol, monkeypatch):
     writes, write = [], aiohttp.web.StreamResponse.write
     monkeypatch.setattr(
         aiohttp.web.StreamResponse, "write", lambda self, data: writes.append(data) or write(self, data)
@@ -85,7 +85,7 @@ def test_events_wake_no_task_and_an_error_among_them_is_noticed(is_known_protoco
     asyncio.run(run())
 
 
-def test_chunks_may_be_cut_anywhere_and_the_connection_is_used_again(rng):
+def test_http_chunks_split_anywhere_arrive_intact_and_connection_is_reused(rng):
     async def run():
         async with routed() as (_, stream):
             connections = set()
@@ -107,7 +107,7 @@ def test_chunks_may_be_cut_anywhere_and_the_connection_is_used_again(rng):
     asyncio.run(run())
 
 
-def test_a_slow_client_stops_its_own_engine_and_no_other_stream():
+def test_slow_client_applies_backpressure_only_to_its_own_stream():
     async def run():
         async with routed() as (_, stream):
             (slow, flooding), other = await stream(), await stream()
@@ -127,7 +127,7 @@ def test_a_slow_client_stops_its_own_engine_and_no_other_stream():
     asyncio.run(run())
 
 
-def test_the_end_of_either_connection_reaches_the_other_side():
+def test_client_or_engine_disconnect_is_propagated_to_the_other_side():
     async def run():
         async with routed() as (_, stream):
             response, engine = await stream()
@@ -145,7 +145,7 @@ def test_the_end_of_either_connection_reaches_the_other_side():
 
 
 @pytest.mark.parametrize("cut", range(1, len(ERROR)))
-def test_an_error_is_noticed_wherever_its_event_is_cut(cut):
+def test_error_event_is_detected_when_split_across_reads(cut):
     reader = ResponseReader(200, {"content-type": "text/event-stream"})
     for data in (OUTPUT, OUTPUT, ERROR[:cut], ERROR[cut:]):
         reader.feed(data)

@@ -1,4 +1,4 @@
-"""What counts as output, as the engine's error, and as the client's."""
+"""`ResponseReader` classifies an engine's response as model output, an engine error or a client error."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.mesh.router.fleet import APIS, EVENTS, event
 
 @pytest.mark.parametrize("path", APIS)
 @pytest.mark.parametrize("size", [1, 7, 1000])
-def test_events_are_read_however_they_are_split(path, size):
+def test_sse_events_are_classified_however_the_stream_is_split(path, size):
     def read(*events):
         reader, data = (
             ResponseReader(200, {"content-type": "text/event-stream"}),
@@ -41,7 +41,7 @@ def test_non_streamed_response_is_read_for_output_and_errors(status, body, expec
 
 
 @pytest.mark.parametrize(("events", "expected"), [([], (False, ABORTED)), ([{"choices": [{"text": "a"}]}], (True, ""))])
-def test_the_end_of_a_stream_is_no_output(events, expected):
+def test_end_of_stream_events_do_not_count_as_model_output(events, expected):
     reader = ResponseReader(200, {"content-type": "text/event-stream"})
     reader.feed(b"".join(map(event, events)) + b"data: [DONE]\n\n")
 

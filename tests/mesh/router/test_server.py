@@ -88,7 +88,7 @@ async def test_proxy_relays_a_stream_incrementally(
 
 
 @through()
-async def test_a_client_that_leaves_cancels_its_request(
+async def test_client_disconnect_cancels_the_engine_request(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     (engine,) = engines
@@ -106,10 +106,10 @@ async def test_a_client_that_leaves_cancels_its_request(
 
 
 @through(routes=())
-async def test_a_request_takes_no_memory_once_it_is_answered(
+async def test_request_body_is_freed_once_the_response_begins(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
-    """Neither while the answer streams, nor while the connection waits for the next request."""
+    """The router holds the body neither while the response streams nor while the keep-alive connection is idle."""
     (engine,) = engines
     engine.between = asyncio.Event()
     tracemalloc.start(8)
@@ -222,7 +222,7 @@ async def test_models_endpoint_lists_the_models_of_all_engines(
             assert answer.headers["x-kvmesh-node"] == name
 
 
-def test_an_engine_that_refuses_a_request_is_logged_as_down(
+def test_engine_that_refuses_connections_is_logged_as_down_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(EnginePool, "watch", lambda _: asyncio.Event().wait())  # no check finds it first
@@ -250,7 +250,7 @@ def test_gateway_port_requires_the_gateway_extra(monkeypatch: pytest.MonkeyPatch
         asyncio.run(run())
 
 
-def test_an_engine_outlives_its_agent() -> None:
+def test_engine_stays_in_the_pool_after_its_agent_disappears() -> None:
     engines = EnginePool(None, [("a", "http://1")])  # type: ignore[arg-type]
     engines.update_from_agents({"a": NodeLoad(engines=("http://1", "http://2")), "b": NodeLoad(engines=("http://3",))})
     assert {(engine.node, engine.url[-1]) for engine in engines.all()} == {("a", "1"), ("a", "2"), ("b", "3")}
@@ -269,7 +269,7 @@ def test_an_engine_outlives_its_agent() -> None:
 
 
 @pytest.mark.parametrize("url", ["http://x..y:1", "http://x:99999", "http://["])
-def test_invalid_engine_url_does_not_stop_watch(url: str) -> None:
+def test_invalid_engine_url_does_not_stop_the_health_check_loop(url: str) -> None:
     async def scene() -> None:
         async with StubEngine("b") as stub, aiohttp.ClientSession() as session:
             engines = EnginePool(session, [("b", stub.url)])

@@ -1,4 +1,4 @@
-"""Where a request gets its tag, and that the engine can take it out again."""
+"""Where the router puts a request's tag (a hash of its text), and how the engine extracts the tag again."""
 
 import json
 
@@ -16,11 +16,11 @@ PIECES = st.sampled_from(["a", "-kvmesh-", "0" * 24, "-", "0" * 23])
 
 
 @given(st.lists(PIECES).map("".join), st.sampled_from([None, TAG, PromptTag(TAG.prompt)]))
-def test_any_value_of_a_client_is_restored_and_never_taken_for_a_tag(value, tag):
+def test_any_client_value_survives_tagging_and_is_never_mistaken_for_a_tag(value, tag):
     assert split_tag(with_tag(value, tag)) == (value or None, tag)
 
 
-def test_an_engine_that_takes_no_tags_gets_the_request_as_it_came():
+def test_request_is_unchanged_for_an_engine_without_tag_support():
     assert tagged("", TAG, CHAT, {VLLM_HEADER: "x-kvmesh-"}, b'{"session_id": "s"}') == ({}, b'{"session_id": "s"}')
 
 
@@ -36,7 +36,7 @@ def test_tag_goes_in_the_bodys_session_id_since_vllm_prefers_that():
 
 
 @pytest.mark.parametrize(("own", "expected"), [("own", ("own", TAG)), ("two\nlines", (None, None))])
-def test_a_session_id_in_vllm_xargs_is_not_hidden(own, expected):
+def test_tag_header_does_not_override_a_session_id_in_vllm_xargs(own, expected):
     headers, _ = tagged(VLLM_HEADER, TAG, CHAT, {}, json.dumps({"vllm_xargs": {"session_id": own}}).encode())
     assert split_tag(headers.get(VLLM_HEADER)) == expected
 
@@ -47,7 +47,7 @@ def test_tag_goes_in_a_new_request_id_for_sglangs_responses_api():
     assert tagged(SGLANG_HEADER, TAG, RESPONSES, {}, b'{"request_id": "own"}') == ({}, b'{"request_id": "own"}')
 
 
-def test_sglangs_generate_gets_its_tag_and_its_rank_in_the_body():
+def test_sglang_generate_request_carries_tag_and_dp_rank_in_the_body():
     headers, body = tagged(SGLANG_HEADER, TAG, "/generate", {}, b'{"text": "a", "routing_key": "own"}')
     fields = json.loads(with_rank("/generate", body, 3))
 
@@ -58,7 +58,7 @@ def test_sglangs_generate_gets_its_tag_and_its_rank_in_the_body():
 @pytest.mark.parametrize(
     ("path", "body"), [("/generate", b'{"routed_dp_rank": 1}'), ("/generate", b"["), (CHAT, b'{"a": 1}')]
 )
-def test_rank_is_added_only_to_generate_bodies_without_one(path, body):
+def test_dp_rank_is_added_only_to_generate_requests_that_lack_one(path, body):
     assert with_rank(path, body, 3) is body
 
 

@@ -1,4 +1,4 @@
-"""The cached tokens of a disaggregated response, in each API and however the body is split."""
+"""The router corrects the cached-token count of a disaggregated response, in each API and however the body is split."""
 
 import asyncio
 import json
@@ -33,7 +33,7 @@ def documents(cached):
 
 @pytest.mark.parametrize("piece_bytes", [1, 7, 10_000])
 @pytest.mark.parametrize(("own", "expected"), [(1024, 256), (0, 0)])
-def test_cached_tokens_are_lowered_and_nothing_else_changes(piece_bytes, own, expected):
+def test_usage_correction_lowers_cached_tokens_and_changes_nothing_else(piece_bytes, own, expected):
     def stream(cached):
         events = [json.dumps(one, separators=(",", ":")) for one in documents(cached)]
         return "".join(f"event: x\r\ndata: {one}\r\n\r\n" for one in (*events, "[DONE]")).encode()
@@ -47,5 +47,5 @@ def test_cached_tokens_are_lowered_and_nothing_else_changes(piece_bytes, own, ex
 @pytest.mark.parametrize(
     "body", [b'data: {"cached_tokens"', b'["cached_tokens"]', b'data: {"usage":null,"cached_tokens":1}\n', b"\xff"]
 )
-def test_an_unexpected_body_passes_unchanged(body, is_stream):
+def test_usage_correction_leaves_an_unrecognized_body_unchanged(body, is_stream):
     assert corrected(body, 5, is_stream=is_stream) == body

@@ -1,4 +1,4 @@
-"""What a router's account makes of KV blocks and GPU caches, and when a session moves."""
+"""`EngineAccount`, the router's model of an engine's KV blocks and GPU prefix cache, and when a session migrates."""
 
 from random import Random
 from types import SimpleNamespace
@@ -29,7 +29,7 @@ def send(one, name, chunks, is_stream=True, begun_at=1.0):
 
 
 @pytest.mark.parametrize("is_stream", [True, False])
-def test_a_prompt_waits_for_blocks_unless_it_shares_them(is_stream):
+def test_prompt_waits_for_free_kv_blocks_unless_it_shares_a_running_prefix(is_stream):
     request = send(one := account(), "a", 8, is_stream)
     assert [one.wait_s(2.0, prompt(*new)) > 0 for new in (("b", 2), ("b", 4), ("a", 9))] == [False, True, False]
     one.end(request, 3.0)
@@ -100,9 +100,9 @@ def queue_s_behind(prefills, tokens, *, decoding=1, foreign_tokens=0, **reported
         "a short prefill", "a long prompt", "no slices", "the steps are full", "no slot",
     ],
 )  # fmt: skip
-def test_a_short_turn_waits_for_a_few_slices_of_a_long_prefill(prefills, tokens, more, expected_s):
+def test_short_turn_waits_only_a_few_steps_of_a_long_chunked_prefill(prefills, tokens, more, expected_s):
     assert queue_s_behind(prefills, tokens, **more) == pytest.approx(expected_s)
 
 
-def test_a_turn_that_lacks_blocks_waits_for_the_prefill_that_holds_them():
+def test_turn_without_free_kv_blocks_waits_for_the_whole_running_prefill():
     assert queue_s_behind([40_000], 500, blocks=420, free_blocks=420) > 40

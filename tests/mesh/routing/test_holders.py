@@ -1,4 +1,4 @@
-"""A prompt whose chunks no node has in one piece is routed to the node that has most of it."""
+"""If no node holds all of a prompt's chunks contiguously, the prompt is routed to the node that holds the most."""
 
 from random import Random
 
@@ -34,7 +34,7 @@ def cluster_with(**pieces):
     [[(36, 390, "ram")], [(0, 28, "ram"), (36, 390, "ram")], [(0, 35, "ram"), (36, 390, "ram")]],
     ids=["without the system prompt", "with a part of it", "without one chunk"],
 )
-def test_conversation_goes_to_its_node_though_a_peer_holds_its_prefix(own):
+def test_prompt_goes_to_node_with_most_chunks_even_if_a_peer_holds_the_start(own):
     cluster = cluster_with(peer=[(0, 36, "ram")], home=own)
     prompt = ChunkedPrompt(KEYS, TOKENS, 256, CHUNK_BYTES)
     options = [Option(EngineId(node, "", 0), NodeLoad(), EngineAccount(), prompt) for node in ("peer", "home", "new")]
@@ -50,7 +50,7 @@ def test_chunks_after_an_uncached_chunk_do_not_count_as_held():
 
 
 @pytest.mark.parametrize(("in_gpu", "expected"), [(False, (30, 20)), (True, (70, 20))])
-def test_joined_runs_keep_their_storage_tiers(in_gpu, expected):
+def test_merging_a_nodes_chunk_ranges_keeps_the_count_of_chunks_on_disk(in_gpu, expected):
     own = [(0, 10, "ram"), (20, 40, "disk"), (50, 90, "gpu")]
     cluster = cluster_with(a=own, b=[(0, 20, "ram"), (40, 50, "ram")])
 
@@ -58,6 +58,6 @@ def test_joined_runs_keep_their_storage_tiers(in_gpu, expected):
     assert (run.run_chunks, run.disk_chunks) == expected
 
 
-def test_holder_search_follows_a_bounded_number_of_pieces():
+def test_holder_lookup_follows_a_bounded_number_of_prefix_fragments():
     even, odd = ([(index, index + 1, "ram") for index in range(first, 390, 2)] for first in (0, 1))
     assert sum(run.run_chunks for run in holders_of(cluster_with(a=even, b=odd), KEYS)) == PIECES_MAX

@@ -1,4 +1,4 @@
-"""The router prices later positions of a prompt as the engines have measured them."""
+"""Prefill slows down at later token positions; the router's cost estimates use the slowdown that engines measured."""
 
 from random import Random
 
@@ -49,7 +49,7 @@ def costs():
     return weigh
 
 
-def test_a_fetch_that_is_slower_than_early_prefill_is_planned(costs):
+def test_slow_fetch_is_chosen_once_prefill_is_known_to_slow_down_with_position(costs):
     assert costs(PROMPT, a=report(slowdown=None))["a"].fetch_chunks == 0
     assert costs(PROMPT, a=report(slowdown=None), b=report())["a"].fetch_chunks == len(KEYS)
 
@@ -60,7 +60,7 @@ def test_an_engine_that_has_prefilled_long_prompts_does_not_look_slow(costs):
     assert found["a"].prefill_s == found["b"].prefill_s == pytest.approx(COST.seconds(0, MILLION))
 
 
-def test_the_end_of_a_long_prompt_in_the_queue_takes_longer_than_as_many_early_tokens(costs):
+def test_queued_tokens_at_late_positions_add_more_wait_than_early_ones(costs):
     late, early = (report(queue_tokens=100_000, queue_position=position) for position in (950_000, 500))
     found = costs(ChunkedPrompt((), 1000), late=late, early=early)
 
@@ -91,7 +91,7 @@ def test_new_engine_adopts_the_prefill_cost_of_its_peers(agents):
     ids=["a new node", "its other paths", "a disk is no path", "measured", "a stalled peer"],
 )
 @pytest.mark.parametrize("tier", ["ram", "disk"])
-def test_unmeasured_path_gets_the_bandwidth_of_measured_paths(own, others, expected, tier):
+def test_bandwidth_to_an_unmeasured_peer_is_estimated_from_measured_links(own, others, expected, tier):
     cluster = ClusterMap(random=Random(1))
     cluster.open("holder").admit(KEYS, bytes(16), PROMPT.chunk_bytes, TIER_BITS[tier])
     paths = {"new": own, "other": others, "holder": {OWN_DISK: 100e9}}

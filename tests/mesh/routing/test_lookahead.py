@@ -1,4 +1,7 @@
-"""Engines with a draft model, whose keys cover some tokens after each chunk: others compute the same keys."""
+"""With a draft model, a chunk's key also covers a few tokens after the chunk (the lookahead).
+
+Routers and commands must compute the same keys as such an engine.
+"""
 
 import json
 from dataclasses import replace
@@ -26,14 +29,14 @@ CHAIN = DRAFTED.chain(TOKENS)
     [(1, (), "ae419dcd98f928e7"), (1, [(5, 7, b"cat")], "eddba269e5642c30"), (3, (), "c2f3de4a3bf25f6c"),
      (3, [(5, 7, b"cat")], "b0b0a631ed9aeda0")],
 )  # fmt: skip
-def test_lookahead_keys_stay_compatible_with_existing_disks(ahead, media, last):
+def test_lookahead_keys_stay_stable_so_existing_disk_caches_remain_valid(ahead, media, last):
     space = Namespace("m", "r", "float32", 1, 1, 1, chunk_tokens=4, lookahead_tokens=ahead)
     chain = chain_of(space, list(range(13)), media)
     assert chain[-1].hex().startswith(last)
     assert chain_of(space, list(range(4, 13)), media, parent=chain[0], first=4) == chain[1:]
 
 
-def test_a_chunk_is_whole_only_with_its_lookahead():
+def test_chunk_gets_a_key_only_when_its_lookahead_tokens_are_present():
     assert len(CHAIN) == len(SPACE.chain(TOKENS)) - 1
     assert DRAFTED.chain([*TOKENS[:16], 7])[0] != CHAIN[0]
     assert DRAFTED.chain([7, *TOKENS[1:]])[0] != CHAIN[0]
@@ -42,7 +45,7 @@ def test_a_chunk_is_whole_only_with_its_lookahead():
         replace(SPACE, lookahead_tokens=-1)
 
 
-def test_lookahead_reaches_routers_but_not_older_nodes():
+def test_load_report_carries_lookahead_in_a_field_that_older_nodes_ignore():
     serves = {"plain": namespace_to_json(SPACE).decode(), "drafted": namespace_to_json(DRAFTED).decode()}
     sent = NodeLoad(serves=serves).encode()
     assert "lookahead" not in json.dumps(json.loads(sent)["serves"])
@@ -51,7 +54,7 @@ def test_lookahead_reaches_routers_but_not_older_nodes():
     assert prompt_of(InferenceRequest("drafted", "", TOKENS), serves["drafted"], len(TOKENS)).keys == CHAIN
 
 
-def test_gpu_chunks_use_lookahead_keys():
+def test_chunks_reported_as_gpu_cached_use_lookahead_keys():
     engine = Engine({"": DRAFTED})
     assert engine.tell(prompt(0, 4)) == set()
     assert engine.tell(prompt(4, 9)) == set(CHAIN[:2])

@@ -51,13 +51,15 @@ def test_cost_has_queue_fetch_and_prefill_time() -> None:
         ("ram", {}, DEFAULT.link_bytes_per_s, False),
     ],
 )
-def test_fetch_cost_uses_expected_rate(tier: str, paths: dict[str, float], rate: float, is_measured: bool) -> None:
+def test_fetch_cost_uses_measured_bandwidth_or_a_default(
+    tier: str, paths: dict[str, float], rate: float, is_measured: bool
+) -> None:
     (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("b", **paths)], [run("a", 10, tier)])
     assert cost.fetch_s == pytest.approx(DEFAULT.rtt_s + 10e6 / rate)
     assert cost.is_path_measured == is_measured
 
 
-def test_a_node_reads_its_own_disk_at_the_rate_that_it_has_measured() -> None:
+def test_disk_read_cost_uses_the_holders_measured_disk_bandwidth() -> None:
     disk = {OWN_DISK: 1e8}
     runs = [run("a", 10, "disk"), run("b", 10, "disk")]
     a, b, c = NodeSelector(Random(1)).costs(PROMPT, [node("a", b=1e7, **disk), node("b"), node("c", a=FAST)], runs)
@@ -76,7 +78,7 @@ def test_cost_skips_disk_read_if_computing_is_faster() -> None:
 
 
 @pytest.mark.parametrize(("disk_rate", "held"), [(1e6, 9), (1e8, 10)])
-def test_one_chunk_on_disk_does_not_hide_those_in_memory(disk_rate: float, held: int) -> None:
+def test_one_chunk_on_disk_does_not_make_in_memory_chunks_cost_a_disk_read(disk_rate: float, held: int) -> None:
     cluster, journal = ClusterMap(random=Random(1)), Journal("a", 1)
     cluster.attach(journal)
     for key in KEYS:
@@ -91,7 +93,9 @@ def test_one_chunk_on_disk_does_not_hide_those_in_memory(disk_rate: float, held:
 @pytest.mark.parametrize("disk_rate", [1e6, 1e8, 1e11])
 @pytest.mark.parametrize("in_memory", [0, 4])
 @pytest.mark.parametrize("paths", [{}, {"peer": FAST}])
-def test_a_copy_on_disk_is_no_worse_than_none(disk_rate: float, in_memory: int, paths: dict[str, float]) -> None:
+def test_node_with_a_disk_copy_never_costs_more_than_a_node_without_one(
+    disk_rate: float, in_memory: int, paths: dict[str, float]
+) -> None:
     both = [Candidate(name, 0, 1000.0, {OWN_DISK: disk_rate, **paths}) for name in ("copy", "none")]
     runs = [run("peer", 10), Run("copy", 10, "disk", 0, in_memory)]
     copy, none = NodeSelector(Random(1)).costs(PROMPT, both, runs)
@@ -124,7 +128,7 @@ def test_holder_gets_the_prompt_until_fetching_elsewhere_is_faster() -> None:
     assert chosen(choice, [node("a", 100), *others], [run("a", 10)]) in "bcd"
 
 
-def test_a_conversation_stays_though_fetching_it_would_cost_next_to_nothing() -> None:
+def test_mostly_cached_prompt_stays_on_its_holder_even_if_fetching_is_cheap() -> None:
     choice, slow = NodeSelector(Random(1)), [node("a", rate=1.0, b=FAST), node("b", rate=1.0, a=FAST)]
     assert {chosen(choice, slow, [run("a", 9)]) for _ in range(30)} == {"a"}
     assert {chosen(choice, slow, [run("a", 2)]) for _ in range(30)} == {"a", "b"}
@@ -156,7 +160,7 @@ class Engines:
         return best.node
 
 
-def test_a_prompt_counts_as_cached_where_it_was_sent_unless_it_has_failed() -> None:
+def test_dispatched_prompt_counts_as_cached_on_its_engine_unless_the_request_fails() -> None:
     engines = Engines(a=1000.0, b=1000.0)
     account = engines.accounts[engines.send(PROMPT)]
     assert sorted(cost.held_chunks for cost in engines.weigh(PROMPT).costs) == [0, 10]
@@ -167,7 +171,7 @@ def test_a_prompt_counts_as_cached_where_it_was_sent_unless_it_has_failed() -> N
     assert [cost.held_chunks for cost in engines.weigh(PROMPT).costs] == [0, 0]
 
 
-def test_a_burst_with_one_new_prefix_is_spread_before_its_node_is_full() -> None:
+def test_burst_sharing_a_prefix_overflows_to_other_nodes_before_queues_grow_long() -> None:
     engines = Engines(**dict.fromkeys("abcd", 1000.0))
     got = Counter(engines.send(PROMPT._replace(tokens=1050)) for _ in range(100))
 
@@ -175,7 +179,7 @@ def test_a_burst_with_one_new_prefix_is_spread_before_its_node_is_full() -> None
     assert max(one.wait_s(0.0) for one in engines.accounts.values()) < 5  # computing it again takes 1 s
 
 
-def test_open_requests_count_when_nodes_are_compared_but_not_in_ttft() -> None:
+def test_in_flight_requests_affect_the_score_but_not_the_ttft_estimate() -> None:
     both = [Candidate("a", 0, 1000.0, {}, open_requests=2), node("b")]
     busy, idle = NodeSelector(Random(1)).costs(PROMPT, both, [])
     assert busy.total_s == idle.total_s
@@ -196,7 +200,7 @@ def test_queued_requests_stay_with_the_node_that_prefills_their_prefix(seed: int
     assert prefills(RoutingParameters(burst_share=inf)) > 2
 
 
-def test_sessions_move_less_while_memory_is_short():
+def test_session_affinity_is_stronger_under_memory_pressure():
     selector, both = NodeSelector(Random(1)), [node("a", 200), node("b", a=1e8)]  # wait 0.2 s, or fetch for 0.1 s
 
     def choice(is_memory_short):

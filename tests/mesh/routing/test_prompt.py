@@ -1,4 +1,4 @@
-"""The keys of a request's prompt in the namespaces of engines."""
+"""The router computes a prompt's chunk keys in the namespace that an engine serves."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEYS = SPACE.chain(TOKENS)
      ("", {"chat": CHAT, "alias": CHAT}, KEYS), ("", {"chat": CHAT, "tuned": TUNED}, []), ("", {}, []),
      ("unknown", {"chat": CHAT}, [])],
 )  # fmt: skip
-def test_namespace_is_found_by_model_name_or_as_the_only_one(
+def test_namespace_is_chosen_by_model_name_or_defaults_to_the_only_one_served(
     model: str, serves: dict[str, str], keys: list[bytes]
 ) -> None:
     request = InferenceRequest(model, "", TOKENS)

@@ -1,4 +1,4 @@
-"""The tables of tags in agents and routers, at the sizes of long conversations."""
+"""The tables that agents and routers index by request tag stay within their size limits with long conversations."""
 
 from random import Random
 
@@ -24,7 +24,7 @@ def report(number, previous=b"", shards=8, *, is_prefill=False):
     )
 
 
-def test_a_busy_conversation_does_not_push_idle_ones_out():
+def test_busy_conversation_does_not_evict_idle_ones_from_the_turn_table():
     table = TurnTable(8000)
     for idle in range(60):
         table.put(tag(idle), idle, 100)
@@ -35,7 +35,7 @@ def test_a_busy_conversation_does_not_push_idle_ones_out():
     assert (table.get(tag(1998)), table.get(tag(1900)), table.size_bytes <= 8000) == (1998, None, True)
 
 
-def test_an_agents_table_is_bounded_and_lists_only_the_latest_turns():
+def test_reported_prompts_table_is_bounded_and_lists_only_the_latest_turns():
     table = ReportedPrompts(epoch=1)
     for number in range(2000):
         table.add(report(number, tag(number - 1) if number % 2 else b""), "http://e", 0, now=0.0)
@@ -59,7 +59,7 @@ def test_a_router_gets_only_the_new_keys_of_the_first_shard():
     assert answer(all_chains=True) == [(0, CHUNKS)] * 8
 
 
-def test_a_prompt_belongs_to_its_decode_engine_in_either_order_of_the_reports():
+def test_prompt_is_attributed_to_the_decode_engine_whichever_engine_reports_first():
     for order in (1, -1):
         table = ReportedPrompts(epoch=1)
         for url in ("http://prefill", "http://decode")[::order]:

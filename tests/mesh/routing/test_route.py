@@ -1,4 +1,4 @@
-"""*route* with real agents: the reports of engines, the questions between agents, and the answer."""
+"""The route query with real agents: engines' load reports, load polling between agents, and the chosen node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def always_asks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loads, "LOAD_TIMEOUT_S", 10.0)
 
 
-def test_a_node_has_the_mean_load_of_its_engines() -> None:
+def test_node_load_is_the_mean_of_its_engines_loads() -> None:
     engines = EngineLoads()
     assert engines.load(0.0, {}) == NodeLoad()
     engines.tell(ProcessId(1, "id"), 0.0, queue_tokens=100, rate=1000.0)
@@ -68,7 +68,7 @@ def test_unresponsive_agent_is_not_polled_again_at_once(monkeypatch: pytest.Monk
     assert sorted(asked) == ["gone", "odd", "there"]
 
 
-def test_the_holder_gets_the_prompt_until_it_is_busy(agents: LocalAgents) -> None:
+def test_prompt_is_routed_to_the_node_caching_it_until_that_node_is_busy(agents: LocalAgents) -> None:
     a, b = pair(agents)
     chain = chain_of(SPACE, 5)
     mesh_a, mesh_b = agents.mesh("a"), agents.mesh("b")
@@ -99,7 +99,7 @@ def test_a_prompt_leaves_its_holder_only_for_a_clearly_faster_engine(agents, rat
     assert agents.mesh("b").route(SPACE, chain, tokens=150)["node"] == chosen
 
 
-def test_an_engine_that_only_decodes_loses_a_short_prefix_to_an_idle_one(agents: LocalAgents) -> None:
+def test_idle_engine_beats_a_decode_busy_engine_that_caches_a_short_prefix(agents: LocalAgents) -> None:
     a, b = pair(agents)
     chain = chain_of(SPACE, 5)
     put(agents.mesh("a"), SPACE, chain)
@@ -110,7 +110,7 @@ def test_an_engine_that_only_decodes_loses_a_short_prefix_to_an_idle_one(agents:
     assert agents.mesh("b").route(SPACE, chain, tokens=100)["node"] == "b"
 
 
-def test_route_assumes_unreported_load_and_counts_sent_prompts(
+def test_route_uses_defaults_for_unreported_load_and_counts_dispatched_prompts(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loads, "LOAD_FRESH_S", 60.0)
@@ -171,7 +171,7 @@ def test_engine_can_report_its_url(agents: LocalAgents) -> None:
     assert a.engines.load(later, {}).engines == ("http://x:1",)
 
 
-def test_get_reports_the_prefill_rate(agents: LocalAgents) -> None:
+def test_prefill_rate_passed_to_get_appears_in_the_nodes_load_report(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     mesh.get(SPACE, chain_of(SPACE, 1), prefill_tokens_per_s=123.0, deadline_s=0).close()
@@ -208,7 +208,7 @@ def test_asyncio_client_reports_load_and_routes(agents: LocalAgents, tmp_path: P
     assert asyncio.run(ask()) == "a"
 
 
-def test_locate_counts_the_chunks_that_need_no_disk(agents: LocalAgents) -> None:
+def test_locate_reports_how_many_chunks_need_no_disk_read(agents: LocalAgents) -> None:
     node, chain = agents.start("a").node, SPACE.chain(list(range(3 * SPACE.chunk_tokens)))
     local = node.queries.reports.local
     agents.do(lambda: [local.journal.admit(key, bytes(16), 1, "disk" if key == chain[2] else "ram") for key in chain])
@@ -217,7 +217,7 @@ def test_locate_counts_the_chunks_that_need_no_disk(agents: LocalAgents) -> None
     ]
 
 
-def test_the_rate_of_a_peers_disk_is_not_reported_as_that_of_its_memory(
+def test_load_report_gives_a_peers_memory_bandwidth_not_its_disk_bandwidth(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handler = agents.start("a").node.queries.reports
@@ -241,7 +241,7 @@ def test_the_rate_of_a_peers_disk_is_not_reported_as_that_of_its_memory(
         ((), [("new", "http://it/v1/"), ("old", "")], False, "new"),
     ],
 )
-def test_served_at_returns_only_unambiguous_namespaces(
+def test_namespace_lookup_by_engine_url_returns_only_unambiguous_matches(
     flag: tuple[str, ...], engines: list[tuple[str, str]], is_loopback: bool, found: str | None
 ) -> None:
     loads = EngineLoads(flag)
@@ -253,7 +253,7 @@ def test_served_at_returns_only_unambiguous_namespaces(
     assert loads.served_at("http://it", is_loopback, 1.0) == {}
 
 
-def test_processes_of_several_models_do_not_get_the_only_engine_url():
+def test_sole_engine_url_is_not_assumed_when_processes_serve_different_models():
     engines = EngineLoads(("http://a",))
     engines.tell(ProcessId(1, "id"), 0.0, queue_tokens=0, serves={"m": "{}"})
     assert [one.url for one in engines.load(0.0, {}).reports] == ["http://a"]
@@ -262,7 +262,7 @@ def test_processes_of_several_models_do_not_get_the_only_engine_url():
     assert not engines.load(0.0, {}).of("http://a").report.is_leaving
 
 
-def test_an_agent_reports_how_much_of_its_prefill_had_been_evicted(agents):
+def test_agent_reports_the_fraction_of_prefill_caused_by_evictions(agents):
     agent = agents.start("a", memory=8 * page_aligned(SPACE.chunk_bytes))
     mesh, tokens = agents.mesh("a"), 4 * SPACE.chunk_tokens
     chains = [SPACE.chain(range(start, start + tokens)) for start in range(4)]

@@ -1,4 +1,4 @@
-"""The agent's socket path: one agent, one user, whatever a killed one left behind."""
+"""The agent's Unix socket: one agent per path, access control by user and group, and cleanup after a killed agent."""
 
 import asyncio
 import itertools
@@ -21,7 +21,7 @@ from kvmesh.transport.errors import AgentUnavailableError, SettingsError
 from tests.support.waiting import wait_until
 
 
-def test_a_path_that_cannot_be_used_is_refused_with_its_reason(tmp_path: Path) -> None:
+def test_unusable_socket_path_is_rejected_with_the_reason(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="shorter"):
         Listener(tmp_path / ("x" * 120), Mock())
     (tmp_path / "file").write_text("")
@@ -36,7 +36,7 @@ def test_a_path_that_cannot_be_used_is_refused_with_its_reason(tmp_path: Path) -
     assert not (tmp_path / "elsewhere").exists()
 
 
-def test_another_users_directory_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_socket_directory_owned_by_another_user_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = tmp_path / "theirs"
     directory.mkdir()
     os.chown(directory, 12345, 12345)
@@ -100,7 +100,7 @@ def test_client_user_comes_from_peer_credentials(monkeypatch: pytest.MonkeyPatch
         assert listening._other_user(near) == (own or None)
 
 
-def test_a_group_may_enter_the_folder_and_use_the_socket(tmp_path: Path) -> None:
+def test_socket_group_gets_permissions_on_the_socket_and_its_directory(tmp_path: Path) -> None:
     async def use() -> None:
         for group in ("4321", ""):
             path = tmp_path / f"of-{group}" / "agent.sock"
@@ -165,7 +165,7 @@ def test_no_agent_takes_or_removes_the_socket_of_another_one(tmp_path: Path) -> 
 
 
 @pytest.mark.slow  # the listener looks once a second
-def test_clients_connect_again_when_the_folder_was_removed(tmp_path: Path) -> None:
+def test_clients_can_reconnect_after_the_socket_directory_is_removed(tmp_path: Path) -> None:
     async def use() -> None:
         path = tmp_path / "run" / "agent.sock"
         listener = Listener(

@@ -1,4 +1,4 @@
-"""The arena: one memory, mapped twice, that nobody can shrink."""
+"""The arena is shared memory: all its mappings see the same bytes, and it is sealed against resizing."""
 
 import os
 
@@ -32,7 +32,7 @@ def test_arena_is_sealed_against_resizing() -> None:
     arena.close()
 
 
-def test_closing_leaves_the_mapping_to_views_that_are_alive() -> None:
+def test_existing_views_stay_readable_after_the_arena_is_closed() -> None:
     arena = Arena.create(MIB)
     view = arena.view(0, 3)
     view[:] = b"abc"

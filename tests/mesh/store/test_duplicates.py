@@ -1,4 +1,7 @@
-"""A chunk that a peer has read goes before older ones, but only while it is a duplicate that nothing here needs."""
+"""A chunk that a peer has fetched is evicted before older chunks.
+
+This applies only while the peer holds a copy and nothing on this node needs the chunk.
+"""
 
 from collections import defaultdict
 
@@ -69,14 +72,14 @@ def test_chain_fetched_by_peer_is_evicted_first_from_its_end(read):
     ],
     ids=["used again", "read again", "leased", "pinned", "kept", "the reader is gone", "the reader drains"],
 )
-def test_duplicate_stays_if_needed_or_last_copy(needs_it):
+def test_duplicate_is_not_evicted_early_if_needed_locally_or_the_last_copy(needs_it):
     node = Node()
     node.read(CHAIN)
     needs_it(node)
     assert node.next_victims() == [3, 2, 1]
 
 
-def test_a_prefix_that_another_chain_needs_stays():
+def test_duplicate_prefix_shared_with_another_chain_is_not_evicted_early():
     node = Node(pages=7)
     node.put([21], parent=11)
     node.read(CHAIN)
@@ -96,7 +99,7 @@ def test_duplicate_prefix_of_a_new_chunk_is_not_evicted():
     assert [chunk.key for chunk in node.evicted] == [key(3)]
 
 
-def test_chunk_is_no_duplicate_if_only_another_holder_has_it():
+def test_chunk_is_not_evicted_early_unless_the_fetching_peer_itself_holds_it():
     node = Node()
     node.holders.update(dict.fromkeys(map(key, CHAIN), 4))
     node.read(CHAIN, reader_has=[])  # it has read slices, or has died
@@ -104,7 +107,7 @@ def test_chunk_is_no_duplicate_if_only_another_holder_has_it():
 
 
 @pytest.mark.parametrize(("after_s", "victim"), [(1, 13), (READER_SHOWS_S + 1, 2)])
-def test_duplicate_counts_if_the_index_shows_the_reader_in_time(after_s, victim):
+def test_duplicate_is_evicted_early_only_if_the_peers_copy_is_indexed_in_time(after_s, victim):
     node = Node()
     node.read(CHAIN, reader_has=[])
     node.now += after_s

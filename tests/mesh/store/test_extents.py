@@ -1,4 +1,4 @@
-"""The free-space map: against a naive model, under any sequence of allocations and frees."""
+"""The extent allocator, including a comparison with a naive model under random sequences of allocations and frees."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -30,7 +30,7 @@ def test_sizes_are_rounded_up_to_pages() -> None:
     assert extents.free_bytes == 0
 
 
-def test_neighbours_merge_so_that_a_large_extent_fits_again() -> None:
+def test_adjacent_free_extents_coalesce_so_a_large_allocation_fits() -> None:
     extents = ExtentAllocator(4 * PAGE)
     for _ in range(4):
         extents.allocate(PAGE)
@@ -42,7 +42,7 @@ def test_neighbours_merge_so_that_a_large_extent_fits_again() -> None:
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(1, 5 * PAGE), st.integers(0, 1 << 30)), max_size=60))
-def test_extents_never_overlap_and_nothing_is_lost(steps: list[tuple[bool, int, int]]) -> None:
+def test_extents_never_overlap_and_no_space_leaks(steps: list[tuple[bool, int, int]]) -> None:
     extents = ExtentAllocator(16 * PAGE)
     used: dict[int, int] = {}
     for give, size, pick in steps:

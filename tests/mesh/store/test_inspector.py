@@ -1,4 +1,4 @@
-"""Bytes that change in the arena: nobody gets to see them, and the copy is taken out."""
+"""Memory corruption in the arena: a verified get never returns a corrupt chunk, and the agent removes the chunk."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_unverified_get_returns_corrupt_bytes(agents: LocalAgents) -> None:
         assert not torch.equal(hit[0], torch.zeros(2, 2, 2, 16, 16))
 
 
-def test_inspector_rests_after_an_inspection_and_close_does_not_wait(
+def test_inspector_pauses_between_checks_and_close_interrupts_the_pause(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = agents.start("a")

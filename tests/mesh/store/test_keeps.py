@@ -1,4 +1,4 @@
-"""Chunks that are kept for a time, and labels: in the store, and from a client to the answers about the cluster."""
+"""Retention hints (`keep`) and labels: in the store alone, and end to end from a client to the cluster queries."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def keys(chain: str) -> list[bytes]:
     return [key.encode() for key in chain]
 
 
-def test_kept_chunks_are_evicted_last() -> None:
+def test_retained_chunks_are_evicted_last() -> None:
     memory = Memory(8)
     memory.put("abc")
     assert memory.keep("abcx") == 3
@@ -59,7 +59,7 @@ def test_kept_chunks_are_evicted_last() -> None:
     assert memory.store.stats().kept_bytes == 3 * PAGE
 
 
-def test_a_keep_ends_after_its_time() -> None:
+def test_retention_expires_at_its_deadline() -> None:
     memory = Memory(8)
     memory.put("abc")
     memory.keep("abc", until_s=10.0)
@@ -72,7 +72,7 @@ def test_a_keep_ends_after_its_time() -> None:
     assert memory.held("abc") == ""
 
 
-def test_least_recently_used_chunks_lose_retention_beyond_the_share() -> None:
+def test_lru_chunks_lose_retention_when_the_retention_budget_is_exceeded() -> None:
     memory = Memory(8)
     memory.put("abc")
     memory.put("de")
@@ -116,7 +116,7 @@ def test_pinned_and_leased_chunks_stay_when_retained_ones_are_evicted() -> None:
     assert memory.store.stats().refused == 0
 
 
-def test_the_next_turn_ends_the_keep_of_a_request_but_not_that_of_a_document() -> None:
+def test_reuse_ends_until_used_retention_but_not_timed_retention() -> None:
     memory = Memory(8)
     memory.put("abcd")
     memory.keep("ab")
@@ -146,7 +146,7 @@ def test_new_chunk_never_evicts_its_prefix(is_kept: bool) -> None:
     assert memory.evicted == []
 
 
-def test_keeps_are_not_dropped_if_that_frees_no_room() -> None:
+def test_retention_is_not_dropped_if_that_would_free_no_space() -> None:
     memory = Memory(8)
     memory.put("wxyz")
     for key in keys("wxyz"):
@@ -158,7 +158,7 @@ def test_keeps_are_not_dropped_if_that_frees_no_room() -> None:
     assert memory.store.stats().kept_chunks == 4
 
 
-def test_a_long_chain_is_not_walked_for_each_chunk_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_appending_chunks_does_not_traverse_the_long_prefix_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
     memory, many = Memory(400), "".join(chr(300 + number) for number in range(600))
     memory.put(many[:200])
     memory.put(many[400:600])
@@ -172,7 +172,7 @@ def test_a_long_chain_is_not_walked_for_each_chunk_behind_it(monkeypatch: pytest
     assert memory.held(many[:200]) == many[:200]
 
 
-def test_continued_chain_evicts_another_chain_instead_of_its_prefix() -> None:
+def test_extending_a_chain_evicts_another_chain_instead_of_its_own_prefix() -> None:
     memory = Memory(4)
     memory.put("ab")
     memory.put("xy")
@@ -180,7 +180,7 @@ def test_continued_chain_evicts_another_chain_instead_of_its_prefix() -> None:
     assert memory.evicted == ["y"]
 
 
-def test_label_lookup_ends_on_keys_that_form_a_cycle() -> None:
+def test_label_lookup_terminates_when_parent_keys_form_a_cycle() -> None:
     memory = Memory(4)
     memory.put("ab")
     memory.store.retention.delete({b"a"})
@@ -199,7 +199,7 @@ def test_label_lookup_visits_each_chunk_of_a_long_prompt_once(monkeypatch: pytes
     assert len(looks) <= 200
 
 
-def test_a_search_for_room_looks_at_each_chunk_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eviction_search_does_not_revisit_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     memory, many = Memory(400), "".join(chr(300 + number) for number in range(400))
     for start in range(0, 400, 40):
         memory.put(many[start : start + 40])
@@ -215,8 +215,8 @@ def test_a_search_for_room_looks_at_each_chunk_once(monkeypatch: pytest.MonkeyPa
     assert len(touched) <= 20, "one for each prompt"
 
 
-def test_long_chain_with_the_coldest_prefix_is_walked_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on a disk, where the front of a prompt may be written first."""
+def test_eviction_traverses_a_long_chain_once_even_if_its_prefix_is_coldest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The prefix can be the coldest part on a disk, where the start of a prompt may be written first."""
     memory, many = Memory(200), "".join(chr(300 + number) for number in range(199))
     for index, name in enumerate(many):
         memory.store.reserve("w", name.encode(), b"", PAGE, parent=many[:index][-1:].encode(), pinned=True)
@@ -236,7 +236,7 @@ def test_long_chain_with_the_coldest_prefix_is_walked_once(monkeypatch: pytest.M
     assert memory.evicted == ["a", many[-1]], "its end is the first to go now"
 
 
-def test_a_kept_chunk_that_is_deleted_is_not_counted() -> None:
+def test_deleting_a_retained_chunk_reduces_its_labels_retained_bytes() -> None:
     memory = Memory(8)
     memory.put("abc")
     memory.keep("abc", label="tool")
@@ -270,7 +270,7 @@ def chain(number: int, chunks: int = 3) -> list[bytes]:
     return SPACE.chain([number, *range(chunks * SPACE.chunk_tokens - 1)])
 
 
-def test_a_client_keeps_a_chain(agents: LocalAgents) -> None:
+def test_client_can_retain_a_chain_with_a_timed_pin_and_release_it(agents: LocalAgents) -> None:
     agents.start("a", memory=ROOM)
     mesh = agents.mesh("a")
     put(mesh, SPACE, chain(1))
@@ -325,7 +325,7 @@ def test_pending_retention_hints_are_bounded(agents: LocalAgents, monkeypatch: p
     assert list(a.held._awaited) == [*chain(18), *chain(19)]
 
 
-def test_keep_applies_to_chunks_stored_late(agents: LocalAgents) -> None:
+def test_retention_hint_applies_to_chunks_stored_after_the_hint(agents: LocalAgents) -> None:
     agents.start("a", memory=ROOM)
     mesh = agents.mesh("a")
     put(mesh, SPACE, chain(1)[:1])
@@ -336,7 +336,7 @@ def test_keep_applies_to_chunks_stored_late(agents: LocalAgents) -> None:
     assert mesh.stats()["store"]["kept_chunks"] == 2, "the first one was used"
 
 
-def test_longest_pending_retention_applies_to_late_chunks(agents: LocalAgents) -> None:
+def test_longest_pending_retention_hint_wins_when_the_chunks_are_stored(agents: LocalAgents) -> None:
     a = agents.start("a", memory=ROOM)
     mesh = agents.mesh("a")
     for keep_s, until_used in ((60, True), (3600, False), (30, True)):
@@ -349,7 +349,7 @@ def test_longest_pending_retention_applies_to_late_chunks(agents: LocalAgents) -
 
 
 @pytest.mark.virtual_time
-def test_pending_keep_expires_if_chunks_never_arrive(agents: LocalAgents) -> None:
+def test_pending_retention_hint_expires_if_its_chunks_never_arrive(agents: LocalAgents) -> None:
     a = agents.start("a", memory=ROOM)
     assert agents.mesh("a").keep(chain(1), 60) == 0
     assert len(a.held._awaited) == 3
@@ -358,7 +358,7 @@ def test_pending_keep_expires_if_chunks_never_arrive(agents: LocalAgents) -> Non
 
 
 @pytest.mark.parametrize("end", ["unpin", "delete", "over"])
-def test_cancelled_keep_does_not_apply_to_late_chunks(agents: LocalAgents, end: str) -> None:
+def test_cancelled_retention_hint_does_not_apply_to_chunks_stored_later(agents: LocalAgents, end: str) -> None:
     agents.start("a", memory=ROOM)
     mesh = agents.mesh("a")
     assert mesh.keep(chain(1), 60) == mesh.keep(chain(2), 60) == 0

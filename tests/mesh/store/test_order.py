@@ -1,4 +1,4 @@
-"""The contract of `EvictionOrder`: LRU, and policies that have nothing but the documented methods."""
+"""The `EvictionOrder` contract, checked with LRU and with policies that implement only the documented methods."""
 
 from collections import OrderedDict
 from random import Random
@@ -83,7 +83,7 @@ def test_predicted_victims_match_actual_evictions():
     assert evicted == coming[:8] == finished + fetched[::-1] + flood[:4:-1]
 
 
-def test_an_agent_evicts_by_the_policy_and_drains(agents, policy):
+def test_agent_follows_the_eviction_policy_and_can_still_drain(agents, policy):
     a = Node(agents, "a", (16,), quotas=("50%",))
     a.put(popular := chain(0))
     for _ in range(40):
@@ -98,7 +98,7 @@ def test_an_agent_evicts_by_the_policy_and_drains(agents, policy):
     agents.do(b.agent.store.order.sort)
 
 
-def test_replay_evicts_by_the_policy(policy):
+def test_trace_replay_follows_the_eviction_policy(policy):
     ids = [0] * 5 + list(range(1, 13)) + [0]
     replay = Replay(1, 4, Machine(1000, 0.01, 1e9, 16, 4096), POLICIES["kvmesh"], Random(0))
     replay.run([TracedRequest(1000 * at, 16, 1, [block]) for at, block in enumerate(ids)])
@@ -137,7 +137,7 @@ def test_no_prefix_is_evicted_before_its_continuation(seed):
     assert not any(followers_of_victims)
 
 
-def test_a_tenant_that_has_left_loses_its_share_whatever_the_policy_lists_first():
+def test_idle_tenant_loses_its_quota_protection_under_any_eviction_policy():
     memory = Memory("flood=10%", "40%")
     busy = memory.put("busy", 4)
     memory.store.touch(memory.put("gone", 8), is_hit=True)
@@ -148,7 +148,7 @@ def test_a_tenant_that_has_left_loses_its_share_whatever_the_policy_lists_first(
     assert memory.held() == {"busy": 4, "flood": 16}
 
 
-def test_keys_that_form_a_cycle_are_evicted():
+def test_chunks_whose_parent_keys_form_a_cycle_can_be_evicted():
     memory = Memory("100%")
     for key, parent in ((b"x", b"y"), (b"y", b"x"), (b"z", b"z")):
         memory.store.reserve(memory, key, b"cycle", PAGE, parent=parent)

@@ -1,4 +1,7 @@
-"""A long prompt is saved in pieces. No piece walks its prefix, and yet the prefix is evicted last."""
+"""A long prompt is saved in batches of chunks ("pieces").
+
+Saving a batch defers the LRU update of its prefix instead of traversing it, yet the prefix is still evicted last.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ def walked(monkeypatch):
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_saving_a_piece_costs_no_more_at_the_end_of_a_million_tokens(walked, is_full):
+def test_saving_a_batch_does_bounded_work_even_after_a_million_token_prefix(walked, is_full):
     memory, (chain, older, *_) = Memory(4000), chains(1_024_000)
     memory.save(older if is_full else [])
     memory.store.touch(older)
@@ -68,7 +71,7 @@ def test_saving_a_piece_costs_no_more_at_the_end_of_a_million_tokens(walked, is_
     assert len(walked) <= 2 * (WALKED_MAX + PIECE + 1) * 400 / PIECE
 
 
-def test_a_prefix_whose_use_was_deferred_is_evicted_after_its_continuation():
+def test_prefix_with_a_deferred_lru_update_is_evicted_after_its_continuation():
     memory, (chain, other, new, *_) = Memory(600), chains(256 * 400)
     memory.save(chain, 0, 200)
     memory.save(other, 0, 200)
@@ -78,7 +81,7 @@ def test_a_prefix_whose_use_was_deferred_is_evicted_after_its_continuation():
     assert memory.evicted == [*other[199::-1], *chain[:199:-1]]
 
 
-def test_spills_and_drains_see_a_deferred_prefix_as_hot():
+def test_spill_and_drain_treat_a_prefix_with_a_deferred_lru_update_as_hot():
     for order_of in (lambda store: list(store.order.victims()), lambda store: store.hottest()[::-1]):
         memory, (chain, other, *_) = Memory(600), chains(256 * 400)
         memory.save(chain, 0, 200)
@@ -89,7 +92,7 @@ def test_spills_and_drains_see_a_deferred_prefix_as_hot():
         assert [chunk.key for chunk in order_of(memory.store)] == [*other[199::-1], *chain[::-1]]
 
 
-def test_a_deferred_use_shows_after_a_while():
+def test_deferred_lru_update_is_applied_after_the_maximum_delay():
     memory, chain = Memory(400), chains(256 * 400)[0]
     memory.save(chain, 0, 200)
     memory.store.touch(chain)
@@ -103,7 +106,7 @@ def test_a_deferred_use_shows_after_a_while():
     assert memory.store.get(chain[0]).used_s == memory.now
 
 
-def test_a_deferred_use_does_not_undo_a_later_demotion():
+def test_deferred_lru_update_does_not_undo_a_later_demotion():
     memory, (chain, other, *_) = Memory(400), chains(256 * 200)
     memory.save(other)
     memory.save(chain)
@@ -113,7 +116,7 @@ def test_a_deferred_use_does_not_undo_a_later_demotion():
     assert [chunk.key for chunk in memory.store.order.victims()][:200] == chain[::-1]
 
 
-def test_a_shard_that_is_far_ahead_does_not_evict_the_prefix_of_another():
+def test_shard_that_saves_faster_does_not_evict_a_slower_shards_prefix():
     memory, (slow, fast, *_) = Memory(400), chains(256 * 400)
     memory.save(slow, 0, 96, has_places=True)
 

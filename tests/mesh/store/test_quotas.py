@@ -36,7 +36,7 @@ def test_an_invalid_quota_is_refused(given, said):
         parse_quotas(given)
 
 
-def test_a_salt_is_neither_a_name_nor_part_of_an_error():
+def test_quota_salt_is_never_exposed_as_a_tenant_name_or_in_errors():
     assert parse_quotas(["secret=10%"], by_salt=True).names == {}
     for given in (["secret=200%"], ["secret"], ["secret=1%", "secret=1%"]):
         with pytest.raises(SettingsError, match="--quota number") as caught:
@@ -44,7 +44,7 @@ def test_a_salt_is_neither_a_name_nor_part_of_an_error():
         assert "secret" not in str(caught.value)
 
 
-def test_other_tenants_get_the_rest_unless_a_quota_says_otherwise():
+def test_unlisted_tenants_get_the_remaining_share_unless_a_default_is_given():
     assert parse_quotas([]) is None
     assert parse_quotas(["a=b=70%", "c=10.5%"]).other_share == pytest.approx(0.195)
     assert parse_quotas(["a=b=70%", "5%"]) == ({tag_of("a=b"): 0.7}, 0.05, {tag_of("a=b"): "a=b"})
@@ -79,7 +79,7 @@ class Memory:
         return {name.decode(): size // PAGE for name, size in self.store.space_bytes.items()}
 
 
-def test_a_flood_evicts_its_own_chunks_and_uses_the_free_room():
+def test_over_quota_tenant_uses_free_space_then_evicts_its_own_chunks():
     memory = Memory("flood=10%")
     memory.put("quiet", 12)
     memory.flood()
@@ -95,7 +95,7 @@ def test_a_put_over_the_quota_is_not_refused():
     assert memory.held() == {"big": 20}
 
 
-def test_a_tenant_that_has_left_loses_its_share():
+def test_idle_tenant_loses_its_quota_protection():
     memory = Memory("flood=10%")
     memory.put("quiet", 12)
     memory.now += IDLE_S
@@ -103,7 +103,7 @@ def test_a_tenant_that_has_left_loses_its_share():
     assert memory.held() == {"flood": 20}
 
 
-def test_pinned_and_kept_chunks_count_and_stay():
+def test_pinned_and_retained_chunks_of_an_over_quota_tenant_are_not_evicted():
     memory = Memory("flood=10%")
     memory.put("flood", 4, pinned=True)
     memory.store.retention.keep(memory.put("flood", 4), Keep(1e9))
@@ -112,7 +112,7 @@ def test_pinned_and_kept_chunks_count_and_stay():
     assert memory.held() == {"quiet": 12, "flood": 8}
 
 
-def test_duplicates_and_finished_chunks_go_before_the_quotas_act():
+def test_duplicate_and_demoted_chunks_are_evicted_before_over_quota_chunks():
     memory = Memory("flood=10%")
     lent, finished = memory.put("quiet", 1), memory.put("quiet", 1)
     memory.put("flood", 18)
@@ -124,7 +124,7 @@ def test_duplicates_and_finished_chunks_go_before_the_quotas_act():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_tenants_order_follows_the_order_of_all_chunks(seed):
+def test_per_tenant_eviction_order_matches_the_global_order(seed):
     rng, memory, chains = random.Random(seed), Memory("a=50%", "20%"), []
     for _ in range(300):
         chains.append(memory.put(rng.choice("abc"), rng.randrange(1, 5)))

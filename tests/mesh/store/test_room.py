@@ -1,4 +1,4 @@
-"""Chunks of mixed sizes: little is evicted for a large one, and moved chunks keep their bytes."""
+"""Fragmentation with mixed chunk sizes: a large allocation evicts little, and compaction preserves chunk contents."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ class Memory:
 
 
 @pytest.mark.parametrize("moves", [True, False], ids=["memory", "disk"])
-def test_a_large_chunk_among_small_ones_evicts_little(moves: bool, rng: random.Random) -> None:
+def test_allocating_a_large_chunk_among_small_ones_evicts_at_most_twice_its_size(
+    moves: bool, rng: random.Random
+) -> None:
     memory, keys = Memory(2048, moves=moves), [b"%d" % number for number in range(2048)]
     for key in keys:
         memory.put(key)
@@ -57,7 +59,7 @@ def test_a_large_chunk_among_small_ones_evicts_little(moves: bool, rng: random.R
 
 
 @pytest.mark.parametrize("how", ["put", "later", "kept"])
-def test_scattered_pins_do_not_make_large_chunks_fail(how: str) -> None:
+def test_scattered_pinned_chunks_do_not_block_large_allocations(how: str) -> None:
     memory, pins = Memory(4096, moves=True), [b"%d" % number for number in range(0, 4096, 100)]
     for key in (b"%d" % number for number in range(4096)):
         memory.put(key, pinned=how == "put" and key in pins)

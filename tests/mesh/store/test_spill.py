@@ -1,4 +1,4 @@
-"""Which chunks a node offers to cache nodes, and to which."""
+"""Spill planning: which chunks a node offers to cache nodes before evicting them, and which cache node gets each."""
 
 from collections import Counter
 
@@ -38,7 +38,7 @@ class Holder:
         return found
 
 
-def test_the_coldest_chains_are_offered_with_their_prefix_when_memory_runs_out():
+def test_coldest_chains_are_spilled_with_their_prefix_when_memory_is_full():
     holder = Holder()
     holder.put(b"system", b"a", b"aa")
     holder.put(b"system", b"b", b"bb")
@@ -48,7 +48,7 @@ def test_the_coldest_chains_are_offered_with_their_prefix_when_memory_runs_out()
     assert holder.offers() == [[b"system", b"a", b"aa"], [b"b", b"bb"]]
 
 
-def test_retained_finished_and_expiring_chunks_are_not_offered():
+def test_retained_finished_and_expiring_chunks_are_not_spilled():
     holder = Holder()
     holder.put(b"pinned", pinned=True)
     holder.put(b"expiring", expires_s=1e9)
@@ -60,14 +60,14 @@ def test_retained_finished_and_expiring_chunks_are_not_offered():
     assert holder.offers() == [[b"filler 0"], [b"filler 1"]]
 
 
-def test_spill_window_grows_with_a_burst_of_puts():
+def test_more_chunks_are_spilled_right_after_a_burst_of_puts():
     holder = Holder()
     holder.fill()
     holder.planner.admitted(20 * PAGE, 0.0)
     assert (len(holder.offers(now=100.0)), len(holder.offers(now=0.0))) == (4, 16)
 
 
-def test_a_common_prefix_does_not_draw_all_chains_to_one_cache_node():
+def test_chains_with_a_common_prefix_are_still_balanced_across_cache_nodes():
     holder = Holder()
     for number in range(63):
         holder.put(b"system", b"%d" % number)
@@ -78,7 +78,7 @@ def test_a_common_prefix_does_not_draw_all_chains_to_one_cache_node():
     assert given["large"] <= OVERLOAD * 48 + 2
 
 
-def test_spill_window_follows_the_quotas():
+def test_spill_picks_the_chunks_of_the_over_quota_tenant_first():
     memory = Memory("flood=10%")
     memory.put("quiet", 12)
     memory.flood()

@@ -1,4 +1,4 @@
-"""The store's rules: who may write, who may read, what goes when there is no room."""
+"""The chunk store: reservations for writers, leases for readers, and eviction when it is full."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Recorder:
         return [n for n in range(100) if self.store.get(key(n)) is not None]
 
 
-def test_a_reserved_chunk_is_seen_by_nobody_until_it_is_committed() -> None:
+def test_reserved_chunk_is_invisible_until_committed() -> None:
     r = Recorder(4)
     offset = r.store.reserve("me", key(1), SPACE, PAGE)
     assert offset == 0
@@ -76,7 +76,7 @@ def test_abandoned_reservation_frees_its_extent() -> None:
 
 
 def test_leasing_a_chain_equals_leasing_and_touching_each_chunk() -> None:
-    """Against `lease` and `touch`, on a store with a gap, an expired chunk and leases of before."""
+    """Compares `lease_all` with `lease` plus `touch`, given a missing chunk, an expired chunk and existing leases."""
     chain = [key(number) for number in (1, 9, 2, 3, 4)]
     one, all_ = Recorder(4), Recorder(4)
     for r in (one, all_):
@@ -148,7 +148,7 @@ def test_chunk_that_cannot_fit_evicts_nothing() -> None:
     assert r.held() == [2, 5]
 
 
-def test_leases_are_counted() -> None:
+def test_leases_are_reference_counted() -> None:
     r = Recorder(1)
     r.put(1)
     chunk = r.store.lease("me", key(1), 0.0)
@@ -193,7 +193,7 @@ def test_a_deleted_chunk_that_is_leased_keeps_its_bytes_until_the_last_release()
     assert r.store.stats().leases == 0
 
 
-def test_chunks_expire() -> None:
+def test_sweep_removes_chunks_whose_ttl_has_expired() -> None:
     r = Recorder(2)
     for number, expires in ((1, 10.0), (2, None)):
         r.store.reserve("me", key(number), SPACE, PAGE, expires_s=expires)
@@ -261,7 +261,7 @@ def test_dropping_a_writer_does_not_affect_a_concurrent_one() -> None:
 
 
 def test_expired_chunk_can_be_written_again() -> None:
-    """The sweep comes once a second."""
+    """The expiry sweep runs only once a second, so a put can find an expired chunk still in the store."""
     r = Recorder(4)
     r.store.reserve("me", key(1), SPACE, PAGE, expires_s=10.0)
     r.store.commit("me", key(1), 7)
@@ -273,7 +273,7 @@ def test_expired_chunk_can_be_written_again() -> None:
 
 
 def test_fetch_of_a_chunk_does_not_block_its_put() -> None:
-    """The fetch may fail, and its read may be in quarantine for long: a client's own copy counts as well."""
+    """A fetch may fail and its buffer may stay quarantined for a long time, so a client's own put is accepted too."""
     r = Recorder(4)
     fetched = r.store.reserve("me", key(1), SPACE, PAGE, speculative=True)
     put = r.store.reserve("you", key(1), SPACE, PAGE)
@@ -304,7 +304,7 @@ def test_corrupt_chunk_is_removed_and_its_extent_quarantined() -> None:
     assert r.store.stats().used_bytes == 31 * PAGE
 
 
-def test_a_quarantined_chunk_that_is_leased_goes_out_of_use_at_its_last_release() -> None:
+def test_extent_of_a_leased_corrupt_chunk_is_quarantined_at_its_last_release() -> None:
     r = Recorder(32)
     r.put(1)
     wrong = r.store.lease("you", key(1), 0.0)
@@ -316,7 +316,7 @@ def test_a_quarantined_chunk_that_is_leased_goes_out_of_use_at_its_last_release(
     assert r.put(1) != wrong.offset
 
 
-def test_only_a_part_of_the_arena_stays_in_quarantine() -> None:
+def test_quarantine_is_capped_and_releases_its_oldest_extent() -> None:
     r = Recorder(32)
     offsets = []
     for number in range(1, 4):
@@ -430,7 +430,7 @@ class StoreMachine(RuleBasedStateMachine):
 TestStoreMachine = StoreMachine.TestCase
 
 
-def test_release_ignores_another_chunk_at_the_same_offset() -> None:
+def test_releasing_a_stale_chunk_does_not_affect_the_new_chunk_at_its_offset() -> None:
     r = Recorder(1)
     r.put(1)
     gone = r.store.get(key(1))

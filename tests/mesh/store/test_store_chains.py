@@ -1,4 +1,4 @@
-"""What a full store keeps of a prompt: its front, however it was put."""
+"""A full store keeps a prompt's prefix and evicts its end, in whatever order the chunks were put."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_repeated_put_extends_retention() -> None:
     assert r.store.stats().pinned_chunks == 3
 
 
-def test_refusal_is_forgotten_once_the_chunk_is_reserved() -> None:
+def test_earlier_full_refusal_of_a_now_reserved_parent_does_not_block_its_child() -> None:
     r = Recorder(2)
     put(r, [11, 12], [0, 1])
     for owner in ("user", "first read", "second read"):

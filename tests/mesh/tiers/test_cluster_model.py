@@ -1,5 +1,7 @@
-"""Purge, drain, disks, retention, restarts, spills and quotas together: see `cluster_model`. ``make test-model`` runs
-it for long."""
+"""Model-based test of purge, drain, disks, retention, restarts, spills and quotas together.
+
+The model is in `cluster_model`. ``make test-model`` does a long run.
+"""
 
 import os
 import sys
@@ -53,7 +55,7 @@ def run(machine=Cluster, search=0):
 
 
 @pytest.mark.parametrize("replay_fails_at", [1, 3, 5, None])
-def test_a_failure_is_reported_however_its_replay_ends(replay_fails_at):
+def test_original_failure_is_reported_even_if_its_replay_is_flaky(replay_fails_at):
     class Racy(RuleBasedStateMachine):
         steps, fails_at = 0, 3
 
@@ -169,7 +171,7 @@ def take_steps(steps):
 
 @pytest.mark.long  # a cluster of its own for each fault
 @pytest.mark.parametrize("name", FAULTS)
-def test_the_model_detects_a_planted_fault(monkeypatch, name):
+def test_cluster_model_detects_an_injected_bug(monkeypatch, name):
     fault = FAULTS[name]
     take_steps(fault.steps)
 

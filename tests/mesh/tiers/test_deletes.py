@@ -1,4 +1,4 @@
-"""What a delete reports is gone: from memory, disks, slices and transfers, and after a crash."""
+"""A chunk reported as deleted is gone from memory, disks, slices and in-flight transfers, even after a crash."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_chunk_removed_during_a_disk_read_stays_gone(agents: LocalAgents, how: s
     assert (node.count(keys), node.disk()["corrupt"]) == (0, 0)
 
 
-def test_a_chunk_that_is_deleted_while_it_comes_from_a_peer_stays_gone(agents: LocalAgents) -> None:
+def test_chunk_deleted_during_a_peer_fetch_stays_deleted(agents: LocalAgents) -> None:
     holder, node, keys = Node(agents, "holder"), Node(agents, join=("holder",)), chain(0)
     holder.put(keys)
     holder.turn_over(16)
@@ -75,7 +75,7 @@ def test_slices_are_deleted_with_their_chunk(agents: LocalAgents, how: str) -> N
     assert node.mesh.lookup(SPACE, keys, part=part).chunks == 0
 
 
-def test_a_delete_is_answered_when_the_disk_has_recorded_it(agents: LocalAgents) -> None:
+def test_delete_returns_only_after_it_is_persisted_on_disk(agents: LocalAgents) -> None:
     node, keys = Node(agents), chain(0)
     node.put(keys)
     with ThreadPoolExecutor(1) as pool, held_up("write") as began:
@@ -91,7 +91,7 @@ def test_a_delete_is_answered_when_the_disk_has_recorded_it(agents: LocalAgents)
 
 
 @pytest.mark.parametrize("how", ["delete", "expire", "crash before the erasing", "expire while down"])
-def test_the_bytes_on_disk_are_erased_and_the_space_stays_reserved(
+def test_removal_erases_the_bytes_on_disk_but_keeps_the_file_fully_allocated(
     agents: LocalAgents, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, keys, others = Node(agents), chain(0), chain(1)
@@ -116,7 +116,7 @@ def test_the_bytes_on_disk_are_erased_and_the_space_stays_reserved(
     assert data.st_blocks * 512 >= data.st_size == 64 * SPACE.chunk_bytes
 
 
-def test_an_open_hit_keeps_its_bytes(agents: LocalAgents) -> None:
+def test_open_get_result_stays_readable_after_its_chunks_are_deleted(agents: LocalAgents) -> None:
     node, keys = Node(agents), chain(0)
     node.put(keys)
     with node.mesh.get(SPACE, keys) as hit:

@@ -1,4 +1,4 @@
-"""An agent's side of handovers: waiting for chunks and for signals."""
+"""The agent's side of prefill-to-decode handovers: long polls for chunks and for end-of-prefill signals."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ async def begun(work):
     return asyncio.wait_for(task, 10)
 
 
-def test_a_new_chunk_ends_a_wait_also_if_another_was_evicted():
+def test_long_poll_returns_on_a_new_chunk_even_if_another_was_evicted():
     async def scene():
         held = {b"a"}
         table = Handovers(held.__contains__)
@@ -26,7 +26,7 @@ def test_a_new_chunk_ends_a_wait_also_if_another_was_evicted():
     asyncio.run(scene())
 
 
-def test_a_drain_ends_waits_in_a_way_that_older_engines_understand():
+def test_drain_ends_long_polls_with_a_backward_compatible_response():
     async def scene():
         table = Handovers({b"a"}.__contains__)
         cursor = (await table.signals(0, 60)).cursor
@@ -38,7 +38,7 @@ def test_a_drain_ends_waits_in_a_way_that_older_engines_understand():
     asyncio.run(scene())
 
 
-def test_a_query_beyond_the_limit_of_watchers_is_not_answered_at_once(monkeypatch):
+def test_long_poll_beyond_the_watcher_limit_still_waits_before_returning(monkeypatch):
     monkeypatch.setattr(handovers, "WATCHERS_MAX", 0)
 
     async def scene():
@@ -47,7 +47,7 @@ def test_a_query_beyond_the_limit_of_watchers_is_not_answered_at_once(monkeypatc
     asyncio.run(scene())
 
 
-def test_a_listener_gets_each_signal_once_also_after_the_agents_restart():
+def test_handover_signals_are_delivered_once_even_across_an_agent_restart():
     async def scene():
         table = Handovers(bool)
         listening = await begun(table.signals((await table.signals(0, 60)).cursor, 60))

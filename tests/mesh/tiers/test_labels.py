@@ -1,4 +1,4 @@
-"""A chunk has its labels from the moment its space is reserved, and wherever it goes."""
+"""A chunk carries its labels from the moment its memory is reserved, and they follow it to disks, peers and slices."""
 
 import shutil
 import time
@@ -26,7 +26,7 @@ def outcome(node, **selection):
     return done["complete"], done["chunks"], sum(one["unattributed"] for one in done["nodes"])
 
 
-def test_the_stored_form_of_labels_never_changes():
+def test_serialized_label_format_is_stable():
     assert pack_labels(0) == b"\1" + bytes(103)
     assert (unpack_labels(bytes(104)), unpack_labels(pack_labels(PENDING))) == (UNKNOWN, UNKNOWN)
     assert [bit for bit in range(832) if label_set("ticket 4711") >> bit & 1] == [
@@ -41,7 +41,7 @@ def test_the_stored_form_of_labels_never_changes():
     ]
 
 
-def test_a_set_of_20_labels_has_each_of_them_and_hardly_any_other():
+def test_bloom_filter_of_20_labels_matches_those_and_no_other_tested_label():
     labels = 0
     for number in range(20):
         labels |= label_set(f"customer {number}")
@@ -83,7 +83,7 @@ def test_a_purge_finds_what_a_running_request_has_saved_or_loaded(agents):
 
 
 @pytest.mark.parametrize("when", ["with the put", "after the fetch"])
-def test_a_copy_keeps_its_labels_when_the_first_node_has_lost_everything(nodes, when):
+def test_peer_copy_keeps_its_labels_after_the_source_node_loses_its_state(nodes, when):
     a, b = nodes
     keys = share(a, b, chain(0), label="x" if when == "with the put" else "")
     a.mesh.keep(keys, None, label="x")
@@ -111,7 +111,7 @@ def test_a_slice_has_the_labels_of_its_chunk(nodes):
 
 
 @pytest.mark.parametrize(("silences", "expected"), [(2, (True, 0, 0)), (99, (False, 0, 8))])
-def test_a_copy_whose_holder_never_tells_its_labels_is_of_unknown_owner(nodes, monkeypatch, silences, expected):
+def test_fetched_chunk_has_unknown_owner_if_its_source_never_sends_labels(nodes, monkeypatch, silences, expected):
     a, b = nodes
     answer, left = a.agent.held.peers.answer, iter(range(silences))
     monkeypatch.setattr(peer_labels, "PAUSES_S", (0.0, 0.0, 0.1))
@@ -122,7 +122,7 @@ def test_a_copy_whose_holder_never_tells_its_labels_is_of_unknown_owner(nodes, m
     assert outcome(b, label="x") == expected
 
 
-def test_records_of_a_release_without_labels_are_of_unknown_owner(agents):
+def test_disk_records_written_by_a_version_without_labels_have_unknown_owner(agents):
     """After a rollback to 3ec58e8, which leaves ``provenance`` as it is."""
     node = Node(agents)
     node.put(chain(0), label="x")
@@ -168,7 +168,7 @@ def test_purged_node_does_not_fetch_from_a_node_not_yet_purged(nodes, monkeypatc
     share(b, a, keys)
 
 
-def test_display_names_survive_a_restart(agents):
+def test_label_names_are_still_listed_after_a_restart(agents):
     node = Node(agents)
     node.put(chain(0), label="handbook")
     node.restart()
@@ -188,7 +188,7 @@ def test_label_cannot_inject_a_line_break(agents, cli, tmp_path):
 
 
 @pytest.mark.parametrize("flag", ["--tenant", "--salt", "--label"])
-def test_a_purge_says_that_nothing_matches(agents, cli, flag):
+def test_purge_command_tells_the_user_when_no_chunk_matches(agents, cli, flag):
     node = Node(agents)
     node.put(chain(0), label="acme")
     ran = cli("purge", flag, "acne", "--yes", "--agent", node.mesh.socket)

@@ -1,4 +1,4 @@
-"""``kvmesh purge``: what it deletes on every node, and what it admits that it cannot know."""
+"""``kvmesh purge``: what it deletes on every node, and when it reports that it may be incomplete."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ SPACES = {
     ],
     ids=lambda value: " ".join(map(str, *value.items())) if isinstance(value, dict) else "",
 )
-def test_purge_deletes_its_matches_on_every_node_also_after_a_restart(nodes, selection, gone) -> None:
+def test_purge_deletes_matching_chunks_on_every_node_even_after_a_restart(nodes, selection, gone) -> None:
     a, b = nodes
     chains = {name: share(a, b, chain(0, 2, space), space, pin=True) for name, space in SPACES.items()}
     a.mesh.tell_load(0, serves={"chat": SPACES["chat"], "sql": SPACES["adapter"]})
@@ -99,7 +99,7 @@ def test_purge_deletes_its_matches_on_every_node_also_after_a_restart(nodes, sel
 
 @pytest.mark.slow  # two nodes restart
 @pytest.mark.parametrize("lost", ["nothing", "the state folder", "the disk"])
-def test_a_label_outlives_restarts_and_other_labels_and_reaches_the_copies_of_peers(nodes, lost: str) -> None:
+def test_purge_by_label_finds_peer_copies_after_restarts_and_further_labelling(nodes, lost: str) -> None:
     a, b = nodes
     mine, other = (SPACE.chain([7] * 8 + [number] * 8) for number in (1, 2))
     share(a, b, mine, label="customer 17")
@@ -193,7 +193,7 @@ def test_purge_is_incomplete_if_node_changes_between_steps(nodes, monkeypatch, e
 
 
 @pytest.mark.parametrize("by", ["label", "tenant", "salt"])
-def test_chunks_of_an_earlier_release_cannot_always_be_attributed(agents: LocalAgents, cli: Cli, by: str) -> None:
+def test_purge_reports_chunks_without_a_provenance_file_as_unattributed(agents: LocalAgents, cli: Cli, by: str) -> None:
     node, space = Node(agents), replace(SPACE, tenant=salted("acme", "u1"))
     node.put(keys := chain(0, 4, space), space)
     node.stop()
@@ -219,7 +219,7 @@ def test_purge_of_an_unknown_or_unnamed_model_does_not_succeed(agents: LocalAgen
     assert (done["complete"], done["nodes"][0]["unattributed"]) == (False, 2)
 
 
-def test_late_labels_are_bounded_and_no_chunk_loses_one(agents: LocalAgents, monkeypatch) -> None:
+def test_table_of_labels_added_after_a_put_is_bounded_without_losing_labels(agents: LocalAgents, monkeypatch) -> None:
     monkeypatch.setattr(provenance, "LABELLED_MAX", 10)
     node = Node(agents, disks=())
     node.put(chain(0), pin=True)
@@ -230,7 +230,7 @@ def test_late_labels_are_bounded_and_no_chunk_loses_one(agents: LocalAgents, mon
     assert [node.mesh.purge(label=label)["chunks"] for label in ("request 0", "handbook")] == [1, 4]
 
 
-def test_a_purge_lets_the_loop_run_between_batches(agents: LocalAgents, monkeypatch) -> None:
+def test_purge_yields_to_the_event_loop_between_batches(agents: LocalAgents, monkeypatch) -> None:
     monkeypatch.setattr(node_purge, "DELETED_AT_ONCE", 4)
     node, left = Node(agents, disks=()), []
     node.put(chain(0, 16), label="x")
@@ -283,12 +283,12 @@ def test_a_read_only_key_cannot_purge(agents: LocalAgents) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "acme", "salted ", "salted [1, 2]", 'salted ["a", ""]', '["a", "b"]', "ab"])
-def test_unsalted_splits_only_tenants_that_salted_has_built(text: str) -> None:
+def test_unsalted_inverts_salted_and_leaves_plain_tenant_names_unchanged(text: str) -> None:
     assert unsalted(text) == (text, "")
     assert unsalted(salted(text, 'a "salt"')) == (text, 'a "salt"')
 
 
-def test_a_provenance_file_of_the_first_format_opens(agents: LocalAgents) -> None:
+def test_version_1_provenance_file_is_still_readable(agents: LocalAgents) -> None:
     """``tests/compat/provenance-1`` is never written again. Its last line is torn."""
     node = Node(agents)
     node.stop()

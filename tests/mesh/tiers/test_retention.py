@@ -1,4 +1,4 @@
-"""Pins, TTLs and retention hints mean the same in memory and on disk, and what is reported of them is true."""
+"""Pins, TTLs and retention hints behave the same in memory and on disk, and are reported accurately."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize(("share", "kept"), [(0.0, 0), (0.125, 8), (0.5, 12)])
-def test_keep_share_applies_on_disk_and_pin_reports_the_retained_chunks(
+def test_retention_budget_applies_on_disk_and_pin_reports_the_retained_count(
     agents: LocalAgents, cli: Cli, share, kept
 ) -> None:
     node, keys = Node(agents, disk_write="asked", keep_share=share), chain(0, 12)
@@ -33,7 +33,7 @@ def test_keep_share_applies_on_disk_and_pin_reports_the_retained_chunks(
 
 
 @pytest.mark.parametrize("hint", ["before", "after", "much later"])
-def test_batch_job_evicts_no_other_chunks_from_disk(agents: LocalAgents, hint: str) -> None:
+def test_batch_job_with_zero_retention_evicts_no_other_chunks_from_disk(agents: LocalAgents, hint: str) -> None:
     node = Node(agents, disks=(24,))
     node.turn_over(16, first=0)
     for keys in map(chain, range(100, 112)):
@@ -48,7 +48,7 @@ def test_batch_job_evicts_no_other_chunks_from_disk(agents: LocalAgents, hint: s
     assert agents.do(lambda: sum(bool(node.agent.disk.get(key)) for seed in range(4) for key in chain(seed))) == 16
 
 
-def test_a_finished_prompt_that_is_used_again_is_offloaded(agents: LocalAgents) -> None:
+def test_zero_retention_prompt_is_written_to_disk_only_once_it_is_reused(agents: LocalAgents) -> None:
     node, keys = Node(agents), chain(0)
     node.mesh.keep(keys, 0)
     node.put(keys)
@@ -71,7 +71,7 @@ def test_pins_on_disk_are_shown_and_do_not_fill_the_memory(
     assert row[: heading.index("pinned") + len("pinned")].split()[-2:] == ["128.0", "KiB"]
 
 
-def test_a_smaller_disk_keeps_pinned_and_kept_chunks_first(agents: LocalAgents, caplog) -> None:
+def test_shrinking_a_disk_preserves_pinned_and_retained_chunks_first(agents: LocalAgents, caplog) -> None:
     node, pinned, kept = Node(agents), chain(0), chain(1)
     node.turn_over(48)
     node.put(pinned, pin=True)
@@ -90,7 +90,7 @@ def test_a_smaller_disk_keeps_pinned_and_kept_chunks_first(agents: LocalAgents, 
         node.resume(snapshot)
 
 
-def test_a_kept_conversation_keeps_the_system_prompt_that_others_share(agents: LocalAgents) -> None:
+def test_retained_conversation_also_retains_its_shared_system_prompt(agents: LocalAgents) -> None:
     node = Node(agents, disks=(16, 16), memory=32)
     mine, other = (SPACE.chain([7] * 16 + [number] * 16) for number in (1, 2))
     node.put(mine)
@@ -107,7 +107,7 @@ def expiries(folder: Path) -> list[float]:
 
 
 @pytest.mark.parametrize("is_noticed", [True, False], ids=["while it runs", "while it is down"])
-def test_a_clock_that_is_set_back_prolongs_no_ttl(agents: LocalAgents, monkeypatch, is_noticed: bool) -> None:
+def test_setting_the_wall_clock_back_does_not_extend_ttls(agents: LocalAgents, monkeypatch, is_noticed: bool) -> None:
     real = time.time
     monkeypatch.setattr(time, "time", lambda: real() + 3600)
     node, keys = Node(agents), chain(0)
@@ -137,7 +137,7 @@ def test_retention_table_forgets_chunks_that_no_tier_has(agents: LocalAgents) ->
 
 
 @pytest.mark.parametrize("order", ["ttl first", "hint first"])
-def test_a_retention_hint_outlasts_a_shorter_ttl_but_ends_no_longer_one(agents: LocalAgents, order: str) -> None:
+def test_chunk_expires_at_the_later_of_its_ttl_and_its_retention_hint(agents: LocalAgents, order: str) -> None:
     node, short, long = Node(agents), chain(0), chain(1)
     for step in ("put", "keep") if order == "ttl first" else ("keep", "put"):
         for keys, ttl_s in ((short, 10), (long, 10_000)):
@@ -148,7 +148,7 @@ def test_a_retention_hint_outlasts_a_shorter_ttl_but_ends_no_longer_one(agents: 
 
 
 @pytest.mark.parametrize("tails", [False, True])
-def test_a_batch_job_without_retention_leaves_a_chat_in_the_cache(agents: LocalAgents, tails: bool) -> None:
+def test_batch_job_with_zero_retention_does_not_evict_a_chat(agents: LocalAgents, tails: bool) -> None:
     node = Node(agents, disks=(), memory=32)
     engine, table = Engine(node.mesh, tails=tails), node.agent.store.retention
     engine.answer(range(1, 66), 1)
@@ -163,7 +163,7 @@ def test_a_batch_job_without_retention_leaves_a_chat_in_the_cache(agents: LocalA
 
 
 @pytest.mark.parametrize("hands_over", [False, True])
-def test_keep_s_0_spares_a_handover(hands_over):
+def test_zero_retention_hint_is_not_applied_to_a_prefill_to_decode_handover(hands_over):
     with closing(Engine(shelf := Shelf())) as engine:
         hint = {"keep_s": 0, "label": "x"}
         engine.ask(range(65), 1, kv_transfer_params={"kvmesh": hint, "do_remote_decode": hands_over})

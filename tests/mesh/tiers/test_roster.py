@@ -1,4 +1,4 @@
-"""A purge knows which nodes may come back with chunks, through whichever node it is sent."""
+"""Whichever node runs a purge, it knows which offline nodes may rejoin with chunks still on their disks."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def test_departed_node_without_disks_does_not_block_a_purge(agents):
     assert doubts(a) == {}
 
 
-def test_an_absent_node_is_known_after_all_others_were_replaced(agents):
+def test_purge_reports_an_offline_node_even_after_all_other_nodes_were_replaced(agents):
     a = started(agents, "a", disks=())
     stop(started(agents, "away", a), a)
     agents.wait_for(lambda: "away" in a.agent.held.provenance.known_agents.by_name)
@@ -44,7 +44,7 @@ def test_an_absent_node_is_known_after_all_others_were_replaced(agents):
     assert list(doubts(b)) == ["away"]
 
 
-def test_the_cluster_remembers_a_node_that_is_gone_until_it_is_back(agents, cli):
+def test_declaring_a_node_gone_holds_cluster_wide_until_the_node_rejoins(agents, cli):
     a = started(agents, "a")
     b = started(agents, "b", a)
     stop(c := started(agents, "c", a, b), a, b)
@@ -60,7 +60,7 @@ def test_the_cluster_remembers_a_node_that_is_gone_until_it_is_back(agents, cli)
 
 
 @pytest.mark.parametrize(("name", "why"), [("a", "that node is alive"), ("z", "no node knows it")])
-def test_only_an_absent_node_can_be_declared_gone(agents, name, why):
+def test_purge_rejects_declaring_a_live_or_unknown_node_gone(agents, name, why):
     with pytest.raises(kvmesh.CallerError, match=why):
         started(agents, "a").mesh.purge(all=True, gone=[name])
 

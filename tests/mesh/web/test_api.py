@@ -1,4 +1,4 @@
-"""The paths under ``/api/v1`` of agents and controllers, the document of the page, and the metrics."""
+"""The ``/api/v1`` endpoints of agents and controllers, the overview JSON behind the web page, and the metrics."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_invalid_locate_request_gets_explanatory_error(client: Client, fields: A
     assert says in answer[1]["error"]
 
 
-def test_api_accepts_request_that_engine_tokenizes(agents: LocalAgents) -> None:
+def test_locate_api_accepts_text_requests_and_tokenizes_them_with_an_engine(agents: LocalAgents) -> None:
     engine = StubEngine()
     agents.run(engine.__aenter__())
     agent = agents.start("a", http_port=0, engines=(engine.url,))
@@ -154,7 +154,7 @@ def test_tokenization_falls_back_to_next_engine() -> None:
     asyncio.run(scene())
 
 
-def test_the_metrics_are_the_counters_of_stats(client: Client, agents: LocalAgents) -> None:
+def test_prometheus_metrics_match_the_stats_counters(client: Client, agents: LocalAgents) -> None:
     status, text = client.text("GET", "/metrics")
     assert status == 200
     families = {family.name: family for family in text_string_to_metric_families(text)}
@@ -178,7 +178,7 @@ def test_the_metrics_are_the_counters_of_stats(client: Client, agents: LocalAgen
     assert names | only_at_times == set(metrics.NAMES) - elsewhere | by_tenant
 
 
-def test_the_manual_lists_all_metrics() -> None:
+def test_docs_list_all_metrics() -> None:
     manual = (ROOT / "docs/metrics.md").read_text()
     assert re.findall(r"^\| `(kvmesh_(?!router|model_|tenant_|cache_node_)\w+)", manual, re.MULTILINE) == list(
         metrics.NAMES
@@ -214,7 +214,7 @@ def test_overview_shows_prefix_length_held_by_each_node() -> None:
     assert document["moves"] == []
 
 
-def test_transfer_rates_come_from_two_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_rates_are_computed_from_two_samples_of_the_byte_counters(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.overview.FRESH_S", 0.0)
     monkeypatch.setattr("kvmesh.queries.top.TOP_FRESH_S", 0.0)
     crowd = Crowd(["n1", "n2"])
@@ -229,7 +229,7 @@ def test_transfer_rates_come_from_two_samples(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.slow  # fifty journals
-def test_overview_of_large_cluster_is_small() -> None:
+def test_overview_json_of_a_50_node_cluster_stays_under_200_kb() -> None:
     document = look(Crowd([f"gpu-{number}" for number in range(50)], 5_000))
     assert len(json.dumps(document)) < 200_000
     assert sum(len(space["prefixes"]) for space in document["namespaces"]) == 50
@@ -243,7 +243,7 @@ def test_api_requires_model_if_several_are_served() -> None:
     assert refused.value.text == "set 'model': engines serve 'chat', 'tuned'"
 
 
-def test_api_requires_space_if_no_engine_reports_namespace() -> None:
+def test_api_requires_an_explicit_namespace_if_no_engine_reports_one() -> None:
     with pytest.raises(web.HTTPNotFound) as refused:
         asyncio.run(chain_of_prompt(Prompt(model="chat", token_ids=[1, 2]), []))
     assert refused.value.text == "no engine reports its namespace, as vLLM and SGLang do: set 'space'"

@@ -1,4 +1,4 @@
-"""The last hour, from counters since each node's start."""
+"""The web page's time series of the last hour, computed from each node's cumulative counters."""
 
 import asyncio
 import math
@@ -24,7 +24,7 @@ def test_history_points_are_counter_deltas_despite_restarts_and_gaps():
     assert points == [(295, 30, 100, {"p50": 0.15, "p90": 0.19}), (290, 90, 20, {"p50": None, "p90": None})]
 
 
-def test_history_keeps_an_hour_in_few_points():
+def test_history_keeps_one_hour_and_downsamples_it_to_a_bounded_point_count():
     kept = History()
     for now in range(0, 4 * 3600, 5):
         kept.add(now, {"a": {"computed": now}})
@@ -34,11 +34,11 @@ def test_history_keeps_an_hour_in_few_points():
     assert sum(one["prompt_tokens"]["computed"] for one in points) == 3600
 
 
-def test_a_quantile_beyond_the_last_bound_is_that_bound():
+def test_quantile_in_the_infinite_bucket_is_clamped_to_the_last_finite_bound():
     assert quantile([(1.0, 1), (math.inf, 9)], 0.9) == 1.0
 
 
-def test_the_overview_has_the_history_the_load_and_the_served_name(agents, monkeypatch):
+def test_overview_includes_history_engine_load_and_served_model_name(agents, monkeypatch):
     import json
 
     monkeypatch.setattr(history, "SAMPLE_S", 0.01)
@@ -62,7 +62,9 @@ def test_the_overview_has_the_history_the_load_and_the_served_name(agents, monke
 @pytest.mark.parametrize(
     ("agents_max", "is_watched", "records"), [(1, False, True), (0, False, False), (0, True, True)]
 )
-def test_an_agent_of_a_large_cluster_records_only_after_a_visit(agents, monkeypatch, agents_max, is_watched, records):
+def test_agent_in_a_large_cluster_records_history_only_after_a_page_visit(
+    agents, monkeypatch, agents_max, is_watched, records
+):
     monkeypatch.setattr(history, "SAMPLE_S", 0.001)
     monkeypatch.setattr("kvmesh.web.overview.RECORDING_AGENTS_MAX", agents_max)
     node = agents.start("a").node

@@ -1,4 +1,4 @@
-"""Token and router metrics have a bounded label for the model, beside those without one."""
+"""Token and router metrics have per-model variants, with a `model` label of bounded cardinality."""
 
 from dataclasses import replace
 
@@ -27,7 +27,7 @@ def test_prompt_token_metrics_are_labelled_by_served_model_name(agents):
     assert 'kvmesh_prompt_tokens_total{source="computed"} 102.0' in samples(mesh.stats(), "kvmesh_prompt_tokens_total")
 
 
-def test_the_router_names_only_models_that_an_engine_lists():
+def test_router_metrics_use_only_model_names_that_an_engine_serves():
     statistics, engine = Statistics(), Engine("a", "http://a", models={"chat"})
     for model, status in (("chat", 200), ("chat", 200), ("invented", 404), ("another", 404)):
         record = Record()

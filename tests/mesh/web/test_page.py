@@ -1,4 +1,4 @@
-"""The page in a real browser: its content, the keyboard, a phone, the token, and a node that does not answer."""
+"""The web page in a real browser: content, keyboard use, mobile layout, the access token, and an unresponsive node."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: py
 
 @pytest.mark.long  # a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
-def test_the_chunks_of_a_prompt_and_of_a_label_are_shown(tmp_path: Path, agents: LocalAgents) -> None:
+def test_page_shows_the_chunks_of_a_given_prompt_or_label(tmp_path: Path, agents: LocalAgents) -> None:
     agent, mesh = agents.start("a", http_port=0), agents.mesh("a")
     chain = chain_of(SPACE, 5)
     put(mesh, SPACE, chain[:3])

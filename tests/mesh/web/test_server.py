@@ -50,7 +50,7 @@ def test_loopback_port_refuses_cross_origin_and_rebinding_requests(
         assert (refusal and refusal.status) == status
 
 
-def test_token_of_every_cluster_key_is_accepted_beyond_loopback() -> None:
+def test_non_loopback_server_accepts_the_bearer_token_of_any_cluster_key() -> None:
     ring = KEYS[:1]
     guard = Guard(lambda: ring, on_loopback=False)
 
@@ -70,7 +70,7 @@ def test_token_of_every_cluster_key_is_accepted_beyond_loopback() -> None:
     assert guard.refusal("/healthz", {}) is None
 
 
-def test_without_a_key_beyond_loopback_only_other_sites_are_refused() -> None:
+def test_keyless_non_loopback_server_refuses_only_cross_origin_requests() -> None:
     guard = Guard(None, on_loopback=False)
     assert guard.refusal("/readyz", {"Host": "node1:7952"}) is None
     assert guard.refusal("/readyz", {"Host": "node1:7952", "Origin": "http://kvmesh.example"}) is not None
@@ -89,7 +89,7 @@ class Mesh:
         return range(1 + self.others)
 
 
-def test_a_process_is_ready_when_it_knows_the_mesh_and_stays_so() -> None:
+def test_process_becomes_ready_once_synced_and_stays_ready_barring_a_fault() -> None:
     mesh, faults = Mesh(), [""]
     health = Health(mesh, lambda: faults[0], joins=True)  # type: ignore[arg-type]
     assert health.unready()
@@ -104,7 +104,7 @@ def test_a_process_is_ready_when_it_knows_the_mesh_and_stays_so() -> None:
     assert not Health(Mesh(), str, joins=False).unready()  # type: ignore[arg-type]
 
 
-def test_a_refused_process_stays_unready_but_a_ready_one_stays_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_join_blocks_readiness_only_until_the_process_is_first_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.health.LEARNING_S", 0.0)
     health = Health(mesh := Mesh(), str, joins=True)  # type: ignore[arg-type]
     for refusal, expected in (("another key", "another key"), ("", ""), ("another key", "")):
@@ -197,7 +197,7 @@ def test_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.run(scene())
 
 
-def test_http_port_in_use_fails_unless_it_is_the_default(
+def test_http_port_conflict_is_an_error_unless_the_port_is_the_default(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:

@@ -1,4 +1,4 @@
-"""The API for routers of NVIDIA's Dynamo, with real agents."""
+"""The worker selection API that NVIDIA Dynamo's routers call, tested with real agents."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_reservation_counts_as_load_until_prefill_completes(router: Client, monk
     assert router("DELETE", "/reservations/x")[0] == 404
 
 
-def test_a_request_that_decodes_counts_until_it_ends(router: Client) -> None:
+def test_decoding_request_counts_as_load_until_its_reservation_is_deleted(router: Client) -> None:
     for node in "ab":
         tell(router, node, 0)
     for worker in (1, 2):
@@ -132,7 +132,7 @@ def test_a_request_that_decodes_counts_until_it_ends(router: Client) -> None:
         assert router("DELETE", "/reservations/x")[0] == 200
 
 
-def test_a_worker_whose_agent_is_gone_is_still_chosen(router: Client) -> None:
+def test_worker_stays_selectable_after_its_agent_stops(router: Client) -> None:
     router.worker("/select")
     router.agents.stop("b")
     tell(router, "a", 100_000)
@@ -167,7 +167,7 @@ def test_without_an_agent_the_least_reserved_worker_is_chosen(router: Client) ->
     assert "no agent" in router("POST", "/select", PROMPT)[1]["reason"]
 
 
-def test_a_worker_that_sleeps_is_not_chosen(agents: LocalAgents) -> None:
+def test_worker_in_sleep_mode_is_not_selected(agents: LocalAgents) -> None:
     engines = [agents.run(StubEngine(name).__aenter__()) for name in "xy"]
     engines[0].sleeps = "/is_sleeping"
     agent = agents.start("a", http_port=0, engines=tuple(engine.url for engine in engines))
@@ -179,7 +179,7 @@ def test_a_worker_that_sleeps_is_not_chosen(agents: LocalAgents) -> None:
         agents.run(engine.stop())
 
 
-def test_json_that_is_nested_too_deeply_is_no_internal_error(router: Client) -> None:
+def test_too_deeply_nested_json_gets_400_not_500(router: Client) -> None:
     async def ask(depth: int) -> int:
         text = '{"token_ids": [1], "space": {"model": ' + "[" * depth + "]" * depth + "}}"
         async with (
@@ -244,7 +244,7 @@ def test_selection_api_answers_like_dynamos_service(router: Client) -> None:
     assert router("GET", "/ready") == (503, {"ready": False, "schedulable_workers": 0, "workers": []})
 
 
-def test_workers_are_matched_with_nodes() -> None:
+def test_workers_are_mapped_to_nodes_by_endpoint_or_explicit_node_name() -> None:
     agents = {
         "n1": AgentEndpoints("10.0.0.1:7950"), "N2.example": AgentEndpoints("[fd00::2]:7950"),
         "n3": AgentEndpoints("10.0.0.3:1", ["http://pod:8000"]), "n4": AgentEndpoints("10.0.0.3:2", ["http://10.0.0.1:8001"]),
@@ -259,7 +259,7 @@ def test_workers_are_matched_with_nodes() -> None:
     assert nodes_of([Worker(1, "", node="n4"), Worker(2, "http://n3", node="gone")], agents) == {1: "n4"}
 
 
-def test_booking_expires() -> None:
+def test_worker_reservation_expires_after_its_timeout() -> None:
     workers = Workers()
     assert workers.book("x", Booking(Worker(1, ""), 0, 10, 10, True), 0.0)
     assert not workers.book("x", Booking(Worker(1, ""), 0, 10, 10, True), BOOKED_S)
