@@ -1,4 +1,4 @@
-"""Fetches: from several holders, past holders that fail, for a price, and of parts."""
+"""Fetching chunks: parallel reads from several holders, failover, the fetch-or-recompute check, and chunk slices."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ MOVES_MIB = pytest.mark.slow  # chains that are worth sharing have 10 MiB, put t
 
 
 @MOVES_MIB
-def test_two_holders_share_a_chain(agents: LocalAgents) -> None:
+def test_fetch_splits_a_chain_between_two_holders(agents: LocalAgents) -> None:
     chain = LARGE.chain(list(range(10 * 16)))
     r = reader(agents, {"a": chain, "b": chain}, LARGE, memory=20 * MIB)
     assert fetch(agents, r, chain, ask(LARGE)) == [None] * 10
@@ -55,7 +55,7 @@ def test_two_holders_share_a_chain(agents: LocalAgents) -> None:
     at_rest(agents, r)
 
 
-def test_estimate_sums_time_of_successive_surveys(agents: LocalAgents) -> None:
+def test_fetch_estimate_sums_the_time_of_successive_batches_of_holders(agents: LocalAgents) -> None:
     """A survey has 8 holders at most. The next one begins when these have sent all."""
     chain = SPACE.chain(list(range(12 * 16)))
     r = reader(agents, {"a": []})
@@ -73,7 +73,7 @@ def test_estimate_sums_time_of_successive_surveys(agents: LocalAgents) -> None:
         assert estimate.chunks == chunks
 
 
-def test_a_chain_that_only_one_holder_has_is_one_read(agents: LocalAgents) -> None:
+def test_chain_with_a_single_holder_is_fetched_in_one_read(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(50 * 16)))
     r = reader(agents, {"a": chain})
     assert fetch(agents, r, chain, ask(SPACE)) == [None] * 50

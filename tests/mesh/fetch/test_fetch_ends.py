@@ -1,4 +1,4 @@
-"""How fetches end: cancelled, closed, by errors, meeting others, and when whoever asked goes away."""
+"""How fetches end: cancellation, shutdown, errors, overlap with other fetches or puts, and callers that give up."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ from tests.support.waiting import wait_until
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("landed", [0, 3])
 @pytest.mark.parametrize("fault", ["stall", "cut"])
-def test_a_get_from_a_silent_holder_ends_exactly_at_its_deadline(agents: LocalAgents, fault: str, landed: int) -> None:
+def test_get_from_an_unresponsive_holder_ends_exactly_at_its_deadline(
+    agents: LocalAgents, fault: str, landed: int
+) -> None:
     chain = SPACE.chain(list(range(8 * 16)))
     r, mesh = reader(agents, {"a": chain}), agents.mesh("r")
     silence = {"stall": lambda: agents.network.stall("a"), "cut": lambda: agents.network.cut("a", "r")}[fault]
@@ -55,7 +57,9 @@ def test_a_get_from_a_silent_holder_ends_exactly_at_its_deadline(agents: LocalAg
 
 
 @pytest.mark.virtual_time
-def test_quarantine_of_cancelled_read_blocks_no_fetch(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_quarantined_by_a_cancelled_read_does_not_block_a_new_fetch(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An extent is not reused while a cancelled transfer may write to it."""
     chain = SPACE.chain(list(range(4 * 16)))
     r = reader(agents, {"a": chain})
@@ -86,7 +90,7 @@ def test_quarantine_of_cancelled_read_blocks_no_fetch(agents: LocalAgents, monke
     at_rest(agents, r)
 
 
-def test_closing_ends_every_flight(agents: LocalAgents) -> None:
+def test_closing_the_fetcher_fails_all_in_flight_fetches(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(4 * 16)))
     r = reader(agents, {"a": chain})
     agents.do(lambda: agents.network.stall("a"))
@@ -97,7 +101,7 @@ def test_closing_ends_every_flight(agents: LocalAgents) -> None:
     agents.do(lambda: agents.network.resume("a"))
 
 
-def test_after_closing_nothing_is_fetched(agents: LocalAgents) -> None:
+def test_closed_fetcher_starts_no_fetch(agents: LocalAgents) -> None:
     """Clients may still be there, with views of chunks that a fetch would replace as soon as they are disconnected."""
     chain = SPACE.chain(list(range(32)))
     r = reader(agents, {"a": chain})
@@ -145,7 +149,7 @@ def test_prefix_of_fetched_chain_is_evicted_last(agents: LocalAgents, ahead: boo
 
 
 # --- fetches that meet others ----------------------------------------------------------------------------------------
-def test_a_chunk_that_a_client_puts_meanwhile_does_not_end_the_fetch_of_the_rest(agents: LocalAgents) -> None:
+def test_concurrent_put_of_one_chunk_does_not_abort_the_rest_of_the_fetch(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(32)))
     r = reader(agents, {"a": chain[:1], "b": chain[1:]})
 
@@ -163,7 +167,7 @@ def test_a_chunk_that_a_client_puts_meanwhile_does_not_end_the_fetch_of_the_rest
     at_rest(agents, r)
 
 
-def test_flight_of_already_stored_chunk_ends_at_once(agents: LocalAgents) -> None:
+def test_fetch_of_an_already_stored_chunk_succeeds_without_a_transfer(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(32)))
     r = reader(agents, {"a": chain})
     agents.mesh("r").put(SPACE, {chain[0]: torch.zeros(2, 2, 2, 16, 16)})
@@ -171,7 +175,7 @@ def test_flight_of_already_stored_chunk_ends_at_once(agents: LocalAgents) -> Non
     assert agents.do(r.fetcher.stats)["landed"] == 1
 
 
-def test_chunks_cut_by_other_readers_deadline_refetch_together(
+def test_chunks_that_timed_out_for_another_reader_are_refetched_in_one_batch(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chain = SPACE.chain(list(range(20 * 16)))
@@ -200,7 +204,7 @@ def test_chunks_cut_by_other_readers_deadline_refetch_together(
 
 
 # --- whoever asked goes away -----------------------------------------------------------------------------------------
-def test_a_fetch_that_nobody_waits_for_any_more_ends(agents: LocalAgents) -> None:
+def test_fetch_is_cancelled_when_its_last_waiter_leaves(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(20 * 16)))
     r = reader(agents, {"a": chain})
     agents.do(lambda: agents.network.stall("a"))
@@ -214,7 +218,7 @@ def test_a_fetch_that_nobody_waits_for_any_more_ends(agents: LocalAgents) -> Non
     at_rest_soon(agents, r)
 
 
-def test_a_prefetch_goes_on_when_a_get_that_joined_it_goes_away(agents: LocalAgents) -> None:
+def test_prefetch_continues_when_a_get_that_joined_it_is_cancelled(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(20 * 16)))
     r = reader(agents, {"a": chain})
     agents.do(lambda: agents.network.stall("a"))
@@ -230,7 +234,7 @@ def test_a_prefetch_goes_on_when_a_get_that_joined_it_goes_away(agents: LocalAge
 
 
 @pytest.mark.parametrize("event", ["FetchStarted", "ChunksReceived", "TimerFired"])
-def test_internal_error_in_plan_ends_the_fetch_without_leaks(
+def test_internal_error_in_read_plan_ends_the_fetch_without_leaks(
     agents: LocalAgents,
     event: str,
     monkeypatch: pytest.MonkeyPatch,

@@ -1,4 +1,4 @@
-"""The read plan, case by case: who is asked for what, and what happens when they do not deliver."""
+"""`ReadPlan`: which chunks are requested from which holder, and how slow or failed holders are handled."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_unmeasured_holders_are_tried_though_the_assumed_rate_would_miss_the_dea
     assert sorted(world.commits) == [0, 1, 2, 3]
 
 
-def test_last_live_holder_is_asked_for_the_first_chunk_at_once() -> None:
+def test_first_chunk_is_reassigned_immediately_to_the_last_surviving_holder() -> None:
     """Also while it still owes most of its own share."""
     plan = ReadPlan(600, MIB, [Holder((range(600),), 1e9, 0.0)] * 2, 60.0)
     starts = [action for action in plan.handle(FetchStarted(), 0.0) if isinstance(action, StartRead)]
@@ -85,7 +85,7 @@ def test_already_stored_chunk_needs_no_commit() -> None:
     assert plan.handle(ChunksReceived(0, [1]), 0.1) == [CommitChunks(0, [1]), FinishFetch()]
 
 
-def test_two_equal_holders_share_the_first_chunks() -> None:
+def test_leading_chunks_are_striped_across_two_equally_fast_holders() -> None:
     world = World(64, [SimHolder(G, told=G), SimHolder(G, told=G)]).run()
     assert world.finished_at < 64 * MIB / G / 2 / 0.9
     first, second = (start.chunks for _, start in world.starts[:2])
@@ -94,24 +94,24 @@ def test_two_equal_holders_share_the_first_chunks() -> None:
     assert len(world.starts) <= 12
 
 
-def test_shares_are_sized_by_rate() -> None:
+def test_chunks_are_split_between_holders_in_proportion_to_bandwidth() -> None:
     world = World(200, [SimHolder(G, told=G), SimHolder(G / 4, told=G / 4)]).run()
     assert len(started(world, 0)) == pytest.approx(160, abs=5)
     assert world.finished_at < 1.05 * 200 * MIB / (1.25 * G) + 0.001
 
 
-def test_rates_that_are_wrong_correct_themselves() -> None:
+def test_plan_adapts_to_wrong_initial_bandwidth_estimates() -> None:
     world = World(200, [SimHolder(G, told=G / 4), SimHolder(G / 4, told=G)]).run()
     assert world.finished_at < 1.3 * 200 * MIB / (1.25 * G)
 
 
-def test_holders_of_unknown_rate_begin_with_small_shares() -> None:
+def test_holders_with_unknown_bandwidth_start_with_small_reads() -> None:
     world = World(200, [SimHolder(G), SimHolder(G / 4)]).run()
     assert [len(start.chunks) for _, start in world.starts[:2]] == [4, 4]
     assert world.finished_at < 1.2 * 200 * MIB / (1.25 * G)
 
 
-def test_a_very_slow_holder_gets_nothing() -> None:
+def test_very_slow_holder_is_assigned_no_chunks() -> None:
     world = World(50, [SimHolder(1e6, told=1e6), SimHolder(G, told=G)]).run()
     assert started(world, 0) == []
 
@@ -123,13 +123,13 @@ def test_unmeasured_holder_is_probed_with_the_last_chunks() -> None:
 
 
 @pytest.mark.parametrize("chunks", [1, 2, 3, 8])
-def test_too_slow_holder_does_not_hide_an_unmeasured_one(chunks: int) -> None:
+def test_unmeasured_holder_is_used_when_the_measured_one_is_too_slow(chunks: int) -> None:
     world = World(chunks, [SimHolder(1e6, told=1e6), SimHolder(G)], deadline=0.2).run()
     assert sorted(world.commits) == list(range(chunks))
     assert started(world, 0) == []
 
 
-def test_single_chunk_goes_to_preferred_or_much_faster_holder() -> None:
+def test_single_chunk_is_read_from_the_first_holder_unless_another_is_much_faster() -> None:
     for told in (None, G):
         assert {s.holder for _, s in World(1, [SimHolder(G, told=told)] * 2).run().starts} == {0}
     world = World(1, [SimHolder(G, told=G), SimHolder(1.1 * G, told=1.1 * G)]).run()
@@ -138,7 +138,7 @@ def test_single_chunk_goes_to_preferred_or_much_faster_holder() -> None:
     assert {s.holder for _, s in world.starts} == {1}
 
 
-def test_prefix_and_rest_are_read_from_their_own_holders() -> None:
+def test_each_holder_is_asked_only_for_the_chunk_range_it_holds() -> None:
     spans = ((range(4),), (range(3, 10),))
     world = World(10, [SimHolder(G, spans=spans[0]), SimHolder(G, spans=spans[1])]).run()
     assert set(started(world, 0)) <= set(range(4))
@@ -152,7 +152,7 @@ def test_chunk_without_a_holder_fails_all_later_chunks() -> None:
     assert world.lost == dict.fromkeys(range(4, 10), Reason.ABSENT)
 
 
-def test_a_dead_holders_share_goes_to_the_other() -> None:
+def test_chunks_of_a_dead_holder_are_reassigned_to_the_surviving_holder() -> None:
     world = World(64, [SimHolder(G, told=G, dies_at=0.01), SimHolder(G, told=G)]).run()
     assert len(world.commits) == 64
     assert world.plan.reassigned > 0
@@ -166,7 +166,7 @@ def test_remaining_chunks_miss_when_all_holders_die() -> None:
     assert world.finished_at < 0.02
 
 
-def test_a_chunk_is_asked_of_two_failing_holders_and_no_more() -> None:
+def test_chunk_is_given_up_after_failing_on_two_holders() -> None:
     liars = [SimHolder(G, not_held=frozenset([1])) for _ in range(5)]
     world = World(3, liars).run()
     assert world.lost[1] is Reason.EVICTED
@@ -186,14 +186,14 @@ def test_two_holders_that_lack_different_chunks_deliver_the_whole_chain(rate: fl
         assert not World(12, holders).run().lost, (first, second)
 
 
-def test_a_holder_that_lacked_one_chunk_sends_the_rest_when_the_other_dies() -> None:
+def test_holder_missing_one_chunk_still_serves_the_rest_when_the_other_holder_dies() -> None:
     holders = [SimHolder(G, not_held=frozenset([0])), SimHolder(G, dies_at=0.02)]
     assert sorted(World(200, holders).run().commits) == list(range(200))
 
 
 @pytest.mark.parametrize("stale", [1, 2, 3])
 @pytest.mark.parametrize("told", [None, G])
-def test_stale_holders_do_not_hide_the_one_that_has_the_chain(stale: int, told: float | None) -> None:
+def test_chain_is_fetched_from_its_real_holder_despite_stale_index_entries(stale: int, told: float | None) -> None:
     """The map is late about several nodes that evicted the chain; one node, no faster than they, still has it."""
     count = 64
     gone = [SimHolder(G, told=told, not_held=frozenset(range(count))) for _ in range(stale)]
@@ -246,7 +246,7 @@ def test_deadline_ends_all_reads_and_the_plan() -> None:
     assert [cancel.late for _, cancel in world.cancels] == [True]
 
 
-def test_plan_ends_early_if_first_chunk_must_miss_the_deadline() -> None:
+def test_plan_ends_early_if_the_next_chunk_cannot_arrive_before_the_deadline() -> None:
     """105 ms a chunk, 420 ms for four; half a chunk's time would be the least for the fifth."""
     world = World(100, [SimHolder(1e7, told=1e7)], deadline=0.46).run()
     assert len(world.commits) == 4
@@ -254,7 +254,7 @@ def test_plan_ends_early_if_first_chunk_must_miss_the_deadline() -> None:
     assert set(world.lost.values()) == {Reason.SLOWER_THAN_COMPUTING}
 
 
-def test_plan_starts_no_read_that_must_miss_deadline() -> None:
+def test_plan_starts_no_read_that_cannot_finish_before_the_deadline() -> None:
     for chunks, holders in ((1, 1), (1, 2), (10, 1), (10, 2)):
         world = World(chunks, [SimHolder(1e6, told=1e6) for _ in range(holders)], deadline=0.4).run()
         assert world.finished_at < 0.01
@@ -289,7 +289,7 @@ def test_plan_ends_if_no_chunk_fits_into_memory() -> None:
     assert plan.handle(ReservationFailed(0, (0, 1)), 0.0) == [FailChunks((0, 1), Reason.NO_ROOM), FinishFetch()]
 
 
-def test_a_hedge_without_room_changes_nothing() -> None:
+def test_failed_memory_reservation_for_a_hedge_leaves_the_original_read_running() -> None:
     world = World(1, [SimHolder(G, told=G), SimHolder(G, told=G)])
     plan = world.plan
     plan.handle(FetchStarted(), 0.0)
@@ -300,7 +300,7 @@ def test_a_hedge_without_room_changes_nothing() -> None:
     assert plan.handle(ChunksReceived(0, [0]), 0.2) == [CommitChunks(0, [0]), FinishFetch()]
 
 
-def test_both_reads_of_a_hedge_may_fail() -> None:
+def test_hedged_chunk_fails_only_after_both_reads_fail() -> None:
     plan = World(1, [SimHolder(G, told=G), SimHolder(G, told=G)]).plan
     plan.handle(FetchStarted(), 0.0)
     plan.handle(TimerFired(), 0.1)
@@ -308,14 +308,14 @@ def test_both_reads_of_a_hedge_may_fail() -> None:
     assert plan.handle(ReadFinished(0), 0.12) == [FailChunks((0,), Reason.HOLDER_GONE), FinishFetch()]
 
 
-def test_the_winner_of_a_hedge_ends_the_other_read() -> None:
+def test_winning_hedged_read_cancels_the_original_read() -> None:
     plan = World(1, [SimHolder(G, told=G), SimHolder(G, told=G)]).plan
     plan.handle(FetchStarted(), 0.0)
     plan.handle(TimerFired(), 0.1)
     assert plan.handle(ChunksReceived(1, [0]), 0.11) == [CommitChunks(1, [0]), StopRead(0, late=True), FinishFetch()]
 
 
-def test_jitter_alone_makes_no_hedge() -> None:
+def test_bandwidth_jitter_alone_does_not_trigger_hedging() -> None:
     holders = [SimHolder(G, told=G, jitter=(0.5, 2.0, 0.8, 1.1)), SimHolder(G, told=G, jitter=(1.5, 0.6))]
     world = World(300, holders).run()
     assert world.plan.hedges == 0
@@ -339,7 +339,7 @@ def test_slow_holder_still_sends_chunks_that_no_other_has(other_dies_at: float) 
 
 
 @pytest.mark.parametrize(("holders", "shares"), [(1, [1]), (2, [4, 4])])
-def test_until_a_referral_each_holder_sends_a_little(holders: int, shares: list[int]) -> None:
+def test_reads_are_throttled_until_the_query_for_a_relay_is_answered(holders: int, shares: list[int]) -> None:
     plan = ReadPlan(40, MIB, [Holder((range(40),), None, 0.0)] * holders, 60.0)
     plan.await_referral()
     assert [len(one.chunks) for one in plan.handle(FetchStarted(), 0.0) if isinstance(one, StartRead)] == shares

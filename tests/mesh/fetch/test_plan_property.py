@@ -1,4 +1,4 @@
-"""The read plan against holders that are slow, unsteady, dying, silent or without what they are said to have."""
+"""Property tests of `ReadPlan` with holders that are slow, jittery, crashing, stalled or missing advertised chunks."""
 
 from __future__ import annotations
 

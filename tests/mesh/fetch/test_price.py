@@ -1,4 +1,4 @@
-"""The price: closed forms against the sums they stand for."""
+"""The fetch-or-recompute cost model: its closed-form results are checked against direct calculation."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_fetch_time_is_round_trip_plus_transfer_time() -> None:
         (1e8, 0.0, 8000, None),
     ],
 )
-def test_crossover_length_for_known_bandwidths_and_round_trips(
+def test_fetch_vs_prefill_break_even_length_matches_known_values(
     bytes_per_s: float, rtt_s: float, prefill: float, expected: int | None
 ) -> None:
     assert crossover_tokens(1e5, bytes_per_s, rtt_s, prefill, 256) == expected
@@ -35,7 +35,7 @@ def test_crossover_length_for_known_bandwidths_and_round_trips(
 
 @settings(max_examples=50)
 @given(st.floats(1e3, 1e6), RATES, st.floats(0, 1), st.floats(10, 1e6), st.sampled_from([16, 256]))
-def test_fetch_beats_prefill_exactly_from_the_crossover_on(
+def test_break_even_length_is_the_shortest_prefix_where_fetch_beats_prefill(
     kv_bytes: float, bytes_per_s: float, rtt_s: float, prefill: float, chunk_tokens: int
 ) -> None:
     found = crossover_tokens(kv_bytes, bytes_per_s, rtt_s, prefill, chunk_tokens)
@@ -71,14 +71,14 @@ def test_unknown_rates_favour_fetching(chunks: int) -> None:
     assert ask(Stretch(chunks, None), prefill=None) == chunks
 
 
-def test_computing_wins_over_a_slow_link() -> None:
+def test_recompute_is_preferred_to_fetching_over_a_slow_link() -> None:
     """A chunk takes 31 ms to compute, and 105 ms to fetch at 10 MB/s."""
     assert ask(Stretch(50, 1e7)) == 0
     assert ask(Stretch(50, 1e8)) == 50
     assert ask() == 0
 
 
-def test_a_fetch_must_win_by_a_margin() -> None:
+def test_fetch_is_chosen_only_if_it_beats_prefill_by_a_margin() -> None:
     """At 34.9 MB/s a chunk takes 30 ms of the 31.25 that computing takes."""
     assert ask(Stretch(50, MIB / 0.030)) == 0
     assert ask(Stretch(50, MIB / 0.024)) == 50
@@ -89,12 +89,12 @@ def test_a_short_prefix_is_not_worth_a_long_round_trip() -> None:
     assert ask(Stretch(20, 1e9), rtt_s=0.1) == 20
 
 
-def test_only_stretches_that_save_time_are_fetched() -> None:
+def test_slow_chunk_range_is_fetched_only_if_later_fast_chunks_make_up_for_it() -> None:
     assert ask(Stretch(10, 1e9), Stretch(10, 1e7)) == 10
     assert ask(Stretch(10, 1e9), Stretch(10, 4e7), Stretch(80, 1e9)) == 100, "the slow middle is paid by what follows"
 
 
-def test_price_excludes_chunks_past_deadline() -> None:
+def test_cost_model_excludes_chunks_that_would_arrive_after_the_deadline() -> None:
     """105 ms a chunk, or half of that with luck: 9 in half a second."""
     assert ask(Stretch(50, 1e7), prefill=None, left_s=0.5) == 9
     assert ask(Stretch(50, 1e6), prefill=None, left_s=0.5) == 0

@@ -1,4 +1,4 @@
-"""Rates: what reads tell of a path, and what they do not."""
+"""`Rates`: estimating the bandwidth and round-trip time to each peer from reads, and ignoring misleading samples."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def read(rates: Rates, bytes_per_s: float, *, start: float, chunks: int = 16, pa
     return end
 
 
-def test_new_rates_have_no_estimates() -> None:
+def test_bandwidth_is_unknown_before_the_first_read() -> None:
     rates = Rates()
     assert rates.bytes_per_s(A, 1.0) is None
     assert rates.one_more(A, 1.0) is None
@@ -52,7 +52,7 @@ def test_bandwidths_of_concurrent_reads_add_up() -> None:
     assert rates.one_more(A, 1.4) == rate
 
 
-def test_time_between_reads_does_not_count() -> None:
+def test_idle_time_between_reads_does_not_lower_the_bandwidth_estimate() -> None:
     rates = Rates()
     for start in (1.0, 5.0, 9.0):
         end = read(rates, 1e8, start=start)
@@ -80,7 +80,9 @@ def test_few_bytes_in_a_long_time_mark_a_path_as_slow() -> None:
 
 @pytest.mark.parametrize("size_bytes", [4, 4096, 72 << 10, MIB - 1])
 @pytest.mark.parametrize("known", [None, 1e9])
-def test_pause_in_a_small_read_is_no_bandwidth_sample(size_bytes: int, known: float | None) -> None:
+def test_stall_in_a_small_read_lowers_the_bandwidth_estimate_only_temporarily(
+    size_bytes: int, known: float | None
+) -> None:
     """As a sample, 4 bytes in 0.15 s would keep all reads from the peer until the rate is stale."""
     rates = Rates()
     start = 1.0 if known is None else read(rates, known, start=1.0)
@@ -91,7 +93,7 @@ def test_pause_in_a_small_read_is_no_bandwidth_sample(size_bytes: int, known: fl
     assert rates.bytes_per_s(A, start + 0.16 + RATE_LAPSE_S) == (known and pytest.approx(known))
 
 
-def test_a_path_whose_small_reads_stay_slow_is_tried_less_and_less() -> None:
+def test_path_with_repeatedly_slow_small_reads_is_retried_with_growing_backoff() -> None:
     rates, now = Rates(), 1.0
     rates.began(A, now)
     rates.answered(A, 0, now + 0.001)  # its round trip
@@ -106,7 +108,7 @@ def test_a_path_whose_small_reads_stay_slow_is_tried_less_and_less() -> None:
         assert rates.bytes_per_s(A, now) is None
 
 
-def test_a_slow_path_with_small_chunks_is_known_early_and_gets_its_rate() -> None:
+def test_slow_path_with_small_chunks_gets_an_accurate_estimate_from_the_first_chunk() -> None:
     rates, size_bytes = Rates(), 16 << 10
     rates.began(A, 1.0)
     for chunk in range(1, 131):
@@ -121,7 +123,7 @@ def test_a_slow_path_with_small_chunks_is_known_early_and_gets_its_rate() -> Non
     [([1e7], None), ([1e7, 2e8], 2e8), ([2e8, 2e8, 5e6], 2e8), ([1e7, 1e7], 1e7), ([2e8, *[1e7] * 20], 1e7)],
     ids=["alone", "a connection's set-up", "a stall", "confirmed", "a path that became slow"],
 )
-def test_an_unconfirmed_slow_rate_keeps_readers_off_a_path_only_briefly(samples, later) -> None:
+def test_unconfirmed_low_bandwidth_estimate_expires_quickly(samples, later) -> None:
     rates, now = Rates(), 1.0
     rates.began(A, now)
     for bytes_per_s in samples:
@@ -131,7 +133,7 @@ def test_an_unconfirmed_slow_rate_keeps_readers_off_a_path_only_briefly(samples,
     assert rates.bytes_per_s(A, now + RATE_LAPSE_S + 0.1) == (later and pytest.approx(later, rel=0.01))
 
 
-def test_a_peer_that_does_not_deliver_counts_as_slow() -> None:
+def test_read_that_times_out_without_data_marks_the_peer_as_slow() -> None:
     """Half a second for nothing: less than a chunk in that time."""
     rates = Rates()
     rates.began(A, 1.0)
@@ -139,7 +141,7 @@ def test_a_peer_that_does_not_deliver_counts_as_slow() -> None:
     assert rates.bytes_per_s(A, 1.5) == pytest.approx(2 * MIB)
 
 
-def test_one_late_read_outweighs_many_fast_ones() -> None:
+def test_one_timed_out_read_overrides_many_fast_bandwidth_samples() -> None:
     rates = Rates()
     end = read(rates, 1e9, start=1.0, chunks=100)
     rates.began(A, end)
@@ -149,7 +151,7 @@ def test_one_late_read_outweighs_many_fast_ones() -> None:
     assert rate < 4 * MIB
 
 
-def test_late_peer_is_retried_with_backoff() -> None:
+def test_timed_out_peer_is_retried_with_backoff() -> None:
     """Most often it was stopped for a moment: what was known of its bandwidth holds."""
     rates = Rates()
     end = read(rates, 1e9, start=1.0)
@@ -184,7 +186,7 @@ def test_stall_does_not_change_the_average_bandwidth() -> None:
     assert rates.bytes_per_s(A, end + 1.02) == pytest.approx(1e9, rel=0.01)
 
 
-def test_a_read_that_failed_is_not_slow() -> None:
+def test_failed_read_does_not_lower_the_bandwidth_estimate() -> None:
     rates = Rates()
     end = read(rates, 1e9, start=1.0)
     rates.began(A, end)
@@ -203,7 +205,7 @@ def test_stale_estimate_is_unknown_and_replaced_by_the_next_sample() -> None:
     assert rates.bytes_per_s(A, old + 1.2) == pytest.approx(50 * MIB, rel=0.01)
 
 
-def test_rtt_comes_from_first_response_and_is_capped_by_membership_rtt() -> None:
+def test_rtt_is_time_to_first_response_capped_by_the_membership_ping_rtt() -> None:
     rates = Rates()
     rates.began(A, 1.0)
     rates.answered(A, 0, 1.02)
@@ -219,7 +221,7 @@ def test_rtt_comes_from_first_response_and_is_capped_by_membership_rtt() -> None
     assert rates.rtt_s(A, None) == pytest.approx(0.01), "it was not alone: the answer may have waited for the other"
 
 
-def test_a_bandwidth_is_measured_without_the_round_trip() -> None:
+def test_bandwidth_estimate_excludes_the_round_trip_time() -> None:
     rates = Rates()
     rates.began(A, 1.0)
     rates.answered(A, 0, 1.1)
@@ -229,7 +231,7 @@ def test_a_bandwidth_is_measured_without_the_round_trip() -> None:
     assert rates.bytes_per_s(A, 2.2) == pytest.approx(100 * MIB)
 
 
-def test_paths_are_bounded_and_evicted_in_lru_order() -> None:
+def test_peer_path_table_is_bounded_with_lru_eviction() -> None:
     rates = Rates()
     end = read(rates, 1e9, start=1.0)
     for number in range(RATE_PATHS_MAX - 1):
@@ -258,7 +260,7 @@ def test_rates_document_lists_the_measurements_of_each_path() -> None:
     assert (rows[1]["bytes_per_s"], rows[1]["age_s"], rows[1]["rtt_s"]) == (None, None, None)
 
 
-def test_reads_cancelled_together_count_as_one_lapse() -> None:
+def test_reads_cancelled_together_count_as_one_timeout() -> None:
     """A plan gives up all its reads in one go, microseconds apart: the second one saw no time of its own."""
     rates = Rates()
     for _ in range(2):

@@ -1,4 +1,6 @@
-"""Two and three nodes: chunks are fetched from the best holder, once, and a peer that fails costs hits and no more."""
+"""Sharing chunks among two or three nodes.
+
+Each chunk is fetched once, from the best holder, and a failed peer causes nothing worse than cache misses."""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ def test_chunks_put_on_one_node_are_fetched_by_another(agents: LocalAgents) -> N
     assert {h["node"] for h in mesh.locate(chain)["holders"]} == {"a", "b"}
 
 
-def test_holes_are_filled_from_peers(agents: LocalAgents) -> None:
+def test_gaps_in_a_locally_cached_chain_are_fetched_from_peers(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 6)
     mesh_a, mesh_b = agents.mesh("a"), agents.mesh("b")
@@ -41,7 +43,7 @@ def test_holes_are_filled_from_peers(agents: LocalAgents) -> None:
         assert all(torch.equal(got, want) for got, want in zip(hit, tensors, strict=True))
 
 
-def test_the_longest_run_wins_and_the_rest_comes_from_the_next(agents: LocalAgents) -> None:
+def test_get_assembles_a_chain_from_two_peers_that_each_hold_a_part(agents: LocalAgents) -> None:
     for name, join in (("a", ()), ("b", ("a",)), ("c", ("a", "b"))):
         agent = agents.start(name, join=join)
     chain = chain_of(SPACE, 6)
@@ -55,7 +57,7 @@ def test_the_longest_run_wins_and_the_rest_comes_from_the_next(agents: LocalAgen
         assert all(torch.equal(got, want) for got, want in zip(hit, tensors, strict=True))
 
 
-def test_many_readers_of_one_chunk_make_one_fetch(agents: LocalAgents) -> None:
+def test_concurrent_gets_of_the_same_chunks_are_coalesced_into_one_fetch(agents: LocalAgents) -> None:
     a, b = pair(agents)
     chain = chain_of(SPACE, 3)
     tensors = put(agents.mesh("a"), SPACE, chain)
@@ -79,7 +81,7 @@ def test_many_readers_of_one_chunk_make_one_fetch(agents: LocalAgents) -> None:
     agents.wait_for(lambda: b.store.stats().leases == 0)
 
 
-def test_evicted_between_locate_and_read_corrects_the_map(agents: LocalAgents) -> None:
+def test_read_of_a_chunk_that_the_holder_evicted_corrects_the_stale_index(agents: LocalAgents) -> None:
     a, b = pair(agents)
     chain = chain_of(SPACE, 3)
     put(agents.mesh("a"), SPACE, chain)
@@ -101,7 +103,7 @@ def test_evicted_between_locate_and_read_corrects_the_map(agents: LocalAgents) -
     agents.do(listen_again)
 
 
-def test_a_stalled_holder_costs_the_deadline_and_leaves_nothing_behind(agents: LocalAgents) -> None:
+def test_get_from_a_stalled_holder_times_out_without_leaking_reservations(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 3)
     put(agents.mesh("a"), SPACE, chain)
@@ -157,7 +159,7 @@ def test_lookup_predicts_a_get_without_fetching(agents: LocalAgents) -> None:
     assert mesh.stats()["store"]["leases"] == 0
 
 
-def test_a_lookup_counts_on_as_many_holders_as_a_get(agents: LocalAgents) -> None:
+def test_lookup_and_get_both_cover_a_chain_with_more_holders_than_one_plan_allows(agents: LocalAgents) -> None:
     chain = chain_of(SPACE, PLAN_HOLDERS_MAX + 2)
     reader(agents, {f"n{place}": [key] for place, key in enumerate(chain)})
     mesh = agents.mesh("r")

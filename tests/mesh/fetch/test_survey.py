@@ -1,4 +1,4 @@
-"""The survey: who is asked, along a chain that many nodes hold in pieces."""
+"""Holder lookup (`survey`): choosing which nodes to read from when a chain is spread over many of them."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def surveyor(
     )
 
 
-def test_survey_ranks_holders_by_run_length_then_by_tier() -> None:
+def test_holders_are_ranked_by_consecutive_chunks_held_then_by_tier() -> None:
     found = surveyor(
         {"a": range(5), "b": range(20), "c": range(20), "d": range(20)}, tiers={"b": "disk", "c": "gpu"}
     ).survey(KEYS, 0.0)
@@ -62,7 +62,7 @@ def test_survey_ranks_holders_by_run_length_then_by_tier() -> None:
     assert found.rtt_s == 0.25
 
 
-def test_survey_finds_holders_that_continue_a_run() -> None:
+def test_holder_lookup_follows_a_chain_across_several_nodes() -> None:
     places = {"a": range(7), "b": range(5, 12), "c": [0, 1, *range(12, 20)]}
     found = surveyor(places).survey(KEYS, 0.0)
     spans = {peer.name: peer.spans for peer in found.holders}
@@ -70,19 +70,19 @@ def test_survey_finds_holders_that_continue_a_run() -> None:
     assert found.chunks == 20
 
 
-def test_survey_stops_at_a_gap_and_excludes_its_own_node() -> None:
+def test_holder_lookup_stops_at_a_gap_and_excludes_the_local_node() -> None:
     found = surveyor({"a": range(4), "r": range(20), "b": range(6, 20)}).survey(KEYS, 0.0)
     assert found.chunks == 4
     assert [peer.name for peer in found.holders] == ["a"]
     assert surveyor({"b": range(1, 20)}).survey(KEYS, 0.0).holders == []
 
 
-def test_a_node_that_cannot_be_reached_is_left_out() -> None:
+def test_holder_lookup_excludes_unreachable_nodes() -> None:
     found = surveyor({"a": range(20), "b": range(3)}, gone=["a"]).survey(KEYS, 0.0)
     assert ([peer.name for peer in found.holders], found.chunks) == (["b"], 3)
 
 
-def test_chunk_rates_count_only_reachable_holders() -> None:
+def test_per_chunk_bandwidth_counts_only_reachable_holders() -> None:
     places = {"a": range(20), "b": [0, 1, 5], "r": range(20)}
     asked: list[Collection[str]] = []
 
@@ -99,7 +99,7 @@ def test_chunk_rates_count_only_reachable_holders() -> None:
     )
 
 
-def test_survey_keeps_holders_that_extend_chain_furthest() -> None:
+def test_capped_holder_list_keeps_the_holders_that_extend_the_chain_furthest() -> None:
     places: dict[str, Collection[int]] = {f"n{number}": range(10) for number in range(30)}
     places |= {"tail": range(10, 20)}
     found = surveyor(places).survey(KEYS, 0.0)
@@ -108,7 +108,7 @@ def test_survey_keeps_holders_that_extend_chain_furthest() -> None:
     assert found.chunks == 20
 
 
-def test_stretches_have_the_rates_of_their_holders_together() -> None:
+def test_bandwidth_of_a_chunk_range_is_the_sum_over_its_holders() -> None:
     rates = Rates()
     for name in ("a", "b"):
         rates.began(PeerPath(name, "zmq"), 1.0)
@@ -119,7 +119,7 @@ def test_stretches_have_the_rates_of_their_holders_together() -> None:
     assert found.stretches == [Stretch(2, None), Stretch(3, 2 * mib), Stretch(15, mib)]
 
 
-def test_each_chunk_has_the_rate_of_its_own_tier() -> None:
+def test_per_chunk_bandwidth_depends_on_the_storage_tier_of_the_chunk() -> None:
     class Mixed(Held):
         def runs(self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = ()) -> list[Run]:
             return [Run("a", 20 - start, "disk", 0, max(18 - start, 0))]

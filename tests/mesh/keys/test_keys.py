@@ -1,4 +1,4 @@
-"""Keys: the published vectors, a second implementation, and the properties that everything else relies on."""
+"""Chunk keys: the published test vectors, a reference implementation, and the invariants that other code relies on."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_a_chain_is_extended_from_its_last_key(tokens: list[int], cut: int) -> N
 
 
 @given(tokens=st.lists(st.integers(0, 2**32 - 2), min_size=8, max_size=40), where=st.integers(0, 39))
-def test_a_changed_token_changes_its_chunk_and_all_that_follow(tokens: list[int], where: int) -> None:
+def test_changing_a_token_changes_its_chunk_key_and_all_later_keys(tokens: list[int], where: int) -> None:
     where %= len(tokens) // 4 * 4
     changed = [token + (i == where) for i, token in enumerate(tokens)]
     same = [a == b for a, b in zip(space().chain(tokens), space().chain(changed), strict=True)]
@@ -152,7 +152,7 @@ def test_a_changed_token_changes_its_chunk_and_all_that_follow(tokens: list[int]
 
 
 @pytest.mark.parametrize("tenant", NAMED)
-def test_key_of_engine_block_hash_matches_vector(tenant: str) -> None:
+def test_key_derived_from_an_engine_block_hash_matches_the_test_vector(tenant: str) -> None:
     made = space(tenant=tenant)
     name = hashlib.sha256(b"page").hexdigest().encode()
     tenant_key = blake2b(tenant.encode(), 64, "kvmesh-tenant")
@@ -166,14 +166,14 @@ def test_chain_covers_only_whole_chunks() -> None:
 
 
 @pytest.mark.parametrize("changed", OTHER)
-def test_any_changed_field_changes_every_key(changed: str) -> None:
+def test_changing_any_namespace_field_changes_every_chunk_key(changed: str) -> None:
     one, other = space(), space(**{changed: OTHER[changed]})
     assert one.digest != other.digest
     assert one.id != other.id
     assert not set(one.chain(TOKENS)) & set(other.chain(TOKENS))
 
 
-def test_the_tensors_change_every_key() -> None:
+def test_different_tensor_specs_give_disjoint_chunk_keys() -> None:
     kv = space().tensors["kv"]
     kinds = [
         space(),
@@ -187,7 +187,7 @@ def test_the_tensors_change_every_key() -> None:
     assert len(set(keys)) == 2 * len(kinds)
 
 
-def test_the_order_in_which_tensors_are_given_does_not_matter() -> None:
+def test_namespace_is_independent_of_tensor_spec_order() -> None:
     a, b = TensorSpec("float32", (3,)), TensorSpec("uint8", (5, 7))
     one, other = space(layout="x", tensors={"a": a, "b": b}), space(layout="x", tensors={"b": b, "a": a})
     assert one == other
@@ -224,7 +224,7 @@ def test_integer_arrays_give_same_keys_as_lists(dtype: str) -> None:
 
 
 @pytest.mark.slow  # imports torch
-def test_every_kind_of_sequence_has_the_keys_of_the_list() -> None:
+def test_tuples_arrays_and_tensors_of_tokens_give_the_same_keys_as_lists() -> None:
     import torch
 
     big = [2**31 - 1, 2**31, 2**32 - 1, 0]
@@ -252,7 +252,7 @@ def test_invalid_token_ids_are_rejected(tokens: Any) -> None:
 
 
 @pytest.mark.slow  # imports torch
-def test_tensors_that_numpy_cannot_read_are_refused() -> None:
+def test_token_tensors_not_convertible_to_numpy_are_rejected() -> None:
     import torch
 
     for tensor in (torch.ones(4, dtype=torch.bfloat16), torch.ones(4, device="meta", dtype=torch.int64)):
@@ -266,7 +266,7 @@ def test_a_prompt_of_too_many_chunks_is_refused() -> None:
         space(chunk_tokens=1).chain(np.zeros(CHAIN_CHUNKS_MAX + 1, "u4"))
 
 
-def test_a_parent_that_is_not_a_key_is_refused() -> None:
+def test_extend_rejects_a_parent_key_of_the_wrong_length() -> None:
     with pytest.raises(NamespaceError, match="parent chunk key has 32 bytes, not 36"):
         space().extend(bytes(36), TOKENS)
 
@@ -304,12 +304,12 @@ def test_namespace_error_names_invalid_field(changes: dict[str, Any], named: str
 
 
 @pytest.mark.parametrize("shape", [(), (0,), (2, -1), (1.0,), (True,)])
-def test_a_wrong_shape_is_refused(shape: Any) -> None:
+def test_tensor_spec_rejects_an_invalid_shape(shape: Any) -> None:
     with pytest.raises(NamespaceError, match="must be one or more positive sizes"):
         TensorSpec("float32", shape)
 
 
-def test_a_wrong_dtype_is_refused() -> None:
+def test_tensor_spec_rejects_an_unknown_dtype() -> None:
     with pytest.raises(NamespaceError, match="dtype 'half' is not known"):
         TensorSpec("half", (1,))
 

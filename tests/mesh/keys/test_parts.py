@@ -1,4 +1,4 @@
-"""Parts of chunks: what a slice means as a tensor, wherever it comes from."""
+"""Partial chunk reads: a slice yields the same tensor whether its chunk is local or fetched from a peer."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def taken(data: bytes, part: Slice) -> bytes:
 
 
 @given(st.data())
-def test_the_runs_of_a_part_are_the_bytes_of_the_sliced_tensor(data: st.DataObject) -> None:
+def test_byte_ranges_of_a_chunk_part_match_numpy_slicing(data: st.DataObject) -> None:
     layers, heads, head_dim, tokens = (data.draw(st.integers(1, 4)) for _ in range(4))
     space = kvmesh.Namespace(
         model="m", revision="r", dtype="float16", layers=layers, kv_heads=heads, head_dim=head_dim, chunk_tokens=tokens
@@ -82,7 +82,7 @@ def test_invalid_part_selection_is_rejected(wrong: dict[str, Any], says: str) ->
         SPACE.part(**wrong)
 
 
-def test_heads_of_a_layout_that_we_do_not_know_are_refused() -> None:
+def test_slicing_by_head_is_rejected_for_a_non_torch_layout() -> None:
     spec = kvmesh.TensorSpec("float32", (4, 4))
     space = kvmesh.Namespace(
         model="m", revision="r", dtype="float32", layers=1, kv_heads=1, head_dim=1, layout="vllm",
@@ -93,7 +93,7 @@ def test_heads_of_a_layout_that_we_do_not_know_are_refused() -> None:
     assert space.part(tensor="b").slice == Slice(64, 64)
 
 
-def test_a_parts_key_depends_on_every_number_but_the_stride_of_one_run() -> None:
+def test_part_key_depends_on_all_slice_fields_but_ignores_stride_if_count_is_one() -> None:
     key = b"k" * 32
     keys = {
         part_key(key, Slice(*numbers))
@@ -139,7 +139,7 @@ def test_only_requested_part_is_fetched_from_peer(agents: LocalAgents, given_: d
         assert torch.equal(hit[1], content(1))
 
 
-def test_peer_ignores_stride_of_single_run(agents: LocalAgents) -> None:
+def test_peer_ignores_the_stride_of_a_slice_with_a_single_byte_range(agents: LocalAgents) -> None:
     agents.start("a")
     b = agents.start("b", join=("a",))
     agents.wait_alive(b, "a")
@@ -155,7 +155,7 @@ def test_peer_ignores_stride_of_single_run(agents: LocalAgents) -> None:
     agents.wait_for(lambda: b.fetcher.stats()["flights"] == 0)
 
 
-def test_a_slice_from_a_client_is_checked(agents: LocalAgents) -> None:
+def test_get_rejects_an_out_of_bounds_or_malformed_slice(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     mesh.put(SPACE, {CHAIN[0]: content(0)})

@@ -1,4 +1,6 @@
-"""The keys of a prompt in a reported namespace. tests/sglang compares the names with SGLang's own."""
+"""Deriving a prompt's chunk keys in a namespace that an engine reports.
+
+tests/sglang compares the page hashes with those that SGLang itself computes."""
 
 from dataclasses import replace
 
@@ -22,7 +24,7 @@ def test_salt_is_part_of_tenant_except_in_sglang():
     assert not set(chain) & set(prompt_chain(SGLANG, TOKENS)[1])
 
 
-def test_sglang_chunk_keys_derive_from_page_names():
+def test_sglang_chunk_keys_derive_from_sglang_page_hashes():
     assert prompt_chain(SGLANG, TOKENS)[1] == [SGLANG.key_of(name.encode()) for name in page_names(b"", TOKENS, 4)]
 
 
@@ -41,6 +43,6 @@ def test_overlong_prompt_is_truncated_to_chain_limit():
     assert (len(chain), chain[:2]) == (CHAIN_CHUNKS_MAX, prompt_chain(SGLANG, tokens[: 2 * SGLANG.chunk_tokens])[1])
 
 
-def test_bad_prompts_are_refused():
+def test_prompt_with_negative_token_ids_is_rejected():
     with pytest.raises(NamespaceError):
         prompt_chain(SGLANG, [-1] * 8)

@@ -1,4 +1,4 @@
-"""What an engine has in its GPU, by its events alone."""
+"""Tracking which chunks an engine has in GPU memory, using only its KV cache events."""
 
 from __future__ import annotations
 
@@ -124,14 +124,14 @@ def test_malformed_events_are_counted_and_skipped() -> None:
     assert engine.cache.malformed == 3 * len(payloads) + 5
 
 
-def test_events_of_other_media_than_the_gpu_are_ignored() -> None:
+def test_kv_events_for_non_gpu_storage_are_ignored() -> None:
     engine = Engine()
     assert engine.tell(prompt(0, 4, medium="CPU"), prompt(0, 4, medium="CPU_PINNED")) == set()
     assert engine.tell(prompt(0, 4, medium=None)) == {CHAIN[0]}
     assert engine.tell(removed(1000, medium="CPU")) == {CHAIN[0]}
 
 
-def test_salts_and_lora_adapters_get_own_keys_and_images_get_none() -> None:
+def test_salted_and_lora_blocks_get_distinct_keys_and_image_blocks_are_not_indexed() -> None:
     lora = dataclasses.replace(SPACE, revision="r lora")
     mine = dataclasses.replace(SPACE, tenant=salted("", "mine"))
     both = dataclasses.replace(lora, tenant=salted("", "mine"))

@@ -1,4 +1,4 @@
-"""Agents that follow an engine's cache events: over real sockets on loopback."""
+"""Agents that subscribe to an engine's KV cache events, tested over real loopback sockets."""
 
 from __future__ import annotations
 
@@ -156,7 +156,9 @@ def test_chunk_stays_indexed_until_both_engines_remove_it(
     agents.wait_for(lambda: in_gpu(a) == {CHAIN[1]})
 
 
-def test_the_connector_names_the_namespace(agents: LocalAgents, publish: Callable[..., Publisher]) -> None:
+def test_agent_learns_the_namespace_for_kv_events_from_the_connector(
+    agents: LocalAgents, publish: Callable[..., Publisher]
+) -> None:
     engine = publish()
     a = follow(agents, engine.url, space=False)
     lora = dataclasses.replace(SPACE, revision="r lora")

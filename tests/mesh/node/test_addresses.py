@@ -1,4 +1,4 @@
-"""Where a node listens, and what others are told of that."""
+"""Choosing a node's bind address and the address that it advertises to peers."""
 
 import asyncio
 import errno
@@ -33,7 +33,7 @@ def test_bind_accepts_an_address_or_an_interface():
         bind_address("wlan9")
 
 
-def test_advertised_address_is_that_towards_the_first_remote_peer(routes):
+def test_advertised_address_is_the_source_address_for_the_first_remote_peer(routes):
     routes[socket.AF_INET] = {"192.0.2.9"}
     assert advertised_address(["127.0.0.1:1", "192.0.2.9:7951"], is_v6=False) == "10.0.0.7"
 
@@ -71,7 +71,7 @@ def test_guessed_address_is_replaced_by_the_one_that_the_first_peer_used(monkeyp
     assert (told, reached) == (["10.0.0.5"], ["10.0.0.6"])
 
 
-def test_lost_address_is_replaced_by_the_one_towards_a_peer(routes, monkeypatch):
+def test_lost_advertised_address_is_replaced_by_one_that_routes_to_a_peer(routes, monkeypatch):
     """And by no other: without a way to any peer the host may be on its way to the next address."""
     monkeypatch.setattr(addresses, "ADDRESS_CHECK_INTERVAL_S", 0.0)
     own, looks, told = ["10.0.0.5", "172.17.0.1"], 0, []

@@ -1,4 +1,4 @@
-"""Cache nodes among real agents: spills, and how they meet failures, purges, drains, disks and routing."""
+"""Spilling to cache nodes, with real agents: its interaction with failures, purges, drains, disks and routing."""
 
 import asyncio
 from dataclasses import replace
@@ -47,7 +47,7 @@ class Mesh:
         return all(index.has(self.cache.name, key) for key in self.cache.agent.store.order.chunks)
 
 
-def test_a_working_set_of_three_times_the_memory_is_served_with_equal_bytes(agents):
+def test_cache_node_lets_an_agent_serve_a_working_set_three_times_its_memory(agents):
     mesh = Mesh(agents)
     prompts = mesh.put(range(12))
     assert mesh.a.mesh.stats()["store"]["unspilled"] == 0
@@ -55,14 +55,14 @@ def test_a_working_set_of_three_times_the_memory_is_served_with_equal_bytes(agen
     assert mesh.cache.mesh.stats()["store"]["spilled"] == 0
 
 
-def test_a_cache_node_writes_all_it_takes_to_its_disk(agents):
+def test_cache_node_writes_all_spilled_chunks_to_disk(agents):
     mesh = Mesh(agents, memory=16, disks=(64,), disk_write="asked")
     prompts = mesh.put(range(12))
     assert mesh.cache.count([key for keys in prompts[:8] for key in keys]) == 32
     assert mesh.a.get(prompts[0]) == 4
 
 
-def test_a_cache_node_is_shown_as_such_and_gets_no_request(agents):
+def test_cache_node_is_marked_in_status_and_metrics_and_excluded_from_routing(agents):
     mesh = Mesh(agents)
     keys = mesh.put(range(8))[0]
     client = mesh.a.mesh
@@ -98,7 +98,7 @@ def test_hung_cache_node_blocks_no_put_and_lost_chunks_are_counted(agents):
 @pytest.mark.parametrize("selection", [{"tenant": "acme"}, {"label": "x"}], ids=str)
 @pytest.mark.parametrize("name", ["0-asked-first", "z-asked-last"])
 @pytest.mark.parametrize("moment", ["before the pull", "after the pull"])
-def test_a_purge_during_a_spill_leaves_nothing(agents, monkeypatch, selection, name, moment):
+def test_purge_during_a_spill_removes_the_chunks_from_both_nodes(agents, monkeypatch, selection, name, moment):
     mesh, paused, resumed = Mesh(agents, name), [], asyncio.Event()
     real = adoption.pull
 
@@ -139,7 +139,7 @@ def test_purge_finds_a_labelled_prompt_that_is_spilled_between_its_queries(agent
     assert (client.purge(label="x")["complete"], mesh.cache.count(keys)) == (True, 0)
 
 
-def test_a_cache_node_knows_the_served_name_of_a_model_after_its_engines_have_left(agents):
+def test_cache_node_can_purge_by_served_model_name_after_the_engines_have_left(agents):
     mesh = Mesh(agents)
     mesh.a.mesh.tell_load(0, serves={"chat": SPACE})
     keys = mesh.put(range(8))[0]

@@ -1,4 +1,4 @@
-"""A node that drains hands its chunks to its peers, as far as they have room or colder chunks."""
+"""A draining node moves its chunks to its peers, as long as they have free space or colder chunks to evict."""
 
 import time
 from random import Random
@@ -60,7 +60,7 @@ def test_drain_moves_chunks_with_their_retention_and_labels(agents):
     assert b.mesh.purge(model=SPACE.model, dry_run=True)["chunks"] == 16
 
 
-def test_a_peer_that_has_a_chunk_gets_only_its_pin(agents):
+def test_drain_transfers_only_the_pin_if_a_peer_already_holds_the_chunk(agents):
     a, b, c = nodes(agents, a=16, b=16, c=64)
     keys = put(a, chain(1), pin=True)
     known(agents, a, b, put(b, keys))
@@ -83,7 +83,7 @@ def test_drain_moves_pins_first_and_evicts_no_hotter_chunks(agents):
     agents.wait_for(lambda: b.agent.store.hottest()[-1].key == warm[-1])  # it is as old as it was
 
 
-def test_drain_sends_the_prefix_to_a_full_peer_and_the_rest_to_the_next(agents):
+def test_drain_fills_one_peer_with_a_chains_prefix_and_sends_the_rest_to_the_next(agents):
     a, b, c = nodes(agents, a=16, b=8, c=6)
     keys = put(a, chain(1, 16))
     document = a.mesh.drain()
@@ -91,7 +91,7 @@ def test_drain_sends_the_prefix_to_a_full_peer_and_the_rest_to_the_next(agents):
     assert (held(b, keys), held(c, keys[8:])) == (8, 6)
 
 
-def test_a_peer_does_not_evict_what_the_leaving_node_has_read_from_it(agents):
+def test_drain_does_not_evict_a_peers_chunks_that_the_draining_node_also_holds(agents):
     a, b = nodes(agents, a=16, b=8)
     cold, shared = put(b, chain(1)), put(b, chain(2))
     known(agents, a, b, shared)
@@ -169,7 +169,7 @@ def test_drain_moves_labels_of_chunks_that_the_node_lacks(agents):
 
 
 @pytest.mark.parametrize("disks", [(), (16,)], ids=["memory", "disk"])
-def test_a_drain_ends_no_retention_of_a_peer(agents, disks):
+def test_drain_does_not_displace_the_retained_chunks_of_a_peer(agents, disks):
     b, a = nodes(agents, disks, b=16, a=16)
     b.mesh.keep(own := put(b, chain(1, 6)), 86_400)
     b.settle()
@@ -180,7 +180,7 @@ def test_a_drain_ends_no_retention_of_a_peer(agents, disks):
     assert (document["nodes"][0]["kept"], document["lost"]["kept"]) == (2, 6)
 
 
-def test_chunks_whose_pins_do_not_fit_move_without_them(agents):
+def test_drain_moves_chunks_unpinned_once_the_peers_pin_limit_is_reached(agents):
     a, b = nodes(agents, a=16, b=16)
     keys = put(a, chain(1, 12), pin=True)
     document = a.mesh.drain()
@@ -205,7 +205,7 @@ def test_drain_logs_a_warning_for_lost_chunks(agents, caplog):
 
 
 @pytest.mark.virtual_time
-def test_adopted_pins_end_when_their_node_pins_the_chunks_again(agents):
+def test_pins_moved_by_a_drain_are_released_when_the_original_node_repins(agents):
     a, b = nodes(agents, a=32, b=32)
     again, both, once = (put(a, chain(seed), pin=True) for seed in (1, 2, 3))
     a.mesh.drain()
@@ -218,7 +218,7 @@ def test_adopted_pins_end_when_their_node_pins_the_chunks_again(agents):
     assert b.agent.store.retention.pinned == {*both, *once}
 
 
-def test_drain_keeps_the_longer_lifetime_of_two_copies(agents):
+def test_drain_keeps_the_longer_ttl_when_the_peer_already_has_the_chunk(agents):
     a, b = nodes(agents, a=16, b=16)
     known(agents, a, b, put(b, put(a, chain(1)), ttl_s=100))
     a.mesh.drain()
@@ -226,7 +226,7 @@ def test_drain_keeps_the_longer_lifetime_of_two_copies(agents):
 
 
 @pytest.mark.parametrize(("reason", "moved"), [("", 0), ("it is not mounted", 4)])
-def test_a_signal_drains_to_peers_if_no_disk_takes_chunks(agents, reason, moved):
+def test_shutdown_drains_to_peers_if_no_local_disk_is_usable(agents, reason, moved):
     a, b = nodes(agents, (16,), a=16, b=16)
     a.agent.disk.disks[0].health.reason = reason
     keys = put(a, chain(1), pin=True)
@@ -242,7 +242,7 @@ def test_a_drain_ends_at_its_time_limit(agents, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_nodes_that_drain_together_lose_nothing_while_the_rest_has_room(agents, seed):
+def test_concurrent_drains_lose_no_chunks_if_the_remaining_nodes_have_capacity(agents, seed):
     random = Random(seed)
     everyone = nodes(agents, a=64, b=64, c=64, d=160, e=160)
     chains = []
@@ -262,7 +262,7 @@ def test_nodes_that_drain_together_lose_nothing_while_the_rest_has_room(agents, 
 
 
 @pytest.mark.parametrize(("is_deleted", "lost"), [(False, 1), (True, 0)])
-def test_a_chunk_that_is_evicted_before_its_turn_is_reported_as_lost(agents, monkeypatch, is_deleted, lost):
+def test_chunk_evicted_during_a_drain_before_it_is_sent_is_reported_as_lost(agents, monkeypatch, is_deleted, lost):
     a, _ = nodes(agents, a=4, b=32)
     keys, store = put(a, chain(1)), a.agent.store
 

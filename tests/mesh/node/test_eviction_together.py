@@ -1,4 +1,4 @@
-"""Quotas, disks, shards and second copies beside cache nodes and drains."""
+"""How eviction features interact: quotas, disks, shards and second copies, combined with cache nodes and drains."""
 
 import time
 from contextlib import closing
@@ -42,7 +42,9 @@ def test_a_drain_displaces_hotter_chunks_only_of_a_tenant_over_its_quota(agents,
 
 
 @pytest.mark.parametrize(("quotas", "memory", "chunks_min"), [(QUOTAS, 256, 12), ((), 40, 16)])
-def test_the_shards_of_a_prompt_that_does_not_fit_keep_one_prefix(agents, monkeypatch, quotas, memory, chunks_min):
+def test_all_shards_keep_a_common_prefix_when_a_prompt_does_not_fit_in_memory(
+    agents, monkeypatch, quotas, memory, chunks_min
+):
     # The shards save in turn. If one is several steps ahead of the others, their common prefix can be shorter.
     monkeypatch.setattr(worker, "_threads", cache(lambda _count, *args, real=worker._threads: real(1, *args)))
     node = Node(agents, "a", (), memory=memory, quotas=quotas)
@@ -55,7 +57,7 @@ def test_the_shards_of_a_prompt_that_does_not_fit_keep_one_prefix(agents, monkey
     assert request.loaded_tokens >= 8 * chunks_min
 
 
-def test_doctor_warns_of_agents_with_other_quotas(agents, caplog):
+def test_doctor_warns_when_quota_settings_differ_between_agents(agents, caplog):
     caplog.set_level("INFO")
     a = agents.start("a", quotas=QUOTAS)
     assert "quotas by tenant: chat 90%, batch 10%, each other 0%" in caplog.text

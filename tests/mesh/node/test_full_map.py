@@ -1,4 +1,4 @@
-"""A map that has no room for all chunks of the cluster says so, and a controller makes up for it."""
+"""A cluster index too small for all chunks reports the overflow, and lookups fall back to a controller."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_full_index_reports_missing_entries_and_misses_without_a_controller(agen
     assert agents.mesh("b").locate(chain)["holders"] == []
 
 
-def test_doctor_says_what_a_full_index_needs(agents: LocalAgents) -> None:
+def test_doctor_recommends_a_map_entries_value_when_the_index_is_full(agents: LocalAgents) -> None:
     agents.start("a")
     put(agents.mesh("a"), SPACE, chain_of(SPACE, 8))
     b = agents.start("b", join=("a",), map_entries=2)

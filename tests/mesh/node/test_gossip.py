@@ -1,4 +1,4 @@
-"""What a node says of where it is reached, when it finds others by gossip."""
+"""The addresses that a node advertises when it discovers its peers by gossip."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Host facts, on this machine and on ones that it is not."""
+"""Detecting host facts (name, CPUs, memory, GPUs), on the real machine and on simulated ones."""
 # ruff: noqa: N802 - a fake has the names of what it stands for
 
 import msgspec
@@ -65,7 +65,7 @@ def test_gpus_are_listed_and_nvml_is_shut_down():
     assert nvml.users == 0
 
 
-def test_missing_or_broken_nvml_is_no_error():
+def test_gpu_detection_tolerates_missing_or_broken_nvml():
     assert nvidia_gpus(Nvml(loads=False)) == ("", ())
     broken = Nvml(H100, counts=False)
     assert nvidia_gpus(broken) == ("", ())
@@ -85,7 +85,7 @@ def test_missing_or_broken_nvml_is_no_error():
         ("NVIDIA", "NVIDIA"),
     ],
 )
-def test_a_gpu_has_a_short_name(name: str, model: str):
+def test_gpu_product_name_is_shortened_to_its_model(name: str, model: str):
     assert Gpu(name).model == model
 
 

@@ -1,4 +1,4 @@
-"""Production's shape: sharded engines, a salt for each user, and engines whose PIDs are equal."""
+"""Production-like deployments: sharded engines, one cache salt per user, and engines that have the same PID."""
 
 import cProfile
 import logging
@@ -51,7 +51,7 @@ def engine(agents):
         yield lambda name, tp: stack.enter_context(closing(Engine(agents.mesh(name), tp=tp, **how)))
 
 
-def test_requests_and_views_cost_no_more_calls_with_more_salts(agents, monkeypatch):
+def test_cpu_cost_of_requests_and_status_views_does_not_grow_with_salt_count(agents, monkeypatch):
     monkeypatch.setattr("kvmesh.queries.misses.SPACES_FRESH_S", 0.0)
     monkeypatch.setattr("kvmesh.node.agent.EXPIRY_SWEEP_S", 3600)
     monkeypatch.setattr("kvmesh.queries.cache_map.SAMPLE_CHUNKS", 200)
@@ -71,7 +71,7 @@ def test_requests_and_views_cost_no_more_calls_with_more_salts(agents, monkeypat
 
 
 @pytest.mark.parametrize("padding", [0, 9000], ids=["from entries", "from a snapshot"])
-def test_peer_map_lists_the_largest_namespaces_and_each_shard_and_counts_the_rest(agents, padding):
+def test_map_lists_the_largest_namespaces_and_each_shard_and_aggregates_the_rest(agents, padding):
     a, mesh = agents.start("a"), agents.mesh("a")
     for number in range(200):
         store(mesh, user(number), 3 if number == 50 else 2)
@@ -88,7 +88,7 @@ def test_peer_map_lists_the_largest_namespaces_and_each_shard_and_counts_the_res
     agents.wait_for(lambda: not b.node.discovery.map.sizes.sizes)
 
 
-def test_tp_sizes_share_after_many_salts(agents, engine):
+def test_kv_sharing_across_tp_sizes_still_works_after_many_cache_salts(agents, engine):
     agents.start("a")
     b, mesh = agents.start("b", join=("a",)), agents.mesh("a")
     for number in range(1100):
@@ -115,7 +115,7 @@ def test_namespace_description_is_dropped_with_its_last_chunk_and_connection(age
     assert idle.purge(tenant="acme")["chunks"] == 8
 
 
-def test_provenance_size_is_bounded_by_the_held_namespaces(agents):
+def test_provenance_file_does_not_grow_with_namespaces_that_hold_no_chunks(agents):
     node, sizes = Node(agents), []
     node.put(keys := chain(0, 8))
     for requests in (10, 600):
@@ -134,7 +134,7 @@ def test_provenance_size_is_bounded_by_the_held_namespaces(agents):
 
 
 @pytest.mark.parametrize("version", [12, 13])
-def test_engines_with_one_pid_are_told_apart(agents, monkeypatch, version):
+def test_agent_distinguishes_engines_that_have_the_same_pid(agents, monkeypatch, version):
     agent = agents.start("a")
     monkeypatch.setattr(connection, "AGENT_PROTOCOL_VERSION", version)
     for name, queue in (("busy", 9000), ("idle", 0)):
@@ -154,7 +154,7 @@ def failing(calls):
     return fail
 
 
-def test_a_failed_search_for_other_tp_sizes_keeps_the_hit_and_is_not_repeated(agents, engine, monkeypatch):
+def test_failed_lookup_of_other_tp_sizes_keeps_the_cache_hit_and_is_not_retried(agents, engine, monkeypatch):
     agents.start("a")
     monkeypatch.setattr(Mesh, "_model_spaces", failing(calls := []))
     loaded(engine("a", 8), "")
@@ -170,7 +170,7 @@ def test_a_failed_search_for_other_tp_sizes_keeps_the_hit_and_is_not_repeated(ag
         ("put", "drops this worker's saves", "KV cache again"),
     ],
 )
-def test_a_lasting_failure_is_logged_when_it_begins_and_when_it_ends(agents, engine, caplog, call, begun, ended):
+def test_persistent_failure_is_logged_once_at_onset_and_once_at_recovery(agents, engine, caplog, call, begun, ended):
     def serve(first):
         for number in range(first, first + 8):
             loaded(vllm, str(number), 17)

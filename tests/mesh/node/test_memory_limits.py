@@ -1,4 +1,4 @@
-"""How much memory a process may use, on trees of control groups as services, jobs and containers have them."""
+"""Detecting a process's memory limit in the cgroup hierarchies typical of services, batch jobs and containers."""
 
 from pathlib import Path
 
@@ -49,7 +49,7 @@ def test_smallest_limit_applies_and_unrelated_cgroups_do_not(tree: Path):
     assert look(tree, "0::/a/b") == Memory(32 * MIB, 4 * MIB)
 
 
-def test_memory_high_is_a_limit_as_well(tree: Path):
+def test_cgroup_memory_high_counts_as_a_limit(tree: Path):
     group(tree / "a", memory__max=str(64 * MIB), memory__high=str(48 * MIB), memory__current="0")
     assert look(tree, "0::/a").total_bytes == 48 * MIB
 

@@ -1,4 +1,6 @@
-"""A node that is named answers as its chunks are committed, and is read before the map has them."""
+"""Waiting for chunks on a specific node, as in a prefill-to-decode handover.
+
+The node reports chunks as it commits them, and they can be fetched before they appear in the cluster index."""
 
 import pytest
 
@@ -43,7 +45,7 @@ def test_handover_wait_gives_up_on_a_silent_node(agents):
 
 @pytest.mark.parametrize("is_late", [False, True], ids=["before the map has it", "after a long queue"])
 @pytest.mark.parametrize("is_silent", [True, False], ids=["silent", "slow"])
-def test_during_a_load_a_silent_node_is_given_up_and_a_slow_one_is_not(agents, monkeypatch, is_silent, is_late):
+def test_handover_load_abandons_an_unresponsive_node_but_waits_for_a_slow_one(agents, monkeypatch, is_silent, is_late):
     a, b = nodes(agents, a=16, b=16)
     keys, probes, responds = chain(1), [], b.agent.network.directory.responds
     if is_late:

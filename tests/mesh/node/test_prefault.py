@@ -1,4 +1,4 @@
-"""The arena's memory is taken by the agent, and what is in it stays."""
+"""Prefaulting: the agent allocates the arena's pages up front without changing their contents."""
 
 import os
 import resource
@@ -64,7 +64,7 @@ def test_engines_see_how_much_of_the_arena_is_allocated(arena: Arena, monkeypatc
         assert mapped.allocated_bytes() == size_bytes
 
 
-def test_a_put_takes_few_page_faults(agents):
+def test_put_into_a_prefaulted_arena_causes_few_page_faults(agents):
     agent = agents.start("a")
     assert prefault.prefault(agent.arena.fileno(), agent.arena.size_bytes, os.getppid())
     space = kvmesh.Namespace(model="m", revision="r", dtype="uint8", layers=16, kv_heads=8, head_dim=128)

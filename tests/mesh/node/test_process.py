@@ -1,4 +1,4 @@
-"""What a node says of the addresses that it shall join."""
+"""The warnings and errors that a node reports about its ``--join`` addresses."""
 
 import asyncio
 import socket
@@ -25,7 +25,7 @@ def test_loopback_node_warns_once_about_each_remote_join_address(
     assert "this node listens on loopback only" in caplog.text
 
 
-def test_a_peer_that_hangs_does_not_hide_another_ones_refusal(agents):
+def test_join_timeout_on_one_seed_does_not_mask_a_wrong_key_error_from_another(agents):
     discovery = agents.start("a", join=("b", "c")).node.discovery
 
     def refusal():

@@ -1,4 +1,4 @@
-"""The last engine host goes away with its drives, and a cache node with a disk keeps its cache."""
+"""Scale to zero: when the last engine host and its disks go away, a cache node with a disk preserves the cache."""
 
 import threading
 
@@ -38,7 +38,7 @@ def terminate(node):
     ],
     ids=["room in memory", "one chunk of memory", "room on disk", "a long prompt", "host with disk", "from its disk"],
 )
-def test_a_cache_node_has_the_whole_drain_on_disk_when_the_host_exits(agents, how):
+def test_cache_node_persists_all_drained_chunks_before_the_engine_host_exits(agents, how):
     cache, host = cluster(agents, **how)
     agents.run(host.agent.leave())
     crashed = cache.snapshot()
@@ -49,7 +49,7 @@ def test_a_cache_node_has_the_whole_drain_on_disk_when_the_host_exits(agents, ho
     assert sum(map(cache.get, how.get("prompts", PROMPTS))) == 48
 
 
-def test_a_cache_node_confirms_no_chunk_before_it_is_written(agents):
+def test_cache_node_acknowledges_drained_chunks_only_after_writing_them_to_disk(agents):
     _, host = cluster(agents, prompts=PROMPTS[:1])
     draining = threading.Thread(target=host.mesh.drain)
 
@@ -61,7 +61,7 @@ def test_a_cache_node_confirms_no_chunk_before_it_is_written(agents):
     draining.join(10)
 
 
-def test_a_small_disk_gets_the_most_valuable_chunks_and_the_rest_is_logged(agents, caplog):
+def test_drain_to_a_small_disk_keeps_the_most_valuable_chunks_and_logs_the_loss(agents, caplog):
     ephemeral = {"host_disks": (256,), "has_ephemeral_disks": True, "host_memory": 16}
     cache, host = cluster(agents, cache_memory=64, cache_disk=16, **ephemeral)
     host.mesh.keep(PROMPTS[0], 1000)
@@ -71,7 +71,7 @@ def test_a_small_disk_gets_the_most_valuable_chunks_and_the_rest_is_logged(agent
     assert "16 chunks are on 1 peers; 32 were lost" in caplog.text
 
 
-def test_the_disk_evicts_a_drains_coldest_chunks_first(agents):
+def test_cache_node_disk_evicts_the_coldest_drained_chunks_first(agents):
     cache, host = cluster(agents, cache_memory=64, cache_disk=48)
     terminate(host)
     agents.run(cache.agent.adopter._write_through.restore_order())
@@ -80,14 +80,14 @@ def test_the_disk_evicts_a_drains_coldest_chunks_first(agents):
     assert [agents.do(lambda keys=keys: cache.agent.disk.prefix_length(keys, 0)) for keys in PROMPTS] == [0] + [4] * 11
 
 
-def test_shutdown_saves_the_cache_to_a_persistent_disk(agents):
+def test_host_with_a_persistent_disk_does_not_drain_to_the_cache_node_on_shutdown(agents):
     cache, host = cluster(agents, host_disks=(256,))
     terminate(host)
 
     assert sum(map(cache.count, PROMPTS)) == 0
 
 
-def test_ephemeral_disks_without_a_peer_log_the_loss_and_serve_a_restart(agents, caplog):
+def test_shutdown_without_peers_warns_and_saves_to_the_ephemeral_disk_for_a_restart(agents, caplog):
     host = Node(agents, "host", has_ephemeral_disks=True, disk_write="asked")
     host.put(PROMPTS[0])
     terminate(host)
@@ -97,7 +97,7 @@ def test_ephemeral_disks_without_a_peer_log_the_loss_and_serve_a_restart(agents,
     assert host.get(PROMPTS[0]) == 4
 
 
-def test_a_dry_run_counts_the_disks_of_cache_nodes(agents, capsys, monkeypatch):
+def test_drain_dry_run_counts_free_disk_space_on_cache_nodes(agents, capsys, monkeypatch):
     _, host = cluster(agents)
     ran = Cli(capsys, monkeypatch)("drain", "--dry-run", "--agent", host.mesh.socket)
 

@@ -1,4 +1,6 @@
-"""A second copy never displaces a last one: in drains, on disks, or in dry runs."""
+"""Second copies (spare replicas of a session's chunks) never displace the only copy of another chunk.
+
+The tests cover drains, disks and drain dry runs."""
 
 import json
 
@@ -34,7 +36,7 @@ def nodes(agents):
     return a, b
 
 
-def test_an_older_chunk_of_a_drain_replaces_a_second_copy(agents, nodes):
+def test_drained_chunk_evicts_a_second_copy_even_if_the_copy_is_newer(agents, nodes):
     a, b = nodes
     c = Node(agents, "c", (), join=("a", "b"))
     c.put(old := chain(3, 4))
@@ -54,7 +56,7 @@ def test_a_second_copy_becomes_an_ordinary_chunk_when_its_original_drains(agents
 
 
 @pytest.mark.parametrize("is_original_indexed", [True, False])
-def test_a_draining_node_offers_no_second_copy_in_place_of_a_last_one(agents, nodes, is_original_indexed):
+def test_drained_second_copy_never_evicts_the_only_copy_of_another_chunk(agents, nodes, is_original_indexed):
     a, b = nodes
     c = Node(agents, "c", (), join=("a", "b"))
     c.put(own := chain(3, 8))
@@ -78,7 +80,7 @@ def test_a_stopping_agent_writes_no_second_copy_to_its_disk(agents):
     assert (b.count(own), b.count(SESSION)) == (8, 0)
 
 
-def test_a_dry_run_counts_second_copies_as_free_memory(nodes, capsys, monkeypatch):
+def test_drain_dry_run_counts_second_copies_as_free_memory(nodes, capsys, monkeypatch):
     cli, half_bytes = Cli(capsys, monkeypatch), 8 * SPACE.chunk_bytes
     of_a, of_b = (json.loads(cli("drain", "--dry-run", "--json", "--agent", node.mesh.socket).out) for node in nodes)
 

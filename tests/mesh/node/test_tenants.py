@@ -53,7 +53,7 @@ def test_top_and_metrics_show_bytes_evictions_and_hit_rate_by_tenant(agents, quo
     assert f'kvmesh_tenant_prompt_tokens_total{{source="computed",tenant="{name}"}} 5' in text
 
 
-def test_a_salt_has_a_quota_and_never_appears_in_clear(agents):
+def test_per_salt_quota_applies_without_exposing_the_salt_in_plaintext(agents):
     node = Node(agents, disks=(), quotas=("s3cret=25%",), quota_by="salt")
     quiet, loud = (replace(SPACE, tenant=salted("", salt)) for salt in ("0ther", "s3cret"))
     node.put(keys := chain(99, 8, quiet), quiet)
@@ -66,7 +66,7 @@ def test_a_salt_has_a_quota_and_never_appears_in_clear(agents):
     assert "0ther" not in shown
 
 
-def test_invented_salts_leave_all_tables_bounded_and_the_totals_right():
+def test_many_distinct_salts_keep_tenant_tables_bounded_and_totals_correct():
     table = tenants.Tenants(
         lambda space_id: Origin(space_id, "", "", "", "", space_id.decode()), list, None, by_salt=True
     )

@@ -1,4 +1,6 @@
-"""A chat template gets the same from our query to ``/tokenize`` as from the request itself, by vLLM's own functions."""
+"""kvmesh's ``/tokenize`` query gives the chat template the same input as the original request does.
+
+Both inputs are computed with vLLM's own functions."""
 
 import copy
 import json

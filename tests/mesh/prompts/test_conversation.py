@@ -1,4 +1,4 @@
-"""Agents' conversations become the chat messages that an engine's template gets."""
+"""Converting LLM agents' conversations into the chat messages that an engine's chat template receives."""
 
 import msgspec
 import pytest
@@ -52,11 +52,11 @@ def tokenized(request, number=0):
 @pytest.mark.parametrize(
     "request_", [anthropic(), anthropic([{"type": "text", "text": "the file"}]), RESPONSES, {"messages": CHAT}]
 )
-def test_tool_calls_and_thinking_are_no_media(request_):
+def test_tool_calls_and_thinking_blocks_are_tokenized_and_not_treated_as_media(request_):
     assert tokenized(request_) == ({"messages": CHAT}, ([1], 0, True))
 
 
-def test_an_image_in_a_tools_result_ends_what_is_tokenized():
+def test_tokenization_stops_at_an_image_in_a_tool_result():
     query, tokens = tokenized(anthropic([{"type": "text", "text": "the file"}, IMAGE]))
     assert (query["messages"], tokens.is_whole, tokens.more_tokens > 1000) == (CHAT[:4], False, True)
 
@@ -65,23 +65,23 @@ def test_anthropic_request_without_system_prompt_is_recognized_by_its_blocks():
     assert tokenized({"messages": anthropic()["messages"]})[0]["messages"] == CHAT[1:]
 
 
-def test_text_parts_of_responses_get_the_type_that_tokenize_takes():
+def test_responses_api_input_text_parts_are_converted_to_chat_text_parts():
     query, _ = tokenized({"input": [{"role": "user", "content": [{"type": "input_text", "text": "hi"}]}]})
     assert query["messages"] == [{"role": "user", "content": [{"type": "text", "text": "hi"}]}]
 
 
-def test_reasoning_content_gets_the_name_that_the_template_reads():
+def test_reasoning_content_field_is_passed_to_the_chat_template_as_reasoning():
     query, _ = tokenized({"messages": [{"role": "assistant", "reasoning_content": "hm"}]})
     assert query["messages"][0]["reasoning"] == "hm"
 
 
-def test_namespaces_and_custom_tools_are_shown_as_functions():
+def test_namespaced_and_custom_tools_are_converted_to_function_tools():
     group = {"type": "namespace", "name": "fs", "tools": [{"type": "function", "name": "read"}]}
     query, _ = tokenized({"input": "hi", "tools": [group, {"type": "custom", "name": "patch"}, {"type": "web_search"}]})
     assert [tool["function"]["name"] for tool in query["tools"]] == ["fs__read", "patch"]
 
 
-def test_a_later_system_message_stays_in_place_unless_the_template_refuses_that():
+def test_mid_conversation_system_message_is_merged_only_if_the_template_rejects_it():
     request = {"system": "rules", "messages": [CHAT[1], {"role": "system", "content": ", reminder"}]}
     assert [one["content"] for one in tokenized(request)[0]["messages"]] == ["rules", "fix it", ", reminder"]
     assert [one["content"] for one in tokenized(request, 1)[0]["messages"]] == ["rules, reminder", "fix it"]

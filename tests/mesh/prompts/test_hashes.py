@@ -14,7 +14,7 @@ def hashes(body, scope=b"", key=b""):
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_each_turn_has_the_tags_of_the_earlier_ones(path):
+def test_prefix_hashes_of_a_later_turn_include_the_hash_of_every_earlier_turn(path):
     *earlier, last = map(hashes, BY_PATH[path]())
     assert [one.tag in last.prefixes for one in earlier] == [True] * 4
     assert len({one.tag for one in (*earlier, last)}) == 5
@@ -22,7 +22,7 @@ def test_each_turn_has_the_tags_of_the_earlier_ones(path):
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_other_conversations_have_other_tags(path):
+def test_prompt_hash_matches_no_prefix_hash_of_another_conversation(path):
     one, other = (hashes(next(BY_PATH[path](seed))) for seed in (1, 2))
     assert one.tag not in other.prefixes
 

@@ -1,4 +1,4 @@
-"""The client's protocol: what it says arrives, what does not follow it is refused."""
+"""The client-agent wire protocol: valid messages round-trip, and malformed ones are rejected."""
 
 import contextlib
 
@@ -72,7 +72,7 @@ def test_frames_are_reassembled_from_any_split_of_the_stream(cuts: list[int]) ->
     assert [p.decode_request(body) for body in bodies] == REQUESTS
 
 
-def test_a_frame_beyond_the_bound_is_refused_before_it_is_read() -> None:
+def test_oversized_frame_is_rejected_before_its_body_is_read() -> None:
     length = AGENT_FRAME_BYTES_MAX + 1
     for body in (b"", bytes(length)):  # the second one has come whole
         with pytest.raises(ProtocolError, match="exceeds the limit"):
@@ -158,7 +158,7 @@ def test_invalid_namespace_error_names_the_field(document: bytes, named: str) ->
         spaces.namespace_from_json(document)
 
 
-def test_renewals_per_message_are_bounded() -> None:
+def test_message_with_too_many_lease_renewals_is_rejected() -> None:
     (body,) = FrameReader().feed(p.frame(p.RenewLeasesRequest(1, [(0, 0)] * (RENEWALS_PER_MESSAGE_MAX + 1))))
     with pytest.raises(ProtocolError):
         p.decode_request(body)

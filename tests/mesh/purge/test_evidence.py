@@ -1,4 +1,4 @@
-"""A purge is complete only on evidence."""
+"""A purge reports itself complete only when responses confirm it, never because a response or an agent is missing."""
 
 from contextlib import closing
 
@@ -34,7 +34,7 @@ def test_missing_response_never_counts_as_a_successful_purge(agents, lost):
     ("hint", "outcome"),
     [({"label": "7", "keep_s": 1e9}, (8, True)), ({"label": "7", "kep_s": 1}, (8, True)), ({"label": 7}, (0, False))],
 )
-def test_invalid_hint_does_not_lose_its_label(agents, hint, outcome):
+def test_purge_by_label_after_an_invalid_hint_finds_the_chunks_or_is_incomplete(agents, hint, outcome):
     node = Node(agents, disks=())
     with closing(Engine(agents.mesh("a"))) as engine:
         engine.ask(range(65), 1, kv_transfer_params={"kvmesh": hint})
@@ -57,7 +57,7 @@ def test_purge_with_a_typo_exits_with_0_and_suggests_names(agents, capsys, monke
 
 
 @pytest.mark.parametrize("starts_alone", [False, True])
-def test_a_former_name_stays_gone_when_the_renamed_node_is_away(agents, starts_alone):
+def test_purge_reports_an_offline_renamed_node_only_under_its_new_name(agents, starts_alone):
     peer, node = Node(agents, "a"), Node(agents, "old", join=("a",))
     known = peer.agent.held.provenance.known_agents.by_name
     agents.wait_for(lambda: "old" in known)

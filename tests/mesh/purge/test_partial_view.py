@@ -1,4 +1,4 @@
-"""Being alone, or among few, is no evidence: purge, map, top and the web UI say when a node's view is not whole."""
+"""A node that sees few or no peers may be missing some: purge, map, top and the web UI report an incomplete view."""
 
 import json
 import urllib.request
@@ -52,7 +52,7 @@ def test_a_purge_through_a_restarted_node_fails_until_a_former_peer_is_back(agen
     assert (ran.code, "4 chunks" in ran.out) == (0, True)
 
 
-def test_a_controller_does_not_vouch_for_a_restarted_agent(agents, restarted):
+def test_purge_via_controller_is_incomplete_while_a_restarted_agent_lacks_its_peers(agents, restarted):
     controller = agents.start_controller("c", join=("a",))
     agents.wait_for(lambda: "a" in controller.discovery.agents())
 
@@ -77,7 +77,7 @@ def test_gone_flag_completes_a_purge_through_a_restarted_node(cli, restarted):
 
 
 @pytest.mark.parametrize("had_peer", [False, True])
-def test_a_node_that_was_alone_before_its_restart_is_the_whole_cluster(agents, cli, had_peer):
+def test_purge_succeeds_on_a_restarted_node_that_had_no_peers_before_the_restart(agents, cli, had_peer):
     node = Node(agents, "a", ())
     if had_peer:
         peer = Node(agents, "b", (), join=("a",))
@@ -90,14 +90,14 @@ def test_a_node_that_was_alone_before_its_restart_is_the_whole_cluster(agents, c
 
 
 @pytest.mark.parametrize("text", [b"", b"\xff", b'{"peers": 7}', b'{"peers": ["\xff"]}'])
-def test_an_unreadable_file_of_peers_does_not_stop_the_start(agents, cli, text):
+def test_corrupt_peers_file_does_not_prevent_startup(agents, cli, text):
     (agents.directory / "a.peers").write_bytes(text)
 
     assert purge(cli, Node(agents, "a", ())).code == 0
 
 
 @pytest.mark.parametrize("command", ["map", "top", "nodes"])
-def test_each_view_reports_missing_peers_in_text_and_json(cli, restarted, command):
+def test_status_commands_report_missing_peers_in_text_and_json(cli, restarted, command):
     agent = f"--agent={restarted.mesh.socket}"
     assert RESTARTED in cli(command, agent).err
 
@@ -107,7 +107,7 @@ def test_each_view_reports_missing_peers_in_text_and_json(cli, restarted, comman
 
 
 @pytest.mark.cluster
-def test_a_crashed_first_node_remembers_its_peers_and_shows_the_gap_in_the_web_ui(tmp_path):
+def test_seed_node_restarted_after_a_crash_reports_missing_peers_in_the_web_ui(tmp_path):
     with Cluster(tmp_path) as cluster:
         first = cluster.agent("a")
         peer = cluster.agent("b", join=[first.gossip_address])
@@ -123,7 +123,7 @@ def test_a_crashed_first_node_remembers_its_peers_and_shows_the_gap_in_the_web_u
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("membership", ["gossip", "static"])
-def test_a_purge_fails_while_a_seed_refuses_a_node_that_has_other_peers(tmp_path, cli, membership):
+def test_purge_fails_if_one_seed_rejects_the_node_even_though_it_has_other_peers(tmp_path, cli, membership):
     flags = {}
     for name in ("right", "wrong"):
         Keyring([generate_key()]).save(tmp_path / name)

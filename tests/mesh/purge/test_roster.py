@@ -1,4 +1,4 @@
-"""The roster's exchanges with peers that do not answer."""
+"""Exchanging the roster (the agents that a purge must reach) with peers that fail to respond."""
 
 import asyncio
 from collections import Counter
@@ -81,7 +81,7 @@ def test_a_failing_peer_is_logged_once_and_retried_slowly_until_it_answers(peers
 
 
 @pytest.mark.parametrize("name", ["0", "new"], ids=["restarted", "joined"])
-def test_failing_peers_do_not_delay_one_that_has_just_started(peers, name):
+def test_failing_peers_do_not_delay_the_roster_exchange_with_a_newly_started_peer(peers, name):
     for failing in map(str, range(20)):
         peers.join(failing)
         peers.broken[failing] = None

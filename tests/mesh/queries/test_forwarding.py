@@ -19,7 +19,7 @@ from tests.mesh.tiers.support import chain
         ("controller", LocateQuery(pack_keys(chain(0)))),
     ],
 )
-def test_no_query_is_forwarded_to_the_own_address(agents, monkeypatch, role, query):
+def test_node_never_forwards_a_query_to_its_own_address(agents, monkeypatch, role, query):
     discovery = agents.start("a").node.discovery
     [own] = agents.do(discovery.members)
     former, served, answer = replace(own, name="former", role=role, state="suspect"), [], MemoryTransport.answer

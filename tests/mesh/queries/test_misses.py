@@ -1,4 +1,4 @@
-"""The reasons of chunks of which the map has forgotten some."""
+"""Miss reasons for an evicted prompt when the cluster index has lost the eviction records of some of its chunks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def reasons(forgotten: range) -> list[tuple[Reason, int]]:
     return [(miss.reason, miss.chunks) for miss in MissReasons(discovery).find(CHAIN, 0, Reason.ABSENT, SPACE)]
 
 
-def test_evicted_prompt_has_reason_evicted_even_if_one_eviction_is_forgotten() -> None:
+def test_miss_reason_stays_evicted_across_a_short_gap_in_the_eviction_records() -> None:
     evicted = [(Reason.EVICTED, 15), (Reason.ABSENT, 5)]
     assert reasons(range(0)) == evicted
     assert reasons(range(FORGOTTEN_MAX)) == evicted

@@ -1,4 +1,4 @@
-"""What the cluster says about itself, and how the questions reach it."""
+"""The query handler: responses to cluster status and cluster key queries, and how those queries are dispatched."""
 
 from __future__ import annotations
 
@@ -105,14 +105,14 @@ def test_nodes_lists_gossip_details_of_a_member():
     assert (node["epoch"], node["seq"]) == (EPOCH, 7)
 
 
-def test_static_member_has_head_age_of_its_last_ping():
+def test_journal_head_age_of_a_static_member_is_the_time_since_its_last_ping():
     with VirtualClock() as clock, clock.stopped():
         node = nodes(member("b"))["b"]
     assert node["head_age_s"] == pytest.approx(5)
     assert (node["gossip_address"], node["incarnation"], node["public_key"]) == (None, 0, None)
 
 
-def test_own_head_age_is_zero_and_a_controller_has_none():
+def test_journal_head_age_is_zero_for_the_local_node_and_none_for_a_controller():
     found = nodes(member("a"), member("c", role="controller", head=None, head_at=1.0))
     assert (found["a"]["head_age_s"], found["a"]["rtt_s"]) == (0.0, None)
     assert (found["c"]["head_age_s"], found["c"]["seq"]) == (None, 0)
@@ -130,7 +130,7 @@ def test_serf_agent_is_listed_without_kvmesh_fields():
     assert (node["head_age_s"], node["chunks"], node["meta"]) == (None, 0, {"dc": "x"})
 
 
-def test_keys_query_is_answered_asynchronously():
+def test_cluster_key_query_is_answered_asynchronously():
     discovery = FakeDiscovery()
     asked = handler(discovery)
     answer = asked.answer(queries.encode(queries.KeysQuery("install", KEY)))
@@ -141,14 +141,14 @@ def test_keys_query_is_answered_asynchronously():
 
 
 @pytest.mark.parametrize("question", [["keys", "burn", KEY], ["keys", "use", b"k" * 33], ["keys"], ["keys", "use", 1]])
-def test_malformed_keys_query_is_rejected(question: list[Any]):
+def test_malformed_cluster_key_query_is_rejected(question: list[Any]):
     import msgspec
 
     with pytest.raises(ProtocolError):
         handler(FakeDiscovery()).answer(msgspec.msgpack.encode(question))
 
 
-def test_keys_query_does_not_block_other_requests(tmp_path: Path):
+def test_cluster_key_query_does_not_block_other_requests(tmp_path: Path):
     with LocalAgents(tmp_path) as agents:
         agent = agents.start("a")
         mesh = agents.mesh("a")

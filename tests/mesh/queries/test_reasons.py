@@ -1,5 +1,6 @@
-"""Each reason why chunks are not there, by its real cause. The hit, the counters, the last gets and *explain* say the
-same word."""
+"""Cache miss reasons, each triggered by its real cause.
+
+The result of the get, the counters, the log of recent gets and ``kvmesh explain`` must all report the same reason."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The replay of traces: small ones with results computed by hand, and the policies."""
+"""The trace replay simulator: small traces with known expected results, and a comparison of routing policies."""
 
 from __future__ import annotations
 
@@ -65,13 +65,13 @@ def busy(link_bytes_per_s: float, *rows: tuple[float, list[int]]) -> dict[str, A
     return run.document()
 
 
-def test_readers_share_a_link_and_nobody_fetches_if_computing_is_faster() -> None:
+def test_concurrent_fetches_share_bandwidth_and_are_skipped_if_prefill_is_faster() -> None:
     found = busy(1e6 / 0.03, (0, [1, 2]), *[(1, [1, 2])] * 3)  # 30 ms a chunk, or 100 ms to compute it
     assert found["bytes_moved"] == 4_000_000
     assert found["ttft_s"]["p50"] == pytest.approx(2 * 0.061 + 0.001)
 
 
-def test_a_fetch_ends_at_its_deadline() -> None:
+def test_simulated_link_cuts_off_a_transfer_at_its_deadline() -> None:
     now, alarms, cut = [0.0], [], []
     link = SimulatedLink(lambda: now[0], lambda at, call: alarms.append((at, call)))
     link.send(1.0, 1.5, cut.append)
@@ -82,7 +82,7 @@ def test_a_fetch_ends_at_its_deadline() -> None:
     assert (cut, now[0]) == (pytest.approx([0.25, 0.0]), pytest.approx(2.75))
 
 
-def test_conversations_that_move_are_stored_about_once() -> None:
+def test_evicting_duplicate_chunks_first_raises_the_local_hit_rate() -> None:
     """The one that stays on its node is the oldest there."""
     trace = requests((0, [1, 2]), (1, [9]), (2, [3, 4]), (3, [3, 4]), (4, [5, 6]), (5, [9]), (6, [1, 2]))
 
@@ -118,24 +118,24 @@ def test_disk_holds_chunks_evicted_from_memory() -> None:
     assert with_disk(trace, writes_all=True, rate=1e6)["hit_rate"] == 0, "computing is faster"
 
 
-def test_a_peer_reads_from_a_disk() -> None:
+def test_replay_fetches_chunks_from_a_peers_disk() -> None:
     trace = requests((0, [1, 2, 3]), (1, [7]), (2, [4, 5, 6]), (3, [1, 2, 3]))
     found = with_disk(trace, writes_all=True, nodes=2)
     assert (found["disk_hit_rate"], found["bytes_moved"]) == (0, 3_000_000)
 
 
-def test_a_peer_sends_what_it_has_in_memory_though_the_rest_is_on_a_slow_disk() -> None:
+def test_replay_fetches_only_the_in_memory_prefix_if_the_peers_disk_is_too_slow() -> None:
     trace = requests((0, [1, 2, 3]), (1, [7]), (2, [4]), (3, [1, 2, 3]))
     assert with_disk(trace, writes_all=True, nodes=2, rate=1e6)["bytes_moved"] == 2_000_000
 
 
-def test_a_node_fetches_a_prefix_from_a_peers_memory_and_reads_the_rest_from_its_disk() -> None:
+def test_replay_combines_a_prefix_from_peer_memory_with_the_rest_from_local_disk() -> None:
     trace = requests((0, [1, 2, 3]), (1, [1, 2]), (2, [4, 5, 6]), (3, [1, 2]), (4, [1, 2, 3]))
     found = with_disk(trace, writes_all=True, nodes=2, rate=MACHINE.link_bytes_per_s / 2)
     assert (found["bytes_moved"], found["disk_hit_rate"]) == (4_000_000, 1 / 13)
 
 
-def test_turn_counts_as_followed_if_it_is_prefix_of_later_request() -> None:
+def test_simulated_retention_hints_target_turns_that_a_later_request_extends() -> None:
     trace = requests((0, [1, 2, 3]), (1, [1, 2, 9]), (2, [1, 2, 3, 4]), (3, [1, 2, 3, 4, 5]), (4, [7, 8]), (5, [7, 8]))
     assert followed(trace, 100) == {0, 2}
     trace = made(300)
@@ -155,12 +155,12 @@ def test_turn_with_retention_hint_is_retained() -> None:
     assert found == [0, 2 / 9]
 
 
-def test_hit_rate_matches_single_cache_if_capacity_suffices() -> None:
+def test_hit_rate_matches_one_unbounded_cache_if_capacity_suffices() -> None:
     trace = made(300)
     assert replayed(trace, nodes=4)["hit_rate"] >= 0.99 * unbounded(trace, 100)[0]
 
 
-def test_no_policy_beats_ours_by_more_than_chance() -> None:
+def test_kvmesh_policy_balances_load_and_is_within_5_percent_of_best_median_ttft() -> None:
     trace = made(300)
     speed = 60 * 0.7 * 4 * MACHINE.prefill_tokens_per_s / unbounded(trace, 100)[1]
     found = {}
@@ -186,7 +186,7 @@ def write(path: Path, trace: list[TracedRequest]) -> Path:
     return path
 
 
-def test_trace_reader_accepts_export_formats(tmp_path: Path) -> None:
+def test_trace_reader_accepts_json_lines_json_arrays_and_a_byte_order_mark(tmp_path: Path) -> None:
     row = '{"timestamp": 27482.0, "input_length": 6955.0, "output_length": 52.0, "hash_ids": [46.0, 47]}'
     expected = [TracedRequest(27482.0, 6955, 52, [46, 47])] * 2
     texts = {"lines": f"{row}\n\n{row}\n", "list": f"[{row},\n {row}]", "mark": f"\ufeff{row}\r\n{row}"}
@@ -240,7 +240,7 @@ def test_cache_nodes_serve_what_the_engine_nodes_evict_and_get_no_requests() -> 
     assert found[2]["load"]["mean"] == found[2]["load"]["busiest"]
 
 
-def test_quotas_protect_a_tenant_of_a_trace_from_a_flood(cli: Cli, tmp_path: Path) -> None:
+def test_replayed_quota_protects_a_tenants_hit_rate_from_a_noisy_neighbour(cli: Cli, tmp_path: Path) -> None:
     def row(at: int, tenant: object, first: int) -> str:
         ids = [first, first + 1]
         return json.dumps(
@@ -259,7 +259,7 @@ def test_quotas_protect_a_tenant_of_a_trace_from_a_flood(cli: Cli, tmp_path: Pat
     assert (hit_rates(), hit_rates("--quota=7=10%")) == ({"7": 0, "chat": 0}, {"7": 0, "chat": 0.75})
 
 
-def test_later_positions_prefill_slower_so_that_a_slow_fetch_pays() -> None:
+def test_prefill_slowdown_on_long_prompts_makes_a_slow_fetch_worthwhile() -> None:
     trace = requests((0, [*range(1000)]), (5000, [*range(1001)]))  # 100 s at the rate of the start
     flat = msgspec.structs.replace(MACHINE, link_bytes_per_s=5e6)  # 200 s
 
@@ -272,7 +272,7 @@ def test_later_positions_prefill_slower_so_that_a_slow_fetch_pays() -> None:
     assert found == [(0, pytest.approx(100.1)), (1e9, pytest.approx(600))]
 
 
-def test_replay_command_takes_prefill_halves_at(cli: Cli, tmp_path: Path) -> None:
+def test_prefill_halves_at_flag_slows_the_simulated_prefill_of_long_prompts(cli: Cli, tmp_path: Path) -> None:
     trace = tmp_path / "trace.jsonl"
     trace.write_bytes(msgspec.json.encode(TracedRequest(0, 10_240, 1, [*range(20)])))
     ran = cli("replay", trace, "--prefill", 1024, "--prefill-halves-at", 10_240, "--json")
@@ -281,7 +281,7 @@ def test_replay_command_takes_prefill_halves_at(cli: Cli, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(("room", "is_short"), [(10, True), (1000, False)])
-def test_nodes_report_that_memory_is_short_if_they_prefill_evicted_chunks(room, is_short):
+def test_simulated_node_reports_memory_pressure_when_it_recomputes_evicted_chunks(room, is_short):
     run = Replay(1, room, MACHINE, POLICIES["kvmesh"], Random(1))
     run.run(requests(*((at_s, [*range(at_s % 4 * 10, at_s % 4 * 10 + 8)]) for at_s in range(20))))
     assert (run.nodes["n1"].load.evicted_share > 0.5) == is_short

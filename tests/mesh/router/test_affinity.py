@@ -50,7 +50,7 @@ def prompt(tokens=600):
     return random.choices(range(1000), k=tokens)
 
 
-def test_second_turns_return_to_the_engine_of_the_first():
+def test_second_turn_is_routed_to_the_engine_that_served_the_first_turn():
     host, system = Host(), prompt(32)
     chats = [system + prompt() for _ in range(8)]
     first = []
@@ -63,26 +63,26 @@ def test_second_turns_return_to_the_engine_of_the_first():
 
 
 @pytest.mark.parametrize(("queue_tokens", "max_wait_s", "stays"), [(1500, 9, True), (5000, 9, False), (1500, 1, False)])
-def test_a_conversation_leaves_an_engine_that_is_much_busier(queue_tokens, max_wait_s, stays):
+def test_session_affinity_is_dropped_when_the_engine_is_much_busier(queue_tokens, max_wait_s, stays):
     host, chat = Host(max_wait_s), prompt()
     url = host.select(chat).engine.url
     host.report(**{url: {"queue_tokens": queue_tokens}})
     assert (host.select(chat).engine.url == url) == stays
 
 
-def test_the_queue_of_a_prefill_engine_does_not_count_for_its_neighbour():
+def test_prefill_engine_queue_does_not_count_against_a_decoder_on_the_same_host():
     host = Host(2, a={"role": "prefill", "queue_tokens": 20_000}, b={"role": "decode"})
     assert host.select(prompt(20)).engine.url == "b"
 
 
 @pytest.mark.parametrize("revision", [SPACE.revision, "older"])
-def test_engines_of_one_host_are_paired_only_if_their_weights_match(revision):
+def test_colocated_prefill_and_decode_engines_are_paired_only_if_weights_match(revision):
     host = Host(a={"role": "prefill", "space": replace(SPACE, revision=revision)}, b={"role": "decode"})
     assert (host.select(prompt()).prefill is not None) == (revision == SPACE.revision)
 
 
 @pytest.mark.parametrize("role", ["decode", "both"])
-def test_max_wait_covers_the_prefill_queue_unless_the_decoder_may_prefill(role):
+def test_prefill_queue_over_max_wait_gives_429_unless_the_decoder_can_prefill(role):
     decision = Host(2, a={"role": "prefill", "queue_tokens": 5000}, b={"role": role}).select(prompt())
     if role == "decode":
         assert (decision.status, decision.headers["Retry-After"]) == (429, "3")
@@ -100,7 +100,7 @@ def ranks(host, *reports):
     return text
 
 
-def test_data_parallel_ranks_are_engines_and_reports_pass_unchanged():
+def test_dp_ranks_are_routed_separately_and_their_reports_are_relayed_verbatim():
     host, chats = Host(), [prompt() for _ in range(30)]
     assert b'{"rank":1,"later field":7}' in ranks(host, b"{}", b'{"rank":1,"later field":7}')
     first = [host.select(chat).engine for chat in chats]
@@ -108,7 +108,7 @@ def test_data_parallel_ranks_are_engines_and_reports_pass_unchanged():
     assert ([host.select(chat + prompt()).engine for chat in chats], len(host.pool.servers())) == (first, 1)
 
 
-def test_ranks_that_cannot_be_selected_share_their_queue():
+def test_dp_ranks_that_are_not_individually_addressable_share_one_queue_estimate():
     ranks(host := Host(max_wait_s=2), *[b""] * 8)
     for _ in range(8):
         decision = host.select(prompt(1000))
@@ -117,7 +117,7 @@ def test_ranks_that_cannot_be_selected_share_their_queue():
 
 
 @pytest.mark.parametrize(("weight", "stays"), [(DEFAULT.gpu_copy_weight, True), (1, False)])
-def test_a_conversation_stays_in_its_gpu_though_its_host_has_it(weight, stays):
+def test_session_stays_on_its_gpu_even_if_another_engine_could_load_it_from_ram(weight, stays):
     """Its engine has a queue of 1 s. The other one would copy it for 0.5 s, and evict as much."""
     host, chat = Host(), prompt(40 * SPACE.chunk_tokens)
     bus_bytes_per_s = 40 * SPACE.chunk_bytes / 0.5

@@ -1,4 +1,4 @@
-"""The node for a request, by the map and by the loads that agents report."""
+"""Routing decisions: choosing a request's node from the cluster index and the loads that agents report."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_node_whose_queue_exceeds_max_wait_is_skipped(cluster: ClusterMap) -> No
     assert patient.decide(InferenceRequest("m", is_inference=False), IDLE).engine.node in IDLE
 
 
-def test_requests_with_images_spread_though_their_texts_are_short(cluster: ClusterMap) -> None:
+def test_image_tokens_count_as_load_so_short_text_requests_are_balanced(cluster: ClusterMap) -> None:
     decide = Decider(cluster, a=load(), b=load(100)).decide
     nodes = [
         decide(InferenceRequest("m", "", range(1000, 1010), more_tokens=1000), IDLE, stays_open=True).engine.node
@@ -113,7 +113,7 @@ def test_requests_with_images_spread_though_their_texts_are_short(cluster: Clust
     assert sorted(nodes) == ["a"] * 3 + ["b"] * 3
 
 
-def test_the_holder_shares_a_prefix_when_it_has_more_requests_that_decode(cluster: ClusterMap) -> None:
+def test_request_goes_to_a_peer_when_the_prefix_holder_has_more_running_requests(cluster: ClusterMap) -> None:
     request = InferenceRequest("m", "", TOKENS)
     for running, node in (({"a": 1, "b": 1}, "a"), ({"a": 1, "b": 0}, "b")):
         assert Decider(cluster, a=load(), b=load(a=1e6)).decide(request, running).engine.node == node
@@ -149,7 +149,9 @@ def test_engine_without_agent_is_assumed_to_cache_its_prompts_and_fetch_nothing(
 
 
 @pytest.mark.parametrize(("bytes_per_s", "has_output", "copies"), [(1.0, True, 1), (1e12, True, 0), (1.0, False, 0)])
-def test_a_served_session_that_is_slow_to_move_gets_a_second_copy(cluster, bytes_per_s, has_output, copies):
+def test_session_that_is_slow_to_fetch_is_replicated_after_its_request_is_served(
+    cluster, bytes_per_s, has_output, copies
+):
     router, asked = Decider(cluster, a=load(), b=load(10**6, a=bytes_per_s)), []
     selector = router._proxy.selector
     selector.copy_session = lambda *call: asked.append(call)
@@ -225,7 +227,7 @@ def test_invalid_token_ids_give_no_chunk_keys(cluster: ClusterMap) -> None:
 
 
 @pytest.mark.parametrize(("tokens", "age_s", "nodes"), [(9000, 0, {"a"}), (9000, 60, {"a", "b"}), (0, 0, {"a", "b"})])
-def test_an_engine_that_looked_slow_is_measured_again(cluster, tokens, age_s, nodes):
+def test_slow_engine_gets_requests_again_once_its_rate_measurement_is_stale(cluster, tokens, age_s, nodes):
     slow = NodeLoad(0, 50.0, serves=SERVES, report=EngineReport(measured_tokens=tokens, measured_age_s=age_s))
     router = Decider(cluster, a=load(), b=slow)
     assert {
@@ -241,7 +243,7 @@ def test_rate_from_one_short_prefill_is_not_trusted():
     assert rate.measured_tokens_per_s == rate.tokens_per_s == pytest.approx(1200, rel=0.05)
 
 
-def test_assumed_chunks_count_as_no_hit_and_lose_to_indexed_chunks(cluster):
+def test_chunks_only_assumed_cached_are_not_hits_and_rank_below_indexed_chunks(cluster):
     router, request = Decider(cluster, c=load(10**6)), InferenceRequest("m", tokens=(tokens := [7] * 160))
     reasons = [router.decide(request, {"b": 0, "c": 0}, is_served=True).reason for _ in range(2)]
     assert reasons[1] == "0 of 10 chunks cached, 10 assumed from earlier requests"

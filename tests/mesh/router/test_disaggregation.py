@@ -1,4 +1,4 @@
-"""Which requests a router sends to a prefill and a decode engine, with what fields, and what a failure costs."""
+"""Prefill/decode disaggregation in the router: which requests are split, the fields sent, and failure handling."""
 
 import asyncio
 import json
@@ -111,7 +111,7 @@ def test_requests_unfit_for_disaggregation_go_to_the_decoder_alone(more):
     run(work)
 
 
-def test_a_prompt_that_any_node_has_skips_the_prefiller():
+def test_prompt_cached_on_any_node_skips_the_prefill_engine():
     async def work(r):
         r.runs.append(Run("elsewhere", 96 // SPACE.chunk_tokens, "ram", 0))
         await r.ask()
@@ -120,7 +120,7 @@ def test_a_prompt_that_any_node_has_skips_the_prefiller():
     run(work)
 
 
-def test_a_burst_with_one_new_prefix_goes_through_the_prefiller():
+def test_all_requests_of_a_burst_sharing_an_uncached_prefix_use_the_prefill_engine():
     async def work(r):
         r.p.hangs = r.d.hangs = True
         burst = [asyncio.create_task(r.ask(prompt=[5] * 600)) for _ in range(3)]
@@ -147,7 +147,7 @@ def test_the_log_and_the_response_say_why_a_prefiller_is_not_used(why, caplog):
 @pytest.mark.parametrize(
     ("tokens", "accepted_s", "wait_s"), [(20_000, 1200, 300), (20_000, 0, None), (600, 1200, None)], ids=str
 )
-def test_a_long_prompt_waits_behind_a_long_queue_if_its_decode_engine_accepts_that(tokens, accepted_s, wait_s):
+def test_long_prompt_queues_for_a_busy_prefiller_only_if_the_decoder_allows_the_wait(tokens, accepted_s, wait_s):
     async def work(r):
         prefiller, decoder = map(r.pool.load_of, r.pool.all())
         prefiller.prefill_tokens_per_s = decoder.prefill_tokens_per_s = 100.0
@@ -161,7 +161,7 @@ def test_a_long_prompt_waits_behind_a_long_queue_if_its_decode_engine_accepts_th
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_prefiller_overtaken_by_the_response_is_blamed_only_if_late(monkeypatch, is_late):
+def test_prefiller_unfinished_when_decode_ends_counts_as_failed_only_if_overdue(monkeypatch, is_late):
     monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_SAFE", 0.0 if is_late else 60.0)
 
     async def work(r):
@@ -189,7 +189,7 @@ def test_decoder_error_does_not_count_as_success_of_a_hung_prefiller():
 
 
 @pytest.mark.parametrize("fault", ["drops", "500", "no handover", "no JSON", "gone", "other node", "other size"])
-def test_the_decoder_is_asked_again_if_the_handover_is_not_as_expected(fault):
+def test_decode_request_is_resent_if_prefill_fails_or_returns_an_unexpected_handover(fault):
     async def work(r):
         handle = r.d._stream
 
@@ -229,7 +229,7 @@ def test_decoder_gets_one_request_if_the_handover_succeeds():
     run(work)
 
 
-def test_a_client_that_leaves_cancels_both_requests_and_counts_against_neither(monkeypatch):
+def test_client_disconnect_cancels_prefill_and_decode_without_counting_a_failure(monkeypatch):
     monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_SAFE", 0.0)
 
     async def work(r):
@@ -243,7 +243,7 @@ def test_a_client_that_leaves_cancels_both_requests_and_counts_against_neither(m
     run(work)
 
 
-def test_a_prefill_engine_serves_alone_if_no_other_is_left():
+def test_prefill_engine_serves_the_whole_request_if_the_decode_engine_is_down():
     async def work(r):
         await r.d.stop()
         r.p.answer, r.p.drops = None, 0
@@ -253,7 +253,7 @@ def test_a_prefill_engine_serves_alone_if_no_other_is_left():
     run(work)
 
 
-def test_without_roles_only_a_forged_handover_is_removed():
+def test_without_disaggregation_router_strips_only_the_clients_handover_field():
     async def work(r):
         r.p.answer = None
         await r.ask(**{PARAMS: {"do_remote_decode": True, FIELD: {"tp": 1}}})
@@ -262,7 +262,7 @@ def test_without_roles_only_a_forged_handover_is_removed():
     run(work, ("both", "both"))
 
 
-def test_roles_are_by_url_and_outlast_an_agent():
+def test_engine_roles_are_keyed_by_url_and_survive_an_agent_restart():
     engines = EngineLoads()
     for engine, role in enumerate(("prefill", "decode")):
         engines.tell(ProcessId(engine, "id"), 0.0, queue_tokens=0, url=f"http://{role}", role=role)
@@ -282,7 +282,7 @@ def test_a_list_of_one_prompt_is_disaggregated(prompt):
 
 
 @pytest.mark.parametrize(("node", "why"), [("p", "no prefill engine is available"), ("d", "agent is draining")])
-def test_a_draining_node_takes_no_part_in_a_handover(node, why):
+def test_request_is_not_disaggregated_if_a_required_node_is_draining(node, why):
     async def work(r):
         r.pool.loads[node] = msgspec.structs.replace(r.pool.loads[node], is_draining=True)
         assert why in (await r.ask())[2]["x-kvmesh-reason"]
@@ -291,7 +291,7 @@ def test_a_draining_node_takes_no_part_in_a_handover(node, why):
     run(work)
 
 
-def test_a_failure_after_the_response_has_begun_is_signalled_to_the_prefill_node():
+def test_prefill_failure_after_decode_response_starts_is_signalled_to_prefill_node():
     async def work(r):
         r.d.between, has_begun = asyncio.Event(), asyncio.Event()
 
@@ -312,7 +312,7 @@ def test_a_failure_after_the_response_has_begun_is_signalled_to_the_prefill_node
 
 
 @pytest.mark.parametrize(("decoder_status", "lines"), [(200, 1), (400, 0)])
-def test_a_prefill_that_only_the_prefiller_refuses_is_logged_once(decoder_status, lines, caplog):
+def test_request_rejected_by_the_prefiller_but_not_the_decoder_is_logged_once(decoder_status, lines, caplog):
     async def work(r):
         async def after_the_prefill(request):
             if PARAMS in await request.json():
@@ -329,7 +329,7 @@ def test_a_prefill_that_only_the_prefiller_refuses_is_logged_once(decoder_status
 
 
 @pytest.mark.parametrize(("counted", "expected"), [({"remote_prefill_cached_tokens": 48}, 48), ({}, 16)])
-def test_cached_tokens_are_those_from_before_the_request(counted, expected):
+def test_reported_cached_tokens_exclude_tokens_just_computed_by_the_prefill_engine(counted, expected):
     async def work(r):
         r.runs.append(Run("elsewhere", 16 // SPACE.chunk_tokens, "ram", 0))
         r.p.answer = web.json_response({PARAMS: json.loads(prefilled().text)[PARAMS] | counted})
@@ -339,7 +339,7 @@ def test_cached_tokens_are_those_from_before_the_request(counted, expected):
     run(work)
 
 
-def test_a_client_cannot_choose_where_a_sidecar_connects():
+def test_client_supplied_sidecar_host_headers_are_not_forwarded():
     async def work(r):
         forged = dict.fromkeys(("X-Prefiller-Host-Port", "x-encoder-hosts-ports", "x-kv-cache-source-host-port"), "x:1")
         async with r.client.post(r.url + PATH, json={"model": "m", "prompt": [1] * 600}, headers=forged) as answer:

@@ -1,4 +1,4 @@
-"""Documents in the order in which most of a prompt's beginning is cached: for a client, and in the router."""
+"""Reordering a prompt's documents to maximize its cached prefix, through the client API and in the router."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def test_order_puts_documents_of_cached_prefix_first(agents: LocalAgents) -> Non
 
 
 @pytest.mark.parametrize("lengths", [[12] * 6, [5] * 6, [3, 40, 0, 2, 40]])
-def test_order_search_looks_past_documents_that_complete_no_chunk(agents: LocalAgents, lengths: list[int]) -> None:
+def test_document_order_search_looks_ahead_past_documents_shorter_than_a_chunk(
+    agents: LocalAgents, lengths: list[int]
+) -> None:
     agents.start("a")
     mesh, texts = agents.mesh("a"), [[100 + number] * length for number, length in enumerate(lengths)]
     store(mesh, texts)
@@ -49,7 +51,7 @@ def test_order_search_looks_past_documents_that_complete_no_chunk(agents: LocalA
     assert mesh.lookup(SPACE, chain).chunks == len(chain)
 
 
-def test_the_search_among_short_documents_is_bounded() -> None:
+def test_document_order_search_makes_a_bounded_number_of_lookups_for_short_documents() -> None:
     asked: list[object] = []
 
     def run_of(chain: Sequence[bytes]) -> int:
@@ -98,7 +100,7 @@ def arranged(orders: DocumentOrders, body: bytes) -> str:
     return texts_of(found[0])
 
 
-def test_router_orders_documents_like_its_earlier_requests() -> None:
+def test_router_reorders_documents_to_match_earlier_requests() -> None:
     orders = DocumentOrders()
     assert arranged(orders, request("abc", "?")) == "abc?"
     assert arranged(orders, request("cbda", "!")) == "abcd!"
@@ -141,7 +143,7 @@ def test_documents_over_the_limit_keep_their_order() -> None:
 
 
 @pytest.mark.parametrize("odd", [{"role": "assistant", "tool_calls": []}, {"content": ["text", 5, None]}, "text", None])
-def test_messages_without_parts_do_not_affect_document_order(odd: Any) -> None:
+def test_messages_without_content_parts_do_not_affect_document_order(odd: Any) -> None:
     orders, body = DocumentOrders(), json.loads(request("abc", "?"))
     arranged(orders, json.dumps(body).encode())
     body["messages"] += [odd]

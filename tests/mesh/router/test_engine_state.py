@@ -1,4 +1,4 @@
-"""State in one engine: sleep, stored responses, adapters, and the requests that change them."""
+"""Routing with per-engine state (sleep mode, stored responses, LoRA adapters), and the requests that change it."""
 
 import asyncio
 import itertools
@@ -66,7 +66,7 @@ def test_an_engine_that_sleeps_gets_no_requests_until_it_wakes(path):
         ("/is_sleeping", 200, b'{"ok": true}', None), ("/is_sleeping", 401, b"", None),
     ],
 )  # fmt: skip
-def test_only_an_engines_own_sleep_response_marks_it_asleep(path, status, answer, expected):
+def test_engine_is_marked_asleep_only_by_a_recognized_sleep_status_response(path, status, answer, expected):
     assert says_asleep(path, status, answer) is expected
 
 
@@ -129,7 +129,7 @@ def with_adapters(engine):
     engine.models, engine.handler = ["other" if engine.name == "x" else "m"], handle
 
 
-def test_an_adapter_is_loaded_on_all_engines_of_its_model_and_found_at_once():
+def test_lora_load_is_broadcast_to_its_models_engines_and_routable_immediately():
     async def scene():
         async with fleet("abx", with_adapters) as (ask, engines):
             status, _, text = await ask("/v1/load_lora_adapter", {"lora_name": "sql"})
@@ -162,7 +162,7 @@ def storing(engine):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_stored_response_is_followed_without_asking_others(stream):
+def test_requests_about_a_stored_response_go_only_to_the_engine_that_stored_it(stream):
     async def scene():
         async with fleet(prepare=storing) as (ask, engines):
             for _ in range(8):
@@ -178,7 +178,7 @@ def test_a_stored_response_is_followed_without_asking_others(stream):
     asyncio.run(scene())
 
 
-def test_stored_response_of_another_router_is_searched_on_all_engines():
+def test_unknown_stored_response_id_is_looked_up_on_all_engines():
     async def scene():
         async with fleet(prepare=storing) as (ask, engines), aiohttp.ClientSession() as session:
             for engine in engines:

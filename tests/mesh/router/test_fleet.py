@@ -1,4 +1,6 @@
-"""Routing while engines freeze, fail, drain, restart and scale, in virtual time: single cases, then a seeded model."""
+"""Routing while engines freeze, fail, drain, restart and scale, in virtual time.
+
+Individual scenarios come first, followed by a seeded random fault-injection test."""
 
 import asyncio
 import json
@@ -14,7 +16,7 @@ pytestmark = pytest.mark.slow  # hundreds of requests over HTTP
 
 
 @virtual
-async def test_an_engine_that_shuts_down_is_not_asked_whether_it_sleeps():
+async def test_engine_that_is_shutting_down_is_not_polled_for_sleep_status():
     async with Fleet(leaving := Stub("a"), Stub("b")) as fleet:
         leaving.mode = "drains"
         fleet.spawn((await fleet.router()).engines.watch_sleep())
@@ -25,7 +27,7 @@ async def test_an_engine_that_shuts_down_is_not_asked_whether_it_sleeps():
 @pytest.mark.parametrize("picks", [False, True], ids=["proxy", "picker"])
 @pytest.mark.parametrize(("mode", "path"), [*(("fails", path) for path in APIS), ("drains", CHAT)])
 @virtual
-async def test_an_engine_that_fails_inside_its_streams_gets_only_probes(picks, mode, path, caplog):
+async def test_engine_that_fails_mid_stream_receives_only_probe_requests(picks, mode, path, caplog):
     async with Fleet(broken := Stub("a", reports=""), Stub("b", reports=""), Stub("c", reports="")) as fleet:
         router, broken.mode = await fleet.router(), mode
         results = await traffic(lambda: fleet.ask(router, path, picks=picks), 5, 40)
@@ -38,7 +40,7 @@ async def test_an_engine_that_fails_inside_its_streams_gets_only_probes(picks, m
     ("path", "stream", "reports"), [*((path, True, "") for path in APIS), (CHAT, False, "old"), (CHAT, True, "all")]
 )
 @virtual
-async def test_a_frozen_engine_stays_out_though_its_clients_leave(picks, path, stream, reports):
+async def test_frozen_engine_stays_out_of_rotation_after_its_clients_disconnect(picks, path, stream, reports):
     async with Fleet(frozen := Stub("a", reports=reports), Stub("b", reports=reports)) as fleet:
         router, frozen.mode = await fleet.router(), "frozen"
         results = await traffic(lambda: fleet.ask(router, path, picks=picks, stream=stream), 5, 42)
@@ -46,7 +48,7 @@ async def test_a_frozen_engine_stays_out_though_its_clients_leave(picks, path, s
 
 
 @virtual
-async def test_a_request_that_fails_everywhere_counts_against_no_engine():
+async def test_poison_request_that_fails_on_every_engine_marks_none_unhealthy():
     async with Fleet(Stub("a"), Stub("b")) as fleet:
         router = await fleet.router()
         await traffic(lambda: fleet.ask(router, poison=True), 5, 4)
@@ -56,7 +58,7 @@ async def test_a_request_that_fails_everywhere_counts_against_no_engine():
 
 @pytest.mark.parametrize("reports", ["all", "old"])
 @virtual
-async def test_a_new_router_sees_the_requests_of_others(reports):
+async def test_new_router_avoids_an_engine_saturated_by_requests_from_elsewhere(reports):
     async with Fleet(full := Stub("a", 32, reports), idle := Stub("b", 32, reports)) as fleet:
         for _ in range(32):
             fleet.spawn(fleet.ask(full, seconds=20, patience_s=30))
@@ -66,7 +68,7 @@ async def test_a_new_router_sees_the_requests_of_others(reports):
 
 
 @virtual
-async def test_servers_of_different_sizes_fill_their_slots():
+async def test_load_is_balanced_by_capacity_across_engines_with_different_slot_counts():
     async with Fleet(Stub("big", 32), Stub("small", 8)) as fleet:
         router = await fleet.router()
         assert all(one.is_ok for one in await traffic(lambda: fleet.ask(router, seconds=6, patience_s=7), 12, 3))
@@ -74,7 +76,7 @@ async def test_servers_of_different_sizes_fill_their_slots():
 
 @pytest.mark.parametrize(("reports", "patience_s"), [("all", 5), ("old", 12), ("", 12)])
 @virtual
-async def test_max_wait_covers_waiting_for_a_slot(reports, patience_s):
+async def test_router_returns_429_when_the_wait_for_a_batch_slot_exceeds_max_wait(reports, patience_s):
     async with Fleet(Stub("a", 8, reports)) as fleet:
         router = await fleet.router(max_wait_s=2)
         results = await traffic(lambda: fleet.ask(router, MESSAGES, seconds=2, patience_s=patience_s + 2), 16, 6)

@@ -1,4 +1,4 @@
-"""The answers to gateways: the engine for a request, in each way of sending its body, or the refusal."""
+"""The endpoint picker for gateways (ext_proc): it chooses an engine or rejects the request, in every body mode."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def test_picker_names_the_node_and_counts_the_request_until_its_response_ends() 
     assert (seen, world.running()) == ([[0, 1]], [0, 0])
 
 
-def test_only_engines_of_the_subset_are_chosen() -> None:
+def test_picker_chooses_only_from_the_gateways_endpoint_subset() -> None:
     for mode in (None, "BUFFERED"):
         said = World().talk(headers(), body(), mode=mode, **subset(A, "10.0.0.9:1"))
         assert named(said[2] if mode is None else said[3]) == A
@@ -227,7 +227,7 @@ def test_invalid_ext_proc_stream_is_refused(parts: list[dict[str, Any]]) -> None
         World().talk(*parts)
 
 
-def test_gateways_own_response_passes_before_the_request_is_complete() -> None:
+def test_picker_passes_through_a_gateway_response_sent_before_the_request_body() -> None:
     *_, answer = World().talk(headers(), {"response_headers": {}}, mode="FULL_DUPLEX_STREAMED")
     assert answer.HasField("response_headers")
 
@@ -265,7 +265,7 @@ def test_picker_tracks_engine_health_like_the_proxy() -> None:
 
 @pytest.mark.parametrize("mode", ["FULL_DUPLEX_STREAMED", "BUFFERED"])
 @pytest.mark.parametrize(("tokens", "allowed", "prefiller"), [(600, (A, B), A), (64, (A, B), None), (600, (B,), None)])
-def test_only_the_picker_names_the_prefill_engine(mode, tokens, allowed, prefiller) -> None:
+def test_prefill_engine_header_is_set_by_the_picker_and_never_by_the_client(mode, tokens, allowed, prefiller) -> None:
     world = World()
     world.engines.has_roles, world.engines.loads["a"].queue_tokens = True, 0
     for engine, role in zip(world.engines.all(), ("prefill", "decode"), strict=True):
@@ -283,7 +283,7 @@ def test_only_the_picker_names_the_prefill_engine(mode, tokens, allowed, prefill
 
 @pytest.mark.parametrize("mode", [None, "BUFFERED"])
 @pytest.mark.parametrize("place", ["header", "body"])
-def test_a_request_gets_its_tag_in_the_header_or_in_its_body(mode, place):
+def test_picker_adds_the_prompt_hash_to_the_session_id_in_header_or_body(mode, place):
     world = World()
     for engine in world.engines.all():
         engine.tag_header = VLLM_HEADER

@@ -1,4 +1,4 @@
-"""What becomes of the open requests of an engine that does not answer, in virtual time."""
+"""When the router retries or aborts the in-flight requests of an unresponsive engine. The tests run in virtual time."""
 
 import asyncio
 import errno
@@ -23,7 +23,7 @@ async def started(fleet, router, path=CHAT, **fields):
 
 @pytest.mark.parametrize(("path", "stream"), [*((path, True) for path in APIS), (CHAT, False)])
 @virtual
-async def test_requests_without_output_leave_an_engine_that_reports_a_stall(path, stream):
+async def test_requests_with_no_output_yet_fail_over_when_their_engine_reports_a_stall(path, stream):
     async with Fleet(frozen := Stub("a"), Stub("b")) as fleet:
         router, frozen.mode = await fleet.router(), "frozen"
         requests = await started(fleet, router, path, stream=stream, seconds=2)
@@ -37,7 +37,7 @@ async def test_requests_without_output_leave_an_engine_that_reports_a_stall(path
 
 @pytest.mark.parametrize("stall_timeout_s", [45, 120])
 @virtual
-async def test_streams_end_only_after_the_stall_timeout(stall_timeout_s):
+async def test_stalled_streams_are_aborted_only_after_the_stall_timeout(stall_timeout_s):
     async with Fleet(frozen := Stub("a"), Stub("b")) as fleet:
         requests = await started(fleet, await fleet.router(stall_timeout_s=stall_timeout_s), seconds=5)
         frozen.mode, streams = "frozen", frozen.open
@@ -50,7 +50,7 @@ async def test_streams_end_only_after_the_stall_timeout(stall_timeout_s):
 
 @pytest.mark.parametrize("has_output", [False, True])
 @virtual
-async def test_the_only_engine_keeps_its_requests_while_it_compiles_a_kernel(has_output):
+async def test_requests_on_a_stalled_engine_are_not_aborted_if_it_is_the_only_engine(has_output):
     async with Fleet(only := Stub("a")) as fleet:
         router, only.mode = await fleet.router(), "works" if has_output else "frozen"
         requests = await started(fleet, router, seconds=5)
@@ -67,7 +67,7 @@ async def test_the_only_engine_keeps_its_requests_while_it_compiles_a_kernel(has
 @pytest.mark.parametrize("has_output", [False, True])
 @pytest.mark.parametrize(("mode", "reports"), [("paused", "all"), ("frozen", "old")], ids=["pause", "inferred stall"])
 @virtual
-async def test_pause_or_inferred_stall_ends_no_request(mode, reports, has_output):
+async def test_requests_are_not_aborted_when_an_engine_is_paused_or_only_suspected_stalled(mode, reports, has_output):
     async with Fleet(still := Stub("a", reports=reports), Stub("b", reports=reports)) as fleet:
         router, still.mode = await fleet.router(stall_timeout_s=40), "works" if has_output else "frozen"
         requests = await started(fleet, router, seconds=5)
@@ -82,7 +82,7 @@ async def test_pause_or_inferred_stall_ends_no_request(mode, reports, has_output
 
 
 @virtual
-async def test_one_late_health_check_ends_no_request():
+async def test_single_slow_health_check_does_not_abort_requests():
     async with Fleet(late := Stub("a", reports="old"), other := Stub("b", reports="old")) as fleet:
         router, late.mode = await fleet.router(), "frozen"  # a long prefill
         requests = await started(fleet, router, seconds=2)
@@ -99,7 +99,7 @@ async def test_one_late_health_check_ends_no_request():
 
 @pytest.mark.parametrize("has_output", [False, True])
 @virtual
-async def test_an_unreachable_engine_loses_all_its_requests(has_output):
+async def test_all_requests_on_an_unreachable_engine_are_retried_or_aborted(has_output):
     async with Fleet(far := Stub("a", reports=""), Stub("b", reports="")) as fleet:
         router, far.mode = await fleet.router(), "works" if has_output else "frozen"
         requests = await started(fleet, router, seconds=5)
@@ -114,7 +114,7 @@ async def test_an_unreachable_engine_loses_all_its_requests(has_output):
         assert statuses == [BROKEN] * waiting * has_output + [200] * (4 - waiting * has_output)
 
 
-def test_only_a_silent_host_counts_as_cut_off():
+def test_only_connect_timeout_or_no_route_counts_as_an_unreachable_host():
     def failed(number):
         return aiohttp.ClientConnectorError(None, OSError(number, "error"))
 

@@ -1,4 +1,4 @@
-"""An engine is up when it answers: failures, silences, and what the router knows of models."""
+"""Engine health tracking in the router: failures, stalls, probes, and discovery of each engine's models."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def nodes(pool, model, excluded=()):
 
 
 @pytest.mark.parametrize(("waited_s", "is_repeated"), [(0.5, True), (3, False)])
-def test_a_probe_is_repeated_at_once_if_its_client_has_not_waited(waited_s, is_repeated) -> None:
+def test_health_probe_is_retried_immediately_if_its_client_disconnected_early(waited_s, is_repeated) -> None:
     state = EngineState()
     for _ in range(3):
         state.failed("m", "status 500", 0)
@@ -78,14 +78,14 @@ def test_suspect_engine_gets_one_probe_after_each_backoff() -> None:
     [(True, None, "suspect"), (False, None, "up"), (True, EngineReport(0, 1, since_step_s=1), "up"),
      (False, EngineReport(0, 1, since_step_s=STALL_S), "suspect"), (False, EngineReport(is_leaving=True), "leaving")],
 )  # fmt: skip
-def test_silence_is_a_stall_only_where_output_is_due(is_stream, report, name) -> None:
+def test_stall_is_detected_from_the_engines_report_or_else_from_a_silent_stream(is_stream, report, name) -> None:
     state = EngineState()
     state.sent("", 0, is_stream=is_stream)
     state.polled(report, STALL_S)
     assert state.name == name
 
 
-def test_clients_that_leave_do_not_count_against_an_engine_that_answers_others() -> None:
+def test_client_disconnects_do_not_count_as_failures_while_the_engine_makes_progress() -> None:
     state = EngineState()
     for _ in range(FAILURES_MAX):
         state.sent("", 0, is_stream=True)
@@ -96,7 +96,7 @@ def test_clients_that_leave_do_not_count_against_an_engine_that_answers_others()
     assert state.name == "up"
 
 
-def test_an_engine_without_its_agent_survives_a_failed_check() -> None:
+def test_engine_whose_agent_is_gone_recovers_after_a_failed_health_check() -> None:
     state = EngineState()
     state.checked("status 503", 0)
     state.polled(None, 10, is_listed=False)
@@ -104,7 +104,7 @@ def test_an_engine_without_its_agent_survives_a_failed_check() -> None:
     assert state.name == "up"
 
 
-def test_an_engine_may_fail_for_one_adapter_alone() -> None:
+def test_failures_for_one_lora_adapter_exclude_the_engine_only_for_that_adapter() -> None:
     pool = EnginePool(None, [("a", "http://1"), ("b", "http://2")])  # type: ignore[arg-type]
     a, b = pool.all()
     a.models = b.models = {"base", "adapter"}
@@ -130,7 +130,7 @@ def test_one_clients_api_key_does_not_affect_other_clients(status) -> None:
     checked(work)
 
 
-def test_an_engine_that_hangs_or_only_fails_is_not_up(
+def test_engine_that_hangs_or_fails_its_health_checks_is_marked_down(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(module, "MODELS_TIMEOUT", aiohttp.ClientTimeout(total=0.1))
@@ -226,7 +226,7 @@ def test_the_log_names_the_adapters_that_a_restarted_engine_has_lost(caplog) -> 
 
 
 @pytest.mark.parametrize(("had_output", "name"), [(False, "up"), (True, "suspect")])
-def test_the_first_output_of_a_probe_ends_a_suspicion_unless_streams_have_failed_midway(had_output, name) -> None:
+def test_first_output_of_a_probe_clears_suspect_state_unless_failures_were_midstream(had_output, name) -> None:
     state = EngineState()
     for _ in range(FAILURES_MAX):
         state.failed("", "error", 10, had_output=had_output)

@@ -1,4 +1,4 @@
-"""The connector with the caches that vLLM's own code makes, from release 0.35 on: ``make test-newest-vllm``."""
+"""Tests of the connector with KV caches built by vLLM's own code (0.35 or later). Run: ``make test-newest-vllm``."""
 
 import ctypes
 from types import SimpleNamespace
@@ -32,7 +32,7 @@ def groups_of(names):
     return [interface.KVCacheGroup.from_layers(dict.fromkeys(names, FullAttentionManager.layer_config(SPEC)))]
 
 
-def test_a_chunk_of_an_extensible_cache_takes_one_kernel(monkeypatch):
+def test_chunk_is_written_to_an_extensible_kv_cache_with_one_kernel_launch(monkeypatch):
     """Its layers have storages of their own, and more address space than blocks."""
     names, blocks = [f"model.layers.{number}.attn" for number in range(80)], 17
     committed = blocks * SPEC.page_size_bytes
@@ -59,7 +59,7 @@ def test_a_chunk_of_an_extensible_cache_takes_one_kernel(monkeypatch):
     assert not memory[:, committed:].any()
 
 
-def test_four_kv_heads_on_eight_ranks_have_the_namespaces_of_four_ranks():
+def test_tp8_with_four_replicated_kv_heads_uses_the_same_namespaces_as_tp4():
     groups = groups_of(["layer"])
     [kind] = kinds.kinds_of(interface.KVCacheConfig(4, [], groups))
     cache = PagedCache([torch.zeros(4, 1, 16, 256, dtype=SPEC.dtype)], 4)

@@ -1,4 +1,6 @@
-"""Encoder outputs between engines, without vLLM: what is promised is there, and nobody waits for long."""
+"""Sharing multimodal encoder outputs between engines, tested without vLLM.
+
+An output that is promised to the scheduler is always delivered, and a lookup delays a request only briefly."""
 
 from __future__ import annotations
 
@@ -58,7 +60,7 @@ def test_encoder_output_round_trips(shared: EncoderOutputs, rows: int) -> None:
     assert torch.equal(found, output)
 
 
-def test_only_the_same_image_of_the_same_tenant_is_found(shared: EncoderOutputs) -> None:
+def test_encoder_output_hit_requires_same_image_tenant_weights_and_row_count(shared: EncoderOutputs) -> None:
     assert shared.save("r", "image", torch.rand(100, WIDTH).bfloat16(), "green")
     assert shared.load("r", "image", 100, "green") is not None
     assert shared.load("r", "image", 100, "") is None
@@ -69,7 +71,7 @@ def test_only_the_same_image_of_the_same_tenant_is_found(shared: EncoderOutputs)
 
 
 @pytest.mark.slow  # two agents, and a link with a delay
-def test_an_output_is_loaded_from_a_peer_that_answers_late(tmp_path: Path) -> None:
+def test_encoder_output_is_loaded_from_a_high_latency_peer(tmp_path: Path) -> None:
     """As on a busy machine. A first read of only the width would make the peer count as too slow for the pieces."""
     with Plane(tmp_path) as plane:
         a, b = plane.agents("ab")
@@ -157,7 +159,7 @@ def test_encoder_output_that_arrives_after_scheduling_is_not_used(mesh: Mesh, lo
     assert lookups.take("a") is None
 
 
-def test_a_miss_is_looked_up_again_for_a_request_that_waited(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_encoder_cache_miss_is_retried_while_the_request_is_queued(mesh: Mesh, lookups: OutputLookups) -> None:
     lookups._clock, media = lambda: 0.0, [medium("a")]
     wait_known(lookups, media)
     mesh.outputs["a"] = torch.ones(100, WIDTH)
@@ -171,7 +173,9 @@ def test_a_miss_is_looked_up_again_for_a_request_that_waited(mesh: Mesh, lookups
     assert mesh.asked == ["a", "a"], "a hit is not repeated"
 
 
-def test_repeats_are_bounded_and_only_the_first_delays_the_request(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_lookup_retries_are_bounded_and_only_the_first_retry_delays_the_request(
+    mesh: Mesh, lookups: OutputLookups
+) -> None:
     waits, media = [], [medium("a")]
     for step in range(20):
         lookups._clock = lambda step=step: 100.0 * step
@@ -183,13 +187,15 @@ def test_repeats_are_bounded_and_only_the_first_delays_the_request(mesh: Mesh, l
     assert (len(mesh.asked), mesh.decisions) == (1 + outputs.LOOKUP_REPEATS_MAX, 1)
 
 
-def test_lookup_skips_kv_cached_and_client_named_media(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_lookup_skips_media_covered_by_the_kv_cache_or_with_a_client_supplied_id(
+    mesh: Mesh, lookups: OutputLookups
+) -> None:
     assert lookups.are_known([medium("a", end=120)], 120, "")
     assert lookups.are_known([medium(f"{NAMED_BY_CLIENT}logo")], 0, ""), "anybody may choose this name"
     assert mesh.asked == []
 
 
-def test_an_agent_that_hangs_costs_one_request_its_deadline(
+def test_hung_agent_delays_only_the_first_request_until_its_lookup_times_out(
     mesh: Mesh, lookups: OutputLookups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outputs, "OUTPUT_GRACE_S", 0.05)
@@ -202,7 +208,7 @@ def test_an_agent_that_hangs_costs_one_request_its_deadline(
     wait_until(lambda: not lookups.are_known([medium("c")], 0, "") or "c" in mesh.asked, 10, "the agent is asked again")
 
 
-def test_aborted_request_leaves_no_encoder_lookup(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_aborted_request_releases_its_fetched_encoder_outputs(mesh: Mesh, lookups: OutputLookups) -> None:
     mesh.outputs["a"] = torch.ones(100, WIDTH)
     wait_known(lookups, [medium("a")])
     lookups.forget(["a", "b"])
@@ -232,7 +238,7 @@ def test_memory_of_held_encoder_outputs_is_bounded(
     assert 1 <= sum(map(lookups.promise, "abc")) <= outputs.OUTPUT_THREADS, "the others are encoded"
 
 
-def test_lookups_that_nobody_waits_for_are_not_made(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_queued_encoder_lookup_is_skipped_once_no_request_needs_it(mesh: Mesh, lookups: OutputLookups) -> None:
     mesh.answers.clear()
     lookups.are_known([medium(name) for name in "abc"], 0, "")
     lookups.forget(["c"])
@@ -241,7 +247,7 @@ def test_lookups_that_nobody_waits_for_are_not_made(mesh: Mesh, lookups: OutputL
     assert sorted(mesh.asked) == ["a", "b"]
 
 
-def test_encoder_output_is_not_named_by_another_requests_image(lookups: OutputLookups) -> None:
+def test_encoder_output_gets_no_key_if_its_media_id_is_reused_for_other_pixels(lookups: OutputLookups) -> None:
     wait_known(lookups, [first := medium("a")])
     assert lookups.name_of(first) == first.digest()
     assert lookups.name_of(medium("a", pixels=torch.ones(3))) is None

@@ -1,4 +1,4 @@
-"""Requests that lose their blocks and run again: their answers are right, and the mesh has their chunks in the end."""
+"""Preempted requests resume with correct output, and their chunks eventually reach the mesh."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_preempted_requests_resume_with_correct_output(start: Start) -> None:
     assert [request.all_token_ids for request in requests] == right
 
 
-def test_a_preempted_request_saves_again_what_was_overwritten(start: Start, shelf: Shelf) -> None:
+def test_preempted_request_retries_saves_whose_blocks_were_overwritten(start: Start, shelf: Shelf) -> None:
     a = start(blocks=36)
     shelf.takes.clear()
     requests = [a.ask(text(30, seed), 40) for seed in range(6)]
@@ -96,7 +96,7 @@ def test_chunks_lost_during_load_are_saved_again(
 
 
 @pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
-def test_an_engine_that_loads_nothing_saves_again_what_was_lost(
+def test_save_only_engine_saves_chunks_lost_during_preemption_again(
     start: Start, shelf: Shelf, kinds: tuple[Kind, ...]
 ) -> None:
     """It does not ask the mesh after a preemption."""
@@ -118,7 +118,7 @@ def test_chunks_still_in_mesh_are_not_saved_again(start: Start, shelf: Shelf, ki
     assert a.planner.take_counts()["computed_chunks"] == len(shelf.puts) == 79 // CHUNK * len(kinds)
 
 
-def test_a_state_whose_block_was_released_before_vllm_names_it_is_not_saved(start: Start, shelf: Shelf) -> None:
+def test_recurrent_state_is_not_saved_if_vllm_reports_it_after_freeing_its_block(start: Start, shelf: Shelf) -> None:
     """With drafts, vLLM 0.32 names a state after its step's output. The next step may give the block to another."""
     a = start(kinds=HYBRID, blocks=200, budget=8)
     left, foreign = a._left, a.pool.take(1)

@@ -1,7 +1,7 @@
-"""The cost model of an engine with several workers, with real agents: they fetch at once, over one link.
+"""The fetch-or-recompute cost model of an engine whose workers fetch concurrently over one link, with real agents.
 
-A 70B model at TP 8 has 10 MiB a chunk and worker, and prefills 20,000 tokens/s. Here bytes and bandwidths are scaled
-down alike, and the bandwidth is given to the agent, so nothing depends on time.
+A 70B model at TP 8 has 10 MiB per chunk per worker, and prefills 20,000 tokens/s. These tests scale sizes and
+bandwidths down by the same factor, and inject the bandwidth into the agent, so no result depends on timing.
 """
 
 import dataclasses
@@ -99,7 +99,7 @@ def hosts(agents, monkeypatch):
 
 
 @pytest.mark.parametrize(("gbit_per_s", "chunks"), [(10, 0), (60, 0), (70, CHUNKS), (400, CHUNKS)])
-def test_the_shards_of_all_workers_are_priced_together(hosts, gbit_per_s, chunks):
+def test_fetch_cost_includes_the_shards_of_all_workers(hosts, gbit_per_s, chunks):
     """All shards of a chunk take 0.8 of its prefill time at 65.5 Gbit/s; one alone would at 8.2."""
     hosts.gbit_per_s = gbit_per_s
     hosts.put("b", range(TP))
@@ -109,13 +109,13 @@ def test_the_shards_of_all_workers_are_priced_together(hosts, gbit_per_s, chunks
 @pytest.mark.parametrize(
     ("gbit_per_s", "waiting", "chunks"), [(40, 1, 0), (40, 2, CHUNKS), (20, 2, 0), (20, 4, CHUNKS), (15, 99, 0)]
 )
-def test_a_slow_load_is_worth_it_while_other_requests_wait_for_their_prefill(hosts, gbit_per_s, waiting, chunks):
+def test_slow_load_is_accepted_when_other_requests_are_queued_for_prefill(hosts, gbit_per_s, waiting, chunks):
     hosts.gbit_per_s = gbit_per_s
     hosts.put("b", range(TP))
     assert hosts.offered(waiting=waiting) == chunks
 
 
-def test_the_deadline_of_a_load_grows_with_the_queue_unless_it_is_set(start):
+def test_load_deadline_grows_with_queue_length_unless_configured(start):
     engine = start(budget=0)
     engine.planner._rate.tokens_per_s = 1000
     requests = [engine.ask(text(20, seed)) for seed in range(3)]
@@ -151,7 +151,7 @@ def test_sliding_window_fetch_cost_counts_only_needed_chunks(hosts):
 
 
 @pytest.mark.parametrize(("holder", "chunks"), [("b", CHUNKS), ("a", 0), ("c", 0)])
-def test_an_engine_on_two_hosts_pays_for_what_its_workers_own_agents_lack(hosts, holder, chunks):
+def test_multi_host_fetch_cost_counts_shards_missing_from_each_workers_local_agent(hosts, holder, chunks):
     hosts.nodes = {rank: "a" if rank < 4 else "b" for rank in range(TP)}
     hosts.put("a", range(4))
     hosts.put(holder, range(4, TP))
@@ -159,7 +159,7 @@ def test_an_engine_on_two_hosts_pays_for_what_its_workers_own_agents_lack(hosts,
 
 
 @pytest.mark.parametrize(("gbit_per_s", "saved"), [(10, CHUNKS), (400, 0)])
-def test_a_worker_saves_what_a_peer_has_unless_all_shards_could_be_fetched(hosts, gbit_per_s, saved):
+def test_worker_skips_saving_peer_held_chunks_only_if_fetching_beats_prefill(hosts, gbit_per_s, saved):
     hosts.gbit_per_s = gbit_per_s
     hosts.put("b", [0])
     cache, space = (
@@ -174,14 +174,14 @@ def test_a_worker_saves_what_a_peer_has_unless_all_shards_could_be_fetched(hosts
     assert counts["saved_chunks"] == saved
 
 
-def test_workers_report_their_agents(start):
+def test_each_worker_reports_its_agents_node_name_to_the_scheduler(start):
     engine = start(tp=2)
     engine.answer(text(20))
     assert engine.lookups.nodes == {0: "shelf", 1: "shelf"}
 
 
 # --- the prefill rate ------------------------------------------------------------------------------------------------
-def test_steps_of_many_decoding_requests_do_not_lower_the_prefill_rate():
+def test_large_decode_batches_do_not_lower_the_measured_prefill_rate():
     rate, now = PrefillRate(), 0.0
     timer = StepTimer(rate)
     for step in range(1, 200):
@@ -213,7 +213,7 @@ WINDOWED = CACHES | {(1, one.rank): replace(one, kind=1, layout="window", reach=
 
 @pytest.mark.parametrize("caches", [CACHES, STAGES])
 @pytest.mark.parametrize(("gbit_per_s", "chunks"), [(120, 0), (140, CHUNKS)])
-def test_a_running_load_halves_the_bandwidth_of_the_next(hosts, caches, gbit_per_s, chunks):
+def test_in_flight_load_halves_the_estimated_bandwidth_for_the_next_load(hosts, caches, gbit_per_s, chunks):
     hosts.gbit_per_s = gbit_per_s
     hosts.put("b", range(TP), caches)
     hosts.agents.do(lambda: [hosts.rates.began(PeerPath("b", "memory"), 0.0) for _ in range(TP)])
@@ -221,7 +221,7 @@ def test_a_running_load_halves_the_bandwidth_of_the_next(hosts, caches, gbit_per
 
 
 @pytest.mark.parametrize("caches", [CACHES, STAGES, REPLICAS, WINDOWED])
-def test_routers_expect_the_fetch_time_that_the_engine_prices(hosts, caches, monkeypatch):
+def test_router_and_engine_estimate_the_same_fetch_time(hosts, caches, monkeypatch):
     priced = []
     monkeypatch.setattr(
         "kvmesh.engines.vllm.scheduler.lookups.chunks_worth_loading", lambda s, *_: priced.append(s[-1]) or CHUNKS

@@ -1,5 +1,6 @@
-"""Requests that wait in the engine's queue while the mesh changes, and how each request is counted. The scheduler and
-the workers are the real ones (world.py), with real agents where the agent's part matters."""
+"""Requests that are queued in the engine while the mesh's contents change, and per-request cache statistics.
+
+The tests run the connector's real scheduler and worker code (see world.py), and real agents where the agent matters."""
 
 import itertools
 
@@ -34,7 +35,7 @@ def refreshed(engine):
 # --- lookups ---------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("tp", [1, 2])
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
-def test_a_request_that_has_waited_loads_what_was_stored_meanwhile(start, kinds, tp):
+def test_queued_request_loads_chunks_stored_after_its_first_lookup(start, kinds, tp):
     a, b = (start(kinds=kinds, blocks=200, budget=16, tp=tp) for _ in range(2))
     request = b.ask(text(50))
     b.wait_lookups()
@@ -89,7 +90,7 @@ def test_the_head_of_the_queue_is_prefetched(start, shelf):
 
 # --- saves -----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("is_asked_again", [True, False])
-def test_a_prefix_that_the_mesh_lost_is_saved_from_the_engines_own_cache(start, shelf, monkeypatch, is_asked_again):
+def test_prefix_lost_from_the_mesh_is_saved_again_from_vllms_prefix_cache(start, shelf, monkeypatch, is_asked_again):
     a, b = start(), start()
     a.answer(text(33), answer_tokens=1)
     a.ask([*text(32), *text(33, seed=2)], answer_tokens=1)
@@ -104,7 +105,7 @@ def test_a_prefix_that_the_mesh_lost_is_saved_from_the_engines_own_cache(start, 
 
 # --- with real agents ------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("pair", [{}, {"tp": 2}, {"kinds": HYBRID, "blocks": 300, "budget": 16}], indirect=True)
-def test_each_request_is_counted_once_by_source(pair):
+def test_prompt_tokens_of_each_request_are_counted_once_by_cache_source(pair):
     first = pair.answer(pair.a, text(50))
     assert (first["kind"], sources(first), first["misses"][0]["reason"]) == ("request", {"computed": 50}, "absent")
     assert sources(pair.answer(pair.b, text(50))) == {"peer": 48, "computed": 2}
@@ -118,7 +119,7 @@ def test_each_request_is_counted_once_by_source(pair):
     assert b'kvmesh_prompt_tokens_total{source="peer"} 48.0' in exposition_text(stats, {}, "")[0]
 
 
-def test_a_prefetched_prefix_counts_for_the_peer_and_a_load_may_begin_within_a_chunk(pair):
+def test_prefetched_tokens_count_as_peer_hits_even_if_the_load_starts_mid_chunk(pair):
     pair.answer(pair.a, text(50))
     pair.answer(pair.b, text(CHUNK // 2 + 1))
     pair.b.budget = 0
@@ -161,7 +162,7 @@ def test_chunks_stored_after_the_last_lookup_have_miss_reason_late(pair, monkeyp
     assert [(miss["reason"], miss["chunks"]) for miss in pair.last_row(pair.b)["misses"]] == [("late", 6)]
 
 
-def test_a_new_node_uses_its_peers_prefill_rate_and_warming_saves_no_time(pair):
+def test_saved_prefill_time_uses_peer_rate_on_a_new_node_and_excludes_cache_warming(pair):
     pair.a.planner._rate.tokens_per_s = 1.0
     pair.answer(pair.a, text(50))
     pair.answer(pair.a, text(50, 2))
@@ -174,7 +175,7 @@ def test_a_new_node_uses_its_peers_prefill_rate_and_warming_saves_no_time(pair):
     assert 38 < mesh.stats()["gets"]["saved_prefill_s"] <= 48
 
 
-def test_an_idle_engine_does_not_report_the_rate_of_its_peers_as_its_own(pair):
+def test_idle_engine_does_not_report_its_peers_prefill_rate_as_measured(pair):
     """Routers would move conversations to it as soon as the peer measures a lower rate."""
     pair.b.planner._rate.assume(500.0)
     pair.b.planner._reporter.send(EngineReport(7))
@@ -188,7 +189,7 @@ def test_an_idle_engine_does_not_report_the_rate_of_its_peers_as_its_own(pair):
     assert wait_until(reported, 10, "the agent has the report")["assumed"] == ["prefill"]
 
 
-def test_the_first_measured_prefill_replaces_the_rate_of_peers():
+def test_first_measured_prefill_rate_replaces_the_rate_assumed_from_peers():
     rate = PrefillRate()
     for peers_rate in (3.0, 1.0, None):
         rate.assume(peers_rate)
@@ -199,7 +200,7 @@ def test_the_first_measured_prefill_replaces_the_rate_of_peers():
 
 
 @pytest.mark.parametrize("pair", [{}, {"tp": 2}], indirect=True)
-def test_a_conversation_is_kept_whole_also_if_only_a_peer_had_its_prefix(pair):
+def test_retention_hint_covers_the_whole_prompt_even_if_only_a_peer_held_its_prefix(pair):
     pair.answer(pair.a, text(33))
     pair.answer(pair.b, text(33))
     mesh, tokens = pair.agents.mesh("b"), [*text(32), *text(33, 2)]

@@ -1,4 +1,4 @@
-"""The names of images and the revision of a model, under vLLM's own configuration classes."""
+"""Image hashes and model revisions, tested with vLLM's real configuration classes."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ print(ProcessorInputs.get_mm_hashes.__code__.co_filename)
     assert ran.stdout.endswith("engines/vllm/internals.py\n"), ran.stderr[-2000:]
 
 
-def test_the_transformers_backend_has_its_own_revision(tmp_path: Path) -> None:
+def test_transformers_backend_gets_a_different_model_revision_than_native_vllm(tmp_path: Path) -> None:
     from vllm.config import LoadConfig, ModelConfig
 
     (tmp_path / "config.json").write_text(json.dumps(CONFIG))

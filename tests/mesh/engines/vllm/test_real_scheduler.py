@@ -1,6 +1,7 @@
-"""The connector under vLLM's own scheduler and cache manager, made by its factory from what a user gives; only the
-model is missing. Nothing of vLLM that is compiled is used, so any release can be tried, also one without a build for a
-CPU: ``make test-newest``."""
+"""The connector under vLLM's real scheduler and KV cache manager, without a model.
+
+vLLM's connector factory builds the connector from a user's configuration. The tests use none of vLLM's compiled code,
+so they run against any release, even one without a CPU build: ``make test-newest``."""
 
 from __future__ import annotations
 
@@ -282,7 +283,7 @@ def test_multi_connector_leaves_handovers_to_the_other_connector(start: Start) -
         b.run()
 
 
-def test_sliding_window_end_is_stored_and_loaded(start: Start) -> None:
+def test_last_sliding_window_of_a_prompt_is_stored_and_loaded(start: Start) -> None:
     """Its blocks go back to vLLM while the prompt is computed in pieces."""
     a, b = (start(windows=True, max_num_batched_tokens=32, enable_chunked_prefill=True) for _ in range(2))
     a.ask("first", TOKENS)
@@ -299,7 +300,7 @@ def test_sliding_window_end_is_stored_and_loaded(start: Start) -> None:
 
 
 @pytest.mark.parametrize("windows", [False, True])
-def test_the_prefix_cache_is_emptied_at_once(start: Start, *, windows: bool) -> None:
+def test_reset_prefix_cache_succeeds_on_the_first_attempt(start: Start, *, windows: bool) -> None:
     engine = start(windows=windows)
     engine.ask("first", TOKENS)
     while not engine.requests["first"].is_finished():
@@ -342,7 +343,9 @@ def test_workers_cancel_saves_before_a_step_begins(start: Start, monkeypatch: py
 
 
 @pytest.mark.parametrize("windows", [False, True])
-def test_a_load_that_fails_is_computed(start: Start, monkeypatch: pytest.MonkeyPatch, *, windows: bool) -> None:
+def test_failed_load_falls_back_to_recomputation(
+    start: Start, monkeypatch: pytest.MonkeyPatch, *, windows: bool
+) -> None:
     tried: list[Any] = []
     run = "kvmesh.engines.vllm.worker.load_stream.LoadStream.run"
     monkeypatch.setattr(run, lambda *load: tried.append(load) or True)
@@ -392,7 +395,7 @@ def test_kv_events_announce_the_agents_chunks(start: Start, agents: LocalAgents)
     assert {event.block_hashes[0] for event in of("BlockRemoved", "CPU")} == set(hashes[:6])
 
 
-def test_the_agent_finds_the_chunks_of_its_engine_in_the_events(start: Start, agents: LocalAgents) -> None:
+def test_chunk_keys_derived_from_kv_events_match_the_connectors_keys(start: Start, agents: LocalAgents) -> None:
     from vllm.config import KVEventsConfig
 
     engine = start(kv_events_config=KVEventsConfig(enable_kv_cache_events=True, publisher="null"))
@@ -435,7 +438,7 @@ def test_nothing_is_shared_if_prefix_caching_is_off(start: Start, caplog: pytest
 
 
 @pytest.mark.parametrize("extra", [{"kv_transfer_params": {"mrope_position_delta": 7}}, {"diffusion_read_only": True}])
-def test_request_with_different_kv_cache_shares_no_block_hash(start: Start, extra: dict[str, Any]) -> None:
+def test_extra_args_that_change_the_kv_cache_change_every_block_hash(start: Start, extra: dict[str, Any]) -> None:
     engine = start()
     parameters = SamplingParams(max_tokens=2, extra_args=extra)
     engine.scheduler.add_request(other := Request("other", [*range(70)], parameters, None, block_hasher=engine._hasher))
@@ -443,7 +446,7 @@ def test_request_with_different_kv_cache_shares_no_block_hash(start: Start, extr
     assert len({*other.block_hashes, *plain.block_hashes}) == 8
 
 
-def test_a_newer_release_is_logged_once(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_untested_newer_vllm_release_logs_one_warning(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     warnings: list[Any] = []
     monkeypatch.setattr(vllm, "__version__", "9.1.0")
     monkeypatch.setattr("kvmesh.engines.vllm.connector.log.warning", lambda *words: warnings.append(words))

@@ -1,4 +1,6 @@
-"""What the connector costs and finds with real models' sizes: ``make test-newest-vllm ARGS="-k real_sizes -s"``."""
+"""The connector's memory overhead and cache hits with the KV cache sizes of real models.
+
+Run: ``make test-newest-vllm ARGS="-k real_sizes -s"``."""
 
 import re
 from pathlib import Path
@@ -58,7 +60,7 @@ def fill(engine):
 
 
 @every_hybrid
-def test_vllm_keeps_its_own_cache_and_little_more_than_a_hit_is_stored(start, shelf, model):
+def test_connector_preserves_most_vllm_cache_capacity_and_bounds_storage_overhead(start, shelf, model):
     with mock.patch.object(identity, "unsupported_reason", return_value="off"):
         alone, _ = fill(start(model, SMALL_CACHES[model]))
     engine = start(model, SMALL_CACHES[model])
@@ -96,7 +98,7 @@ def test_later_turns_of_a_long_conversation_hit_on_another_engine(start, model):
 
 
 @every_hybrid
-def test_the_third_use_of_a_shared_prefix_hits_all_of_it(start, model):
+def test_third_request_with_a_shared_prefix_gets_a_full_prefix_hit(start, model):
     a, b = (start(model, SMALL_CACHES[model]) for _ in range(2))
     prefix = text(21_000, 0)
     a.chat(prefix + text(6000, 1))
@@ -108,7 +110,7 @@ def test_the_third_use_of_a_shared_prefix_hits_all_of_it(start, model):
 
 
 @every_hybrid
-def test_a_response_stores_only_its_last_checkpoint(start, shelf, model):
+def test_decode_stores_only_the_last_checkpoint_of_the_response(start, shelf, model):
     engine = start(model, SMALL_CACHES[model], checkpoint_tokens=1 << 20)
     size = engine.scheduler.connector._chunk_tokens()
     reach = max(cache.reach or 0 for cache in engine.workers[0]._worker_side._cache_specs)

@@ -1,4 +1,4 @@
-"""Whatever a release of vLLM reads of a request is classified in `request_inputs`."""
+"""`request_inputs` classifies every request input that a vLLM release reads by whether it changes the KV cache."""
 
 import ast
 import re
@@ -65,7 +65,7 @@ def keys_in(release, name):
     return set().union(*(keys_read(text, name, constants) for text in texts if name in text))
 
 
-def test_source_scan_finds_keys_for_each_way_of_reading_them():
+def test_source_scanner_finds_dict_keys_read_by_get_pop_subscript_or_in():
     source = """
 def read(request, other):
     params = getattr(request, "kv_transfer_params", None) or {}
@@ -75,7 +75,7 @@ def read(request, other):
 
 
 @every_release("vllm")
-def test_every_key_of_kv_transfer_params_is_classified(release):
+def test_every_kv_transfer_params_key_is_classified_as_affecting_kv_or_not(release):
     found = keys_in(release, "kv_transfer_params")
     assert "do_remote_prefill" in found
     assert ("mrope_position_delta" in found) == (release.version >= (0, 35))
@@ -83,14 +83,14 @@ def test_every_key_of_kv_transfer_params_is_classified(release):
 
 
 @every_release("vllm")
-def test_every_key_of_extra_args_is_classified(release):
+def test_every_extra_args_key_is_classified_as_affecting_kv_or_not(release):
     found = keys_in(release, "extra_args")
     assert "kv_transfer_params" in found
     assert not found - {*known.EXTRA_ARGS_THAT_CHANGE, *known.EXTRA_ARGS_THAT_DO_NOT.split()}, ADVICE
 
 
 @every_release("vllm")
-def test_every_field_of_a_request_is_classified(release):
+def test_every_request_field_is_classified_as_affecting_kv_or_not(release):
     tree = ast.parse((release.folder / "v1/request.py").read_text())
     [found] = [fields_of(one) for one in tree.body if getattr(one, "name", None) == "Request"]
     assert "cache_salt" in found

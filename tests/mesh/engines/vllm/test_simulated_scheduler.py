@@ -1,5 +1,7 @@
-"""The connector's planner and movers under a scheduler like vLLM's: no request ever reads a wrong byte, and no block is
-held for ever. Most tests are a mistake that another connector has made."""
+"""The connector's scheduler and worker sides under a simulated vLLM scheduler.
+
+No request may read incorrect KV data, and no block may leak. Most tests guard against a bug that another connector
+has had."""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ from tests.support.waiting import wait_until
 shelf, start = fixtures.shelf, fixtures.start
 
 
-def test_a_second_engine_computes_only_what_the_first_one_has_not(start: Start) -> None:
+def test_second_engine_loads_the_prefix_that_the_first_engine_computed(start: Start) -> None:
     a, b = start(), start()
     first = a.answer(text(50))
     second = b.answer(text(50))
@@ -63,7 +65,7 @@ def test_invalid_hint_is_logged_and_ignored(
     assert bool(shelf.kept) == ("label" in wrong), "a purge by label must still find the chunks"
 
 
-def test_the_last_token_is_computed_whatever_is_stored(start: Start) -> None:
+def test_last_token_is_recomputed_even_if_the_whole_prompt_is_cached(start: Start) -> None:
     """A prompt that is stored to its last token."""
     a, b = start(), start()
     a.answer(text(48), answer_tokens=20)
@@ -81,7 +83,7 @@ def test_a_load_begins_where_the_engines_own_cache_ends(start: Start) -> None:
     assert running.state == "over"
 
 
-def test_a_prompt_that_is_computed_in_pieces_is_saved_in_pieces(start: Start, shelf: Shelf) -> None:
+def test_chunked_prefill_saves_each_chunk_exactly_once(start: Start, shelf: Shelf) -> None:
     a = start(budget=7)
     request = a.ask(text(64))
     for _ in range(5):
@@ -92,7 +94,7 @@ def test_a_prompt_that_is_computed_in_pieces_is_saved_in_pieces(start: Start, sh
     assert start().answer(text(64)).loaded_tokens == 64 - CHUNK
 
 
-def test_drafts_are_not_saved(start: Start, shelf: Shelf) -> None:
+def test_speculative_draft_tokens_are_not_saved(start: Start, shelf: Shelf) -> None:
     """The step is planned with tokens that may be refused, and its output comes later."""
     a = start(asynchronous=True)
     request = a.ask(text(CHUNK + 3), answer_tokens=40)
@@ -120,14 +122,14 @@ def test_failed_load_is_recomputed_without_endless_retries(start: Start, shelf: 
 
 
 @pytest.mark.parametrize(("writer", "reader"), [(1, 2), (2, 1), (4, 2), (2, 4), (2, 2)])
-def test_engines_of_other_tensor_parallel_sizes_share(start: Start, writer: int, reader: int) -> None:
+def test_engines_with_different_tp_sizes_share_kv_cache(start: Start, writer: int, reader: int) -> None:
     """Each worker gets its heads, wherever they are; the cache of every worker is checked by the engine."""
     a, b = start(tp=writer), start(tp=reader)
     a.answer(text(50))
     assert b.answer(text(50)).loaded_tokens == 48
 
 
-def test_each_stage_of_a_pipeline_has_its_layers(start: Start, shelf: Shelf) -> None:
+def test_pipeline_stages_store_their_own_layers_and_hit_only_with_the_same_split(start: Start, shelf: Shelf) -> None:
     a, b, whole = start(tp=2, stages=2), start(tp=2, stages=2), start(tp=2)
     a.answer(text(50))
     assert len(shelf.puts) == 4 * ((50 + 3) // CHUNK)
@@ -183,7 +185,7 @@ def test_load_requires_shards_of_all_workers(start: Start, shelf: Shelf) -> None
     assert b.answer(text(50)).loaded_tokens == 0
 
 
-def test_workers_with_equal_heads_store_them_once(start: Start, shelf: Shelf) -> None:
+def test_kv_heads_replicated_across_workers_are_stored_once(start: Start, shelf: Shelf) -> None:
     """As with MLA, where every worker has all there is."""
     a, b = start(tp=4, replicas=4), start(tp=2, replicas=2)
     a.answer(text(50))
@@ -218,7 +220,7 @@ def test_reporter_thread_survives_an_error_in_a_report(start: Start, caplog: pyt
     ("changes", "serves_all"),
     [({}, True), ({"tp": 2}, True), ({"stages": 2}, False), ({"ahead": 1}, True), ({"kinds": HYBRID}, False)],
 )
-def test_an_engine_reports_whether_one_namespace_and_its_shards_have_all_chunks(
+def test_engine_reports_serves_all_unless_it_is_pipeline_parallel_or_hybrid(
     start: Start, shelf: Shelf, changes: dict[str, Any], serves_all: bool
 ) -> None:
     start(**changes).planner._reporter.send(EngineReport(0))
@@ -236,9 +238,7 @@ def test_one_load_serves_requests_with_the_same_prefix(start: Start, shelf: Shel
     assert [request.loaded_tokens for request in requests] == [48, 0, 0, 0, 0]
 
 
-def test_a_scheduler_does_not_wait_for_an_agent_that_hangs(
-    start: Start, shelf: Shelf, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hung_agent_does_not_block_the_scheduler(start: Start, shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
     """Others go on, and in the end the request is computed."""
     a, b = start(), start()
     right = a.answer(text(50)).all_token_ids
@@ -262,7 +262,7 @@ def test_a_scheduler_does_not_wait_for_an_agent_that_hangs(
     b.run()
 
 
-def test_loads_leave_room_for_requests_that_run(start: Start) -> None:
+def test_pending_loads_hold_at_most_half_of_the_block_pool(start: Start) -> None:
     """Loads that hold the whole pool would starve it."""
     a, b = start(blocks=300), start(blocks=40, shares=False)
     for seed in range(6):
@@ -296,7 +296,7 @@ def test_slow_saves_hold_no_blocks(start: Start, shelf: Shelf) -> None:
         b.answer(text(60, seed))  # checks every byte that it loads
 
 
-def test_the_prefix_cache_can_be_emptied_at_any_time(start: Start, shelf: Shelf) -> None:
+def test_prefix_cache_can_be_reset_while_saves_are_pending(start: Start, shelf: Shelf) -> None:
     a = start()
     shelf.takes.clear()
     try:
@@ -322,7 +322,7 @@ def test_chunk_key_includes_the_lookahead_token_with_a_draft_model(start: Start,
     assert start().answer(text(CHUNK * 4 + 1)).loaded_tokens == 0
 
 
-def test_blocks_are_saved_when_the_step_that_filled_them_is_over(start: Start) -> None:
+def test_blocks_are_not_saved_until_the_step_that_fills_them_finishes(start: Start) -> None:
     """A plan goes out before its step runs, so it must not name what that step computes."""
     a = start(asynchronous=True)
     request = a.ask(text(50))
@@ -332,7 +332,7 @@ def test_blocks_are_saved_when_the_step_that_filled_them_is_over(start: Start) -
     a.run()
 
 
-def test_blocks_of_another_request_in_same_step_are_not_saved(start: Start) -> None:
+def test_shared_blocks_still_being_filled_by_another_request_are_not_saved(start: Start) -> None:
     """The second one finds the blocks of the first in vLLM's prefix cache before anything is in them."""
     a = start()
     first, second = a.ask(text(50)), a.ask(text(50))
@@ -365,7 +365,9 @@ def test_chunks_from_before_a_cache_reset_are_not_used(start: Start, shelf: Shel
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_window_and_state_layers_load_only_their_end(start: Start, shelf: Shelf, *, asynchronous: bool) -> None:
+def test_sliding_window_and_recurrent_layers_load_only_their_last_chunks(
+    start: Start, shelf: Shelf, *, asynchronous: bool
+) -> None:
     a, b = (start(kinds=HYBRID, blocks=200, budget=16, asynchronous=asynchronous) for _ in range(2))
     right = a.answer(text(50)).all_token_ids
     request = b.answer(text(50))
@@ -376,7 +378,7 @@ def test_window_and_state_layers_load_only_their_end(start: Start, shelf: Shelf,
     assert b.answer([*text(40), 5]).loaded_tokens == 32
 
 
-def test_a_window_that_was_evicted_makes_a_hit_shorter(start: Start, shelf: Shelf) -> None:
+def test_evicted_sliding_window_chunk_shortens_the_prefix_hit(start: Start, shelf: Shelf) -> None:
     a, b = (start(kinds=WINDOWS, blocks=200) for _ in range(2))
     a.answer(text(50))
     windows = [key for key, chunk in shelf.chunks.items() if chunk.shape[1] == 4]
@@ -427,7 +429,9 @@ def test_request_whose_load_fails_after_a_reset_is_not_saved(start: Start, shelf
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("seed", range(settings.default.max_examples // 50))
-def test_any_schedule_gives_correct_output(start, shelf, rng, monkeypatch, seed, kinds, *, asynchronous):
+def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
+    start, shelf, rng, monkeypatch, seed, kinds, *, asynchronous
+):
     """Random prompts with common beginnings, budgets, sizes, failures and aborts, on three engines in turns."""
     # The test ends before the cached list of tensor-parallel sizes expires, so no engine would load from another size.
     monkeypatch.setattr("kvmesh.engines.vllm.scheduler.lookups.ENGINE_SHARDINGS_S", 0.0)
@@ -481,7 +485,7 @@ def test_engine_reports_its_queue_to_the_agent(start, shelf, is_lookup_late):
     assert max(shelf.loads) == 50
 
 
-def test_an_engine_that_only_saves_reports_cached_tokens_as_work(start, monkeypatch):
+def test_save_only_engine_includes_cached_tokens_in_reported_queue_tokens(start, monkeypatch):
     start().answer(text(50))
     engine, reports = start(), []
     engine.set_in_planner("_settings", dataclasses.replace(engine.planner._settings, loads=False))
@@ -491,7 +495,7 @@ def test_an_engine_that_only_saves_reports_cached_tokens_as_work(start, monkeypa
     assert reports[0].queue_tokens == 50
 
 
-def test_the_report_leaves_out_cached_tokens_and_shows_a_stall(start, monkeypatch):
+def test_engine_report_excludes_cached_tokens_and_reveals_a_stalled_scheduler(start, monkeypatch):
     a, b, reports = start(), start(), []
     a.answer(text(50))
     b.ask(text(50))
@@ -514,7 +518,7 @@ def test_data_parallel_rank_reports_its_endpoint(mode, ports, expected):
 
 
 @pytest.mark.parametrize(("variable", "rank"), [("1", 11), ("0", 3)])
-def test_the_rust_frontend_takes_global_ranks(monkeypatch, variable, rank):
+def test_endpoint_uses_the_global_data_parallel_rank_with_the_rust_frontend(monkeypatch, variable, rank):
     monkeypatch.setenv("VLLM_USE_RUST_FRONTEND", variable)
     fields = {"index": 11, "rank_local": 3, "hybrid_lb": True, "external_lb": False}
     parallel = SimpleNamespace(**{f"data_parallel_{name}": value for name, value in fields.items()})

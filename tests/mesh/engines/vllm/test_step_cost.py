@@ -1,4 +1,4 @@
-"""What the connector adds to a step of vLLM's scheduler: work for decoding requests, and waits for lookups."""
+"""The connector's overhead per vLLM scheduler step: planning saves for decoding requests, and waiting for lookups."""
 
 import types
 
@@ -15,7 +15,7 @@ from tests.mesh.engines.vllm.world import CHUNK
 __all__ = ["shelf", "start"]
 
 
-def test_decoding_request_is_planned_only_near_chunk_boundaries(start, monkeypatch):
+def test_save_planning_during_decode_runs_only_near_chunk_boundaries(start, monkeypatch):
     engine, planned = start(), []
     plan = engine.planner._plan_request
     monkeypatch.setattr(engine.planner, "_plan_request", lambda *more: planned.append(1) or plan(*more))
@@ -27,7 +27,7 @@ def test_decoding_request_is_planned_only_near_chunk_boundaries(start, monkeypat
 
 @pytest.mark.parametrize("how", [{}, {"asynchronous": True}, {"ahead": 1}, {"tails": True}], ids=str)
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
-def test_skipping_quiet_steps_saves_the_same_chunks(start, shelf, monkeypatch, kinds, how):
+def test_skipping_save_planning_steps_does_not_change_which_chunks_are_saved(start, shelf, monkeypatch, kinds, how):
     def saved():
         shelf.chunks.clear()
         engine = start(kinds=kinds, budget=16, blocks=400, **how)
@@ -44,7 +44,7 @@ def test_skipping_quiet_steps_saves_the_same_chunks(start, shelf, monkeypatch, k
 
 
 @pytest.mark.parametrize("waiting", [0, 1])
-def test_the_tail_of_a_prompt_is_saved_after_its_prefill_if_requests_wait(start, waiting):
+def test_prompt_tail_is_saved_right_after_prefill_only_if_requests_are_queued(start, waiting):
     a, b = start(tails=True, blocks=12), start(tails=True)
     request = a.ask(text(2 * CHUNK + 5), 20)
     for _ in range(waiting):

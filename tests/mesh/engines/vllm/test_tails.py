@@ -1,4 +1,6 @@
-"""The blocks behind the last whole chunk, in the simulated engine. `test_families` has vLLM's own scheduler."""
+"""Tails (the full vLLM blocks after a prompt's last full chunk), tested in the simulated engine.
+
+`test_families` covers them under vLLM's real scheduler."""
 
 import json
 import random
@@ -43,26 +45,26 @@ def tails(shelf):
     [({}, {}), ({"tp": 2}, {}), ({}, {"tp": 4}), ({"tp": 2, "stages": 2}, {"stages": 2}), ({"ahead": 1}, {"ahead": 1})],
     ids=str,
 )
-def test_the_next_turn_loads_the_tail(start, writer, reader):
+def test_next_turn_loads_the_tail_blocks_after_the_last_full_chunk(start, writer, reader):
     start(**writer).answer(PROMPT, 1)
     assert start(**reader).answer([*PROMPT, 1, 2, 3]).loaded_tokens == 3 * CHUNK + BLOCK
 
 
-def test_a_part_of_a_block_is_never_stored_and_tails_expire(start, shelf):
+def test_tail_excludes_partial_blocks_and_is_stored_with_a_ttl(start, shelf):
     start().answer(PROMPT[: 3 * CHUNK + BLOCK - 1], 1)
     assert not tails(shelf)
     start().answer(PROMPT, 1)
     assert [shelf.ttls[key] for key in tails(shelf)] == [TAIL_TTL_S]
 
 
-def test_a_tail_is_not_found_after_another_prefix(start):
+def test_tail_does_not_match_a_prompt_with_a_different_prefix(start):
     start().answer(PROMPT, 1)
     start().answer(other := [7, *PROMPT[1 : 3 * CHUNK], 1], 1)
     assert start().answer([*other[:-1], *PROMPT[3 * CHUNK :]]).loaded_tokens == 3 * CHUNK
 
 
 @pytest.mark.parametrize("is_same_engine", [True, False], ids=["its own hit", "a hit in the mesh"])
-def test_the_end_of_a_shared_prefix_is_saved_after_a_hit(start, is_same_engine):
+def test_tail_of_a_shared_prefix_is_saved_after_a_cache_hit_on_that_prefix(start, is_same_engine):
     def prompt(number):
         return [*PROMPT[:-1], *[number] * (BLOCK + 1)]
 
@@ -72,14 +74,14 @@ def test_the_end_of_a_shared_prefix_is_saved_after_a_hit(start, is_same_engine):
     assert start().answer(prompt(3)).loaded_tokens == 3 * CHUNK + BLOCK
 
 
-def test_tail_after_a_prefix_is_saved_speculatively_only_once(start, shelf):
+def test_prompts_diverging_after_a_shared_prefix_save_only_one_speculative_tail(start, shelf):
     a = start()
     for number in range(4):
         a.answer([*PROMPT[: 3 * CHUNK], *[number] * (CHUNK + 1)], 1)
     assert len(tails(shelf)) == 1
 
 
-def test_failed_tail_is_recomputed_and_whole_chunks_are_used(start, shelf):
+def test_failed_tail_load_still_uses_the_loaded_full_chunks(start, shelf):
     start().answer(PROMPT, 1)
     shelf.troubles = ["", "gone"]
     start().answer(PROMPT)

@@ -1,5 +1,6 @@
-"""Engines of several workers, and engines that must not share, under vLLM 0.36's own scheduler and planner, with every
-byte compared: ``make test-newest-vllm``."""
+"""Multi-worker engines, and engines that must not share KV cache, under vLLM 0.36's real scheduler and planner.
+
+Every loaded byte is verified. Run: ``make test-newest-vllm``."""
 
 from dataclasses import replace
 
@@ -27,7 +28,7 @@ every_family = pytest.mark.parametrize("family", WITH_DCP.values(), ids=WITH_DCP
 # --- decode context parallelism --------------------------------------------------------------------------------------
 @every_family
 @pytest.mark.parametrize(("dcp", "interleave"), [(2, 1), (2, 16), (4, 4)])
-def test_engines_with_decode_context_parallelism_share(start, family, dcp, interleave):
+def test_engines_with_decode_context_parallelism_share_kv_cache(start, family, dcp, interleave):
     a, b = (start(family, dcp=dcp, interleave=interleave, budget=128) for _ in range(2))
     assert a.answer(PROMPT) == 0
     assert b.answer(PROMPT) == 8 * CHUNK
@@ -40,7 +41,7 @@ def test_engines_with_different_dcp_token_layouts_do_not_share(start, other):
     assert start(family, chunk_tokens=64, **other).answer(PROMPT) == 0
 
 
-def test_a_tail_has_the_blocks_of_all_ranks(start):
+def test_tail_under_decode_context_parallelism_includes_the_blocks_of_all_ranks(start):
     a, b = (start(PLAIN, dcp=2, chunk_tokens=128, tails=True) for _ in range(2))
     a.answer(text(128 + 2 * 32 + 20))
     assert b.answer(text(128 + 2 * 32 + 20)) == 128 + 2 * 32
@@ -49,7 +50,7 @@ def test_a_tail_has_the_blocks_of_all_ranks(start):
 @every_family
 @pytest.mark.parametrize("ahead", [0, 1], ids=["no draft", "EAGLE"])
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
-def test_no_rank_gets_a_wrong_byte_with_preemptions_and_partial_loads(start, shelf, family, ahead, asynchronous):
+def test_all_dcp_ranks_load_correct_kv_despite_preemptions_and_partial_loads(start, shelf, family, ahead, asynchronous):
     engines = traffic(start, shelf, family, ahead, dcp=2, interleave=4, ahead=ahead, asynchronous=asynchronous)
     assert sum(engine.loaded_tokens for engine in engines) > 4 * CHUNK
     assert sum(engine.short_loads for engine in engines)
@@ -66,13 +67,13 @@ def test_no_rank_gets_a_wrong_byte_with_preemptions_and_partial_loads(start, she
     ],
     ids=["no full attention", "no states", "no indexer", "windows alone"],
 )
-def test_a_stage_without_some_kind_of_layers_shares(start, family, partition):
+def test_kv_cache_is_shared_even_if_a_pipeline_stage_lacks_a_layer_type(start, family, partition):
     a, b = (start(family, partition=partition) for _ in range(2))
     a.answer(PROMPT)
     assert b.answer(PROMPT) == 8 * CHUNK
 
 
-def test_a_middle_stage_does_not_load_the_layers_of_another_partition(start):
+def test_middle_pipeline_stage_does_not_load_kv_from_a_different_layer_partition(start):
     """Each stage of the fourth engine has as many layers as that of an earlier one."""
     family = Family([full(gqa(2, 8))] * 8)
     for partition in ((2, 2, 4), (4, 3, 1), (3, 3, 2)):
@@ -82,7 +83,7 @@ def test_a_middle_stage_does_not_load_the_layers_of_another_partition(start):
 
 
 # --- other bytes for the same tokens ---------------------------------------------------------------------------------
-def test_layouts_that_order_the_layers_differently_do_not_mix(start):
+def test_kv_layouts_with_different_layer_order_do_not_share_chunks(start):
     gemma_4 = ([window(gqa(4, 8), 40)] * 5 + [full(gqa(1, 16))]) * 4
     loaded = [start(Family(gemma_4, layout)).answer(PROMPT) for layout in ("LBNHC", "BLHNC", "BLHNC")]
     assert loaded == [0, 0, 8 * CHUNK]
@@ -90,7 +91,7 @@ def test_layouts_that_order_the_layers_differently_do_not_mix(start):
 
 @pytest.mark.parametrize("delta", [7, -3.0])
 @pytest.mark.parametrize("plain_follows", [False, True])
-def test_shifted_positions_reach_no_other_request(start, delta, plain_follows):
+def test_kv_computed_with_mrope_position_delta_is_not_served_to_other_requests(start, delta, plain_follows):
     a, b = start(PLAIN), start(PLAIN)
     sequence = a.sequences[a.ask(PROMPT, 4, {"mrope_position_delta": delta}).request_id]
     sequence.hashes = _hashes(sequence.tokens, abs(int(delta)))  # RoPE gives other bytes
@@ -100,7 +101,7 @@ def test_shifted_positions_reach_no_other_request(start, delta, plain_follows):
     assert b.answer(PROMPT) == 8 * CHUNK * plain_follows
 
 
-def test_a_request_with_shifted_positions_loads_nothing(start):
+def test_request_with_nonzero_mrope_position_delta_loads_nothing(start):
     start(PLAIN).answer(PROMPT)
     b = start(PLAIN)
     for delta, loaded in ((7, 0), (0, 8 * CHUNK)):
