@@ -335,7 +335,7 @@ class KeyManager:
             except ReadOnlyKeyFileError:
                 error = NOT_SAVED
             except SettingsError as failure:
-                error = f"it did, but a restart undoes it: {failure}"
+                error = f"the change was applied, but not saved, so a restart undoes it: {failure}"
         return error
 
 
@@ -377,9 +377,7 @@ def _check_ready(response: NodeKeys, operation: Operation, fingerprint: str) -> 
 
 def _advice(operation: Operation) -> str:
     remedy = "install it" if operation == "use" else "use another key"
-    return (
-        f"nothing was changed, since some nodes would be cut off: {remedy} on all of them, or stop those, then repeat"
-    )
+    return f"nothing was changed, since some nodes would be cut off: {remedy} on those nodes, or stop them, then retry"
 
 
 def _finished_event(token: int, operation: Operation, key: bytes, nodes: Sequence[NodeKeys], error: str) -> Notify:

@@ -136,7 +136,7 @@ def _parse_tags(tags: Mapping[str, str]) -> NodeMeta:
     oldest, _, newest = tags["kvmesh"].partition("-")
     versions = _parse_number("kvmesh", oldest, 1, _VERSION_MAX), _parse_number("kvmesh", newest, 1, _VERSION_MAX)
     if versions[0] > versions[1]:
-        raise ProtocolError(f"node metadata: versions {tags['kvmesh']} end before they begin")
+        raise ProtocolError(f"node metadata: the protocol version range {tags['kvmesh']} is empty")
 
     facts = {name: value for name, value in tags.items() if name not in _RESERVED_TAGS}
     if len(tags) > META_ITEMS_MAX or any(len(value) > META_CHARS_MAX for value in facts.values()):

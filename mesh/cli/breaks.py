@@ -33,7 +33,7 @@ LOG_LIMITS = (
     "A log does not show what the chat template does, such as dropping earlier thinking. The routers see that: run "
     "`kvmesh breaks` without a log."
 )
-LOG_ESTIMATES = "Lost tokens are estimated from the texts' lengths, and are at least so many."
+LOG_ESTIMATES = "Lost tokens are a lower bound, estimated from the texts' lengths."
 LOG_SYSTEM_APPENDED = "system_appended is a break only if the template takes no later system message."
 
 
@@ -61,7 +61,7 @@ def breaks(
         top = client.top()
     causes = top.get("breaks")
     if causes is None:
-        raise SettingsError("no router analyses breaks: start `kvmesh router`, or pass a log of requests")
+        raise SettingsError("no router reports prefix breaks: start `kvmesh router`, or pass a request log")
 
     if cluster.as_json:
         print_json({"causes": causes, "routing": top.get("routing")})

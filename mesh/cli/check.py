@@ -154,7 +154,7 @@ def _print_verdict(verdict: Verdict, time_share: float) -> None:
     print_line("")
 
     if not verdict.answers:
-        print_line("failed: a pass needs answers; an earlier result stays")
+        print_line("failed: there were no expected answers to check; any earlier result is kept")
     elif verdict.passed:
         print_line(f"passed: near= is allowed for this model ({verdict_file()})")
     else:

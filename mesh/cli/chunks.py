@@ -119,7 +119,7 @@ def get(
         )
 
     if not count:
-        print_note(f"no chunk of {len(chain):,} found ({why}); {out} was not written")
+        print_note(f"0 of {len(chain):,} chunks found ({why}); {out} was not written")
     elif count < len(chain):
         print_note(f"the other {counted(len(chain) - count, 'chunk')} did not arrive: {why}")
     return 0 if count else 1
@@ -157,7 +157,7 @@ class LocalChunks:
         elif count or problem:
             print_line(f"{count:,} of {counted(len(chain), 'chunk')} {shown or done} on {node}")
         else:
-            print_note(f"no chunk of {len(chain):,} {done} on {node}: none is cached there, or none needed the change")
+            print_note(f"0 of {len(chain):,} chunks {done} on {node}: none is cached there, or none needed the change")
 
         if problem:
             print_note(problem)
@@ -206,7 +206,8 @@ def evict(chunks: LocalChunks) -> int:
     def do(mesh: Mesh, chain: list[bytes]) -> tuple[int, str]:
         count, away = mesh.delete_checked(chain)
         return count, "; ".join(
-            f"the disk {path} is away and may have them: repeat this when it is back" for path in away
+            f"the disk {path} is unavailable and may still have the chunks: repeat this when it is back"
+            for path in away
         )
 
     return chunks.change("evicted", do)

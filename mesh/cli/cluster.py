@@ -179,7 +179,7 @@ def locate(*, prompt: PromptFlags, key: Keys = None, cluster: ClusterFlags) -> i
         )
         print_table(columns, holders)
     else:
-        print_note(f"no node is known to hold the first chunk of {len(chain):,}")
+        print_note(f"no node is known to hold the first of the prompt's {len(chain):,} chunks")
     return 0 if holders else 1
 
 

@@ -24,7 +24,7 @@ def find_peer(peer: str, nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
     known = ", ".join(f"{node['name']} ({node['address']})" for node in matches or others)
     if matches:
         raise SettingsError(f"--peer {peer}: several agents match; pass the name of one: {known}")
-    raise SettingsError(f"--peer {peer}: this agent knows {known or 'no other agent'}")
+    raise SettingsError(f"--peer {peer} matches no agent; this agent knows {known or 'no other'}")
 
 
 def _nodes_at(peer: str, nodes: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:

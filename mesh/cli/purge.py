@@ -100,7 +100,7 @@ def _show(document: Document, selection: str, verb: str, *, as_json: bool, may_b
 
     shared = sum(node["shared"] for node in document["nodes"])
     if shared:
-        print_note(f"{shared:,} of them are prefixes with so many labels that any label may match")
+        print_note(f"{shared:,} of them are shared prefixes with too many labels to track, so they match any label")
     if document["chunks"] == shared:
         hint = "; check the spelling" if may_be_typo and document["complete"] else ""
         if hint and document["similar"]:

@@ -303,14 +303,14 @@ def _read_requests(
         if inferred is None:
             print_note(f"{misfit}, nor any other size: check --chunk-tokens")
         elif _is_given(context, "chunk_tokens"):
-            print_note(f"{misfit}, but --chunk-tokens {inferred}")
+            print_note(f"{misfit}; it would fit --chunk-tokens {inferred}")
         else:
             print_note(f"{misfit}: using --chunk-tokens {inferred}, which --capacity-chunks and --disk count too")
             chunk_tokens = inferred
 
     traces.separate_tenants(requests)
     if traces.chain_ids(requests):
-        print_note("equal ids follow different prefixes, so each id counts together with those before it")
+        print_note("the same hash id occurs after different prefixes, so ids are chained with their prefix")
 
     if time_unit == "s":
         for request in requests:

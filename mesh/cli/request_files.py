@@ -80,7 +80,7 @@ def _by_location(logged: dict[str, list[Logged] | None]) -> dict[str, Request]:
 def _check_not_mixed(logged: dict[str, list[Logged] | None]) -> None:
     for where, entries in logged.items():
         if entries is None:
-            raise SettingsError(f"{where} is no request, but others are: pass --format requests or --format text")
+            raise SettingsError(f"{where} is not a request, but others are: pass --format requests or --format text")
 
 
 class RequestLog:
@@ -152,7 +152,7 @@ def _read(path: Path, name: str, copy: IO[bytes] | None) -> Iterator[Logged]:
             for where, item in _items(file, name):
                 requests = _logged(where, item)
                 if requests is None:
-                    raise SettingsError(f'{where} is no request: it has no "messages", "input" or "prompt"')
+                    raise SettingsError(f'{where} is not a request: it has no "messages", "input" or "prompt"')
                 is_log = True
                 has_requests = has_requests or bool(requests)
                 yield from requests

@@ -117,7 +117,7 @@ def _print_once(by: By, document: Document, *, is_one_tenant: bool, as_json: boo
     elif not document["nodes"]:
         print_note("no agents found")
     elif is_one_tenant:
-        print_note("it is not among the largest tenants")
+        print_note("that tenant is not among the largest ones, which are all that agents report")
     else:
         print_note(NO_ROWS[by])
     return 0 if rows else 1

@@ -303,7 +303,7 @@ def register_views(mappings: Mappings) -> bool:
             log.warning(warning, error)
 
     if torch.cuda.is_available() and not wait_until_allocated(mappings):
-        log.warning(warning, "the agent has not allocated all of it; see the agent's log")
+        log.warning(warning, "the agent has not allocated all of its memory; see the agent's log")
         return False
 
     for arena, flags in wanted.items():

@@ -377,7 +377,9 @@ class Mesh(EngineClient, PinningClient):
         Returns the number deleted. Logs a warning if a disk is unavailable, because it may still hold the chunks."""
         deleted, away = self.delete_checked(chain)
         if away:
-            log.warning("the chunks may still be on the disk %s of %s, which is away", ", ".join(away), self.node)
+            log.warning(
+                "the chunks may still be on the disk %s of %s, which is unavailable", ", ".join(away), self.node
+            )
         return deleted
 
     def delete_checked(self, chain: Sequence[bytes]) -> tuple[int, list[str]]:

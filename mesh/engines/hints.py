@@ -58,4 +58,4 @@ def marks_warm_up(params: object) -> bool:
 @functools.lru_cache(64)
 def _warn(log: logging.Logger, field: str, error: str) -> None:
     """Log each distinct error once."""
-    log.warning('kvmesh ignores the "kvmesh" field in a request\'s "%s", but for a valid label: %s', field, error)
+    log.warning('kvmesh ignores the "kvmesh" field in a request\'s "%s", except for a valid label: %s', field, error)

@@ -235,7 +235,7 @@ class Namespace:
         """
         selectors = [layers is not None or heads is not None, tensor is not None, byte_range is not None]
         if selectors.count(True) != 1:
-            raise NamespaceError("a part is layers and heads, or one tensor, or one byte_range: pass one of the three")
+            raise NamespaceError("select a part in one way only: by layers and heads, by tensor, or by byte_range")
 
         if byte_range is not None:
             return part_of_bytes(byte_range, self.chunk_bytes)

@@ -124,7 +124,7 @@ def _log_result(document: dict[str, Any]) -> None:
     level = logging.WARNING if any(lost.values()) or document["timed_out"] else logging.INFO
     log.log(
         level,
-        "drained%s: %d chunks are on %d peers; %d were lost, and %d pins and %d retentions",
+        "drained%s: %d chunks are on %d peers; lost: %d chunks, %d pins, %d retentions",
         " at the time limit" if document["timed_out"] else "",
         sum(node["chunks"] for node in document["nodes"]),
         len(document["nodes"]),

@@ -185,7 +185,7 @@ class Spiller:
             self._knows_served[node] = served_version
         elif not chunks[0].doomed:  # do not penalize the cache node if the chunk was deleted here
             self._skipped_until[node] = now + SKIP_S
-            log.info("the cache node %s took nothing of an offer, so it gets none for %g s", node, SKIP_S)
+            log.info("the cache node %s accepted none of the offered chunks, so it is skipped for %g s", node, SKIP_S)
         return len(taken) == len(chunks)
 
     async def _send_offer(

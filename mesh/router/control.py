@@ -96,7 +96,9 @@ class Control:
         ]
         if failures and len({response.status for response in responses}) > 1:
             done = len(targets) - len(failures)
-            return refusal(502, f"{done} of {len(targets)} engines have done it; it failed on {_listed(failures)}")
+            return refusal(
+                502, f"the call succeeded on {done} of {len(targets)} engines; it failed on {_listed(failures)}"
+            )
 
         responses[0].headers[NODE_HEADER] = _listed([engine.node for engine in targets])
         return responses[0]
@@ -109,7 +111,7 @@ class Control:
             named = [engine for engine in engines if name in (engine.node, engine.url)]
             if len(named) > 1:
                 urls = _listed([engine.url for engine in named])
-                return refusal(400, f"that node has several engines: name {urls}")
+                return refusal(400, f"that node has several engines: set {NODE_HEADER} to one of {urls}")
             return named or refusal(404, f"{NODE_HEADER} names no engine; they are on {nodes}")
         if len(engines) == 1:
             return engines

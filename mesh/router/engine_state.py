@@ -290,7 +290,7 @@ class EngineState:
 
     def _update(self, now: float) -> None:
         causes: tuple[tuple[State, str], ...] = (
-            ("forgotten", "it is down, and no agent names it" if self._is_forgotten else ""),
+            ("forgotten", "it is down, and no agent lists it" if self._is_forgotten else ""),
             ("down", self._fault),
             ("leaving", "it is shutting down" if now < self._leaving_until else ""),
             ("asleep", "it sleeps or is paused" if self._is_asleep or self._is_released else ""),

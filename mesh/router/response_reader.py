@@ -18,7 +18,7 @@ FAILED: Final = frozenset((500, 502, 503, 504))
 PARSED_BYTES_MAX: Final = 1 << 20
 """An event longer than this is not parsed, and is assumed to be output. The limit is large because ``response.created``
 repeats the request's instructions and tools."""
-ABORTED: Final = "an abort without tokens"
+ABORTED: Final = "the engine aborted the request before its first token"
 ERROR_EVENT: Final = "an error event"
 _PREAMBLE: Final = ("response.created", "response.queued", "response.in_progress", "message_start", "ping")
 _CLIENT_ERRORS: Final = ("invalid_request_error", "invalid_prompt", "BadRequestError")

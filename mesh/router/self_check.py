@@ -31,7 +31,7 @@ WARNING_INTERVAL_S: Final = 600.0
 
 _PROBLEMS: Final = {
     "mispredicted": "are routed by other chunk keys than their engines compute",
-    "unreported": "are routed without their engines' chunk keys, so conversations only stay on their engines",
+    "unreported": "are routed without their engines' chunk keys, so they only have session affinity",
     "blind": "are routed by load only",
 }
 _REMEDIES: Final = {
@@ -45,6 +45,8 @@ _REMEDIES: Final = {
     "tokenizer_error": "the engines serve them, but refuse to tokenize them; --log-level debug shows the status",
     "tokenizer_timeout": "the engines tokenize too slowly; set VLLM_USE_FASTOKENS=1, or raise --api-server-count",
     "unreadable": "the router cannot read their bodies as JSON",
+    "no_text": "the router finds no prompt in their bodies",
+    "stored_response": "they continue a stored response, whose prompt the router does not see",
 }
 
 log = logging.getLogger(__name__)

@@ -31,7 +31,7 @@ class RoutingParameters:
     Ablation, with memory always counted as short: mean TTFT 1.13x, p90 1.18x (coding, 64 nodes, scarce memory)."""
     gpu_copy_weight: float = 3.0
     """The weight of the time to copy chunks from host memory to a GPU, which also evicts other prompts from that GPU
-    (``test_a_conversation_stays_in_its_gpu_though_its_host_has_it``)."""
+    (``test_session_stays_on_its_gpu_even_if_another_engine_could_load_it_from_ram``)."""
     decode_tokens: float = 256
     """An open request counts as this many queued tokens, about one response: it slows all others, and will be followed
     by its next turn. Ablation: mean TTFT 1.17x, p90 1.25x (coding, 64 nodes, scarce memory)."""
@@ -48,7 +48,7 @@ class RoutingParameters:
     (``test_cold_start_is_spread_randomly_over_engines``)."""
     tie_fetch_share: float = 0.5
     """An engine loses a tie if it would have to fetch more than this fraction of the prompt
-    (``test_a_conversation_stays_though_fetching_it_would_cost_next_to_nothing``)."""
+    (``test_mostly_cached_prompt_stays_on_its_holder_even_if_fetching_is_cheap``)."""
     rate_noise_share: float = 0.25
     """Identical engines measure prefill rates this far apart, so a rate within this share of the best counts as equal
     (``test_a_prompt_leaves_its_holder_only_for_a_clearly_faster_engine``)."""

@@ -58,7 +58,7 @@ class OpenGets:
         part = slice_of(space, request.part)
         keys = chain_of(request.keys)
         if context.leases.count(self._session) >= LEASES_PER_CLIENT_MAX:
-            raise CallerError("this connection has too many hits open: release some before requesting more")
+            raise CallerError("this connection has too many unreleased hits: release some before the next get")
 
         now = time.monotonic()
         wanted = fetch_request(context, engine, request, space, now, part)

@@ -44,6 +44,6 @@ def test_bench_wire_reports_bandwidth_on_both_hosts_and_cleans_up(tmp_path: Path
         assert "tokens/s of Llama-3.1-8B" in speed
         for peer in ("127.0.0.9", "127.0.0.9:1"):
             code, _, error = measure("a", peer)
-            assert (code, f"--peer {peer}: this agent knows b (127." in error) == (2, True)
+            assert (code, f"--peer {peer} matches no agent; this agent knows b (127." in error) == (2, True)
         code, _, error = measure("a", "b", "--wait", "1")
         assert (code, "run the same command there" in error) == (2, True)

@@ -277,7 +277,10 @@ def test_key_file_write_failure_is_reported():
     nodes.managers[1]._save = full
     result = nodes.ask("install", NEW)
     assert result is not None
-    assert result.nodes[1].error == "it did, but a restart undoes it: cannot write the cluster key file: no space"
+    assert (
+        result.nodes[1].error
+        == "the change was applied, but not saved, so a restart undoes it: cannot write the cluster key file: no space"
+    )
     assert nodes.keys() == ["on", "on"]
 
 

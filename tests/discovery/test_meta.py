@@ -111,7 +111,7 @@ def test_meta_of_non_kvmesh_member_decodes_to_tags_and_role(data: bytes, tags: d
         ({"role": None}, "role '' is not one of"),
         ({"kvmesh": "1"}, "kvmesh '' is not a number"),
         ({"kvmesh": "0-1"}, "kvmesh '0' is not a number from 1 to 255"),
-        ({"kvmesh": "2-1"}, "end before they begin"),
+        ({"kvmesh": "2-1"}, "version range 2-1 is empty"),
         ({"kvmesh": "1-256"}, "kvmesh '256'"),
         ({"kvmesh": "1-2-3"}, "kvmesh '2-3'"),
         ({"mesh_port": "0"}, "mesh_port '0' is not a number from 1 to 65535"),

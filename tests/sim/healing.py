@@ -1,4 +1,4 @@
-"""A mesh split in two halves and healed (fault 3), with journals and maps: until all are alive everywhere, and until
+"""A mesh split in two halves and healed, with journals and maps: until all are alive everywhere, and until
 all maps are equal to the journals."""
 
 from __future__ import annotations

@@ -3,11 +3,11 @@
     knowing        until 50, 99 and 100 % of the others know that a journal changed; and that a node joined
     crashes        from a crash until each of the others says *failed*
     egress         bytes that a node sends in a second
-    one_way        state changes of a pair that is cut in one direction (fault 4)
-    stopped        what one node's SIGSTOP for 30 s does to the others (fault 2)
-    long_run       false deaths in hours of bad weather, and how fast a rumour is meanwhile (fault 5)
+    one_way        state changes of a pair that is cut in one direction
+    stopped        what one node's SIGSTOP for 30 s does to the others
+    long_run       false deaths in hours of bad weather, and how fast a rumour is meanwhile
 
-`tests.sim.healing` measures a healed partition (fault 3).
+`tests.sim.healing` measures a healed partition.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """What must hold at any moment of a chaos seed, and what must be true of a process at its end.
 
 At any moment, for each process that looks on:
-    the epoch that it sees of a name never goes back (late frames of an earlier start are ignored: fault 10)
+    the epoch that it sees of a name never goes back (late frames of an earlier start are ignored)
     a larger epoch empties that node's table in the map at once
     the incarnation that it tells of one start of a name never goes back
     nobody is said to use the name of another: here every name has one process at a time

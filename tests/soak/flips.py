@@ -1,4 +1,4 @@
-"""Row 7 of the fault table at length: a million flipped bits, and not one of them in what a client gets.
+"""A million flipped bits, and not one of them in what a client gets.
 
 Half of them flip on the wire between two transports, in both directions and at rates from one in 2 KiB to one in 4 MiB,
 over chunks of 256 bytes to 3 MiB: in bodies, in headers, in handshakes. There are no agents around them, whose plans

@@ -316,12 +316,12 @@ def test_served_read_expires_with_its_lease() -> None:
         assert read(scheduler, b"r", 2, range(4), MIB, MIB) is None
         await settled()
         assert [message.id for _, message in wire.sent] == [2] * len(wire.sent)  # it was over before its first turn
-        assert wire.dropped == [(b"r", 1, "its 1e-06 s are over")]
+        assert wire.dropped == [(b"r", 1, "the lease expired after 1e-06 s")]
         assert read(scheduler, b"r", 3, range(4), MIB, MIB, lease_s=0.03) is None
         await settled()
         sent = len(wire.sent)
         await wait_until_async(lambda: scheduler.sweep() or wire.dropped[1:] != [], LONG_S, "the second lease is over")
-        assert wire.dropped[1:] == [(b"r", 3, "its 0.03 s are over")]
+        assert wire.dropped[1:] == [(b"r", 3, "the lease expired after 0.03 s")]
         assert (len(wire.sent), counters.expired, counters.refused) == (sent, 2, 0)
         assert scheduler.readers == [b"r"]
 

@@ -319,7 +319,7 @@ def test_holder_aborts_a_read_when_its_lease_expires(monkeypatch: pytest.MonkeyP
                 await late.say(*encode_read(1, READ_WINDOW_BYTES_MIN, 0.05, wants(range(3), MIB)))
                 while len(parts := await late.hear()) == 2:
                     pass
-                assert decode_at_caller(parts)[0] == Refusal(V, 1, "its 0.05 s are over")
+                assert decode_at_caller(parts)[0] == Refusal(V, 1, "the lease expired after 0.05 s")
                 assert (node.stats().expired, node.stats().refused) == (1, 0)
                 await wait_until_async(lambda: source.out == 0, LONG_S, "its loans are back")
 

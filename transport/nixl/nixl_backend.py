@@ -146,7 +146,10 @@ class NixlBackend(OneSidedBackend):
         offer = parse_offer(peer_offer)
         installation = installed()
         if offer.version != OFFER_VERSION or installation is None or offer.package != installation[1]:
-            raise UnreachableError(f"{peer_address} has NIXL {offer.package} and offers version {offer.version}")
+            raise UnreachableError(
+                f"{peer_address} has an incompatible NIXL ({offer.package}, offer version {offer.version}): "
+                "install the same releases of NIXL and kvmesh on both nodes"
+            )
 
         await self._wait_for_reading_process(known=offer in self._peers)
         peer = self._peer(offer)
@@ -249,7 +252,7 @@ class NixlBackend(OneSidedBackend):
     def _check_stopped(self, transfer: NixlTransfer) -> None:
         if transfer.number in self._transfers:
             log.info("cannot cancel a NIXL read from %s: stopping the NIXL process", transfer.arena.address)
-            self._lose(transfer.arena.peer, "it hangs")
+            self._lose(transfer.arena.peer, "the transfer stalled")
             self.reading.kill()
 
     def _serve(self, ready: ChildReady) -> None:

@@ -50,7 +50,7 @@ class RemoteArena(Protocol):
     def hashes(self) -> bool:
         """Whether transfers write through `CopyRun.hashed_buffer`, so that the checksum is computed during the copy."""
 
-    def start_transfer(self, pieces: Sequence[CopyRun]) -> Transfer:
+    def start_transfer(self, runs: Sequence[CopyRun]) -> Transfer:
         """Start copying the runs, in list order if the backend preserves order. Does not block. Raises
         `UnreachableError` only if nothing was started."""
 

@@ -190,7 +190,7 @@ def unpack_items(packed: bytes, wants: Sequence[Want], arena_bytes: int) -> list
     """Decode the items of a `LeaseReply`. Raises `ProtocolError` unless there is one valid item for each of `wants`,
     and every leased chunk lies inside the holder's arena."""
     if len(packed) != ITEM.size * len(wants):
-        raise ProtocolError(f"{len(packed)} bytes for {len(wants)} leased chunks")
+        raise ProtocolError(f"a lease response of {len(packed)} bytes does not match {len(wants)} leased chunks")
 
     items = [LeasedChunk(*fields) for fields in ITEM.iter_unpack(packed)]
     for item, want in zip(items, wants, strict=True):

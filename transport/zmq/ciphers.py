@@ -105,7 +105,7 @@ class AesGcmRecordCipher(RecordCipher):
 
         record_bytes: int = LENGTH.unpack_from(self._raw, self._low)[0]
         if not TAG_BYTES < record_bytes <= RECORD_BYTES_MAX + TAG_BYTES:
-            raise ZmtpError(f"a record of {record_bytes} bytes")
+            raise ZmtpError(f"an encrypted record has the invalid length {record_bytes}")
         return record_bytes - TAG_BYTES if buffered_bytes >= record_bytes else 0
 
     def _receive_raw(self, connection: socket.socket) -> int:
@@ -194,7 +194,7 @@ class CurveFrameCipher(FrameCipher):
 
         inner_flags = BOX_FLAGS.get(plain[:1])
         if inner_flags is None:
-            raise ZmtpError("an encrypted message without flags")
+            raise ZmtpError("an encrypted message has missing or invalid flags")
         return inner_flags, plain[1:]
 
     def encrypt(self, flags: int, body: Buffer) -> bytes:

@@ -284,7 +284,7 @@ class ReadScheduler:
 
     def _expire(self, read: _Served) -> None:
         self._counters.expired += 1
-        self._drop(read, f"its {read.lease_s:g} s are over")
+        self._drop(read, f"the lease expired after {read.lease_s:g} s")
 
     def _drop(self, read: _Served, reason: str) -> None:
         self._end(read)

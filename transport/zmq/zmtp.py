@@ -352,7 +352,7 @@ class ZmtpConnection:
 
     def _check(self, flags: int, size: int, size_max: int) -> None:
         if flags & ~(MORE | LONG | COMMAND) or flags & (MORE | COMMAND) == MORE | COMMAND:
-            raise ZmtpError(f"a frame with the flags {flags:#x}")
+            raise ZmtpError(f"a frame has the invalid flags {flags:#x}")
         if self._stage is _Stage.HANDSHAKE and not flags & COMMAND:
             raise ZmtpError("a message before the handshake is over")
 
@@ -379,7 +379,7 @@ class ZmtpConnection:
                 self._start_traffic()
         elif name == b"PING":
             if not 2 <= len(data) <= 2 + CONTEXT_BYTES_MAX:
-                raise ZmtpError(f"a PING with {len(data)} bytes")
+                raise ZmtpError(f"a PING has the invalid length {len(data)}")
             self.is_quiet = False
             self._peer_is_quiet = body.startswith(_QUIET_PING)
             self._send_command(b"\x04PONG" + data[2:])

@@ -20,7 +20,7 @@ def sockaddr_of(endpoint: Endpoint, *, is_v6: bool) -> tuple[str, int]:
     """The socket address of `endpoint`, for a dual-stack IPv6 socket or an IPv4 socket. Raises `OSError`."""
     ip = endpoint.ip.removeprefix(_IPV4_MAPPED_PREFIX) if len(endpoint.ip) == 16 else endpoint.ip
     if len(ip) not in (4, 16) or not 0 < endpoint.port <= _PORT_MAX:
-        raise OSError(errno.EINVAL, "not an address")
+        raise OSError(errno.EINVAL, "invalid IP address or port")
 
     if len(ip) == 4:
         prefix = "::ffff:" if is_v6 else ""

@@ -100,7 +100,7 @@ def _read(
     while not buffer:
         yield
     if buffer[0] == _ZMTP:
-        raise WireError(Cause.UNKNOWN_KIND, "a ZeroMQ greeting")
+        raise WireError(Cause.UNKNOWN_KIND, "received a ZeroMQ greeting on the gossip port")
 
     while (label_bytes := label.header_bytes(buffer, label_header)) is None:
         yield

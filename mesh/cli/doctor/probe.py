@@ -63,7 +63,10 @@ def probe(host: str, port: int, keyring: Keyring | None, label: str = "") -> lis
     if peer is not None:
         findings += [_clock(peer.epoch / 1000, time.time()), _versions(peer)]
     if peer is None and port != GOSSIP_PORT_DEFAULT:  # the default mesh port may belong to another process
-        return [*findings, Finding("mesh port", "note", "not checked: only the peer's gossip tells its number")]
+        return [
+            *findings,
+            Finding("mesh port", "note", "not checked: the port number is only known from the peer's gossip"),
+        ]
 
     mesh_port = MESH_PORT_DEFAULT if peer is None else peer.mesh_port
     port_finding = _mesh_port((address[0], mesh_port), keyring)

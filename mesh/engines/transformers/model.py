@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("kvmesh.engines.transformers")
 
 _ASKED_TO = "asked to"
-_NEW_PROMPT = "a prompt of the batch is new, so the others gain too little: all rows are prefilled together"
+_NEW_PROMPT = "a prompt of the batch is uncached, and all rows are prefilled together, so hits would gain too little"
 _REASONS_MAX = 64
 """The most distinct bypass reasons to count. Some quote a caller's argument, so their number is otherwise unbounded."""
 

@@ -64,7 +64,7 @@ def __getattr__(name: str) -> Any:
         connector = getattr(import_module(_MODULES[name]), name)
         missing = sorted(connector.__abstractmethods__)
         if missing:
-            raise ImportError(f"it has no {', '.join(missing)}")
+            raise ImportError(f"the connector lacks the required methods {', '.join(missing)}")
     except (ImportError, AttributeError) as error:
         if isinstance(error, ImportError) and not (error.name or "vllm").startswith("vllm"):
             raise  # the missing module is not vLLM's

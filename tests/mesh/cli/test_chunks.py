@@ -85,7 +85,7 @@ def test_get_miss_writes_no_file(cli: Cli, prompt: Callable[..., list[str]], tmp
     out = tmp_path / "out.safetensors"
     ran = cli("get", *prompt(), "--out", out)
     assert (ran.code, ran.out) == (1, "")
-    assert ran.err == f"kvmesh: no chunk of 3 found (absent); {out} was not written\n"
+    assert ran.err == f"kvmesh: 0 of 3 chunks found (absent); {out} was not written\n"
     assert not out.exists()
     ran = cli("get", *prompt(), "--out", out, "--json")
     assert (ran.code, json.loads(ran.out)["file"]) == (1, None)
@@ -209,6 +209,6 @@ def test_pin_unpin_and_evict_report_how_many_chunks_they_changed(
     assert json.loads(cli("unpin", "--key", key, "--json").out) == {"node": "n1", "chunks": 1, "unpinned": 1}
     ran = cli("unpin", "--key", key)
     assert (ran.code, ran.out) == (1, "")
-    assert ran.err == "kvmesh: no chunk of 1 unpinned on n1: none is cached there, or none needed the change\n"
+    assert ran.err == "kvmesh: 0 of 1 chunks unpinned on n1: none is cached there, or none needed the change\n"
     assert json.loads(cli("evict", *arguments, "--json").out) == {"node": "n1", "chunks": 3, "evicted": 2}
     assert cli("evict", *arguments, "--json").code == 1

@@ -72,7 +72,7 @@ def test_json_file_without_requests_is_read_as_plain_text(tmp_path, text):
 
 def test_ambiguous_file_is_rejected_unless_format_is_given(tmp_path):
     path = save(tmp_path, "a.json", text := json.dumps([CHAT, {"url": "/v1/embeddings", "body": {"input": "x"}}]))
-    with pytest.raises(SettingsError, match="item 2 is no request, but others are: pass --format"):
+    with pytest.raises(SettingsError, match="item 2 is not a request, but others are: pass --format"):
         documents(path)
     assert (documents(path, "text"), documents(path, "requests")) == ([text], [CHAT, {}])
 
@@ -136,7 +136,7 @@ def test_replay_infers_trace_block_size_unless_chunk_tokens_is_given(tmp_path, c
     assert "using --chunk-tokens 16" in notes
     assert (found, "") == replay(tmp_path, capsys, text, "--chunk-tokens", "16")
     found, notes = replay(tmp_path, capsys, text, "--chunk-tokens", "512")
-    assert (found["trace"]["chunk_tokens"], "but --chunk-tokens 16" in notes) == (512, True)
+    assert (found["trace"]["chunk_tokens"], "it would fit --chunk-tokens 16" in notes) == (512, True)
 
 
 @pytest.mark.parametrize(("step", "start"), [(0.5, 0), (60, 1.7e9)])

@@ -170,7 +170,7 @@ def test_locate_reports_uncached_prompt(cli: Cli):
     cli.answer(FakeClusterClient({"locate": {"chunks": 2, "holders": []}}))
     ran = cli("locate", "--key", KEY, "--key", KEY)
     assert (ran.code, ran.out) == (1, "")
-    assert ran.err == "kvmesh: no node is known to hold the first chunk of 2\n"
+    assert ran.err == "kvmesh: no node is known to hold the first of the prompt's 2 chunks\n"
 
 
 def test_route_prints_costs_and_chosen_node(cli: Cli, tmp_path: Path):

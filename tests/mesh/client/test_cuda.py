@@ -205,7 +205,7 @@ def test_pin_memory_fails_until_the_agent_has_prefaulted_the_arena(agents, runti
     monkeypatch.setattr(cuda, "ALLOCATION_STALL_S", 0.0)
     arena, mesh = agents.start("a", memory=MIB).arena, agents.mesh("a")
     assert not mesh.pin_memory()
-    assert "the agent has not allocated all of it" in caplog.text
+    assert "the agent has not allocated all of its memory" in caplog.text
     assert prefault(arena.fileno(), MIB, os.getppid())
     assert mesh.pin_memory()
     assert runtime.allocated_bytes == 0

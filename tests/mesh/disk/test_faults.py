@@ -140,7 +140,7 @@ def test_disk_that_hangs_on_open_does_not_block_agent_startup(agents, folder, ha
 
 
 def test_injected_bit_flips_on_disk_are_all_detected(folder: Path, rng: Any) -> None:
-    """Row 7 of the fault table, on a disk."""
+    """A bit that flips on a disk never reaches a client."""
     size = 5000  # its end does not fill a page
 
     async def scene() -> None:

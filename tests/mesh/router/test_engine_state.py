@@ -98,7 +98,7 @@ def test_control_request_goes_to_the_named_engine_or_to_all_with_control_all(pat
             assert ((await ask(path))[:2], reached(engines, path)) == ((200, "a, b, c"), "abc")
             engines[1].status = 500
             status, _, text = await ask(path)
-            assert (status, "2 of 3 engines have done it; it failed on b (500)" in text) == (502, True)
+            assert (status, "succeeded on 2 of 3 engines; it failed on b (500)" in text) == (502, True)
         async with fleet("a") as (ask, engines):
             assert (await ask(path))[:2] == (200, "a")
 

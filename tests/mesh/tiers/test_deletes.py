@@ -142,4 +142,4 @@ def test_delete_reports_an_unavailable_disk(
     node.mesh.delete(keys)
     assert f"may still be on the disk {node.folders[0]}" in caplog.text
     ran = Cli(capsys, monkeypatch)("evict", "--agent", node.mesh.socket, f"--key={keys[0].hex()}")
-    assert (ran.code, f"the disk {node.folders[0]} is away" in ran.err) == (2, True)
+    assert (ran.code, f"the disk {node.folders[0]} is unavailable" in ran.err) == (2, True)

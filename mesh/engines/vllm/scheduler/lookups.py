@@ -161,7 +161,7 @@ class LookupClient:
             if chains:
                 break
         else:
-            why = "it has other weights, settings or cache layout, or a tensor-parallel size that cannot be read here"
+            why = "the prefill engine has other weights, settings or cache layout, or an incompatible TP size"
             self.handovers.update(wait, functools.partial(wait.fail, why))
             return False
 

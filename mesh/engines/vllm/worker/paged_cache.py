@@ -79,7 +79,9 @@ class PagedCache:
         """Set `batch_chunks`. Returns the shared buffers, or new ones of a batch's size."""
         buffer_bytes = (shared or StagingBuffers()).buffer_bytes
         if self.head_bytes * chunk_blocks > buffer_bytes:
-            raise UnsupportedModelError("one head of a chunk's layer exceeds a staging buffer: lower chunk_tokens")
+            raise UnsupportedModelError(
+                "one KV head of one layer of a chunk does not fit a staging buffer: lower chunk_tokens"
+            )
 
         chunk_bytes = self.heads * self.layers * self.head_bytes * chunk_blocks
         self.batch_chunks = max(min(buffer_bytes // chunk_bytes, num_blocks // chunk_blocks), 1)

@@ -56,7 +56,7 @@ def log_unusable_handover(request: Any) -> None:
     try:
         handover = parse_handover(getattr(request, "kv_transfer_params", None))
     except msgspec.ValidationError:
-        warn_of_recompute(f"its {FIELD} is invalid; the proxy must pass on the prefill engine's kv_transfer_params")
+        warn_of_recompute(f"{FIELD} is invalid; the proxy must pass on the prefill engine's kv_transfer_params")
         return
 
     if handover is not None and handover.has_media and not request.mm_features:
@@ -75,7 +75,7 @@ def warn_of_recompute(why: str) -> None:
 
 @functools.lru_cache(8)
 def _warn_once(why: str, _minute: int) -> None:
-    log.warning("kvmesh cannot load all that a prefill engine has handed over, so it is computed here: %s", why)
+    log.warning("kvmesh cannot load the whole KV cache of a disaggregated prefill, and recomputes the rest: %s", why)
 
 
 def chains_of(handover: Handover, sources: Sequence[HeadSlice], tail_chunks: int) -> list[Chain]:

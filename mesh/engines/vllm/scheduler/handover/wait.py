@@ -171,7 +171,7 @@ class HandoverWait:
     def node_lost(self, now: float) -> None:
         """Fail the wait because a prefill node is not a live cluster member, or does not respond."""
         self.is_node_silent |= self.end is None
-        self.fail("its agent is not alive, or is draining", now)
+        self.fail("the prefill engine's agent is down or draining", now)
 
     def fail(self, why: str, now: float) -> None:
         """End the wait as failed. `why` is the reason to log."""
@@ -180,7 +180,7 @@ class HandoverWait:
     def time_out(self, now: float) -> None:
         """End the wait because neither a chunk nor the end-of-prefill signal arrived in time."""
         self.is_node_silent |= self.end is None
-        self._finish(End.TIMED_OUT, "its chunks did not come in time", now)
+        self._finish(End.TIMED_OUT, "the chunks did not arrive in time", now)
 
     def cancel(self, now: float) -> None:
         """End the wait because its request has finished or was aborted."""
