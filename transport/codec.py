@@ -39,7 +39,7 @@ class Decoder(Generic[T]):
     def decode(self, data: bytes | memoryview) -> T:
         """Decode `data`. Raises `ProtocolError` unless it is a valid message of one of the expected types."""
         if not 0 < len(data) <= MESSAGE_BYTES_MAX:
-            raise ProtocolError(f"a message about {self._about} of {len(data)} bytes: at most {MESSAGE_BYTES_MAX}")
+            raise ProtocolError(f"a {self._about} message has {len(data)} bytes: it must have 1 to {MESSAGE_BYTES_MAX}")
         if data[0] != MESH_PROTOCOL_VERSION:
             text = f"the peer speaks mesh protocol version {data[0]}, this node {MESH_PROTOCOL_VERSION}"
             raise ProtocolError(f"{text}: upgrade the older one")
@@ -47,4 +47,4 @@ class Decoder(Generic[T]):
         try:
             return self._decoder.decode(memoryview(data)[1:])
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise ProtocolError(f"not a message about {self._about}: {error}") from None
+            raise ProtocolError(f"malformed {self._about} message: {error}") from None

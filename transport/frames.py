@@ -209,7 +209,7 @@ def decode_at_holder(parts: Sequence[bytes]) -> tuple[ToHolder, bytes]:
     if isinstance(message, ReadRequest):
         _check_wanted(message, payload)
     elif isinstance(message, CorruptChunkReport) and len(payload) != KEY_BYTES:
-        raise FrameError(f"a key has {KEY_BYTES} bytes, not {len(payload)}")
+        raise FrameError(f"a key must have {KEY_BYTES} bytes, not {len(payload)}")
     return message, payload
 
 
@@ -277,7 +277,7 @@ def wanted_count(slices: int, payload_bytes: int) -> int:
     entry_bytes = WANTED.size + (SLICE_NUMBER.size if slices else 0)
     count, rest = divmod(payload_bytes - slices * SLICE.size, entry_bytes)
     if count < 1 or rest or count > CHAIN_CHUNKS_MAX:
-        raise FrameError(f"a list of wanted chunks has 1 to {CHAIN_CHUNKS_MAX} entries, all of them whole")
+        raise FrameError(f"a read request must list 1 to {CHAIN_CHUNKS_MAX} chunks, with no truncated entry")
     return count
 
 
@@ -297,7 +297,7 @@ def _decode(decoder: msgspec.msgpack.Decoder[Any], parts: Sequence[bytes]) -> An
         message: Message = decoder.decode(parts[0])
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         _refuse_other_version(parts[0])
-        raise FrameError(f"not a message of this protocol: {error}") from None
+        raise FrameError(f"malformed mesh protocol message: {error}") from None
 
     if message.version != MESH_PROTOCOL_VERSION:
         _refuse_other_version(parts[0])
@@ -317,12 +317,12 @@ def _payload(message: Message, parts: Sequence[bytes]) -> bytes:
     bytes_max = _PAYLOAD_BYTES_MAX.get(type(message))
     expected_parts = 1 if bytes_max is None else 2
     if len(parts) != expected_parts:
-        raise FrameError(f"{len(parts)} parts for a {type(message).__name__}")
+        raise FrameError(f"a {type(message).__name__} cannot have {len(parts)} parts")
 
     if bytes_max is None:
         return b""
     if len(parts[1]) > bytes_max:
-        raise FrameError(f"{len(parts[1])} bytes for a {type(message).__name__}: at most {bytes_max}")
+        raise FrameError(f"a {type(message).__name__} has {len(parts[1])} bytes: the limit is {bytes_max}")
     return parts[1]
 
 
@@ -333,19 +333,19 @@ def _check_wanted(message: ReadRequest, payload: bytes) -> None:
     if not message.slices and count <= SMALL_READ_CHUNKS_MAX:  # faster than numpy
         for _, size in WANTED.iter_unpack(payload):
             if not 1 <= size <= CHUNK_BYTES_MAX:
-                raise FrameError(f"a wanted chunk has 1 to {CHUNK_BYTES_MAX} bytes")
+                raise FrameError(f"a requested chunk must have 1 to {CHUNK_BYTES_MAX} bytes")
         return
 
     sizes = np.frombuffer(payload, "<u8", listed_bytes // 8).reshape(-1, WANTED.size // 8)[:, -1]
     if sizes.min() < 1 or sizes.max() > CHUNK_BYTES_MAX:
-        raise FrameError(f"a wanted chunk has 1 to {CHUNK_BYTES_MAX} bytes")
+        raise FrameError(f"a requested chunk must have 1 to {CHUNK_BYTES_MAX} bytes")
     if not message.slices:
         return
 
     table = np.frombuffer(payload, "<u8", message.slices * SLICE.size // 8, listed_bytes).reshape(-1, SLICE.size // 8)
     offsets, runs, strides, counts = table.T
     if table.max() > CHUNK_BYTES_MAX or runs.min() < 1 or counts.min() < 1 or counts.max() > SLICE_RUNS_MAX:
-        raise FrameError(f"a slice has 1 to {SLICE_RUNS_MAX} runs, of at least a byte and inside a chunk")
+        raise FrameError(f"a slice must have 1 to {SLICE_RUNS_MAX} non-empty runs inside a chunk")
     if ((strides < runs) & (counts > 1)).any():
         raise FrameError("the runs of a slice must not overlap")
 

@@ -156,7 +156,7 @@ class MemoryTransport(Transport):
     # --- calls -----------------------------------------------------------------------------------------------------
     async def call(self, address: str, request: bytes, *, timeout_s: float) -> bytes:
         if len(request) > MESSAGE_BYTES_MAX:
-            raise ProtocolError(f"a request of {len(request)} bytes: at most {MESSAGE_BYTES_MAX}")
+            raise ProtocolError(f"the request has {len(request)} bytes: the limit is {MESSAGE_BYTES_MAX}")
         try:
             async with asyncio.timeout(timeout_s):
                 return await self._call(address, bytes(request))

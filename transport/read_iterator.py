@@ -23,19 +23,23 @@ from kvmesh.transport.limits import (
 def check_wants(wants: Sequence[Want]) -> None:
     """Validate the chunks, buffers and slices of a read. Raises `CallerError` if no transport could serve it."""
     if len(wants) > CHAIN_CHUNKS_MAX:
-        raise CallerError(f"{len(wants)} chunks in one read: at most {CHAIN_CHUNKS_MAX}")
+        raise CallerError(f"a read has {len(wants)} chunks: the limit is {CHAIN_CHUNKS_MAX}")
     for want in wants:
         if len(want.key) != KEY_BYTES:
-            raise CallerError(f"a chunk key has {KEY_BYTES} bytes, not {len(want.key)}")
+            raise CallerError(f"a chunk key must have {KEY_BYTES} bytes, not {len(want.key)}")
         if want.into.readonly or not want.into.c_contiguous or not 0 < want.into.nbytes <= CHUNK_BYTES_MAX:
-            raise CallerError(f"a chunk is read into a writable, contiguous buffer of 1 to {CHUNK_BYTES_MAX} bytes")
+            raise CallerError(
+                f"a chunk must be read into a writable, contiguous buffer of 1 to {CHUNK_BYTES_MAX} bytes"
+            )
 
     parts = set()
     for want in wants:
         if want.part is not None:
             parts.add((want.part, want.chunk_bytes))
             if want.into.nbytes != want.part.bytes:
-                raise CallerError(f"a part of {want.part.bytes} bytes is read into {want.into.nbytes}")
+                raise CallerError(
+                    f"a part of {want.part.bytes} bytes needs a buffer of that size, not {want.into.nbytes}"
+                )
 
     for part, chunk_bytes in parts:
         _check_part(part, chunk_bytes)
@@ -46,7 +50,7 @@ def check_wants(wants: Sequence[Want]) -> None:
 def _check_part(part: Slice, chunk_bytes: int) -> None:
     has_runs = part.run_bytes > 0 and 1 <= part.count <= SLICE_RUNS_MAX
     if not has_runs or (part.count > 1 and part.stride_bytes < part.run_bytes):
-        raise CallerError(f"a slice has 1 to {SLICE_RUNS_MAX} runs of at least a byte that do not overlap, not {part}")
+        raise CallerError(f"a slice must have 1 to {SLICE_RUNS_MAX} non-empty runs that do not overlap, not {part}")
     if part.offset_bytes < 0 or not 0 <= part.stride_bytes <= CHUNK_BYTES_MAX:
         raise CallerError(f"a slice must lie within its chunk, not {part}")
     if part.end > chunk_bytes or chunk_bytes > CHUNK_BYTES_MAX:

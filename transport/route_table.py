@@ -152,7 +152,7 @@ class RouteTable:
         if self._closing:
             await asyncio.wait(self._closing)
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _route(self, address: str) -> _Route:
         route = self._routes.get(address)
         if route is None:

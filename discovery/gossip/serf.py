@@ -153,7 +153,7 @@ def decode_intent(payload: bytes) -> Intent | None:
     if not payload or payload[0] not in (LEAVE, JOIN):
         return None
     if len(payload) > _INTENT_BYTES_MAX:
-        raise ProtocolError(f"a Serf intent of {len(payload)} bytes: the limit is {_INTENT_BYTES_MAX}")
+        raise ProtocolError(f"a Serf intent has {len(payload)} bytes: the limit is {_INTENT_BYTES_MAX}")
 
     fields = _unpack(payload[1:])
     node = _node_name(fields.get(b"Node"))

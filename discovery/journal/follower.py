@@ -292,7 +292,7 @@ class Follower:
             case Mode.COMPARE:
                 return FingerprintsRequest(self._own_name, epoch)
             case Mode.IDLE:
-                raise AssertionError("no request is sent before the first head")
+                raise AssertionError("cannot follow a journal before its first digest has arrived")
 
     def _wait(self, until: float, *, firm: bool) -> list[Action]:
         """Delay the next request until `until`. Unless `firm` is set, a journal digest that announces new entries ends

@@ -197,7 +197,7 @@ def _answers(value: Any, where: str) -> list[str]:
     if isinstance(value, list):
         return [answer for item in value for answer in _answers(item, where)]
     if isinstance(value, dict | bool):
-        raise SettingsError(f"{where}: an answer is a text, a number, or a list of them")
+        raise SettingsError(f"{where}: an answer must be a string, a number, or a list of them")
     if value is None or not str(value).strip():
         return []
     return [str(value)]

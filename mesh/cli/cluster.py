@@ -48,7 +48,7 @@ def nodes(
     "rtt" the round-trip time, and "transport" and "bandwidth" describe its latest reads from that node.
     """
     if watch and cluster.as_json:
-        raise SettingsError("--watch and --json exclude each other: --json prints once; run it in a loop instead")
+        raise SettingsError("--watch and --json are mutually exclusive: --json prints once; run it in a loop instead")
     if watch:
         return _watch_nodes(cluster)
 

@@ -210,7 +210,7 @@ def human_bytes(count: int | None) -> str:
         if abs(size) < 1024 or unit == "TiB":
             return f"{size:.0f} B" if unit == "B" else f"{size:.1f} {unit}"
         size /= 1024
-    raise AssertionError("the last unit takes every size")
+    raise AssertionError("unreachable: the last unit takes every size")
 
 
 def human_count(count: int | None) -> str:

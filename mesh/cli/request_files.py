@@ -62,7 +62,7 @@ def requests_in(text: str, path: Path, form: str = "auto") -> dict[str, Request]
         _check_not_mixed(logged)
     for where, item in items:
         if not isinstance(item, dict):
-            raise SettingsError(f'{where}: a request is an object such as {{"messages": […]}}')
+            raise SettingsError(f'{where}: a request must be an object such as {{"messages": […]}}')
     return by_location
 
 

@@ -58,7 +58,7 @@ class AgentClient(ClusterClient):
         """Disconnect."""
         self._pool.close()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _open(self, connection: AgentSocket, space: Namespace) -> None:
         """Open `space` on the connection, unless it is open already."""
         if space.id_bytes not in connection.spaces:

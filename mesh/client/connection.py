@@ -247,7 +247,7 @@ class AgentSocket:
         if self.closed and self._holds == 0:
             self._socket.close()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _open(self, version: int, timeout_s: float) -> None:
         self._socket = _connect(self.path, timeout_s)
         forget_in_child.add(self)

@@ -205,7 +205,7 @@ class Hit:
             state = "receiving"
         return f"<Hit {len(self._offsets)} of {self.wanted} chunks, {state}>"
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _batches(self, chunks_max: int) -> Iterator[list[Any]]:
         """Yield the verified chunks as they arrive, in batches of at most `chunks_max` 1-D byte tensors.
 

@@ -397,7 +397,7 @@ class Mesh(EngineClient, PinningClient):
         super().close()
         self._renewals.close()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _check_size(self, space: Namespace) -> None:
         if not isinstance(space, Namespace):
             raise NamespaceError(f"the first argument must be a kvmesh.Namespace, not {type(space).__name__}")

@@ -95,7 +95,7 @@ def check(space: Namespace, value: Value) -> None:
     if set(given) != set(space.tensors):
         need = ", ".join(space.tensors)
         got = ", ".join(map(str, given)) if isinstance(value, Mapping) else "one unnamed tensor"
-        raise TensorError(f"a chunk of this namespace has the tensors {need}; got: {got}")
+        raise TensorError(f"a chunk of this namespace needs the tensors {need}; got: {got}")
 
     for name, spec in space.tensors.items():
         tensor = given[name]

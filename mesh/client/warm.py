@@ -151,7 +151,7 @@ class Warmer:
         self.done.kept_chunks = self._count_kept()
         return self.done
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _begin(self, job: _Job) -> Future[bytes]:
         """Send a request, in a daemon thread, so that Ctrl-C exits at once."""
         response: Future[bytes] = Future()

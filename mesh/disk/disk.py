@@ -363,7 +363,7 @@ class Disk:
         if not self.health.hangs:
             self._files.records.save_some()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     @property
     def _files(self) -> _Files:
         assert self._opened is not None

@@ -288,7 +288,7 @@ class DiskTier:
         if all(await asyncio.gather(*(disk.close() for disk in self.disks))):
             await asyncio.gather(*self._bringing.values(), return_exceptions=True)
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _is_wanted(self, key: bytes) -> bool:
         """Whether the admission policy selects this chunk for offloading to disk."""
         table = self._retention

@@ -167,7 +167,7 @@ class Volume:
             self.close()
             raise SettingsError(f"--disk {self.path}: {_reason(error, self.size_bytes)}") from None
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _open(self) -> None:
         with contextlib.suppress(FileExistsError):
             os.mkdir(self.path / FOLDER, 0o700)

@@ -117,7 +117,7 @@ def _open_private(stack: contextlib.ExitStack, path: str, flags: int, kind: int,
     stack.callback(_close, fd)
     status = os.fstat(fd)
     if stat.S_IFMT(status.st_mode) != kind or status.st_uid != os.geteuid() or status.st_mode & 0o077:
-        raise PermissionError(f"{path} is not private")
+        raise PermissionError(f"{path} has the wrong file type or owner, or is accessible to other users")
     return fd
 
 

@@ -218,7 +218,7 @@ class Rates:
             for path, state in sorted(self._paths.items())
         ]
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _time_trip(self, state: _PathState, size_bytes: int, now: float) -> None:
         took_s = max(0.0, now - state.first - size_bytes * (state.s_per_byte or 0.0))
         state.first = 0.0

@@ -261,7 +261,7 @@ class Namespace:
     def extend(self, parent: bytes, token_ids: Tokens) -> list[bytes]:
         """Like `chain`, for tokens that follow the chunk with the key `parent`."""
         if len(parent) != KEY_BYTES:
-            raise NamespaceError(f"a parent chunk key has {KEY_BYTES} bytes, not {len(parent)}")
+            raise NamespaceError(f"a parent chunk key must have {KEY_BYTES} bytes, not {len(parent)}")
 
         view = token_bytes(token_ids)
         ahead = self.lookahead_tokens * 4

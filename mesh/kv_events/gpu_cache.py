@@ -173,7 +173,7 @@ class EngineCache:
         self._changes = []
         return changes
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _apply(self, event: BlockStored | BlockRemoved | AllBlocksCleared) -> None:
         if isinstance(event, AllBlocksCleared):
             self._changes += self.clear()

@@ -1,9 +1,9 @@
 """The address on which a node listens, and the address that it advertises to peers.
 
 `--bind` takes an IP address, ``localhost``, a wildcard, or the name of a network interface. With a wildcard, the node
-advertises the address from which this host reaches the first peer to join. A node that joins nobody has to guess until
-its first peer connects, and then advertises the address that this peer used. If the host loses the advertised address,
-the node advertises the next one.
+advertises the source address of its route to the first `--join` peer. Without `--join`, it has to guess until its first
+peer connects, and then advertises the address that this peer used. If the host loses the advertised address, the node
+advertises another of the host's addresses.
 """
 
 from __future__ import annotations

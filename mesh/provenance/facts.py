@@ -234,7 +234,7 @@ class Provenance:
             await asyncio.wait(saving, timeout=within_s)
         return [str(file.path) for file in self.logs if file.saving is not None or file.has_failed]
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _learn(self, fact: Fact, labels_are_names: bool) -> None:
         match fact:
             case Served():

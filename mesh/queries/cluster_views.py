@@ -262,7 +262,7 @@ class ClusterViews:
             "prefill_slowdown": slowdown,
         }
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _own_load(self) -> NodeLoad:
         return NodeLoad() if self._reports is None else self._reports.load()
 

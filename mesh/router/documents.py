@@ -62,7 +62,7 @@ class DocumentOrders:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return None  # let the engine report the invalid body
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _arrange(self, request: Any) -> tuple[bytes, list[int]] | None:
         messages = _messages(request)
         marked = [list(filter(_is_marked, _parts(message))) for message in messages]

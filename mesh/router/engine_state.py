@@ -272,7 +272,7 @@ class EngineState:
             self._abandoned += 1
             self._silent_since = min(self._silent_since, silent_since)
 
-    # --- inside ------------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------------
     def _progress(self, at: float) -> None:
         self._progress_at = self._silent_since = at
         self._abandoned = 0

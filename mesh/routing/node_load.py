@@ -93,7 +93,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
 
     @functools.cached_property
     def _by_rank(self) -> dict[tuple[str, int], NodeLoad]:
-        """The loads by URL and rank. Ranks that cannot be selected, as in older releases, count as one engine."""
+        """The loads by URL and rank. Data-parallel ranks whose reports name no rank count as one engine."""
         groups: dict[tuple[str, int], list[tuple[float, EngineReport]]] = {}
         for relayed in self.reports:
             if relayed.url and (report := read_report(relayed.report)) is not None:

@@ -38,5 +38,5 @@ def slice_of(space: Namespace, numbers: tuple[int, int, int, int] | None) -> Sli
     part = Slice(offset, run, stride if count > 1 else 0, count)  # a single run may come with any stride
     overlaps = part.count > 1 and part.stride_bytes < part.run_bytes
     if not part.bytes or overlaps or part.count > SLICE_RUNS_MAX or part.end > space.chunk_bytes:
-        raise CallerError(f"a chunk of this namespace has {space.chunk_bytes} bytes and no such part: {part}")
+        raise CallerError(f"no such part in a chunk of this namespace ({space.chunk_bytes} bytes): {part}")
     return part

@@ -136,7 +136,7 @@ class OpenGets:
             pending.cancel()
         self._context.leases.end_session(self._session)
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _end_get(self, engine: ProcessId, space: Namespace, is_reported: bool, pending: PendingGet) -> None:
         self.pending.discard(pending)
         pending.lease.busy = False

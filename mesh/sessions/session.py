@@ -108,7 +108,7 @@ class Session(asyncio.Protocol):
         """Abort the connection, which releases the client's leases, reservations and namespaces."""
         self._transport.abort()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _greet(self, body: bytes) -> None:
         context = self._context
         version = protocol.hello_version(body)

@@ -247,7 +247,7 @@ class Eviction:
             self.used(search.spared[::-1])
         return victim
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _ranking(self) -> Iterator[Chunk]:
         """All chunks that are not protected, in the order at the top of this module; some more than once."""
         yield from self._demoted

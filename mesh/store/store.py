@@ -442,7 +442,7 @@ class Store:
             **{name: self._counts[name] for name in ("admitted", "evicted", "removed", "refused", "corrupt")},
         )
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _counted(self, owner: Owner) -> dict[int, tuple[Chunk, int]]:
         """The leases of one owner: by offset, the chunk and its number of leases. An unknown owner has none."""
         state = self._owners.get(owner)

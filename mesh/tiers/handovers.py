@@ -31,7 +31,10 @@ class _Signal(NamedTuple):
 
 
 class Handovers:
-    """The waiting queries and the signals of one agent. `holds`: whether this node has a chunk, in any tier."""
+    """One agent's pending long polls from decode engines, and its recent end-of-prefill signals.
+
+    `holds`: whether this node has a chunk, in any tier.
+    """
 
     def __init__(self, holds: Callable[[bytes], object]) -> None:
         self.is_draining = False

@@ -274,7 +274,7 @@ class HeldChunks:
         """Whether a disk still has bytes of deleted chunks."""
         return any(disk.is_erasing for disk in self._disk.disks)
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _finish(self, chain: Sequence[bytes]) -> None:
         """Mark a chain, given in prefix order, as never to be reused: its chunks are evicted first and not offloaded.
         Chunks that are pinned, retained or shared with another prompt are exempt."""

@@ -107,7 +107,7 @@ def test_oversized_messages_are_refused(backend: str) -> None:
 
         async with Ends(backend) as ends:
             a, b = await ends.open(), await ends.open(handler=handler)
-            with pytest.raises(ProtocolError, match="at most"):
+            with pytest.raises(ProtocolError, match="the limit is"):
                 await a.call(b.address, bytes(MESSAGE_BYTES_MAX + 1), timeout_s=LONG_S)
             with pytest.raises(ProtocolError, match="internal error"):
                 await a.call(b.address, b"", timeout_s=LONG_S)

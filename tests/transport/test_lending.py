@@ -220,7 +220,7 @@ def test_lease_responses_round_trip() -> None:
     ],
 )
 def test_lease_request_with_out_of_range_fields_is_rejected(message: Request) -> None:
-    with pytest.raises(ProtocolError, match="not a message about lending"):
+    with pytest.raises(ProtocolError, match="malformed lease message"):
         decode_request(encode_request(message))
 
 

@@ -73,7 +73,7 @@ def test_handshake_succeeds_with_any_key_in_the_servers_keyring(ring: tuple[byte
     assert not server.is_read_only
 
 
-def test_wrong_cluster_key_is_refused_with_the_wrong_key_counter() -> None:
+def test_mismatched_cluster_key_is_refused_and_counted_as_wrong_key() -> None:
     with pytest.raises(RefusedError) as caught:
         shake(CurveClient(keys(TWO)), CurveServer(keys(ONE)))
     assert (caught.value.counter, caught.value.reason) == ("wrong_key", b"400")

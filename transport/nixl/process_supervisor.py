@@ -292,7 +292,7 @@ class ProcessSupervisor:
     async def _message(self, reader: asyncio.StreamReader) -> FromChild:
         (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
         if length > NIXL_MESSAGE_BYTES_MAX:
-            raise msgspec.DecodeError(f"a message of {length} bytes")
+            raise msgspec.DecodeError(f"a message of the NIXL reader process has the invalid length {length}")
         message: FromChild = self._decoder.decode(await reader.readexactly(length))
         return message
 

@@ -90,7 +90,7 @@ class LeaseServer:
         if self._timer is not None:
             self._timer.cancel()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _offers(self) -> Offers:
         region = self._source.region if self._source is not None else None
         arena_bytes = 0 if region is None else region.size_bytes
@@ -142,7 +142,7 @@ class LeaseServer:
         if self._closed:
             raise ProtocolError("this node is closing")
         if bring(self._source, keys) is not None:  # the reader falls back to streaming, which needs little space
-            raise ProtocolError("this node has no room to lend all these chunks at once")
+            raise ProtocolError("this node has no room in its memory to lease all these chunks at once")
 
     def _release(self, message: ReleaseRequest) -> Acknowledgement:
         known = True

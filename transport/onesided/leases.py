@@ -151,7 +151,7 @@ class LeaseTable:
         """End all leases."""
         self._end(self._all())
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _all(self) -> list[Lease]:
         return [lease for leases in self._leases.values() for lease in leases.values()]
 

@@ -139,8 +139,8 @@ class Batch(NamedTuple):
 Request: TypeAlias = OfferRequest | LeaseRequest | RenewRequest | ReleaseRequest
 Answer: TypeAlias = Offers | LeaseReply | Acknowledgement
 A = TypeVar("A", Offers, LeaseReply, Acknowledgement)
-_requests = Decoder[Request](Request, "lending")
-_answers = Decoder[Answer](Answer, "lending")
+_requests = Decoder[Request](Request, "lease")
+_answers = Decoder[Answer](Answer, "lease")
 
 
 def encode_request(request: Request) -> bytes:
@@ -171,13 +171,13 @@ def batch_of(message: LeaseRequest) -> Batch:
     try:
         read, payload = decode_at_holder([message.header, message.wanted])
     except FrameError as error:
-        raise ProtocolError(f"a list of chunks to lend is malformed: {error}") from None
+        raise ProtocolError(f"the chunk list of a lease request is malformed: {error}") from None
     if not isinstance(read, ReadRequest) or read.id >= 1 << 63 or read.lease_s > LEASE_S_MAX:
-        raise ProtocolError("a list of chunks to lend is malformed")
+        raise ProtocolError("the chunk list of a lease request is malformed")
 
     wanted = WantedList(read, payload)
     if wanted.count > LEASE_CHUNKS_MAX:
-        raise ProtocolError(f"{wanted.count} chunks to lend at once: at most {LEASE_CHUNKS_MAX}")
+        raise ProtocolError(f"a lease request has {wanted.count} chunks: the limit is {LEASE_CHUNKS_MAX}")
     return Batch(read.id, read.lease_s, wanted)
 
 
@@ -195,7 +195,7 @@ def unpack_items(packed: bytes, wants: Sequence[Want], arena_bytes: int) -> list
     items = [LeasedChunk(*fields) for fields in ITEM.iter_unpack(packed)]
     for item, want in zip(items, wants, strict=True):
         if item.state >= len(OUTCOMES):
-            raise ProtocolError(f"a chunk in the unknown state {item.state}")
+            raise ProtocolError(f"a leased chunk has the unknown state {item.state}")
         if item.state == HELD and item.offset > arena_bytes - want.whole_bytes:
             raise ProtocolError("a leased chunk is outside the peer's cache memory")
     return items

@@ -321,7 +321,7 @@ def _decode(kind: type[M], data: bytes) -> M:
     try:
         message = msgspec.msgpack.decode(data, type=kind)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
-        raise ProtocolError(f"not a message about shared memory: {error}") from None
+        raise ProtocolError(f"malformed shared-memory message: {error}") from None
     if message.version != MESH_PROTOCOL_VERSION:
         raise ProtocolError(f"the peer speaks mesh protocol version {message.version}, not {MESH_PROTOCOL_VERSION}")
     return message

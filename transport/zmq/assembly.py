@@ -72,11 +72,11 @@ class Assembly:
         landings: list[Landing] = []
         for item in items:
             if item.index >= len(self._wants) or self._has_last_item[item.index]:
-                raise FrameError("a chunk that was not requested, or is already finished")
+                raise FrameError("received a chunk that was not requested, or is already finished")
             if item.state == HELD:
                 self._announce(item)
             elif item.bytes or item.offset or item.index in self._partial:
-                raise FrameError("a payload for a chunk that is marked as not sent")
+                raise FrameError("received a payload for a chunk that is marked as not sent")
             else:
                 self._has_last_item[item.index] = True
                 self._left -= 1
@@ -93,11 +93,11 @@ class Assembly:
 
         end = item.offset + item.bytes
         if item.offset != chunk.announced or end <= item.offset or item.checksum != chunk.masked_checksum:
-            raise FrameError("a piece that does not follow the one before")
+            raise FrameError("received a piece that does not follow the one before")
         if chunk.filled != chunk.announced:
-            raise FrameError("two pieces of a chunk in one message")
+            raise FrameError("received two pieces of a chunk in one message")
         if end > chunk.size_bytes:
-            raise FrameError("a piece that ends beyond its chunk")
+            raise FrameError("received a piece that ends beyond its chunk")
 
         if end == chunk.size_bytes:
             self._has_last_item[item.index] = True

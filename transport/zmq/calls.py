@@ -57,7 +57,7 @@ class Caller:
     async def call(self, address: str, request: bytes, timeout_s: float) -> bytes:
         """As `Transport.call`."""
         if len(request) > MESSAGE_BYTES_MAX:
-            raise ProtocolError(f"a request of {len(request)} bytes: at most {MESSAGE_BYTES_MAX}")
+            raise ProtocolError(f"the request has {len(request)} bytes: the limit is {MESSAGE_BYTES_MAX}")
         if self._pool.is_closed:
             raise UnreachableError("this transport is closed")
 

@@ -310,7 +310,7 @@ class ReadReceiver:
         try:
             message = decode_at_reader(event.data)
             if event.more and not isinstance(message, Bulk):
-                raise FrameError(f"a payload for a {type(message).__name__}")
+                raise FrameError(f"unexpected payload for a {type(message).__name__}")
         except ForeignVersionError:
             raise
         except FrameError:
@@ -331,7 +331,7 @@ class ReadReceiver:
         try:
             landings = active.assembly.announce(message.items)
             if active.assembly.expected and not more:
-                raise FrameError("items without their bytes")
+                raise FrameError("received chunk headers without their payload")
         except FrameError as error:
             self._malformed(active, str(error))
             return

@@ -111,7 +111,7 @@ class CurveServer(Mechanism):
     def _ready(self, data: bytes) -> bytes:
         assert self.identity is not None
         if len(data) < INITIATE_BYTES_MIN or not hmac.compare_digest(data[:96], self._cookie):
-            raise ZmtpError("an INITIATE that does not match this connection's WELCOME")
+            raise ZmtpError("the INITIATE does not match this connection's WELCOME")
         nonce = int.from_bytes(data[96:104], "big")
         if nonce <= self._nonce:
             raise ZmtpError("the nonce did not increase")

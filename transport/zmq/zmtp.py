@@ -354,7 +354,7 @@ class ZmtpConnection:
         if flags & ~(MORE | LONG | COMMAND) or flags & (MORE | COMMAND) == MORE | COMMAND:
             raise ZmtpError(f"a frame has the invalid flags {flags:#x}")
         if self._stage is _Stage.HANDSHAKE and not flags & COMMAND:
-            raise ZmtpError("a message before the handshake is over")
+            raise ZmtpError("received a message before the handshake is over")
 
         overhead = CIPHER_BYTES_MAX if self.frame_cipher is not None else 0
         if size > size_max + overhead:
@@ -362,7 +362,7 @@ class ZmtpConnection:
 
     def _handle_command(self, body: bytes) -> None:
         if not body or not 0 < body[0] < len(body):
-            raise ZmtpError("a command without a name")
+            raise ZmtpError("received a command without a name")
         name = body[1 : 1 + body[0]]
         data = body[1 + body[0] :]
 

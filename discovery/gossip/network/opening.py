@@ -76,7 +76,7 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
 
             stack.pop_all()
             return udp, tcp
-    raise AssertionError("the last try returns or raises")
+    raise AssertionError("unreachable: the last attempt returns or raises")
 
 
 def _bind_error_message(host: str, port: int, error: OSError) -> str:

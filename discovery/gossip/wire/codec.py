@@ -132,7 +132,7 @@ def decode(data: bytes) -> Message:
         return UserMessage(data[1:])
     kind = PACKET_KINDS.get(data[0])
     if kind is None:
-        raise WireError(Cause.UNKNOWN_KIND, f"a message of kind {data[0]} in a packet")
+        raise WireError(Cause.UNKNOWN_KIND, f"a message of kind {data[0]} is not allowed in a packet")
     return read_one(kind, unpack(data[1:]))
 
 

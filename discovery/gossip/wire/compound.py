@@ -27,7 +27,7 @@ def wrap(parts: Sequence[bytes]) -> bytes:
 def unwrap(data: bytes) -> list[bytes]:
     """Split a compound into its messages. `data` starts after the type byte, and must have no trailing bytes."""
     if not data:
-        raise WireError(Cause.MALFORMED, "a compound without a count")
+        raise WireError(Cause.MALFORMED, "a compound message has no count")
 
     count = data[0]
     offset = 1 + PART_BYTES * count
@@ -39,5 +39,7 @@ def unwrap(data: bytes) -> list[bytes]:
         parts.append(data[offset : offset + length])
         offset += length
     if offset != len(data):
-        raise WireError(Cause.MALFORMED, f"a compound of {len(data)} bytes whose lengths add up to {offset}")
+        raise WireError(
+            Cause.MALFORMED, f"a compound message has {len(data)} bytes, but its lengths add up to {offset}"
+        )
     return parts

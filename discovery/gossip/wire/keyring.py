@@ -74,7 +74,7 @@ def key_fingerprint(key: bytes) -> str:
 
 def _check_size(key: bytes) -> None:
     if len(key) not in KEY_SIZES:
-        raise SettingsError(f"a cluster key has 16, 24 or 32 bytes, not {len(key)}; `kvmesh keygen` makes one")
+        raise SettingsError(f"a cluster key must have 16, 24 or 32 bytes, not {len(key)}; `kvmesh keygen` makes one")
 
 
 class Keyring:

@@ -154,7 +154,7 @@ def _read_message(buffer: bytearray, left_out: Counter[Cause]) -> Reading[Messag
 
     message_type = codec.STREAM_KINDS.get(kind)
     if message_type is None:
-        raise WireError(Cause.UNKNOWN_KIND, f"a message of kind {kind} over a stream")
+        raise WireError(Cause.UNKNOWN_KIND, f"a message of kind {kind} is not allowed over a stream")
     return codec.read_one(message_type, (yield from _read_map(buffer)))
 
 

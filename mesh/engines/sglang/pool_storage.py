@@ -206,7 +206,7 @@ class PoolStorage:
 
         return self._save(names, copy)
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _deadline(self, pages: int) -> float:
         if self._backend.deadline_s is not None:
             return self._backend.deadline_s

@@ -190,7 +190,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         self._link.close()
         self._reporter.close()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _find_model(self) -> identity.ServedModel:
         from sglang.srt.runtime_context import get_server_args
 

@@ -96,7 +96,7 @@ class EncoderOutputs:
             except KVMeshError as error:
                 log.debug("a multimodal encoder output was not saved: %s", error)
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _load(self, name: bytes) -> EncoderOutput | None:
         try:
             with self._link.use() as mesh:

@@ -268,4 +268,4 @@ def test_nodes_watch_keeps_refreshing_across_an_agent_restart(cli: Cli, monkeypa
 def test_nodes_watch_requires_a_terminal_and_rejects_json_flag(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": NODES}))
     assert "needs a terminal" in cli("nodes", "--watch").err
-    assert "exclude each other" in cli("nodes", "--watch", "--json").err
+    assert "mutually exclusive" in cli("nodes", "--watch", "--json").err

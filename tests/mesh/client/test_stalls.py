@@ -115,7 +115,7 @@ def busy_for(agents, seconds):
     assert has_begun.wait(10)
 
 
-def test_additional_connection_to_busy_agent_outlasts_connect_timeout(reader, agents):
+def test_second_connection_waits_for_busy_agent_beyond_connect_timeout(reader, agents):
     with kvmesh.connect(reader.socket, timeout_s=0.5) as mesh, mesh.get(SPACE, CHAIN, deadline_s=60):
         busy_for(agents, 1.0)
         assert mesh.lookup(SPACE, []).chunks == 0

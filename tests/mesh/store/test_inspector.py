@@ -92,7 +92,7 @@ def test_unverified_get_returns_corrupt_bytes(agents: LocalAgents) -> None:
         assert not torch.equal(hit[0], torch.zeros(2, 2, 2, 16, 16))
 
 
-def test_inspector_pauses_between_checks_and_close_interrupts_the_pause(
+def test_chunk_verification_is_throttled_and_close_interrupts_the_pause(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = agents.start("a")

@@ -144,7 +144,7 @@ class Comparison:
         """The TTFT of a spliced prompt as a fraction of that of a full prefill, without the time to load."""
         return median(self.spliced_s) / median(self.computed_s)
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _reply(self, prompt: Sequence[int], state: torch.Tensor) -> list[int]:
         cache = new_cache(self.model)
         set_keys_and_values(cache, state[:, :, None])

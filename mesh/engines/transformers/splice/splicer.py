@@ -142,7 +142,7 @@ class Splicer:
         columns = is_missing.nonzero()[:, 0]
         return Gaps(state, columns, torch.tensor(prompt)[columns])
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _move(self, state: torch.Tensor, by: int, into: torch.Tensor) -> None:
         """Write `state`, shifted by `by` positions, to `into`. It can be as large as a prompt's KV cache, so no
         temporary copy is made."""

@@ -32,7 +32,8 @@ def model_content(model: str) -> str:
     """A digest of the model's files. `model` is a local path or a Hugging Face Hub name."""
     try:
         return _content(model)
-    except OSError:  # not cached: on a first start, vLLM hashes a dummy image before it has downloaded the weights
+    except OSError:
+        # On a first start, vLLM hashes a dummy image before it has downloaded the weights. This result is not memoized.
         return Path(model).name
 
 

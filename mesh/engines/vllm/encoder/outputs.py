@@ -256,7 +256,7 @@ class OutputLookups:
         """Cancel queued lookups, and stop the threads."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _is_stale(self, lookup: _Lookup) -> bool:
         may_repeat = lookup.job.done() and lookup.output is None and lookup.repeats < self._repeats_max
         return may_repeat and self._clock() >= lookup.began_s + LOOKUP_REPEAT_S * 2.0**lookup.repeats

@@ -133,7 +133,7 @@ class GpuBlocks(cuda.CopyPath):
         chunk = self._pages.shaped(scratch, (*self._test_shape, -1))
         return _Pages(chunk.permute(1, 2, 0, 3, 4, 5).unbind(), [0] * chunk.shape[1]), [range(chunk.shape[2])]
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------------
     def _cuts(self, heads: tuple[int, int], blocks: int) -> list[_Cut]:
         """Split a chunk with this head range and block count into consecutive pieces that each fit a staging buffer."""
         layers = len(self._pages.layers)

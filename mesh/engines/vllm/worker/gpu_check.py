@@ -109,7 +109,7 @@ class BareWorker:
         self._step(StepPlan(saves=[job]))
         report = _wait(self._report_of_save)
         if report.counts["dropped_chunks"]:
-            raise KVMeshError("chunks were not saved")
+            raise KVMeshError("the test save dropped chunks: the agent may be full or down")
 
     def load(self, chunks: HeadSlice) -> None:
         """Fill all blocks from these chunks. Raises `KVMeshError` if that fails."""
@@ -117,7 +117,7 @@ class BareWorker:
         self._step(StepPlan(loads=[LoadJob(f"{next(self._jobs)}", {0: part}, True, JOB_TIMEOUT_S)]))
         _wait(lambda: self._worker.take_finished_loads()[0] or None)
         if self._worker.take_invalid_block_ids():
-            raise KVMeshError("chunks were not loaded")
+            raise KVMeshError("the test load missed chunks: the agent may have evicted them, or be down")
 
     def close(self) -> None:
         """End the worker's threads."""

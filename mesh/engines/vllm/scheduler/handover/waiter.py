@@ -79,7 +79,7 @@ class HandoverWaiter:
             return True
 
     def finish(self, mesh: Mesh, wait: HandoverWait) -> None:
-        """Make the last polls of a wait that is not parked. They do not block."""
+        """Poll the prefill node without blocking until `wait` has an outcome. `wait` must not be parked."""
         while wait.end is None:
             self._poll(mesh, wait, None)
 
