@@ -1,4 +1,4 @@
-"""Selects an engine for a prompt, by its expected TTFT and by the delay that it would cause other requests.
+"""Selects an engine for a prompt, by its expected TTFT and by the delay that it causes other requests.
 
 `kvmesh.router`, ``kvmesh route`` and ``replay`` share one routing rule. Start reading at `score` and `prompt_router`.
 """

@@ -217,7 +217,7 @@ def test_unreachable_target_yields_exactly_one_failure_event(at: Callable[[Scene
         assert all("\n" not in event.reason for event in failed)
         by_number = {event.number: event.reason for event in failed}
         assert by_number[1].endswith(": Connection refused")
-        assert by_number[3] == "an address of 3 bytes: not an address"
+        assert by_number[3] == "an address of 3 bytes: invalid IP address or port"
         a.do(SendPacket(nobody, (Ack(1),)))  # gets lost
         counters = a.network.counters
         assert (counters.streams_opened, counters.streams_failed, counters.unexpected_errors) == (0, 6, 0)

@@ -149,7 +149,7 @@ def test_replay_warns_if_timestamps_look_like_seconds(tmp_path, capsys, step, st
 
 def test_replay_treats_same_block_id_after_different_prefixes_as_distinct(tmp_path, capsys):
     found, notes = replay(tmp_path, capsys, json.dumps(trace(ids=lambda number: [number % 50, 100 + number // 50, 7])))
-    assert (found["unbounded_hit_rate"], "follow different prefixes" in notes) == (50 / 300, True)
+    assert (found["unbounded_hit_rate"], "after different prefixes" in notes) == (50 / 300, True)
 
 
 @pytest.mark.parametrize(

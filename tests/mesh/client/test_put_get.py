@@ -254,7 +254,7 @@ def test_chunk_expires_after_its_ttl(agents: LocalAgents) -> None:
             torch.zeros(2, 2, 2, 16, 16, dtype=torch.bfloat16),
             "dtype torch.bfloat16; its namespace requires torch.float32",
         ),
-        ({"kv": torch.zeros(2, 2, 2, 16, 16), "x": torch.zeros(1)}, "has the tensors kv; got: kv, x"),
+        ({"kv": torch.zeros(2, 2, 2, 16, 16), "x": torch.zeros(1)}, "needs the tensors kv; got: kv, x"),
         ([1, 2], "must be a torch tensor, not list"),
     ],
 )

@@ -66,8 +66,8 @@ def test_byte_ranges_of_a_chunk_part_match_numpy_slicing(data: st.DataObject) ->
 @pytest.mark.parametrize(
     ("wrong", "says"),
     [
-        ({}, "pass one of the three"),
-        ({"heads": (0, 1), "tensor": "kv"}, "pass one of the three"),
+        ({}, "in one way only"),
+        ({"heads": (0, 1), "tensor": "kv"}, "in one way only"),
         ({"heads": (0, 5)}, r"heads is \(0, 5\)"),
         ({"layers": (2, 2)}, r"layers is \(2, 2\)"),
         ({"layers": ()}, r"must be \(first, end\)"),

@@ -201,7 +201,7 @@ def test_drain_logs_a_warning_for_lost_chunks(agents, caplog):
     a, _ = nodes(agents, a=16, b=8)
     put(a, chain(1, 12))
     a.mesh.drain()
-    assert [record.levelname for record in caplog.records if "4 were lost" in record.message] == ["WARNING"]
+    assert [record.levelname for record in caplog.records if "lost: 4 chunks" in record.message] == ["WARNING"]
 
 
 @pytest.mark.virtual_time

@@ -68,7 +68,7 @@ def test_drain_to_a_small_disk_keeps_the_most_valuable_chunks_and_logs_the_loss(
     terminate(host)
 
     assert [cache.count(keys) for keys in PROMPTS] == [4] + [0] * 8 + [4] * 3
-    assert "16 chunks are on 1 peers; 32 were lost" in caplog.text
+    assert "16 chunks are on 1 peers; lost: 32 chunks" in caplog.text
 
 
 def test_cache_node_disk_evicts_the_coldest_drained_chunks_first(agents):

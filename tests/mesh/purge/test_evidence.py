@@ -53,7 +53,7 @@ def test_purge_with_a_typo_exits_with_0_and_suggests_names(agents, capsys, monke
     for selection, note in {"--label=custmer 7": "'customer 7'", "--tenant=Chat": "'chat'"}.items():
         ran = cli("purge", "--yes", selection, f"--agent={node.mesh.socket}")
         assert (ran.code, f"check the spelling: did you mean {note}" in ran.err) == (0, True)
-        assert ("1 of them are prefixes" in ran.err) == ("label" in selection)
+        assert ("1 of them are shared prefixes" in ran.err) == ("label" in selection)
 
 
 @pytest.mark.parametrize("starts_alone", [False, True])

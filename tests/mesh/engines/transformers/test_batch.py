@@ -327,4 +327,4 @@ def test_bypass_reason_names_uncached_prompt_that_prevents_reuse() -> None:
     new = [prompt(6 * CHUNK, seed=seed) for seed in (3, 4, 5)]
     result = ask(mesh, known, *new)
     assert result.tokens_reused == 0
-    assert "a prompt of the batch is new" in str(result.bypass_reason)
+    assert "a prompt of the batch is uncached" in str(result.bypass_reason)
