@@ -262,7 +262,7 @@ def test_stopping_a_transfer_from_a_hung_peer_kills_the_reader_process() -> None
             assert not Path(f"/proc/{process}").exists(), "what could write is gone"  # noqa: ASYNC240  # no disk
             before = bytes(here.bytes)
             os.kill(serving, signal.SIGCONT)
-            with pytest.raises(UnreachableError, match="hangs"):
+            with pytest.raises(UnreachableError, match="stalled"):
                 mover.start_transfer(here.pieces((0, 0, 1)))
             await mover.close()
             again = await here.end.open_arena(await offered(hangs), ADDRESS, b"r")
