@@ -113,16 +113,17 @@ test-releases: $(MADE)/dev $(MADE)/package $(MADE)/releases ## what we read of v
 test-newest-transformers: ## the engine's tests on the newest transformers
 	@$(MAKE) --no-print-directory test-transformers TRANSFORMERS_NEWEST=transformers
 
+# vLLM 0.36's API server requires meteorjson, which the pinned release does not install.
 test-newest-vllm: $(MADE)/vllm $(MADE)/package ## the connectors under the scheduler of the newest vLLM
-	@$(call install-newest,vllm)
+	@$(call install-newest,vllm,meteorjson)
 	@PYTHONPATH="$(LINKS):.venv/newest/vllm" $(VLLM_CLASSES) $(ARGS)
 
 test-newest-sglang: $(MADE)/sglang $(MADE)/package ## the same with the newest SGLang
 	@$(call install-newest,sglang)
 	@PYTHONPATH="$(LINKS):.venv/newest/sglang" $(SGLANG_CLASSES) $(ARGS)
 
-install-newest = rm -rf .venv/newest/$(1); $(PIP) install --no-deps --target .venv/newest/$(1) $(1); \
-	echo "==> $@: $$(basename .venv/newest/$(1)/*.dist-info .dist-info)" >&2
+install-newest = rm -rf .venv/newest/$(1); $(PIP) install --no-deps --target .venv/newest/$(1) $(1) $(2); \
+	echo "==> $@: $$(basename .venv/newest/$(1)/$(1)-*.dist-info .dist-info)" >&2
 
 test-helm: $(MADE)/dev $(MADE)/package $(MADE)/helm ## lint and render the Helm chart
 	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" $(BIN)/python -m pytest -q tests/deploy/test_helm.py -k "not install" $(ARGS)
