@@ -340,8 +340,8 @@ def test_outbound_stream_times_out_if_peer_never_reads() -> None:
         (CODEC.seal(state_of("b"), answer=True)[:-1], "the stream was closed without a response"),
         (
             b"\x63",
-            "its response could not be decoded: a message of kind 99 over a stream; that port does not speak gossip: "
-            "give the gossip port, not the mesh port",
+            "its response could not be decoded: a message of kind 99 is not allowed over a stream; "
+            "that port does not speak gossip: give the gossip port, not the mesh port",
         ),
     ],
 )

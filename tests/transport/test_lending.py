@@ -228,7 +228,7 @@ def test_version_mismatch_error_names_the_version() -> None:
     data = b"T" + bytes([MESH_PROTOCOL_VERSION + 1]) + encode_request(OfferRequest())[2:]
     with pytest.raises(ProtocolError, match=f"version {MESH_PROTOCOL_VERSION + 1}"):
         decode_request(data)
-    with pytest.raises(ProtocolError, match="of 0 bytes"):
+    with pytest.raises(ProtocolError, match="has 0 bytes"):
         decode_request(b"T")
 
 

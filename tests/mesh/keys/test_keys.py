@@ -267,7 +267,7 @@ def test_a_prompt_of_too_many_chunks_is_refused() -> None:
 
 
 def test_extend_rejects_a_parent_key_of_the_wrong_length() -> None:
-    with pytest.raises(NamespaceError, match="parent chunk key has 32 bytes, not 36"):
+    with pytest.raises(NamespaceError, match="parent chunk key must have 32 bytes, not 36"):
         space().extend(bytes(36), TOKENS)
 
 
