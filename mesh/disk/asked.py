@@ -12,12 +12,13 @@ That prefix is admitted as a whole, since a hit ends at the first missing chunk.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
+
+from kvmesh.transport.bounded import BoundedDict
 
 PLACES: Final = 1 << 24
 """The number of one-byte slots in the fingerprint table. After 1 M inserts, most of those keys are still present."""
@@ -34,7 +35,7 @@ class AskedKeys:
 
     def __init__(self) -> None:
         self._table = np.zeros(PLACES, np.uint8)
-        self._wanted: OrderedDict[bytes, None] = OrderedDict()
+        self._wanted: BoundedDict[bytes, None] = BoundedDict(WANTED_MAX)
 
     def add(self, chain: Sequence[bytes]) -> Sequence[bytes]:
         """Count one request for `chain`. Returns the prefix of `chain` that has been requested before."""
@@ -47,11 +48,7 @@ class AskedKeys:
     def want(self, keys: Iterable[bytes]) -> None:
         """Remember admitted keys whose chunks cannot be written yet. Exact, unlike the lossy fingerprint table."""
         for key in keys:
-            self._wanted[key] = None
-            self._wanted.move_to_end(key)
-
-        while len(self._wanted) > WANTED_MAX:
-            self._wanted.popitem(last=False)
+            self._wanted.put(key, None)
 
     def is_wanted(self, key: bytes) -> bool:
         """Whether `key` was admitted before its chunk arrived."""

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import random
 import time
-from collections import OrderedDict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import takewhile
@@ -26,6 +25,7 @@ from kvmesh.disk import OWN_DISK
 from kvmesh.disk.tier import DiskTier
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import HANDOVER_FEATURE, Awaited, AwaitQuery, Call, LocateQuery, ask_peer
+from kvmesh.transport.bounded import BoundedDict
 
 ASK_TIMEOUT_S: Final = 0.5
 ANSWER_S: Final = 0.25
@@ -60,7 +60,7 @@ class Directory:
         self._call = call
         self._answers: dict[bytes, tuple[Sequence[Run], int]] = {}
         """Chunk key -> (the extra holders passed to `told`, the key's index in the chain)."""
-        self._named: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
+        self._named: BoundedDict[bytes, tuple[str, float]] = BoundedDict(NAMED_CHUNKS_MAX)
         """Chunk key -> (the node that reported the chunk in a handover, the monotonic time when that expires)."""
 
     def runs(self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = ()) -> list[Run]:
@@ -111,10 +111,7 @@ class Directory:
         answer = await ask_peer(self._call, reached[0], query, Awaited, timeout_s) or Awaited()
 
         for key in (keys[index] for index in answer.held or () if index < len(keys)):
-            self._named[key] = query.node, time.monotonic() + NAMED_S
-            self._named.move_to_end(key)
-        while len(self._named) > NAMED_CHUNKS_MAX:
-            self._named.popitem(last=False)
+            self._named.put(key, (query.node, time.monotonic() + NAMED_S))
         return answer
 
     def named(self, key: bytes) -> str | None:

@@ -28,9 +28,9 @@ Bounded: `RATE_PATHS_MAX` paths; the least recently used one is removed first. S
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from typing import Any, Final, NamedTuple, Self
 
+from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import MIB, PEERS_MAX
 
 RATE_PATHS_MAX: Final = PEERS_MAX
@@ -120,17 +120,15 @@ class Rates:
     """The measured rates of all paths to peers."""
 
     def __init__(self) -> None:
-        self._paths: OrderedDict[PeerPath, _PathState] = OrderedDict()  # least recently used first
+        self._paths: BoundedDict[PeerPath, _PathState] = BoundedDict(RATE_PATHS_MAX)  # least recently used first
 
     # --- events of reads ---------------------------------------------------------------------------------------------
     def began(self, path: PeerPath, now: float) -> None:
         """Record the start of a read. `ended` must follow."""
         state = self._paths.get(path)
         if state is None:
-            while len(self._paths) >= RATE_PATHS_MAX:
-                self._paths.popitem(last=False)
-            state = self._paths[path] = _PathState()
-        self._paths.move_to_end(path)
+            state = _PathState()
+        self._paths.put(path, state)
 
         state.active += 1
         if state.active == 1:

@@ -11,13 +11,14 @@ turn of a conversation gets its documents in the same order as the previous turn
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
 import msgspec
+
+from kvmesh.transport.bounded import BoundedDict
 
 MARK: Final = "order"
 ANY: Final = "any"
@@ -43,7 +44,7 @@ class DocumentOrders:
     """The prefixes of the requests that one router has sent."""
 
     def __init__(self) -> None:
-        self._sent: OrderedDict[bytes, None] = OrderedDict()
+        self._sent: BoundedDict[bytes, None] = BoundedDict(PREFIXES_MAX)
         self._steps = 0
         self._groups: dict[int, list[int]] = {}
         """For the request being arranged: the indexes of each group's pieces."""
@@ -134,11 +135,7 @@ class DocumentOrders:
                 index = next(movable)
                 order.append(index)
             path = _digest_of(path, pieces[index].digest)
-            self._sent[path] = None
-            self._sent.move_to_end(path)
-
-        while len(self._sent) > PREFIXES_MAX:
-            self._sent.popitem(last=False)
+            self._sent.put(path, None)
         return order
 
 

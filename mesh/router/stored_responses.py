@@ -6,8 +6,9 @@ A router knows the ids that it has passed on. For other ids, the proxy tries one
 from __future__ import annotations
 
 import re
-from collections import OrderedDict
 from typing import Final
+
+from kvmesh.transport.bounded import BoundedDict
 
 PATH: Final = "/v1/responses"
 RESPONSES_MAX: Final = 200_000
@@ -22,15 +23,13 @@ class StoredResponses:
     """The URLs of engines, by the ids of their responses."""
 
     def __init__(self) -> None:
-        self._urls: OrderedDict[str, str] = OrderedDict()
+        self._urls: BoundedDict[str, str] = BoundedDict(RESPONSES_MAX)
 
     def add(self, first_bytes: bytes, url: str) -> None:
         """Record the id in `first_bytes`, the start of a response from the engine at `url`."""
         match = _ID.search(first_bytes, 0, SEARCHED_BYTES_MAX)
         if match is not None:
-            self._urls[match[1].decode()] = url
-            if len(self._urls) > RESPONSES_MAX:
-                self._urls.popitem(last=False)
+            self._urls.put(match[1].decode(), url)
 
     def url_of(self, response_id: str) -> str | None:
         """The URL of the engine that has this response; None if it is unknown."""

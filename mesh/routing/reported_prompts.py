@@ -5,7 +5,6 @@ Routers poll the table for new tags, and query the keys of the prompts that thei
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import islice, takewhile
@@ -16,6 +15,7 @@ from kvmesh.protocol.messages import PromptReport
 from kvmesh.protocol.prompt_tags import CHAINS_BYTES_MAX, ListedPrompt, PromptKeys, PromptList, ReportedChain
 from kvmesh.protocol.queries import PromptKeysQuery
 from kvmesh.routing.turn_table import TurnTable
+from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import KEY_BYTES, MIB
 
 TABLE_BYTES_MAX: Final = 64 * MIB
@@ -64,7 +64,7 @@ class ReportedPrompts:
 
     def __init__(self, epoch: int) -> None:
         self._table = TurnTable[_Reported](TABLE_BYTES_MAX)
-        self._losses: OrderedDict[bytes, PrefixLoss] = OrderedDict()
+        self._losses: BoundedDict[bytes, PrefixLoss] = BoundedDict(LOSSES_MAX)
         """Prefix-cache breaks, by the prompt's last chunk key in its first namespace."""
         self._first_seq = 1000 * epoch
         self.seq = 0
@@ -101,9 +101,7 @@ class ReportedPrompts:
             return
 
         for space_id in prompt.routed_by:
-            self._losses[prompt.chains[space_id][-KEY_BYTES:]] = loss
-        while len(self._losses) > LOSSES_MAX:
-            self._losses.popitem(last=False)
+            self._losses.put(prompt.chains[space_id][-KEY_BYTES:], loss)
 
     def loss_of(self, last_key: bytes) -> PrefixLoss | None:
         """The prefix-cache break of the prompt whose last chunk key (in its first namespace) is `last_key`.

@@ -25,7 +25,7 @@ touches the bytes. Runs on the agent's event loop.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
@@ -37,6 +37,7 @@ from kvmesh.store.pins import PinnedChunks
 from kvmesh.store.places import PrefixPlaces
 from kvmesh.store.retention import RetentionTable, later
 from kvmesh.store.room import RoomMaker, RoomRequest
+from kvmesh.transport.bounded import BoundedDict
 
 QUARANTINE_SHARE: Final = 16
 """The extents of corrupt chunks are not reused, up to this fraction (1/n) of the arena: memory that has flipped a bit
@@ -100,7 +101,7 @@ class Store:
 
         self._reserved: dict[tuple[bytes, Owner], Reservation] = {}
         self._writers: dict[bytes, Reservation] = {}  # the non-speculative reservations: one for each key
-        self._refused: OrderedDict[bytes, None] = OrderedDict()
+        self._refused: BoundedDict[bytes, None] = BoundedDict(REFUSED_REMEMBERED_MAX)
         """The keys of chunks that were refused for lack of room, the newest last. Their children are refused too."""
         self._quarantined: deque[Chunk] = deque()
 
@@ -470,9 +471,7 @@ class Store:
     def _refuse(self, key: bytes, *, is_transient: bool) -> ReserveRefusal:
         self._counts["refused"] += 1
         if not is_transient:
-            self._refused[key] = None
-        if len(self._refused) > REFUSED_REMEMBERED_MAX:
-            self._refused.popitem(last=False)
+            self._refused.put(key, None)
         return ReserveRefusal.FULL
 
     def _in_use(self) -> list[Chunk]:

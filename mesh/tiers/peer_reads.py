@@ -6,11 +6,11 @@ works whatever the reader's release and transport. Runs on the agent's event loo
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, Literal
 
 from kvmesh.store.store import Store
+from kvmesh.transport.bounded import BoundedDict
 
 EXPECTED_MAX: Final = 1 << 18
 """The maximum number of expected reads: enough for eight handovers of a million tokens at TP 8. If an entry has been
@@ -24,16 +24,15 @@ class PeerReads:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._expected: OrderedDict[bytes, Purpose] = OrderedDict()
+        self._expected: BoundedDict[bytes, Purpose] = BoundedDict(EXPECTED_MAX)
 
     def expect(self, keys: Iterable[bytes], purpose: Purpose) -> None:
         """Set the purpose of later reads of these chunks. A handover applies only to the next read."""
         for key in keys:
-            self._expected.pop(key, None)
-            if purpose != "request":
-                self._expected[key] = purpose
-        while len(self._expected) > EXPECTED_MAX:
-            self._expected.popitem(last=False)
+            if purpose == "request":
+                self._expected.pop(key, None)
+            else:
+                self._expected.put(key, purpose)
 
     def purpose_of(self, key: bytes) -> Purpose:
         """Why a peer reads the chunk `key`. Call it once for each read."""

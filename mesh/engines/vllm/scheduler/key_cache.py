@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import threading
-from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -18,6 +17,7 @@ from numpy.typing import NDArray
 from kvmesh.engines.vllm.scheduler.chains import Media, chain_of
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, token_bytes
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 SEGMENT_CHUNKS: Final = 32
@@ -60,7 +60,7 @@ class KeyCache:
     """The keys of one engine's recent prompts."""
 
     def __init__(self) -> None:
-        self._packed: OrderedDict[bytes, bytes] = OrderedDict()
+        self._packed: BoundedDict[bytes, bytes] = BoundedDict(SEGMENTS_MAX)
         self._lock = threading.Lock()
 
     def chain(self, space: Namespace, segments: Sequence[Segment]) -> list[bytes]:
@@ -82,7 +82,5 @@ class KeyCache:
         packed = b"".join(chain_of(space, segment.tokens, segment.media, parent=parent, first=segment.first))
         if segment.digest:
             with self._lock:
-                self._packed[name] = packed
-                if len(self._packed) > SEGMENTS_MAX:
-                    self._packed.popitem(last=False)
+                self._packed.put(name, packed)
         return packed

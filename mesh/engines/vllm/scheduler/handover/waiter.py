@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -20,6 +20,7 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.scheduler.handover.wait import HANDOVER_WAIT_S, HandoverWait
 from kvmesh.protocol.handover import SIGNALS_MAX, PrefillEnd
 from kvmesh.protocol.queries import Signals
+from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.supervisor import supervised_thread
 
@@ -53,7 +54,7 @@ class HandoverWaiter:
         self._unheard: dict[str, None] = {}
         """The nodes of `_by_node` that have no listener."""
         self._cursors: dict[str, int] = {}
-        self._signals: OrderedDict[str, PrefillEnd] = OrderedDict()
+        self._signals: BoundedDict[str, PrefillEnd] = BoundedDict(SIGNALS_MAX)
         """Recent signals, by handover id: a signal may arrive before its request."""
         self._threads: Counter[str] = Counter()
 
@@ -164,9 +165,8 @@ class HandoverWaiter:
     def _hear(self, node: str, signals: Signals, now: float) -> None:
         if signals.cursor:
             self._cursors[node] = signals.cursor
-        self._signals.update(signals.ended)
-        while len(self._signals) > SIGNALS_MAX:
-            self._signals.popitem(last=False)
+        for handover_id, end in signals.ended.items():
+            self._signals.put(handover_id, end)
 
         for wait in list(self._by_node[node]):
             if signals.state == "lost":
