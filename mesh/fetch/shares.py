@@ -115,7 +115,9 @@ class HolderState:
             return (prior * weight_s + seen) / (weight_s + busy_s)
         if seen:
             return seen / max(busy_s, 1e-6)
-        return self.chunk_bytes / busy_s if busy_s > PLAN_LATE_S_MIN else None  # less than one chunk in this time
+
+        # No chunk has arrived yet, so one chunk in `busy_s` is an upper bound of the rate.
+        return self.chunk_bytes / busy_s if busy_s > PLAN_LATE_S_MIN else None
 
     def chunk_s(self, now: float) -> float:
         """The expected transfer time of one chunk from this holder."""

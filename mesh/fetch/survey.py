@@ -168,7 +168,7 @@ class Surveyor:
         return self._rates.one_more(PeerPath.of(holder.name, self._backend_of(holder.address), tier), now, shards)
 
     def _walk(self, keys: Sequence[bytes], now: float, shards: int = 1) -> list[Holder]:
-        """All reachable holders along the chain; those of longer runs first, equals in random order."""
+        """The reachable holders of the chain, by their number of consecutive chunks. Ties are in random order."""
         holders: dict[str, Holder] = {}
         unreachable: set[str] = set()
         runs = self._map.runs(keys, exclude={self._node})

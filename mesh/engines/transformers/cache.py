@@ -187,7 +187,10 @@ class PrefixLoader:
         return columns if columns > min(row.padding for row in self._rows) else 0
 
     def _shorten(self, link: AgentLink) -> None:
-        """Drop chunks that could not be used: an uncached prompt may make the chunks of all others useless."""
+        """Cut each prompt's chain to the chunks that the batch can use, so that no others are fetched.
+
+        All rows of a batch have one cache length, which the prompt with the most uncached tokens decides.
+        """
         if len(self._rows) == 1:
             return
 

@@ -143,7 +143,7 @@ class NearLoader:
         self.loaded = LoadResult()
 
     def prefix(self, space: Namespace, prompt: list[int], beginnings: Sequence[list[int]]) -> torch.Tensor:
-        """The exact KV cache of a prefix of `prompt`, from earlier prompts and from the warmed `beginnings`."""
+        """The exact KV cache of the longest cached prefix of `prompt`. `beginnings`: warmed texts it may start with."""
         state = self._state(space, prompt)
         for tokens in beginnings:
             first = state.shape[3] // PIECE_TOKENS * PIECE_TOKENS
