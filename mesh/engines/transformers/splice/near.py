@@ -143,7 +143,10 @@ class NearLoader:
         self.loaded = LoadResult()
 
     def prefix(self, space: Namespace, prompt: list[int], beginnings: Sequence[list[int]]) -> torch.Tensor:
-        """The exact KV cache of the longest cached prefix of `prompt`. `beginnings`: warmed texts it may start with."""
+        """The exact KV cache of the longest cached prefix of `prompt`.
+
+        `beginnings`: the prompts with which its first document may have been warmed.
+        """
         state = self._state(space, prompt)
         for tokens in beginnings:
             first = state.shape[3] // PIECE_TOKENS * PIECE_TOKENS
