@@ -38,8 +38,9 @@ def test_fetch_from_peer_is_counted_once_and_only_by_the_reader(agents: LocalAge
 
 def test_fetch_from_own_disk_is_counted(agents: LocalAgents) -> None:
     options = {"disks": (f"{agents.directory}:4MiB",), "disk_write": "all"}
-    agents.start("a", **options)
+    first = agents.start("a", **options)
     agents.mesh("a").put(SPACE, {CHAIN[0]: content(SPACE, 1)})
+    agents.wait_for(lambda: first.disk.get(CHAIN[0]) is not None)  # a disk that is still loading saves nothing
     agents.stop("a")
 
     a = agents.start("a", **options)
