@@ -166,8 +166,11 @@ dist: $(MADE)/venv $(MADE)/helm ## the sdist, the wheel and the packaged chart, 
 		--version "$${version/.dev/-dev.}" --app-version "$$version" >/dev/null
 	@ls dist/*
 
+# The two searches run by themselves: among other tests, xdist gives both to the same worker.
 test-model: $(MADE)/dev $(MADE)/package ## the cluster's model test with 300 examples, and with planted faults
-	@KVMESH_MODEL_EXAMPLES=150 $(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py $(ARGS)
+	@$(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py -k "not random_operations" $(ARGS)
+	@KVMESH_MODEL_EXAMPLES=150 $(BIN)/python -m pytest -v -n 2 tests/mesh/tiers/test_cluster_model.py \
+		-k random_operations $(ARGS)
 
 nightly: $(MADE)/venv ## what takes too long for each change; ARGS=--failed repeats only the parts that failed
 	@$(BIN)/python -m tests.nightly $(ARGS)
