@@ -88,7 +88,7 @@ def _setup_digest(folder: Path, flags: Sequence[str]) -> str:
     setup = [packages, cpu, [flag.replace(str(folder), "") for flag in flags]]
 
     digest = hashlib.sha256(json.dumps(setup).encode())
-    code = [Path(servers.__file__), Path(__file__).with_name("cpu_kernels.py")]
+    code = [Path(__file__).with_name(name) for name in ("servers.py", "cpu_kernels.py", "batch_invariant.py")]
     models = [path for name in ("model", "draft") for path in sorted((folder / name).rglob("*")) if path.is_file()]
     for path in (*code, *models):
         digest.update(path.read_bytes().replace(str(folder).encode(), b""))

@@ -24,10 +24,11 @@ from tests.vllm.test_hybrid import CASES, FLAGS, Case, Hybrids, answer_of
 TO_PREFILL = {"do_remote_decode": True, "do_remote_prefill": False, "remote_engine_id": None, "remote_block_ids": None}
 BLOCK = 32
 PROMPTS = random.Random()
+BATCH_INVARIANT = ("--worker-extension-cls", "tests.vllm.batch_invariant.Extension")
 KINDS = {
     "llama": Case(lambda: hybrid_models.llama(2), torch.float32, 256, 1e-4, ("--block-size", str(BLOCK))),
     "gpt_oss": dataclasses.replace(CASES["gpt_oss"], chunk_tokens=256),
-    "qwen3_next": CASES["qwen3_next"],
+    "qwen3_next": dataclasses.replace(CASES["qwen3_next"], flags=BATCH_INVARIANT),
 }
 
 
@@ -56,11 +57,11 @@ def deployment(request, tmp_path_factory):
             server.wait_ready()
         hybrids = Hybrids(case, plane, start, flags, *started)
         for server in started[:2]:
-            wait_until(lambda server=server: prefill(server, text()), 60, "it has read its weights")
+            wait_until(lambda server=server: prefill(server, probe()), 60, "it has read its weights")
         process = plane.cluster.router("r", join=[plane.nodes["b"].process.gossip_address], flags=["--port", "0"])
         routed = copy.copy(hybrids.b)
         routed.url = f"http://{process.ready['proxy_address']}"
-        wait_until(lambda: prefill_node(routed, text()) == "a", 60, "it disaggregates")
+        wait_until(lambda: prefill_node(routed, probe()) == "a", 60, "it disaggregates")
         yield hybrids, routed
 
 
@@ -92,8 +93,13 @@ def _same_prompts_in_each_run(rng):
     PROMPTS.seed(rng.random())
 
 
-def text():
-    return PROMPTS.choices(range(1000), k=PROMPTS.randint(770, 1000))
+def text(source=PROMPTS):
+    return source.choices(range(1000), k=source.randint(770, 1000))
+
+
+def probe():
+    """A prompt for polling. The number of polls varies, and must not change a test's other prompts."""
+    return text(random.Random())
 
 
 def prefill(server, prompt):
@@ -223,7 +229,7 @@ def test_handover_works_across_tensor_parallel_sizes(pair):
         pytest.skip("it runs once; recurrent states are not shared across sizes")
     flags = (*pair.flags, "--tensor-parallel-size", "2")
     two = pair.start("two", pair.plane.nodes["b"].process.socket, core="0|1", flags=flags, wait=True)
-    wait_until(lambda: prefill(two, text()), 60, "it has read its weights")
+    wait_until(lambda: prefill(two, probe()), 60, "it has read its weights")
     for prefiller, decoder in ((pair.a, two), (two, pair.a)):
         check(pair, prompt := text(), decode(decoder, prompt, prefill(prefiller, prompt)))
     two.stop()
@@ -256,7 +262,7 @@ def test_requests_succeed_when_the_prefillers_agent_fails(pair, fault):
 def test_requests_succeed_when_the_prefiller_is_killed_under_load(pair, router, victim):
     if not pair.plane.nodes["a"].process.alive:
         pair.plane.start("a", memory="512MiB")
-    wait_until(lambda: prefill_node(router, text()) == "a", 60, "it disaggregates again")
+    wait_until(lambda: prefill_node(router, probe()) == "a", 60, "it disaggregates again")
     prompts = [text() for _ in range(6 if pair.case.states else 24)]
     with ThreadPoolExecutor(24) as pool:
         answers = [pool.submit(answer_of, router, prompt, 4) for prompt in prompts]
