@@ -3,7 +3,9 @@
 Both inputs are computed with vLLM's own functions."""
 
 import copy
+import inspect
 import json
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -21,6 +23,7 @@ if True:  # after the check
     from vllm.entrypoints.openai.responses.protocol import ResponsesRequest
     from vllm.entrypoints.openai.responses.utils import construct_input_messages, construct_tool_dicts
     from vllm.entrypoints.serve.tokenize.protocol import TokenizeChatRequest
+    from vllm.renderers.base import BaseRenderer
     from vllm.renderers.chat_utils import parse_chat_messages
 
     from kvmesh.prompts.body import CHAT, MESSAGES, RESPONSES, Body
@@ -99,9 +102,18 @@ def of_request(path, body, *, merges_system):
     return request.messages, dumped(request.tools), request
 
 
+def chat_params(request):
+    if inspect.signature(request.build_chat_params).parameters:
+        return request.build_chat_params(None, "auto")
+
+    # In vLLM 0.36, the renderer applies the server's defaults and the reasoning effort.
+    renderer = SimpleNamespace(chat_template_config=None)
+    return BaseRenderer.resolve_chat_params(renderer, request.build_chat_params())
+
+
 def for_template(config, content_format, messages, tools, request):
     conversation, *_ = parse_chat_messages(messages, config, content_format)
-    keywords = request.build_chat_params(None, "auto").chat_template_kwargs
+    keywords = chat_params(request).chat_template_kwargs
     names = ("reasoning_effort", "enable_thinking", "add_generation_prompt", "continue_final_message")
     return conversation, json.dumps(tools), [keywords.get(name) for name in names]  # the order of a tool's keys counts
 
