@@ -11,7 +11,7 @@ permissions:
 jobs:
   nightly:
     runs-on: ubuntu-latest
-    timeout-minutes: 330
+    timeout-minutes: 240
     container:
       image: debian:12
       options: --privileged --init --shm-size 4g
