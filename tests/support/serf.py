@@ -41,6 +41,7 @@ SUSPECTED = r"\[WARN\] memberlist: Refuting a suspect message \(from: [ns]\d+\)$
 """What Serf says when one of ours, n0 and so on, took notice of its answer late. An agent, s1 and so on, that learns
 this in a push/pull names itself."""
 _COMPLAINT = re.compile(r"\[(WARN|ERR|ERROR)\]")
+_RECORD_BOUNDARY = re.compile(r"\n|(?=\d{4}/\d\d/\d\d \d\d:\d\d:\d\d \[)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +74,11 @@ LOCAL = Profile("local", 1.0, 3, 6, 15.0)
 def installed() -> bool:
     """Whether there is a `serf` to run."""
     return shutil.which("serf") is not None
+
+
+def records_in(log: str) -> list[str]:
+    """Split a Serf log into records. Records that Serf writes at the same time can share a line."""
+    return [record.strip() for record in _RECORD_BOUNDARY.split(log) if record.strip()]
 
 
 class SerfAgent:
@@ -164,11 +170,11 @@ class SerfAgent:
         """Its warnings and errors, but for those that are always in order, and those that match what this test provoked
         on purpose (regular expressions)."""
         allowed = re.compile("|".join([UNKNOWN_USER_MESSAGE, SHUTDOWN_SEEN, *provoked]))
-        return [line for line in self.log.splitlines() if _COMPLAINT.search(line) and not allowed.search(line)]
+        return [record for record in records_in(self.log) if _COMPLAINT.search(record) and not allowed.search(record)]
 
     def says(self, pattern: str) -> int:
-        """How many lines of its log match."""
-        return sum(bool(re.search(pattern, line)) for line in self.log.splitlines())
+        """How many records of its log match."""
+        return sum(bool(re.search(pattern, record)) for record in records_in(self.log))
 
     def _ready_now(self) -> bool:
         if not self.alive:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.serf import LAN, LOCAL, SerfAgent, installed
+from tests.support.serf import LAN, LOCAL, SerfAgent, installed, records_in
 from tests.support.waiting import wait_until
 
 pytestmark = [
@@ -49,6 +49,14 @@ def test_killed_serf_agent_is_marked_failed_in_time_and_log_errors_are_exposed(t
 def test_serf_agent_that_cannot_start_fails_with_its_log(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match="serf a ended with 1; its log:"), SerfAgent("a", tmp_path, key="short"):
         pass
+
+
+def test_log_records_that_share_a_line_are_separated() -> None:
+    expected = "2026/01/02 03:04:05 [WARN] serf: Received message of unknown type: 75"
+    error = "2026/01/02 03:04:05 [ERR] memberlist: Decrypt packet failed"
+    log = f"==> Starting\n    {error}    {expected}\n\n    {expected}\n"
+
+    assert records_in(log) == ["==> Starting", error, expected, expected]
 
 
 def test_failure_detection_bound_follows_the_serf_profile() -> None:
