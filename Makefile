@@ -22,7 +22,7 @@ VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py \
 	tests/mesh/engines/test_engine_names.py
 
-.PHONY: help setup links demo demo-conda hosts test test-all test-long coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
+.PHONY: help setup links demo demo-conda hosts test test-all test-long test-exclusive coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
 	test-newest test-newest-transformers test-newest-vllm test-newest-sglang test-releases \
 	test-clients test-helm test-workflows test-kubernetes test-ray test-model test-image version image dist manifests nightly check docs sim fuzz \
 	soak bench bench-serving clean distclean
@@ -56,11 +56,16 @@ test: $(MADE)/dev $(MADE)/package ## the fast tests of every package (any others
 	@echo "==> test: $(or $(ARGS),the fast tests)" >&2
 	@$(BIN)/python -m pytest $(or $(ARGS),$(PARALLEL) -m "$(FAST)" --durations=10)
 
-test-all: test test-long ## the fast tests, then the long ones
+test-all: test test-long test-exclusive ## the fast tests, then the long ones
 
 test-long: $(MADE)/dev $(MADE)/package ## real processes and models, benchmarks, simulations, compatibility
 	@echo "==> test-long: what make test leaves out" >&2
-	@$(BIN)/python -m pytest $(PARALLEL) -m "not ($(FAST))" --durations=10 $(ARGS)
+	@$(BIN)/python -m pytest $(PARALLEL) -m "not ($(FAST)) and not exclusive" --durations=10 $(ARGS)
+
+# grep finds the files, because collecting the whole suite takes about as long as these tests.
+test-exclusive: $(MADE)/dev $(MADE)/package ## the long tests that need a core to themselves, one at a time
+	@echo "==> test-exclusive: without parallel workers" >&2
+	@$(BIN)/python -m pytest -m exclusive $$(grep -rlF --include='test_*.py' mark.exclusive tests) $(ARGS)
 
 # One worker a core: traced processes need more CPU time, and starved agents miss their deadlines. For the same reason
 # the tests that start real processes are left to make test-long. The commit seeds the order, so a failure repeats.

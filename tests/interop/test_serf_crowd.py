@@ -23,13 +23,13 @@ pytestmark = [
     pytest.mark.skipif(not installed(), reason="serf is not installed"),
     pytest.mark.cluster,
     pytest.mark.slow,  # real processes, and Serf's own pace
+    pytest.mark.exclusive,  # twenty nodes get one process's CPU share, and need most of a core while they join
 ]
 
 OURS = [f"n{number}" for number in range(20)]
 LATE_AT_MOST = 10
-"""So often may ours, which share one loop, answer a probe late, or look late at an answer, where other tests use the
-cores. Serf sends each of its three agents' probes once a second: were answers wrong, and not late, these would be
-dozens."""
+"""The number of late probes that Serf may report, since the kvmesh nodes share one event loop. Each Serf agent sends a
+probe every second, so wrong answers would cause dozens of reports."""
 
 
 @pytest.mark.parametrize("kind", KINDS)
