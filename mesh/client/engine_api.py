@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from kvmesh.prompts.tokenizing import TOKENIZE, PromptTokens, TokenPlan, is_missing_route
+from kvmesh.prompts.vllm_release import OLDEST, VERSION, Release, release_in
 from kvmesh.protocol.engine_sleep import SLEEP_PATHS, says_asleep
 from kvmesh.settings import is_loopback, parse_url
 from kvmesh.transport.errors import CallerError, UnreachableError
@@ -57,6 +58,9 @@ class Engine:
 
     def tokens(self, plan: TokenPlan) -> PromptTokens:
         """Have the engine tokenize a prompt, unless it is already given as token ids. Raises the errors of `ask`."""
+        if plan.depends_on_release:
+            plan = plan.for_release(self._release())
+
         given = plan.given_tokens()
         if given is not None:
             return given
@@ -74,6 +78,12 @@ class Engine:
             except ValueError as error:
                 why = str(error)
         raise CallerError(why)
+
+    def _release(self) -> Release:
+        try:
+            return release_in(self.ask(VERSION))
+        except _RejectedError:
+            return OLDEST
 
     def models(self) -> list[str]:
         """The names of the models that the engine serves. Raises `CallerError` if the server is not an engine, or

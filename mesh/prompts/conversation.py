@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from kvmesh.prompts import anthropic, responses
+from kvmesh.prompts import anthropic, responses, responses_tools
 from kvmesh.prompts.body import MESSAGES, RESPONSES, Body
 from kvmesh.prompts.content import Message, without_billing_line
+from kvmesh.prompts.vllm_release import OLDEST, Release
 
 
 class Conversation(NamedTuple):
@@ -23,11 +24,14 @@ class Conversation(NamedTuple):
     continue_final_message: bool | None = None
 
 
-def conversation_of(path: str, request: Body, *, merges_system: bool = False) -> Conversation:
-    """The conversation of a request to `path`. `merges_system`: see `anthropic.messages_of`."""
+def conversation_of(
+    path: str, request: Body, *, merges_system: bool = False, release: Release = OLDEST
+) -> Conversation:
+    """The conversation of a request to `path`, in vLLM's `release`. `merges_system`: see `anthropic.messages_of`."""
     if path == RESPONSES:
         keywords = _keywords(request, (request.reasoning or {}).get("effort"))
-        conversation = Conversation(responses.messages_of(request), responses.tools_of(request), keywords)
+        messages = responses.messages_of(request, release)
+        conversation = Conversation(messages, responses_tools.tools_of(request, release), keywords)
         if responses.is_unfinished(request):
             return conversation._replace(add_generation_prompt=False, continue_final_message=True)
         return conversation

@@ -1,5 +1,4 @@
-"""Converts a request to ``/v1/responses`` to chat messages and tools, as vLLM's ``construct_input_messages`` and
-``construct_tool_dicts`` do."""
+"""Converts a request to ``/v1/responses`` to chat messages, as vLLM's ``construct_input_messages`` does."""
 
 from __future__ import annotations
 
@@ -7,18 +6,21 @@ import json
 from typing import Any, Final
 
 from kvmesh.prompts.body import Body
-from kvmesh.prompts.content import Message, function_tool, parts_in, texts_in, tool_call
+from kvmesh.prompts.content import Message, parts_in, texts_in, tool_call
+from kvmesh.prompts.responses_tools import flat_name, search_result
+from kvmesh.prompts.vllm_release import CUSTOM_GRAMMARS, TOOL_SEARCH, Release
 
-_CUSTOM_TOOL_SCHEMA: Final = {
-    "type": "object",
-    "properties": {"input": {"type": "string", "description": "The freeform text payload for this tool."}},
-    "required": ["input"],
-    "additionalProperties": False,
-}
-"""vLLM shows a custom tool to the model as a function with these parameters."""
+_RELEASE_DEPENDENT_TYPES: Final = (
+    "custom",
+    "custom_tool_call",
+    "tool_search",
+    "tool_search_call",
+    "tool_search_output",
+    "additional_tools",
+)
 
 
-def messages_of(request: Body) -> list[Message]:
+def messages_of(request: Body, release: Release) -> list[Message]:
     """The chat messages of a request. An item of an unknown type stays as it is, and has no role."""
     messages: list[Message] = []
     if request.instructions:
@@ -26,14 +28,17 @@ def messages_of(request: Body) -> list[Message]:
     if isinstance(request.input, str):
         return [*messages, {"role": "user", "content": request.input}]
 
-    for item in request.input or ():
+    items = request.input or []
+    if release >= TOOL_SEARCH:
+        items = [_search_as_function(item, release) for item in items if item.get("type") != "additional_tools"]
+
+    for item in items:
         match item.get("type"):
             case "function_call":
-                name = _flat_name(item.get("namespace"), item.get("name"))
+                name = flat_name(item.get("namespace"), item.get("name"))
                 _add_call(messages, tool_call(item.get("call_id"), name, item.get("arguments")))
             case "custom_tool_call":
-                arguments = json.dumps({"input": item.get("input") or ""}, ensure_ascii=False)
-                _add_call(messages, tool_call(item.get("call_id"), item.get("name"), arguments))
+                _add_call(messages, _custom_call(item, release))
             case "function_call_output" | "custom_tool_call_output":
                 content = _chat_content(item.get("output"))
                 messages.append({"role": "tool", "tool_call_id": item.get("call_id") or "", "content": content})
@@ -51,22 +56,11 @@ def messages_of(request: Body) -> list[Message]:
     return messages
 
 
-def tools_of(request: Body) -> list[Message]:
-    """The functions that the model is shown. Hosted tools, such as a web search, are not among them."""
-    tools = []
-    for tool in request.tools or ():
-        match tool.get("type"):
-            case "function":
-                tools.append(function_tool(tool.get("name"), tool.get("parameters"), tool))
-            case "custom":
-                described = {"description": tool.get("description")}
-                tools.append(function_tool(tool.get("name"), _CUSTOM_TOOL_SCHEMA, described))
-            case "namespace":
-                for member in parts_in(tool.get("tools")):
-                    if member.get("type") == "function":
-                        name = _flat_name(tool.get("name"), member.get("name"))
-                        tools.append(function_tool(name, member.get("parameters"), member))
-    return tools
+def depends_on_release(request: Body) -> bool:
+    """Whether a request has a tool or an item that vLLM's releases convert differently."""
+    tools = request.tools or []
+    members = [member for tool in tools for member in parts_in(tool.get("tools"))]
+    return any(part.get("type") in _RELEASE_DEPENDENT_TYPES for part in [*tools, *members, *parts_in(request.input)])
 
 
 def is_unfinished(request: Body) -> bool:
@@ -77,6 +71,30 @@ def is_unfinished(request: Body) -> bool:
     last = request.input[-1]
     is_text = last.get("type", "message") in ("message", "reasoning")
     return is_text and last.get("status") in ("in_progress", "incomplete")
+
+
+def _search_as_function(item: Message, release: Release) -> Message:
+    """A tool search's call or result as that of a function. Any other item stays as it is."""
+    call_id = item.get("call_id") or item.get("id")
+    match item.get("type"):
+        case "tool_search_call":
+            arguments = item.get("arguments")
+            if not isinstance(arguments, str):
+                arguments = json.dumps(arguments or {}, ensure_ascii=False)
+            return {"type": "function_call", "call_id": call_id, "name": "tool_search", "arguments": arguments}
+        case "tool_search_output":
+            return {"type": "function_call_output", "call_id": call_id, "output": search_result(item, release)}
+        case _:
+            return item
+
+
+def _custom_call(item: Message, release: Release) -> Message:
+    name = item.get("name")
+    if release >= CUSTOM_GRAMMARS:
+        name = flat_name(item.get("namespace"), name)
+
+    arguments = json.dumps({"input": item.get("input") or ""}, ensure_ascii=False)
+    return tool_call(item.get("call_id"), name, arguments)
 
 
 def _add_call(messages: list[Message], call: Message) -> None:
@@ -103,7 +121,3 @@ def _chat_part(part: Message) -> Message:
     if part.get("type") in ("input_text", "output_text"):
         return {"type": "text", "text": part.get("text")}
     return part
-
-
-def _flat_name(namespace: Any, name: Any) -> Any:
-    return f"{namespace}__{name}" if namespace else name

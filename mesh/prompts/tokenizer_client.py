@@ -9,6 +9,7 @@ from typing import Any, Final
 import aiohttp
 
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan, is_missing_route
+from kvmesh.prompts.vllm_release import VERSION, Release, release_in
 
 MISSING_ROUTE_S: Final = 60.0
 """How long to wait before retrying an HTTP endpoint that an engine does not have."""
@@ -38,6 +39,10 @@ class TokenizerClient:
 
     async def tokens(self, engine: str, plan: TokenPlan, headers: Mapping[str, str]) -> PromptTokens | None:
         """The tokens of a prompt, or None if the engine has no endpoint for that. Raises one of `NO_TOKENS`."""
+        if plan.depends_on_release:
+            release = await self._release(engine, headers, self._timeout(plan.size_bytes))
+            plan = plan.for_release(release)
+
         given = plan.given_tokens()
         if given is not None:
             return given
@@ -59,6 +64,13 @@ class TokenizerClient:
                 refusal = None  # break the cycle via the traceback, which would keep the request body alive
         return None
 
+    def _timeout(self, size_bytes: int) -> aiohttp.ClientTimeout:
+        return aiohttp.ClientTimeout(total=min(self._timeout_s + size_bytes / BYTES_PER_S_MIN, TIMEOUT_S_MAX))
+
+    async def _release(self, engine: str, headers: Mapping[str, str], timeout: aiohttp.ClientTimeout) -> Release:
+        async with self._session.get(engine + VERSION, headers=headers, timeout=timeout, **self._options) as response:
+            return release_in(await response.read())
+
     async def _post(self, url: str, body: bytes, headers: Mapping[str, str]) -> bytes | None:
         """The response's body, or None if the engine does not have this endpoint, or forbids it."""
         now = time.monotonic()
@@ -67,7 +79,7 @@ class TokenizerClient:
             return None
 
         headers = {**headers, "Content-Type": "application/json"}
-        timeout = aiohttp.ClientTimeout(total=min(self._timeout_s + len(body) / BYTES_PER_S_MIN, TIMEOUT_S_MAX))
+        timeout = self._timeout(len(body))
         async with self._session.post(url, data=body, headers=headers, timeout=timeout, **self._options) as response:
             data = await response.read()
             if is_missing_route(response.status, data):

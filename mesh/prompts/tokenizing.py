@@ -8,6 +8,9 @@ until one succeeds:
 3. The same with the later system messages of ``/v1/messages`` merged into the first. vLLM does that for templates that
    refuse them, so the second query has failed.
 
+If the conversion depends on vLLM's release, the caller first asks the engine for its ``/version``. The answer is not
+cached: it costs little beside tokenizing, and an engine can be upgraded under the same URL.
+
 A request with media is not rendered, and only the messages before the first media are tokenized. Otherwise the engine
 would load each image twice. No I/O: `tokenizer_client` sends the queries on an event loop, and
 `kvmesh.client.engine_api` from a thread.
@@ -21,9 +24,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from kvmesh.prompts.body import COMPLETIONS, MESSAGES, Body, first_prompt
+from kvmesh.prompts import responses
+from kvmesh.prompts.body import COMPLETIONS, MESSAGES, RESPONSES, Body, first_prompt
 from kvmesh.prompts.content import Message, estimated_tokens, has_media, is_answer
 from kvmesh.prompts.conversation import Conversation, conversation_of
+from kvmesh.prompts.vllm_release import OLDEST, Release
 
 TOKENIZE: Final = "/tokenize"
 
@@ -60,12 +65,12 @@ _rendered: Final = msgspec.json.Decoder(_Rendered | list[_Rendered])
 class TokenPlan:
     """The queries for the tokens of one request to `path`. `body`: the request as JSON, with all of its fields."""
 
-    def __init__(self, path: str, request: Body, body: bytes) -> None:
+    def __init__(self, path: str, request: Body, body: bytes, release: Release = OLDEST) -> None:
         self._path = path
         self._request = request
         self._body = body
         self._prompt = first_prompt(request.prompt) if path == COMPLETIONS else None
-        self._conversation = conversation_of(path, request)
+        self._conversation = conversation_of(path, request, release=release)
         self._texts = _leading_texts(self._conversation)
         self.has_media = any(map(has_media, self._conversation.messages))
         self.size_bytes = len(body)
@@ -74,6 +79,15 @@ class TokenPlan:
     def is_empty(self) -> bool:
         """Whether the request has no prompt at all."""
         return not (self._prompt or self._conversation.messages)
+
+    @property
+    def depends_on_release(self) -> bool:
+        """Whether the queries differ between vLLM's releases. If so, send those of `for_release`."""
+        return self._path == RESPONSES and responses.depends_on_release(self._request)
+
+    def for_release(self, release: Release) -> TokenPlan:
+        """The plan for an engine that runs this release of vLLM."""
+        return TokenPlan(self._path, self._request, self._body, release)
 
     def given_tokens(self) -> PromptTokens | None:
         """The tokens if no engine is needed (the prompt is token ids, or begins with media); otherwise None."""

@@ -69,6 +69,8 @@ class StubEngine:
         """Its streams end after the first piece, without an end."""
         self.asked: list[tuple[str, dict[str, Any], dict[str, str]]] = []
         self.models = ["m", name]
+        self.version = "0.32.0"
+        """What ``/version`` reports, as in vLLM's ``serve/instrumentator/basic.py``."""
         self.key = ""
         """Requests need it, as ``Authorization: Bearer KEY``."""
         self.hangs = False
@@ -123,6 +125,8 @@ class StubEngine:
                 return web.json_response({"detail": "Not Found"}, status=404)
             name = "tokens" if request.path == "/tokenize" else "token_ids"
             return web.json_response({name: tokens_of(document)})
+        if request.path == "/version":
+            return web.json_response({"version": self.version})
         if request.path == "/v1/models":
             models = {"object": "list", "data": [{"id": model} for model in self.models]}
             return web.json_response(models, headers={"Access-Control-Allow-Origin": "*"})  # as vLLM has it

@@ -16,6 +16,7 @@ if True:  # after the check
     import tests.mesh.engines.vllm.test_real_scheduler  # noqa: F401 - it selects vLLM's CPU platform
 
     # isort: split
+    import vllm
     from vllm.config import ModelConfig
     from vllm.entrypoints.anthropic.protocol import AnthropicMessagesRequest
     from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
@@ -28,6 +29,8 @@ if True:  # after the check
 
     from kvmesh.prompts.body import CHAT, MESSAGES, RESPONSES, Body
     from kvmesh.prompts.tokenizing import TOKENIZE, TokenPlan
+    from kvmesh.prompts.vllm_release import release_in
+    from tests.mesh.prompts import tool_requests
     from tests.support import sessions
     from tests.support.sessions import SCHEMA
     from tests.vllm.scripted_model import save_model
@@ -76,6 +79,8 @@ CASES = {
     ),
     "messages without thinking": (MESSAGES, {"messages": [HELLO], "thinking": {"type": "disabled"}}),
 }
+RELEASE = release_in(msgspec.json.encode({"version": vllm.__version__}))
+CASES |= {name: (RESPONSES, body) for name, body in tool_requests.accepted_by(RELEASE).items()}
 
 
 @pytest.fixture(scope="module")
@@ -92,7 +97,8 @@ def of_request(path, body, *, merges_system):
     if path == RESPONSES:
         request = ResponsesRequest.model_validate(body)
         messages = construct_input_messages(request_instructions=request.instructions, request_input=request.input)
-        return messages, construct_tool_dicts(request.tools, request.tool_choice), request
+        tools = request.template_tools() if RELEASE >= (0, 35) else request.tools
+        return messages, construct_tool_dicts(tools, request.tool_choice), request
 
     if path == MESSAGES:
         given = AnthropicMessagesRequest.model_validate(body)
@@ -124,6 +130,9 @@ def test_conversion_gives_the_chat_template_the_same_input_as_vllm(config, case,
     path, body = CASES[case]
     body = body | {"model": "m", "max_tokens": 1}
     plan = TokenPlan(path, msgspec.convert(body, Body), b"")
+    if plan.depends_on_release:
+        plan = plan.for_release(RELEASE)
+
     queries = [query for query in plan.queries() if query.path == TOKENIZE]
     assert len(queries) == 1 + ("reminders" in case)
 
