@@ -24,6 +24,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
 SPACE = space_of(MIB)
 COUNT = 24
 D = 4.0
+ABANDON_S = 0.5 + LATE_S
+"""The deadline of a get that is interrupted mid-read. Its first chunks must arrive by then, even on a busy machine."""
 
 
 @pytest.fixture
@@ -247,9 +249,10 @@ def test_abandoned_read_never_writes_to_reused_buffers(plane: Plane) -> None:
     for turn in range(3):
         before = a.proxy.down.bytes
         a.proxy.down.bytes_per_s = 30 * MIB
-        with beside(c.get, SPACE, chain, 0.4) as getting:
+        with beside(c.get, SPACE, chain, ABANDON_S) as getting:
             wait_until(lambda before=before: a.proxy.down.bytes - before > 3.3 * MIB, D, "a has sent so much")
             a.proxy.pause(new=False)  # what is under way stays there, in mid frame
+            assert not getting.done(), "the get ended before the fault"
         assert getting.result().count < 40
         filling = chain_of(SPACE, 10 + turn, 48)
         c.wait_quiet(2 * D)
@@ -268,8 +271,9 @@ def test_abandoned_read_from_paused_holder_never_writes_to_reused_buffers(plane:
     chain = share(plane, 1, "a", count=40)
     a.proxy.down.bytes_per_s = 30 * MIB
     before = a.proxy.down.bytes
-    with beside(c.get, SPACE, chain, 0.5) as getting:
+    with beside(c.get, SPACE, chain, ABANDON_S) as getting:
         wait_until(lambda: a.proxy.down.bytes - before > 2.6 * MIB, D, "a has sent so much")
+        assert not getting.done(), "the get ended before the fault"
         a.process.pause()
     try:
         assert getting.result().count < 40
