@@ -24,8 +24,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
 SPACE = space_of(MIB)
 COUNT = 24
 D = 4.0
-ABANDON_S = 0.5 + LATE_S
-"""The deadline of a get that is interrupted mid-read. Its first chunks must arrive by then, even on a busy machine."""
 
 
 @pytest.fixture
@@ -242,6 +240,7 @@ def test_timed_out_get_releases_its_leases_and_reserved_memory(plane: Plane) -> 
 # --- late data of abandoned reads ------------------------------------------------------------------------------------
 
 
+@pytest.mark.exclusive  # the first chunks must arrive within the short deadline
 def test_abandoned_read_never_writes_to_reused_buffers(plane: Plane) -> None:
     """The bytes stop in mid frame, the reader gives up and fills its arena anew; then the rest of the frames comes."""
     a, c = plane.agents("ac", memory="48MiB")
@@ -249,7 +248,7 @@ def test_abandoned_read_never_writes_to_reused_buffers(plane: Plane) -> None:
     for turn in range(3):
         before = a.proxy.down.bytes
         a.proxy.down.bytes_per_s = 30 * MIB
-        with beside(c.get, SPACE, chain, ABANDON_S) as getting:
+        with beside(c.get, SPACE, chain, 0.4) as getting:
             wait_until(lambda before=before: a.proxy.down.bytes - before > 3.3 * MIB, D, "a has sent so much")
             a.proxy.pause(new=False)  # what is under way stays there, in mid frame
             assert not getting.done(), "the get ended before the fault"
@@ -266,12 +265,13 @@ def test_abandoned_read_never_writes_to_reused_buffers(plane: Plane) -> None:
     a.wait_quiet(2 * D)
 
 
+@pytest.mark.exclusive  # the first chunks must arrive within the short deadline
 def test_abandoned_read_from_paused_holder_never_writes_to_reused_buffers(plane: Plane) -> None:
     a, c = plane.agents("ac", memory="48MiB")
     chain = share(plane, 1, "a", count=40)
     a.proxy.down.bytes_per_s = 30 * MIB
     before = a.proxy.down.bytes
-    with beside(c.get, SPACE, chain, ABANDON_S) as getting:
+    with beside(c.get, SPACE, chain, 0.5) as getting:
         wait_until(lambda: a.proxy.down.bytes - before > 2.6 * MIB, D, "a has sent so much")
         assert not getting.done(), "the get ended before the fault"
         a.process.pause()
