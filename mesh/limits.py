@@ -43,3 +43,6 @@ METRICS_MODELS_MAX: Final = 32
 OTHER_MODELS: Final = "other"
 STALL_TIMEOUT_S_DEFAULT: Final = 120.0
 """How long a router keeps a stalled engine's streams open. Generous, since compiling a kernel also stalls an engine."""
+
+DISK_OPEN_WAIT_SHARE: Final = 0.5
+"""The fraction of its time limit for which a drain or a shutdown waits for disks to open. The rest is for the drain."""

@@ -19,6 +19,7 @@ from kvmesh.cli.output import (
     print_note,
     print_table,
 )
+from kvmesh.limits import DISK_OPEN_WAIT_SHARE
 from kvmesh.transport.errors import SettingsError
 
 TIMEOUT_S_MAX = 86_400
@@ -43,8 +44,8 @@ def drain(
     """Move the local node's chunks to its peers, and stop its agent.
 
     Pinned and kept chunks go first, then the most recently used, with their TTLs and labels. Peers never evict hotter
-    or retained chunks to make room for them. The exit code is 1 if a pin or a retention was lost. Ctrl-C does not stop
-    the drain.
+    or retained chunks to make room for them. The exit code is 1 if a pin or a retention was lost, or a disk did not
+    open in time. Ctrl-C does not stop the drain.
     """
     from rich.console import Console
     from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
@@ -57,11 +58,15 @@ def drain(
     console = Console(stderr=True)
     columns = (TextColumn("draining"), BarColumn(), DownloadColumn(binary_units=True), TimeRemainingColumn())
     bar = Progress(*columns, console=console, transient=True, disable=as_json or not console.is_terminal)
-    with open_mesh(agent) as mesh, bar:
-        task = bar.add_task("", total=None)
-        document = mesh.drain(
-            timeout_s=timeout, progress=lambda done, total: bar.update(task, completed=done, total=total)
-        )
+    with open_mesh(agent) as mesh:
+        for path in _opening_disks(mesh.stats()):
+            print_note(f"waiting up to {DISK_OPEN_WAIT_SHARE * timeout:g} s for --disk {path} to open")
+
+        with bar:
+            task = bar.add_task("", total=None)
+            document = mesh.drain(
+                timeout_s=timeout, progress=lambda done, total: bar.update(task, completed=done, total=total)
+            )
 
     if as_json:
         print_json(document)
@@ -74,7 +79,17 @@ def drain(
         print_note(f"{counted(lost['chunks'], 'chunk')} could not be moved; {why}")
     elif any(lost.values()):
         print_note("all chunks were moved, but peers had no room for more pins or retention: see --keep-share")
-    return 1 if lost["pinned"] or lost["kept"] else 0
+
+    unopened_disks = document.get("unopened_disks", [])  # agents of earlier releases do not report them
+    for path in unopened_disks:
+        print_note(f"--disk {path} did not open in time: to move its chunks, restart the agent and drain it again")
+    return 1 if lost["pinned"] or lost["kept"] or unopened_disks else 0
+
+
+def _opening_disks(stats: Document) -> list[str]:
+    """The paths of the agent's disks that are loading, or waiting for their lock."""
+    disks = stats.get("disk", {}).get("disks", [])
+    return [disk["path"] for disk in disks if disk["state"] in ("loading", "waits")]
 
 
 def _print_result(document: Document) -> None:
@@ -82,21 +97,27 @@ def _print_result(document: Document) -> None:
         print_table(COLUMNS, document["nodes"])
 
     lost = document["lost"]
-    what = "nothing"
+    losses = []
     if any(lost.values()):
-        what = f"{counted(lost['chunks'], 'chunk')} ({human_bytes(lost['bytes'])})"
-        what += f", {lost['pinned']} pinned, {lost['kept']} kept"
-    print_line(f"{document['node']} is drained and leaves; lost: {what}")
+        losses.append(f"{counted(lost['chunks'], 'chunk')} ({human_bytes(lost['bytes'])})")
+        losses.append(f"{lost['pinned']} pinned, {lost['kept']} kept")
+    losses += (f"the chunks on {path}" for path in document.get("unopened_disks", []))
+
+    print_line(f"{document['node']} is drained and leaves; lost: {', '.join(losses) or 'nothing'}")
 
 
 def _preview(agent: Path | None, *, as_json: bool) -> int:
     with open_mesh(agent) as mesh:
         local = mesh.nodes()["nodes"][0]
-        store = mesh.stats()["store"]
+        stats = mesh.stats()
         nodes = mesh.top()["nodes"]
+
+    for path in _opening_disks(stats):
+        print_note(f"--disk {path} is still opening, so its chunks are not counted")
 
     # Second copies (spare replicas of long sessions) are not moved, and peers evict their own to make room, so those
     # count as free space. Agents of earlier releases do not report the size of their second copies.
+    store = stats["store"]
     chunks = local["chunks"] - store.get("second_copies", 0)
     size_bytes = local["bytes"] - store.get("second_copies_held_bytes", 0)
     peers = [node for node in nodes if node["answers"] and node["name"] != local["name"]]

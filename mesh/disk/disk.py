@@ -133,6 +133,11 @@ class Disk:
         return self._files.records.has_failed_delete or self._files.eraser.has_failed
 
     @property
+    def has_deferred_changes(self) -> bool:
+        """Whether deletes or unpins wait for the disk to load."""
+        return bool(self._deleted or self._unpinned)
+
+    @property
     def is_erasing(self) -> bool:
         """Whether the disk still has bytes of deleted chunks."""
         return self._opened is not None and self._opened.eraser.task is not None
@@ -197,6 +202,9 @@ class Disk:
 
     async def close(self) -> bool:
         """Wait a limited time for pending reads and writes, and close. False if the disk does not respond."""
+        if self.has_deferred_changes:
+            log.warning("--disk %s did not open: repeat the deletes and unpins since this agent's start", self.path)
+
         if self._opened is not None:
             await self._opened.eraser.close(DISK_END_S)
             self.touch(())
@@ -389,6 +397,8 @@ class Disk:
 
         def read() -> tuple[Volume, loading.Contents, dict[str, Any]]:
             self._volume = Volume(self.path, self.size_bytes)
+            self.health.waits_for_lock = False
+
             contents = loading.load(self._volume, index.extents)
             index.prepare_restore(contents.chunks)
             return self._volume, contents, self._volume.load_spaces()

@@ -87,8 +87,8 @@ class Offloader:
                 was_waiting = True
         return was_waiting
 
-    async def finish(self, keys: Sequence[bytes], within_s: float) -> bool:
-        """At shutdown, write `keys` (most valuable first) for up to `within_s` seconds. Returns False on timeout."""
+    async def finish(self, keys: Sequence[bytes], within_s: float) -> None:
+        """At shutdown, write `keys` (most valuable first) for up to `within_s` seconds."""
         self._ends_s = time.monotonic() + within_s
         for key in keys:
             self.discard(key)
@@ -104,9 +104,7 @@ class Offloader:
                 break
             await asyncio.wait(workers, timeout=RETRY_S)
 
-        is_late = time.monotonic() >= self._ends_s and self.waiting > 0
         self._ends_s = 0.0  # no further write starts
-        return not is_late
 
     def _place_all(self) -> None:
         """Assign the waiting chunks to disks, and start the disks' writers."""

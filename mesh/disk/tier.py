@@ -13,9 +13,11 @@ Runs on the agent's event loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import itertools
 import logging
+import time
 from collections.abc import Awaitable, Callable, Collection, Container, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any, Final
@@ -94,6 +96,9 @@ class DiskTier:
     ) -> None:
         """`store`: the chunks in `arena`. `on_change` is called with chunks added to a disk or removed from it."""
         self.disks = disks
+        self.opening = list(disks)
+        """The disks whose chunks and provenance `load` has yet to read, and that have not failed."""
+        self._opening_changed = asyncio.Event()
         self.offloader = Offloader(disks, arena, store)
         self._on_change = on_change
         for disk in disks:
@@ -244,9 +249,23 @@ class DiskTier:
             except Exception:
                 log.exception("internal error: --disk %s was not loaded", disk.path)
 
+            self.opening.remove(disk)
+            self._opening_changed.set()
+
         await asyncio.gather(*map(load, self.disks))
         if sum(disk.counts["loaded"] for disk in self.disks) > TOLD_AT_ONCE:
             await asyncio.to_thread(syscalls.trim_heap)  # release the memory that resizing the tables has freed
+
+    async def wait_until_open(self, deadline: float, is_needed: Callable[[], bool] = lambda: True) -> None:
+        """Wait until `deadline` for the disks that are still opening. `is_needed` is asked again after each disk."""
+        with contextlib.suppress(TimeoutError):
+            while self.opening and is_needed() and (left_s := deadline - time.monotonic()) > 0:
+                paths = ", ".join(str(disk.path) for disk in self.opening)
+                log.info("waiting up to %.0f s for --disk %s to open", left_s, paths)
+
+                self._opening_changed.clear()
+                async with asyncio.timeout(left_s):
+                    await self._opening_changed.wait()
 
     async def _publish(self, disk: Disk, loaded: Sequence[Chunk]) -> None:
         """Assign the chunks that were loaded from a disk to their tenants, and publish them."""
@@ -269,19 +288,19 @@ class DiskTier:
 
         withdraw_from(0)
 
-    async def save_memory(self, within_s: float) -> None:
-        """At shutdown, offload the chunks that are only in memory, hottest first, for at most `within_s` seconds."""
-        if not self.disks:
-            return
+    async def save_memory(self, within_s: float) -> int:
+        """At shutdown, offload the chunks that are only in memory, hottest first, for at most `within_s` seconds.
 
+        Returns how many were not written because the time ran out, or because no disk takes writes.
+        """
         order = self._store.order
         chunks = (chunk for chunk in order.hottest() if not (chunk.whole or order.is_spare_copy(chunk)))
         keys = [chunk.key for chunk in chunks if chunk.key not in self._retention.finished]
 
         self.touch(keys)  # carry the LRU order of memory over to the disks
-        if not await self.offloader.finish(keys, within_s):
-            log.warning("some chunks are lost: writing them to disk takes longer than --shutdown-s %g", within_s)
+        await self.offloader.finish(keys, within_s)
         self.touch(keys)  # the hottest were written first, and are to be evicted last after the next start
+        return self.offloader.waiting
 
     async def close(self) -> None:
         """Close all disks, without waiting for a hung one."""

@@ -43,6 +43,7 @@ from kvmesh.node.leaving import Leaving
 from kvmesh.node.memory import memory_now
 from kvmesh.node.network_parts import NetworkParts
 from kvmesh.node.process import MeshProcess, OpenTransport, epoch_now, open_node
+from kvmesh.node.shutdown import Shutdown
 from kvmesh.node.spill import Spiller
 from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.provenance.fact_log import FactLog
@@ -122,6 +123,7 @@ class Agent:
         save = functools.partial(self.disk.describe, known=self._provenance.origins)
         self.catalog = NamespaceCatalog(self.journal, self.held, save)
         self.inspector = Inspector(self.store, arena)
+        self._shutdown = Shutdown(settings, self.store, self.disk, self.journal)
 
         self.leases = ClientLeaseTable(self.store)
         self.engines = EngineLoads(tuple(parse_url(url, flag="--engine") for url in settings.engines))
@@ -236,25 +238,9 @@ class Agent:
             self._provenance.compact(time.monotonic())
 
     async def leave(self) -> None:
-        """Handle a stop signal by draining the cache to peers. If the agent has a usable persistent disk, skip the
-        drain: the cache is written to that disk on close."""
+        """Handle a stop signal: see `Shutdown.leave`."""
         self.node.begin_to_stop()
-        within_s = self.settings.shutdown_s
-        has_disk = bool(self.disk.usable)
-        if has_disk and not self.settings.has_ephemeral_disks:
-            if within_s and self.store.order.chunks:
-                log.info("moving the cache to its disks, for up to %g s (--shutdown-s)", within_s)
-            await self.leaving.stop(0.0)
-            return
-
-        chunks = len(self.journal.holdings) or len(self.store.order.chunks)
-        if within_s and chunks:
-            log.info("moving the cache to its peers, for up to %g s (--shutdown-s)", within_s)
-        should_drain = chunks > 0 or self.leaving.has_drained
-        await self.leaving.stop(within_s if should_drain else 0.0)
-
-        if chunks and self.settings.has_ephemeral_disks and not self.leaving.has_drained:
-            log.warning("no peer took the cache: its %d chunks are lost if this host goes away", chunks)
+        await self._shutdown.leave(self.leaving)
 
     async def load_disks(self) -> None:
         """Load the chunks, provenance and namespaces that earlier runs left on the disks."""
@@ -357,8 +343,7 @@ class Agent:
         }
 
     async def _close_disks(self) -> None:
-        if not (self.settings.has_ephemeral_disks and self.store.is_draining):  # else a drain used up shutdown_s
-            await self.disk.save_memory(self.settings.shutdown_s)
+        await self._shutdown.save_memory()
         await self._provenance.flush(DISK_END_S)
         await self.disk.close()
 

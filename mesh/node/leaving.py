@@ -1,4 +1,4 @@
-"""Graceful shutdown of an agent, by ``kvmesh drain`` or by a signal. It drains at most once. Runs on its event loop."""
+"""Runs an agent's drain, for ``kvmesh drain`` or a signal (`shutdown`), at most once. Runs on its event loop."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvmesh.disk.tier import DiskTier
 from kvmesh.fetch.fetcher import Fetcher
+from kvmesh.limits import DISK_OPEN_WAIT_SHARE
 from kvmesh.node.adoption import Adopter
 from kvmesh.node.drain import Drain
 from kvmesh.store.chunk import Chunk
@@ -30,6 +32,7 @@ class Leaving:
     def __init__(
         self,
         store: Store,
+        disk: DiskTier,
         fetcher: Fetcher,
         adopter: Adopter,
         new_drain: Callable[[], Drain],
@@ -40,16 +43,19 @@ class Leaving:
         self.on_draining: Callable[[], None] = lambda: None
         """Called when the store begins to refuse chunks."""
         self._store = store
+        self._disk = disk
         self._fetcher = fetcher
         self._adopter = adopter
         self._new_drain = new_drain
         self._held_chunks = held_chunks
         self._beginning = asyncio.Lock()
         self._running: tuple[Drain, asyncio.Task[None]] | None = None
+        self._unopened_disks: list[str] = []
+        """The paths of the disks that the drain had to leave out, because they did not open in time."""
 
     async def drain(self, timeout_s: float) -> dict[str, Any]:
         """Start the drain if it has not begun, and return its progress. It continues if the client disconnects."""
-        running = await asyncio.shield(self._begin(timeout_s))
+        running = await asyncio.shield(self._begin(timeout_s, waits_for_disks=True))
         if running is None:
             raise CallerError(
                 "no other agent can take this node's chunks: start or upgrade one, or stop this agent with SIGTERM"
@@ -59,34 +65,36 @@ class Leaving:
         await asyncio.wait([task], timeout=POLL_S)
         if drain.is_done:
             asyncio.get_running_loop().call_later(POLL_S, self.on_drained)
-        return drain.document()
+        return drain.document() | {"unopened_disks": self._unopened_disks}
 
     @property
     def has_drained(self) -> bool:
         """Whether a drain has begun."""
         return self._running is not None
 
-    async def stop(self, within_s: float) -> None:
-        """Handle a stop signal: drain for at most `within_s` seconds, if a peer takes chunks."""
+    def decline_offers(self) -> None:
+        """Take no more chunks from peers that drain or spill."""
         self._adopter.is_stopping = True
-        if within_s <= 0:
-            return
 
-        deadline = time.monotonic() + within_s
-        running = await self._begin(within_s)
+    async def drain_until(self, deadline: float, *, waits_for_disks: bool) -> None:
+        """Drain until `deadline` at the latest, if a peer takes chunks.
+
+        `waits_for_disks`: the chunks of disks that are still opening must move too.
+        """
+        running = await self._begin(deadline - time.monotonic(), waits_for_disks=waits_for_disks)
         if running is not None:
             _, task = running
             await asyncio.wait([task], timeout=deadline + POLL_S - time.monotonic())
 
     async def close(self) -> None:
         """End a drain that is under way."""
-        self._adopter.is_stopping = True
+        self.decline_offers()
         if self._running is not None:
             _, task = self._running
             task.cancel()
             await asyncio.wait([task])
 
-    async def _begin(self, within_s: float) -> tuple[Drain, asyncio.Task[None]] | None:
+    async def _begin(self, within_s: float, *, waits_for_disks: bool) -> tuple[Drain, asyncio.Task[None]] | None:
         deadline = time.monotonic() + within_s
         async with self._beginning:
             if self._running is not None:
@@ -99,21 +107,31 @@ class Leaving:
                 self._adopter.is_stopping = was_stopping
                 return None
 
-            task = asyncio.create_task(self._run(drain, deadline))
+            task = asyncio.create_task(self._run(drain, deadline, waits_for_disks=waits_for_disks))
             task.add_done_callback(report_error)
             self._running = drain, task
             return self._running
 
-    async def _run(self, drain: Drain, deadline: float) -> None:
+    async def _run(self, drain: Drain, deadline: float, *, waits_for_disks: bool) -> None:
         self._store.is_draining = True
         self.on_draining()
         try:
             await self._adopter.stop()
             self._fetcher.is_closed = True
+            if waits_for_disks:
+                await self._wait_for_disks(deadline)
             await drain.run(self._held_chunks(), deadline)
         finally:
             asyncio.get_running_loop().call_later(REPORT_S, self.on_drained)
             _log_result(drain.document())
+
+    async def _wait_for_disks(self, deadline: float) -> None:
+        now = time.monotonic()
+        await self._disk.wait_until_open(now + DISK_OPEN_WAIT_SHARE * (deadline - now))
+
+        self._unopened_disks = [str(disk.path) for disk in self._disk.opening]
+        for path in self._unopened_disks:
+            log.warning("--disk %s did not open in time: its chunks are not drained", path)
 
 
 def _log_result(document: dict[str, Any]) -> None:

@@ -83,7 +83,7 @@ class NetworkParts:
         def new_drain() -> Drain:
             return Drain(discovery, transport.call, held, catalog.description)
 
-        self.leaving = Leaving(store, self.fetcher, self.adopter, new_drain, held.hottest)
+        self.leaving = Leaving(store, disk, self.fetcher, self.adopter, new_drain, held.hottest)
         self.leaving.on_draining = held.handovers.drain
         self.spiller = Spiller(store, held, discovery, transport.call, catalog.description)
 

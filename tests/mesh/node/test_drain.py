@@ -116,7 +116,7 @@ def test_drain_moves_chunks_on_disk(agents):
 def test_drain_is_refused_if_no_peer_takes_chunks(agents):
     a, b = nodes(agents, a=16, b=16)
     put(a, chain(1))
-    agents.run(b.agent.leaving.stop(0))
+    agents.do(b.agent.leaving.decline_offers)
     with pytest.raises(CallerError, match="no other agent"):
         a.mesh.drain()
     assert held(a, put(a, chain(2))) == 4

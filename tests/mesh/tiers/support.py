@@ -41,11 +41,14 @@ class Node:
             folder.mkdir()
         self.start()
 
-    def start(self) -> None:
+    def start(self, *, waits_for_disks: bool = True) -> None:
         disks = [f"{folder}:{size * SPACE.chunk_bytes}" for folder, size in zip(self.folders, self.sizes, strict=True)]
         memory = self.settings["memory"] * SPACE.chunk_bytes
         self.agent = self.agents.start(self.name, **self.settings | {"disks": tuple(disks), "memory": memory})
         self.mesh = self.agents.mesh(self.name)
+        if not waits_for_disks:
+            return
+
         self.agents.wait_for(lambda: all(disk.state != "loading" for disk in self.agent.disk.disks))
         self.agents.wait_for(lambda: not self.agent.held.provenance.opening)  # it is read after a disk's chunks
 
