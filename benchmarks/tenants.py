@@ -22,6 +22,7 @@ from benchmarks.agents import Agent, agents, space
 from benchmarks.figures import Figure
 from kvmesh.keys.namespace import salted
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 TP, NAMESPACES, SALTS, TURNS = 8, 100_000, 5000, 3
 TURN_TOKENS, TOKEN_BYTES, BATCH = 16, 4096, 8
@@ -95,13 +96,16 @@ def _stall_ms(agent: Agent, port: int) -> float:
 
 def _provenance_bytes(requests: int) -> int:
     with tempfile.TemporaryDirectory() as folder:
+        provenance = Path(folder, "kvmesh/provenance")
         with agents("a", memory="4MiB", flags=["--disk", f"{folder}:4MiB"]) as (agent,):
+            wait_until(provenance.exists, 60, "the disk is open")
+
             chains = [space(4096).chain([number] * 256) for number in range(10)]
             for chain in chains:
                 agent.mesh.put(space(4096), dict.fromkeys(chain, lambda _: None))
             for number in range(requests):
                 agent.mesh.keep(chains[number % 10], None, label=f"customer {number % 10}")
-        return Path(folder, "kvmesh/provenance").stat().st_size
+        return provenance.stat().st_size
 
 
 def _hit_rate(tp: int) -> float:
