@@ -50,6 +50,8 @@ class Leaving:
         self._held_chunks = held_chunks
         self._beginning = asyncio.Lock()
         self._running: tuple[Drain, asyncio.Task[None]] | None = None
+        self._disk_wait: asyncio.Task[None] | None = None
+        """The drain's wait for opening disks. If it is cancelled, the drain goes on without them."""
         self._unopened_disks: list[str] = []
         """The paths of the disks that the drain had to leave out, because they did not open in time."""
 
@@ -81,14 +83,23 @@ class Leaving:
 
         `waits_for_disks`: the chunks of disks that are still opening must move too.
         """
-        running = await self._begin(deadline - time.monotonic(), waits_for_disks=waits_for_disks)
-        if running is not None:
-            _, task = running
-            await asyncio.wait([task], timeout=deadline + POLL_S - time.monotonic())
+        within_s = deadline - time.monotonic()
+        running = await self._begin(within_s, waits_for_disks=waits_for_disks)
+        if running is None:
+            return
+
+        if self._disk_wait is not None:  # ``kvmesh drain`` may have begun it, with a much later deadline
+            asyncio.get_running_loop().call_later(DISK_OPEN_WAIT_SHARE * within_s, self._disk_wait.cancel)
+
+        _, task = running
+        await asyncio.wait([task], timeout=deadline + POLL_S - time.monotonic())
 
     async def close(self) -> None:
         """End a drain that is under way."""
         self.decline_offers()
+        if self._disk_wait is not None:
+            self._disk_wait.cancel()
+
         if self._running is not None:
             _, task = self._running
             task.cancel()
@@ -107,28 +118,32 @@ class Leaving:
                 self._adopter.is_stopping = was_stopping
                 return None
 
-            task = asyncio.create_task(self._run(drain, deadline, waits_for_disks=waits_for_disks))
+            if waits_for_disks:
+                opens_by = time.monotonic() + DISK_OPEN_WAIT_SHARE * within_s
+                self._disk_wait = asyncio.create_task(self._disk.wait_until_open(opens_by))
+
+            task = asyncio.create_task(self._run(drain, deadline))
             task.add_done_callback(report_error)
             self._running = drain, task
             return self._running
 
-    async def _run(self, drain: Drain, deadline: float, *, waits_for_disks: bool) -> None:
+    async def _run(self, drain: Drain, deadline: float) -> None:
         self._store.is_draining = True
         self.on_draining()
         try:
             await self._adopter.stop()
             self._fetcher.is_closed = True
-            if waits_for_disks:
-                await self._wait_for_disks(deadline)
+            await self._wait_for_disks()
             await drain.run(self._held_chunks(), deadline)
         finally:
             asyncio.get_running_loop().call_later(REPORT_S, self.on_drained)
             _log_result(drain.document())
 
-    async def _wait_for_disks(self, deadline: float) -> None:
-        now = time.monotonic()
-        await self._disk.wait_until_open(now + DISK_OPEN_WAIT_SHARE * (deadline - now))
+    async def _wait_for_disks(self) -> None:
+        if self._disk_wait is None:
+            return
 
+        await asyncio.wait([self._disk_wait])
         self._unopened_disks = [str(disk.path) for disk in self._disk.opening]
         for path in self._unopened_disks:
             log.warning("--disk %s did not open in time: its chunks are not drained", path)
@@ -136,6 +151,7 @@ class Leaving:
 
 def _log_result(document: dict[str, Any]) -> None:
     if not document["done"]:
+        log.warning("the drain was interrupted before it moved any chunk")
         return
 
     lost = document["lost"]

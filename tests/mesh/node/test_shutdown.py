@@ -241,3 +241,29 @@ def test_dry_run_says_that_it_does_not_count_a_disk_that_is_still_opening(agents
         ran = Cli(capsys, monkeypatch)("drain", "--dry-run", "--agent", node.mesh.socket)
 
     assert f"--disk {node.folders[0]} is still opening" in ran.err
+
+
+@pytest.mark.slow  # a drain reports its progress in real time
+@pytest.mark.parametrize("has_ephemeral_disks", [False, True])
+def test_stop_signal_shortens_a_running_drains_wait_for_its_disk(agents, has_ephemeral_disks):
+    peer = Node(agents, "peer", ())
+    node = stopped_node(agents, join=("peer",), has_ephemeral_disks=has_ephemeral_disks)
+    with held_up("load"):
+        start_with_chunks_in_memory(node)
+        agents.run(node.agent.leaving.drain(600))
+        agents.wait_for(send_stop_signal(node, then_s=12).done)
+
+        assert peer.count(IN_MEMORY) == 4
+
+
+@pytest.mark.slow  # a drain reports its progress in real time
+def test_drain_that_is_interrupted_while_it_waits_for_a_disk_logs_that(agents, caplog):
+    Node(agents, "peer", ())
+    node = stopped_node(agents, join=("peer",))
+    other_agent = Volume(node.folders[0], 64 * SPACE.chunk_bytes)
+    start_with_chunks_in_memory(node)
+    agents.run(node.agent.leaving.drain(600))
+
+    node.stop()
+    other_agent.close()
+    assert "the drain was interrupted before it moved any chunk" in caplog.text
