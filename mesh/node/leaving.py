@@ -16,7 +16,7 @@ from kvmesh.node.drain import Drain
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.store import Store
 from kvmesh.transport.errors import CallerError
-from kvmesh.transport.supervisor import report_error
+from kvmesh.transport.supervisor import report_error, supervised_task
 
 REPORT_S: Final = 2.0
 """How long a drained agent waits for its client to read the result."""
@@ -120,7 +120,7 @@ class Leaving:
 
             if waits_for_disks:
                 opens_by = time.monotonic() + DISK_OPEN_WAIT_SHARE * within_s
-                self._disk_wait = asyncio.create_task(self._disk.wait_until_open(opens_by))
+                self._disk_wait = supervised_task("waiting for disks", lambda: self._disk.wait_until_open(opens_by))
 
             task = asyncio.create_task(self._run(drain, deadline))
             task.add_done_callback(report_error)
