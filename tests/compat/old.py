@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-PROTOCOLS = {"50b9dfe": 11, "6e52cd7": 12, "2fc4f29": 13}
+PROTOCOLS = {"50b9dfe": 11, "6e52cd7": 12, "2fc4f29": 13, "121deb4f": 16}
 """The agent protocol of each release that today's nodes must work with."""
 ROOT = Path(__file__).parents[2]
 

@@ -53,6 +53,7 @@ REFUSED = {
     "body-memory": ["x"],
     "quota": ["x", ["x"]],
     "quota-by": ["x"],
+    "stall-timeout": [-1, -1.5],
 }
 TAKEN = {"key-file": ["x"], "state-dir": ["x"], "socket-group": ["x", 1]}
 """Their values are used too late for this. `shell.use_settings` sees what they do."""
@@ -60,7 +61,7 @@ SWITCHES = {
     name: [True]
     for name in (
         "insecure", "gateway-tls", "http-loopback", "huge-pages", "control-all", "access-log", "cache-node",
-        "no-breaks", "no-second-copies", "sort-tools",
+        "no-breaks", "no-second-copies", "sort-tools", "ephemeral-disks",
     )
 }  # fmt: skip
 """Help tells what they are in the file."""

@@ -19,6 +19,7 @@ from kvmesh.client import engine_client
 from kvmesh.client.controller_client import open_cluster_client
 from kvmesh.limits import CLIENT_REPLY_GRACE_S
 from kvmesh.prompts.body import CHAT
+from kvmesh.protocol.messages import PROMPTS_VERSION
 from kvmesh.protocol.queries import RosterQuery
 from tests.compat import old
 from tests.mesh.engines.vllm.world import Engine
@@ -235,7 +236,7 @@ def test_upgrading_all_agents_under_load_needs_no_engine_restart(tmp_path, commi
 
 
 @pytest.mark.parametrize("commit", old.PROTOCOLS)
-def test_engine_on_old_release_agent_keeps_session_affinity_without_request_tags(tmp_path, commit):
+def test_engine_on_old_release_agent_keeps_session_affinity_with_or_without_request_tags(tmp_path, commit):
     async def run(router, meshes):
         async with (
             CachingEngine("a", meshes[0]) as a,
@@ -263,7 +264,7 @@ def test_engine_on_old_release_agent_keeps_session_affinity_without_request_tags
         agents = [earlier.agent(name, join=[router.gossip_address]) for name in "ab"]
         with kvmesh.connect(agents[0].socket) as a, kvmesh.connect(agents[1].socket) as b:
             homes, tagged = asyncio.run(run(router, (a, b)))
-    assert ([len(nodes) for nodes in homes], any(tagged)) == ([1] * 6, False)
+    assert ([len(nodes) for nodes in homes], any(tagged)) == ([1] * 6, old.PROTOCOLS[commit] >= PROMPTS_VERSION)
 
 
 @pytest.mark.parametrize("commit", old.PROTOCOLS)

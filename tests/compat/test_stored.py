@@ -3,7 +3,8 @@
 The fixture directories ``disk-COMMIT`` and ``state-COMMIT`` were written by an agent built from that commit, and are
 never modified. Each disk cache has two chunks in each namespace of `STORED`. An engine served the first namespace
 under the model name "chat". Each state directory has the label "late", which names a prompt whose chunks the agent did
-not hold. ``state-2fc4f29`` also has a members file, as a crashed agent leaves it behind.
+not hold. ``state-2fc4f29`` also has a members file, as a crashed agent leaves it behind, and ``state-121deb4f`` the
+names of its peers.
 """
 
 import shutil
@@ -35,7 +36,7 @@ def node(agents, request):
     return made
 
 
-@pytest.mark.parametrize("commit", ["6e52cd7", "2fc4f29"])
+@pytest.mark.parametrize("commit", ["6e52cd7", "2fc4f29", "121deb4f"])
 def test_state_directory_from_old_release_loads_with_all_labels(agents, commit):
     shutil.copytree(Path(__file__).with_name(f"state-{commit}"), agents.directory, dirs_exist_ok=True)
     node = Node(agents, disks=())
@@ -50,6 +51,14 @@ def test_members_file_from_old_release_yields_peer_names_and_addresses(tmp_path)
     [member] = known_members(tmp_path / "a.members", seeds=[])
 
     assert (member.name, format_endpoint(member)) == ("peer", "127.0.0.1:33093")
+
+
+def test_agent_waits_for_the_peers_that_an_old_release_stored(agents):
+    shutil.copytree(Path(__file__).with_name("state-121deb4f"), agents.directory, dirs_exist_ok=True)
+
+    discovery = Node(agents, disks=()).agent.node.discovery
+
+    assert agents.do(lambda: discovery.view_gap).absent == ["peer"]
 
 
 def test_disk_cache_from_old_release_loads_with_all_chunks_and_pins(node):
