@@ -99,7 +99,7 @@ async def test_single_slow_health_check_does_not_abort_requests():
 
 @pytest.mark.parametrize("has_output", [False, True])
 @virtual
-async def test_all_requests_on_an_unreachable_engine_are_retried_or_aborted(has_output):
+async def test_short_outage_moves_requests_without_output_and_ends_no_stream(has_output):
     async with Fleet(far := Stub("a", reports=""), Stub("b", reports="")) as fleet:
         router, far.mode = await fleet.router(), "works" if has_output else "frozen"
         requests = await started(fleet, router, seconds=5)
@@ -107,11 +107,12 @@ async def test_all_requests_on_an_unreachable_engine_are_retried_or_aborted(has_
 
         far.lists_models.clear()
         router.engines.all()[0].unreachable("timeout", is_cut_off=True)
-        await asyncio.sleep(3)
-        assert not far.open
+        await asyncio.sleep(5)
+        assert far.open == (waiting if has_output else 0)
 
-        statuses = sorted(one.status for one in await asyncio.gather(*requests))
-        assert statuses == [BROKEN] * waiting * has_output + [200] * (4 - waiting * has_output)
+        far.lists_models.set()
+        far.mode = "works"
+        assert all(one.is_ok for one in await asyncio.gather(*requests))
 
 
 def test_only_connect_timeout_or_no_route_counts_as_an_unreachable_host():
