@@ -128,3 +128,19 @@ def test_windows_saved_at_every_chunk_by_older_releases_are_loaded(begin, agents
         dense.answer(PROMPT)
 
     assert pair.a.answer(PROMPT[: 17 * CHUNK + 1]).loaded_tokens == 17 * CHUNK
+
+
+@pytest.mark.parametrize("output_tokens", [0, 1, CHUNK + 1, 3 * CHUNK])
+def test_paused_engine_becomes_idle_and_saves_the_response_after_it_resumes(begin, output_tokens):
+    pair = begin()
+    engine = pair.a
+    request = engine.ask(PROMPT, 4 * CHUNK)
+    while request.num_computed_tokens < INTERVAL or request.num_output_tokens < output_tokens:
+        engine.step()
+
+    engine.budget = 0  # as after POST /pause?mode=keep
+    wait_until(lambda: engine.step() or not engine.planner.has_active_saves, 10, "the engine is idle")
+
+    engine.budget = CHUNK
+    engine.run()
+    assert held_ends(pair, "a", request.all_token_ids) == [10, 20, 21, 25, 29]
