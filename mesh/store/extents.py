@@ -73,8 +73,9 @@ class ExtentAllocator:
         if end < self.capacity_bytes:
             self._add_hole(end, self.capacity_bytes - end)
 
-    def free(self, offset: int, size_bytes: int) -> None:
-        """Free the extent that was allocated for `size_bytes`, and merge it with the holes beside it."""
+    def free(self, offset: int, size_bytes: int) -> int:
+        """Free the extent that was allocated for `size_bytes`, and merge it with the holes beside it. Returns the
+        offset of the merged hole."""
         end = offset + page_aligned(size_bytes)
         assert offset not in self._size_at
         assert end not in self._offset_before
@@ -85,6 +86,11 @@ class ExtentAllocator:
         if end in self._size_at:
             end += self.claim(end)
         self._add_hole(offset, end - offset)
+        return offset
+
+    def fits(self, size_bytes: int) -> bool:
+        """Whether some hole is large enough for `size_bytes`."""
+        return bool(self._sizes) and self._sizes[-1] >= size_bytes
 
     def holes(self) -> list[tuple[int, int]]:
         """The free extents, (offset, size) each."""

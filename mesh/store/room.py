@@ -1,22 +1,25 @@
 """Makes room for a chunk in a full store.
 
-Among chunks of one size, one eviction frees the extent that the next chunk takes. Among mixed sizes, which every hybrid
-model has, the victims are scattered, and evicting until a large enough hole appears would empty most of the store. So:
+Among chunks of one size, one eviction frees the extent that the next chunk takes. Tails and hybrid models mix sizes.
+Then the victims are scattered, and evicting until a large enough hole appears would empty most of the store. So:
 
 1. Evict in the policy's order, until the victims add up to the size that is needed.
-2. If the freed holes are not contiguous, clear one *window*: a contiguous range of that size. In memory, the window's
-   chunks (even pinned ones) are moved into the holes, which preserves the eviction order. On a disk, where moving needs
-   I/O, they are evicted.
+2. If the freed holes are not contiguous, clear one *window*: a contiguous range of that size.
 
-That evicts at most `EVICTED_MAX` times the size, unless a single victim is larger. A chunk that cannot fit is refused
-before anything is evicted for it. No I/O but `move`. Runs on the agent's event loop.
+In memory, the window's chunks (even pinned ones) are moved into the holes. If they do not fit there, eviction continues
+in its order, up to `EVICTED_MAX` times the size. No chunk is evicted for its position, since a hit ends at the first
+missing chunk. On a disk, where moving needs I/O, the window's chunks are evicted.
+
+A chunk that cannot fit between the leased ones is refused before anything is evicted for it. No I/O but `move`. Runs on
+the agent's event loop.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
 from kvmesh.store.chains import lineage
@@ -25,7 +28,8 @@ from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import Extent, ExtentAllocator, gaps, page_aligned
 from kvmesh.store.keeps import KeptChunks
 
-EVICTED_MAX: Final = 4
+EVICTED_MAX: Final = 64
+"""A chunk is refused if evicting this multiple of its size has not made room for it."""
 WINDOWS_TRIED: Final = 16
 """How many candidate windows (contiguous ranges to clear) that start at a cold chunk are tried before any others."""
 
@@ -56,8 +60,13 @@ class RoomRequest:
     needed: set[bytes] = field(default_factory=set)
     """The keys of chunks that must not be evicted. Filled in as candidate windows are examined."""
 
+    @property
+    def is_over_budget(self) -> bool:
+        """Whether nothing more may be evicted for the new chunk."""
+        return self.evicted_bytes >= EVICTED_MAX * self.size_bytes
+
     def may_evict(self, chunk: Chunk, *, spares_kept: bool) -> bool:
-        """Whether a chunk may be evicted ahead of the eviction order, to clear a contiguous range."""
+        """Whether a chunk on a disk may be evicted ahead of the eviction order, to clear a contiguous range."""
         if chunk.leases or chunk.pinned or chunk.key in self.needed:
             return False
         return not (spares_kept and chunk.is_kept)
@@ -69,6 +78,11 @@ class _Window(NamedTuple):
     holes: list[int]
     """The offsets of the holes in the range."""
     chunks: list[Chunk]
+
+    @property
+    def largest_bytes(self) -> int:
+        """The extent of its largest chunk."""
+        return page_aligned(max((chunk.size_bytes for chunk in self.chunks), default=0))
 
 
 class RoomMaker:
@@ -109,8 +123,7 @@ class RoomMaker:
 
         hole_starts = []
         while victim is not None and request.evicted_bytes < size_bytes:
-            hole_starts.append(victim.offset)
-            self._drop(victim, request)
+            hole_starts.append(self._drop(victim, request))
             if (offset := self._extents.allocate(size_bytes)) is not None:
                 return offset
             victim = self._victim(request)
@@ -119,15 +132,69 @@ class RoomMaker:
             return None
 
         cold_starts = [chunk.offset for chunk in itertools.islice(self._order.victims(), WINDOWS_TRIED)]
-        window = self._find_window([*hole_starts[:WINDOWS_TRIED], *cold_starts, *range_starts], request)
-        if window is None:
-            return None
+        starts = [*hole_starts[:WINDOWS_TRIED], *cold_starts, *range_starts]
+        if self._move is None:
+            return self._evict_window(starts, request)
+        return self._compact(starts, request)
 
-        self._clear(window, request)
+    # --- in memory -------------------------------------------------------------------------------------------------
+    def _compact(self, starts: Iterable[int], request: RoomRequest) -> int | None:
+        """Move the chunks of a window away, and allocate it. Each further victim's hole is one more window to try."""
+        size_bytes = request.size_bytes
+        while (window := self._movable_window(starts, size_bytes)) is None:
+            victim = None if request.is_over_budget else self._victim(request)
+            if victim is None:
+                return None
+
+            starts = [self._drop(victim, request)]
+            if self._extents.fits(size_bytes):
+                return self._extents.allocate(size_bytes)
+
+        self._move_out(window, request)
         return self._extents.allocate(size_bytes)
 
-    def _find_window(self, starts: Sequence[int], request: RoomRequest) -> _Window | None:
-        """The first window that can be cleared, if possible without evicting a retained chunk."""
+    def _movable_window(self, starts: Iterable[int], size_bytes: int) -> _Window | None:
+        """The window whose largest chunk is the smallest. A chunk of `size_bytes` would need the hole that it makes."""
+        windows = filter(None, (self._window(start, size_bytes) for start in starts))
+        unleased = (window for window in windows if not any(chunk.leases for chunk in window.chunks))
+
+        best = min(unleased, key=attrgetter("largest_bytes"), default=None)
+        return best if best is not None and best.largest_bytes < size_bytes else None
+
+    def _move_out(self, window: _Window, request: RoomRequest) -> None:
+        """Empty a window, unless the evictions for that make room elsewhere first, or reach their bound.
+
+        The window's extents stay allocated until the end, so that nothing moves into it.
+        """
+        assert self._move is not None
+        claimed = [Extent(offset, self._extents.claim(offset)) for offset in window.holes]
+        left = dict.fromkeys(sorted(window.chunks, key=attrgetter("size_bytes"), reverse=True))
+
+        while left and not self._extents.fits(request.size_bytes):
+            chunk = next(iter(left))
+            target = self._extents.allocate(chunk.size_bytes)
+            if target is not None:
+                claimed.append(Extent(chunk.offset, chunk.size_bytes))
+                del left[chunk]
+                self._move(chunk, target)
+                continue
+
+            victim = None if request.is_over_budget else self._victim(request)
+            if victim is None:
+                break
+            if victim in left:
+                claimed.append(Extent(victim.offset, victim.size_bytes))
+                del left[victim]
+                self._evict(victim)
+            else:
+                self._drop(victim, request)
+
+        for extent in claimed:
+            self._extents.free(*extent)
+
+    # --- on a disk -------------------------------------------------------------------------------------------------
+    def _evict_window(self, starts: Sequence[int], request: RoomRequest) -> int | None:
+        """Evict the first window that may go, if possible one without a retained chunk, and allocate it."""
         request.needed = self._prefix_keys(request)
         passes = (True, False) if request.evicts_kept else (True,)
 
@@ -137,12 +204,13 @@ class RoomMaker:
                 continue
 
             request.needed.update(chunk.key for chunk in window.chunks if chunk.place and chunk.place in request.places)
-            if all(
-                self._can_move(chunk) or request.may_evict(chunk, spares_kept=spares_kept) for chunk in window.chunks
-            ):
-                return window
+            if all(request.may_evict(chunk, spares_kept=spares_kept) for chunk in window.chunks):
+                for chunk in window.chunks:
+                    self._drop(chunk, request)
+                return self._extents.allocate(request.size_bytes)
         return None
 
+    # --- in both ---------------------------------------------------------------------------------------------------
     def _window(self, start: int, size_bytes: int) -> _Window | None:
         """The extents that cover `size_bytes` from `start` on. None if one is neither a hole nor a held chunk."""
         window = _Window([], [])
@@ -158,56 +226,11 @@ class RoomMaker:
                 return None
         return window
 
-    def _clear(self, window: _Window, request: RoomRequest) -> None:
-        """Move or evict a window's chunks. Its extents stay allocated until the end, so that nothing moves into it."""
-        claimed = [Extent(offset, self._extents.claim(offset)) for offset in window.holes]
-        for chunk in window.chunks:
-            chunk.copies += 1  # so that the search for victims does not pick it
-
-        def priority(chunk: Chunk) -> tuple[bool, int]:
-            return request.may_evict(chunk, spares_kept=True), -chunk.size_bytes
-
-        for chunk in sorted(window.chunks, key=priority):
-            extent = Extent(chunk.offset, chunk.size_bytes)
-            if self._relocate(chunk, request):
-                claimed.append(extent)
-            elif request.may_evict(chunk, spares_kept=False):
-                claimed.append(extent)
-                self._evict(chunk)
-
-        for chunk in window.chunks:
-            chunk.copies -= 1
-        for extent in claimed:
-            self._extents.free(*extent)
-
-    def _relocate(self, chunk: Chunk, request: RoomRequest) -> bool:
-        """Try to move a chunk out of its window, and return whether it moved.
-
-        If the chunk must not be evicted and no hole fits it, other chunks are evicted to make one.
-        """
-        if self._move is None:
-            return False
-
-        target = self._extents.allocate(chunk.size_bytes)
-        budget_bytes = (EVICTED_MAX - 2) * request.size_bytes  # leaves budget for evicting the window's own chunks
-        while target is None and not request.may_evict(chunk, spares_kept=True):
-            victim = self._order.victim(request.prefix_end, request.places)
-            if victim is None or request.evicted_bytes + victim.size_bytes > budget_bytes:
-                break
-            self._drop(victim, request)
-            target = self._extents.allocate(chunk.size_bytes)
-
-        if target is not None:
-            self._move(chunk, target)
-        return target is not None
-
-    def _can_move(self, chunk: Chunk) -> bool:
-        return self._move is not None and not chunk.leases
-
-    def _drop(self, victim: Chunk, request: RoomRequest) -> None:
+    def _drop(self, victim: Chunk, request: RoomRequest) -> int:
+        """Evict a chunk. Returns the offset of the hole that it leaves."""
         request.evicted_bytes += page_aligned(victim.size_bytes)
         self._evict(victim)
-        self._extents.free(victim.offset, victim.size_bytes)
+        return self._extents.free(victim.offset, victim.size_bytes)
 
     def _victim(self, request: RoomRequest) -> Chunk | None:
         """The policy's victim. If there is none, some retained chunks lose their retention."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 
 import pytest
@@ -98,5 +99,24 @@ def test_evicted_bytes_are_bounded_for_any_mix_of_sizes(moves: bool, rng: random
         refused += not memory.put(keys[-1], 1 if pinned else pages, pinned=pinned, parent=rng.choice([b"", keys[-2]]))
         sizes = [chunk.size_bytes // PAGE for chunk in memory.evicted]
         assert sum(size for size in sizes if size <= pages) <= EVICTED_MAX * pages
+        assert not (moves and any(chunk.followers for chunk in memory.evicted))
     assert (refused, memory.store.stats().pinned_chunks) == (0, 5)
+    assert memory.is_intact()
+
+
+@pytest.mark.parametrize(("tails", "is_stored"), [(2 * EVICTED_MAX - 1, True), (2 * EVICTED_MAX, False)])
+def test_scattered_tails_are_evicted_up_to_the_bound_and_never_their_hot_neighbours(tails, is_stored):
+    memory, live = Memory(3 * tails + 4, moves=True), [b"live %d" % number for number in range(tails + 1)]
+    memory.put(b"dead", 2)
+    memory.put(live[0], 2)
+    for parent, key in itertools.pairwise(live):
+        memory.put(b"tail of " + parent, parent=parent)
+        memory.put(key, 2, parent=parent)
+    memory.store.touch([b"dead"])
+    memory.store.touch(live)
+
+    assert memory.put(b"new", 2) == is_stored
+
+    assert all(map(memory.store.get, live))
+    assert memory.store.stats().refused == (not is_stored)
     assert memory.is_intact()
