@@ -1,29 +1,53 @@
-"""The held chunks of one store by key, and the parent-child links between them. No I/O."""
+"""The held chunks of one store by key, and the parent-child links between them. No I/O.
+
+A conversation is not one chain. Nearly every turn leaves *short branches* on it: its tail, and a response that the next
+prompt does not repeat. They are useless without the conversation, and must not be taken for other prompts that share
+its prefix. `Chains.short_branches` tells them apart.
+"""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from kvmesh.store.chunk import Chunk
+from kvmesh.transport.bounded import BoundedDict
 
 WALKED_MAX: Final = 32
 """When a piece of a chain is used, at most this many of its ancestors are marked as used immediately."""
+BRANCH_SHARE_MAX: Final = 1 / 4
+BRANCH_CHUNKS_MAX: Final = 256
+"""The short branches of one chunk have at most this share of their prefix's bytes, and this many chunks."""
+PROMPT_ENDS_MAX: Final = 1 << 16
+"""How many prompt ends are remembered: those of 8,000 requests at TP 8. Older branches are judged by size alone."""
 
 
 class Chains:
-    """Indexes the held chunks by key, and maintains each chunk's number of children (`Chunk.followers`)."""
+    """Indexes the held chunks by key, and maintains each chunk's list and number of children (`Chunk.followers`)."""
 
     def __init__(self) -> None:
         self.chunks: dict[bytes, Chunk] = {}
         self._orphans: Counter[bytes] = Counter()
         """For each parent key that is not held itself, the number of its held children."""
+        self._first_orphans: dict[bytes, bytes] = {}
+        """For the same keys, what would be their `Chunk.first_child`."""
+        self._prompt_ends: BoundedDict[bytes, None] = BoundedDict(PROMPT_ENDS_MAX)
 
     def followers(self, key: bytes) -> int:
         """How many held chunks have `key` as their parent, whether or not that is held."""
         chunk = self.chunks.get(key)
         return self._orphans[key] if chunk is None else chunk.followers
+
+    def children(self, key: bytes) -> Iterator[Chunk]:
+        """The held chunks that have `key` as their parent, the newest first."""
+        parent = self.chunks.get(key)
+        child_key = self._first_orphans.get(key, b"") if parent is None else parent.first_child
+        while child_key:
+            child = self.chunks[child_key]
+            yield child
+            child_key = child.next_sibling
 
     def add(self, chunk: Chunk) -> None:
         """Index a newly admitted chunk, and link it to its parent."""
@@ -31,28 +55,52 @@ class Chains:
             chunk.parent = b""
 
         chunk.followers = self._orphans.pop(chunk.key, 0)
+        chunk.first_child = self._first_orphans.pop(chunk.key, b"")
         self.chunks[chunk.key] = chunk
-
-        parent = self.chunks.get(chunk.parent)
-        if parent is None:
-            self._orphans[chunk.parent] += 1
-        else:
-            parent.followers += 1
-            chunk.parent = parent.key  # sharing the parent's key object saves 80 bytes per chunk
+        self._link(chunk)
 
     def remove(self, chunk: Chunk) -> None:
         """Remove a chunk from the index, and unlink it from its parent."""
         del self.chunks[chunk.key]
         if chunk.followers:
             self._orphans[chunk.key] = chunk.followers
+            self._first_orphans[chunk.key] = chunk.first_child
+        self._unlink(chunk)
 
-        parent = self.chunks.get(chunk.parent)
-        if parent is not None:
-            parent.followers -= 1
-        elif self._orphans[chunk.parent] > 1:
-            self._orphans[chunk.parent] -= 1
-        else:
-            del self._orphans[chunk.parent]
+    def set_parent(self, chunk: Chunk, parent: bytes) -> None:
+        """Give a held chunk another parent."""
+        self.remove(chunk)
+        chunk.parent = parent
+        self.add(chunk)
+
+    def note_prompt_end(self, key: bytes) -> None:
+        """Record that a request's prompt ends with the chunk `key`, which may be saved later."""
+        self._prompt_ends.put(key, None)
+
+    def short_branches(
+        self, fork: bytes, trunk: Container[bytes] = (), *, unused_since_s: float = math.inf
+    ) -> list[Chunk] | None:
+        """The descendants of the chunk `fork`, except through its children in `trunk`, each before its parent.
+
+        None unless they are short branches: no prompt ends in them, none is pinned or retained, and they are small
+        beside their prefix. Chunks that were used after `unused_since_s` count neither as short nor as that prefix.
+        """
+        if self.followers(fork) > BRANCH_CHUNKS_MAX:
+            return None
+
+        branches = [child for child in self.children(fork) if child.key not in trunk]
+        for chunk in branches:
+            is_wanted = chunk.key in self._prompt_ends or chunk.pinned or chunk.is_kept or chunk.used_s > unused_since_s
+            if is_wanted or len(branches) + chunk.followers > BRANCH_CHUNKS_MAX:
+                return None
+            branches += self.children(chunk.key)
+
+        lacking_bytes = sum(chunk.size_bytes for chunk in branches) / BRANCH_SHARE_MAX
+        for ancestor in lineage(self.chunks, fork, set()):
+            if lacking_bytes <= 0 or ancestor.used_s > unused_since_s:
+                break
+            lacking_bytes -= ancestor.size_bytes
+        return branches[::-1] if lacking_bytes <= 0 else None
 
     def with_prefixes(self, keys: Iterable[bytes]) -> list[Chunk]:
         """The held chunks of `keys` and their prefixes, each before its parent."""
@@ -89,6 +137,43 @@ class Chains:
 
         found.reverse()
         return found, is_cut
+
+    def _link(self, chunk: Chunk) -> None:
+        """Make a chunk its parent's first child."""
+        parent = self.chunks.get(chunk.parent)
+        if parent is None:
+            chunk.next_sibling = self._first_orphans.get(chunk.parent, b"")
+            self._first_orphans[chunk.parent] = chunk.key
+            self._orphans[chunk.parent] += 1
+        else:
+            chunk.next_sibling = parent.first_child
+            parent.first_child = chunk.key
+            parent.followers += 1
+            chunk.parent = parent.key  # sharing the parent's key object saves 80 bytes per chunk
+
+        chunk.previous_sibling = b""
+        if chunk.next_sibling:
+            self.chunks[chunk.next_sibling].previous_sibling = chunk.key
+
+    def _unlink(self, chunk: Chunk) -> None:
+        parent = self.chunks.get(chunk.parent)
+        if chunk.next_sibling:
+            self.chunks[chunk.next_sibling].previous_sibling = chunk.previous_sibling
+
+        if chunk.previous_sibling:
+            self.chunks[chunk.previous_sibling].next_sibling = chunk.next_sibling
+        elif parent is not None:
+            parent.first_child = chunk.next_sibling
+        else:
+            self._first_orphans[chunk.parent] = chunk.next_sibling
+
+        if parent is not None:
+            parent.followers -= 1
+        elif self._orphans[chunk.parent] > 1:
+            self._orphans[chunk.parent] -= 1
+        else:
+            del self._orphans[chunk.parent]
+            del self._first_orphans[chunk.parent]
 
     def _closes_cycle(self, chunk: Chunk) -> bool:
         """Whether adding `chunk` would create a cycle of parent links.

@@ -59,6 +59,10 @@ class Chunk(msgspec.Struct, eq=False, gc=False):
     position have the same id, and are useful only together."""
     followers: int = 0
     """How many held chunks have this one as their parent."""
+    first_child: bytes = b""
+    next_sibling: bytes = b""
+    previous_sibling: bytes = b""
+    """The keys that link those children into a list; see `Chains`. References would form cycles that nothing frees."""
     is_transient: bool = False
     """The chunk only passes through memory to or from a disk, which has its whole chain. So it may be evicted before
     its children."""

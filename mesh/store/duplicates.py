@@ -4,11 +4,12 @@ A conversation that moves to another node is fetched there, and its old copy wou
 a chunk that a peer has read is evicted first, unless
 
 - it is used here again, or is leased, pinned or kept;
-- it is the parent of another held chunk: a node that lost a shared prefix would seem to hold nothing;
+- another prompt on this node continues it: a node that lost a shared prefix would seem to hold nothing;
 - the cluster index shows no new holder since the read. A new holder proves that the reader has the whole chunk in
   memory. This check also keeps two nodes that served the same reader from both evicting it after that reader is gone.
 
-The unbranched rest of the chunk's chain is evicted early too: the reader already had it, or fetches it from others.
+The rest of the chunk's chain is evicted early too if the reader has it: from before, or from other holders. So are the
+chain's short branches (`chains`), which no reader fetches.
 
 No I/O. Runs on the agent's event loop, and in `kvmesh replay`.
 """
@@ -16,87 +17,76 @@ No I/O. Runs on the agent's event loop, and in `kvmesh replay`.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
+from kvmesh.store.chains import BRANCH_CHUNKS_MAX, Chains
 from kvmesh.store.chunk import Chunk
 
-LOOKED_AT_MAX: Final = 16
+LOOKED_AT_MAX: Final = 64
 """The maximum number of candidate chains that one eviction examines."""
 READER_SHOWS_S: Final = 60.0
 """If the cluster index shows no new holder this long after a read, the chunk returns to the normal LRU order."""
+READ_PAUSE_S: Final = 2.0
+"""Until this long after a read, the reader may still fetch what follows, so that does not count as a short branch."""
+
+
+class _PeerRead(NamedTuple):
+    ignored_holders: int
+    """A bitmask of the nodes that cannot be the reader."""
+    at_s: float
 
 
 class Duplicates:
-    """Tracks which of `chunks` a peer has copied.
+    """Tracks which chunks of `chains` a peer has copied.
 
     `holders(key)` returns a bitmask of the live nodes that have a chunk in memory. If `holders` is None, no chunk is
     ever a duplicate.
     """
 
-    def __init__(
-        self, chunks: Mapping[bytes, Chunk], holders: Callable[[bytes], int] | None, clock: Callable[[], float]
-    ) -> None:
+    def __init__(self, chains: Chains, holders: Callable[[bytes], int] | None, clock: Callable[[], float]) -> None:
         self.evicted = 0
         """Duplicates that were evicted early."""
-        self._chunks = chunks
-        self._has_peers = holders is not None
+        self._chains = chains
+        self._chunks = chains.chunks
         self._holders = holders or (lambda _key: 0)
         self._clock = clock
-        self._peer_reads: dict[bytes, tuple[int, float]] = {}
-        """Chunk key → (bitmask of holders, time) at the last read by a peer."""
-        self._ends: OrderedDict[bytes, None] = OrderedDict()
-        """The keys in `_peer_reads` that had no child chunk: the candidates for early eviction."""
-        self._next: dict[bytes, bytes] = {}
-        """Chunk key → the key of its most recently added child."""
+        self._peer_reads: dict[bytes, _PeerRead] = {}
+        """The last read of each chunk by a peer, or of the neighbour in its chain."""
+        self._ends: OrderedDict[bytes, float] = OrderedDict()
+        """The keys in `_peer_reads` that may be the last duplicate of a chain, each with the time to look at it."""
 
     def read_by_peer(self, key: bytes) -> None:
-        """Record a peer's read of a held chunk.
-
-        The chunk and its descendants, up to the next branch, become candidates for early eviction.
-        """
-        now = self._clock()
+        """Record a peer's read of a held chunk, which makes its chain a candidate for early eviction."""
         chunk = self._chunks.get(key)
-        while chunk is not None:
-            self._peer_reads[chunk.key] = self._holders(chunk.key), now
-            if not chunk.followers:
-                self._ends[chunk.key] = None
+        if chunk is None:
+            return
 
-            next_key = self._next.get(chunk.key, chunk.key)
-            if chunk.followers != 1 or next_key in self._peer_reads:
-                return
-            chunk = self._chunks.get(next_key)
+        now = self._clock()
+        self._peer_reads[key] = _PeerRead(self._holders(key), now)
+        self._ends.pop(chunk.parent, None)
+        self._ends[key] = now
 
     def forget_readers(self) -> None:
         """Drop all candidates, because a node that the cluster index still shows is about to leave."""
         self._peer_reads.clear()
         self._ends.clear()
 
-    def add(self, chunk: Chunk) -> None:
-        """Record a newly admitted chunk as its parent's latest child."""
-        if self._has_peers:
-            self._next[chunk.parent] = chunk.key
-
     def remove(self, chunk: Chunk) -> None:
         """Forget a removed chunk. If it was evicted as a duplicate, its parent becomes the next candidate."""
-        if self._next.get(chunk.parent) == chunk.key:
-            del self._next[chunk.parent]
         if not self._peer_reads:
             return
 
         parent = self._chunks.get(chunk.parent)
         if chunk.is_duplicate and chunk.key in self._peer_reads:
             self.evicted += 1
-            holders_before, read_s = self._peer_reads[chunk.key]
-            if parent is not None and parent.used_s <= read_s:
-                # Only the new holders of this chunk count as new holders of its parent.
-                self._peer_reads.setdefault(parent.key, (holders_before | ~self._holders(chunk.key), read_s))
+            if parent is not None:
+                self._extend_read(chunk, parent)
 
         self._forget([chunk.key])
-        if parent is not None and not parent.followers and parent.key in self._peer_reads:
-            self._ends[parent.key] = None
-            self._ends.move_to_end(parent.key, last=False)
+        if chunk.parent in self._peer_reads:
+            self._look_first_at(chunk.parent)
 
     def used(self, chunks: Sequence[Chunk]) -> None:
         """These chunks were used on this node, so they are not evicted early."""
@@ -109,30 +99,91 @@ class Duplicates:
 
     def is_duplicate(self, chunk: Chunk) -> bool:
         """Whether the cluster index shows a new holder since a peer has read the chunk."""
-        if chunk.key not in self._peer_reads:
-            return False
-        holders_before, _ = self._peer_reads[chunk.key]
-        return bool(self._holders(chunk.key) & ~holders_before)
+        return bool(self._readers(chunk))
 
     def victims(self) -> Iterator[Chunk]:
         """Yield evictable duplicates from up to `LOOKED_AT_MAX` chains, each from its last chunk backwards."""
+        now = self._clock()
         for key in list(islice(self._ends, LOOKED_AT_MAX)):
-            end = self._chunks[key]
-            _, read_s = self._peer_reads[key]
-
-            if end.followers or end.pinned or end.is_kept:
-                self._forget([key])
-            elif not (end.leases or end.copies) and self.is_duplicate(end):
-                yield from self._unbranched(end)
-            elif self._clock() - read_s > READER_SHOWS_S:
-                self._forget([key])
-            else:
+            if key not in self._ends:
+                continue
+            if now < self._ends[key]:
                 self._ends.move_to_end(key)
+                continue
 
-    def _unbranched(self, chunk: Chunk | None) -> Iterator[Chunk]:
-        while chunk is not None and chunk.followers <= 1 and self.is_duplicate(chunk):
+            end = self._last_duplicate(self._chunks[key])
+            chain = self._from_end(end, now)
+            first = next(chain, None)
+            if first is None:
+                self._postpone(end, now)
+            else:
+                yield first
+                yield from chain
+
+    def _readers(self, chunk: Chunk) -> int:
+        read = self._peer_reads.get(chunk.key)
+        return 0 if read is None else self._holders(chunk.key) & ~read.ignored_holders
+
+    def _extend_read(self, chunk: Chunk, neighbour: Chunk) -> None:
+        """Count the parent or a child of a duplicate as read too, if the same reader has it."""
+        readers = self._readers(chunk) & self._holders(neighbour.key)
+        read_s = self._peer_reads[chunk.key].at_s
+        if readers and neighbour.used_s <= read_s and not self.is_duplicate(neighbour):
+            # Apart from the reader, a node that holds the chunk now may be about to evict it for the same reason.
+            self._peer_reads[neighbour.key] = _PeerRead(self._holders(neighbour.key) & ~readers, read_s)
+
+    def _last_duplicate(self, start: Chunk) -> Chunk:
+        """Follow a candidate's chain as far as its reader has it. That end replaces the candidate."""
+        end = start
+        while (child := self._duplicate_child(end)) is not None:
+            end = child
+
+        if end is not start:
+            del self._ends[start.key]
+            self._look_first_at(end.key)
+        return end
+
+    def _duplicate_child(self, chunk: Chunk) -> Chunk | None:
+        for child in islice(self._chains.children(chunk.key), BRANCH_CHUNKS_MAX):
+            self._extend_read(chunk, child)
+            if self.is_duplicate(child):
+                return child
+        return None
+
+    def _from_end(self, chunk: Chunk | None, now: float) -> Iterator[Chunk]:
+        """Yield a duplicate and its ancestors, each after its short branches, up to the first that must stay."""
+        trunk: tuple[bytes, ...] = ()
+        while chunk is not None and chunk.is_evictable and self.is_duplicate(chunk):
+            if chunk.followers > len(trunk):
+                read_s = self._peer_reads[chunk.key].at_s
+                if now - read_s < READ_PAUSE_S:
+                    return
+
+                branches = self._chains.short_branches(chunk.key, trunk, unused_since_s=read_s)
+                if branches is None or any(branch.leases for branch in branches):
+                    return
+                yield from branches
+
             yield chunk
+            trunk = (chunk.key,)
             chunk = self._chunks.get(chunk.parent)
+
+    def _postpone(self, end: Chunk, now: float) -> None:
+        """Look at a chain again later, while its reader may still be fetching."""
+        read_s = self._peer_reads[end.key].at_s
+        if now - read_s > READER_SHOWS_S:
+            del self._ends[end.key]  # the removal of a child brings it back
+            if not self.is_duplicate(end):
+                del self._peer_reads[end.key]
+            return
+
+        self._ends.move_to_end(end.key)
+        if end.followers and now - read_s >= READ_PAUSE_S:
+            self._ends[end.key] = now + READ_PAUSE_S  # searching its branches for every eviction would be slow
+
+    def _look_first_at(self, key: bytes) -> None:
+        self._ends[key] = self._clock()
+        self._ends.move_to_end(key, last=False)
 
     def _forget(self, keys: Iterable[bytes]) -> None:
         for key in keys:

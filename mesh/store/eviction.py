@@ -34,8 +34,9 @@ from kvmesh.store.victim_search import VictimSearch
 
 IDLE_S: Final = 3600.0
 """A chunk that was not used for this long is unlikely to be used again."""
-DEFERRED_S_MAX: Final = 30.0
-"""How long `piece_used` may defer updating the last-use time of a piece's ancestors."""
+DEFERRED_S_MAX: Final = 5.0
+"""How long `piece_used` may defer updating the last-use time of a piece's ancestors. The update lets them overtake
+all chunks that were used meanwhile, so this must be a small share of the time in which memory turns over."""
 
 
 class Eviction:
@@ -46,14 +47,17 @@ class Eviction:
     """
 
     def __init__(self, clock: Callable[[], float] = lambda: 0.0, holders: Callable[[bytes], int] | None = None) -> None:
-        self._chains = Chains()
-        self.chunks = self._chains.chunks
-        self.followers = self._chains.followers
+        self.chains = Chains()
+        self.chunks = self.chains.chunks
+        self.followers = self.chains.followers
         self.quotas: TenantOrders | None = None
-        self.duplicates = Duplicates(self.chunks, holders, clock)
+        self.duplicates = Duplicates(self.chains, holders, clock)
         self.second_copies: OrderedDict[Chunk, None] = OrderedDict()
         """Copies of sessions that another node serves. A use makes them ordinary chunks."""
         self.second_copy_bytes = 0
+        self.superseded: set[Chunk] = set()
+        """Checkpoints that a later turn has passed without needing them. They age, and are copied nowhere. A use makes
+        them ordinary chunks."""
 
         self._clock = clock
         self._policy = order.new_order()
@@ -94,8 +98,7 @@ class Eviction:
         `is_ranked`: `rank_ahead` has already entered the chunk into the eviction order.
         """
         chunk.used_s = chunk.used_s or self._clock()
-        self._chains.add(chunk)
-        self.duplicates.add(chunk)
+        self.chains.add(chunk)
 
         if not is_ranked:
             for ranking in self._orders:
@@ -113,14 +116,22 @@ class Eviction:
 
         if self.quotas is not None:
             self.quotas.release(chunk)
-        self._chains.remove(chunk)
+        self.chains.remove(chunk)
         self.duplicates.remove(chunk)
+        self.superseded.discard(chunk)
+        self._release_held_back(chunk.parent)
 
-        parent = self.chunks.get(chunk.parent) if self._held_back else None
-        if parent is not None and parent in self._held_back and not parent.followers:
-            del self._held_back[parent]
-            self._overdue[parent] = None
-            self._overdue.move_to_end(parent, last=False)
+    def set_parent(self, chunk: Chunk, parent: bytes) -> None:
+        """Give a held chunk another parent."""
+        former = chunk.parent
+        self.chains.set_parent(chunk, parent)
+        self._release_held_back(former)
+
+    def supersede(self, keys: Iterable[bytes]) -> None:
+        """Add the held chunks of `keys` to `superseded`."""
+        for chunk in filter(None, map(self.chunks.get, keys)):
+            chunk.place = 0  # otherwise the saves of its conversation would spare it
+            self.superseded.add(chunk)
 
     def update_protection(self, chunk: Chunk) -> None:
         """Move a held chunk out of or back into the eviction order, after its pin or retention may have changed."""
@@ -176,13 +187,13 @@ class Eviction:
     # --- uses ------------------------------------------------------------------------------------------------------
     def used(self, keys: Iterable[bytes], *, is_hit: bool = False) -> None:
         """Mark these chunks and their ancestors as used, skipping unknown keys. `is_hit`: see `EvictionOrder.used`."""
-        chunks = self._chains.with_prefixes(keys)
+        chunks = self.chains.with_prefixes(keys)
         self._use(chunks, is_hit=is_hit)
         self._take_deferred(chunks)
 
     def piece_used(self, keys: Sequence[bytes], *, is_hit: bool = False) -> None:
         """As `used`, for a piece of a chain, in a time that does not depend on the length of its prefix."""
-        chunks, is_cut = self._chains.with_near_prefixes(keys, set(keys))
+        chunks, is_cut = self.chains.with_near_prefixes(keys, set(keys))
         self._use(chunks, is_hit=is_hit)
 
         since_s = self._take_deferred(chunks)
@@ -201,9 +212,14 @@ class Eviction:
         if not self._deferred or self._clock() - min(self._deferred.values()) < age_s:
             return
 
-        chunks = self._chains.with_prefixes(reversed(self._deferred))
+        chunks = self.chains.with_prefixes(reversed(self._deferred))
         self._deferred = {}
-        self._mark_used(chunks)
+        for chunk in chunks:
+            parent = self.chunks.get(chunk.parent)
+            if parent is not None:
+                parent.used_s = max(parent.used_s, chunk.used_s)
+
+        self._clear_marks(chunks)
         self._report_use(chunks, is_hit=False)  # skips `duplicates`: a later peer read must stay valid
 
     # --- the order -------------------------------------------------------------------------------------------------
@@ -273,6 +289,14 @@ class Eviction:
         self._end_priority(chunks)
         self._held_back.update(dict.fromkeys(chunks))
 
+    def _release_held_back(self, key: bytes) -> None:
+        """Make a chunk the next victim if it has only waited for a child that it has just lost."""
+        parent = self.chunks.get(key) if self._held_back else None
+        if parent is not None and parent in self._held_back and not parent.followers:
+            del self._held_back[parent]
+            self._overdue[parent] = None
+            self._overdue.move_to_end(parent, last=False)
+
     def _rank(self, chunk: Chunk) -> None:
         for ranking in self._orders:
             ranking.add(chunk)
@@ -299,16 +323,19 @@ class Eviction:
         return min((self._deferred.pop(chunk.key, now) for chunk in chunks), default=now)
 
     def _use(self, chunks: Sequence[Chunk], *, is_hit: bool) -> None:
-        self._mark_used(chunks)
-        self.duplicates.used(chunks)
-        self._report_use(chunks, is_hit=is_hit)
-
-    def _mark_used(self, chunks: Sequence[Chunk]) -> None:
         now = self._clock()
         for chunk in chunks:
             chunk.used_s = now
 
+        self._clear_marks(chunks)
+        self.duplicates.used(chunks)
+        self._report_use(chunks, is_hit=is_hit)
+
+    def _clear_marks(self, chunks: Sequence[Chunk]) -> None:
+        """Make used chunks ordinary ones."""
         self._end_priority(chunks)
+        if self.superseded:
+            self.superseded.difference_update(chunks)
         if self.second_copies:
             self.unmark_second_copies(chunks)
 

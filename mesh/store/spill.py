@@ -4,7 +4,7 @@ offered ahead of it.
 The *window* is the chunks that will be evicted next: the coldest `WINDOW_SHARE` of memory, or as much as was admitted
 in the last seconds if that is more, minus the free bytes. Each chunk in it that has no other copy is offered with its
 whole prefix, since routers and fetches match from the first chunk. Pinned and retained chunks stay anyway, and finished
-ones will not be reused. Chunks with a TTL are not offered: fetching them back would lose the TTL.
+or superseded ones will not be reused. Chunks with a TTL are not offered: fetching them back would lose the TTL.
 
 No I/O. Runs on the agent's event loop, and in `kvmesh replay`.
 """
@@ -69,7 +69,7 @@ class SpillPlanner:
         table = self._store.retention
         key = chunk.key
         is_exempt = chunk.whole or chunk.pinned or chunk.is_kept or key in table.finished or key in table.expiring
-        return not is_exempt and not self._is_safe(key)
+        return not is_exempt and chunk not in self._store.order.superseded and not self._is_safe(key)
 
     def scan(self, now: float) -> int:
         """Queue the soon-to-be-evicted chunks that have no other copy, for `next`. Returns how many it examined."""

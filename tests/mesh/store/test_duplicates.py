@@ -114,3 +114,12 @@ def test_duplicate_is_evicted_early_only_if_the_peers_copy_is_indexed_in_time(af
     node.put([50])
     node.holders[key(13)] = 2
     assert node.next_victims(1) == [3, victim]
+
+
+@pytest.mark.parametrize(("after_s", "branch", "victim"), [(0, [31], 3), (2, [31], 31), (2, [31, 32], 3)])
+def test_short_branch_goes_with_its_duplicate_once_the_reader_has_stopped(after_s, branch, victim):
+    node = Node(pages=7 + len(branch))
+    node.put([14, *branch], parent=13)
+    node.read([*CHAIN, 14], reader_has=[*CHAIN, 14])
+    node.now += after_s
+    assert node.next_victims(1) == [victim]

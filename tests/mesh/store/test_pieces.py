@@ -103,7 +103,7 @@ def test_deferred_lru_update_is_applied_after_the_maximum_delay():
     assert memory.store.get(chain[0]).used_s == 0
     memory.now += DEFERRED_S_MAX
     memory.store.order.settle(DEFERRED_S_MAX)
-    assert memory.store.get(chain[0]).used_s == memory.now
+    assert memory.store.get(chain[0]).used_s == 100.0
 
 
 def test_deferred_lru_update_does_not_undo_a_later_demotion():
