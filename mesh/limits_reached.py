@@ -9,13 +9,21 @@ import logging
 from collections import Counter
 from typing import Final, Literal
 
-Limit = Literal["clients", "fetches", "prompt_chunks", "announced_chunks"]
+Limit = Literal["clients", "fetches", "prompt_chunks", "announced_chunks", "resaves", "late_labels"]
 
 _MESSAGES: Final[dict[Limit, str]] = {
     "clients": "this agent serves %d connections, and refuses more: run fewer clients, or a second agent on this host",
     "fetches": "this agent runs %d fetches at once, and further chunks count as missing: run a second agent here",
     "prompt_chunks": "kvmesh shares only the first %d chunks of a prompt: use a larger chunk or page size",
     "announced_chunks": "KV events announce only the last %d chunks, so other routers miss hits: use kvmesh router",
+    "resaves": (
+        "kvmesh has lost conversations that this engine still caches, and saves them again only up to %d %% of the "
+        "computed tokens: give the agent more --memory than the engines of its host cache"
+    ),
+    "late_labels": (
+        "this agent remembers only %d labels that were added to stored chunks, so `kvmesh purge --label` may miss "
+        "copies on nodes that were away at that time: purge by salt or tenant to be sure"
+    ),
 }
 
 counts: Final[Counter[str]] = Counter()

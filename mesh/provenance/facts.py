@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 import time
 from collections import Counter, OrderedDict
@@ -24,6 +25,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from kvmesh import limits_reached
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.display_names import DisplayNames
@@ -44,6 +46,8 @@ STALE_S: Final = 60.0
 """The files are also compacted this long after a display name has changed, or a namespace was forgotten."""
 LEARNED_AT_ONCE: Final = 2000
 """How many records and keys to load from a file before yielding to the event loop."""
+
+log = logging.getLogger(__name__)
 
 
 class Labelled(msgspec.Struct, tag="label"):
@@ -142,6 +146,7 @@ class Provenance:
         while self._pairs > LABELLED_MAX and len(self.late_labels) > 1:
             _, oldest_keys = self.late_labels.popitem(last=False)
             self._pairs -= len(oldest_keys)
+            limits_reached.reached("late_labels", LABELLED_MAX, log)
 
     def add_origin(self, origin: Origin) -> None:
         """Record the origin of a namespace before its chunks arrive, unless an equally complete one is known."""

@@ -152,14 +152,15 @@ class NodePurger:
             candidates += [key for key in keys if (labels := sets.get(key, 0)) & wanted == wanted or labels & PENDING]
         await self._held.peers.settle()
 
-        found: list[bytes] = []
+        found = dict(self._facts.late_labels.get(label, {}))
         async for keys in in_turns(candidates, READ_AT_ONCE):
-            matches = [key for key in keys if sets.get(key, 0) & wanted == wanted]
-            # Remember the keys: if a node is offline, a later purge must find its copies after ours are deleted.
-            if label:
-                self._facts.add_late(matches, label)
-            found += matches
-        return list(self._facts.late_labels.get(label, found))
+            found.update(dict.fromkeys(self._with_label(keys, label)))
+        return list(found)
+
+    def _with_label(self, keys: Sequence[bytes], label: str) -> list[bytes]:
+        sets = self._held.retention.labels.sets
+        wanted = label_set(label)
+        return [key for key in keys if sets.get(key, 0) & wanted == wanted]
 
     async def _count(self, query: PurgeQuery) -> PurgeAnswer:
         matches = await self._scan(query, self._verdict(query))
@@ -183,6 +184,10 @@ class NodePurger:
             deletion.left = earlier.left
             answer.is_busy = True
         else:
+            if query.by == "label" and query.value:
+                # Remember the keys: if a node is offline, a later purge must find its copies after ours are deleted.
+                self._facts.add_late(self._with_label(unpack_keys(query.keys), query.value), query.value)
+
             await self._forget_prompts(query, deletion.verdict)
             matches = await self._scan(query, deletion.verdict)
             deletion.left = matches.sizes

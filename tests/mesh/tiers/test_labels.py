@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from kvmesh import limits_reached
 from kvmesh.client import purge
 from kvmesh.disk.record import RECORD_BYTES, pack, unpack_all
 from kvmesh.protocol.queries import LabelsAnswer
@@ -193,3 +194,16 @@ def test_purge_command_tells_the_user_when_no_chunk_matches(agents, cli, flag):
     node.put(chain(0), label="acme")
     ran = cli("purge", flag, "acne", "--yes", "--agent", node.mesh.socket)
     assert (ran.code, f"no cached chunk matches {flag} 'acne'" in ran.err) == (0, True)
+
+
+def test_dry_run_displaces_no_late_label_and_a_displaced_one_is_counted(agents, monkeypatch):
+    monkeypatch.setattr("kvmesh.provenance.facts.LABELLED_MAX", 6)
+    node, reached = Node(agents, disks=()), limits_reached.counts["late_labels"]
+    node.mesh.keep(chain(1), None, label="late")
+    node.put(chain(2), label="stored")
+
+    assert node.mesh.purge(label="stored", dry_run=True)["chunks"] == 4
+    assert list(node.agent.held.provenance.late_labels) == ["late"]
+
+    node.mesh.keep(chain(3), None, label="later")
+    assert limits_reached.counts["late_labels"] == reached + 1
