@@ -6,7 +6,7 @@ from kvmesh.transport.limits import GIB
 
 AGENT_PROTOCOL_VERSION_MIN: Final = 11
 """The oldest supported protocol version. A client and an agent use the lower of their two versions."""
-AGENT_PROTOCOL_VERSION: Final = 16
+AGENT_PROTOCOL_VERSION: Final = 17
 """The version of the messages between a client and its agent, over the unix socket."""
 CHUNK_TOKENS_DEFAULT: Final = 256
 EXTENT_ALIGNMENT_BYTES: Final = 4096
@@ -46,3 +46,5 @@ STALL_TIMEOUT_S_DEFAULT: Final = 120.0
 
 DISK_OPEN_WAIT_SHARE: Final = 0.5
 """The fraction of its time limit for which a drain or a shutdown waits for disks to open. The rest is for the drain."""
+TAIL_TTL_S: Final = 600.0
+"""A tail's TTL on the node that saved it. Most tails are useless after the next turn, which completes the chunk."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import logging
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, cast
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -16,6 +17,7 @@ from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.keys.parts import Part
+from kvmesh.keys.request_chain import RequestChain
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
@@ -117,6 +119,7 @@ class EngineClient(AgentClient):
         is_handover: bool = False,
         prefill_tokens_per_s: float | None = None,
         label: str = "",
+        checkpoints: Sequence[list[int] | None] = (),
     ) -> None:
         """For engines: report a request once, when its prefill starts. It appears in `kvmesh top`,
         `kvmesh explain --last` and the metrics, and ends the `until_used` retention hints of its chunks (see `keep`).
@@ -130,13 +133,19 @@ class EngineClient(AgentClient):
         `is_warm_up`: list the request, but leave it out of the counters.
         `is_handover`: another engine has prefilled and counted the request, so count it only if chunks are missing.
         `label`: a label for `purge`. It applies to all chunks of `chains`, including those that are stored later.
+        `checkpoints`: for each of `chains`, None if the request needs all its chunks. For sliding windows and recurrent
+            states, the indexes of the chunks that are still of use: only those stay recent, and are offloaded.
         """
-        first, *further = _in_frames([pack_keys(chain) for chain in chains])
+        if checkpoints and len(checkpoints) != len(chains):
+            raise CallerError(f"checkpoints has {len(checkpoints)} entries: pass one for each of {len(chains)} chains")
+
+        first, *further = _in_frames(map(RequestChain, chains, checkpoints or itertools.repeat(None)))
         with self._connection(space) as connection:
             report = protocol.RequestReport(
                 connection.next_id(),
                 space_id=space.id_bytes if space else b"",
-                chains=first,
+                chains=first.chains,
+                checkpoints=first.checkpoints,
                 part=slice_numbers(part),
                 prompt_tokens=prompt_tokens,
                 engine_tokens=engine_tokens,
@@ -154,8 +163,45 @@ class EngineClient(AgentClient):
                 _warn_of_long_reports(connection.welcome.node)
                 return
             for group in further:
-                more = msgspec.structs.replace(report, id=connection.next_id(), chains=group, is_continued=True)
+                more = msgspec.structs.replace(report, id=connection.next_id(), is_continued=True, **group._asdict())
                 self._call(connection, more, protocol.CountReply)
+
+    def _report_waiting(self, chains: Iterable[RequestChain]) -> None:
+        """Send a `WaitingReport`, unless the agent is too old for it."""
+        with self._connection() as connection:
+            if connection.welcome.version < protocol.CHECKPOINTS_VERSION:
+                return
+            for frame in _in_frames(chains):
+                self._call(connection, protocol.WaitingReport(connection.next_id(), *frame), protocol.CountReply)
+
+    def _keep_chain(
+        self,
+        chain: RequestChain,
+        keep_s: float | None,
+        *,
+        until_used: bool = False,
+        label: str = "",
+        beside: Sequence[bytes] = (),
+        prompt_end: bytes = b"",
+    ) -> None:
+        """`Mesh.keep` with all fields of `KeepRequest`."""
+        with self._connection() as connection:
+            request = protocol.KeepRequest(
+                connection.next_id(),
+                pack_keys(chain.keys),
+                keep_s,
+                until_used,
+                label,
+                chain.checkpoints,
+                pack_keys(beside),
+                prompt_end,
+            )
+            self._call(connection, request, protocol.CountReply)
+
+    @property
+    def _agent_epoch(self) -> int:
+        """Changes when the agent has restarted."""
+        return self._pool.epoch
 
     def _report_prompt(
         self, tag: PromptTag, tokens: int, chains: Mapping[bytes, Sequence[bytes]], *, is_prefill: bool = False
@@ -247,11 +293,24 @@ def _warn_of_long_reports(node: str) -> None:
     )
 
 
-def _in_frames(chains: Sequence[bytes]) -> list[list[bytes]]:
-    """Split packed lists of chunk keys into batches that each fit in one message. Returns at least one batch."""
-    groups: list[list[bytes]] = [[]]
+class _Frame(NamedTuple):
+    """The chains of one report message."""
+
+    chains: list[bytes]
+    checkpoints: list[protocol.Checkpoints]
+
+
+def _in_frames(chains: Iterable[RequestChain]) -> list[_Frame]:
+    """Split chains into batches that each fit in one message. Returns at least one batch."""
+    frames = [_Frame([], [])]
+    room = REPORT_KEYS_MAX
     for chain in chains:
-        if sum(map(len, groups[-1])) + len(chain) > REPORT_KEYS_MAX * KEY_BYTES:
-            groups.append([])
-        groups[-1].append(chain)
-    return groups
+        size = len(chain.keys) + len(chain.checkpoints or ()) // 8  # an index takes less than an eighth of a key
+        if size > room:
+            frames.append(_Frame([], []))
+            room = REPORT_KEYS_MAX
+
+        room -= size
+        frames[-1].chains.append(pack_keys(chain.keys))
+        frames[-1].checkpoints.append(chain.checkpoints)
+    return frames

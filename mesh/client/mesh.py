@@ -288,8 +288,9 @@ class Mesh(EngineClient, PinningClient):
         with self._connection(space) as connection:
             blob = pack_keys(chain)
             deadline_s, stall_s = _times_for(connection, deadline_s, stall_s)
+            parent = bytes(parent_of(chain[0], b"")) if chain else b""
             request = protocol.PrefetchRequest(
-                connection.next_id(), space.id_bytes, blob, deadline_s, prefill_tokens_per_s, stall_s
+                connection.next_id(), space.id_bytes, blob, deadline_s, prefill_tokens_per_s, stall_s, parent
             )
             return self._call(connection, request, protocol.CountReply).chunks
 

@@ -25,6 +25,8 @@ class Pool:
     def __init__(self, path: Path, *, timeout_s: float) -> None:
         self.arena_bytes = 0
         """The size of the agent's arena; known after the first connection."""
+        self.epoch = 0
+        """The epoch of the agent that has this arena."""
         self._arenas: dict[tuple[int, int], Mappings] = {}  # by (epoch, inode); only the latest agent process
         # A finaliser returns the connection of a forgotten hit. It may run in the middle of any line here. So these two
         # have no lock: their operations are atomic and re-entrant.
@@ -131,6 +133,7 @@ class Pool:
                     arenas = Mappings(writable, readable, pinned)
                     self._arenas = {} if self._closed else {start: arenas}  # `close` may have run concurrently
                     self.arena_bytes = welcome.arena_bytes
+                    self.epoch = welcome.epoch
 
                 connection.arenas = arenas
                 if self._watch is None and not self._closed:

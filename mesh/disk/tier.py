@@ -18,7 +18,7 @@ import functools
 import itertools
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Container, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any, Final
 
@@ -186,19 +186,23 @@ class DiskTier:
         if not (chunk.doomed or chunk.is_duplicate) and self._disk_of(chunk.key) is None:
             self.offloader.lost += 1
 
-    def asked(self, chain: Sequence[bytes]) -> None:
-        """Count one request for a chain or a piece of it, and offload the prefix that was requested before."""
+    def asked(self, chain: Sequence[bytes], hit_chunks: int = 0, superseded: Container[bytes] = ()) -> None:
+        """Count one request for a chain or a piece of it, and offload the prefix that was requested before.
+
+        `hit_chunks`: how many chunks were a cache hit, which proves an earlier request, on whichever node.
+        """
         if self._asked is None:
             return
 
-        proven = self._asked.add(chain)
+        proven = chain[: max(len(self._asked.add(chain)), hit_chunks)]
         if not proven:
             return
 
         # A long chain is requested in pieces. The previous piece may have ended with too few known keys to be admitted
         # (`PROVING_RUN`), so offload its last chunks too.
         before = itertools.islice(lineage(self._store.order.chunks, proven[0], set()), 1, 2 * PROVING_RUN)
-        self.want([*reversed([chunk.key for chunk in before]), *proven])
+        keys = [*reversed([chunk.key for chunk in before]), *proven]
+        self.want([key for key in keys if key not in superseded])
 
     def want(self, keys: Sequence[bytes]) -> None:
         """Offload chunks that two requests have needed: at once, or when they enter memory."""
@@ -209,6 +213,12 @@ class DiskTier:
         self._asked.want(key for key in unwritten if self._store.get(key) is None)
         for key in unwritten:
             self.offloader.add(key)
+
+    def cancel_superseded(self, keys: Iterable[bytes]) -> None:
+        """Cancel the queued writes of the superseded checkpoints among `keys`."""
+        if self.offloader.waiting:
+            for chunk in filter(self._is_superseded, filter(None, map(self._store.get, keys))):
+                self.offloader.discard(chunk.key)
 
     def touch(self, chain: Sequence[bytes], *, is_hit: bool = False) -> None:
         """Mark chunks as recently used on the disks, even if an engine got them from memory."""
@@ -295,7 +305,8 @@ class DiskTier:
         """
         order = self._store.order
         chunks = (chunk for chunk in order.hottest() if not (chunk.whole or order.is_spare_copy(chunk)))
-        keys = [chunk.key for chunk in chunks if chunk.key not in self._retention.finished]
+        reusable = (chunk for chunk in chunks if not self._is_superseded(chunk))
+        keys = [chunk.key for chunk in reusable if chunk.key not in self._retention.finished]
 
         self.touch(keys)  # carry the LRU order of memory over to the disks
         await self.offloader.finish(keys, within_s)
@@ -314,6 +325,10 @@ class DiskTier:
         if key in table.pinned or (key in table.kept and any(disk.index.kept.room_bytes for disk in self.disks)):
             return True
         return key not in table.finished and (self._asked is None or self._asked.is_wanted(key))
+
+    def _is_superseded(self, chunk: Chunk) -> bool:
+        table = self._retention
+        return chunk in self._store.order.superseded and chunk.key not in table.pinned and chunk.key not in table.kept
 
     def _batches(self, keys: Sequence[bytes]) -> Iterator[tuple[Disk, list[int]]]:
         """Group `keys` into read batches, as (disk, indexes into `keys`). Even a few keys are spread over threads."""

@@ -160,13 +160,13 @@ class Fetcher:
             self._begin(begun, survey, request)
         return joined
 
-    def prefetch(self, chain: Sequence[bytes], request: FetchRequest) -> int:
+    def prefetch(self, chain: Sequence[bytes], request: FetchRequest, parent: bytes = b"") -> int:
         """Start to fetch the missing chunks of a chain before anybody waits for them. Returns how many are on their
-        way."""
+        way. `parent`: the key before `chain`."""
         if len(self._fetches) >= PREFETCHES_SHARE * FETCHES_MAX:
             return 0
 
-        missing = [key for key in with_parents(chain) if self._store.get(key) is None]
+        missing = [key for key in with_parents(chain, parent) if self._store.get(key) is None]
         flights = self.fetch(None, missing, request).values()
         return sum(not flight.is_done for flight in flights)  # a `Flight` that is already done marks a refused fetch
 

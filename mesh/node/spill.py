@@ -90,7 +90,8 @@ class Spiller:
             for chain in chains:
                 lasting = takewhile(lambda key: key not in table.expiring and key not in table.finished, chain)
                 lacking_keys = (key for key in lasting if not self._has(node, key))
-                lacking = list(filter(None, map(self._store.get, lacking_keys)))
+                held = filter(None, map(self._store.get, lacking_keys))
+                lacking = [chunk for chunk in held if chunk not in self._store.order.superseded]
                 if lacking and not await self._spill(Spill(node, lacking), SecondCopyQuery):
                     break
 

@@ -59,6 +59,9 @@ STREAMS_VERSION: Final = 15
 `RequestReport.is_continued`."""
 REGISTERED_VERSION: Final = 16
 """The version that added `RegisteredReport`."""
+CHECKPOINTS_VERSION: Final = 17
+"""The version that added `WaitingReport`, `RequestReport.checkpoints`, `PrefetchRequest.parent`, and the last three
+fields of `KeepRequest`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500
@@ -70,6 +73,9 @@ SERVED_MODELS_MAX: Final = 64
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 StallSeconds = Annotated[float, msgspec.Meta(gt=0, le=DEADLINE_MAX_S)]
 Label = Annotated[str, msgspec.Meta(max_length=LABEL_CHARS_MAX)]
+OptionalKey = Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)]
+Checkpoints = list[Count] | None
+"""See `RequestChain.checkpoints`."""
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
@@ -161,7 +167,7 @@ class GetRequest(Message, frozen=True, tag="get"):
     stall_s: StallSeconds | None = None
     """Stall timeout: end the get after this many seconds without progress. While the get runs, the agent sends a
     `GetProgress` (possibly empty) at least this often."""
-    parent: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)] = b""
+    parent: OptionalKey = b""
     is_transient: bool = False
     """See `Mesh.get`."""
 
@@ -210,6 +216,7 @@ class PrefetchRequest(Message, frozen=True, tag="prefetch"):
     deadline_s: float
     prefill_tokens_per_s: float | None = None
     stall_s: StallSeconds | None = None
+    parent: OptionalKey = b""
 
 
 class LookupRequest(Message, frozen=True, tag="lookup"):
@@ -247,6 +254,13 @@ class KeepRequest(Message, frozen=True, tag="keep"):
     until_used: bool = False
     """The next get of a chunk also ends that chunk's retention."""
     label: Label = ""
+    checkpoints: Checkpoints = None
+    """Only these chunks are retained. The label applies to all."""
+    beside: bytes = b""
+    """With `checkpoints` and `keep_s` 0: the same request's keys in full attention, which were released before. As far
+    as another prompt shares those, its checkpoints stay too."""
+    prompt_end: OptionalKey = b""
+    """With `until_used`: a chunk that only the conversation's next turn will need. Its use ends the whole hint."""
 
 
 class DeleteRequest(Message, frozen=True, tag="delete"):
@@ -290,6 +304,15 @@ class RequestReport(Message, frozen=True, tag="request"):
     label: Label = ""
     is_continued: bool = False
     """This message only carries further chains, which did not fit into the request's first report."""
+    checkpoints: list[Checkpoints] = []
+    """One entry for each of `chains`, or none at all."""
+
+
+class WaitingReport(Message, frozen=True, tag="waiting"):
+    """A request in the engine's queue is going to load these chunks; answered by `CountReply`."""
+
+    chains: list[bytes]
+    checkpoints: list[Checkpoints]
 
 
 class PromptReport(Message, frozen=True, tag="prompt"):
@@ -411,6 +434,7 @@ Request = (
     | DeleteRequest
     | LoadReport
     | RequestReport
+    | WaitingReport
     | PromptReport
     | QueryRequest
 )
@@ -445,9 +469,10 @@ _anything = msgspec.msgpack.Decoder(list[Any])
 
 _ADDED: Final[dict[type[Message], list[tuple[int, str]]]] = {
     ReserveRequest: [(LABELS_VERSION, "label"), (SETS_VERSION, "places")],
-    RequestReport: [(LABELS_VERSION, "label"), (STREAMS_VERSION, "is_continued")],
+    RequestReport: [(LABELS_VERSION, "label"), (STREAMS_VERSION, "is_continued"), (CHECKPOINTS_VERSION, "checkpoints")],
+    KeepRequest: [(CHECKPOINTS_VERSION, "checkpoints")],
     GetRequest: [(STREAMS_VERSION, "stall_s")],
-    PrefetchRequest: [(STREAMS_VERSION, "stall_s")],
+    PrefetchRequest: [(STREAMS_VERSION, "stall_s"), (CHECKPOINTS_VERSION, "parent")],
     Hello: [(SETS_VERSION, "process")],
     LookupRequest: [(SETS_VERSION, "shards")],
     LoadReport: [(SETS_VERSION, "namespaces")],

@@ -17,6 +17,7 @@ from typing import Any, Final
 from kvmesh.discovery import Discovery
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import LABELS_FEATURE, Call, LabelsAnswer, LabelsQuery, ask_peer
+from kvmesh.provenance.known_agents import KnownAgents
 from kvmesh.store.label_table import PENDING, UNKNOWN, LabelSet, pack_labels, unpack_labels
 from kvmesh.store.retention import RetentionTable
 from kvmesh.transport.tasks import spawn
@@ -86,6 +87,20 @@ class PeerLabels:
         for node, held_keys in by_node.items():
             spawn(self._ask(node, held_keys, pack_labels(labels)), self._tasks)
         return [key for held_keys in by_node.values() for key in held_keys]
+
+    def is_held(self, key: bytes) -> bool:
+        """Whether the cluster index shows a holder of the chunk."""
+        return bool(self._discovery.map.holders(key))
+
+    def sees_all(self, known: KnownAgents) -> bool:
+        """Whether the cluster index has the chunks of every agent that a purge would have to reach."""
+        discovery = self._discovery
+        agents = [member for member in discovery.members() if member.role == "agent"]
+        expected = {agent.name for agent in agents if agent.state != "left"}
+        expected.update(agent.name for agent in known.by_name.values() if not agent.is_gone)
+
+        alive = {agent.name for agent in agents if agent.state == "alive"}
+        return expected <= alive and discovery.map.complete and discovery.view_gap is None
 
     @property
     def has_old_peers(self) -> bool:

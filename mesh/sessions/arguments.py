@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.request_chain import RequestChain
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.messages import RequestReport, WaitingReport
 from kvmesh.provenance.facts import Served
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.transport.errors import CallerError
@@ -40,3 +44,18 @@ def slice_of(space: Namespace, numbers: tuple[int, int, int, int] | None) -> Sli
     if not part.bytes or overlaps or part.count > SLICE_RUNS_MAX or part.end > space.chunk_bytes:
         raise CallerError(f"no such part in a chunk of this namespace ({space.chunk_bytes} bytes): {part}")
     return part
+
+
+def request_chain(keys: Sequence[bytes], checkpoints: list[int] | None) -> RequestChain:
+    """Raises `CallerError` if a checkpoint lies beyond the keys."""
+    if checkpoints and max(checkpoints) >= len(keys):
+        raise CallerError(f"a chain of {len(keys)} chunks has no checkpoint at index {max(checkpoints)}")
+    return RequestChain(keys, checkpoints)
+
+
+def reported_chains(report: RequestReport | WaitingReport) -> list[RequestChain]:
+    """The chains of an engine's report. Raises `CallerError`."""
+    checkpoints = report.checkpoints or [None] * len(report.chains)
+    if len(checkpoints) != len(report.chains):
+        raise CallerError(f"got {len(report.chains)} chains, but the checkpoints of {len(checkpoints)}")
+    return list(map(request_chain, map(chain_of, report.chains), checkpoints))

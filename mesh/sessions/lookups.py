@@ -52,7 +52,7 @@ def fetch_request(
 def prefetch(context: AgentContext, engine: ProcessId, space: Namespace, request: protocol.PrefetchRequest) -> int:
     """Start to fetch a chain. Returns how many chunks are in transit."""
     wanted = fetch_request(context, engine, request, space, time.monotonic())
-    return context.fetcher.prefetch(chain_of(request.keys), wanted)
+    return context.fetcher.prefetch(chain_of(request.keys), wanted, request.parent)
 
 
 def lookup(

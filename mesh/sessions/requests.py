@@ -14,13 +14,14 @@ from collections.abc import Sequence
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import Namespace, part_key
+from kvmesh.keys.request_chain import repeated_chunks
 from kvmesh.protocol.blobs import check_keys
-from kvmesh.protocol.messages import LoadReport, PromptReport, RequestReport
+from kvmesh.protocol.messages import LoadReport, PromptReport, RequestReport, WaitingReport
 from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss, MissReasons
 from kvmesh.queries.usage import GetRecord
 from kvmesh.routing.engine_loads import ProcessId
-from kvmesh.sessions.arguments import chain_of, served_space, slice_of
+from kvmesh.sessions.arguments import reported_chains, served_space, slice_of
 from kvmesh.sessions.context import AgentContext
 from kvmesh.store.store import Store
 from kvmesh.transport.errors import CallerError
@@ -34,16 +35,19 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
     if cached > report.prompt_tokens:
         raise CallerError(f"{cached} cached tokens exceed the prompt length of {report.prompt_tokens}")
 
-    chains = [chain_of(blob) for blob in report.chains]
+    chains = reported_chains(report)
     rate = context.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
-    keys = chains[0] if chains and space is not None else ()
+    keys = chains[0].keys if chains and space is not None else ()
     wanted = FetchRequest(b"", 1, 1, now)
     if space is not None:
         wanted = FetchRequest.of(space, now + DEADLINE_MAX_S, rate, slice_of(space, report.part))
 
+    # What a prefill engine has handed over was computed for this same request.
+    reused_tokens = report.engine_tokens if report.is_handover else cached
+    repeated = repeated_chunks(report.prompt_tokens, wanted.chunk_tokens)
     for chain in chains:
-        context.held.requested(chain)
-        context.held.label(chain, report.label)
+        context.held.requested(chain, hit_chunks=reused_tokens // wanted.chunk_tokens, repeated_chunks=repeated)
+        context.held.label(chain.keys, report.label)
     if report.is_continued:
         return 0
 
@@ -78,6 +82,14 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
         context.tenants.count_request(wanted.space_id, tokens)
         context.engines.pressure.add(len(keys) - found, _evicted_chunks(misses))
     return found
+
+
+def keep_recent(context: AgentContext, report: WaitingReport) -> int:
+    """Count the wait of a queued request as a use of its chunks. Returns how many it has named."""
+    chains = reported_chains(report)
+    for chain in chains:
+        context.held.awaited(chain)
+    return sum(len(chain.keys) for chain in chains)
 
 
 def record_load(context: AgentContext, engine: ProcessId, report: LoadReport) -> None:

@@ -24,12 +24,13 @@ from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.frames import FrameReader
 from kvmesh.routing.engine_loads import ProcessId
+from kvmesh.sessions.arguments import request_chain
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.handshake import refusal, send_welcome
 from kvmesh.sessions.lookups import ChainRequest, lookup, prefetch
 from kvmesh.sessions.open_gets import OpenGets
 from kvmesh.sessions.puts import SessionPuts
-from kvmesh.sessions.requests import count_request, record_load, remember_prompt
+from kvmesh.sessions.requests import count_request, keep_recent, record_load, remember_prompt
 from kvmesh.sessions.spaces import SessionSpaces
 from kvmesh.transport.errors import (
     CallerError,
@@ -217,7 +218,8 @@ class Session(asyncio.Protocol):
             case protocol.PinRequest():
                 return protocol.CountReply(request.id, self._pin(request))
             case protocol.KeepRequest():
-                return protocol.CountReply(request.id, context.held.keep(unpack_keys(request.keys), request))
+                chain = request_chain(unpack_keys(request.keys), request.checkpoints)
+                return protocol.CountReply(request.id, context.held.keep(chain, request))
             case protocol.DeleteRequest():
                 self._spawn_checked(self._confirm, request.id, context.held.delete(unpack_keys(request.keys)))
 
@@ -228,6 +230,8 @@ class Session(asyncio.Protocol):
                 record_load(context, self._engine, request)
             case protocol.RequestReport():
                 return protocol.CountReply(request.id, self._count_request(request))
+            case protocol.WaitingReport():
+                return protocol.CountReply(request.id, keep_recent(context, request))
             case protocol.PromptReport():
                 remember_prompt(context, self._engine, request)
 

@@ -1,32 +1,28 @@
-"""The single interface to the chunks of this node, in memory and on disk.
-
-An engine sends a request's retention hint when the request ends, but may save the last chunks only in its next step. So
-a hint for a missing chunk is remembered, and applied when the chunk arrives.
-
-Runs on the agent's event loop.
-"""
+"""The single interface to the chunks of this node, in memory and on disk. Runs on the agent's event loop."""
 
 from __future__ import annotations
 
 import asyncio
 import heapq
 import time
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
 from typing import Final
 
 from kvmesh.disk.tier import DiskTier
+from kvmesh.keys.namespace import ROOT_KEY
+from kvmesh.keys.request_chain import RequestChain
+from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.messages import KeepRequest
 from kvmesh.provenance.facts import Provenance
 from kvmesh.provenance.peer_labels import PeerLabels
-from kvmesh.store.awaited import AwaitedChunks
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.eviction import DEFERRED_S_MAX
 from kvmesh.store.label_table import UNREADABLE_LABEL, label_set
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from kvmesh.tiers.handovers import Handovers
+from kvmesh.tiers.hints import RetentionHints
 from kvmesh.tiers.peer_reads import PeerReads
 
 SWEEP_TURNS_MAX: Final = 16
@@ -34,8 +30,7 @@ SWEEP_TURNS_MAX: Final = 16
 CONFIRM_S: Final = 4.0
 """How long a delete waits for the disks to record it. Shorter than a client's timeout for the reply."""
 
-_Hint = Keep | list[bytes]
-"""A retention hint, or a chain that will not be reused."""
+_NO_PARENT: Final = frozenset({b"", ROOT_KEY})
 
 
 class HeldChunks:
@@ -51,9 +46,7 @@ class HeldChunks:
         """Cancels the fetches of deleted chunks."""
         self._store = store
         self._disk = disk
-        self._awaited: AwaitedChunks[_Hint] = AwaitedChunks()
-        """Retention hints for chunks that have not been saved yet."""
-        self._arrived: list[bytes] = []
+        self._hints = RetentionHints(self.indexes, self.get, disk.offloader.discard)
         self.handovers = Handovers(self.get)
         self.peer_reads = PeerReads(store)
 
@@ -151,11 +144,28 @@ class HeldChunks:
         return list(dict.fromkeys([*self.provenance.late_labels.get(label, ()), *local]))
 
     # --- use -------------------------------------------------------------------------------------------------------
-    def requested(self, chain: Sequence[bytes]) -> None:
-        """Count a request as an access to its chunks, even if the engine's own prefix cache supplies them."""
-        self.retention.used(chain)
-        self._store.touch(chain, is_hit=True)
-        self._disk.asked(chain)
+    def requested(self, chain: RequestChain, *, hit_chunks: int, repeated_chunks: int) -> None:
+        """Count a request as an access to its chunks, even if the engine's own prefix cache supplies them.
+
+        `hit_chunks`: see `DiskTier.asked`. `repeated_chunks`: see `kvmesh.keys.request_chain`.
+        """
+        self._hints.next_turn(chain.keys)
+        self.retention.used(chain.keys)
+        self._link(chain)
+        self._note_prompt(chain.keys[:repeated_chunks] if chain.checkpoints is None else ())
+
+        superseded = chain.superseded()
+        self._store.touch(chain.needed(), is_hit=True)
+        self._store.order.supersede(superseded)
+        self._disk.cancel_superseded(superseded)
+        self._disk.asked(chain.keys, hit_chunks, superseded)
+
+    def awaited(self, chain: RequestChain) -> None:
+        """Keep the chunks of a queued request recent. A lease instead would let a long queue block all saves."""
+        if chain.checkpoints is not None:
+            self._link(chain)
+        for store in self.indexes():
+            store.touch(chain.needed())
 
     def read_by_peer(self, key: bytes) -> None:
         """Record that a peer begins to read a chunk."""
@@ -163,10 +173,12 @@ class HeldChunks:
         if purpose != "second copy":
             self._store.order.duplicates.read_by_peer(key)
         if purpose == "request":
+            self._hints.next_turn([key])
             self._disk.want([key])  # a second request (the first saved it) qualifies the chunk for disk
 
     def served(self, asked: Sequence[bytes], found: Sequence[bytes]) -> None:
         """After a lookup or get: count `asked` for ``--disk-write asked``, and mark `found` as used on the disks."""
+        self._note_prompt(asked)
         self._disk.asked(asked)
         self._disk.touch(found, is_hit=True)
 
@@ -175,42 +187,29 @@ class HeldChunks:
         self._disk.touch(keys)
 
     # --- retention -------------------------------------------------------------------------------------------------
-    def keep(self, chain: Sequence[bytes], request: KeepRequest) -> int:
+    def keep(self, chain: RequestChain, request: KeepRequest) -> int:
         """Apply the label and retention hint of `request`. Returns how many chunks of the chain are here."""
-        self.label(chain, request.label, may_come=False)
+        if request.label:
+            self.label(self._maybe_stored(chain), request.label, may_come=False)
         if request.label not in ("", UNREADABLE_LABEL):
-            self.provenance.name(chain, request.label)
+            self.provenance.name(chain.needed(), request.label)
 
-        missing = [key for key in chain if self.get(key) is None]
-        now = time.monotonic()
-        if request.keep_s is None:
-            return len(chain) - len(missing)
-
-        hint: _Hint
         if request.keep_s:
-            hint = Keep(now + request.keep_s, request.until_used, request.label)
-            self.retention.keep(chain, hint)
-        else:
-            hint = list(chain)
-            self._finish(chain)
-
-        self._awaited.expect(missing, hint, now, _merge_hints)
-        self._awaited.trim()
-        return len(chain) - len(missing)
+            keep = Keep(time.monotonic() + request.keep_s, request.until_used, request.label)
+            self._hints.keep(chain, keep, request.prompt_end)
+        elif request.keep_s is not None:
+            self._hints.finish(chain.keys, unpack_keys(request.beside))
+        return sum(self.get(key) is not None for key in chain.keys)
 
     def admitted(self, chunk: Chunk) -> None:
         """Pass a chunk that has entered memory on to pending hints, the offloader and waiting handovers."""
-        if chunk.key in self._awaited:
-            if not self._arrived:
-                asyncio.get_running_loop().call_soon(self._apply_hints)  # before the offloader places the chunk
-            self._arrived.append(chunk.key)
+        self._hints.admitted(chunk.key)
         self._disk.admitted(chunk)
         self.handovers.admitted(chunk.key)
 
     def unpin(self, keys: Sequence[bytes]) -> int:
         """Let chunks be evicted again. Returns how many of them are here."""
-        for key in keys:
-            self._awaited.pop(key, None)
+        self._hints.forget(keys)
         for disk in self._disk.disks:
             disk.unpin_later(keys)
         return self.retention.unpin(keys)
@@ -225,7 +224,7 @@ class HeldChunks:
 
     def sweep(self, now: float) -> None:
         """Expire pending hints, retention, TTLs and pending labels, and run each disk's periodic checks."""
-        self._awaited.expire(now)
+        self._hints.awaited.expire(now)
         self.retention.sweep(now)
         self.retention.labels.sweep(now, self._store.is_written)
 
@@ -239,8 +238,7 @@ class HeldChunks:
         """Remove chunks from all tiers, with their slices and transfers in flight. Returns how many were here. The
         delete survives a crash once `confirm` has returned."""
         keys = set(keys)
-        for key in keys:
-            self._awaited.pop(key, None)
+        self._hints.forget(keys)
         count = self.retention.delete(keys)
         self.on_delete(keys)
         return count
@@ -275,44 +273,44 @@ class HeldChunks:
         return any(disk.is_erasing for disk in self._disk.disks)
 
     # --- internals -------------------------------------------------------------------------------------------------
-    def _finish(self, chain: Sequence[bytes]) -> None:
-        """Mark a chain, given in prefix order, as never to be reused: its chunks are evicted first and not offloaded.
-        Chunks that are pinned, retained or shared with another prompt are exempt."""
-        table = self.retention
-        stores = self.indexes()
-        finished: list[bytes] = []
-        finished_followers = {store: Counter[bytes]() for store in stores}
-        for key in filter(self.get, reversed(chain)):
-            is_shared = any(store.order.followers(key) > counts[key] for store, counts in finished_followers.items())
-            if is_shared or key in table.pinned or key in table.kept:
-                continue
+    def _note_prompt(self, keys: Sequence[bytes]) -> None:
+        if keys:
+            for store in self.indexes():
+                store.order.chains.note_prompt_end(keys[-1])
 
-            finished.append(key)
-            self._disk.offloader.discard(key)
-            for store, counts in finished_followers.items():
-                chunk = store.get(key)
-                counts[chunk.parent if chunk else b""] += 1
+    def _link(self, chain: RequestChain) -> None:
+        """Correct the parents of a request's chunks in all tiers."""
+        _correct_parents(self._store, chain)
+        for disk in self._disk.disks:
+            if changed := _correct_parents(disk.index, chain):
+                disk.save_records(changed)
 
-        table.finished.update(finished)
-        for store in stores:
-            store.order.demote([key for key in finished if store.get(key)])
+    def _maybe_stored(self, chain: RequestChain) -> Sequence[bytes]:
+        """The keys of a chain, without the windows and states that no node has."""
+        superseded = chain.superseded()
+        if not superseded or not self.peers.sees_all(self.provenance.known_agents):
+            return chain.keys
 
-    def _apply_hints(self) -> None:
-        """Apply the pending hints of the chunks that have just arrived."""
-        hints = {key: self._awaited.pop(key)[0] for key in self._arrived if key in self._awaited}
-        self._arrived = []
-
-        for key, hint in reversed(hints.items()):  # so a prompt's last chunks lose retention first
-            if isinstance(hint, Keep):
-                self.retention.keep([key], hint)
-
-        finished_chains = {id(hint): hint for hint in hints.values() if isinstance(hint, list)}
-        for chain in finished_chains.values():
-            # Saving the last chunks has made the whole chain recently used, so demote it again.
-            self._finish([key for key in chain if key in hints or key in self.retention.finished])
+        holds = self.retention.holds
+        return [key for key in chain.keys if key not in superseded or holds(key) or self.peers.is_held(key)]
 
 
-def _merge_hints(earlier: _Hint, later: _Hint) -> _Hint:
-    if isinstance(earlier, Keep) and isinstance(later, Keep):
-        return earlier.merged(later)
-    return later
+def _correct_parents(store: Store, chain: RequestChain) -> list[bytes]:
+    """Make each chunk's parent the chunk that it is useless without. Returns the keys that have changed.
+
+    A chunk that was loaded as the first of a transient piece has no parent, so its prefix could be evicted before it.
+    The first chunk of a checkpoint must have none, or it would keep a superseded checkpoint recent.
+    """
+    keys = chain.keys
+    get = store.order.chunks.get
+    if chain.checkpoints is None:
+        links = zip(map(get, keys[1:]), keys, strict=False)
+        wrong = [(chunk, parent) for chunk, parent in links if chunk is not None and chunk.parent in _NO_PARENT]
+    else:
+        needed = set(chain.checkpoints)
+        firsts = filter(None, (get(keys[index]) for index in needed if index - 1 not in needed))
+        wrong = [(chunk, ROOT_KEY) for chunk in firsts if chunk.parent not in _NO_PARENT]
+
+    for chunk, parent in wrong:
+        store.order.set_parent(chunk, parent)
+    return [chunk.key for chunk, _ in wrong]

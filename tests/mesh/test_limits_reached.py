@@ -78,7 +78,7 @@ def test_request_report_exceeding_the_key_limit_reaches_the_agent_in_full(agents
     agent, prompt = agents.start("a"), long_prompts.chains(1_000_000, ranks=5 * long_prompts.TP)
     assert sum(map(len, prompt)) > engine_client.REPORT_KEYS_MAX
     mesh, requested = agents.mesh("a"), []
-    agent.held.requested = lambda chain: requested.append(list(chain))
+    agent.held.requested = lambda chain, **_: requested.append(list(chain.keys))
     long_prompts.report(mesh, prompt)
 
     assert requested == prompt

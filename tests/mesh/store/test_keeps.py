@@ -322,7 +322,7 @@ def test_pending_retention_hints_are_bounded(agents: LocalAgents, monkeypatch: p
     a = agents.start("a", memory=ROOM)
     for number in range(20):
         agents.mesh("a").keep(chain(number), number % 2 * 60)
-    assert list(a.held._awaited) == [*chain(18), *chain(19)]
+    assert list(a.held._hints.awaited) == [*chain(18), *chain(19)]
 
 
 def test_retention_hint_applies_to_chunks_stored_after_the_hint(agents: LocalAgents) -> None:
@@ -352,9 +352,9 @@ def test_longest_pending_retention_hint_wins_when_the_chunks_are_stored(agents: 
 def test_pending_retention_hint_expires_if_its_chunks_never_arrive(agents: LocalAgents) -> None:
     a = agents.start("a", memory=ROOM)
     assert agents.mesh("a").keep(chain(1), 60) == 0
-    assert len(a.held._awaited) == 3
+    assert len(a.held._hints.awaited) == 3
     agents.advance(awaited.AWAITED_S + 2)
-    assert not a.held._awaited
+    assert not a.held._hints.awaited
 
 
 @pytest.mark.parametrize("end", ["unpin", "delete", "over"])
