@@ -138,6 +138,12 @@ class AgentLink:
         mesh = self._mesh
         return ARENA_BYTES_DEFAULT if mesh is None else mesh.arena_bytes
 
+    @property
+    def agent_epoch(self) -> int:
+        """Changes when the agent has restarted; 0 until it is known."""
+        mesh = self._mesh
+        return 0 if mesh is None else mesh._agent_epoch  # noqa: SLF001 - no public API
+
     def close(self) -> None:
         """Close the connection permanently. Every later use raises `AgentUnavailableError`."""
         self._closed = True

@@ -55,6 +55,8 @@ class HostPages:
                 f"--hicache-mem-layout page_first ({error})"
             ) from None
         self.page_bytes = sum(size for _, size in first)
+        self.size_bytes = int(getattr(pool, "size", 0)) // self.page_tokens * self.page_bytes
+        """Of the whole pool; 0 if it does not say."""
 
     def page_buffers(self, host_indices: torch.Tensor) -> list[PageBuffers]:
         """The memory of the pages whose tokens have these indexes, `page_tokens` consecutive ones for each page.

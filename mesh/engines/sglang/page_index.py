@@ -53,6 +53,10 @@ class PageIndex:
                 self._places[name] = place
                 self._names[place.first_token] = name
 
+    def __contains__(self, name: str) -> bool:
+        """Whether page `name` may be in the pool. Unlike `find`, this does not read it."""
+        return name in self._places
+
     def find(self, name: str, weights: str) -> Place | None:
         """The pool location of page `name`; None if it is unknown, overwritten, or not computed with `weights`."""
         place = self._places.get(name)

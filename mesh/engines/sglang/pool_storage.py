@@ -24,6 +24,7 @@ import torch
 
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import NO_ROOM, Outage
+from kvmesh.engines.resaves import ResaveLimit
 from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_page
 from kvmesh.engines.sglang.page_index import PageIndex, PageOverwrittenError
 from kvmesh.keys.namespace import Namespace, with_parents
@@ -95,6 +96,7 @@ class PoolStorage:
         self._backend = backend
         self._link = backend.link
         self._index = PageIndex(pages)
+        self._resaves = ResaveLimit(backend.link, log)
 
     def count_available(self, names: Sequence[str]) -> int:
         """How many leading pages a load would probably return."""
@@ -154,20 +156,27 @@ class PoolStorage:
                 self._index.note(names, host_indices, buffers(), self._backend.weights())
         return self._save(names, lambda index, chunk: copy_page(buffers()[index], chunk, to_pool=False), before)
 
-    def save_again(self, names: Sequence[str], *, on_this_node: bool = False) -> None:
+    def save_again(self, names: Sequence[str], *, computed_pages: int = 0, on_this_node: bool = False) -> None:
         """Save the pages of a prefix that no node has, if they are still in the pool.
 
-        `on_this_node`: instead save the pages that this node lacks, even if a peer has them.
+        `computed_pages`: what the request prefills, for the `ResaveLimit`.
+        `on_this_node`: instead save all pages that this node lacks, even if a peer has them.
         """
         with self._no_errors("a save"):
-            space = self.space() if names else None
+            space = self.space()
             if space is None:
                 return
 
             weights = self._backend.weights()  # read after `space`, so old pages never get a new namespace
             chain = list[bytes](with_parents(_keys(space, names)))
             with self._link.use() as mesh:
-                missing = _missing(mesh, space, chain, on_this_node=on_this_node)
+                missing = _missing(mesh, space, chain, on_this_node=on_this_node) if chain else []
+                missing = [index for index in missing if names[index] in self._index]
+
+                page_bytes = space.chunk_bytes * space.shard[1]
+                if not (on_this_node or self._resaves.allows(len(missing) * page_bytes, computed_pages * page_bytes)):
+                    return
+
                 for first in range(0, len(missing), PAGES_PER_CALL):
                     batch = missing[first : first + PAGES_PER_CALL]
                     places = {chain[index]: self._index.find(names[index], weights) for index in batch}

@@ -19,6 +19,7 @@ from kvmesh import limits_reached
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.resaves import MemoryCheck
 from kvmesh.engines.sglang.identity import KV
 from kvmesh.engines.sglang.pool_storage import PoolStorage
 from kvmesh.keys.namespace import Namespace
@@ -123,6 +124,7 @@ class Reporter:
         self.rate = PrefillRate()
         self._load = EngineLoad()
         self._ask_peers_at = 0.0
+        self._memory_check = MemoryCheck(log)
         self._is_closed = False
         self._thread = supervised_thread("kvmesh-reports", self._run)
         self._thread.start()
@@ -175,8 +177,10 @@ class Reporter:
             self._keep(pools, names, Hint(label=report.label))
         if self._serving is not None:
             self._report_request(report, names, space, pools[KV])
+
+        computed_pages = len(names) - (report.engine_tokens + report.loaded_tokens) // space.chunk_tokens
         for pool in pools.values():
-            pool.save_again(names[: report.engine_tokens // space.chunk_tokens])
+            pool.save_again(names[: report.engine_tokens // space.chunk_tokens], computed_pages=computed_pages)
         return None
 
     def _tell_load(self, space: Namespace, pools: Mapping[str, PoolStorage]) -> None:
@@ -193,6 +197,7 @@ class Reporter:
         )
 
         with self._link.use() as mesh:
+            self._memory_check.compare(pools[KV].pages.size_bytes * space.shard[1], mesh.arena_bytes)
             if self.rate.measured_tokens_per_s is None and time.monotonic() >= self._ask_peers_at:
                 self._ask_peers_at = time.monotonic() + TELL_INTERVAL_S
                 self.rate.assume(mesh.peers_prefill_rate(space))  # an engine that only loads measures no prefill

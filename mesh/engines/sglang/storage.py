@@ -116,7 +116,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         if not self._config.is_storage_writer:
             return [True] * len(keys)  # another rank stores the same pages
         if not self._steps.is_active:  # otherwise `Reporter` saves the prefix again when a request starts
-            self._pool(KV).save_again(getattr(extra_info, "prefix_keys", None) or ())
+            self._pool(KV).save_again(getattr(extra_info, "prefix_keys", None) or (), computed_pages=len(keys))
         return self._pool(KV).save(keys, host_indices, _before(extra_info))
 
     def batch_get(self, keys: list[str], target_locations: Any = None, target_sizes: Any = None) -> list[Any]:

@@ -26,6 +26,7 @@ Transfers:
     loads.py            `LoadPlanner`: which tokens are loaded, and into which blocks
     saves.py            `SavePlanner`: which blocks are saved, and when the workers may read them
     active_saves.py     the saves that have not ended, and their blocks
+    lost_history.py     whether a history that the mesh has lost is saved again
     checkpoints.py      where sliding windows and recurrent states are saved
     handover/           prefill/decode disaggregation: its parameters, and the decode engine's wait
     handover_sender.py  its prefill side: the response, the held blocks and the signal
@@ -33,6 +34,7 @@ Transfers:
 For agents and routers:
 
     reports.py          `Reporter`: the queue, each request's cache hits and its retention hint
+    keeping.py          the chunks that a retention hint covers
     endpoint.py         the URL and rank under which routers reach this engine
     events.py           announces the agent's chunks as KV events
     kv_events.py        makes vLLM's event objects for that

@@ -13,6 +13,7 @@ Runs in the scheduler's thread.
 from __future__ import annotations
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,6 +21,8 @@ from typing import Any, Protocol
 
 from kvmesh.engines.vllm.messages import BlockIds, SaveJob, WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
+from kvmesh.transport.bounded import BoundedDict
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 _job_ids = itertools.count()
 """Unique per process, even with several engines: `metadata.MeshConnectorMetadata` cancels saves in all its workers."""
@@ -79,7 +82,16 @@ class ActiveSaves:
     `counts`: the metric counters to update (see `stats`).
     """
 
-    def __init__(self, pool: BlockPool, savers: Mapping[int, Sequence[WorkerCacheSpec]], counts: Counter[str]) -> None:
+    def __init__(
+        self,
+        pool: BlockPool,
+        savers: Mapping[int, Sequence[WorkerCacheSpec]],
+        counts: Counter[str],
+        clock: Callable[[], float],
+    ) -> None:
+        self._clock = clock
+        self._saved_at: BoundedDict[bytes, float] = BoundedDict(CHAIN_CHUNKS_MAX)
+        """When the saves of the latest chunks ended, by their keys in the first cache."""
         self._pool = pool
         self._savers = savers
         self._counts = counts
@@ -143,6 +155,15 @@ class ActiveSaves:
             if self._completed[job_id] >= len(self._savers[save.kind]):
                 del self._completed[job_id]
                 self.remove(save)
+                self._note_saved(save)
+
+    def is_saving(self, keys: Sequence[bytes]) -> bool:
+        """Whether an active save has all of these consecutive chunks."""
+        return any(keys[0] in save.keys and keys[-1] in save.keys and not save.is_cancelled for save in self)
+
+    def was_saved_since(self, key: bytes, since: float) -> bool:
+        """Whether a chunk of the first cache is being saved, or its save has ended after the time `since`."""
+        return self._saved_at.get(key, -math.inf) > since or self.is_saving([key])
 
     def drop(self, save: ActiveSave) -> None:
         """Abandon a save that has not been sent to the workers, and count its chunks as dropped."""
@@ -153,6 +174,12 @@ class ActiveSaves:
         """Forget a save that has ended, or that is not needed."""
         del self._active[save.job_id]
         self._release(save)
+
+    def _note_saved(self, save: ActiveSave) -> None:
+        if not (save.kind or save.is_tail or save.is_cancelled):
+            now = self._clock()
+            for key in save.keys:
+                self._saved_at.put(key, now)
 
     def _count_dropped(self, save: ActiveSave) -> None:
         chunks = len(save.chunks) * len(self._savers[save.kind])

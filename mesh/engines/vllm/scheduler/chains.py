@@ -17,7 +17,6 @@ import functools
 import hashlib
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,9 +26,6 @@ from kvmesh.engines.vllm.messages import HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import PAGES, pages_of
 from kvmesh.keys.descriptions import TAIL_LAYOUT
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, lookahead_root
-
-TAIL_TTL_S: Final = 600.0
-"""A tail's TTL on the node that saved it. Most tails are useless after the next turn, which completes the chunk."""
 
 Media = Sequence[tuple[int, int, bytes]]
 """The multimodal inputs of a prompt: (first token, end, identifier)."""

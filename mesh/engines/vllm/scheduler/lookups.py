@@ -31,6 +31,7 @@ from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import PrefillCost, chunks_worth_loading, prefix_costs_s
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
+from kvmesh.keys.request_chain import RequestChain
 from kvmesh.limits import ENGINE_DEADLINE_MIN_S, PREFETCH_DEADLINE_DEFAULT_S
 from kvmesh.protocol.reasons import Reason
 from kvmesh.store.extents import page_aligned
@@ -44,6 +45,8 @@ PREFETCH_SHARE: Final = 1 / 2
 """The prefetches of all waiting requests take at most this share of the agent's memory: loads need the rest."""
 QUEUE_HEAD_REQUESTS: Final = 8
 """How many requests at the head of vLLM's waiting queue have their chunks prefetched."""
+USE_INTERVAL_S: Final = 2.0
+"""The lookups of a waiting request count as a use of its chunks at most this often."""
 ENGINE_SHARDINGS_S: Final = 10.0
 """How long the list of the cluster's tensor-parallel sizes is cached."""
 
@@ -129,8 +132,10 @@ class LookupClient:
                 self._try_other_sizes(mesh, lookup)
             if lookup.tail_tokens:
                 self._count_tail(mesh, lookup)
+            if lookup.loadable_chunks and lookup.asked_at - lookup.used_at >= USE_INTERVAL_S:
+                self._use(mesh, lookup)
             if lookup.prefetches and lookup.local_chunks < lookup.loadable_chunks:
-                self._prefetch(mesh, lookup)
+                self.prefetch(mesh, lookup)
         self._outage.succeeded()
         return True
 
@@ -195,7 +200,23 @@ class LookupClient:
         elif wait.nodes:
             lookup.rate = lookup.rate.for_handover()
 
-    def _prefetch(self, mesh: Mesh, lookup: PrefixLookup) -> None:
+    def _use(self, mesh: Mesh, lookup: PrefixLookup) -> None:
+        """Make a lookup's hit recent, so that the saves of other requests do not evict it while its request waits."""
+        lookup.used_at = lookup.asked_at
+        sources = self.all_slices(lookup)
+        has_full_attention = any(cache.reach is None for cache, _ in sources)
+
+        chains = []
+        for cache, source in sources:
+            needed = cache.window.needed_chunks(lookup.loadable_chunks, source.space.chunk_tokens)
+            is_checkpoint = has_full_attention and cache.reach is not None
+            keys = source.keys[needed.start : needed.stop]
+            chains.append(RequestChain(keys, [*range(len(keys))] if is_checkpoint else None))
+            if lookup.tail_chunks:
+                chains.append(RequestChain(_needed_tail(lookup, cache, source).keys))
+        mesh._report_waiting(chains)  # noqa: SLF001 - no public API
+
+    def prefetch(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Prefetch the chunks that this node's workers will load. Byte ranges of chunks cannot be prefetched."""
         sources = self._sources(lookup, lookup.writer_tp_size)
         chunks = _prefetched_chunks(mesh, lookup, sources)
@@ -203,6 +224,11 @@ class LookupClient:
             if source.byte_range is None and node in ("", mesh.node):
                 needed = cache.window.needed_chunks(lookup.loadable_chunks, source.space.chunk_tokens)[:chunks]
                 _prefetch(mesh, lookup, source.space, source.keys[needed.start : needed.stop])
+
+                # Once this node has the whole chunks, their holder may evict the tail with them.
+                if lookup.tail_chunks and chunks >= lookup.loadable_chunks:
+                    tail = _needed_tail(lookup, cache, source)
+                    _prefetch(mesh, lookup, tail.space, tail.keys)
 
     def _count_loadable(self, mesh: Mesh, lookup: PrefixLookup, tp_size: int | None) -> PrefixHit:
         """How many chunks are worth loading for every worker, if engines of this tensor-parallel size stored them."""
@@ -303,10 +329,10 @@ class LookupClient:
             sources |= {(heads.space.digest, heads.byte_range, node): (cache, heads, node) for heads in slices}
         return list(sources.values())
 
-    def all_slices(self, lookup: PrefixLookup) -> list[HeadSlice]:
+    def all_slices(self, lookup: PrefixLookup) -> list[tuple[WorkerCacheSpec, HeadSlice]]:
         """The chunks that the workers would load, at the hit's tensor-parallel size: one slice per namespace."""
         sources = self._sources(lookup, lookup.writer_tp_size)
-        return list({heads.space.digest: heads for _, heads, _ in sources}.values())
+        return list({heads.space.digest: (cache, heads) for cache, heads, _ in sources}.values())
 
     def head_slices(self, lookup: PrefixLookup, cache_id: CacheId, tp_size: int | None) -> tuple[HeadSlice, ...]:
         """The chunks and byte ranges that hold a worker's KV heads, as stored by an engine of size `tp_size`."""
@@ -357,6 +383,15 @@ def _prices(rate: PrefillRate, tokens: int) -> tuple[PrefillCost | None, float |
 
     agent_rate = cost.tokens_per_s_at(tokens) if weight == 1 else None
     return cost._replace(tokens_per_s=cost.tokens_per_s / weight), agent_rate
+
+
+def _needed_tail(lookup: PrefixLookup, cache: WorkerCacheSpec, whole: HeadSlice) -> HeadSlice:
+    """The short chunks that the hit of a lookup loads."""
+    first = lookup.loadable_chunks * whole.space.chunk_tokens // lookup.tail_tokens
+    needed = cache.window.needed_chunks(first + lookup.tail_chunks, lookup.tail_tokens)
+    return tail_slice(lookup, cache, whole, lookup.loadable_chunks).piece(
+        max(needed.start - first, 0), lookup.tail_chunks
+    )
 
 
 def _prefetched_chunks(mesh: Mesh, lookup: PrefixLookup, sources: Sequence[Source]) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -50,6 +51,8 @@ class PrefixLookup:
     """The length in tokens of the short chunks after the last whole chunk (see `chains`). 0 skips looking them up."""
     on_keys: Callable[[PrefixLookup], None] | None = None
     """Called once, when `by_cache` and its `chains` are known."""
+    used_at: float = -math.inf
+    """The `asked_at` of the request's last lookup that has counted as a use of its hit."""
     done: threading.Event = field(default_factory=threading.Event)
     # The result, complete once `done` is set:
     by_cache: dict[CacheId, Namespace] = field(default_factory=dict)
@@ -58,6 +61,8 @@ class PrefixLookup:
     """The keys of whole chunks, by the digest of their namespace."""
     segments: Sequence[Segment] | None = None
     """The prompt split into segments for `KeyCache`. One split serves all namespaces, as they share a chunk size."""
+    has_reply: bool = False
+    """Whether the agent has replied. Otherwise nothing is known about what the mesh has."""
     loadable_chunks: int = 0
     """How many leading chunks can be loaded for every worker."""
     local_chunks: int = 0
@@ -81,6 +86,7 @@ class PrefixLookup:
     def set_hit(self, hit: PrefixHit) -> None:
         """Record the whole chunks that were found for one tensor-parallel size."""
         self.loadable_chunks, self.local_chunks, self.writer_tp_size, self.reason = hit
+        self.has_reply = True
 
     def again(self, now: float, *, prefetches: bool) -> PrefixLookup:
         """A repeat of this lookup, which reuses its namespaces and chunk keys."""
@@ -93,6 +99,7 @@ class PrefixLookup:
             asked_at=now,
             prefetches=prefetches,
             tail_tokens=self.tail_tokens,
+            used_at=self.used_at,
             by_cache=self.by_cache,
             chains=dict(self.chains),
             segments=self.segments,

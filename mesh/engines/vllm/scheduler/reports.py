@@ -7,26 +7,29 @@ arrive before the request's own hint.
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import logging
 import queue
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from kvmesh.client.mesh import Mesh
-from kvmesh.engines.hints import Hint
 from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.messages import HeadSlice, WorkerCacheSpec
+from kvmesh.engines.resaves import MemoryCheck
+from kvmesh.engines.vllm.messages import WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.active_saves import BlockPool
+from kvmesh.engines.vllm.scheduler.checkpoints import Checkpoints
 from kvmesh.engines.vllm.scheduler.handover.params import handover_of
+from kvmesh.engines.vllm.scheduler.keeping import Keeping, send_keeping
 from kvmesh.engines.vllm.scheduler.lookups import LookupClient
 from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
-from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, hint_of, is_warm_up
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, is_warm_up
+from kvmesh.engines.vllm.scheduler.saves import savers_of
 from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
@@ -34,7 +37,6 @@ from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.handover import PrefillEnd, Role
 from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
-from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.transport.supervisor import supervised_thread
 
 ENGINE_LOAD_INTERVAL_S: Final = 0.5
@@ -62,19 +64,12 @@ class Serving(NamedTuple):
     is_leaving: Callable[[], bool] = lambda: False
 
 
-class Keeping(NamedTuple):
-    """The retention hint of a finished request."""
-
-    chains: Sequence[Sequence[bytes]]
-    """The request's chunk keys in the caches of all workers."""
-    hint: Hint
-
-
 class ScheduledRequest(NamedTuple):
     """The cache-hit report for a request whose prefill is starting. See `Mesh.report_request`."""
 
-    slices: Callable[[], Sequence[HeadSlice]]
-    """Returns the request's chunks for all workers; none if its namespaces are not known yet."""
+    lookup: PrefixLookup | None
+    live_checkpoints: set[int]
+    """See `Checkpoints.live`."""
     prompt_tokens: int
     engine_tokens: int
     loaded_tokens: int
@@ -106,7 +101,7 @@ class EndedPrefill(NamedTuple):
 Report = EngineReport | Keeping | ScheduledRequest | TaggedRequest | EndedPrefill
 
 
-def scheduled_report(tracker: RequestTracker, lookups: LookupClient, *, handovers: bool) -> ScheduledRequest:
+def scheduled_report(tracker: RequestTracker, checkpoints: Checkpoints, *, handovers: bool) -> ScheduledRequest:
     """Build the report of how many prompt tokens hit vLLM's own cache, and how many were loaded from the mesh.
 
     `handovers`: whether this engine accepts handovers.
@@ -117,14 +112,13 @@ def scheduled_report(tracker: RequestTracker, lookups: LookupClient, *, handover
     if tracker.loaded_from is not None:
         engine_tokens = min(engine_tokens, tracker.loaded_from)
 
-    slices: Callable[[], Sequence[HeadSlice]] = list
     reason = tracker.load_reason
     if lookup is not None:
-        slices = functools.partial(lookups.all_slices, lookup)
         reason = reason or lookup.reason
 
     return ScheduledRequest(
-        slices=slices,
+        lookup=lookup,
+        live_checkpoints=checkpoints.live(tracker),
         prompt_tokens=request.num_tokens,
         engine_tokens=engine_tokens,
         loaded_tokens=tracker.cached_tokens - engine_tokens,
@@ -146,23 +140,6 @@ def tagged_report(tag: PromptTag, tracker: RequestTracker, lookup: PrefixLookup)
     return TaggedRequest(tag, tokens, chains, tracker.hands_over)
 
 
-def keeping_report(tracker: RequestTracker) -> Keeping | None:
-    """The retention hint of a finished request. None if it has no hint, or if its chunk keys are not known."""
-    hint = hint_of(tracker.request)
-    lookup = tracker.lookup
-    if hint is None or lookup is None or not lookup.done.is_set() or not lookup.by_cache:
-        return None
-
-    if tracker.hands_over and hint.keep_s == 0:
-        # The decode engine has yet to read the chunks. After that they are evicted first anyway.
-        hint = Hint(label=hint.label)
-    chains = {
-        space.digest: tracker.keys.get(cache_id) or lookup.chains[space.digest]
-        for cache_id, space in lookup.by_cache.items()
-    }
-    return Keeping([chain for chain in (*chains.values(), *tracker.tail_keys) if chain], hint)
-
-
 def mean_position(prefills: Sequence[tuple[int, int]]) -> float:
     """The mean prompt position of all tokens to prefill. `prefills`: (start position, token count) per request."""
     tokens = sum(count for _, count in prefills)
@@ -181,6 +158,7 @@ class Reporter:
         *,
         requests: Mapping[str, RequestTracker],
         pool: BlockPool,
+        checkpoints: Checkpoints,
         rate: PrefillRate,
         clock: Callable[[], float],
     ) -> None:
@@ -189,6 +167,8 @@ class Reporter:
         self._serving = serving
         self._requests = requests
         self._pool = pool
+        self._caches = caches
+        self._checkpoints = checkpoints
         self._rate = rate
         self._clock = clock
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
@@ -207,6 +187,7 @@ class Reporter:
         )
         self._about: dict[str, Any] = {"url": serving.url, "role": serving.role, "serves_all": has_one_chain_per_shard}
         self._load = serving.limits
+        self._memory_check = MemoryCheck(log)
         self._ask_peers_at = 0.0
         supervised_thread("kvmesh-reports", self._run).start()
 
@@ -294,7 +275,7 @@ class Reporter:
 
     def _send(self, mesh: Mesh, report: Report) -> None:
         if isinstance(report, Keeping):
-            _send_keeping(mesh, report)
+            send_keeping(mesh, report)
         elif isinstance(report, TaggedRequest):
             mesh._report_prompt(report.tag, report.tokens, report.chains, is_prefill=report.is_prefill)  # noqa: SLF001
         elif isinstance(report, EndedPrefill):
@@ -314,6 +295,11 @@ class Reporter:
             is_local = set(self._lookups.nodes.values()) <= {mesh.node}
             self._about["namespaces"] = NamespaceSet(self._serving.namespaces.groups, is_local)
 
+        if self._settings.saves:
+            local = [cache for cache in self._caches if self._lookups.nodes.get(cache.rank) == mesh.node]
+            if all(cache.rank in self._lookups.nodes for cache in self._caches):
+                self._memory_check.compare(_cache_bytes(local, self._settings.num_blocks), mesh.arena_bytes)
+
         health = {"since_step_s": self._since_step_s(), "is_leaving": self._serving.is_leaving()}
         self._about["report"] = msgspec.structs.replace(self._rate.add_to(report), **health)
         mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
@@ -325,15 +311,30 @@ class Reporter:
 
     def _send_request(self, mesh: Mesh, report: ScheduledRequest) -> None:
         fields = report._asdict()
-        slices = fields.pop("slices")()
+        del fields["lookup"], fields["live_checkpoints"]
+        lookup = report.lookup
+        slices = [] if lookup is None else self._lookups.all_slices(lookup)
         space = part = None
         if slices:
-            space = slices[0].space
-            part = slices[0].part
+            _, first = slices[0]
+            space = first.space
+            part = first.part
 
         self._ask_peers(mesh, space)
-        chains = [source.keys for source in slices]
-        mesh.report_request(space, chains, part=part, prefill_tokens_per_s=self._rate.tokens_per_s, **fields)
+        chains = [self._checkpoints.chain(cache, source.keys, report.live_checkpoints) for cache, source in slices]
+        mesh.report_request(
+            space,
+            [chain.keys for chain in chains],
+            checkpoints=[chain.checkpoints for chain in chains],
+            part=part,
+            prefill_tokens_per_s=self._rate.tokens_per_s,
+            **fields,
+        )
+
+        # A history that vLLM's own cache supplies is neither loaded nor saved, so its copy on a peer would age out.
+        engine_chunks = report.engine_tokens // self._settings.chunk_tokens
+        if lookup is not None and lookup.local_chunks < min(engine_chunks, lookup.loadable_chunks):
+            self._lookups.prefetch(mesh, lookup)
 
     def _ask_peers(self, mesh: Mesh, space: Namespace | None) -> None:
         """Adopt the peers' prefill cost: an engine that has only loaded so far has measured none."""
@@ -351,17 +352,9 @@ class Reporter:
             log.info("kvmesh shares this engine's KV cache through agent %s at %s", mesh.node, mesh.socket)
 
 
-def _send_keeping(mesh: Mesh, report: Keeping) -> None:
-    hint = report.hint
-    # Release all chains in one call: otherwise the agent would mistake the request's own tail for another prompt that
-    # continues these chunks.
-    if hint.keep_s == 0:
-        keys = list(dict.fromkeys(itertools.chain(*report.chains)))
-        if len(keys) <= CHAIN_CHUNKS_MAX:
-            mesh.keep(keys, 0)
-            if not hint.label:
-                return
-            hint = Hint(label=hint.label)
-
-    for chain in report.chains:
-        mesh.keep(chain, hint.keep_s, until_used=hint.until_used, label=hint.label)
+def _cache_bytes(caches: Iterable[WorkerCacheSpec], blocks: int) -> int:
+    """The size of the workers' KV cache without replicas. All KV cache groups take their blocks from one pool."""
+    block_bytes: Counter[tuple[int, ...]] = Counter()
+    for cache in itertools.chain(*savers_of(caches).values()):
+        block_bytes[cache.groups] += cache.heads * cache.head_bytes * cache.layers // len(cache.groups)
+    return blocks * max(block_bytes.values(), default=0)

@@ -192,9 +192,10 @@ class RequestLookups:
 
     # --- each step ---------------------------------------------------------------------------------------------------
     def refresh_queue(self, *, is_prefilling: bool) -> None:
-        """Repeat the lookups at the head of the queue. `is_prefilling`: the new step computes prompt tokens."""
+        """Repeat the lookups of waiting requests. `is_prefilling`: the new step computes prompt tokens."""
         self._rate.waiting_requests = len(self.waiting)
         self._refresher.refresh_head(self.waiting.values(), self._clock())
+        self._refresher.refresh_rest(self.waiting.values(), self._clock())
         self._is_prefilling = is_prefilling
         self._arrival_prefetches = 0
 

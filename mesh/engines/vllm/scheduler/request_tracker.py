@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -90,14 +91,16 @@ class RequestTracker:
     """The request's chunk keys in each worker's cache, computed on demand."""
     label: str = ""
     """The label of the request's retention hint."""
+    is_saved: bool | None = None
+    """Whether any of the request's chunks are saved (`lost_history`); None until that is decided."""
     saved_chunks: int = 0
     """How many leading chunks need no further save."""
     has_saved_hit_end: bool = False
     """Whether the short tail chunks at the end of the cache hit have been handled: saved, or found unnecessary."""
     has_passed_prompt: bool = False
     """Whether prefill has finished, and the short tail chunks at the prompt's end have been saved if necessary."""
-    tail_keys: list[list[bytes]] = field(default_factory=list)
-    """The chains of the request's saved tails."""
+    tail_keys: dict[CacheId, list[Sequence[bytes]]] = field(default_factory=dict)
+    """The chains of the request's saved tails, in each worker's cache."""
     pending_saves: list[Any] = field(default_factory=list)
     """The `ActiveSave`s that wait for the output of their step."""
     end_saves: list[Any] = field(default_factory=list)

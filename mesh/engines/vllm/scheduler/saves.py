@@ -32,13 +32,16 @@ from typing import Final
 
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.resaves import ResaveLimit
 from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, NULL_BLOCK_ID, BlockIds, HeadSlice, SaveJob, WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.active_saves import ActiveSave, ActiveSaves, BlockPool
-from kvmesh.engines.vllm.scheduler.chains import TAIL_TTL_S, chain_of, tail_of
+from kvmesh.engines.vllm.scheduler.chains import chain_of, tail_of
 from kvmesh.engines.vllm.scheduler.checkpoints import Checkpoints, chunks_of
+from kvmesh.engines.vllm.scheduler.lost_history import may_save
 from kvmesh.engines.vllm.scheduler.refresher import LOOKUP_FRESH_S
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, hint_of
 from kvmesh.keys.namespace import ROOT_KEY
+from kvmesh.limits import TAIL_TTL_S
 from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
@@ -64,6 +67,8 @@ class SavePlanner:
         rate: PrefillRate,
         counts: Counter[str],
         *,
+        resaves: ResaveLimit,
+        clock: Callable[[], float],
         chunk_tokens: int,
         lookahead_tokens: int = 0,
     ) -> None:
@@ -72,10 +77,11 @@ class SavePlanner:
         self._savers = savers_of(caches)
         self._checkpoints = checkpoints
         self._rate = rate
+        self._resaves = resaves
         self._chunk_tokens = chunk_tokens
         self._lookahead_tokens = lookahead_tokens
         self._hit_ends: BoundedDict[bytes, None] = BoundedDict(HIT_ENDS_MAX)
-        self.active = ActiveSaves(pool, self._savers, counts)
+        self.active = ActiveSaves(pool, self._savers, counts, clock)
 
     def saving_upto(self, tracker: RequestTracker) -> dict[tuple[int, bool], int]:
         """How far a request's active saves extend: (`WorkerCacheSpec.kind`, is tail) -> exclusive end chunk index."""
@@ -179,6 +185,9 @@ class SavePlanner:
         final = self._final_tokens(tracker)
         if not final:
             return
+
+        if tracker.is_saved is None:
+            tracker.is_saved = may_save(tracker, self.savers, self.active, self._resaves)
 
         chunks = min(final // self._chunk_tokens, CHAIN_CHUNKS_MAX)
         self._save_full_attention(tracker, chunks, block_ids_of, is_end=is_end)
@@ -373,7 +382,8 @@ class SavePlanner:
             cache.rank: tail_of(_slice(tracker, cache), cache, tokens, tracker.media, chunks=chunks, tail_tokens=size)
             for cache in self._savers[save.kind]
         }
-        tracker.tail_keys += [list(tail.keys) for tail in tails.values()]
+        for rank, tail in tails.items():
+            tracker.tail_keys.setdefault((save.kind, rank), []).append(tail.keys)
         self._start(save, tails)
 
     def _start(self, save: ActiveSave, tails: dict[int, HeadSlice] | None = None) -> None:
@@ -385,7 +395,8 @@ class SavePlanner:
         slices = {rank: chain.piece(save.chunks.start, save.chunks.stop) for rank, chain in chains.items()}
         keys = slices[savers[0].rank].keys
 
-        if not (tracker.is_kept or tracker.label) and self._is_being_saved(keys):
+        is_redundant = not (tracker.is_kept or tracker.label) and self.active.is_saving(keys)
+        if is_redundant or not tracker.is_saved:
             if save in self.active:
                 self.active.remove(save)
             return
@@ -409,10 +420,6 @@ class SavePlanner:
             self.active.add(save)
         job = SaveJob(save.job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label, beside)
         self.active.start(save, job)
-
-    def _is_being_saved(self, keys: Sequence[bytes]) -> bool:
-        """Whether an active save, of another request, has all of these consecutive chunks."""
-        return any(keys[0] in save.keys and keys[-1] in save.keys and not save.is_cancelled for save in self.active)
 
     def _chunk_block_ids(
         self, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds, tail_tokens: int = 0

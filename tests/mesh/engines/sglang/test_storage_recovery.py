@@ -148,3 +148,13 @@ def test_decode_context_parallelism_is_refused(agents, attach, caplog):
     storage.batch_set_v1(NAMES, places(0, 1, 2, 3))
     assert not storage.batch_exists(NAMES)
     assert caplog.text.count("decode context parallelism") == 1
+
+
+@pytest.mark.slow
+def test_lost_pages_are_resaved_only_within_the_limit(saved, monkeypatch):
+    storage, _ = saved
+    monkeypatch.setattr("kvmesh.engines.resaves.ResaveLimit.allows", lambda _, lost, computed: lost <= computed)
+
+    save_last(storage)
+
+    assert not storage.batch_exists(NAMES)

@@ -19,6 +19,7 @@ from vllm.v1.kv_cache_interface import MambaSpec
 from vllm.v1.worker import utils
 
 from kvmesh.engines.vllm.sharding import space_of
+from kvmesh.keys.request_chain import RequestChain
 from tests.mesh.engines.vllm.families import BF16, U8, Family, full, gqa, indexer, mla, window
 from tests.mesh.engines.vllm.shelf import Shelf, _Hit
 
@@ -72,8 +73,15 @@ class SizeShelf(Shelf):
     def __init__(self):
         super().__init__()
         self.arena_bytes = 1 << 40
+        self.used = set()
+        """The keys that were saved, or that a request has reported as needed."""
+
+    def report_request(self, space, chains, *, checkpoints, **report):
+        self.used.update(*(chain.needed() for chain in map(RequestChain, chains, checkpoints)))
+        super().report_request(space, chains, **report)
 
     def put(self, space, chunks, **_):
+        self.used.update(chunks)
         self.chunks |= dict.fromkeys(chunks, space.chunk_bytes)
         return SimpleNamespace(stored=len(chunks), bytes_stored=0, existed=0, refused=0)
 
@@ -92,7 +100,7 @@ class _EmptyHit(_Hit):
 
 
 class Engine(real_world.Engine):
-    """One engine with steps of 2,048 tokens."""
+    """One engine with steps of 2,048 tokens. `model`: a name in `MODELS`, or a `Family`."""
 
     def __init__(self, folder, shelf, model, blocks, **settings):
         arguments = real_world.EngineArgs
@@ -104,7 +112,9 @@ class Engine(real_world.Engine):
             mock.patch.object(utils, "_allocate_kv_cache_buffer", _untouched),
         ):
             settings = {"chunk_tokens": 256, "budget": 2048, "blocks": blocks} | settings
-            super().__init__(folder, shelf, MODELS[model], random.Random(0), **settings)
+            super().__init__(
+                folder, shelf, MODELS[model] if isinstance(model, str) else model, random.Random(0), **settings
+            )
 
         worker = self.workers[0]._worker_side.worker
         for cache in worker._caches.values() if worker else ():

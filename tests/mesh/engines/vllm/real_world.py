@@ -76,10 +76,12 @@ class Engine:
 
     def __init__(
         self, folder, shelf, family, rng, *, ahead=0, asynchronous=False, budget=64, blocks=400, partition=(), dcp=1,
-        interleave=1, **settings,
+        interleave=1, match_unit=None, **settings,
     ):  # fmt: skip
         """`ahead`: there is a draft model, which reads so many tokens ahead. `partition`: the layers of each pipeline
-        stage. `dcp`: the size of tensor and of decode context parallelism. Several workers need vLLM 0.36."""
+        stage. `dcp`: the size of tensor and of decode context parallelism. Several workers need vLLM 0.36.
+        `match_unit`: ``--prefix-match-unit``."""
+        self._flags = {"prefix_match_unit": match_unit} if match_unit else {}
         self.dcp, self.interleave = dcp, interleave
         self.rng, self.ahead, self.asynchronous = rng, ahead, asynchronous
         family = family.with_draft(ahead) if ahead else family
@@ -122,7 +124,7 @@ class Engine:
             self._hasher = kv_cache_utils.get_request_block_hasher(hash_block, _digest, ahead)
             self.sequences, self._output, self._numbers = {}, None, itertools.count()
             self.weights, self.responses = 0, {}
-            self.loaded_tokens = self.rejected = self.short_loads = 0
+            self.loaded_tokens = self.rejected = self.short_loads = self.exported_states = 0
             self.run()  # the workers report their caches
 
     def _plan(self, config, partition, blocks):
@@ -151,7 +153,7 @@ class Engine:
             config = EngineArgs(
                 model=str(folder), skip_tokenizer_init=True, enforce_eager=True, kv_transfer_config=transfer,
                 max_model_len=1024, max_num_batched_tokens=budget, max_num_seqs=6, enable_chunked_prefill=True,
-                speculative_config=drafts if self.ahead else None, async_scheduling=False,
+                speculative_config=drafts if self.ahead else None, async_scheduling=False, **self._flags,
             ).create_engine_config()  # fmt: skip
         config.scheduler_config.async_scheduling = self.asynchronous
         config.scheduler_config.disable_hybrid_kv_cache_manager = False
@@ -218,6 +220,7 @@ class Engine:
 
     def _execute(self, plan):
         scheduled = plan.num_scheduled_tokens
+        self._exports = getattr(plan, "mamba_prefill_checkpoints", None) or {}
         for source, target in plan.kv_cache_block_copies or ():
             for layer in itertools.chain(*self.cache.values()):
                 layer[target] = layer[source]
@@ -328,6 +331,11 @@ class Engine:
             if (boundary := sequence.computed // size * size) >= running:
                 cache[row[boundary // size - 1]] = cache[row[index + boundary - running]]
         sequence.state_blocks[name] = row[index + sequence.computed - running]
+
+        if export := self._exports.get(self.group_of[name], {}).get(sequence.request.request_id):
+            offset, block = export
+            self.cache[name][0][block, :, 0] = self._content(name, sequence.hashes[[start + offset - 1]])[0]
+            self.exported_states += 1
 
     def _content(self, name, hashes):
         """``[tokens, heads, bytes]``."""

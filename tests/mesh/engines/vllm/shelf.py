@@ -28,6 +28,7 @@ class Shelf:
         self.socket = "nowhere"
         self.node = "shelf"
         self.arena_bytes = 1 << 32
+        self._agent_epoch = 1
         self.chunks: dict[bytes, torch.Tensor] = {}
         self.spaces: dict[bytes, Namespace] = {}
         self.loses = 0.0
@@ -98,6 +99,12 @@ class Shelf:
         assert until_used or keep_s == 0
         self.kept.append((tuple(chain), keep_s, label))
         return len(chain)
+
+    def _keep_chain(self, chain, keep_s, *, until_used=False, label="", **_):
+        self.keep(chain.needed(), keep_s, until_used=until_used, label=label)
+
+    def _report_waiting(self, chains):
+        """It evicts nothing."""
 
     def start_pinning(self, *paths: Any) -> None:
         """Its chunks are in ordinary memory."""

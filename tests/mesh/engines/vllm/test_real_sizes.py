@@ -12,6 +12,7 @@ from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.worker import forms
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from tests.support import late_gpu
+from tests.support.waiting import wait_until
 
 interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is not installed here")
 if not hasattr(interface, "KVCacheLayerConfig"):
@@ -119,6 +120,22 @@ def test_decode_stores_only_the_last_checkpoint_of_the_response(start, shelf, mo
     _, conversation = engine.chat(text(5 * size + 100, 0), 2 * size + reach)
 
     assert shelf.stored_bytes == engine.hit_bytes(len(conversation)) + checkpoint_bytes
+
+
+@every_hybrid
+def test_conversation_of_40_turns_keeps_recent_little_more_than_its_hit(start, shelf, model):
+    engine = start(model, LONG_CACHES[model])
+    conversation, ratios = text(20_000, 0), []
+    for turn in range(1, 41):
+        shelf.used.clear()
+        _, conversation = engine.chat(conversation + text(900, turn), 100)
+        wait_until(lambda turn=turn: len(shelf.requests) == turn, 10, "the request is reported")
+
+        if len(conversation) >= 50_000:
+            ratios.append(sum(shelf.chunks.get(key, 0) for key in shelf.used) / engine.hit_bytes(len(conversation)))
+
+    print(f"{model}: recent / loaded bytes: at most {max(ratios):.2f}")
+    assert 1 <= min(ratios) <= max(ratios) <= 1.5
 
 
 @pytest.mark.parametrize("model", MODELS)

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from kvmesh.engines.vllm.scheduler.chains import TAIL_TTL_S
 from kvmesh.keys.descriptions import describe, mismatch_notes
+from kvmesh.limits import TAIL_TTL_S
 from tests.mesh.engines.vllm.pool import BLOCK
 from tests.mesh.engines.vllm.shelf import Shelf
 from tests.mesh.engines.vllm.world import CHUNK, Engine
