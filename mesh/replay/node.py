@@ -50,12 +50,18 @@ class Node:
 
         self.disk = SimulatedDisk(machine.disk_chunks, writes_all=machine.disk_writes_all, on_change=on_disk)
 
+        def is_tail(chunk: Chunk) -> bool:
+            return chunk.size_bytes < machine.chunk_bytes
+
         def admitted(chunk: Chunk) -> None:
-            table.admit((chunk.key,), SPACE_ID, chunk.size_bytes, _RAM)
+            if not is_tail(chunk):
+                table.admit((chunk.key,), SPACE_ID, chunk.size_bytes, _RAM)
             if self.spiller is not None:
                 self.spiller.admitted(chunk)
 
         def evicted(chunk: Chunk) -> None:
+            if is_tail(chunk):
+                return
             if not chunk.is_duplicate:
                 self.disk.evicted(chunk.key)  # write to disk first, so the chunk stays in the index
             table.evict([chunk.key], _RAM)
@@ -69,7 +75,7 @@ class Node:
             shares = TenantShares(machine.quotas, lambda space_id: space_id.rstrip(b"\0").decode())
         order = Eviction(clock, cluster.memory_mask)
         order.set_quotas(shares, capacity_bytes)
-        self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=order)
+        self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=order, copy=lambda *_: None)
 
         self.table = table
         self.waiting: deque[Job] = deque()

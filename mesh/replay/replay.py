@@ -5,7 +5,7 @@ The store, the cluster index, the router's load accounting and the node selector
 For each request, a policy selects a node, where the request waits for its turn. Then it leases the chunks that the node
 holds. If a peer holds more, and fetching is faster than prefill, these are fetched while the engine continues with
 other prompts. The engine prefills the rest, one prompt after the other. Then the node holds the whole prompt, if it
-fits.
+fits. As with vLLM, each request also leaves a tail behind, which takes memory until its TTL ends. Tails give no hits.
 
 The readers of a node share its link. A fetch ends at the engine's deadline: the time that a prefill of its chunks would
 take. Chunks that memory evicts may go to a disk, from which the node and its peers read them. For the selector, a
@@ -35,7 +35,7 @@ from kvmesh.discovery.journal.departures import DepartureLog
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.fetch.price import PRICE_SHARE, prefill_work
 from kvmesh.keys.descriptions import tag_of
-from kvmesh.limits import ENGINE_DEADLINE_MIN_S
+from kvmesh.limits import ENGINE_DEADLINE_MIN_S, TAIL_TTL_S
 from kvmesh.replay.link import SimulatedLink
 from kvmesh.replay.model import Job, Machine, TracedRequest
 from kvmesh.replay.node import Node
@@ -55,11 +55,21 @@ from kvmesh.transport.limits import KEY_BYTES
 KEEP_S: Final = 600.0
 """How long a retention hint keeps a prompt for its conversation's next turn. 98 % of next turns arrive within 20
 minutes."""
+TAIL_TOKENS: Final = 128
+"""The mean length of a tail, with the connector's chunks of 256 tokens. A trace's chunks may be longer."""
+BLOCK_TOKENS: Final = 16
+"""vLLM's block size on a GPU. A tail has only whole blocks."""
 
 
 def _key_of(trace_id: int) -> bytes:
     """A key whose first bytes look random, as those of a hash do. The factor is odd, so keys are unique."""
     return (trace_id * 0x9E3779B97F4A7C15 % (1 << 8 * KEY_BYTES)).to_bytes(KEY_BYTES, "little")
+
+
+def _prompt_end(job: Job, machine: Machine) -> bytes:
+    """The key of a prompt's last whole chunk. A trace may also name a partial one, which no later turn repeats."""
+    whole = job.keys[: job.request.input_length // machine.chunk_tokens]
+    return whole[-1] if whole else b""
 
 
 Policy = Callable[["Replay", Job], Cost]
@@ -202,6 +212,7 @@ class Replay:
         # The simulated engines have no cache for the chunks beyond the node's capacity.
         job.sent.prompt = prompt._replace(keys=keys[: self._capacity_chunks])
         node.account.add(job.sent, self.now)
+        node.store.touch(keys)  # the engine's lookup
         node.waiting.append(job)
         self._run_queue(node)
 
@@ -215,6 +226,7 @@ class Replay:
                 node.store.retention.used(job.keys)
                 job.have = len(node.store.lease_all(job, job.keys[: node.store.prefix_length(job.keys)], self.now))
                 self._local += job.have
+                node.store.order.chains.note_prompt_end(_prompt_end(job, self.machine))
                 node.disk.asked(job.keys)
                 if self._fetch(node, job):
                     continue
@@ -304,6 +316,7 @@ class Replay:
 
     def _done(self, node: Node, job: Job) -> None:
         node.store.retention.sweep(self.now)
+        self._store_tail(node, job)
         if job.keeps:
             node.store.retention.keep(job.keys, Keep(self.now + KEEP_S, until_used=True))
             for key in job.keys:
@@ -332,6 +345,22 @@ class Replay:
             if store.reserve(job, key, job.space_id, size_bytes, parent=parent) >= 0:
                 store.commit(job, key, 0)
         store.touch(job.keys[:upto])
+
+    def _store_tail(self, node: Node, job: Job) -> None:
+        store = node.store
+        machine = self.machine
+        parent = job.keys[-1]
+        rest_tokens = (job.request.input_length + job.request.output_length) % machine.chunk_tokens
+        if rest_tokens < BLOCK_TOKENS or store.get(parent) is None:
+            return
+
+        key = _key_of(-1 - next(self._numbers))
+        size_bytes = ceil(machine.chunk_bytes * min(TAIL_TOKENS / machine.chunk_tokens, 1 / 2))
+        store.add_owner(job)
+        if store.reserve(job, key, job.space_id, size_bytes, parent=parent, expires_s=self.now + TAIL_TTL_S) >= 0:
+            store.commit(job, key, 0)
+            store.touch([key])
+        store.drop_owner(job)
 
     def _clock(self) -> float:
         return self.now

@@ -285,3 +285,10 @@ def test_simulated_node_reports_memory_pressure_when_it_recomputes_evicted_chunk
     run = Replay(1, room, MACHINE, POLICIES["kvmesh"], Random(1))
     run.run(requests(*((at_s, [*range(at_s % 4 * 10, at_s % 4 * 10 + 8)]) for at_s in range(20))))
     assert (run.nodes["n1"].load.evicted_share > 0.5) == is_short
+
+
+@pytest.mark.parametrize(("output_tokens", "hit_chunks"), [(10, 2), (50, 1)], ids=["no whole block", "a tail"])
+def test_tails_take_memory(output_tokens, hit_chunks):
+    trace = requests((0, [1, 2]), (10, [3, 4]), (20, [1, 2]))
+    trace[1].output_length = output_tokens
+    assert replayed(trace, nodes=1, room=4)["hit_rate"] == hit_chunks / 6
