@@ -18,13 +18,14 @@ LINKS := $(CURDIR)/build/links
 SOURCE_TESTS := $(addprefix tests/mesh/engines/,test_engine_names.py test_format_variables.py vllm/test_request_inputs.py)
 VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py test_families.py \
-	test_real_config.py test_real_sizes.py test_workers.py) tests/mesh/prompts/test_against_vllm.py $(SOURCE_TESTS)
+	test_real_config.py test_real_sizes.py test_workers.py test_gpu_states.py) \
+	tests/mesh/prompts/test_against_vllm.py $(SOURCE_TESTS)
 SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py \
 	tests/mesh/engines/test_engine_names.py
 
 .PHONY: help setup links demo demo-conda hosts test test-all test-long test-exclusive coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
 	test-newest test-newest-transformers test-newest-vllm test-newest-sglang test-releases \
-	test-clients test-helm test-workflows test-kubernetes test-ray test-model test-image version image dist manifests nightly check docs sim fuzz \
+	test-clients test-helm test-workflows test-kubernetes test-ray test-model test-steady test-image version image dist manifests nightly check docs sim fuzz \
 	soak bench bench-serving clean distclean
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -176,6 +177,9 @@ test-model: $(MADE)/dev $(MADE)/package ## the cluster's model test with 300 exa
 	@$(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py -k "not random_operations" $(ARGS)
 	@KVMESH_MODEL_EXAMPLES=150 $(BIN)/python -m pytest -v -n 2 tests/mesh/tiers/test_cluster_model.py \
 		-k random_operations $(ARGS)
+
+test-steady: $(MADE)/dev $(MADE)/package ## conversations in full caches: 20 seeds, and with each cure undone
+	@KVMESH_STEADY_LONG=1 $(BIN)/python -m pytest -q -n 2 tests/steady $(ARGS)
 
 nightly: $(MADE)/venv ## what takes too long for each change; ARGS=--failed repeats only the parts that failed
 	@$(BIN)/python -m tests.nightly $(ARGS)

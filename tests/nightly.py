@@ -44,6 +44,7 @@ def make(target: str, *arguments: str) -> list[str]:
 PARTS = {
     "coverage": Part(make("coverage")),
     "model": Part(make("test-model")),
+    "steady": Part(make("test-steady")),
     "demo-conda": Part(make("demo-conda")),
     "vllm": Part(make("test-vllm", *(f"--ignore={path}" for path in HYBRID_TESTS), "tests/vllm")),
     "vllm-hybrid": Part(make("test-vllm", *HYBRID_TESTS)),

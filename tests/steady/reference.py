@@ -1,0 +1,33 @@
+"""The steady-state test's reference: a plain LRU cache. It shares no code with the store."""
+
+from collections import OrderedDict
+
+PAGE = 4096
+
+
+class PlainLru:
+    def __init__(self, capacity_bytes):
+        self._capacity_bytes = capacity_bytes
+        self._sizes = OrderedDict()
+        self._used_bytes = 0
+
+    def __contains__(self, key):
+        return key in self._sizes
+
+    def put(self, key, size_bytes):
+        self.remove([key])
+        self._sizes[key] = -(-size_bytes // PAGE) * PAGE
+        self._used_bytes += self._sizes[key]
+
+        while self._used_bytes > self._capacity_bytes:
+            self._used_bytes -= self._sizes.popitem(last=False)[1]
+
+    def use(self, keys):
+        """The first of `keys` becomes the most recent."""
+        for key in reversed(keys):
+            if key in self._sizes:
+                self._sizes.move_to_end(key)
+
+    def remove(self, keys):
+        for key in keys:
+            self._used_bytes -= self._sizes.pop(key, 0)

@@ -1,0 +1,92 @@
+"""A hit that was possible happens: conversations on three hosts, until each host's memory has turned over five times.
+
+1. No needless miss. A turn hits at least as far as in a plain LRU with 0.7 of the memory of its conversation's host.
+   Under quotas, each tenant has such an LRU with 0.7 of its quota. With retention hints, ``--keep-share`` comes off
+   the memory first.
+2. No hole. No chunk of full attention is evicted before a chunk that continues it, and no put is refused.
+3. Memories add up. The copy that a conversation has left behind, or ended with ``keep_s: 0``, goes before last copies.
+4. A long conversation keeps recent or retains at most 1.5 times the bytes of its hit. Its label is on all its chunks.
+5. Without retention hints, an engine saves about what it has computed.
+
+``make test-steady`` runs 20 seeds, and undoes each cure in turn.
+"""
+
+import contextlib
+import os
+
+import pytest
+
+from kvmesh.keys.request_chain import RequestChain
+from kvmesh.store.room import RoomMaker
+from tests.mesh.conftest import agents
+from tests.mesh.engines.vllm.pair import patient
+from tests.steady.hosts import Setup
+from tests.steady.traffic import BrokenRuleError, Traffic
+
+__all__ = ["agents", "patient"]
+
+pytestmark = [pytest.mark.long, pytest.mark.virtual_time, pytest.mark.timeout(900)]
+
+IS_LONG_FORM = bool(os.environ.get("KVMESH_STEADY_LONG"))
+FULL = Setup()
+WINDOWS = Setup("windows")
+HINTS = Setup("states", has_hints=True)
+SMALL_MEMORY = Setup(gpu_share=6, memory_tokens=90_000, one_off_share=0.05)
+AT_TP_1 = [
+    FULL,
+    Setup("windows", has_tenants=True, has_hints=True, gpu_share=2),
+    HINTS,
+    SMALL_MEMORY,
+    WINDOWS,
+    Setup(has_hints=True, gpu_share=2),
+    Setup(gpu_share=2),
+]
+FEWER = {"memory_tokens": 160_000, "conversations": 3, "one_off_share": 0.35}
+AT_TP_8 = [
+    Setup("full", 8, has_tenants=True, has_hints=True, **FEWER),
+    Setup("windows", 8, **FEWER),
+    Setup("states", 8, has_tenants=True, gpu_share=2, **FEWER),
+]
+SETUPS = [*AT_TP_1, *AT_TP_8, *AT_TP_1, *AT_TP_1[:3]]
+"""By seed. Every pair of model, TP size, tenants, hints and GPU size occurs. The short form has the first two."""
+
+SCHEDULER = "kvmesh.engines.vllm.scheduler"
+UNDONE = {
+    "compaction": (FULL, "hole", "kvmesh.store.room.RoomMaker._compact", RoomMaker._evict_window),
+    "short branches, moved": (FULL, "a moved one", "kvmesh.store.chains.BRANCH_SHARE_MAX", 1e-9),
+    "short branches, finished": (HINTS, "do not add up", "kvmesh.store.chains.BRANCH_SHARE_MAX", 1e-9),
+    "hints end with a move": (HINTS, "do not add up", "kvmesh.tiers.hints.TURNS_MAX", 0),
+    "lookups are uses": (FULL, "needless miss", f"{SCHEDULER}.lookups.LookupClient._use", lambda *_: None),
+    "superseding": (
+        WINDOWS,
+        "superseded|needless miss",
+        f"{SCHEDULER}.checkpoints.Checkpoints.chain",
+        lambda _self, _cache, keys, _live: RequestChain(keys),
+    ),
+    "unlinked checkpoints": (WINDOWS, "superseded", "kvmesh.tiers.held_chunks.HeldChunks._link", lambda *_: None),
+    "limited resaves": (SMALL_MEMORY, "saved again", "kvmesh.engines.resaves.ResaveLimit.allows", lambda *_: True),
+}
+"""For each cure: a setup that needs it, the rule that breaks without it, and the patch that undoes it."""
+
+
+def run(agents, setup, seed):
+    with contextlib.closing(Traffic(agents, setup, seed)) as traffic:
+        traffic.run()
+    return traffic.counts
+
+
+@pytest.mark.parametrize("seed", range(len(SETUPS) if IS_LONG_FORM else 2))
+def test_full_cache_keeps_live_conversations(agents, seed):
+    counts = run(agents, SETUPS[seed], seed)
+
+    assert all(counts[what] for what in ("promised loads", "moves", "queued", "forks")), counts
+
+
+@pytest.mark.skipif(not IS_LONG_FORM, reason="make test-steady")
+@pytest.mark.parametrize("cure", UNDONE)
+def test_a_rule_breaks_without_each_cure(agents, monkeypatch, cure):
+    setup, rule, target, replacement = UNDONE[cure]
+    monkeypatch.setattr(target, replacement)
+
+    with pytest.raises(BrokenRuleError, match=rule):
+        run(agents, setup, SETUPS.index(setup))

@@ -1,0 +1,303 @@
+"""Seeded conversations on three hosts with full memory. Each turn is checked against the rules in `test_steady_state`.
+
+One request runs at a time, every `TICK_S` of virtual time, so a host's memory turns over in a few minutes.
+"""
+
+import asyncio
+import heapq
+import itertools
+import random
+import time
+from collections import Counter
+from dataclasses import dataclass, field
+
+from kvmesh.keys.namespace import salted
+from kvmesh.store.label_table import label_set
+from tests.steady.hosts import Host, PromptKeys
+from tests.support.long_engine import CHUNK, text
+
+TICK_S = 3.0
+TURNOVERS = 5
+TURNS_MAX = 40
+LONG_TOKENS = 50_000
+SYSTEM_PROMPT = text(3000, seed=0)
+THINK = [7, 8, 9]
+"""The end of each prompt. A turn that drops its thinking does not repeat it."""
+
+
+class BrokenRuleError(AssertionError):
+    pass
+
+
+def require(is_kept, message):
+    if not is_kept:
+        raise BrokenRuleError(message)
+
+
+@dataclass(eq=False)
+class Conversation:
+    history: list
+    turns_left: int
+    home: Host
+    """Where its last turn ran."""
+    quota: str = ""
+    tenant: str = ""
+    label: str = ""
+    is_retained: bool = False
+    is_one_off: bool = False
+    shared_tokens: int = len(SYSTEM_PROMPT)
+    """How much of it other conversations may have, too."""
+    reusable: dict = field(default_factory=dict)
+    """By host, how many tokens of `history` it has computed or loaded."""
+    keys: PromptKeys | None = None
+
+    @property
+    def first_own_chunk(self):
+        """From here on, each dropped response with its tails is less than a quarter of the unshared prefix."""
+        return self.shared_tokens // CHUNK + 20
+
+
+class Traffic:
+    def __init__(self, agents, setup, seed):
+        self.counts = Counter()
+        self.hosts = []
+        self._agents = agents
+        self._setup = setup
+        self._rng = random.Random(seed)
+        self._tenants = {}
+        self._live = []
+        self._one_off_keys = set()
+        self._unwanted = {}
+        """By host and conversation: the chunks that must go before any last copy."""
+
+        self._tick = 0
+        self._events = []
+        self._numbers = itertools.count()
+        for name in "abc":
+            self.hosts.append(Host(agents, name, setup, tuple(host.name for host in self.hosts), self._tenants))
+        for host in self.hosts:
+            agents.wait_alive(host.agent, *"abc")
+
+    def close(self):
+        for host in self.hosts:
+            host.engine.close()
+
+    def run(self):
+        self._begin(self._new_conversation(30_000, TURNS_MAX))
+        while not self._is_done():
+            while len(self._live) < self._setup.conversations:
+                self._begin(self._fork() or self._new_conversation(self._rng.randrange(5000, 30_000), self._turns()))
+
+            if self._rng.random() < self._setup.one_off_share:
+                self._arrive(self._one_off())
+            else:
+                self._tick, _, action, arguments = heapq.heappop(self._events)
+                action(*arguments)
+            self._agents.advance(TICK_S)
+
+    def _is_done(self):
+        least_bytes = min(host.counts["admitted_bytes"] for host in self.hosts)
+        return least_bytes >= TURNOVERS * self._setup.memory_bytes and self.counts["long turns"] >= 10
+
+    # --- what happens ------------------------------------------------------------------------------------------------
+    def _after(self, ticks, action, *arguments):
+        heapq.heappush(self._events, (self._tick + ticks, next(self._numbers), action, arguments))
+
+    def _text(self, tokens):
+        return text(tokens, self._rng.getrandbits(60))
+
+    def _turns(self):
+        return self._rng.choice([3, 8, 20, TURNS_MAX])
+
+    def _begin(self, conversation):
+        self._live.append(conversation)
+        self._after(0, self._arrive, conversation)
+
+    def _new_conversation(self, tokens, turns):
+        made = Conversation(SYSTEM_PROMPT + self._text(tokens), turns, self._rng.choice(self.hosts))
+        made.is_retained = self._setup.has_hints and self._rng.random() < 0.5
+        if self._setup.has_tenants:
+            made.quota = "chat"
+            made.tenant = salted("chat", f"user {self._rng.randrange(3)}")
+            made.label = f"ticket {next(self._numbers)}"
+        return made
+
+    def _one_off(self):
+        host = min(self.hosts, key=lambda host: host.counts["admitted_bytes"])
+        quota = self._rng.choice(["chat", "batch"]) if self._setup.has_tenants else ""
+        return Conversation(self._text(self._rng.randrange(10_000, 40_000)), 1, host, quota, quota, is_one_off=True)
+
+    def _fork(self):
+        origin = self._rng.choice(self._live)
+        if origin.keys is None or self._rng.random() < 0.5:
+            return None
+
+        tokens = self._rng.randrange(len(SYSTEM_PROMPT), min(len(origin.history) - 2000, 30_000))
+        origin.shared_tokens = max(origin.shared_tokens, tokens)
+        for host in self.hosts:
+            self._unwanted.pop((host, origin), None)
+
+        self.counts["forks"] += 1
+        history = origin.history[:tokens]
+        return Conversation(history, self._turns(), origin.home, origin.quota, origin.tenant, shared_tokens=tokens)
+
+    def _arrive(self, conversation):
+        rng = self._rng
+        moves = rng.random() < 0.2 and not conversation.is_one_off
+        host = rng.choice(self.hosts) if moves else conversation.home
+        prompt = conversation.history + self._text(rng.randrange(600, 1100)) + THINK
+        conversation.turns_left -= 1
+        self._unwanted.pop((host, conversation), None)
+
+        keys = PromptKeys(host.engine, conversation.tenant, prompt[:-1])
+        self._tenants.update(dict.fromkeys(keys.namespace_ids(), conversation.quota))
+        self._use(host, conversation, keys)
+
+        hint = {"label": conversation.label} if conversation.label else {}
+        if conversation.is_retained:
+            hint["keep_s"] = 600
+        if self._setup.has_hints and not conversation.turns_left and not conversation.is_one_off:
+            hint["keep_s"] = 0
+
+        response = self._text(rng.randrange(20, 500))
+        request = host.engine.enqueue(prompt, response=response, tenant=conversation.tenant, hint=hint)
+        self._settle()
+
+        if rng.random() < 0.08 and not conversation.is_one_off:
+            self.counts["queued"] += 1
+            host.queued[conversation] = keys
+            self._after(rng.randrange(10, 50), self._run_turn, conversation, host, request, keys)
+        else:
+            self._run_turn(conversation, host, request, keys)
+
+    def _run_turn(self, conversation, host, request, keys):
+        source = conversation.home
+        expected = keys.hit_in(source.references[conversation.quota])
+        host.queued.pop(conversation, None)
+        for waiting in host.queued.items():  # the engine repeats their lookups as it steps
+            self._use(host, *waiting)
+        self._use(host, conversation, keys, is_running=True)
+
+        began_s = time.monotonic()
+        host.engine.dequeue(request, host.gpu_hit(conversation, conversation.reusable.get(host, 0)))
+        host.engine.run(timeout_s=60)
+        self._settle()
+
+        hit = request.gpu_tokens + request.loaded_tokens
+        require(hit >= expected, f"needless miss: {hit} of {expected} tokens, from {source.name} on {host.name}")
+        self.counts["promised loads"] += expected > request.gpu_tokens + len(SYSTEM_PROMPT)
+        host.counts["computed_tokens"] += request.num_tokens - hit
+
+        conversation.keys = PromptKeys(host.engine, conversation.tenant, request.all_token_ids[:-1])
+        self._use(host, conversation, conversation.keys, is_running=True)
+        self._agents.do(lambda: self._check(host, conversation, began_s))
+
+        for other in set(self.hosts) - {host}:  # a checkpoint moves with its reader
+            other.references[conversation.quota].remove(keys.checkpoint(hit // CHUNK))
+        if host is not source and hit >= conversation.reusable.get(source, hit + CHUNK) // CHUNK * CHUNK:
+            self.counts["moves"] += 1
+            self._unwanted[source, conversation] = keys.attention(conversation.first_own_chunk, hit // CHUNK)
+        self._continue(conversation, host, request)
+
+    def _continue(self, conversation, host, request):
+        rng = self._rng
+        conversation.home = host
+        host.cache_on_gpu(conversation, request.num_tokens)
+        if rng.random() < 0.3:
+            conversation.history = request.all_token_ids[: request.num_prompt_tokens - len(THINK)]
+            conversation.reusable[host] = len(conversation.history)
+        else:
+            conversation.history = request.all_token_ids
+            conversation.reusable[host] = len(conversation.history) - 1
+
+        if conversation.is_one_off:
+            self._one_off_keys.update(conversation.keys.attention())
+        elif conversation.turns_left:
+            self._after(rng.randrange(20, 80) if rng.random() < 0.1 else rng.randrange(6), self._arrive, conversation)
+        else:
+            self._end(conversation)
+
+    def _end(self, conversation):
+        self._live.remove(conversation)
+        for host in self.hosts:
+            self._unwanted.pop((host, conversation), None)
+        if not self._setup.has_hints:
+            return
+
+        self.counts["finished"] += 1
+        keys = conversation.keys
+        self._unwanted[conversation.home, conversation] = keys.attention(conversation.first_own_chunk)
+        for host in self.hosts:
+            needed = {key for one in self._live if one.keys and one.home is host for key in one.keys.attention()}
+            host.references[conversation.quota].remove(set(keys.attention()) - needed)
+
+    def _use(self, host, conversation, keys, *, is_running=False):
+        """Tell the host's reference what a request needs."""
+        reference = host.references[conversation.quota]
+        chunks = keys.hit_in(host.store.order.chunks) // CHUNK
+        interval = host.engine.planner._checkpoints.interval
+        periodic = range(interval, chunks, interval) if is_running else ()
+
+        checkpoints = [key for end in (chunks, *periodic) for key in keys.checkpoint(end)]
+        needed = keys.attention() + checkpoints + keys.checkpoint(keys.hit_in(reference) // CHUNK)
+        reference.use(needed)
+
+        # With the smaller reference as its cache, the engine would save the chunks that only the agent still has.
+        for chunk in filter(None, map(host.store.get, reversed(needed))):
+            reference.put(chunk.key, chunk.size_bytes)
+
+    def _settle(self):
+        """Wait until nothing is in flight, and every index is current."""
+
+        def is_settled():
+            if not all(host.is_quiet() for host in self.hosts):
+                return False
+            maps = [host.agent.node.discovery.map.summary() for host in self.hosts]
+            return len({frozenset((node.name, node.seq) for node in one.nodes) for one in maps}) == 1
+
+        async def settle():
+            while not is_settled():  # noqa: ASYNC110 - threads change the condition
+                await asyncio.sleep(0.001)
+
+        self._agents.run(settle())
+
+    # --- the rules ---------------------------------------------------------------------------------------------------
+    def _check(self, host, conversation, began_s):
+        require(not host.holes, f"hole: {len(host.holes)} chunks have lost their parent")
+        require(not host.store.stats().refused, "hole: a put was refused")
+
+        self._check_unwanted(host)
+        self._check_bytes(host, conversation, began_s)
+
+        saved_tokens = host.counts["saved_chunks"] * CHUNK / self._setup.tp
+        allowed_tokens = 1.25 * host.counts["computed_tokens"] + self._setup.memory_tokens
+        require(self._setup.has_hints or saved_tokens <= allowed_tokens, f"saved again: {saved_tokens} tokens")
+
+    def _check_unwanted(self, host):
+        """One-off prompts stand for last copies: they are evicted in plain LRU order."""
+        has_lost_last_copy = not self._one_off_keys.isdisjoint(host.evicted)
+        host.evicted.clear()
+
+        for (holder, conversation), keys in list(self._unwanted.items()):
+            if holder is not host:
+                continue
+            is_replaced = conversation not in self._live or all(map(conversation.home.store.get, keys))
+            left = sum(host.store.get(key) is not None for key in keys) if is_replaced else 0
+            what = "moved" if conversation in self._live else "finished"
+            require(not (left and has_lost_last_copy), f"memories do not add up: {left} chunks of a {what} one stay")
+            if not left:
+                del self._unwanted[holder, conversation]
+
+    def _check_bytes(self, host, conversation, began_s):
+        keys = conversation.keys
+        held = list(filter(None, map(host.store.get, itertools.chain(*keys.chains.values()))))
+        if conversation.label:
+            wanted = label_set(conversation.label)
+            labels = host.store.retention.labels.sets
+            require(all(labels.get(chunk.key, 0) & wanted == wanted for chunk in held), "a chunk lacks its label")
+
+        if keys.chunks * CHUNK >= LONG_TOKENS:
+            self.counts["long turns"] += 1
+            recent_bytes = sum(chunk.size_bytes for chunk in held if chunk.used_s >= began_s or chunk.is_kept)
+            ratio = recent_bytes / keys.hit_bytes()
+            require(ratio <= 1.5, f"superseded checkpoints: {ratio:.2f} times the hit stay recent")
