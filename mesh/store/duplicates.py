@@ -36,6 +36,8 @@ class _PeerRead(NamedTuple):
     ignored_holders: int
     """A bitmask of the nodes that cannot be the reader."""
     at_s: float
+    covers_children: bool = True
+    """False for a prefix that the reader had before. Its other children are other conversations."""
 
 
 class Duplicates:
@@ -130,7 +132,8 @@ class Duplicates:
         read_s = self._peer_reads[chunk.key].at_s
         if readers and neighbour.used_s <= read_s and not self.is_duplicate(neighbour):
             # Apart from the reader, a node that holds the chunk now may be about to evict it for the same reason.
-            self._peer_reads[neighbour.key] = _PeerRead(self._holders(neighbour.key) & ~readers, read_s)
+            others = self._holders(neighbour.key) & ~readers
+            self._peer_reads[neighbour.key] = _PeerRead(others, read_s, neighbour.parent == chunk.key)
 
     def _last_duplicate(self, start: Chunk) -> Chunk:
         """Follow a candidate's chain as far as its reader has it. That end replaces the candidate."""
@@ -145,7 +148,8 @@ class Duplicates:
 
     def _duplicate_child(self, chunk: Chunk) -> Chunk | None:
         for child in islice(self._chains.children(chunk.key), BRANCH_CHUNKS_MAX):
-            self._extend_read(chunk, child)
+            if self._peer_reads[chunk.key].covers_children:
+                self._extend_read(chunk, child)
             if self.is_duplicate(child):
                 return child
         return None

@@ -123,3 +123,10 @@ def test_short_branch_goes_with_its_duplicate_once_the_reader_has_stopped(after_
     node.read([*CHAIN, 14], reader_has=[*CHAIN, 14])
     node.now += after_s
     assert node.next_victims(1) == [victim]
+
+
+def test_move_of_one_conversation_does_not_evict_another_of_which_the_reader_has_a_second_copy():
+    node = Node(pages=7)
+    node.put([21], parent=11)
+    node.read(CHAIN[1:], reader_has=[*CHAIN, 21])
+    assert node.next_victims() == [13, 12, 3]
