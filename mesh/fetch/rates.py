@@ -18,6 +18,9 @@ A path that looks slow is avoided, so no sample corrects a wrong rate. And a con
 process makes one sample far too slow. So the average is *unconfirmed* until a sample agrees with it. If it is
 still unconfirmed after `RATE_LAPSE_S`, the faster of the two disagreeing values is used; a lone sample is ignored.
 
+Routers need an estimate without trying. So the last *confirmed* rate is kept for them until a newer one replaces it,
+from a fetch or from a probe (`kvmesh.node.link_probe`). Fetches do not use it.
+
 A lapse says little about the bandwidth. Most often the peer was stopped or away, and is soon back. So it does not
 change the average. The path counts as slow for `RATE_LAPSE_S`, and for twice as long if another lapse follows. As soon
 as data arrives without delay, the average applies again.
@@ -28,6 +31,7 @@ Bounded: `RATE_PATHS_MAX` paths; the least recently used one is removed first. S
 
 from __future__ import annotations
 
+import math
 from typing import Any, Final, NamedTuple, Self
 
 from kvmesh.transport.bounded import BoundedDict
@@ -72,6 +76,8 @@ class _PathState:
         "active",
         "best_s_per_byte",
         "bytes",
+        "confirmed_at",
+        "confirmed_bytes_per_s",
         "first",
         "lapse_s_per_byte",
         "lapse_until",
@@ -89,6 +95,8 @@ class _PathState:
         """The estimate used once the last sample is `RATE_LAPSE_S` old: the average if that sample agreed with it,
         otherwise the faster of the two. None after only one sample."""
         self.sampled_at = 0.0
+        self.confirmed_bytes_per_s: float | None = None
+        self.confirmed_at = -math.inf
         self.rtt_s: float | None = None
         self.active = 0
         self.window_at = 0.0
@@ -174,6 +182,18 @@ class Rates:
         if not state.active:
             state.first = 0.0
 
+    def confirm(self, path: PeerPath, bytes_per_s: float, now: float) -> None:
+        """Record the result of a probe."""
+        state = self._paths.get(path) or _PathState()
+        self._paths.put(path, state)
+        state.confirmed_bytes_per_s = bytes_per_s
+        state.confirmed_at = now
+
+    def confirmed_at(self, path: PeerPath) -> float:
+        """When a path's rate was last confirmed; -inf if never."""
+        state = self._paths.get(path)
+        return -math.inf if state is None else state.confirmed_at
+
     # --- estimates for plans -----------------------------------------------------------------------------------------
     def bytes_per_s(self, path: PeerPath, now: float) -> float | None:
         """The rate of all reads on the path together; None if it is unknown, or too old."""
@@ -208,6 +228,8 @@ class Rates:
                 "backend": path.backend,
                 "tier": path.tier or "ram",
                 "bytes_per_s": self.bytes_per_s(path, now),
+                "confirmed_bytes_per_s": state.confirmed_bytes_per_s,
+                "confirmed_age_s": None if state.confirmed_bytes_per_s is None else now - state.confirmed_at,
                 "rtt_s": state.rtt_s,
                 "age_s": now - state.sampled_at if state.s_per_byte is not None else None,
                 "reads": state.active,
@@ -236,6 +258,8 @@ class Rates:
             state.s_per_byte = old + RATE_NEW_SHARE * (s_per_byte - old)
             fast, slow = sorted((old, s_per_byte))
             state.best_s_per_byte = state.s_per_byte if slow <= RATE_AGREES_FACTOR * fast else fast
+            state.confirmed_bytes_per_s = 1 / state.best_s_per_byte
+            state.confirmed_at = now
 
         state.sampled_at = now
         state.window_at = now

@@ -469,6 +469,7 @@ def _start_tasks(agent: Agent) -> list[asyncio.Task[None]]:
     ]
     if not agent.settings.is_cache_node:
         tasks.append(supervised_task("spilling", agent.spiller.run))
+        tasks.append(supervised_task("probing links", agent.network.link_probe.run))
     return tasks
 
 

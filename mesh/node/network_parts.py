@@ -22,6 +22,7 @@ from kvmesh.limits import PREFETCH_DEADLINE_DEFAULT_S
 from kvmesh.node.adoption import Adopter
 from kvmesh.node.drain import Drain
 from kvmesh.node.leaving import Leaving
+from kvmesh.node.link_probe import LinkProbe
 from kvmesh.node.process import MeshProcess
 from kvmesh.node.spill import Spiller
 from kvmesh.node.write_through import WriteThrough
@@ -86,6 +87,7 @@ class NetworkParts:
         self.leaving = Leaving(store, disk, self.fetcher, self.adopter, new_drain, held.hottest)
         self.leaving.on_draining = held.handovers.drain
         self.spiller = Spiller(store, held, discovery, transport.call, catalog.description)
+        self.link_probe = LinkProbe(discovery, transport, store, arena, self.fetcher.reads.rates, self._wants_probe)
 
     def has_old_peers(self) -> bool:
         """Whether any agent is too old to understand salted namespaces that are published as links to their base."""
@@ -116,6 +118,12 @@ class NetworkParts:
             if reached is not None:
                 path["backend"] = self.node.transport.came_by(reached[0])
         return paths
+
+    def _wants_probe(self) -> bool:
+        """Only routers use the result, and a fetch in progress would distort it."""
+        members = self.node.discovery.members()
+        has_router = any(member.role == "router" and member.state == "alive" for member in members)
+        return has_router and not self.fetcher.flights and not self.fetcher.is_closed
 
     def _reach(self, name: str) -> tuple[str, float | None] | None:
         """See `kvmesh.fetch.survey.Reach`. This node's own disks count as a holder, too."""

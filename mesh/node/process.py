@@ -43,6 +43,7 @@ from kvmesh.protocol.queries import (
     DRAIN_FEATURE,
     HANDOVER_FEATURE,
     LABELS_FEATURE,
+    PROBE_FEATURE,
     PROMPTS_FEATURE,
     PURGE_FEATURE,
     QUOTAS_META,
@@ -248,6 +249,7 @@ def _member_meta(bind: str, settings: NodeSettings) -> dict[str, str]:
         SIGNALS_FEATURE,
         SETS_FEATURE,
         PROMPTS_FEATURE,
+        PROBE_FEATURE,
     )
     meta = host_facts().to_meta() | _security_meta(bind, settings)
     meta |= {"version": __version__, PURGE_FEATURE: "1", FEATURES: ",".join(features)}

@@ -40,6 +40,10 @@ LABELS_FEATURE: Final = "labels"
 """Feature flag: the node accepts `LabelsQuery` and `RosterQuery`."""
 PROMPTS_FEATURE: Final = "prompts"
 """Feature flag: the node accepts `PromptListQuery`, `PromptKeysQuery`, `PromptBreakQuery` and `CopyPromptQuery`."""
+PROBE_FEATURE: Final = "probe"
+"""Feature flag: the node accepts `ProbeQuery`."""
+PROBE_BYTES_MAX: Final = 32 << 20
+PROBE_CHUNKS_MAX: Final = 256
 DISKS_META: Final = "disks"
 """The metadata key under which an agent with `LABELS_FEATURE` advertises its number of disks."""
 CACHE_META: Final = "cache"
@@ -374,6 +378,26 @@ class PromptBreakQuery(_Query, frozen=True, tag="prompt_break"):
     lost_tokens: Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]
 
 
+class ProbeQuery(_Query, frozen=True, tag="probe"):
+    """Name chunks in memory that the sender may read to measure the link: at most `size_bytes`, or else one chunk."""
+
+    size_bytes: Annotated[int, msgspec.Meta(gt=0, le=PROBE_BYTES_MAX)]
+
+
+class ProbeAnswer(msgspec.Struct):
+    """The response to a `ProbeQuery`: the key and the size of each chunk."""
+
+    chunks: Annotated[
+        list[
+            tuple[
+                Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)],
+                Annotated[int, msgspec.Meta(gt=0)],
+            ]
+        ],
+        msgspec.Meta(max_length=PROBE_CHUNKS_MAX),
+    ]
+
+
 class PromptListQuery(_Query, frozen=True, tag="prompt_list"):
     """List the prompts that this agent's engines have reported since sequence number `seq`. Returns a `PromptList`."""
 
@@ -491,6 +515,7 @@ ClusterQuery = (
     | CopySessionQuery
     | CopyPromptQuery
     | PromptBreakQuery
+    | ProbeQuery
     | PromptListQuery
     | PromptKeysQuery
     | DrainQuery

@@ -6,13 +6,16 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from kvmesh.discovery import Discovery
 from kvmesh.disk import OWN_DISK
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, NodeUsage
 from kvmesh.routing.node_load import NodeLoad
+
+DISK_RATE_KEPT_S: Final = 600.0
+"""No probe measures a disk. So its rate expires, or routers would avoid a disk that was slow once for ever."""
 
 
 class AgentReports:
@@ -26,7 +29,7 @@ class AgentReports:
     def load(self) -> NodeLoad:
         """The load of this node's engines, and its read bandwidth from each peer."""
         paths = self.paths(with_peer_disks=False)  # a peer's disk bandwidth is not that of its memory
-        rates = {peer: path["bytes_per_s"] for peer, path in paths.items() if path["bytes_per_s"]}
+        rates = {peer: rate for peer, path in paths.items() if (rate := _rate_for_routers(path))}
 
         is_draining = self.local.held.handovers.is_draining
         load = self.local.engines.load(time.monotonic(), rates, is_draining=is_draining)
@@ -101,5 +104,13 @@ class AgentReports:
         return {path["peer"]: path for path in sorted(paths, key=_newest_last)}
 
 
+def _rate_for_routers(path: dict[str, Any]) -> float | None:
+    confirmed: float | None = path["confirmed_bytes_per_s"]
+    if confirmed and path["peer"] == OWN_DISK and path["confirmed_age_s"] > DISK_RATE_KEPT_S:
+        confirmed = None
+    return path["bytes_per_s"] or confirmed
+
+
 def _newest_last(path: dict[str, Any]) -> float:
-    return -math.inf if path["age_s"] is None else -float(path["age_s"])
+    ages_s = (float(age_s) for age_s in (path["age_s"], path["confirmed_age_s"]) if age_s is not None)
+    return -min(ages_s, default=math.inf)

@@ -37,6 +37,7 @@ ImmediateCommand = (
     queries.CopySessionQuery
     | queries.CopyPromptQuery
     | queries.PromptBreakQuery
+    | queries.ProbeQuery
     | queries.PromptListQuery
     | queries.PromptKeysQuery
     | queries.PrefetchQuery
@@ -70,6 +71,8 @@ class NodeCommands:
             case queries.PromptBreakQuery():
                 local.prompts.note_break(query.tag, PrefixLoss(query.cause, query.lost_tokens))
                 return {}
+            case queries.ProbeQuery():
+                return local.held.peer_reads.offer_for_probe(query.size_bytes)
             case queries.PromptListQuery():
                 return local.prompts.listed_since(query.seq, time.monotonic())
             case queries.PromptKeysQuery():

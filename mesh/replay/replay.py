@@ -305,8 +305,8 @@ class Replay:
             self._by_tenant[job.request.tenant].update(blocks=len(job.keys), hits=job.have)
 
         evicted = sum(1 for _ in takewhile(self._map.departure, job.keys[job.have :]))
-        node.pressure.add(len(job.keys) - job.have, evicted)
-        node.load.evicted_share = node.pressure.evicted_share
+        node.pressure.add(len(job.keys) - job.have, evicted, self.now)
+        node.load.evicted_share = node.pressure.evicted_share(self.now)
 
         self._store(node, job, len(job.keys))
         node.store.drop_owner(job)

@@ -187,7 +187,7 @@ class EngineLoads:
             reports=reports,
             statuses=self._statuses(now, default_url),
             sets=tuple(sets),
-            evicted_share=self.pressure.evicted_share,
+            evicted_share=self.pressure.evicted_share(now),
         )
 
     def endpoint_of(self, engine: ProcessId, now: float) -> tuple[str, int]:

@@ -80,7 +80,7 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
     context.usage.count_request(record, keys, wanted, rate or context.engines.rate(now), served_as)
     if kind == "request":
         context.tenants.count_request(wanted.space_id, tokens)
-        context.engines.pressure.add(len(keys) - found, _evicted_chunks(misses))
+        context.engines.pressure.add(len(keys) - found, _evicted_chunks(misses), now)
     return found
 
 

@@ -170,7 +170,7 @@ class HeldChunks:
     def read_by_peer(self, key: bytes) -> None:
         """Record that a peer begins to read a chunk."""
         purpose = self.peer_reads.purpose_of(key)
-        if purpose != "second copy":
+        if purpose not in ("second copy", "probe"):
             self._store.order.duplicates.read_by_peer(key)
         if purpose == "request":
             self._hints.next_turn([key])

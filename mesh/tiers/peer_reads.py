@@ -7,8 +7,11 @@ works whatever the reader's release and transport. Runs on the agent's event loo
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
+from operator import attrgetter
 from typing import Final, Literal
 
+from kvmesh.protocol.queries import PROBE_CHUNKS_MAX, ProbeAnswer
 from kvmesh.store.store import Store
 from kvmesh.transport.bounded import BoundedDict
 
@@ -16,27 +19,42 @@ EXPECTED_MAX: Final = 1 << 18
 """The maximum number of expected reads: enough for eight handovers of a million tokens at TP 8. If an entry has been
 dropped, the read counts as a request, which costs a disk write."""
 
-Purpose = Literal["request", "handover", "move", "second copy"]
+Purpose = Literal["request", "handover", "move", "second copy", "probe"]
 
 
 class PeerReads:
-    """Tracks the peer reads that this node expects for a handover, a move or a second copy."""
+    """Tracks the peer reads that this node expects for a handover, a move, a second copy or a link probe."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._expected: BoundedDict[bytes, Purpose] = BoundedDict(EXPECTED_MAX)
 
     def expect(self, keys: Iterable[bytes], purpose: Purpose) -> None:
-        """Set the purpose of later reads of these chunks. A handover applies only to the next read."""
+        """Set the purpose of later reads of these chunks. A handover or probe applies only to the next read."""
         for key in keys:
             if purpose == "request":
                 self._expected.pop(key, None)
             else:
                 self._expected.put(key, purpose)
 
+    def offer_for_probe(self, size_bytes: int) -> ProbeAnswer:
+        """Answer a `ProbeQuery`. It prefers large chunks, since a fetch has few tails."""
+        newest = islice(reversed(self._store.order.chunks.values()), PROBE_CHUNKS_MAX)
+        usable = (chunk for chunk in newest if not chunk.whole and self._expected.get(chunk.key, "probe") == "probe")
+
+        offered: list[tuple[bytes, int]] = []
+        for chunk in sorted(usable, key=attrgetter("size_bytes"), reverse=True):
+            size_bytes -= chunk.size_bytes
+            if size_bytes < 0 and offered:
+                break
+            offered.append((bytes(chunk.key), chunk.size_bytes))
+
+        self.expect((key for key, _ in offered), "probe")
+        return ProbeAnswer(offered)
+
     def purpose_of(self, key: bytes) -> Purpose:
         """Why a peer reads the chunk `key`. Call it once for each read."""
         purpose = self._expected.get(key, "request")
-        if purpose == "handover":
+        if purpose in ("handover", "probe"):
             del self._expected[key]
         return "move" if self._store.is_draining else purpose

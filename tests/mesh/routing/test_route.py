@@ -222,7 +222,8 @@ def test_load_report_gives_a_peers_memory_bandwidth_not_its_disk_bandwidth(
 ) -> None:
     handler = agents.start("a").node.queries.reports
     rows = [("b", "ram", 9e9, 2.0), ("b", "disk", 1e8, 1.0), (OWN_DISK, "disk", 2e8, 1.0)]
-    paths = [dict(zip(("peer", "tier", "bytes_per_s", "age_s"), row, strict=True)) for row in rows]
+    unconfirmed = {"confirmed_bytes_per_s": None, "confirmed_age_s": None}
+    paths = [dict(zip(("peer", "tier", "bytes_per_s", "age_s"), row, strict=True)) | unconfirmed for row in rows]
     monkeypatch.setattr(handler, "local", handler.local._replace(paths=lambda: paths))
     assert agents.do(handler.load).paths == {"b": 9e9, OWN_DISK: 2e8}
 
