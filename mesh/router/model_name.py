@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import zlib
+from email.parser import BytesHeaderParser
+from itertools import islice
 from typing import Final
 from urllib.parse import parse_qs, unquote
 
@@ -11,7 +14,8 @@ from kvmesh.transport.limits import MIB
 READ_BYTES_MAX: Final = 8 * MIB
 """The limit on the decompressed size of a body: enough for a prompt of a million tokens."""
 _MODELS: Final = "/v1/models/"
-_FIELD: Final = b'name="model"'
+_DISPOSITION: Final = re.compile(rb"\n(?i:content-disposition):")
+_FIELDS_MAX: Final = 256
 _FIELD_BYTES_MAX: Final = 4096
 
 
@@ -25,11 +29,13 @@ def model_outside_json(target: str, body: bytes) -> str:
     if names:
         return names[0]
 
-    start = body.find(_FIELD)
-    if start < 0:
-        return ""
-    part = body[start : start + _FIELD_BYTES_MAX]  # a form's part: headers, an empty line, the value
-    return part.partition(b"\r\n\r\n")[2].partition(b"\r\n")[0].decode(errors="replace")
+    for header in islice(_DISPOSITION.finditer(body), _FIELDS_MAX):
+        part = body[header.start() + 1 : header.start() + _FIELD_BYTES_MAX]  # headers, an empty line, the value
+        headers, _, value = part.partition(b"\r\n\r\n")
+        name = BytesHeaderParser().parsebytes(headers).get_param("name", "", "content-disposition")
+        if name == "model":
+            return value.partition(b"\r\n")[0].decode(errors="replace")
+    return ""
 
 
 def decompressed(body: bytes, encoding: str) -> bytes:

@@ -169,3 +169,17 @@ def test_router_that_is_its_own_backend_reports_a_routing_loop() -> None:
                     assert (answer.status, "--backend" in await answer.text()) == (508, True)
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        b"Content-Type: text/plain; charset=utf-8\r\nContent-Disposition: form-data; name=model",  # .NET
+        b'content-disposition:form-data;NAME="model"',
+        b'Content-Disposition: form-data; x="a;b";\r\n\tname = model',
+    ],
+)
+def test_model_is_found_in_every_spelling_of_a_form(headers: bytes) -> None:
+    audio = b'--x\r\nContent-Disposition: form-data; name=file; filename="model"\r\n\r\n\xff name="model"\r\n'
+    other = b"--x\r\nContent-Disposition: form-data; name=model_id\r\n\r\nno\r\n"
+    assert model_outside_json("/x", audio + other + b"--x\r\n" + headers + b"\r\n\r\nm\r\n--x--") == "m"
