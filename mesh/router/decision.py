@@ -38,6 +38,8 @@ FOREIGN_FRESH_S: Final = 600.0
 """After this time, a prompt that another router has sent is not assumed to be in its engine's GPU cache."""
 SLOW_MOVE_S: Final = 0.5
 """A session gets a second copy if every other node would need longer than this to fetch it."""
+ESTIMATE_MARGIN: Final = 1.15
+"""A prompt whose length is estimated avoids engines that it would nearly fill, since the picker cannot retry."""
 
 log = logging.getLogger(__name__)
 
@@ -138,6 +140,8 @@ class EngineSelector:
             engines = self._engines.eligible(request.model, excluded, may_probe=request.is_inference and not is_retry)
         else:
             engines = self._engines.ranks_of(holder)
+        if self._engines.has_mixed_contexts and request.is_inference:
+            engines = _long_enough(engines, request)
         if is_retry:
             engines = _safest(engines, excluded)
         if not engines:
@@ -154,6 +158,8 @@ class EngineSelector:
             return decision
 
         candidates.taken(decision.engine)
+        if decision.work is not None:
+            decision.work.sequences = request.sequences
         if holder is not None:
             decision = decision._replace(reason="it has the stored response", blind_cause="")
             kind = "stored_response"
@@ -194,7 +200,7 @@ class EngineSelector:
         disaggregates: bool,
     ) -> tuple[Decision | web.Response, str]:
         """Choose an engine with the cost model. Returns the decision (or a 429 response), and its statistics label."""
-        length = max(len(request.tokens or ()) + request.more_tokens, 1)
+        length = max(len(request.tokens or ()) + request.more_tokens + request.batch_tokens, 1)
         prompt_for = prompt_maker(request, length)
         scored = self._score(request, candidates, prompt_for, home)
         best = scored.choice.best
@@ -383,6 +389,17 @@ class EngineSelector:
         missing_bytes = (second.chunks - second.held_chunks) * prompt.chunk_bytes
         bytes_per_s = load.paths.get(node) or self._routes.parameters.link_bytes_per_s
         return second.node if missing_bytes > SLOW_MOVE_S * bytes_per_s else ""
+
+
+def _long_enough(engines: list[Engine], request: InferenceRequest) -> list[Engine]:
+    """The engines whose ``max_model_len`` is unknown or suffices for the request; else those with the largest."""
+    needed = len(request.tokens or ()) + ESTIMATE_MARGIN * request.more_tokens + max(request.output_tokens, 1)
+    longest = max((engine.context_tokens for engine in engines), default=0)
+    if request.refused_context_tokens:
+        return [engine for engine in engines if engine.context_tokens == longest]
+
+    fitting = [engine for engine in engines if not 0 < engine.context_tokens < min(needed, longest)]
+    return engines if len(fitting) == len(engines) else fitting  # the same list keeps its cached shortlists
 
 
 def _safest(engines: list[Engine], failed: Collection[Engine]) -> list[Engine]:

@@ -35,6 +35,8 @@ class Engine:
     """The served model names; empty if unknown."""
     base_models: Collection[str] = ()
     """`models` without the LoRA adapters."""
+    context_tokens: int = 0
+    """The engine's ``max_model_len``; 0 if it is unknown."""
     statuses: Counter[int] = field(default_factory=lambda: Counter({200: 0}))
     """The HTTP statuses of the engine's responses to clients."""
     failures: int = 0

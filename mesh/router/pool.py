@@ -26,12 +26,14 @@ from kvmesh.router.connections import CONNECT_TIMEOUT_S, UNREACHABLE, address_of
 from kvmesh.router.engine import Engine
 from kvmesh.router.engine_state import STATES, EngineState, State
 from kvmesh.router.refusal import error_text
+from kvmesh.router.request_size import count_in
 from kvmesh.router.response_reader import FAILED
 from kvmesh.router.tagging import TAG_HEADERS
 from kvmesh.routing import parameters
 from kvmesh.routing.engine_loads import SERVED_KEPT_S
 from kvmesh.routing.node_load import NO_LOAD, NO_REPORT, NodeLoad
 from kvmesh.routing.sleep import SLEEP_FRESH_S, SleepProbe
+from kvmesh.transport.throttle import ThrottledLog
 
 CHECK_INTERVAL_S: Final = 5.0
 CHECK_INTERVAL_MIN_S: Final = 0.2
@@ -54,6 +56,7 @@ class ModelCard(msgspec.Struct):
     id: str
     parent: str | None = None
     """The base model of a LoRA adapter."""
+    max_model_len: Any = None
 
 
 class ModelList(msgspec.Struct):
@@ -79,6 +82,8 @@ class EnginePool:
         """What agents last reported, by node."""
         self.has_roles = False
         """Whether some engine only prefills or only decodes."""
+        self.has_mixed_contexts = False
+        """Whether engines of one model have had different ``max_model_len``, as during a rollout that raises it."""
         self.changes: Counter[str] = Counter(dict.fromkeys(STATES, 0))
         """How often an engine has entered each state."""
 
@@ -97,6 +102,7 @@ class EnginePool:
         """The background task, if any, that fetches the engines' model lists with a client's API key."""
         self._models_read = asyncio.Event()
         self._sleep = SleepProbe()
+        self._warnings = ThrottledLog(log)
 
     def update_from_agents(self, loads: Mapping[str, NodeLoad]) -> None:
         """Update the pool from the agents' load reports (`loads`, by node).
@@ -405,6 +411,21 @@ class EnginePool:
         engine.models = models
         engine.base_models = {card.id for card in cards if card.parent is None}
         engine.is_new = False
+
+        context_tokens = max((count_in(card.max_model_len) for card in cards), default=0)
+        if context_tokens != engine.context_tokens:
+            engine.context_tokens = context_tokens
+            self._compare_contexts(engine)
+
+    def _compare_contexts(self, engine: Engine) -> None:
+        for model in engine.base_models:
+            limits = {other.context_tokens for other in self._known.values() if model in other.base_models} - {0}
+            if len(limits) > 1:
+                self.has_mixed_contexts = True
+                self._warnings.warn(
+                    f"the engines of {model!r:.200} have a max_model_len from {min(limits)} to {max(limits)}: "
+                    "long prompts go only to some of them"
+                )
 
     def _warn_of_missing_adapters(self, server: Engine, cards: list[ModelCard]) -> None:
         """Warn if `server` lacks LoRA adapters that it or its peers had: a restart drops adapters loaded at runtime."""

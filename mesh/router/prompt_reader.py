@@ -30,6 +30,7 @@ from kvmesh.router.learner import KeyLearner
 from kvmesh.router.model_name import model_outside_json
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.refusal import error_text
+from kvmesh.router.request_size import SEQUENCES_MAX, count_in, later_tokens
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
 from kvmesh.routing.history import History, PromptHistories
 from kvmesh.routing.prompt import InferenceRequest
@@ -66,6 +67,12 @@ class _Head(msgspec.Struct):
     background: Any = None
     previous_response_id: Any = None
     prompt_cache_key: Any = None
+    n: Any = None
+    max_completion_tokens: Any = None
+    max_tokens: Any = None
+    max_output_tokens: Any = None
+    sampling_params: Any = None
+    """Where SGLang's ``/generate`` has ``n`` and the limit on its response."""
     extra_key: Any = None
     lora_path: Any = None
     """SGLang hashes this and `extra_key` into its keys, in ways that only it knows."""
@@ -97,7 +104,16 @@ def _decode(body: bytes, *, has_prompt: bool) -> tuple[_Head, Body | None]:
 
 
 def _with_head(request: InferenceRequest, head: _Head) -> InferenceRequest:
+    sampling = head.sampling_params if isinstance(head.sampling_params, dict) else {}
+    output_limits = (
+        head.max_completion_tokens,
+        head.max_tokens,
+        head.max_output_tokens,
+        sampling.get("max_new_tokens"),
+    )
     request = request._replace(
+        sequences=min(count_in(head.n, sampling.get("n"), 1), SEQUENCES_MAX),
+        output_tokens=count_in(*output_limits),
         model=head.model or "",
         salt=head.cache_salt or "",
         is_stream=head.stream is True,
@@ -177,6 +193,12 @@ class PromptReader:
             return request
 
         request = await self._with_prompt(hashed, head, lambda: TokenPlan(path, fields, body), fields, key_headers)
+        if has_several_prompts(fields):
+            request = request._replace(
+                sequences=min(request.sequences * len(fields.prompt or ()), SEQUENCES_MAX),
+                batch_tokens=later_tokens(fields.prompt, len(request.tokens or ())),
+            )
+
         may_disaggregate = head.may_disaggregate and not (is_generate or has_several_prompts(fields))
         return request._replace(may_disaggregate=may_disaggregate and not request.is_blind)
 

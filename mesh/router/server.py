@@ -41,6 +41,7 @@ from kvmesh.router.model_name import decompressed
 from kvmesh.router.pool import KEY_HEADERS, MODELS_TIMEOUT, EnginePool
 from kvmesh.router.prompt_reader import INFERENCE, PromptReader
 from kvmesh.router.refusal import in_api_form, refusal
+from kvmesh.router.request_size import count_in
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
 from kvmesh.router.tries import Tries
 from kvmesh.router.usage import UsageCorrector
@@ -264,6 +265,10 @@ class Proxy:
             except (aiohttp.ClientError, TimeoutError) as error:
                 return tries.broke(attempt, error)
 
+            if begun.answer.status == 400 and self._has_longer_context(prepared.prompt, tries, engine):
+                prepared.prompt = prepared.prompt._replace(refused_context_tokens=engine.context_tokens)
+                self.statistics.retries += 1
+                return None
             if self._should_ask_another(prepared.prompt, tries, attempt, begun.answer.status):
                 return None
 
@@ -288,6 +293,17 @@ class Proxy:
             return False
         others = self.engines.eligible(model, {*tries.failed, engine}, may_probe=False)
         return any(other.state.name == "up" for other in others)
+
+    def _has_longer_context(self, prompt: InferenceRequest, tries: Tries, engine: Engine) -> bool:
+        """Whether a request that `engine` has refused gets one more try, at an engine with a larger context."""
+        if not prompt.is_inference or prompt.refused_context_tokens or self.selector.holder_of(prompt) is not None:
+            return False
+
+        others = self.engines.eligible(prompt.model, tries.failed, may_probe=False)
+        is_longer = any(
+            other.state.name == "up" and 0 < engine.context_tokens < other.context_tokens for other in others
+        )
+        return self.engines.has_mixed_contexts and is_longer
 
     def _should_ask_another(self, prompt: InferenceRequest, tries: Tries, attempt: Attempt, status: int) -> bool:
         """Whether to retry on another engine after a response with `status`.
@@ -365,7 +381,9 @@ class Proxy:
             ) as answer:
                 try:
                     for card in msgspec.json.decode(await answer.read(), type=dict[str, Any])["data"]:
-                        cards.setdefault(card["id"], card)
+                        known = cards.setdefault(card["id"], card)
+                        if count_in(card.get("max_model_len")) > count_in(known.get("max_model_len")):
+                            cards[card["id"]] = card
                 except (msgspec.DecodeError, KeyError, TypeError):
                     if answer.ok:
                         self._warnings.warn(f"/v1/models lacks the models of {engine.url}: its list cannot be read")

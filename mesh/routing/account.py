@@ -43,6 +43,8 @@ class SentRequest:
     prefill_s: float
     is_stream: bool
     """The response is streamed, so the router sees its first token. If not, that token is assumed at `due_at`."""
+    sequences: int = 1
+    """See `InferenceRequest`. An engine counts each as an open request."""
     sent_at: float = 0.0
     due_at: float = 0.0
     begun_at: float = inf
@@ -68,6 +70,7 @@ class EngineAccount:
     def __init__(self, *, has_cache: bool = True) -> None:
         self.open: dict[SentRequest, None] = {}
         """This router's open requests, the oldest first."""
+        self._open_sequences = 0
         self.gpu = GpuCache()
         self._has_cache = has_cache
         self._ended: deque[SentRequest] = deque()
@@ -75,6 +78,7 @@ class EngineAccount:
         self._load = NodeLoad()
         self._reported: list[SentRequest] = []
         """This router's requests that the last report includes."""
+        self._reported_sequences = 0
         self._reported_prefill_s = 0.0
         self._foreign_tokens = 0.0
         """The tokens of KV cache that other clients' requests occupy."""
@@ -90,6 +94,7 @@ class EngineAccount:
         request.due_at = now + self._prefill_wait_s(now) + request.prefill_s
         request.sent_at = now
         self.open[request] = None
+        self._open_sequences += request.sequences
         self._add_to_gpu(request.prompt)
 
     def replace_prompt(self, request: SentRequest, prompt: ChunkedPrompt) -> None:
@@ -110,6 +115,7 @@ class EngineAccount:
     def end(self, request: SentRequest, now: float) -> None:
         """Record the end of a request, successful or not."""
         del self.open[request]
+        self._open_sequences -= request.sequences
         request.ended_at = now
         self.gpu.end(request.prompt, is_cached=self._has_cache and request.begun_at <= now)
 
@@ -140,6 +146,7 @@ class EngineAccount:
         self._load = load
         reported_at = load.reported_at
         self._reported = [sent for sent in (*self._ended, *self.open) if sent.sent_at <= reported_at < sent.ended_at]
+        self._reported_sequences = sum(sent.sequences for sent in self._reported)
         self._reported_prefill_s = sum(sent.prefill_left_s(reported_at) for sent in self._reported)
 
         used_tokens = (load.report.blocks - load.report.free_blocks) * load.report.block_tokens
@@ -148,7 +155,7 @@ class EngineAccount:
     @property
     def requests(self) -> float:
         """The number of open requests from all clients, per data-parallel rank."""
-        return len(self.open) / self._load.ranks + self._foreign_requests
+        return self._open_sequences / self._load.ranks + self._foreign_requests
 
     def wait_s(self, now: float, prompt: ChunkedPrompt | None = None) -> float:
         """The time until the engine would begin to prefill one more prompt."""
@@ -229,7 +236,7 @@ class EngineAccount:
 
     @property
     def _foreign_requests(self) -> float:
-        return max(self._load.open_requests - len(self._reported) / self._load.ranks, 0.0)
+        return max(self._load.open_requests - self._reported_sequences / self._load.ranks, 0.0)
 
     def _prefill_wait_s(self, now: float) -> float:
         own_s = sum(sent.prefill_left_s(now) for sent in self.open if sent.begun_at > now) / self._load.ranks

@@ -55,6 +55,14 @@ class InferenceRequest(NamedTuple):
     """How the request relates to earlier prompts; None if it has no hashes."""
     is_estimated: bool = False
     """The prompt was not tokenized, because `history` suffices to route it."""
+    sequences: int = 1
+    """The number of an engine's batch slots that the request takes: its prompts times ``n``."""
+    batch_tokens: int = 0
+    """The estimated tokens that the later prompts of a batch add to the prefill."""
+    output_tokens: int = 0
+    """The request's limit on its response; 0 if it has none."""
+    refused_context_tokens: int = 0
+    """The ``max_model_len`` of an engine that has refused the request, which may be too long for it."""
 
     @property
     def is_blind(self) -> bool:

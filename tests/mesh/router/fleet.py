@@ -71,7 +71,8 @@ class Stub:
     """`mode`: works, fails, frozen, paused or drains. `reports`: "all", "old" (only its queue), or "" without an
     agent."""
 
-    def __init__(self, name, slots=64, reports="all", model="m"):
+    def __init__(self, name, slots=64, reports="all", model="m", context_tokens=None):
+        self.context_tokens = context_tokens
         self.name, self.slots, self.reports, self.model, self.mode = name, slots, reports, model, "works"
         self.port, self.runner = free_port(), None
         self.url = f"http://127.0.0.1:{self.port}"
@@ -113,12 +114,15 @@ class Stub:
             if request.path == "/is_paused" and self.mode == "paused":
                 return web.json_response({"is_paused": True})
             response = web.json_response(
-                {"data": [{"id": self.model}]}, status=200 if "models" in request.path else 404
+                {"data": [{"id": self.model, "max_model_len": self.context_tokens}]},
+                status=200 if "models" in request.path else 404,
             )
             response.enable_compression()
             return response
         body, (first, output, error, abort) = await request.json(), EVENTS[request.path]
         self.asked.append(time.monotonic())
+        if self.context_tokens and body.get("tokens", 0) + body.get("max_tokens", 0) > self.context_tokens:
+            return web.json_response({"error": {"message": "maximum context length", "code": 400}}, status=400)
         end = error if self.mode == "fails" or body.get("poison") else abort if self.mode == "drains" else None
         if end and not body["stream"]:
             return web.Response(status=500)
