@@ -101,6 +101,14 @@ groups:
         annotations:
           summary: "The router {{ $labels.instance }} has no engine that is up and awake"
 
+      # Remove this rule if your models scale to zero. A retired model counts for a day.
+      - alert: KvmeshModelUnavailable
+        expr: kvmesh_router_unavailable_models > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A model has lost all its engines at the router {{ $labels.instance }}: see kvmesh nodes"
+
       - alert: KvmeshEngineSuspect
         expr: kvmesh_router_engines{state="suspect"} > 0
         for: 5m

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from aiohttp import web
 
-from kvmesh.limits import CHUNK_TOKENS_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
+from kvmesh.limits import CHUNK_TOKENS_DEFAULT, METRICS_MODELS_MAX, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.router.candidates import Candidates, PromptFor
 from kvmesh.router.engine import Engine
@@ -29,7 +29,7 @@ from kvmesh.routing.history import History, PromptHistories
 from kvmesh.routing.home import Home
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, space_for
-from kvmesh.routing.prompt_router import Choice, Option, PromptRouter
+from kvmesh.routing.prompt_router import AssumedLoad, Choice, Option, PromptRouter
 from kvmesh.routing.route import prompt_maker, reason
 from kvmesh.routing.score import Cost
 from kvmesh.transport.throttle import ThrottledLog
@@ -38,6 +38,8 @@ FOREIGN_FRESH_S: Final = 600.0
 """After this time, a prompt that another router has sent is not assumed to be in its engine's GPU cache."""
 SLOW_MOVE_S: Final = 0.5
 """A session gets a second copy if every other node would need longer than this to fetch it."""
+WAITING_PROMPT_TOKENS: Final = 8192
+"""The length of the uncached prompt whose expected wait is a metric."""
 ESTIMATE_MARGIN: Final = 1.15
 """A prompt whose length is estimated avoids engines that it would nearly fill, since the picker cannot retry."""
 
@@ -168,6 +170,25 @@ class EngineSelector:
             if decision.blind_cause:
                 self._statistics.fallbacks[decision.blind_cause] += 1
         return decision
+
+    def expected_waits_s(self) -> dict[str, float]:
+        """By base model: how long a new request would wait for its prefill to begin, at the best engine that is up.
+
+        With prefill engines, it is the longer of the waits for prefill and for decode.
+        """
+        pools: dict[tuple[str, bool], list[Option]] = {}
+        prompt = ChunkedPrompt((), WAITING_PROMPT_TOKENS)
+        for engine in self._engines.all():
+            if engine.state.name == "up":
+                option = Option(engine.id, self._engines.load_of(engine) or AssumedLoad(), engine.account, prompt)
+                for model in engine.base_models:
+                    pools.setdefault((model, engine.role == "prefill"), []).append(option)
+
+        waits_s: dict[str, float] = {}
+        for (model, _), options in sorted(pools.items())[:METRICS_MODELS_MAX]:
+            costs = self._routes.weigh(options, time.monotonic()).costs
+            waits_s[model] = max(waits_s.get(model, 0.0), min(cost.queue_s for cost in costs))
+        return waits_s
 
     def holder_of(self, request: InferenceRequest) -> Engine | None:
         """The engine that stores the earlier response that `request.response_id` refers to; None if unknown."""

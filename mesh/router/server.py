@@ -154,7 +154,8 @@ class Proxy:
     def stats(self) -> dict[str, Any]:
         """The router's counters, for the stats query."""
         prompts = {"prompts_read_by": dict(self._prompts.sources), "tags": self.selector.histories.stats()}
-        return self.statistics.document(self.engines, self.bodies.used_bytes) | prompts
+        waits = {"expected_wait_s": self.selector.expected_waits_s()}
+        return self.statistics.document(self.engines, self.bodies.used_bytes) | prompts | waits
 
     def no_engine(self, model: str) -> web.Response:
         """The error for a request that no engine can take."""

@@ -60,6 +60,7 @@ tests:
       - {series: 'kvmesh_router_checks_total{job="kvmesh", instance="r", outcome="confirmed"}', values: 0+30x180}
       - {series: 'kvmesh_router_checks_total{job="kvmesh", instance="r", outcome="mispredicted"}', values: 0+30x180}
       - {series: 'kvmesh_router_engines{job="kvmesh", instance="r", state="suspect"}', values: 1x180}
+      - {series: 'kvmesh_router_unavailable_models{job="kvmesh", instance="r"}', values: 1x180}
       - {series: 'kvmesh_gossip_tcp_fallbacks_total{job="kvmesh", instance="r"}', values: 0+30x180}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -79,5 +80,6 @@ tests:
           - {labels: '{alertname="KvmeshDiskUnusable"}', value: 1}
           - {labels: '{alertname="KvmeshHostBusy"}', value: 1}
           - {labels: '{alertname="KvmeshRouterNoEngine"}', value: 1}
+          - {labels: '{alertname="KvmeshModelUnavailable"}', value: 1}
           - {labels: '{alertname="KvmeshRouterErrors"}', value: 1}
           - {labels: '{alertname="KvmeshRouterBlind"}', value: 1}

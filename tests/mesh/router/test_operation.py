@@ -83,6 +83,7 @@ def test_docs_list_all_router_metrics_and_fallback_causes():
         "m": {"statuses": {"200": 1}, "ttft": statistics.Histogram(statistics.BUCKETS_S).document()}
     }
     stats["router"]["prompts_read_by"] = {"history": 1}
+    stats["router"]["expected_wait_s"] = {"m": 0.0}
     stats["router"]["breaks"] = [{"model": "m", "cause": "tools_changed", "requests": 1, "lost_tokens": 1}]
     names = re.findall(r"^# TYPE (kvmesh_router\w+)", metrics.exposition_text(stats, {}, "")[0].decode(), re.MULTILINE)
     manual = (DOCS / "metrics.md").read_text()

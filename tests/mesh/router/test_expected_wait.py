@@ -1,0 +1,35 @@
+"""The signal for autoscaling."""
+
+import asyncio
+import re
+from pathlib import Path
+
+import pytest
+
+from kvmesh.web import metrics
+from tests.mesh.router.fleet import Fleet, Stub, virtual
+
+pytestmark = pytest.mark.slow  # over HTTP
+
+
+def exported(router):
+    """The values of the metric that the example for KEDA queries, by model."""
+    (name,) = re.findall(r"kvmesh_\w+", (Path(__file__).parents[3] / "examples/keda.yaml").read_text())
+    (family,) = [one for one in metrics._router_families(router.stats()) if one.name == name]
+    return {sample.labels["model"]: sample.value for sample in family.samples}
+
+
+@virtual
+async def test_every_router_expects_the_wait_that_any_of_them_has_caused():
+    async with Fleet(Stub("a", slots=2), Stub("b", slots=2), Stub("c", model="other")) as fleet:
+        busy, idle = await fleet.router(), await fleet.router()
+        assert exported(busy) == {"m": 0, "other": 0}
+
+        requests = [asyncio.create_task(fleet.ask(busy, seconds=2, patience_s=60)) for _ in range(12)]
+        await asyncio.sleep(1.2)
+        assert exported(busy) == exported(idle) == {"m": pytest.approx(5), "other": 0}
+
+        await asyncio.gather(*requests)
+        await fleet.stubs[2].stop()
+        await asyncio.sleep(10)
+        assert exported(idle) == {"m": 0}
