@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeVar
 
+from kvmesh.discovery import Run
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import check_keys, unpack_keys
@@ -44,6 +45,9 @@ prompt has the chat template's generation prompt, which the next turn may lack."
 MISPREDICTED_SHARE: Final = 0.1
 """The fraction of predicted keys that may be wrong before a request counts as mispredicted. Some tolerance is needed
 because the end of a shared prefix is an estimate."""
+MISSED_SHARE: Final = 0.25
+"""A hit is missed if it is longer than the predicted keys by this fraction of the prompt. The last response is never
+among them."""
 
 T = TypeVar("T")
 
@@ -77,7 +81,15 @@ class SentTurn:
 class KeyLearner:
     """Queries agents for the chunk keys of prompts, and stores them in the router's `histories`."""
 
-    def __init__(self, engines: EnginePool, histories: PromptHistories, check: SelfCheck, ask: AskAgent) -> None:
+    def __init__(
+        self,
+        engines: EnginePool,
+        histories: PromptHistories,
+        check: SelfCheck,
+        ask: AskAgent,
+        holders_of: Callable[[ChunkedPrompt], Sequence[Run]] = lambda _: (),
+    ) -> None:
+        self._holders_of = holders_of
         self._engines = engines
         self._histories = histories
         self._check = check
@@ -172,8 +184,22 @@ class KeyLearner:
         expected_tokens = len(expected) // KEY_BYTES * chunk_tokens
         if wrong_tokens > max(_unsure_tokens(chunk_tokens), MISPREDICTED_SHARE * expected_tokens):
             self._check.count("mispredicted", "history" if turn.is_estimated else "tokenizer")
+        elif self._has_missed_hit(turn, expected_tokens, keys or b""):
+            self._check.count("mispredicted", "missed_hit")
         else:
             self._check.count("confirmed")
+
+    def _has_missed_hit(self, turn: SentTurn, expected_tokens: int, keys: bytes) -> bool:
+        """Whether another node has much more of a prompt than the router looked up. The nodes that served it do not
+        count, since they have saved it meanwhile."""
+        tokens = len(keys) // KEY_BYTES * turn.chunk_tokens
+        seen_tokens = expected_tokens + max(_unsure_tokens(turn.chunk_tokens), MISSED_SHARE * tokens)
+        if tokens <= seen_tokens:
+            return False
+
+        runs = self._holders_of(ChunkedPrompt(unpack_keys(keys), tokens, turn.chunk_tokens))
+        others = (run for run in runs if run.node not in turn.prompt.holders)
+        return any(run.run_chunks * turn.chunk_tokens > seen_tokens for run in others)
 
     def _lost_tokens(self, turn: SentTurn, analysis: Analysis | None, keys: bytes | None) -> int | None:
         """How many tokens of the previous turn this request cannot reuse, judging by its chunk `keys`. None unless

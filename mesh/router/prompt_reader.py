@@ -33,7 +33,7 @@ from kvmesh.router.refusal import error_text
 from kvmesh.router.request_size import SEQUENCES_MAX, count_in, later_tokens
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
 from kvmesh.routing.history import History, PromptHistories
-from kvmesh.routing.prompt import InferenceRequest
+from kvmesh.routing.prompt import InferenceRequest, description_of
 from kvmesh.transport.throttle import ThrottledLog
 
 INFERENCE: Final = frozenset(
@@ -286,7 +286,12 @@ class PromptReader:
         engines = self._engines.eligible(model, may_probe=False)
         if history.engine is not None:  # if that engine is gone, tokenize: another node may hold a copy
             return any(engine.node == history.engine.node for engine in engines)
-        return hashes.answered_bytes > 0 and not any(engine.reports_keys for engine in engines)
+        return hashes.answered_bytes > 0 and not any(self._has_namespace(engine, model) for engine in engines)
+
+    def _has_namespace(self, engine: Engine, model: str) -> bool:
+        """Whether tokens could show that the engine's node has a prompt."""
+        load = self._engines.load_of(engine)
+        return engine.reports_keys or (load is not None and bool(description_of(model, load.serves)))
 
     async def _tokenize(self, plan: TokenPlan, model: str, key_headers: Mapping[str, str]) -> PromptTokens | str:
         """The tokens, or why they are unknown: one of `kvmesh.router.statistics.FALLBACKS`."""

@@ -16,7 +16,7 @@ Outcome = Literal["confirmed", "mispredicted", "unreported", "blind"]
 """The result of checking one request.
 
 confirmed: the engine's chunk keys begin with those that the router predicted.
-mispredicted: the engine's keys differ from the predicted ones.
+mispredicted: the engine's keys differ from the predicted ones, or show a hit that the router has missed.
 unreported: the engine reported no keys.
 blind: the router had no keys, and routed by load only."""
 OUTCOMES: Final = get_args(Outcome)
@@ -37,6 +37,7 @@ _PROBLEMS: Final = {
 _REMEDIES: Final = {
     "history": "the chat template rewrites earlier turns; `kvmesh breaks` says how",
     "tokenizer": "the engine builds their prompts in another way than its /tokenize; only first turns suffer",
+    "missed_hit": "other nodes cache much more of them than the router saw; send all requests through routers",
     "no_tags": "upgrade kvmesh in the engines and on their agents, and check that the agents are up",
     "no_report": "check that their agents are up, and that no proxy before the engines removes the session header",
     "no_agent": "no engine's agent responds; see `kvmesh nodes`",

@@ -121,7 +121,7 @@ class Proxy:
         self.bodies = BodyMemory(body_bytes_max)
 
         self._new_connections = new_connections
-        self.learner = KeyLearner(engines, self.selector.histories, self.statistics.self_check, ask_agent)
+        self.learner = KeyLearner(engines, self.selector.histories, self.statistics.self_check, ask_agent, routes.runs)
         self._prompts = PromptReader(engines, self.selector.histories, self.learner, tag_key)
         self._orders = DocumentOrders()
         self._signal_failure = signal_failure

@@ -28,7 +28,7 @@ TABLE_BYTES_MAX: Final = 64 * MIB
 """Enough for about 3,700 conversations of 100,000 tokens. The keys of evicted ones are queried from their agents."""
 SHARED_SHARE_MIN: Final = 0.5
 """A prompt is tokenized if less than this fraction of it matches an earlier prompt, since the remainder may decide its
-route. The threshold does not apply if it extends a complete earlier prompt."""
+route. The threshold does not apply to a chat that extends a complete earlier one."""
 PREFIX_SPACING: Final = 1.35
 """A prompt is also indexed under some of its prefixes, whose distances from the prompt's end grow by this factor."""
 NAMESPACES_MAX: Final = 4
@@ -134,7 +134,9 @@ class PromptHistories:
             tokens = hashes.size_bytes // CHARS_PER_TOKEN
             return History(hashes, tokens, served_tokens=hashes.answered_bytes // CHARS_PER_TOKEN)
 
-        is_known = latest.is_whole or latest.size_bytes >= SHARED_SHARE_MIN * hashes.size_bytes
+        # The tag of a text leaves out its last partial block, so all texts with its preamble seem to extend it.
+        is_next_turn = latest.is_whole and bool(hashes.conversation or hashes.answered_bytes)
+        is_known = is_next_turn or latest.size_bytes >= SHARED_SHARE_MIN * hashes.size_bytes
         tokens_per_byte = latest.tokens_per_byte if is_known else 1 / CHARS_PER_TOKEN
         is_same_conversation = is_known and latest.size_bytes >= hashes.opening_bytes
 
@@ -149,7 +151,7 @@ class PromptHistories:
             hashes,
             tokens=round(hashes.size_bytes * tokens_per_byte),
             latest=latest.prompt,
-            is_continued=latest.is_whole,
+            is_continued=latest.is_whole and is_known,
             is_known=is_known,
             engine=latest.prompt.engine if is_same_conversation else None,
             served_tokens=round(served_bytes * tokens_per_byte),

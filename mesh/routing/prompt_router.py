@@ -87,6 +87,10 @@ class PromptRouter:
         in_time = [cost for cost in costs if cost.queue_s <= max_wait_s] or costs
         at_home = _index_of_home(options, home)
         if home is not None and at_home is not None and costs[at_home] in in_time:
+            is_guessed_history = home.is_guess and home.served_tokens > 0
+            if is_guessed_history and costs[at_home].fetch_chunks:  # the index shows it on another node
+                return self.weigh(options, now, max_wait_s=max_wait_s, conversation=conversation)
+
             slack_s = home.slack_tokens / candidates[at_home].prefill_tokens_per_s
             if costs[at_home].score.total_s <= self.selector.tie_limit_s(in_time) + slack_s:
                 return Choice(at_home, costs)

@@ -142,7 +142,7 @@ def test_session_affinity_holds_when_engines_do_not_report_chunk_keys(agents, mo
 
     assert [len(nodes) for nodes in homes] == [1] * 10
     assert len(set.union(*homes)) > 1
-    assert site.tokenized() <= 10, "only first turns"
+    assert site.tokenized() <= (40 if how == "old connectors" else 10), "at most once by each router"
     assert {one.session_id for engine in site.engines.values() for one in engine.served} == {"own"}
 
 
@@ -385,3 +385,45 @@ def test_long_cache_salts_of_rejected_requests_do_not_leak_router_memory(site):
                     assert response.status == 400
 
     assert router_bytes(lambda: site.agents.run(send_all())) < 2_000_000
+
+
+def cache_directly(site, router, node, path, body):
+    """Serve a request without a router, and wait until `router` has its chunks in its index."""
+    engine = site.engines[node]
+    engine._prefill(path, body, None)
+    (keys,) = engine.chains(path, body)[0].values()
+    site.agents.wait_for(lambda: router.node.discovery.map.has(node, keys[-1]))
+    return len(keys)
+
+
+def test_short_completion_hides_no_cached_document_with_its_preamble(site):
+    router, preamble = site.router(), "p" * 1100
+    document = {"model": "m", "prompt": preamble + "d" * 20_000}
+    chunks = cache_directly(site, router, "b", COMPLETIONS, document)
+
+    router.send(COMPLETIONS, {"model": "m", "prompt": preamble + "short"})
+    answer = router.send(COMPLETIONS, document)
+
+    assert (answer.node, answer.found_chunks) == ("b", chunks)
+
+
+def test_self_check_counts_a_hit_that_the_router_has_missed(site):
+    router, first = site.router(), {"model": "m", "prompt": "p" * 12_288}
+    (other,) = set(site.engines) - {router.send(COMPLETIONS, first).node}
+    longer = first | {"prompt": first["prompt"] + "d" * 10_000}
+    cache_directly(site, router, other, COMPLETIONS, longer)
+
+    assert router.send(COMPLETIONS, longer).node != other
+
+    wait_until(lambda: router.stats()["checks"]["mispredicted"] == 1, 10, "the miss is counted")
+
+
+def test_new_router_finds_the_holder_of_a_conversation_if_engines_report_only_a_namespace(agents, monkeypatch):
+    with Site(agents, monkeypatch, "abc", reports=False) as site:
+        router = site.router()
+        for seed in range(6):
+            *_, before, turn, last = sessions.chat(seed)
+            cache_directly(site, router, "b", CHAT, before)
+
+            assert [router.send(CHAT, body).node for body in (turn, last)] == ["b", "b"]
+        assert site.tokenized() == 6
