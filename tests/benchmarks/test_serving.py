@@ -98,7 +98,7 @@ def test_shrink_bandwidths_scales_only_the_assumed_bandwidth_defaults(monkeypatc
     monkeypatch.setattr(shares, "PLAN_RATE_ASSUMED_BYTES_PER_S", 1000)
     shrunk.shrink_bandwidths(0.5)
 
-    assert RoutingParameters(link_bytes_per_s=0.5e9, bus_bytes_per_s=12.5e9) == shrunk.DEFAULT
+    assert RoutingParameters(link_bytes_per_s=0.5e9, bus_bytes_per_s=12.5e9, disk_bytes_per_s=1e9) == shrunk.DEFAULT
     assert shares.PLAN_RATE_ASSUMED_BYTES_PER_S == 500
 
 
