@@ -15,16 +15,17 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvmesh.discovery import Discovery
-from kvmesh.fetch.rates import RATE_SAMPLE_BYTES_MIN, PeerPath, Rates
+from kvmesh.fetch.rates import RATE_PATHS_MAX, RATE_SAMPLE_BYTES_MIN, PeerPath, Rates
 from kvmesh.protocol.queries import PROBE_BYTES_MAX, PROBE_FEATURE, ProbeAnswer, ProbeQuery, ask_peer
 from kvmesh.store.arena import Arena
 from kvmesh.store.store import Store
+from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.interface import Outcome, Transport, Want
 
 INTERVAL_S: Final = 5.0
 """At most one peer is probed in this time."""
 OLD_S: Final = 120.0
-"""A path is probed if its bandwidth was not confirmed for this long."""
+"""A path is probed if its bandwidth was not confirmed for this long. A failed read is repeated after the same time."""
 LONG_ENOUGH_S: Final = 0.02
 GROWTH: Final = 4
 READ_S_MAX: Final = 2.0
@@ -50,17 +51,16 @@ class LinkProbe:
         self._arena = arena
         self._rates = rates
         self._is_wanted = is_wanted
-        self._tried_at: dict[str, float] = {}
+        self._retry_at: BoundedDict[str, float] = BoundedDict(RATE_PATHS_MAX)
 
     async def run(self) -> None:
         """Probe one peer after the other. Never returns."""
         while True:
             await asyncio.sleep(INTERVAL_S * random.uniform(1, 1.5))  # noqa: S311 - so that agents do not probe in step
             due = self._due() if self._is_wanted() else {}
-            self._tried_at = {peer: at for peer, at in self._tried_at.items() if peer in due or not due}
             if due:
-                peer = min(due, key=lambda name: self._tried_at.get(name, -math.inf))
-                self._tried_at[peer] = time.monotonic()
+                peer = min(due, key=lambda name: self._retry_at.get(name, -math.inf))
+                self._retry_at.put(peer, time.monotonic())  # a peer without chunks is asked again after the others
                 await self._probe(peer, due[peer])
 
     def _due(self) -> dict[str, str]:
@@ -70,7 +70,7 @@ class LinkProbe:
         for member in self._discovery.members()[1:]:
             if member.role == "agent" and member.state == "alive" and member.has_feature(PROBE_FEATURE):
                 path = PeerPath(member.name, self._transport.backend(member.address))
-                if now - self._rates.confirmed_at(path) > OLD_S:
+                if now - self._rates.confirmed_at(path) > OLD_S and now >= self._retry_at.get(member.name, now):
                     due[member.name] = member.address
         return due
 
@@ -82,12 +82,15 @@ class LinkProbe:
         full_reads = 0
         while full_reads < 2:
             answer = await ask_peer(self._transport.call, address, ProbeQuery(size_bytes), ProbeAnswer, READ_S_MAX)
-            chunks = [] if answer is None else answer.chunks
-            took_s = await self._read(address, chunks)
-            if took_s is None:
+            if answer is None or not answer.chunks:
                 return
 
-            read_bytes = sum(size for _, size in chunks)
+            took_s = await self._read(address, answer.chunks)
+            if took_s is None:
+                self._retry_at.put(peer, time.monotonic() + OLD_S)
+                return
+
+            read_bytes = sum(size for _, size in answer.chunks)
             rates.append(read_bytes / took_s)
             if took_s >= LONG_ENOUGH_S or size_bytes >= bytes_max:
                 full_reads += 1

@@ -80,6 +80,17 @@ def test_slow_peer_gets_a_second_chance(agents, link):
     assert link.reported() == pytest.approx(3e9, rel=0.3)
 
 
+@pytest.mark.usefixtures("_router")
+def test_link_that_is_too_slow_for_a_probe_is_probed_no_more_often_than_others(agents, link):
+    link.bytes_per_s = 1e5
+    agents.advance(link_probe.OLD_S)
+    assert link.read_bytes == MIB
+
+    link.bytes_per_s = 3e9
+    agents.advance(30)
+    assert link.reported() == pytest.approx(3e9, rel=0.3)
+
+
 def test_no_link_is_probed_without_a_router(agents, link):
     agents.advance(60)
     assert (link.read_bytes, link.reported()) == (0, None)
