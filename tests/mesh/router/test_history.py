@@ -135,14 +135,21 @@ def test_session_affinity_holds_when_engines_do_not_report_chunk_keys(agents, mo
         routers = [site.router(f"r{number}", backends=backends) for number in range(4)]
 
         rng = Random(1)
-        homes = [
-            {rng.choice(routers).send(CHAT, body, **{"X-Session-ID": "own"}).node for body in sessions.chat(seed)}
-            for seed in range(10)
-        ]
+        homes = [set() for _ in range(10)]
+        for seed, nodes in enumerate(homes):
+            visited = []
+            for body in sessions.chat(seed):
+                router = rng.choice(routers)
+                tokenized = site.tokenized()
+                nodes.add(router.send(CHAT, body, **{"X-Session-ID": "own"}).node)
+
+                # With a namespace, tokens show the holder to a router that has not seen the conversation.
+                may_tokenize = router not in visited if how == "old connectors" else not visited
+                assert site.tokenized() - tokenized <= may_tokenize
+                visited.append(router)
 
     assert [len(nodes) for nodes in homes] == [1] * 10
     assert len(set.union(*homes)) > 1
-    assert site.tokenized() <= (40 if how == "old connectors" else 10), "at most once by each router"
     assert {one.session_id for engine in site.engines.values() for one in engine.served} == {"own"}
 
 
