@@ -297,14 +297,13 @@ class Proxy:
 
     def _has_longer_context(self, prompt: InferenceRequest, tries: Tries, engine: Engine) -> bool:
         """Whether a request that `engine` has refused gets one more try, at an engine with a larger context."""
-        if not prompt.is_inference or prompt.refused_context_tokens or self.selector.holder_of(prompt) is not None:
+        if not (self.engines.has_mixed_contexts and prompt.is_inference):
+            return False
+        if prompt.refused_context_tokens or self.selector.holder_of(prompt) is not None:
             return False
 
         others = self.engines.eligible(prompt.model, tries.failed, may_probe=False)
-        is_longer = any(
-            other.state.name == "up" and 0 < engine.context_tokens < other.context_tokens for other in others
-        )
-        return self.engines.has_mixed_contexts and is_longer
+        return any(other.state.name == "up" and 0 < engine.context_tokens < other.context_tokens for other in others)
 
     def _should_ask_another(self, prompt: InferenceRequest, tries: Tries, attempt: Attempt, status: int) -> bool:
         """Whether to retry on another engine after a response with `status`.

@@ -118,7 +118,9 @@ class Host:
 
         shares = QUOTAS if setup.has_tenants else {"": 1.0}
         unretained_bytes = setup.memory_bytes * (1 - KEEP_SHARE * setup.has_hints)
-        self.references = {one: PlainLru(REFERENCE_SHARE * share * unretained_bytes) for one, share in shares.items()}
+        self.references = {
+            quota: PlainLru(REFERENCE_SHARE * share * unretained_bytes) for quota, share in shares.items()
+        }
 
         self.counts = Counter()
         self.queued = {}
@@ -149,7 +151,8 @@ class Host:
         return not (self.agent.fetcher.flights or self.store.stats().leases)
 
     def _watch_store(self, tenants, attention_bytes):
-        on_admit, on_evict = self.store._on_admit, self.store._on_evict
+        on_admit = self.store._on_admit
+        on_evict = self.store._on_evict
         parents = {}
 
         def admitted(chunk):
@@ -171,13 +174,15 @@ class Host:
                 self.holes += self._children[chunk.key]
             on_evict(chunk)
 
-        self.store._on_admit, self.store._on_evict = admitted, evicted
+        self.store._on_admit = admitted
+        self.store._on_evict = evicted
 
 
 def watch_reports(engine):
     """Returns a set that is empty while the engine has sent all its reports."""
     reporter = engine.planner._reporter
-    queue_report, send_report = reporter.send, reporter._send
+    queue_report = reporter.send
+    send_report = reporter._send
     unsent = set()
 
     def queued(report):
@@ -188,5 +193,6 @@ def watch_reports(engine):
         send_report(mesh, report)
         unsent.discard(id(report))
 
-    reporter.send, reporter._send = queued, sent
+    reporter.send = queued
+    reporter._send = sent
     return unsent

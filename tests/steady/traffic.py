@@ -228,7 +228,8 @@ class Traffic:
         keys = conversation.keys
         self._unwanted[conversation.home, conversation] = keys.attention(conversation.first_own_chunk)
         for host in self.hosts:
-            needed = {key for one in self._live if one.keys and one.home is host for key in one.keys.attention()}
+            residents = [live for live in self._live if live.keys and live.home is host]
+            needed = {key for resident in residents for key in resident.keys.attention()}
             host.references[conversation.quota].remove(set(keys.attention()) - needed)
 
     def _use(self, host, conversation, keys, *, is_running=False):
@@ -253,7 +254,7 @@ class Traffic:
             if not all(host.is_quiet() for host in self.hosts):
                 return False
             maps = [host.agent.node.discovery.map.summary() for host in self.hosts]
-            return len({frozenset((node.name, node.seq) for node in one.nodes) for one in maps}) == 1
+            return len({frozenset((node.name, node.seq) for node in summary.nodes) for summary in maps}) == 1
 
         async def settle():
             while not is_settled():  # noqa: ASYNC110 - threads change the condition

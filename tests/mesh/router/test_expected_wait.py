@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow  # over HTTP
 def exported(router):
     """The values of the metric that the example for KEDA queries, by model."""
     (name,) = re.findall(r"kvmesh_\w+", (Path(__file__).parents[3] / "examples/keda.yaml").read_text())
-    (family,) = [one for one in metrics._router_families(router.stats()) if one.name == name]
+    (family,) = [family for family in metrics._router_families(router.stats()) if family.name == name]
     return {sample.labels["model"]: sample.value for sample in family.samples}
 
 

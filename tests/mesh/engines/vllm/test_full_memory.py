@@ -59,7 +59,8 @@ class Host:
 
     def held(self, tokens, kind=0, store=None):
         """After which chunks the agent has this kind of layers."""
-        keys, get = self.keys(tokens, kind), (store or self.agent.store).get
+        keys = self.keys(tokens, kind)
+        get = (store or self.agent.store).get
         return self.agents.do(lambda: [end for end, key in enumerate(keys, 1) if get(key)])
 
     def learn_of(self, other):
@@ -182,7 +183,7 @@ def test_turns_save_about_what_they_compute_if_the_gpu_caches_more_than_the_agen
 
     assert a.engine.counts["saved_bytes"] / SIZE <= 1.25 * 36 * 4
     assert limits_reached.counts["resaves"] > reached
-    (warning,) = [one for one in caplog.records if "is larger than the memory" in one.message]
+    (warning,) = [record for record in caplog.records if "is larger than the memory" in record.message]
     assert (warning.levelno, "--memory 1GiB" in warning.message) == (logging.WARNING, True)
 
     a.answer(histories[1], len(histories[1]) - 2, keep_s=60)
@@ -235,7 +236,7 @@ def test_request_links_the_transient_pieces_of_its_load_on_disk(start, agents, t
 
 
 # --- checkpoints -----------------------------------------------------------------------------------------------------
-def test_superseded_checkpoints_are_not_retained_copied_or_offloaded(start, agents, tmp_path):
+def test_superseded_checkpoints_are_not_retained_or_copied(start, agents):
     a, b = start("a", 1000, HYBRID), start("b", 1000, HYBRID, join=("a",))
     history = a.converse(chunks(20, 1), 12, keep_s=600)
     periodic = [21, 22, 23, 24, 45, 46, 47, 48]
