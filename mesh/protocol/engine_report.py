@@ -62,6 +62,8 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """The engine's token budget per step."""
     prefill_slice_tokens: Count = 0
     """The cap on one prompt's prefill tokens per step while other requests are open; 0: no cap."""
+    is_paused: bool | None = None
+    """Whether an operator has paused the engine, so that it takes no steps. None: the connector does not say."""
 
     @property
     def rate_weight(self) -> float:
