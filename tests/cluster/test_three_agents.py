@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -162,7 +163,10 @@ def test_controller_has_the_whole_index_and_sharing_survives_its_death(cluster: 
     controller.kill()
     with kvmesh.connect(b.socket) as mesh, mesh.get(SPACE, chain, deadline_s=10) as hit:
         assert hit.count == 5
-    gone = cluster.command("nodes", "--controller", controller.address)
+
+    with socket.socket() as closed:  # not the controller's port: any process may have taken that, even the command
+        closed.bind(("127.0.0.1", 0))
+        gone = cluster.command("nodes", "--controller", f"127.0.0.1:{closed.getsockname()[1]}")
     assert gone.returncode == 2
     assert "no response from" in gone.stderr
     assert "Traceback" not in gone.stderr
