@@ -64,6 +64,12 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """The cap on one prompt's prefill tokens per step while other requests are open; 0: no cap."""
     is_paused: bool | None = None
     """Whether an operator has paused the engine, so that it takes no steps. None: the connector does not say."""
+    server_id: str = ""
+    """Equal on all data-parallel ranks behind one API server: the address at which they meet on its host."""
+    is_headless: bool = False
+    """This rank's host has no API server. Its requests go to the URL of rank 0 with the same `server_id`."""
+    port: Count = 0
+    """The port of the API server, by which an agent finds this engine among its ``--engine`` URLs."""
 
     @property
     def rate_weight(self) -> float:

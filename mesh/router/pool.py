@@ -97,6 +97,7 @@ class EnginePool:
         self._eligible: dict[tuple[str, frozenset[Engine]], list[Engine]] = {}
         """A cache of `eligible` results, used in a large fleet when no probe is due. Any change clears it."""
         self._suspects: set[Engine] = set()
+        self._unassigned_nodes: set[str] = set()
 
         self._reading: asyncio.Task[None] | None = None
         """The background task, if any, that fetches the engines' model lists with a client's API key."""
@@ -123,6 +124,17 @@ class EnginePool:
         self.has_roles = any(engine.role != "both" for engine in self.all())
         self._by_url = _by_url(self._known.values())
         self._eligible.clear()
+        self._warn_of_unassigned_engines()
+
+    def _warn_of_unassigned_engines(self) -> None:
+        nodes = {node for node, load in self.loads.items() if load.has_unassigned_engines}
+        for node in sorted(nodes - self._unassigned_nodes):
+            log.warning(
+                "the engines on %s cannot be told apart, so they are routed without their own load and chunk keys: set "
+                "engine_url in each connector's settings",
+                node,
+            )
+        self._unassigned_nodes = nodes
 
     def _update_engines(self, listed: Collection[tuple[str, str, int]], now: float) -> None:
         """Apply the reports, and remove replaced and forgotten engines.
@@ -138,7 +150,8 @@ class EnginePool:
             self._apply_report(engine, load, now, is_listed=key in listed, has_ranks=engine.url in ranked_urls)
 
             has_successor = key[1:] in listed_ranks or (load is not None and engine.url in listed_urls)
-            if key not in listed and has_successor:
+            has_moved = self.loads.get(engine.node, NO_LOAD).url_of(engine.url, engine.rank) != engine.url
+            if key not in listed and (has_successor or has_moved):
                 self._remove(key, (), now)
             elif engine.state.name == "forgotten":
                 self._remove(key, engine.models, now)
@@ -389,6 +402,8 @@ class EnginePool:
             is_gone = isinstance(error, UNREACHABLE)
             is_silent = is_cut_off(error)
 
+        if status == 404 and self._must_list_models(server):
+            fault = "status 404 for /v1/models: no API server has this URL; check --engine and engine_url"
         if status == 200 and not has_changed:
             self._warn_of_missing_adapters(server, cards)
 
@@ -403,10 +418,26 @@ class EnginePool:
                 engine.is_checked = True
                 engine.state.checked(fault, time.monotonic(), is_gone=is_gone, is_cut_off=is_silent)
 
+    def _must_list_models(self, server: Engine) -> bool:
+        """Whether a 404 for ``/v1/models`` shows that `server` is no API server, like SGLang's further hosts, which
+        answer only health checks (``launch_dummy_health_check_server``).
+
+        A custom engine may lack that path. So this holds only if other servers list its model, or any model if it
+        reports none, and never for a ``--backend``.
+        """
+        if any(url == server.url for _, url in self._backends):
+            return False
+
+        listed = {model for engine in self._known.values() for model in engine.models}
+        reported = (self.load_of(server) or NO_LOAD).serves
+        return not listed.isdisjoint(reported or listed)
+
     def _set_models(self, engine: Engine, cards: list[ModelCard]) -> None:
         models = {card.id for card in cards}
         if models != engine.models:
             self._eligible.clear()
+            if any(other.is_checked and not (other.models or other.wants_key) for other in self._known.values()):
+                self.check_soon()  # `_must_list_models` may now hold for it
 
         engine.models = models
         engine.base_models = {card.id for card in cards if card.parent is None}

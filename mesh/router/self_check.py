@@ -39,6 +39,7 @@ _REMEDIES: Final = {
     "tokenizer": "the engine builds their prompts in another way than its /tokenize; only first turns suffer",
     "missed_hit": "other nodes cache much more of them than the router saw; send all requests through routers",
     "no_tags": "upgrade kvmesh in the engines and on their agents, and check that the agents are up",
+    "no_url": "the engines of a host cannot be told apart; set engine_url in each connector's settings",
     "no_report": "check that their agents are up, and that no proxy before the engines removes the session header",
     "no_agent": "no engine's agent responds; see `kvmesh nodes`",
     "no_namespace": "no engine reports their model; check that the engines run with the connector",

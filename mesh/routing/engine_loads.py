@@ -6,10 +6,12 @@ An engine sends its prefill rate with each get, and its queue separately (`Mesh.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -61,6 +63,9 @@ class _Process:
     serves_at: float = -math.inf
     url: str = ""
     url_at: float = -math.inf
+    port: int = 0
+    """The port of its server, if the process reports no URL. `url` then follows from the port."""
+    rank: int = 0
     role: str = "both"
     role_at: float = -math.inf
     report: bytes = b""
@@ -108,7 +113,9 @@ class EngineLoads:
         """
         if queue_tokens is None and not any((rate, serves, url, role, namespaces, report)):
             return
-        if queue_tokens is not None and read_report(report) is None:
+
+        decoded = read_report(report) if report else None
+        if queue_tokens is not None and decoded is None:
             report = msgspec.json.encode(EngineReport(int(queue_tokens), open_requests))
 
         process = self._newest(engine, url)
@@ -133,6 +140,29 @@ class EngineLoads:
         if report:
             process.report = report
             process.report_at = now
+        if decoded is not None:
+            process.port = 0 if url or decoded.is_headless else decoded.port
+            process.rank = decoded.rank
+        if process.port:
+            self._match_ports(now)
+
+    def _match_ports(self, now: float) -> None:
+        """Give each process that reports only a port the ``--engine`` URL with that port.
+
+        A port that two servers report identifies neither: their containers publish it under different numbers.
+        """
+        running = [process for process in self._processes.values() if process.port and not process.has_ended]
+        claims = Counter((process.port, process.rank) for process in running if process.has_queue(now))
+        shared_ports = {port for (port, _), count in claims.items() if count > 1}
+
+        for process in running:
+            urls = [url for url in self.urls if urlsplit(url).port == process.port]
+            if len(urls) == 1 and process.port not in shared_ports:
+                process.url = urls[0]
+                process.url_at = process.report_at
+            else:
+                process.url = ""
+                process.url_at = -math.inf
 
     def _newest(self, engine: ProcessId, url: str) -> _Process:
         """Get or create the record of a process, and mark it as the most recent.

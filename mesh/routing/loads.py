@@ -3,25 +3,40 @@
 Loads are not part of gossip: a process that routes queries the agents, each at most once in `LOAD_FRESH_S`. A node that
 does not respond is not a candidate, and is not queried again for `SILENT_S`, so that prompts do not wait for it. Runs
 on the event loop.
+
+An agent names its engines as its own host sees them. The loads returned here have the URLs that this process can use:
+a headless rank has that of its server, and the loopback URLs of other hosts are left out.
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
+import logging
+import socket
 import time
 from collections.abc import Callable, Collection, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+import psutil  # type: ignore[import-untyped]
 
 from kvmesh.protocol import queries
 from kvmesh.routing.node_load import NodeLoad
+from kvmesh.settings import is_loopback
+from kvmesh.transport.bounded import BoundedDict
 
 LOAD_FRESH_S: Final = 0.5
 LOAD_TIMEOUT_S: Final = 0.25
+RESOLVE_TIMEOUT_S: Final = 1.0
 SILENT_S: Final = 5.0
 MAP_DELAY_S: Final = 1.0
 """The delay from the end of a prefill until its chunks appear in the cluster index. It covers one step of a busy
 engine, saving the chunks, and propagating the journal."""
+AGENTS_KEPT_MAX: Final = 4096
+
+log = logging.getLogger(__name__)
 
 
 class AgentEndpoints(NamedTuple):
@@ -42,17 +57,45 @@ class AgentLoads:
         self._own_load = own_load
         self._known: dict[str, tuple[NodeLoad | None, float]] = {}  # agent name → (load, expiry time)
         self._asking = asyncio.Lock()
+        self._server_urls: dict[str, str] = {}
+        """The URLs of the servers of headless ranks, by `EngineReport.server_id`."""
+        self._is_on_this_host = BoundedDict[str, bool](AGENTS_KEPT_MAX)
+        """By an agent's address; only for agents that report a loopback URL."""
 
     async def of(self, agents: Mapping[str, str]) -> dict[str, NodeLoad]:
         """The loads of the agents that respond, by name. `agents`: addresses by name."""
         async with self._asking:  # concurrent callers wait, then reuse the cached responses
             now = time.monotonic()
             self._known = {name: entry for name, entry in self._known.items() if entry[1] > now}
-            await asyncio.gather(*(self._ask(name, agents[name]) for name in agents.keys() - self._known.keys()))
+            due = agents.keys() - self._known.keys()
+            if due:
+                await asyncio.gather(*(self._ask(name, agents[name]) for name in due))
+                self._join_headless_ranks()
             known = self._known
 
-        loads = {name: known[name][0] for name in agents}
-        return {name: load for name, load in loads.items() if load is not None}
+        loads = {name: load for name, (load, _) in known.items() if load is not None}
+        return {name: loads[name] for name in agents if name in loads}
+
+    def _join_headless_ranks(self) -> None:
+        """Give each headless rank the URL of its server's rank 0. It keeps that URL while rank 0's agent is away."""
+        loads = [load for load, _ in self._known.values() if load is not None]
+        urls: dict[str, set[str]] = {
+            report.server_id: set() for load in loads for _, report in load.decoded_reports if report.is_headless
+        }
+        if not urls:
+            return
+
+        for load in loads:
+            for relayed, report in load.decoded_reports:
+                if report.server_id in urls and report.rank == 0 and relayed.url in load.engines:
+                    urls[report.server_id].add(relayed.url)
+
+        kept = {server: url for server, url in self._server_urls.items() if server in urls and not urls[server]}
+        self._server_urls = kept | {server: min(found) for server, found in urls.items() if len(found) == 1}
+
+        for name, (known, expires_at) in self._known.items():
+            if known is not None:
+                self._known[name] = known.with_servers(self._server_urls), expires_at
 
     async def _ask(self, name: str, address: str) -> None:
         if name == self._own_name:
@@ -66,4 +109,51 @@ class AgentLoads:
 
         for part in (load, *load.by_engine.values()):
             part.reported_at = time.monotonic()
+        if name != self._own_name:
+            load.engines = await self._usable_urls(name, address, load.engines)
+
+        load.ranks_at("")  # parse the reports as they arrive: a large fleet's all at once would block the event loop
         self._known[name] = load, time.monotonic() + LOAD_FRESH_S
+
+    async def _usable_urls(self, name: str, address: str, urls: tuple[str, ...]) -> tuple[str, ...]:
+        """An agent's `urls`, without the loopback ones if it is on another host. Here they would be another server."""
+        routable = tuple(url for url in urls if not _is_loopback_url(url))
+        if routable == urls:
+            return urls
+
+        if address not in self._is_on_this_host:
+            try:
+                self._is_on_this_host[address] = await _is_own_address(address)
+            except (OSError, ValueError):  # the next poll tries again
+                return routable
+
+            if not self._is_on_this_host[address]:
+                log.warning(
+                    "%s is on another host, so its engines' loopback URLs are not used here: give --engine or "
+                    "engine_url an address that other hosts can reach",
+                    name,
+                )
+        return urls if self._is_on_this_host[address] else routable
+
+
+@functools.lru_cache(AGENTS_KEPT_MAX)
+def _is_loopback_url(url: str) -> bool:
+    """Whether `url` leads each host to itself, as a wildcard address does too."""
+    try:
+        host = urlsplit(url).hostname or ""
+    except ValueError:  # an agent may report any URL
+        return False
+    return is_loopback(host) or host in ("0.0.0.0", "::")  # noqa: S104 - nothing is bound
+
+
+async def _is_own_address(address: str) -> bool:
+    """Whether ``HOST:PORT`` is in this network namespace. Raises `OSError` if the host's name cannot be resolved."""
+    host = address.rpartition(":")[0].strip("[]")
+    if is_loopback(host):
+        return True
+
+    async with asyncio.timeout(RESOLVE_TIMEOUT_S):
+        resolved = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+
+    own = {entry.address for interface in psutil.net_if_addrs().values() for entry in interface}
+    return any(ip in own or is_loopback(str(ip)) for *_, (ip, *_) in resolved)

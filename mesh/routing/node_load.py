@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from statistics import fmean, median
 from typing import Annotated, Final
 
@@ -92,11 +92,57 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
         return [rank for rank_url, rank in self._by_rank if rank_url == url] or [0]
 
     @functools.cached_property
+    def decoded_reports(self) -> list[tuple[RelayedReport, EngineReport]]:
+        """The valid ones of `reports`, each with its content."""
+        decoded = ((relayed, read_report(relayed.report)) for relayed in self.reports)
+        return [(relayed, report) for relayed, report in decoded if report is not None]
+
+    @property
+    def has_unassigned_engines(self) -> bool:
+        """Whether some URL lacks a report while a connector reports without a URL: the agent cannot pair them."""
+        if {relayed.url for relayed in self.reports}.issuperset(self.engines):
+            return False
+        return any(
+            not relayed.url and report.tag_header and not report.is_headless for relayed, report in self.decoded_reports
+        )
+
+    def with_servers(self, server_urls: Mapping[str, str]) -> NodeLoad:
+        """This load with each headless rank at its server's URL. `server_urls`: by `EngineReport.server_id`."""
+        reports = []
+        moves = []
+        for relayed, report in self.decoded_reports:
+            url = server_urls.get(report.server_id, relayed.url) if report.is_headless else relayed.url
+            reports.append(msgspec.structs.replace(relayed, url=url))
+            if url != relayed.url:
+                moves.append((relayed.url, url))
+        if not moves:
+            return self
+
+        vacated = {old for old, _ in moves} - {relayed.url for relayed in reports}
+        urls = dict.fromkeys([*self.engines, *(new for _, new in moves)])
+        by_engine = self.by_engine | {new: self.by_engine[old] for old, new in moves if old in self.by_engine}
+        return msgspec.structs.replace(
+            self,
+            reports=tuple(reports),
+            engines=tuple(url for url in urls if url not in vacated),
+            roles=self.roles | {new: self.roles[old] for old, new in moves if old in self.roles},
+            by_engine={url: load for url, load in by_engine.items() if url not in vacated},
+        )
+
+    def url_of(self, own_url: str, rank: int) -> str:
+        """The URL of the engine that its agent knows by `own_url` and `rank`. It differs for a headless rank."""
+        if (own_url, rank) in self._by_rank:
+            return own_url
+
+        urls = {relayed.url for relayed, report in self.decoded_reports if report.is_headless and report.rank == rank}
+        return urls.pop() if len(urls) == 1 else own_url
+
+    @functools.cached_property
     def _by_rank(self) -> dict[tuple[str, int], NodeLoad]:
         """The loads by URL and rank. Data-parallel ranks whose reports name no rank count as one engine."""
         groups: dict[tuple[str, int], list[tuple[float, EngineReport]]] = {}
-        for relayed in self.reports:
-            if relayed.url and (report := read_report(relayed.report)) is not None:
+        for relayed, report in self.decoded_reports:
+            if relayed.url:
                 groups.setdefault((relayed.url, report.rank), []).append((relayed.age_s, report))
 
         loads = {}

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
+import socket
+from collections.abc import Sequence
 from typing import Any
 from urllib.parse import urlsplit
+
+from kvmesh.settings import is_loopback
 
 
 def endpoint_of(parallel: Any, url: str, ports: int) -> tuple[str, int]:
@@ -28,3 +33,38 @@ def endpoint_of(parallel: Any, url: str, ports: int) -> tuple[str, int]:
     if parallel.data_parallel_hybrid_lb and not has_rust_frontend:
         return url, parallel.data_parallel_rank_local or 0
     return url, index
+
+
+def server_id_of(parallel: Any) -> str:
+    """See `EngineReport.server_id`: the address of the ranks' handshake (``vllm/v1/engine/utils.py``).
+
+    Empty with external or hybrid load balancing, where each host has its own API server.
+    """
+    host = getattr(parallel, "data_parallel_master_ip", "")
+    if not host or parallel.data_parallel_external_lb or parallel.data_parallel_hybrid_lb:
+        return ""
+
+    if is_loopback(host):  # the default, which unrelated servers on other hosts have too
+        host = socket.gethostname()
+    return f"{host}:{getattr(parallel, 'data_parallel_rpc_port', 0)}"
+
+
+def is_headless(parallel: Any) -> bool:
+    """Whether this rank runs on a later host than rank 0, behind the same API server.
+
+    Each host numbers its local ranks from 0 (``run_headless`` in ``vllm/entrypoints/cli/serve.py``). The data-parallel
+    sizes do not tell, since the ranks of a dense model reset them to 1.
+    """
+    if not server_id_of(parallel):
+        return False
+    return bool(parallel.data_parallel_index > (parallel.data_parallel_rank_local or 0))
+
+
+def port_in(arguments: Sequence[str]) -> int:
+    """The ``--port`` in a server's command line; 0 if there is none.
+
+    vLLM's configuration lacks the port, but `multiprocessing` passes `sys.argv` on to the engine core. The default port
+    is not assumed, since ``--config`` may set another, and a Ray actor has its own command line.
+    """
+    ports = re.findall(r"\0--port[=\0](\d{1,5})(?=\0|$)", "\0".join(arguments))
+    return int(ports[-1]) if ports else 0
