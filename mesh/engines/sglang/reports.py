@@ -51,6 +51,8 @@ class EngineLoad(NamedTuple):
     prefilled_tokens: int = 0
     """The tokens prefilled since the last report, which took `prefilled_s`."""
     prefilled_s: float = 0.0
+    is_paused: Callable[[], bool | None] = lambda: None
+    """Reads the scheduler's current state, from any thread. A paused scheduler takes no steps, so it cannot report."""
 
 
 class Prompt(NamedTuple):
@@ -105,6 +107,8 @@ class Serving(NamedTuple):
     """Returns the model's name in requests."""
     url: str
     stages: int
+    add_server: Callable[[EngineReport], EngineReport]
+    """Fills in the fields of a report that identify the engine's API server."""
 
 
 class Reporter:
@@ -123,6 +127,7 @@ class Reporter:
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
         self.rate = PrefillRate()
         self._load = EngineLoad()
+        self._paused_at = 0.0
         self._ask_peers_at = 0.0
         self._memory_check = MemoryCheck(log)
         self._is_closed = False
@@ -189,7 +194,7 @@ class Reporter:
             return
 
         load = self._load
-        since_step_s = time.monotonic() - load.made_at if load.report.open_requests else 0.0
+        report = serving.add_server(self._with_health(load))
         lookahead_tokens = int(load.is_bigram)
         served = {serving.name(): replace(space, lookahead_tokens=lookahead_tokens)}
         stage_spaces = NamespaceSet.of(
@@ -208,11 +213,21 @@ class Reporter:
                 serves=served,
                 url=serving.url,
                 open_requests=load.report.open_requests,
-                report=msgspec.structs.replace(self.rate.add_to(load.report), since_step_s=since_step_s),
+                report=self.rate.add_to(report),
                 serves_all=len(pools) == serving.stages == 1,
                 # This process does not know the other pipeline stages. The cost model treats them like this one.
                 namespaces=NamespaceSet(stage_spaces.groups * serving.stages, is_local=serving.stages == 1),
             )
+
+    def _with_health(self, load: EngineLoad) -> EngineReport:
+        """The scheduler's last report, with whether it is paused or stalled now. A pause does not count as a stall."""
+        now = time.monotonic()
+        is_paused = load.is_paused()
+        if is_paused:
+            self._paused_at = now
+
+        since_step_s = now - max(load.made_at, self._paused_at) if load.report.open_requests else 0.0
+        return msgspec.structs.replace(load.report, since_step_s=since_step_s, is_paused=is_paused)
 
     def _report_keys(self, request: TaggedRequest, pools: Mapping[str, PoolStorage], space: Namespace) -> None:
         """Report a tagged prompt's chunk keys for all pools and ranks, as `_tell_load` describes them."""

@@ -7,6 +7,7 @@ pass plain values to a `reports.Reporter`, and never raise.
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import pkgutil
 import sys
@@ -137,7 +138,7 @@ class StepWatcher:
             blocks = {"blocks": scheduler.max_total_num_tokens // page_tokens, "free_blocks": free // page_tokens}
             report = msgspec.structs.replace(report, block_tokens=page_tokens, **blocks)
 
-        load = EngineLoad(report, now, _is_bigram(scheduler))
+        load = EngineLoad(report, now, _is_bigram(scheduler), is_paused=functools.partial(_is_paused, scheduler))
         self._reporter.send(load._replace(prefilled_tokens=tokens, prefilled_s=busy_us / 1e6))
 
     def _report_finished(self, scheduler: Any) -> None:
@@ -171,6 +172,13 @@ def _data_parallel_rank() -> int:
     from sglang.srt.runtime_context import get_parallel
 
     return int(get_parallel().dp_rank or 0)
+
+
+def _is_paused(scheduler: Any) -> bool | None:
+    """Whether ``/pause_generation`` has stopped the scheduler; None if this release keeps that elsewhere."""
+    if hasattr(scheduler, "pause_state"):
+        return getattr(scheduler.pause_state, "paused", None)
+    return getattr(scheduler, "_engine_paused", None)  # before SGLang 1.0
 
 
 def _is_bigram(scheduler: Any) -> bool:

@@ -14,9 +14,11 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+import msgspec
 import torch
 from sglang.srt.mem_cache import hicache_storage as interface
 from sglang.version import __version__
@@ -33,12 +35,15 @@ from kvmesh.engines.sglang.updates import call_after_updates
 from kvmesh.fetch.price import chunks_worth_loading, prefix_costs_s
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
+from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.transport.errors import UnsupportedModelError
 
 log = logging.getLogger("sglang.kvmesh")
 
 _PAGE_TOKENS_GOOD = 16
 """With smaller pages a warning is logged."""
+_LATE_SAVES = {"write_back": "when the GPU evicts it", "write_through_selective": "at its second hit"}
+"""When a page is saved, by write policy (``sglang/srt/mem_cache/unified_cache/unified_tree_core.py``)."""
 
 
 class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
@@ -77,11 +82,11 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         if call_after_updates(self._spaces.weights_changed) and "revision" not in self._settings:
             self._spaces.weights_changed()  # an earlier update left the model's files outdated
 
-        is_first = storage_config.tp_rank == storage_config.pp_rank == storage_config.attn_cp_rank == 0
+        is_first = _is_first_rank(storage_config)
         if is_first:
             warn_if_untested("SGLang", __version__, log)
 
-        serving = Serving(_served_name, self._settings.get("engine_url", ""), storage_config.pp_size)
+        serving = Serving(_served_name, self._settings.get("engine_url", ""), storage_config.pp_size, _add_server)
         self._reporter = Reporter(self._link, self._shared_pools, serving if is_first else None)
         self._steps = steps.StepWatcher(self._reporter)
         steps.watch(self._steps)
@@ -201,6 +206,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
                 "SGLang's gateway in front of prefill and decode servers",
                 identity.EXTRA_CONFIG,
             )
+        if _is_first_rank(self._config):
+            _warn_of_misses(args)
         return identity.model_of(args, name=self._settings.get("model"), revision=self._settings.get("revision"))
 
     def _add(self, name: str, host_pool: Any) -> None:
@@ -291,6 +298,48 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
             else:
                 results[transfer.name] = move(self._pool(str(transfer.name)), keys, transfer.host_indices)
         return results
+
+
+def _is_first_rank(config: Any) -> bool:
+    return bool(config.tp_rank == config.pp_rank == config.attn_cp_rank == 0)
+
+
+def _warn_of_misses(args: Any) -> None:
+    """Warn of server arguments under which other engines miss what this one has computed."""
+    if getattr(args, "disaggregation_decode_enable_offload_kvcache", False):
+        # ``sglang/srt/disaggregation/decode_kvcache_offload_manager.py``, which has no write policy
+        log.warning(
+            "prefill servers miss the pages that this decode server offloads if the model has a sparse-attention "
+            "indexer, if they use EAGLE or MTP, or, except with MLA, if their tensor-parallel size differs"
+        )
+        return
+
+    policy = getattr(args, "hicache_write_policy", "")
+    if policy == "write_back" and getattr(args, "hicache_host_memory_mode", "") == "buffer_only":
+        return  # SGLang writes through instead (``sglang/srt/arg_groups/hicache_hook.py``)
+
+    if policy in _LATE_SAVES:
+        log.warning(
+            "with --hicache-write-policy %s, SGLang saves a page only %s, and peers miss it until then: use "
+            "write_through",
+            policy,
+            _LATE_SAVES[policy],
+        )
+
+
+def _add_server(report: EngineReport) -> EngineReport:
+    """A copy of `report` that identifies this rank's API server.
+
+    Only the first node has one (``sglang/srt/entrypoints/engine.py``). The Rust server is the exception: it listens on
+    each node that leads a data-parallel rank (``node_listener_ports`` in ``sglang/srt/rust_server``).
+    """
+    from sglang.srt.runtime_context import get_server_args
+
+    args = get_server_args()
+    has_rust_server = os.environ.get("SGLANG_RUST_SERVER", "").lower() in ("1", "true", "yes", "y")
+    server_id = "" if has_rust_server else getattr(args, "dist_init_addr", None) or ""
+    is_headless = bool(server_id and getattr(args, "node_rank", 0))
+    return msgspec.structs.replace(report, server_id=server_id, is_headless=is_headless, port=getattr(args, "port", 0))
 
 
 def _served_name() -> str:

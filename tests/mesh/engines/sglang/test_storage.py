@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import random
+import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +16,7 @@ import pytest
 import torch
 
 import kvmesh
+from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.sglang import support as engine
 from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
 from tests.support.agents import LocalAgents
@@ -22,6 +25,8 @@ from tests.support.waiting import wait_until
 
 if True:  # after the support module, which makes SGLang importable
     from kvmesh.engines.sglang import MeshStorage, identity, updates
+    from kvmesh.engines.sglang.reports import EngineLoad
+    from kvmesh.engines.sglang.steps import _is_paused
 
 Attach = Callable[..., Any]
 """attach(agent, pool, **what differs): a backend as SGLang makes and registers it."""
@@ -401,3 +406,65 @@ def test_full_agent_keeps_prefix_of_prompt_saved_in_batches(agents: LocalAgents,
     held = agents.do(agent.store.stats).chunks
     assert 0 < held < 300
     assert storage.batch_exists(names) == held
+
+
+@pytest.mark.parametrize(
+    ("flags", "warning"),
+    [
+        ({"hicache_write_policy": "write_through"}, ""),
+        ({"hicache_write_policy": "write_back"}, "when the GPU evicts it"),
+        ({"hicache_write_policy": "write_back", "hicache_host_memory_mode": "buffer_only"}, ""),
+        ({"hicache_write_policy": "write_through_selective"}, "at its second hit"),
+        ({"disaggregation_decode_enable_offload_kvcache": True}, "EAGLE or MTP"),
+    ],
+)
+def test_settings_under_which_peers_miss_get_one_warning(agents, attach, model, caplog, flags, warning) -> None:
+    agents.start("a")
+    for rank in (0, 1):
+        attach("a", host_pool("page_first"), args=engine.server_args(model, **flags), tp_rank=rank, tp_size=2)
+
+    assert caplog.text.count(" miss ") == bool(warning)
+    assert warning in caplog.text
+
+
+def report_after(agents, storage, load):
+    """The report that the agent "a" has once the scheduler has sent `load`."""
+
+    def arrived():
+        storage._reporter.send(load)
+        report = agents.do(lambda: agents.entered["a"].engines.load(time.monotonic(), {})).newest_report
+        return report.open_requests == load.report.open_requests and report
+
+    return wait_until(arrived, 10, "the agent has the report")
+
+
+@pytest.mark.parametrize(
+    ("node_rank", "rust", "expected"), [(0, "0", ("n1:5", False)), (1, "0", ("n1:5", True)), (1, "1", ("", False))]
+)
+def test_rank_reports_its_api_server(agents, attach, model, monkeypatch, node_rank, rust, expected) -> None:
+    monkeypatch.setenv("SGLANG_RUST_SERVER", rust)
+    agents.start("a")
+    args = engine.server_args(model, port=30001, dist_init_addr="n1:5", node_rank=node_rank)
+    storage = attach("a", host_pool("page_first"), args=args)
+
+    report = report_after(agents, storage, EngineLoad(EngineReport(open_requests=1)))
+    assert (report.server_id, report.is_headless, report.port) == (*expected, 30001)
+
+
+def test_pause_is_reported_and_does_not_count_as_a_stall(agents, attach) -> None:
+    agents.start("a")
+    storage = attach("a", host_pool("page_first"))
+    stepped_at = time.monotonic() - 40
+    # The attributes are those of ``managers/scheduler.py`` in SGLang 0.5.23 and 1.0.1.
+    states = [
+        (SimpleNamespace(), None, True),
+        (SimpleNamespace(_engine_paused=False), False, True),
+        (SimpleNamespace(_engine_paused=True), True, False),
+        (SimpleNamespace(pause_state=SimpleNamespace(paused=True)), True, False),
+        (SimpleNamespace(pause_state=SimpleNamespace(paused=False)), False, False),
+    ]
+
+    for number, (scheduler, is_paused, is_stalled) in enumerate(states, 1):
+        load = EngineLoad(EngineReport(open_requests=number), stepped_at, is_paused=partial(_is_paused, scheduler))
+        report = report_after(agents, storage, load)
+        assert (report.is_paused, report.since_step_s >= 40) == (is_paused, is_stalled)
