@@ -22,8 +22,6 @@ x-engine: &engine
     - Qwen/Qwen3-8B
     - --host=127.0.0.1
     - --enable-prompt-tokens-details
-    - --kv-transfer-config
-    - '{"kv_connector": "MeshConnector", "kv_role": "kv_both", "kv_connector_module_path": "kvmesh.engines.vllm"}'
 
 services:
   agent:
@@ -35,11 +33,21 @@ services:
     command: router --join 127.0.0.1:7951 --mesh-port 0 --gossip-port 0 --http-port off
   engine-1:
     <<: *engine
-    command: --port=8001
+    command:
+      - --port=8001
+      - --kv-transfer-config
+      - >-
+        {"kv_connector": "MeshConnector", "kv_role": "kv_both", "kv_connector_module_path": "kvmesh.engines.vllm",
+        "kv_connector_extra_config": {"engine_url": "http://127.0.0.1:8001"}}
     deploy: {resources: {reservations: {devices: [{driver: nvidia, device_ids: ["0"], capabilities: [gpu]}]}}}
   engine-2:
     <<: *engine
-    command: --port=8002
+    command:
+      - --port=8002
+      - --kv-transfer-config
+      - >-
+        {"kv_connector": "MeshConnector", "kv_role": "kv_both", "kv_connector_module_path": "kvmesh.engines.vllm",
+        "kv_connector_extra_config": {"engine_url": "http://127.0.0.1:8002"}}
     deploy: {resources: {reservations: {devices: [{driver: nvidia, device_ids: ["1"], capabilities: [gpu]}]}}}
 
 volumes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 import shutil
 import subprocess
@@ -66,6 +67,9 @@ def test_compose_file_is_valid_and_consistent(monkeypatch: pytest.MonkeyPatch) -
     assert (router.mesh_port, router.gossip_port, router.http_port) == (0, 0, "off")  # the agent has these
     engines = [service for name, service in services.items() if name.startswith("engine")]
     assert len({str(engine["deploy"]) for engine in engines}) == len(engines) == 2
-    assert agent.engines == tuple(f"http://127.0.0.1:{engine['command'].split('=')[1]}" for engine in engines)
+    for url, engine in zip(agent.engines, engines, strict=True):
+        port, _, transfer = engine["command"]
+        assert url == f"http://127.0.0.1:{port.removeprefix('--port=')}"
+        assert json.loads(transfer)["kv_connector_extra_config"] == {"engine_url": url}
     for service in (services["agent"], *engines):
         assert f"socket:{agent.socket.parent}" in service["volumes"]
