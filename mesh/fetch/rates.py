@@ -189,6 +189,11 @@ class Rates:
         state.confirmed_bytes_per_s = bytes_per_s
         state.confirmed_at = now
 
+    def confirm_at_most(self, path: PeerPath, bytes_per_s: float, now: float) -> None:
+        """Record a probe that has timed out, and so gives only an upper bound."""
+        state = self._paths.get(path) or _PathState()
+        self.confirm(path, min(bytes_per_s, state.confirmed_bytes_per_s or math.inf), now)
+
     def confirmed_at(self, path: PeerPath) -> float:
         """When a path's rate was last confirmed; -inf if never."""
         state = self._paths.get(path)

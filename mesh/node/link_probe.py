@@ -2,7 +2,8 @@
 
 A router moves a conversation only if the link is fast enough, and only a move would measure the link. So a wrong
 estimate would never be corrected. A probe reads a few of the peer's chunks into scratch memory, and discards them. It
-begins small, and grows until it takes long enough to time. Runs on the agent's event loop.
+begins small, and grows until it takes long enough to time. A read that times out shows how fast the link is at most.
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from kvmesh.store.arena import Arena
 from kvmesh.store.store import Store
 from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.interface import Outcome, Transport, Want
+from kvmesh.transport.limits import READ_GRACE_S
 
 INTERVAL_S: Final = 5.0
 """At most one peer is probed in this time."""
@@ -69,7 +71,7 @@ class LinkProbe:
         due = {}
         for member in self._discovery.members()[1:]:
             if member.role == "agent" and member.state == "alive" and member.has_feature(PROBE_FEATURE):
-                path = PeerPath(member.name, self._transport.backend(member.address))
+                path = self._path(member.name, member.address)
                 if now - self._rates.confirmed_at(path) > OLD_S and now >= self._retry_at.get(member.name, now):
                     due[member.name] = member.address
         return due
@@ -91,16 +93,24 @@ class LinkProbe:
                 return
 
             read_bytes = sum(size for _, size in answer.chunks)
+            if took_s == math.inf:
+                self._rates.confirm_at_most(self._path(peer, address), read_bytes / READ_S_MAX, time.monotonic())
+                return
+
             rates.append(read_bytes / took_s)
             if took_s >= LONG_ENOUGH_S or size_bytes >= bytes_max:
                 full_reads += 1
             else:
                 size_bytes = min(GROWTH * max(size_bytes, read_bytes), bytes_max)
 
-        self._rates.confirm(PeerPath(peer, self._transport.backend(address)), max(rates[-2:]), time.monotonic())
+        self._rates.confirm(self._path(peer, address), max(rates[-2:]), time.monotonic())
+
+    def _path(self, peer: str, address: str) -> PeerPath:
+        return PeerPath(peer, self._transport.backend(address))
 
     async def _read(self, address: str, chunks: Sequence[tuple[bytes, int]]) -> float | None:
-        """How long it takes to read these chunks. None if they are too few or too large, or do not all arrive."""
+        """How long it takes to read these chunks; infinite if the read times out. None if they are too few or too
+        large, or the read fails."""
         store = self._store
         if not RATE_SAMPLE_BYTES_MIN / 2 <= sum(size for _, size in chunks) <= MEMORY_SHARE_MAX * store.capacity_bytes:
             return None
@@ -125,4 +135,7 @@ class LinkProbe:
             took_s = time.monotonic() - began_s
         finally:
             await reading.close()
+
+        if len(outcomes) < len(wants) and took_s >= READ_S_MAX - READ_GRACE_S:
+            return math.inf
         return took_s if outcomes.count(Outcome.LANDED) == len(wants) and took_s > 0 else None

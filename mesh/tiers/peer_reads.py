@@ -6,6 +6,7 @@ works whatever the reader's release and transport. Runs on the agent's event loo
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 from itertools import islice
 from operator import attrgetter
@@ -18,6 +19,9 @@ from kvmesh.transport.bounded import BoundedDict
 EXPECTED_MAX: Final = 1 << 18
 """The maximum number of expected reads: enough for eight handovers of a million tokens at TP 8. If an entry has been
 dropped, the read counts as a request, which costs a disk write."""
+PROBE_EXPECTED_S: Final = 2.0
+"""A probe reads its chunks as soon as they are offered. If it has not within this time, it has failed."""
+PROBED_MAX: Final = 16 * PROBE_CHUNKS_MAX
 
 Purpose = Literal["request", "handover", "move", "second copy", "probe"]
 
@@ -28,9 +32,10 @@ class PeerReads:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._expected: BoundedDict[bytes, Purpose] = BoundedDict(EXPECTED_MAX)
+        self._probed_until: BoundedDict[bytes, float] = BoundedDict(PROBED_MAX)
 
     def expect(self, keys: Iterable[bytes], purpose: Purpose) -> None:
-        """Set the purpose of later reads of these chunks. A handover or probe applies only to the next read."""
+        """Set the purpose of later reads of these chunks. A handover applies only to the next read."""
         for key in keys:
             if purpose == "request":
                 self._expected.pop(key, None)
@@ -40,7 +45,7 @@ class PeerReads:
     def offer_for_probe(self, size_bytes: int) -> ProbeAnswer:
         """Answer a `ProbeQuery`. It prefers large chunks, since a fetch has few tails."""
         newest = islice(reversed(self._store.order.chunks.values()), PROBE_CHUNKS_MAX)
-        usable = (chunk for chunk in newest if not chunk.whole and self._expected.get(chunk.key, "probe") == "probe")
+        usable = (chunk for chunk in newest if not chunk.whole and chunk.key not in self._expected)
 
         offered: list[tuple[bytes, int]] = []
         for chunk in sorted(usable, key=attrgetter("size_bytes"), reverse=True):
@@ -49,12 +54,16 @@ class PeerReads:
                 break
             offered.append((bytes(chunk.key), chunk.size_bytes))
 
-        self.expect((key for key, _ in offered), "probe")
+        until = time.monotonic() + PROBE_EXPECTED_S
+        for key, _ in offered:
+            self._probed_until.put(key, until)
         return ProbeAnswer(offered)
 
     def purpose_of(self, key: bytes) -> Purpose:
         """Why a peer reads the chunk `key`. Call it once for each read."""
         purpose = self._expected.get(key, "request")
-        if purpose in ("handover", "probe"):
+        if key in self._probed_until and time.monotonic() < self._probed_until.pop(key):
+            purpose = "probe"
+        elif purpose == "handover":
             del self._expected[key]
         return "move" if self._store.is_draining else purpose

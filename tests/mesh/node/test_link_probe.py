@@ -10,6 +10,7 @@ from kvmesh.router.process import open_router
 from kvmesh.routing.memory_pressure import MemoryPressure
 from kvmesh.routing.parameters import DEFAULT
 from kvmesh.settings import RouterSettings
+from kvmesh.tiers.peer_reads import PROBE_EXPECTED_S
 from kvmesh.transport.memory import MemoryTransport
 from tests.support import content
 from tests.support.agents import MIB
@@ -60,7 +61,8 @@ def _router(agents, link):
 def test_routers_know_a_link_after_five_minutes_without_a_fetch(agents, link, times_assumed):
     link.bytes_per_s *= times_assumed
 
-    agents.advance(300)
+    for _ in range(5):  # each call has a limit in real time
+        agents.advance(60)
 
     assert link.reported() == pytest.approx(link.bytes_per_s, rel=0.3)
     assert link.read_bytes <= 3 * (1 + 4 + 8 + 8) * MIB
@@ -89,6 +91,33 @@ def test_link_that_is_too_slow_for_a_probe_is_probed_no_more_often_than_others(a
     link.bytes_per_s = 3e9
     agents.advance(30)
     assert link.reported() == pytest.approx(3e9, rel=0.3)
+
+
+@pytest.mark.usefixtures("_router")
+def test_link_that_becomes_too_slow_for_a_probe_loses_its_fast_bandwidth(agents, link):
+    agents.advance(30)
+    assert link.reported() == pytest.approx(link.bytes_per_s, rel=0.3)
+
+    link.bytes_per_s = 1e5
+    agents.advance(link_probe.OLD_S)
+    assert link.reported() == MIB / link_probe.READ_S_MAX
+
+
+def test_probe_that_times_out_raises_no_bandwidth():
+    rates = Rates()
+    rates.confirm(PeerPath("a", "zmq"), 1e5, 0.0)
+    rates.confirm_at_most(PeerPath("a", "zmq"), 1e6, 1.0)
+
+    assert rates.document(1.0)[0]["confirmed_bytes_per_s"] == 1e5
+
+
+def test_read_after_a_failed_probe_counts_as_a_request(agents, link):
+    reads = link.a.held.peer_reads
+    [(key, _)] = agents.do(lambda: reads.offer_for_probe(MIB)).chunks
+
+    agents.advance(PROBE_EXPECTED_S + 1)
+
+    assert agents.do(lambda: reads.purpose_of(key)) == "request"
 
 
 def test_no_link_is_probed_without_a_router(agents, link):
