@@ -13,9 +13,9 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-import socket
 import time
 from collections.abc import Callable, Collection, Mapping
+from ipaddress import ip_address
 from types import MappingProxyType
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
@@ -29,7 +29,6 @@ from kvmesh.transport.bounded import BoundedDict
 
 LOAD_FRESH_S: Final = 0.5
 LOAD_TIMEOUT_S: Final = 0.25
-RESOLVE_TIMEOUT_S: Final = 1.0
 SILENT_S: Final = 5.0
 MAP_DELAY_S: Final = 1.0
 """The delay from the end of a prefill until its chunks appear in the cluster index. It covers one step of a busy
@@ -51,8 +50,16 @@ class AgentEndpoints(NamedTuple):
 class AgentLoads:
     """Queries the loads of agents, and caches them."""
 
-    def __init__(self, call: queries.Call, own_name: str, own_load: Callable[[], NodeLoad]) -> None:
+    def __init__(
+        self,
+        call: queries.Call,
+        own_name: str,
+        own_load: Callable[[], NodeLoad],
+        shares_kernel: Callable[[str], bool] = lambda _: False,
+    ) -> None:
+        """`shares_kernel`: whether the agent of that name has this process's boot id."""
         self._call = call
+        self._shares_kernel = shares_kernel
         self._own_name = own_name
         self._own_load = own_load
         self._known: dict[str, tuple[NodeLoad | None, float]] = {}  # agent name → (load, expiry time)
@@ -110,12 +117,12 @@ class AgentLoads:
         for part in (load, *load.by_engine.values()):
             part.reported_at = time.monotonic()
         if name != self._own_name:
-            load.engines = await self._usable_urls(name, address, load.engines)
+            load.engines = self._usable_urls(name, address, load.engines)
 
         load.ranks_at("")  # parse the reports as they arrive: a large fleet's all at once would block the event loop
         self._known[name] = load, time.monotonic() + LOAD_FRESH_S
 
-    async def _usable_urls(self, name: str, address: str, urls: tuple[str, ...]) -> tuple[str, ...]:
+    def _usable_urls(self, name: str, address: str, urls: tuple[str, ...]) -> tuple[str, ...]:
         """An agent's `urls`, without the loopback ones if it is on another host. Here they would be another server."""
         routable = tuple(url for url in urls if not _is_loopback_url(url))
         if routable == urls:
@@ -123,8 +130,8 @@ class AgentLoads:
 
         if address not in self._is_on_this_host:
             try:
-                self._is_on_this_host[address] = await _is_own_address(address)
-            except (OSError, ValueError):  # the next poll tries again
+                self._is_on_this_host[address] = self._is_local(name, address)
+            except OSError:  # out of file descriptors: the next poll tries again
                 return routable
 
             if not self._is_on_this_host[address]:
@@ -135,6 +142,22 @@ class AgentLoads:
                 )
         return urls if self._is_on_this_host[address] else routable
 
+    def _is_local(self, name: str, address: str) -> bool:
+        """Whether an agent has this process's loopback interface.
+
+        Its IP address tells best, since pods share a kernel but no network. A host name is not resolved: prompts wait
+        for this poll.
+        """
+        host = address.rpartition(":")[0].strip("[]")
+        if is_loopback(host):
+            return True
+
+        try:
+            ip = str(ip_address(host))
+        except ValueError:
+            return self._shares_kernel(name)
+        return any(entry.address == ip for interface in psutil.net_if_addrs().values() for entry in interface)
+
 
 @functools.lru_cache(AGENTS_KEPT_MAX)
 def _is_loopback_url(url: str) -> bool:
@@ -144,16 +167,3 @@ def _is_loopback_url(url: str) -> bool:
     except ValueError:  # an agent may report any URL
         return False
     return is_loopback(host) or host in ("0.0.0.0", "::")  # noqa: S104 - nothing is bound
-
-
-async def _is_own_address(address: str) -> bool:
-    """Whether ``HOST:PORT`` is in this network namespace. Raises `OSError` if the host's name cannot be resolved."""
-    host = address.rpartition(":")[0].strip("[]")
-    if is_loopback(host):
-        return True
-
-    async with asyncio.timeout(RESOLVE_TIMEOUT_S):
-        resolved = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-
-    own = {entry.address for interface in psutil.net_if_addrs().values() for entry in interface}
-    return any(ip in own or is_loopback(str(ip)) for *_, (ip, *_) in resolved)

@@ -51,7 +51,11 @@ class RouteQueryHandler:
         self._accounts = BoundedDict[str, EngineAccount](ACCOUNTS_MAX)
         """The prompts that all clients of this process have sent, by node."""
         self._discovery = discovery
-        self._loads = AgentLoads(call, discovery.identity.name, own_load)
+        self._loads = AgentLoads(call, discovery.identity.name, own_load, self._shares_kernel)
+
+    def _shares_kernel(self, name: str) -> bool:
+        boot_ids = {member.name: member.meta.get("boot") for member in self._discovery.members()}
+        return boot_ids.get(name) == boot_ids.get(self._discovery.identity.name)
 
     async def agents(self) -> dict[str, AgentEndpoints]:
         """The agents that respond, by name, without cache nodes."""
