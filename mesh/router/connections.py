@@ -23,7 +23,7 @@ IDLE_S: Final = 4.0
 """The keep-alive timeout for connections to engines. It is below the 5 s after which uvicorn (used by vLLM and SGLang)
 closes an idle connection, because a request sent at that moment gets no response."""
 HOST_GONE_S: Final = 18
-"""TCP gives up on a host that has been unresponsive for this long."""
+"""TCP gives up on a host that has been unresponsive for this long. So does a request that cannot connect to it."""
 
 
 def open_session(*, keep: bool = True) -> aiohttp.ClientSession:

@@ -78,6 +78,11 @@ class Engine:
         return self.state.name not in ("down", "forgotten")
 
     @property
+    def may_respond(self) -> bool:
+        """Whether the engine's HTTP server responds, or may do so again within seconds."""
+        return self.is_up or self.state.is_in_short_outage(time.monotonic())
+
+    @property
     def running_requests(self) -> int:
         """The number of this router's requests that are in flight at the engine."""
         return len(self.account.open)

@@ -91,7 +91,8 @@ async def pass_on(
     """Stream the engine's response to the client.
 
     `order`: the new order of the request's documents.
-    `may_move`: see `Attempt.watched`. The response has already begun, so any retry is up to the client.
+    `may_move`: see `Attempt.watched`. The response has already begun, so any retry is up to the client. Therefore
+        it is not aborted for an outage, which may heal.
     """
     answer, data, decision, usage = begun
     headers = from_engine(answer.headers, decision.engine.url)
@@ -110,7 +111,7 @@ async def pass_on(
     response = web.StreamResponse(status=answer.status, reason=answer.reason, headers=headers)
     async with answer:
         try:
-            async with attempt.watched(may_move):
+            async with attempt.watched(lambda: not attempt.engine.state.is_cut_off and may_move()):
                 await response.prepare(request)
                 if usage is None:
                     await relay(answer, data, request, response, attempt)

@@ -199,13 +199,13 @@ class Proxy:
             return prepared
 
         tries = Tries(request.method in SAFE_METHODS or request.path in REPEATABLE)
-        while (decision := self._next(prepared.prompt, tries, disaggregates=prepared.is_plain)) is not None:
+        while (decision := await self._next(prepared, tries)) is not None:
             if isinstance(decision, web.Response):
                 return decision
 
-            record.engine = decision.engine
-            if tries.failed:
+            if record.engine is not None:
                 self.statistics.retries += 1
+            record.engine = decision.engine
             response = await self._try_engine(request, record, prepared, decision, tries)
             if response is not None:
                 return response
@@ -268,7 +268,7 @@ class Proxy:
 
             if begun.answer.status == 400 and self._has_longer_context(prepared.prompt, tries, engine):
                 prepared.prompt = prepared.prompt._replace(refused_context_tokens=engine.context_tokens)
-                self.statistics.retries += 1
+                tries.too_short = self._no_longer_than(engine)
                 return None
             if self._should_ask_another(prepared.prompt, tries, attempt, begun.answer.status):
                 return None
@@ -279,31 +279,56 @@ class Proxy:
             prepared.release()
             return await pass_on(request, begun, attempt, prepared.order, may_move)
 
-    def _next(self, prompt: InferenceRequest, tries: Tries, *, disaggregates: bool) -> Decision | web.Response | None:
-        if tries.is_over:
-            return None
+    async def _next(self, prepared: _Prepared, tries: Tries) -> Decision | web.Response | None:
+        """Where the request goes next. It waits out a short outage of the engines that it needs."""
+        while True:
+            decision = self._choose(prepared.prompt, tries, disaggregates=prepared.is_plain)
+            if decision is not None or not await tries.wait_to_reconnect():
+                return decision
 
-        decision = self.select(prompt, tries.failed, disaggregates=disaggregates, is_retry=bool(tries.failed))
-        # With no other engine left, retry a failed one on a new connection: it may just have closed the pooled one.
-        return self.select(prompt, tries.gone) if decision is None else decision
+    def _choose(self, prompt: InferenceRequest, tries: Tries, *, disaggregates: bool) -> Decision | web.Response | None:
+        if tries.is_over or self.selector.holder_of(prompt) in tries.awaited:
+            return None
+        if tries.has_timed_out:
+            tries.gone.update(engine for engine in self.engines.all() if not engine.is_up)
+
+        select = partial(self.select, prompt, disaggregates=disaggregates, is_retry=bool(tries.failed))
+        decision = select(tries.excluded)
+        if decision is None:  # retry a failed engine on a new connection: it may just have closed the pooled one
+            return self.select(prompt, tries.gone | tries.too_short)
+
+        is_asleep = isinstance(decision, Decision) and decision.engine.state.name == "asleep"
+        if is_asleep and self.selector.holder_of(prompt) is None and self._expects_engine(prompt.model, tries):
+            sleeping = {engine for engine in self.engines.all() if engine.state.name == "asleep"}
+            return select(tries.excluded | sleeping)  # an outage is over in seconds, and sleep may last for hours
+        return decision
+
+    def _expects_engine(self, model: str, tries: Tries) -> bool:
+        """Whether a short outage keeps the request from an engine that it may still try."""
+        responding = {engine for engine in self.engines.all() if engine.is_up}
+        down = self.engines.eligible(model, tries.excluded | responding, may_probe=False)
+        return bool(tries.awaited) or any(engine.may_respond for engine in down)
 
     def _may_move(self, model: str, tries: Tries, engine: Engine, holder: Engine | None) -> bool:
         """Whether a request that has no output yet could go to another engine. `holder`: the engine with its stored
         response."""
         if not tries.is_first or holder is not None:
             return False
-        others = self.engines.eligible(model, {*tries.failed, engine}, may_probe=False)
+        others = self.engines.eligible(model, {*tries.excluded, engine}, may_probe=False)
         return any(other.state.name == "up" for other in others)
 
     def _has_longer_context(self, prompt: InferenceRequest, tries: Tries, engine: Engine) -> bool:
         """Whether a request that `engine` has refused gets one more try, at an engine with a larger context."""
         if not (self.engines.has_mixed_contexts and prompt.is_inference):
             return False
-        if prompt.refused_context_tokens or self.selector.holder_of(prompt) is not None:
+        if engine.context_tokens <= prompt.refused_context_tokens or self.selector.holder_of(prompt) is not None:
             return False
 
-        others = self.engines.eligible(prompt.model, tries.failed, may_probe=False)
-        return any(other.state.name == "up" and 0 < engine.context_tokens < other.context_tokens for other in others)
+        excluded = self._no_longer_than(engine) | (tries.gone - tries.awaited)
+        return any(other.may_respond for other in self.engines.eligible(prompt.model, excluded, may_probe=False))
+
+    def _no_longer_than(self, engine: Engine) -> set[Engine]:
+        return {other for other in self.engines.all() if other.context_tokens <= engine.context_tokens}
 
     def _should_ask_another(self, prompt: InferenceRequest, tries: Tries, attempt: Attempt, status: int) -> bool:
         """Whether to retry on another engine after a response with `status`.
@@ -317,8 +342,9 @@ class Proxy:
         if not (is_search or (tries.is_first and has_failed)):
             return False
 
-        others = self.engines.eligible(prompt.model, {*tries.failed, attempt.engine})
-        if not any(other.is_up and other.state.name != "asleep" for other in others):
+        others = self.engines.eligible(prompt.model, {*tries.excluded, attempt.engine})
+        has_other = any(other.is_up and other.state.name != "asleep" for other in others)
+        if not (has_other or (is_search and self._expects_engine(prompt.model, tries))):
             return False
 
         tries.fail(attempt, counts=not is_search)

@@ -1,21 +1,28 @@
 """Retry state of one proxied request: whether to retry it on another engine, and which engines caused its failures.
 
-Runs on the event loop."""
+A connect timeout is short, so that a request soon goes to another engine. It does not show that the engine is dead: the
+router's own link may be out, or the router may have stalled. So a request with no other engine connects again, as TCP
+would for a direct request, for up to `HOST_GONE_S`. Runs on the event loop."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import time
+from math import inf
 from typing import Final
 
 import aiohttp
 from aiohttp import web
 
-from kvmesh.router.connections import UNREACHABLE, is_cut_off, is_own_fault
+from kvmesh.router.connections import HOST_GONE_S, UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.engine import Attempt, Engine
 from kvmesh.router.refusal import error_text, refusal
 
 TRIES_MAX: Final = 2
 """A request is given up after failing at this many engines, since it may be what crashes them."""
+RECONNECT_PAUSE_S: Final = 0.5
+"""The pause before a request tries unreachable engines again. Without a route, a connection fails at once."""
 
 log = logging.getLogger(__name__)
 
@@ -27,8 +34,27 @@ class Tries:
         self.failed: dict[Engine, str] = {}
         self.gone: set[Engine] = set()
         """The failed engines that have certainly not processed the request."""
+        self.too_short: set[Engine] = set()
+        """The engines whose context is no longer than that of one that has refused the request."""
         self._may_repeat = may_repeat
         self._counted: list[Attempt] = []
+
+        self._cut_off: set[Engine] = set()
+        self._reconnect_until = inf
+        self.has_timed_out = False
+        """The request has failed to connect for `HOST_GONE_S`, and tries only engines that are up."""
+
+    @property
+    def excluded(self) -> set[Engine]:
+        """The engines that the next attempt avoids."""
+        return self.failed.keys() | self.gone | self.too_short
+
+    @property
+    def awaited(self) -> set[Engine]:
+        """The engines that the request could not reach, and that are back or may soon be."""
+        if self.has_timed_out:
+            return set()
+        return {engine for engine in self._cut_off if engine.may_respond}
 
     @property
     def is_first(self) -> bool:
@@ -46,6 +72,7 @@ class Tries:
         self.failed[engine] = attempt.fault or "not found"
         if counts:
             self._counted.append(attempt)
+            self._reconnect_until = inf  # it has connected, so a later outage is a new one
             log.warning("request to %s on %s failed: %s", engine.name, engine.node, attempt.fault)
         else:
             self.gone.add(engine)
@@ -61,7 +88,26 @@ class Tries:
         if isinstance(error, UNREACHABLE):
             attempt.engine.unreachable(attempt.broken, is_cut_off=is_cut_off(error))
         self.fail(attempt, counts=not isinstance(error, UNREACHABLE))
+
+        if is_cut_off(error):
+            now = time.monotonic()
+            self._cut_off.add(attempt.engine)
+            self._reconnect_until = min(self._reconnect_until, now + HOST_GONE_S)
+            self.has_timed_out = now >= self._reconnect_until
         return None
+
+    async def wait_to_reconnect(self) -> bool:
+        """Pause, and let the request try the `awaited` engines again. Returns False at once if that is of no use."""
+        awaited = self.awaited
+        if self.is_over or not awaited:
+            return False
+
+        await asyncio.sleep(RECONNECT_PAUSE_S)
+        self._cut_off -= awaited
+        self.gone -= awaited
+        for engine in awaited:
+            del self.failed[engine]
+        return True
 
     def settle(self, last: Attempt) -> None:
         """Count the earlier failures against their engines if `last` produced output, so the request was valid."""
