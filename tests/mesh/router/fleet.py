@@ -2,15 +2,22 @@
 
 The stubs fail as vLLM 0.32 does: errors in a stream are events (``entrypoints/openai/*/serving.py``), a frozen core
 still sends ``response.created``, and a core that shuts down aborts new requests (``_reject_add_in_shutdown``).
+
+An SGLang stub answers ``/ready`` as 0.5.23 and 1.0.1 do under a readiness probe: with an empty 503 while it is paused,
+and once ``/health`` has failed for 20 s (``health_generate`` in ``srt/entrypoints/http_server.py``, and ``is_ready``).
+
+An outage delays the data of open connections, and a new one repeats its SYN after 1, 2, 4, … s (RFC 6298, 2.1 and 5.5).
 """
 
 import asyncio
+import errno
 import functools
 import json
 import time
 from contextlib import AsyncExitStack, suppress
 from random import Random
 from typing import NamedTuple
+from unittest import mock
 
 import aiohttp
 import msgspec
@@ -30,6 +37,7 @@ from tests.support.engine import stop_sites
 from tests.support.ports import free_port
 from tests.support.virtual_time import run_in_virtual_time
 
+SGLANG_HEALTH_TIMEOUT_S = 20
 CHAT, MESSAGES, RESPONSES = APIS = "/v1/chat/completions", "/v1/messages", "/v1/responses"
 EVENTS = {  # the first one, output, an error, an abort
     CHAT: (
@@ -69,9 +77,14 @@ async def listen(app, port):
 
 class Stub:
     """`mode`: works, fails, frozen, paused or drains. `reports`: "all", "old" (only its queue), or "" without an
-    agent."""
+    agent. `kind`: "vllm", "sglang", or "sglang 0.4.0" with that release's connector, which reports no pause."""
 
-    def __init__(self, name, slots=64, reports="all", model="m", context_tokens=None):
+    def __init__(self, name, slots=64, reports="all", model="m", context_tokens=None, kind="vllm"):
+        self.kind = kind
+        self.has_route = True
+        self.reachable = asyncio.Event()
+        self.reachable.set()
+        self.stored_responses = set()
         self.context_tokens = context_tokens
         self.name, self.slots, self.reports, self.model, self.mode = name, slots, reports, model, "works"
         self.port, self.runner = free_port(), None
@@ -100,6 +113,8 @@ class Stub:
         report = EngineReport(
             0, self.open, self.slots, since_step_s=now - self._stepped_at, is_leaving=self.mode == "drains"
         )
+        if self.kind == "sglang":
+            report = msgspec.structs.replace(report, is_paused=self.mode == "paused")
         if self.runner:
             text = msgspec.json.encode(report) if self.reports == "all" else b""
             table.tell(ProcessId(1, "id"), now, queue_tokens=0, open_requests=self.open, url=self.url, report=text)
@@ -107,12 +122,24 @@ class Stub:
         load.reported_at = now
         return load
 
+    def _is_ready(self):
+        is_unhealthy = self.mode == "frozen" and time.monotonic() - self._stepped_at > SGLANG_HEALTH_TIMEOUT_S
+        return not is_unhealthy and self.mode != "paused"
+
     async def _handle(self, request):
+        await self.reachable.wait()
+        response = await self._respond(request)
+        await self.reachable.wait()
+        return response
+
+    async def _respond(self, request):
         if request.path not in APIS:
             self.checked.append(request.path)
             await self.lists_models.wait()
-            if request.path == "/is_paused" and self.mode == "paused":
-                return web.json_response({"is_paused": True})
+            if request.path == "/is_paused" and self.kind == "vllm":
+                return web.json_response({"is_paused": self.mode == "paused"})
+            if request.path == "/ready" and self.kind != "vllm":
+                return web.Response(status=200 if self._is_ready() else 503)
             response = web.json_response(
                 {"data": [{"id": self.model, "max_model_len": self.context_tokens}]},
                 status=200 if "models" in request.path else 404,
@@ -123,6 +150,8 @@ class Stub:
         self.asked.append(time.monotonic())
         if self.context_tokens and body.get("tokens", 0) + body.get("max_tokens", 0) > self.context_tokens:
             return web.json_response({"error": {"message": "maximum context length", "code": 400}}, status=400)
+        if body.get("previous_response_id") not in {None, *self.stored_responses}:
+            return web.json_response({"error": {"message": "not found", "code": 404}}, status=404)
         end = error if self.mode == "fails" or body.get("poison") else abort if self.mode == "drains" else None
         if end and not body["stream"]:
             return web.Response(status=500)
@@ -130,6 +159,7 @@ class Stub:
 
         async def send(document):
             if body["stream"]:
+                await self.reachable.wait()
                 with suppress(ConnectionError):
                     await response.prepare(request)
                     await response.write(event(document))
@@ -174,13 +204,50 @@ class Fleet(AsyncExitStack):
     def __init__(self, *stubs):
         super().__init__()
         self.stubs = stubs
+        self.stall_s = 0
+        """If set, the event loop stalls once for this long, during the next connect to the last engine."""
+        self._stalled_s = 0
 
     async def __aenter__(self):
+        loop = asyncio.get_running_loop()
+        monotonic = time.monotonic
+        self.enter_context(mock.patch.object(loop, "sock_connect", functools.partial(self._connect, loop.sock_connect)))
+        self.enter_context(mock.patch.multiple(time, monotonic=lambda: monotonic() + self._stalled_s))
+
         for stub in self.stubs:
             await stub.start()
             self.push_async_callback(stub.stop)
         self.client = await self.enter_async_context(aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)))
         return self
+
+    async def _connect(self, connect, socket, address):
+        stub = next((stub for stub in self.stubs if isinstance(stub, Stub) and stub.port == address[1]), None)
+        if self.stall_s and stub is self.stubs[-1]:
+            self._stalled_s += self.stall_s
+            self.stall_s = 0
+
+        if stub is not None:
+            if not stub.has_route:
+                raise OSError(errno.EHOSTUNREACH, "No route to host")
+
+            pause_s = 1
+            while not stub.reachable.is_set():
+                await asyncio.sleep(pause_s)
+                pause_s *= 2
+        await connect(socket, address)
+
+    def cut_off(self, stubs, seconds, *, has_route=True):
+        """Drop all packets to these engines and their agents for a time."""
+
+        def heal():
+            for stub in stubs:
+                stub.has_route = True
+                stub.reachable.set()
+
+        for stub in stubs:
+            stub.has_route = has_route
+            stub.reachable.clear()
+        self.callback(asyncio.get_running_loop().call_later(seconds, heal).cancel)
 
     def spawn(self, work):
         task = asyncio.create_task(work)
@@ -197,7 +264,8 @@ class Fleet(AsyncExitStack):
 
         async def poll():
             while True:
-                pool.update_from_agents({stub.name: stub.load() for stub in self.stubs if stub.reports})
+                reporting = [stub for stub in self.stubs if stub.reports and stub.reachable.is_set()]
+                pool.update_from_agents({stub.name: stub.load() for stub in reporting})
                 await asyncio.sleep(0.5)
 
         self.spawn(poll())

@@ -1,6 +1,6 @@
 """Routing while engines freeze, fail, drain, restart and scale, in virtual time.
 
-Individual scenarios come first, followed by a seeded random fault-injection test."""
+Individual scenarios come first, followed by seeded random fault-injection tests."""
 
 import asyncio
 import json
@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+from kvmesh.router.connections import CONNECT_TIMEOUT_S, HOST_GONE_S
 from kvmesh.router.engine_state import FORGET_S, REST_MAX_S, STALL_S
 from tests.mesh.router.fleet import APIS, CHAT, MESSAGES, Fleet, Stub, traffic, virtual
 
@@ -155,3 +156,91 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
             await asyncio.sleep(1)
             engines = [engine for router in routers for engine in router.engines.all()]
             assert [(one.running_requests, one.state._streams, one.state.name) for one in engines] == [(0, 0, "up")] * 8
+
+
+class PassingFaults:
+    """Faults that a direct request to a suitable engine outlasts, within the router's documented limits."""
+
+    STALL_TIMEOUT_S = 40
+
+    def __init__(self, fleet, rng):
+        self._fleet = fleet
+        self._rng = rng
+
+    async def outage_of_the_router(self):
+        await self._outage(self._fleet.stubs)
+
+    async def outage_of_the_longest_context(self):
+        await self._outage(self._fleet.stubs[-1:])
+
+    async def outage_of_some_hosts(self):
+        await self._outage(self._rng.sample(self._fleet.stubs, 2))
+
+    async def stall_of_the_router(self):
+        for _ in range(3):
+            self._fleet.stall_s = CONNECT_TIMEOUT_S * self._rng.uniform(1.1, 3)
+            await asyncio.sleep(10)
+        self._fleet.stall_s = 0
+
+    async def pause(self):
+        paused = self._rng.sample(self._fleet.stubs, 3)
+        for stub in paused:
+            stub.mode = "paused"
+
+        await asyncio.sleep(self.STALL_TIMEOUT_S + 5)
+        for stub in paused:
+            stub.mode = "works"
+
+    async def hang(self):
+        hung = self._fleet.stubs[:2]
+        for stub in hung:
+            stub.mode = "frozen"
+
+        await asyncio.sleep(STALL_S + 3)
+        assert not any(stub.without_output for stub in hung), "a request waits at a hung engine"
+        for stub in hung:
+            stub.mode = "works"
+
+    async def _outage(self, stubs):
+        seconds = self._rng.uniform(5, HOST_GONE_S - 3)
+        self._fleet.cut_off(stubs, seconds, has_route=self._rng.random() < 0.5)
+        await asyncio.sleep(seconds)
+
+    ALL = (outage_of_the_router, outage_of_the_longest_context, outage_of_some_hosts, stall_of_the_router, pause, hang)
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+@virtual
+async def test_request_that_would_succeed_directly_succeeds_and_none_waits_at_a_hung_engine(seed, rng):
+    rng.seed(f"{rng.random()} {seed}")
+    random.seed(rng.random())
+    stubs = (
+        Stub("a", context_tokens=2048, kind="sglang"),
+        Stub("b", context_tokens=4096),
+        Stub("c", context_tokens=4096, kind="sglang 0.4.0"),
+        Stub("d", context_tokens=8192, kind=rng.choice(("vllm", "sglang"))),
+    )
+    async with Fleet(*stubs) as fleet:
+        router = await fleet.router(stall_timeout_s=PassingFaults.STALL_TIMEOUT_S)
+        fleet.spawn(router.engines.watch_sleep())
+
+        async def ask():
+            """A request that d would serve: it never hangs, and its context is long enough."""
+            path = rng.choice(APIS)
+            length_field = rng.choice(("max_tokens", "tokens"))  # the router can read only the first
+            fields = {"stream": rng.random() < 0.7, "seconds": rng.choice((1, 3, 8)), "patience_s": 200}
+            fields[length_field] = rng.choice((100, 100, 3000, 6000))
+            return await fleet.ask(router, path, **fields)
+
+        async def inject(fault):
+            await asyncio.sleep(2)
+            await fault(PassingFaults(fleet, rng))
+
+        for fault in rng.sample(PassingFaults.ALL, len(PassingFaults.ALL)):
+            results, _ = await asyncio.gather(traffic(ask, 4, 12), inject(fault))
+            assert [one[:2] for one in results if not one.is_ok] == [], fault.__name__
+
+            await asyncio.sleep(10)
+            for engine in router.engines.all():
+                assert engine.state.admits("", time.monotonic()), fault.__name__
+                assert not engine.running_requests, fault.__name__

@@ -6,9 +6,10 @@ import errno
 import aiohttp
 import pytest
 
-from kvmesh.router.connections import is_cut_off
+from kvmesh.router.connections import CONNECT_TIMEOUT_S, HOST_GONE_S, is_cut_off
 from kvmesh.router.engine_state import STALL_S
-from tests.mesh.router.fleet import APIS, BROKEN, CHAT, Fleet, Stub, virtual
+from kvmesh.router.forwarding import HOLD_S
+from tests.mesh.router.fleet import APIS, BROKEN, CHAT, RESPONSES, Fleet, Stub, virtual
 
 pytestmark = pytest.mark.slow  # minutes of polling, over HTTP
 
@@ -113,6 +114,97 @@ async def test_short_outage_moves_requests_without_output_and_ends_no_stream(has
         far.lists_models.set()
         far.mode = "works"
         assert all(one.is_ok for one in await asyncio.gather(*requests))
+
+
+@pytest.mark.parametrize(
+    ("kind", "mode", "state"),
+    [("sglang", "frozen", "suspect"), ("sglang", "paused", "asleep"), ("sglang 0.4.0", "frozen", "asleep")],
+)
+@virtual
+async def test_sglang_that_is_not_ready_is_paused_unless_its_connector_denies_it(kind, mode, state):
+    async with Fleet(still := Stub("a", kind=kind), Stub("b")) as fleet:
+        router = await fleet.router(stall_timeout_s=40)
+        fleet.spawn(router.engines.watch_sleep())
+        requests = await started(fleet, router, seconds=5)
+        still.mode = mode
+
+        await asyncio.sleep(STALL_S - 5)
+        assert [engine.node for engine in router.engines.eligible("m")] == ["b"]
+
+        await asyncio.sleep(20)
+        assert router.engines.all()[0].state.name == state
+
+        still.mode = "works"
+        assert all(one.is_ok for one in await asyncio.gather(*requests)) == (state == "asleep")
+
+
+@virtual
+async def test_short_outage_does_not_abort_a_queued_request_whose_response_has_begun():
+    async with Fleet(far := Stub("a", reports=""), Stub("b", reports="")) as fleet:
+        router = await fleet.router()
+        far.mode = "frozen"  # a long queue
+        requests = await started(fleet, router)
+        await asyncio.sleep(HOLD_S)
+
+        fleet.cut_off([far], 12)
+        far.mode = "works"
+        assert all(one.is_ok for one in await asyncio.gather(*requests))
+
+
+@pytest.mark.parametrize("stall_s", [3, 60])
+@virtual
+async def test_request_outlasts_a_stall_of_the_router_during_its_connect(stall_s):
+    async with Fleet(Stub("a")) as fleet:
+        router = await fleet.router()
+        fleet.stall_s = stall_s
+
+        results = await asyncio.gather(*(fleet.ask(router, patience_s=100) for _ in range(4)))
+        assert all(one.is_ok for one in results)
+        assert router.stats()["retries"]
+
+
+@pytest.mark.parametrize(("engines", "has_route"), [(1, True), (1, False), (20, True)])
+@virtual
+async def test_request_gets_503_if_an_outage_lasts(engines, has_route):
+    async with Fleet(*(Stub(str(number)) for number in range(engines))) as fleet:
+        router = await fleet.router()
+        fleet.cut_off(fleet.stubs, 1000, has_route=has_route)
+        await asyncio.sleep(5)  # until no pooled connection is left
+
+        assert (await fleet.ask(router, patience_s=HOST_GONE_S + 3 * CONNECT_TIMEOUT_S)).status == 503
+        assert (await fleet.ask(router, patience_s=engines * CONNECT_TIMEOUT_S + 1)).status == 503
+
+
+@pytest.mark.parametrize("why", ["the other sleeps", "known stored response", "unknown stored response"])
+@virtual
+async def test_request_waits_out_an_outage_of_the_only_engine_that_can_serve_it(why):
+    async with Fleet(far := Stub("a"), other := Stub("b", kind="sglang")) as fleet:
+        router = await fleet.router()
+        far.stored_responses.add("resp_1")
+        fields = {"previous_response_id": "resp_1"}
+        if why == "the other sleeps":
+            other.mode = "paused"
+            fields = {}
+        elif why == "known stored response":
+            router.selector.stored.add(b'{"id":"resp_1"}', far.url)
+
+        fleet.cut_off([far], 14)
+        await asyncio.sleep(8)
+        assert (await fleet.ask(router, RESPONSES, patience_s=15, **fields)).is_ok
+
+
+@virtual
+async def test_request_goes_to_a_paused_engine_if_the_outage_of_the_other_lasts():
+    async with Fleet(far := Stub("a"), paused := Stub("b", kind="sglang")) as fleet:
+        router = await fleet.router()
+        paused.mode = "paused"
+        await asyncio.sleep(1)
+
+        fleet.cut_off([far], 1000, has_route=False)
+        for _ in range(4):
+            fleet.spawn(fleet.ask(router, patience_s=100))
+        await asyncio.sleep(HOST_GONE_S + 2)
+        assert paused.open >= 3  # one may have a pooled connection, which TCP would end
 
 
 def test_only_connect_timeout_or_no_route_counts_as_an_unreachable_host():

@@ -104,6 +104,24 @@ def test_engine_whose_agent_is_gone_recovers_after_a_failed_health_check() -> No
     assert state.name == "up"
 
 
+@pytest.mark.parametrize(("is_cut_off", "down_s", "name"), [(True, 5, "asleep"), (True, 60, "up"), (False, 5, "up")])
+def test_released_memory_is_remembered_across_a_short_outage_but_not_a_restart(is_cut_off, down_s, name) -> None:
+    state = EngineState()
+    state.slept(0, is_released=True)
+    state.checked("no connection", 0, is_gone=True, is_cut_off=is_cut_off)
+    state.checked("", down_s)
+    assert state.name == name
+
+
+def test_reported_pause_ends_when_the_reports_do() -> None:
+    state = EngineState()
+    state.polled(EngineReport(is_paused=True), 0)
+    assert state.name == "asleep"
+
+    state.polled(None, 1)
+    assert state.name == "up"
+
+
 def test_failures_for_one_lora_adapter_exclude_the_engine_only_for_that_adapter() -> None:
     pool = EnginePool(None, [("a", "http://1"), ("b", "http://2")])  # type: ignore[arg-type]
     a, b = pool.all()
