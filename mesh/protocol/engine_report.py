@@ -30,11 +30,11 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     slots: Count = 0
     """The maximum number of concurrently running requests."""
     blocks: Count = 0
-    """The size of the engine's KV cache, in blocks."""
+    """The size of the engine's KV cache, in blocks. For a hybrid model, the part that full attention can use."""
     free_blocks: Count = 0
     """Blocks that no open request uses."""
     block_tokens: Count = 0
-    """Prompt tokens per KV cache block; 0 if a prompt's block count does not follow from its length (hybrid models)."""
+    """Prompt tokens per KV cache block; 0 if a prompt's block count does not follow from its length."""
     oldest_wait_s: Seconds = 0.0
     """The queueing time so far of the oldest request that has not started to run."""
     since_step_s: Seconds | None = None

@@ -133,8 +133,8 @@ class StepWatcher:
             tag_header=self._tag_header,
         )
 
-        with contextlib.suppress(NotImplementedError, AttributeError, TypeError):  # hybrid caches have no single size
-            free = scheduler.token_to_kv_pool_allocator.available_size() + scheduler.tree_cache.evictable_size()
+        with contextlib.suppress(NotImplementedError, AttributeError, TypeError):  # some caches have no single size
+            free = _free_tokens(scheduler)
             blocks = {"blocks": scheduler.max_total_num_tokens // page_tokens, "free_blocks": free // page_tokens}
             report = msgspec.structs.replace(report, block_tokens=page_tokens, **blocks)
 
@@ -172,6 +172,14 @@ def _data_parallel_rank() -> int:
     from sglang.srt.runtime_context import get_parallel
 
     return int(get_parallel().dp_rank or 0)
+
+
+def _free_tokens(scheduler: Any) -> int:
+    """The room for full attention, to which ``max_total_num_tokens`` refers. With sliding windows, ``available_size``
+    is that of their smaller pool (``sglang/srt/mem_cache/allocator/swa.py``)."""
+    allocator = scheduler.token_to_kv_pool_allocator
+    available_size = getattr(allocator, "full_available_size", allocator.available_size)
+    return int(available_size() + scheduler.tree_cache.evictable_size())
 
 
 def _is_paused(scheduler: Any) -> bool | None:

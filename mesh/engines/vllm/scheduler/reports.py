@@ -23,6 +23,7 @@ from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.resaves import MemoryCheck
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.active_saves import BlockPool
+from kvmesh.engines.vllm.scheduler.block_usage import block_usage
 from kvmesh.engines.vllm.scheduler.checkpoints import Checkpoints
 from kvmesh.engines.vllm.scheduler.handover.params import handover_of
 from kvmesh.engines.vllm.scheduler.keeping import Keeping, send_keeping
@@ -186,7 +187,7 @@ class Reporter:
             cache.reach is None and cache.stage[1] <= 1 and not cache.kind for cache in caches
         )
         self._about: dict[str, Any] = {"url": serving.url, "role": serving.role, "serves_all": has_one_chain_per_shard}
-        self._load = serving.limits
+        self._load = self._limits_and_blocks()
         self._memory_check = MemoryCheck(log)
         self._ask_peers_at = 0.0
         supervised_thread("kvmesh-reports", self._run).start()
@@ -227,15 +228,20 @@ class Reporter:
                 prefills.append((tracker.request.num_tokens - tokens, tokens))
 
         report = msgspec.structs.replace(
-            self._serving.limits,
+            self._limits_and_blocks(),
             queue_tokens=sum(count for _, count in prefills),
             queue_position=round(mean_position(prefills)),
             open_requests=len(self._requests),
-            free_blocks=self._pool.free,
             oldest_wait_s=now - next(arrivals, now),
         )
         self.send(report)
         self._report_load_at = now + ENGINE_LOAD_INTERVAL_S
+
+    def _limits_and_blocks(self) -> EngineReport:
+        limits = self._serving.limits
+        computed_tokens = [tracker.request.num_computed_tokens for tracker in self._requests.values()]
+        usage = block_usage(self._caches, limits.blocks, self._pool.free, computed_tokens)
+        return msgspec.structs.replace(limits, **usage._asdict())
 
     def _tokens_to_prefill(self, tracker: RequestTracker) -> int | None:
         """How many tokens of a request are neither computed nor loadable. None while it waits for its lookup."""

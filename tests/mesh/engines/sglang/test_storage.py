@@ -26,7 +26,7 @@ from tests.support.waiting import wait_until
 if True:  # after the support module, which makes SGLang importable
     from kvmesh.engines.sglang import MeshStorage, identity, updates
     from kvmesh.engines.sglang.reports import EngineLoad
-    from kvmesh.engines.sglang.steps import _is_paused
+    from kvmesh.engines.sglang.steps import _free_tokens, _is_paused
 
 Attach = Callable[..., Any]
 """attach(agent, pool, **what differs): a backend as SGLang makes and registers it."""
@@ -449,6 +449,13 @@ def test_rank_reports_its_api_server(agents, attach, model, monkeypatch, node_ra
 
     report = report_after(agents, storage, EngineLoad(EngineReport(open_requests=1)))
     assert (report.server_id, report.is_headless, report.port) == (*expected, 30001)
+
+
+@pytest.mark.parametrize(("hybrid", "free_tokens"), [({}, 15), ({"full_available_size": lambda: 100}, 105)])
+def test_free_tokens_are_those_of_full_attention(hybrid, free_tokens) -> None:
+    allocator = SimpleNamespace(available_size=lambda: 10, **hybrid)
+    tree = SimpleNamespace(evictable_size=lambda: 5)
+    assert _free_tokens(SimpleNamespace(token_to_kv_pool_allocator=allocator, tree_cache=tree)) == free_tokens
 
 
 def test_pause_is_reported_and_does_not_count_as_a_stall(agents, attach) -> None:

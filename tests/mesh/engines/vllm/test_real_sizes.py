@@ -74,6 +74,19 @@ def test_connector_preserves_most_vllm_cache_capacity_and_bounds_storage_overhea
     assert stored <= 1.5
 
 
+@every_hybrid
+def test_reported_blocks_tell_routers_the_room_that_running_prompts_take(start, model):
+    engine = start(model, 3 * LONG_CACHES[model])
+    requests = [engine.ask(text(PROMPT_TOKENS, seed), 100) for seed in range(3)]
+    while requests[-1].num_output_tokens < 5:
+        engine.step()
+
+    report = engine.scheduler.connector._connector_scheduler._reporter._limits_and_blocks()
+    used_tokens = (report.blocks - report.free_blocks) * report.block_tokens
+    assert used_tokens == pytest.approx(3 * PROMPT_TOKENS, rel=0.2)
+    engine.run()
+
+
 def assert_whole_hit(engine, prompt, shared_tokens):
     """`engine` loads all whole chunks of the first `shared_tokens` tokens, as if every chunk had a checkpoint."""
     size = engine.scheduler.connector._chunk_tokens()
