@@ -16,18 +16,20 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeVar
 
+import msgspec
+
 from kvmesh.discovery import Run
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import check_keys, unpack_keys
-from kvmesh.protocol.prompt_tags import PromptKeys, PromptList, PromptTag
+from kvmesh.protocol.prompt_tags import ListedPrompt, PromptKeys, PromptList, PromptTag
 from kvmesh.router.breaks import Analysis
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.self_check import SelfCheck
 from kvmesh.routing.account import SentRequest
-from kvmesh.routing.history import KnownPrompt, PromptHistories
-from kvmesh.routing.node_load import NodeLoad
+from kvmesh.routing.history import KnownPrompt, PromptHistories, untokenized_tokens_max
+from kvmesh.routing.node_load import NO_LOAD, NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import KEY_BYTES
@@ -144,9 +146,14 @@ class KeyLearner:
             return
 
         if not blind_cause and not engine.is_backend:
-            self._check.count("unreported", "no_report" if engine.tag_header else "no_tags")
+            self._check.count("unreported", self._why_unreported(engine))
         if analysis is not None:
             analysis.finish()
+
+    def _why_unreported(self, engine: Engine) -> str:
+        if engine.tag_header:
+            return "no_report"
+        return "no_url" if self._engines.loads.get(engine.node, NO_LOAD).has_unassigned_engines else "no_tags"
 
     async def _learn(
         self, turn: SentTurn, engine: Engine, work: SentRequest, analysis: Analysis | None, *, is_blind: bool
@@ -193,7 +200,8 @@ class KeyLearner:
         """Whether another node has much more of a prompt than the router looked up. The nodes that served it do not
         count, since they have saved it meanwhile."""
         tokens = len(keys) // KEY_BYTES * turn.chunk_tokens
-        seen_tokens = expected_tokens + max(_unsure_tokens(turn.chunk_tokens), MISSED_SHARE * tokens)
+        skipped_tokens = max(_unsure_tokens(turn.chunk_tokens), untokenized_tokens_max(turn.chunk_tokens))
+        seen_tokens = expected_tokens + max(skipped_tokens, MISSED_SHARE * tokens)
         if tokens <= seen_tokens:
             return False
 
@@ -228,7 +236,7 @@ class KeyLearner:
 
         now = time.monotonic()
         for listed in response.prompts:
-            self._histories.listed(node, listed, now)
+            self._histories.listed(node, self._at_server(node, listed), now)
         self._listed_seq[node] = max(response.seq, newest_seq)
 
     async def _fetch_from(self, node: str, tag: bytes, known: bytes) -> bool:
@@ -238,8 +246,13 @@ class KeyLearner:
         if response is None or not chains:
             return False
 
-        self._histories.report(node, response.prompt, chains, time.monotonic())
+        self._histories.report(node, self._at_server(node, response.prompt), chains, time.monotonic())
         return True
+
+    def _at_server(self, node: str, listed: ListedPrompt) -> ListedPrompt:
+        """`listed` with the URL that its engine has in the pool, which the agent of a headless rank does not know."""
+        url = self._engines.loads.get(node, NO_LOAD).url_of(listed.url, listed.rank)
+        return msgspec.structs.replace(listed, url=url)
 
 
 def _chains_in(response: PromptKeys | None, known: bytes) -> dict[bytes, bytes]:

@@ -1,8 +1,9 @@
 """Reads the model, the salt and the prompt of an inference request.
 
 A prompt that continues an earlier one, or mostly repeats it, is routed by the earlier prompt's chunk keys
-(`kvmesh.routing.history`). Other prompts wait for an engine's tokenizer (`kvmesh.prompts.tokenizing`). If that fails
-too, the request is routed by load only, and a warning is logged at most once a minute. Runs on the event loop.
+(`kvmesh.routing.history`). So is one with little new text, while all engines are busy. Other prompts wait for an
+engine's tokenizer (`kvmesh.prompts.tokenizing`). If that fails too, the request is routed by load only, and a warning
+is logged at most once a minute. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -32,8 +33,9 @@ from kvmesh.router.pool import EnginePool
 from kvmesh.router.refusal import error_text
 from kvmesh.router.request_size import SEQUENCES_MAX, count_in, later_tokens
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
-from kvmesh.routing.history import History, PromptHistories
-from kvmesh.routing.prompt import InferenceRequest, description_of
+from kvmesh.routing.history import UNTOKENIZED_TOKENS_MAX, History, PromptHistories, untokenized_tokens_max
+from kvmesh.routing.node_load import NO_LOAD
+from kvmesh.routing.prompt import InferenceRequest, description_of, space_for
 from kvmesh.transport.throttle import ThrottledLog
 
 INFERENCE: Final = frozenset(
@@ -255,6 +257,10 @@ class PromptReader:
             self.sources["history"] += 1
             return request._replace(is_estimated=True)
 
+        if not (has_token_ids or has_several_prompts(fields)) and self._is_not_worth_tokenizing(request):
+            self.sources["history"] += 1
+            return request._replace(is_estimated=True)
+
         try:
             plan = make_plan()
         except _UNREADABLE:
@@ -287,6 +293,24 @@ class PromptReader:
         if history.engine is not None:  # if that engine is gone, tokenize: another node may hold a copy
             return any(engine.node == history.engine.node for engine in engines)
         return hashes.answered_bytes > 0 and not any(self._has_namespace(engine, model) for engine in engines)
+
+    def _is_not_worth_tokenizing(self, request: InferenceRequest) -> bool:
+        """Whether the part of the prompt with unknown keys is too short to wait for a busy engine's tokenizer. The
+        engines must report keys, or the next turn could not be found."""
+        new_tokens = request.more_tokens - (0 if request.history is None else request.history.shared_tokens)
+        if self._engines.has_roles or new_tokens > UNTOKENIZED_TOKENS_MAX:
+            return False
+
+        engines = self._engines.eligible(request.model, may_probe=False)
+        if not engines or not all(engine.reports_keys and self._is_busy(engine) for engine in engines):
+            return False
+
+        load = self._engines.load_of(engines[0]) or NO_LOAD
+        space = space_for(request, description_of(request.model, load.serves))
+        return space is not None and new_tokens <= untokenized_tokens_max(space.chunk_tokens)
+
+    def _is_busy(self, engine: Engine) -> bool:
+        return engine.account.requests > 0 or engine.url in self._tokenizing_bytes
 
     def _has_namespace(self, engine: Engine, model: str) -> bool:
         """Whether tokens could show that the engine's node has a prompt."""

@@ -17,6 +17,7 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, PATHS
 from kvmesh.protocol import queries
 from kvmesh.router import learner, process, self_check
+from kvmesh.router.engine import Attempt
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.router.site import CHUNK, Site, plain_template
@@ -80,6 +81,35 @@ def test_later_turns_hit_the_cached_history_without_being_tokenized(site, path, 
 
     is_misled = template is unguessable and path != COMPLETIONS
     assert site.wait_checked(router, 5) == ({"confirmed": 4, "mispredicted": 1} if is_misled else {"confirmed": 5})
+
+
+def busy_router(site, busy_nodes):
+    router = site.router()
+    site.agents.wait_for(lambda: len(router.proxy.engines.all()) == len(site.nodes))
+    site.agents.do(lambda: [Attempt(engine, "m") for engine in router.proxy.engines.all() if engine.node in busy_nodes])
+    return router
+
+
+@pytest.mark.parametrize("path", [CHAT, COMPLETIONS])
+def test_short_chat_waits_for_no_busy_tokenizer_and_its_history_is_found(site, path):
+    router = busy_router(site, "ab")
+    texts = [Random(turn).randbytes(600).hex() for turn in range(7)]
+    messages = [{"role": ("user", "assistant")[turn % 2], "content": text} for turn, text in enumerate(texts)]
+    prompts = [{"messages": messages[:end]} if path == CHAT else {"prompt": "".join(texts[:end])} for end in (1, 3, 5)]
+    answers = [router.send(path, {"model": "m", **prompt}) for prompt in prompts]
+
+    assert site.tokenized() == 0
+    assert min(answer.found_chunks for answer in answers[1:]) >= 4
+    assert site.wait_checked(router, 3) == {"confirmed": 3}
+
+
+@pytest.mark.parametrize(
+    ("busy_nodes", "reports", "chars"), [("ab", True, 1200), ("abc", False, 1200), ("abc", True, 5000)]
+)
+def test_prompt_is_tokenized_if_it_is_long_or_an_engine_is_idle_or_reports_no_keys(site, busy_nodes, reports, chars):
+    site.add_node("c", reports=reports)
+    busy_router(site, busy_nodes).send(COMPLETIONS, {"model": "m", "prompt": "x" * chars})
+    assert site.tokenized() == 1
 
 
 def test_estimated_prompt_length_is_close_to_the_engines_token_count(site):
