@@ -39,6 +39,7 @@ class Exchange:
     """Of the response, each with its time."""
     prompt: Sequence[int] = ()
     """Its ids in the trace, if the response does not have its tokens."""
+    expected_ttft_s: float = 0.0
 
 
 class Proxy:
@@ -119,6 +120,7 @@ class Proxy:
             async with self._session.post(f"{self._targets[node]}/v1/completions", data=body, headers=JSON) as response:
                 exchange.node = response.headers.get("x-kvmesh-node", exchange.node)
                 exchange.reason = response.headers.get("x-kvmesh-reason", "")
+                exchange.expected_ttft_s = float(response.headers.get("x-kvmesh-expected-ttft-s", 0))
                 exchange.error = "" if response.ok else f"status {response.status}"
                 async for piece in response.content.iter_any():
                     exchange.pieces.append((time.monotonic(), piece))
@@ -155,6 +157,7 @@ def parse_exchanges(
 
 def _parse(exchange: Exchange, zero_s: float) -> tuple[Request, list[int]]:
     request = Request(exchange.node, exchange.start_s - zero_s, reason=exchange.reason, error=exchange.error)
+    request.expected_ttft_s = exchange.expected_ttft_s
     prompt = list(exchange.prompt)
     rest = b""
     for at_s, piece in exchange.pieces:

@@ -32,6 +32,11 @@ PART_HEADINGS = (
     "The median request's TTFT, in ms; without a router, its column is plain HTTP",
     PART_LAYOUT.format("system", *PARTS),
 )
+EXPECTED_LAYOUT = "{:<17} {:>8} {:>8} {:>8}"
+EXPECTED_HEADINGS = (
+    "The router's expected TTFT against the observed one: means, in ms",
+    EXPECTED_LAYOUT.format("system", "expected", "observed", "error"),
+)
 
 
 def document(runs: Sequence[Run]) -> dict[str, Any]:
@@ -55,6 +60,7 @@ def text(report: Mapping[str, Any]) -> str:
     lines += _table(HEADINGS, rows, _run_text)
     lines += _table(COST_HEADINGS, measured, _cost_text)
     lines += _table(PART_HEADINGS, [row for row in measured if row["median_parts_ms"]], _parts_text)
+    lines += _table(EXPECTED_HEADINGS, [row for row in measured if row["expected_ttft_ms"]], _expected_text)
     lines += ["", "Goals, in the mean of the seeds", *map(_goal_text, report["figures"])]
     return "\n".join([*lines, "", _wrap(where_text(report["machine"]), 0)])
 
@@ -72,6 +78,10 @@ def _cost_text(row: Row) -> str:
 
 def _parts_text(row: Row) -> str:
     return PART_LAYOUT.format(row["system"], *(f"{row['median_parts_ms'][part]:.0f}" for part in PARTS))
+
+
+def _expected_text(row: Row) -> str:
+    return EXPECTED_LAYOUT.format(row["system"], *(f"{mean:.0f}" for mean in row["expected_ttft_ms"].values()))
 
 
 def _run_text(row: Row) -> str:

@@ -277,7 +277,7 @@ class EngineSelector:
         why = f"{uncached_tokens} uncached tokens; disaggregated"
         if request.is_estimated:
             why += "; estimated"
-        return Decision(scored.engine, why, prefill.cost.total_s, prefill.for_request(), work, turn)
+        return Decision(scored.engine, why, prefill.cost.ttft_s, prefill.for_request(), work, turn)
 
     def _on_one_engine(self, request: InferenceRequest, scored: _Scored, note: str) -> tuple[Decision, str]:
         """The decision for a request that is not disaggregated, and its statistics label. `note` is appended to the
@@ -297,13 +297,13 @@ class EngineSelector:
         blind_cause = _blind_cause(request, prompts)
         if blind_cause:
             why = f"load only; {blind_cause.replace('_', ' ')}{note}"
-            return Decision(engine, why, best.total_s, None, work, turn, blind_cause), "load_only"
+            return Decision(engine, why, best.ttft_s, None, work, turn, blind_cause), "load_only"
 
         if request.is_estimated:
             why = reason(best, prompt.tokens // prompt.chunk_tokens) + "; estimated"
         else:
             why = reason(best)
-        return Decision(engine, why + note, best.total_s, None, work, turn), _kind_of(best)
+        return Decision(engine, why + note, best.ttft_s, None, work, turn), _kind_of(best)
 
     def _account_for_other_routers(self, history: History, engines: Sequence[Engine], prompt_for: PromptFor) -> None:
         """If another router has recently sent the previous turn, record that it is in its engine's GPU cache."""

@@ -101,6 +101,8 @@ async def pass_on(
 
     headers[NODE_HEADER] = decision.engine.node
     headers["x-kvmesh-reason"] = decision.reason
+    if decision.expected_s is not None:
+        headers["x-kvmesh-expected-ttft-s"] = f"{decision.expected_s:.4f}"
     if decision.prefill is not None:
         headers["x-kvmesh-prefill-node"] = decision.prefill.engine.node
     if decision.engine.needs_rank:

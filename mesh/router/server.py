@@ -143,6 +143,8 @@ class Proxy:
         has received the first bytes."""
         if record.analysis is not None and decision.tag is not None:
             record.analysis.tag = decision.tag.prompt
+        record.expected_s = decision.expected_s
+        record.work = decision.work
         record.on_accepted = partial(self._accepted, decision, record.analysis)
         asyncio.get_running_loop().call_soon(record.analyse)
 

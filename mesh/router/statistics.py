@@ -10,6 +10,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final
 
 from kvmesh.histogram import Histogram
@@ -18,6 +19,7 @@ from kvmesh.router.breaks import Analysis, BreakCounts
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.self_check import SelfCheck
+from kvmesh.routing.account import SentRequest
 
 BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.175, 0.25, 0.5, 0.75, 1.0, 1.5, 2.5, 5.0, 10.0, 25.0, 60.0, 180.0, 600.0)
 DECISIONS: Final = ("cached", "fetch", "uncached", "disaggregated", "stored_response", "load_only")
@@ -36,7 +38,10 @@ access_log = logging.getLogger(__package__).getChild("access")
 class Record:
     """One request, from its first byte to the end of its response."""
 
-    __slots__ = ("analysis", "began_s", "engine", "is_inference", "model", "on_accepted", "reason", "status", "ttft_s")
+    __slots__ = (
+        "analysis", "began_s", "engine", "expected_s", "is_inference", "model", "on_accepted", "reason", "status",
+        "ttft_s", "work",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.began_s = time.monotonic()
@@ -47,6 +52,9 @@ class Record:
         self.is_inference = False
         self.ttft_s: float | None = None
         """Known only for streamed responses."""
+        self.expected_s: float | None = None
+        self.work: SentRequest | None = None
+        """This and `expected_s` are those of the `Decision` for `engine`."""
         self.analysis: Analysis | None = None
         self.on_accepted: Callable[[], object] | None = None
 
@@ -75,6 +83,7 @@ class Statistics:
 
         self._own_statuses = Counter(dict.fromkeys((429, 502, 503), 0))  # start at 0, or Prometheus misses the first
         self._ttft = Histogram(BUCKETS_S)
+        self._checked_ttft_s = {"expected": 0.0, "observed": 0.0, "error": 0.0}
         self._duration = Histogram(BUCKETS_S)
         self._by_model: dict[str, tuple[Counter[int], Histogram]] = {}
         self._logs_access = logs_access
@@ -90,6 +99,7 @@ class Statistics:
 
         if record.is_inference and record.status == 200:
             self._duration.add(took_s)
+            self._check_ttft(record)
             if record.ttft_s is not None:
                 self._ttft.add(record.ttft_s)
         if record.is_inference:
@@ -97,6 +107,17 @@ class Statistics:
 
         if self._logs_access:
             _log_access(record, took_s, method, path, client, request_id)
+
+    def _check_ttft(self, record: Record) -> None:
+        """Compare a stream's expected TTFT with the observed one. Both begin when the router has chosen the engine."""
+        work = record.work
+        if record.expected_s is None or work is None or not work.is_stream or work.begun_at == inf:
+            return
+
+        observed_s = work.begun_at - work.sent_at
+        self._checked_ttft_s["expected"] += record.expected_s
+        self._checked_ttft_s["observed"] += observed_s
+        self._checked_ttft_s["error"] += abs(observed_s - record.expected_s)
 
     def _count_model(self, record: Record) -> None:
         name = record.model
@@ -125,6 +146,7 @@ class Statistics:
             "breaks": None if self.breaks is None else self.breaks.document(),
             "body_bytes": body_bytes,
             "ttft": self._ttft.document(),
+            "checked_ttft_s": dict(self._checked_ttft_s),
             "duration": self._duration.document(),
             "models": {
                 name: {"statuses": _by_text(statuses), "ttft": ttft.document()}

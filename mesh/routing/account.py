@@ -118,6 +118,8 @@ class EngineAccount:
         self._open_sequences -= request.sequences
         request.ended_at = now
         self.gpu.end(request.prompt, is_cached=self._has_cache and request.begun_at <= now)
+        if request.prompt.keys:  # requests that wait for KV blocks take these at once
+            self.gpu.evict(self._own_cache_tokens, request.prompt.chunk_tokens)
 
         self._ended.append(request)
         while self._ended[0].ended_at < now - ENDED_KEPT_S:
@@ -211,7 +213,12 @@ class EngineAccount:
         return interleaving_of(report, ahead, self.requests) if ahead else None
 
     def _add_to_gpu(self, prompt: ChunkedPrompt) -> None:
-        self.gpu.add(prompt, (self._cache_tokens or CACHE_TOKENS_ASSUMED) - self._foreign_tokens)
+        self.gpu.add(prompt, self._own_cache_tokens)
+
+    @property
+    def _own_cache_tokens(self) -> float:
+        """The part of the engine's KV cache that other clients' requests leave."""
+        return (self._cache_tokens or CACHE_TOKENS_ASSUMED) - self._foreign_tokens
 
     @property
     def _cache_tokens(self) -> float:

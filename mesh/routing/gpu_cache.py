@@ -33,8 +33,11 @@ class GpuCache:
         self.used.update(prompt.keys)
         for key in prompt.keys:
             self._unused.pop(key, None)
+        self.evict(capacity_tokens, prompt.chunk_tokens)
 
-        while self._unused and self.used_tokens + len(self._unused) * prompt.chunk_tokens > capacity_tokens:
+    def evict(self, capacity_tokens: float, chunk_tokens: int) -> None:
+        """Evict the unused chunks that do not fit beside the open requests."""
+        while self._unused and self.used_tokens + len(self._unused) * chunk_tokens > capacity_tokens:
             self._unused.popitem(last=False)
 
     def end(self, prompt: ChunkedPrompt, *, is_cached: bool) -> None:

@@ -1,6 +1,6 @@
 """The routing rule: scores one engine for one prompt. The lowest score wins.
 
-    expected TTFT = queue + fetch + prefill
+    expected TTFT = queue + fetch + prefill + GPU copy
     score         = queue + transfer + prefill + GPU copy + decode, each with its weight (`parameters`)
 
 The score includes the delay caused to other requests. docs/routing.md has the formula and an example. Pure functions.
@@ -107,11 +107,17 @@ class Cost(msgspec.Struct, frozen=True, gc=False, eq=False):
     is_path_measured: bool
     assumed_chunks: int
     """The part of `held_chunks` that the cluster index does not show."""
+    gpu_copy_s: float
 
     @property
     def total_s(self) -> float:
-        """The expected TTFT."""
+        """The expected TTFT without the GPU copy, which only a router that has seen the engine's requests knows."""
         return self.queue_s + self.fetch_s + self.prefill_s
+
+    @property
+    def ttft_s(self) -> float:
+        """The expected TTFT."""
+        return self.total_s + self.gpu_copy_s
 
 
 def cost_of(
@@ -133,6 +139,7 @@ def cost_of(
     hit_chunks = held_chunks + plan.fetch_chunks
     hit_tokens = min(hit_chunks * prompt.chunk_tokens, prompt.tokens - 1)
     computing_s = engine.prefill_s(hit_tokens, prompt.tokens)
+    gpu_copy_s = _gpu_copy_s(prompt, engine, hit_chunks, weights)
 
     queue_s = engine.queue_tokens / engine.prefill_tokens_per_s
     if engine.interleaving is not None:
@@ -144,7 +151,7 @@ def cost_of(
         queue_s * queue_weight,
         plan.read_s + plan.fetch_s * fetch_weight,
         _prefill_term(prompt, engine, held_chunks, computing_s, situation, weights),
-        _gpu_copy_term(prompt, engine, hit_chunks, weights),
+        gpu_copy_s * weights.gpu_copy_weight,
         _decode_term(prompt, engine, held_chunks, situation, weights),
     )
     return Cost(
@@ -158,6 +165,7 @@ def cost_of(
         plan.fetch_chunks,
         plan.is_path_measured,
         assumed_chunks,
+        gpu_copy_s,
     )
 
 
@@ -182,14 +190,14 @@ def _prefill_term(
     return copying_s + weights.prefill_weight * (computing_s - copying_s)
 
 
-def _gpu_copy_term(prompt: ChunkedPrompt, engine: Candidate, hit_chunks: int, weights: RoutingParameters) -> float:
-    """The weighted time to copy the cached prefix from host memory to the GPUs. Shards copy in parallel."""
+def _gpu_copy_s(prompt: ChunkedPrompt, engine: Candidate, hit_chunks: int, weights: RoutingParameters) -> float:
+    """The time to copy the cached prefix from host memory to the GPUs. Shards copy in parallel."""
     if engine.gpu_chunks is None or hit_chunks <= engine.gpu_chunks:
         return 0.0
 
     shards = prompt.space.shard[1] if prompt.space else 1
     copied_bytes = (hit_chunks - engine.gpu_chunks) * prompt.chunk_bytes
-    return weights.gpu_copy_weight * copied_bytes / shards / weights.bus_bytes_per_s
+    return copied_bytes / shards / weights.bus_bytes_per_s
 
 
 def _decode_term(

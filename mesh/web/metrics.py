@@ -92,6 +92,7 @@ ROUTER_METRICS: Final = (
     MetricSpec("router_state_changes_total", "Times that an engine has entered a state", "state_changes", "state"),
     MetricSpec("router_unavailable_models", "Known models without a live engine", "unavailable_models"),
     MetricSpec("router_expected_wait_seconds", "Wait of a new request at the best engine", "expected_wait_s", "model"),
+    MetricSpec("router_checked_ttft_seconds_total", "Expected and observed TTFT of streams", "checked_ttft_s", "kind"),
     MetricSpec("router_decisions_total", "Routing decisions for inference requests", "decisions", "reason"),
     MetricSpec("router_fallbacks_total", "Requests routed by load alone, by cause", "fallbacks", "reason"),
     MetricSpec("router_checks_total", "Served prompts, by how well the router knew their keys", "checks", "outcome"),

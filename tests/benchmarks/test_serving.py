@@ -258,6 +258,12 @@ def test_ttft_breakdown_is_derived_from_the_engine_timeline(monkeypatch: pytest.
     assert parsed.ttft_parts_s == expected
 
 
+def test_summary_compares_the_routers_expected_ttft_with_the_observed_one() -> None:
+    requests = [Request("n0", 0.0, [2.0], 100, expected_ttft_s=expected_s) for expected_s in (1.0, 2.5)]
+    row = run("kvmesh-router", "agents", requests=requests).summary()
+    assert row["expected_ttft_ms"] == {"expected": 1750, "observed": 2000, "error": 750}
+
+
 def test_median_ttft_breakdown_excludes_fastest_and_slowest_requests() -> None:
     requests = [
         Request("n0", 0.0, [seconds], 1000, ttft_parts_s=dict.fromkeys(PARTS, 0.0) | {"load": seconds})

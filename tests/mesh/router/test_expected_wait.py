@@ -1,4 +1,4 @@
-"""The signal for autoscaling."""
+"""The metrics of the router's estimates: the signal for autoscaling, and the check of its expected TTFT."""
 
 import asyncio
 import re
@@ -33,3 +33,24 @@ async def test_every_router_expects_the_wait_that_any_of_them_has_caused():
         await fleet.stubs[2].stop()
         await asyncio.sleep(10)
         assert exported(idle) == {"m": 0}
+
+
+@pytest.mark.parametrize("picks", [False, True], ids=["proxy", "picker"])
+@virtual
+async def test_expected_ttft_of_streams_is_compared_with_the_observed_one(picks):
+    async with Fleet(Stub("a", slots=1)) as fleet:
+        router = await fleet.router()
+        assert (await fleet.ask(router, stream=False)).status == 200
+        assert not any(router.stats()["checked_ttft_s"].values())
+
+        await asyncio.sleep(2)
+        results = await asyncio.gather(*(fleet.ask(router, picks=picks, seconds=8, patience_s=60) for _ in range(2)))
+        (family,) = [family for family in metrics._router_families(router.stats()) if "checked_ttft" in family.name]
+        sums_s = {sample.labels["kind"]: sample.value for sample in family.samples}
+
+    assert sums_s["expected"] == pytest.approx(1, abs=0.1)  # the second waits for a response like the earlier one
+    assert sums_s["observed"] >= 8
+    assert sums_s["error"] == pytest.approx(sums_s["observed"] - sums_s["expected"], abs=0.1)
+    if not picks:
+        headers_s = sum(float(result.headers["x-kvmesh-expected-ttft-s"]) for result in results)
+        assert headers_s == pytest.approx(sums_s["expected"], abs=1e-3)

@@ -49,6 +49,21 @@ def test_gpu_cache_evicts_the_end_of_the_oldest_prompt_first():
     assert not one.gpu.cached_chunks(prompt("failed", 1).keys)
 
 
+def test_prompt_leaves_the_gpu_cache_at_its_end_if_others_wait_for_its_blocks():
+    one = account()
+    first = send(one, "a", 8)
+    send(one, "waiting", 7)
+    one.end(first, 2.0)
+    assert one.gpu.cached_chunks(prompt("a", 9).keys) == 3
+
+
+def test_expected_ttft_includes_the_copy_of_what_the_gpu_cache_lacks():
+    runs = [SimpleNamespace(node="a", run_chunks=50, disk_chunks=0)]
+    engines = [Candidate("a", 0, 1000, {}, gpu_chunks=chunks) for chunks in (50, 0)]
+    cached, evicted = NodeSelector(Random(0)).costs(prompt("a", 50), engines, runs)
+    assert evicted.ttft_s - cached.ttft_s == pytest.approx(50 * 10**7 / 25e9)
+
+
 def chosen(holders, *candidates):
     runs = [SimpleNamespace(node=node, run_chunks=50, disk_chunks=0) for node in holders]
     return (selector := NodeSelector(Random(0))).choose(selector.costs(prompt("a", 50), candidates, runs)).node
