@@ -9,6 +9,7 @@ import pytest
 from transformers import LlamaForCausalLM, Qwen3ForCausalLM
 
 from kvmesh.keys.prompts import prompt_chain
+from kvmesh.protocol.queries import LoadQuery
 from tests.sglang.servers import SGLang, save_model
 from tests.sglang.test_servers import text, words
 from tests.support.plane import Plane
@@ -68,6 +69,11 @@ def second_turns(router, send):
     return [(firsts[prompt], *send(router, f"{prompt} {words(20)}")) for prompt in random.sample(prompts, 8)]
 
 
+def reported(mesh, field):
+    """The values of a field in the reports of an agent's engines."""
+    return {relayed["report"].get(field) for relayed in mesh._ask(LoadQuery())["reports"]}
+
+
 def complete(router, prompt):
     body = {"model": "m", "prompt": prompt, "max_tokens": 1, "return_cached_tokens_details": True}
     headers, answer = post(f"{router}/v1/completions", **body)
@@ -104,6 +110,13 @@ def test_cache_loading_and_routing_work_in_each_deployment_mode(case, tmp_path, 
                     on_gpu = sum(details.get("device", 0) >= 384 for *_, details in turns)
                     print(f"{send.__name__}: {same} of 8 second turns keep their rank, and {on_gpu} hit its GPU cache")
                     assert min(same, on_gpu) >= 7
+
+            if case != "rust":
+                server.call("/pause_generation", mode="in_place")
+                wait_until(lambda: reported(agent.mesh, "is_paused") == {True}, 10, "all ranks report the pause")
+                server.call("/continue_generation")
+            wait_until(lambda: reported(agent.mesh, "is_paused") == {False}, 10, "no rank reports a pause")
+            assert reported(agent.mesh, "port") == {int(server.url.rpartition(":")[2])}
         finally:
             server.stop()
     assert "internal error" not in server.log
