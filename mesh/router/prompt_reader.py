@@ -290,7 +290,7 @@ class PromptReader:
             return True
 
         engines = self._engines.eligible(model, may_probe=False)
-        if history.engine is not None:  # if that engine is gone, tokenize: another node may hold a copy
+        if history.is_known and history.engine is not None:  # if that engine is gone, another node may hold a copy
             return any(engine.node == history.engine.node for engine in engines)
         return hashes.answered_bytes > 0 and not any(self._has_namespace(engine, model) for engine in engines)
 

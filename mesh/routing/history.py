@@ -146,7 +146,7 @@ class PromptHistories:
         is_next_turn = latest.is_whole and bool(hashes.conversation or hashes.answered_bytes)
         is_known = is_next_turn or latest.size_bytes >= SHARED_SHARE_MIN * hashes.size_bytes
         tokens_per_byte = latest.tokens_per_byte if is_known else 1 / CHARS_PER_TOKEN
-        is_same_conversation = is_known and latest.size_bytes >= hashes.opening_bytes
+        is_same_conversation = (is_known or latest.is_whole) and latest.size_bytes >= hashes.opening_bytes
 
         if not is_same_conversation:
             served_bytes = hashes.answered_bytes

@@ -83,6 +83,19 @@ def test_later_turns_hit_the_cached_history_without_being_tokenized(site, path, 
     assert site.wait_checked(router, 5) == ({"confirmed": 4, "mispredicted": 1} if is_misled else {"confirmed": 5})
 
 
+def test_text_that_more_than_doubles_is_tokenized_and_keeps_its_engine_in_a_tie(site):
+    router = site.router()
+    for seed in range(12):
+        text = Random(seed).randbytes(1500).hex()
+        first, second = ({"model": "m", "prompt": prompt} for prompt in (text[:1200], text))
+        for engine in site.engines.values():
+            engine._prefill(COMPLETIONS, first, None)
+            site.settle(engine.name, COMPLETIONS, first)
+
+        assert router.send(COMPLETIONS, first).node == router.send(COMPLETIONS, second).node
+    assert site.tokenized() == 24
+
+
 def busy_router(site, busy_nodes):
     router = site.router()
     site.agents.wait_for(lambda: len(router.proxy.engines.all()) == len(site.nodes))
