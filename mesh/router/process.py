@@ -151,10 +151,6 @@ class RouterTasks:
     async def _follow(self) -> None:
         while True:
             loads = await self._node.queries.views.route.loads()
-            for load in loads.values():
-                load.ranks_at("")  # parse the engine reports eagerly, yielding to the event loop after each node
-                await asyncio.sleep(0)
-
             self._engines.update_from_agents(loads)
             await self._learner.follow(loads)
             self._followed = loads.keys()

@@ -77,11 +77,20 @@ class AgentLoads:
             due = agents.keys() - self._known.keys()
             if due:
                 await asyncio.gather(*(self._ask(name, agents[name]) for name in due))
+                await self._parse_reports(due)
                 self._join_headless_ranks()
             known = self._known
 
         loads = {name: load for name, (load, _) in known.items() if load is not None}
         return {name: loads[name] for name in agents if name in loads}
+
+    async def _parse_reports(self, names: Collection[str]) -> None:
+        """Parse one node's reports at a time: a large fleet's all at once would block the event loop."""
+        for name in names:
+            load, _ = self._known[name]
+            if load is not None:
+                load.ranks_at("")
+                await asyncio.sleep(0)
 
     def _join_headless_ranks(self) -> None:
         """Give each headless rank the URL of its server's rank 0. It keeps that URL while rank 0's agent is away."""
@@ -119,7 +128,6 @@ class AgentLoads:
         if name != self._own_name:
             load.engines = self._usable_urls(name, address, load.engines)
 
-        load.ranks_at("")  # parse the reports as they arrive: a large fleet's all at once would block the event loop
         self._known[name] = load, time.monotonic() + LOAD_FRESH_S
 
     def _usable_urls(self, name: str, address: str, urls: tuple[str, ...]) -> tuple[str, ...]:
