@@ -70,6 +70,7 @@ READ = {
         Read("ServerArgs Disagg", "disaggregation_mode disaggregation_decode_enable_offload_kvcache"),
         Read("ServerArgs Serving Parallel", "port dist_init_addr node_rank"),
         Read("ServerArgs Memory", "hicache_write_policy hicache_host_memory_mode"),
+        Read("SWATokenToKVPoolAllocator", "full_available_size"),
         Read("Scheduler", "_engine_paused", before=(1,)),
         Read("Scheduler PauseState", "pause_state paused", since=(1,)),
         Read("LoRARef", "lora_path"),
