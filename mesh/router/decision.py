@@ -38,6 +38,8 @@ FOREIGN_FRESH_S: Final = 600.0
 """After this time, a prompt that another router has sent is not assumed to be in its engine's GPU cache."""
 SLOW_MOVE_S: Final = 0.5
 """A session gets a second copy if every other node would need longer than this to fetch it."""
+COPIED_TOKENS_MIN: Final = 4096
+"""A shorter session gets none. It is slow to fetch only while links or cores are overloaded, and copies add to that."""
 WAITING_PROMPT_TOKENS: Final = 8192
 """The length of the uncached prompt whose expected wait is a metric."""
 ESTIMATE_MARGIN: Final = 1.15
@@ -397,7 +399,7 @@ class EngineSelector:
             for option, cost in zip(options, choice.costs, strict=True)
             if option.prompt is prompt and cost.node != node
         }
-        if not (prompt.keys and prompt.is_local and others):
+        if prompt.tokens < COPIED_TOKENS_MIN or not (prompt.keys and prompt.is_local and others):
             return ""
 
         def held_quarters(other: tuple[Cost, NodeLoad]) -> float:

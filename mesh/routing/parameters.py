@@ -49,6 +49,9 @@ class RoutingParameters:
     tie_fetch_share: float = 0.5
     """An engine loses a tie if it would have to fetch more than this fraction of the prompt
     (``test_mostly_cached_prompt_stays_on_its_holder_even_if_fetching_is_cheap``)."""
+    move_gain_tokens_min: float = 1024
+    """A conversation moves to a node that must fetch it only to gain more than the prefill of this many tokens. A
+    smaller gain is within the error of the expected TTFT (``test_short_chat_moves_only_for_a_clear_gain``)."""
     rate_noise_share: float = 0.25
     """Identical engines measure prefill rates this far apart, so a rate within this share of the best counts as equal
     (``test_a_prompt_leaves_its_holder_only_for_a_clearly_faster_engine``)."""

@@ -91,7 +91,7 @@ class PromptRouter:
             if is_guessed_history and costs[at_home].fetch_chunks:  # the index shows it on another node
                 return self.weigh(options, now, max_wait_s=max_wait_s, conversation=conversation)
 
-            slack_s = home.slack_tokens / candidates[at_home].prefill_tokens_per_s
+            slack_s = self._slack_tokens(home, costs[at_home], in_time) / candidates[at_home].prefill_tokens_per_s
             if costs[at_home].score.total_s <= self.selector.tie_limit_s(in_time) + slack_s:
                 return Choice(at_home, costs)
 
@@ -121,6 +121,13 @@ class PromptRouter:
         if 0 < held_chunks <= len(prompt.keys) and option.account.awaits(bytes(prompt.keys[held_chunks - 1])):
             held_chunks -= cost.assumed_chunks
         return prompt.tokens - max(held_chunks * prompt.chunk_tokens, self.cached_tokens(prompt))
+
+    def _slack_tokens(self, home: Home, at_home: Cost, costs: Sequence[Cost]) -> float:
+        """By how much another engine must be better for a conversation to leave its home."""
+        best = min(costs, key=lambda cost: cost.score.total_s)
+        if best.fetch_chunks > at_home.fetch_chunks:
+            return max(home.slack_tokens, self.parameters.move_gain_tokens_min)
+        return home.slack_tokens
 
     def _candidates(self, options: Sequence[Option], now: float) -> list[Candidate]:
         loads = [option.load for option in options]

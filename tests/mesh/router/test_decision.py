@@ -150,8 +150,9 @@ def test_engine_without_agent_is_assumed_to_cache_its_prompts_and_fetch_nothing(
 
 @pytest.mark.parametrize(("bytes_per_s", "has_output", "copies"), [(1.0, True, 1), (1e12, True, 0), (1.0, False, 0)])
 def test_session_that_is_slow_to_fetch_is_replicated_after_its_request_is_served(
-    cluster, bytes_per_s, has_output, copies
+    cluster, monkeypatch, bytes_per_s, has_output, copies
 ):
+    monkeypatch.setattr("kvmesh.router.decision.COPIED_TOKENS_MIN", 0)
     router, asked = Decider(cluster, a=load(), b=load(10**6, a=bytes_per_s)), []
     selector = router._proxy.selector
     selector.copy_session = lambda *call: asked.append(call)

@@ -242,6 +242,28 @@ def test_session_replica_includes_the_latest_turn_for_all_tp_shards(agents, monk
         agents.wait_for(lambda: all(store.get(key) is not None for chain in chains for key in chain))
 
 
+def test_short_session_gets_no_second_copy_on_a_slow_link(site, monkeypatch):
+    monkeypatch.setattr("kvmesh.router.decision.SLOW_MOVE_S", 0.0)
+    router, copies = site.router(), []
+    router.proxy.selector.copy_session = lambda *copy: copies.append(copy)
+    for prompt in ("a" * 3000, "b" * 3000, "c" * 5000):
+        assert not copies
+        router.send(COMPLETIONS, {"model": "m", "prompt": prompt})
+    wait_until(lambda: copies, 10, "the long session is copied")
+
+
+@pytest.mark.parametrize(("queue_tokens", "stays"), [(500, True), (2000, False)])
+def test_short_chat_moves_only_for_a_clear_gain(site, queue_tokens, stays):
+    router = site.router()
+    first, second = sessions.chat(turns=2)
+    home = router.send(CHAT, first).node
+
+    site.engines[home].queue_tokens = queue_tokens
+    site.engines[home].tell_load()
+    site.agents.wait_for(lambda: router.proxy.engines.loads[home].queue_tokens == queue_tokens)
+    assert (router.send(CHAT, second).node == home) == stays
+
+
 @pytest.mark.parametrize("other", ["key", "salt"])
 def test_earlier_turns_are_not_matched_across_api_keys_or_cache_salts(site, other):
     router = site.router()
