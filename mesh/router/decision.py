@@ -5,6 +5,7 @@ No I/O except logging: a decision needs only the cluster index and the agents' l
 
 from __future__ import annotations
 
+import heapq
 import logging
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -176,7 +177,8 @@ class EngineSelector:
     def expected_waits_s(self) -> dict[str, float]:
         """By base model: how long a new request would wait for its prefill to begin, at the best engine that is up.
 
-        With prefill engines, it is the longer of the waits for prefill and for decode.
+        With prefill engines, it is the longer of the waits for prefill and for decode. Of a large fleet only the idlest
+        engines are scored, since scoring all would stall the event loop.
         """
         pools: dict[tuple[str, bool], list[Option]] = {}
         prompt = ChunkedPrompt((), WAITING_PROMPT_TOKENS)
@@ -188,9 +190,14 @@ class EngineSelector:
 
         waits_s: dict[str, float] = {}
         for (model, _), options in sorted(pools.items())[:METRICS_MODELS_MAX]:
-            costs = self._routes.weigh(options, time.monotonic()).costs
+            idlest = heapq.nsmallest(self._routes.parameters.compared_engines_max, options, key=self._backlog_tokens)
+            costs = self._routes.weigh(idlest, time.monotonic()).costs
             waits_s[model] = max(waits_s.get(model, 0.0), min(cost.queue_s for cost in costs))
         return waits_s
+
+    def _backlog_tokens(self, option: Option) -> float:
+        requests = max(option.load.open_requests, len(option.account.open))
+        return (option.load.queue_tokens or 0.0) + requests * self._routes.parameters.decode_tokens
 
     def holder_of(self, request: InferenceRequest) -> Engine | None:
         """The engine that stores the earlier response that `request.response_id` refers to; None if unknown."""

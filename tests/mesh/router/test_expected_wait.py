@@ -3,9 +3,11 @@
 import asyncio
 import re
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from kvmesh.router.engine import Attempt
 from kvmesh.web import metrics
 from tests.mesh.router.fleet import Fleet, Stub, virtual
 
@@ -54,3 +56,16 @@ async def test_expected_ttft_of_streams_is_compared_with_the_observed_one(picks)
     if not picks:
         headers_s = sum(float(result.headers["x-kvmesh-expected-ttft-s"]) for result in results)
         assert headers_s == pytest.approx(sums_s["expected"], abs=1e-3)
+
+
+@virtual
+async def test_expected_wait_of_a_large_fleet_scores_only_its_idlest_engines():
+    async with Fleet(*(Stub(str(number), slots=1) for number in range(40))) as fleet:
+        router = await fleet.router()
+        for engine in router.engines.all()[:-1]:
+            fleet.enter_context(Attempt(engine, "m"))
+
+        routes = router.selector._routes
+        with mock.patch.object(routes, "weigh", wraps=routes.weigh) as weigh:
+            assert exported(router) == {"m": 0}
+        assert len(weigh.call_args.args[0]) == 32
