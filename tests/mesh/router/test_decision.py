@@ -85,7 +85,7 @@ def test_request_goes_to_holder_unless_it_is_busy(cluster: ClusterMap, model: st
     idle, busy = (Decider(cluster, a=load(queue), b=load(a=1e6)) for queue in (0, 10_000))
     found = idle.decide(request, IDLE)
     assert (found.engine.node, found.reason, idle.prefetched) == ("a", "8 of 10 chunks cached", [])
-    assert found.expected_s == pytest.approx(0.32, abs=1e-4)
+    assert found.expected_s == pytest.approx(0.32 + 8 * SPACE.chunk_bytes / 25e9)  # prefill and GPU copy
     found = busy.decide(request, IDLE)
     assert (found.engine.node, found.reason) == ("b", "0 of 10 chunks cached, 8 to fetch from peers")
     ((node, prompt),) = busy.prefetched
