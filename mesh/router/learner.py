@@ -28,7 +28,7 @@ from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.self_check import SelfCheck
 from kvmesh.routing.account import SentRequest
-from kvmesh.routing.history import KnownPrompt, PromptHistories, untokenized_tokens_max
+from kvmesh.routing.history import KnownPrompt, PromptHistories
 from kvmesh.routing.node_load import NO_LOAD, NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.transport.errors import ProtocolError
@@ -200,8 +200,7 @@ class KeyLearner:
         """Whether another node has much more of a prompt than the router looked up. The nodes that served it do not
         count, since they have saved it meanwhile."""
         tokens = len(keys) // KEY_BYTES * turn.chunk_tokens
-        skipped_tokens = max(_unsure_tokens(turn.chunk_tokens), untokenized_tokens_max(turn.chunk_tokens))
-        seen_tokens = expected_tokens + max(skipped_tokens, MISSED_SHARE * tokens)
+        seen_tokens = expected_tokens + max(_unsure_tokens(turn.chunk_tokens), MISSED_SHARE * tokens)
         if tokens <= seen_tokens:
             return False
 

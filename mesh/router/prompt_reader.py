@@ -33,7 +33,7 @@ from kvmesh.router.pool import EnginePool
 from kvmesh.router.refusal import error_text
 from kvmesh.router.request_size import SEQUENCES_MAX, count_in, later_tokens
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
-from kvmesh.routing.history import UNTOKENIZED_TOKENS_MAX, History, PromptHistories, untokenized_tokens_max
+from kvmesh.routing.history import History, PromptHistories
 from kvmesh.routing.node_load import NO_LOAD
 from kvmesh.routing.prompt import InferenceRequest, description_of, space_for
 from kvmesh.transport.throttle import ThrottledLog
@@ -48,6 +48,9 @@ ANSWER_TIMEOUT_S: Final = 1.0
 """The timeout for tokenizing a short prompt. A slower engine is busy, and the client's request is waiting."""
 ASSUMED_TOKENS_MAX: Final = 8192
 """Caps the length estimated from the body's size when the tokens are unknown, since the bytes may be an image."""
+UNTOKENIZED_CHUNKS_MAX: Final = 4
+UNTOKENIZED_TOKENS_MAX: Final = 1024
+"""New text within both limits is not sent to a busy tokenizer: a lookup could only save the fetch of a few chunks."""
 SOURCES: Final = ("history", "tokenizer")
 """Where a prompt's chunk keys come from: a matching earlier prompt, or a call to an engine's tokenizer."""
 _ABSENT: Final = msgspec.Raw()
@@ -307,7 +310,7 @@ class PromptReader:
 
         load = self._engines.load_of(engines[0]) or NO_LOAD
         space = space_for(request, description_of(request.model, load.serves))
-        return space is not None and new_tokens <= untokenized_tokens_max(space.chunk_tokens)
+        return space is not None and new_tokens <= UNTOKENIZED_CHUNKS_MAX * space.chunk_tokens
 
     def _is_busy(self, engine: Engine) -> bool:
         return engine.account.requests > 0 or engine.url in self._tokenizing_bytes

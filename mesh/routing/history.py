@@ -29,8 +29,6 @@ TABLE_BYTES_MAX: Final = 64 * MIB
 SHARED_SHARE_MIN: Final = 0.5
 """A prompt is tokenized if less than this fraction of it matches an earlier prompt, since the remainder may decide its
 route. The threshold does not apply to a chat that extends a complete earlier one."""
-UNTOKENIZED_CHUNKS_MAX: Final = 4
-UNTOKENIZED_TOKENS_MAX: Final = 1024
 PREFIX_SPACING: Final = 1.35
 """A prompt is also indexed under some of its prefixes, whose distances from the prompt's end grow by this factor."""
 NAMESPACES_MAX: Final = 4
@@ -38,12 +36,6 @@ HOLDERS_MAX: Final = 2
 """A disaggregated request has two holders: its decode node and its prefill node."""
 _ENTRY_BYTES: Final = 700
 _PREFIX_BYTES: Final = 120
-
-
-def untokenized_tokens_max(chunk_tokens: int) -> int:
-    """The longest new text that a router does not have a busy engine tokenize. A lookup could only save the fetch of
-    a few chunks, while each call to a tokenizer delays its request."""
-    return min(UNTOKENIZED_CHUNKS_MAX * chunk_tokens, UNTOKENIZED_TOKENS_MAX)
 
 
 class EngineId(NamedTuple):
