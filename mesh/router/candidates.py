@@ -8,15 +8,23 @@ from functools import cached_property
 from kvmesh.discovery import Run
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
+from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.history import EngineId
 from kvmesh.routing.home import Home, home_of
 from kvmesh.routing.node_load import NO_LOAD, NodeLoad
+from kvmesh.routing.parameters import RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of
 from kvmesh.routing.prompt_router import Option, PromptRouter, assumed_load
 from kvmesh.routing.shortlist import Shortlist
 
 PromptFor = Callable[[NodeLoad], ChunkedPrompt]
 """Gives a request's prompt in the namespace of an engine."""
+
+
+def backlog_tokens(load: NodeLoad, account: EngineAccount, parameters: RoutingParameters) -> float:
+    """A cheap measure of an engine's load, to find the idlest engines of a large fleet."""
+    requests = max(load.open_requests, len(account.open) / load.ranks)
+    return (load.queue_tokens or 0.0) + requests * parameters.decode_tokens
 
 
 class Candidates:
@@ -69,9 +77,7 @@ class Candidates:
         return self._pool.load_of(engine) or self._assumed_load
 
     def _backlog_tokens(self, engine: Engine) -> float:
-        load = self._load_of(engine)
-        requests = max(load.open_requests, engine.running_requests / load.ranks)
-        return (load.queue_tokens or 0.0) + requests * self._routes.parameters.decode_tokens
+        return backlog_tokens(self._load_of(engine), engine.account, self._routes.parameters)
 
     @cached_property
     def _assumed_load(self) -> NodeLoad:

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT, METRICS_MODELS_MAX, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.protocol.prompt_tags import PromptTag
-from kvmesh.router.candidates import Candidates, PromptFor
+from kvmesh.router.candidates import Candidates, PromptFor, backlog_tokens
 from kvmesh.router.engine import Engine
 from kvmesh.router.learner import SentTurn
 from kvmesh.router.pool import MODELS_KEPT_MAX, EnginePool
@@ -196,8 +196,7 @@ class EngineSelector:
         return waits_s
 
     def _backlog_tokens(self, option: Option) -> float:
-        requests = max(option.load.open_requests, len(option.account.open))
-        return (option.load.queue_tokens or 0.0) + requests * self._routes.parameters.decode_tokens
+        return backlog_tokens(option.load, option.account, self._routes.parameters)
 
     def holder_of(self, request: InferenceRequest) -> Engine | None:
         """The engine that stores the earlier response that `request.response_id` refers to; None if unknown."""
