@@ -3,11 +3,11 @@ more than the bookkeeping of a chunk, so each call takes several chunks."""
 
 from __future__ import annotations
 
-import mmap
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
-from kvmesh.disk.volume import Volume
+from kvmesh.disk.record_writer import RecordWriter
+from kvmesh.disk.volume import Volume, aligned_buffer
 from kvmesh.store.chunk import Chunk
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.interface import Want
@@ -45,14 +45,16 @@ def batched(items: Iterable[T], size_of: Callable[[T], int], items_max: int, byt
         yield batch
 
 
-def write_chunks(volume: Volume, writes: Sequence[tuple[int, memoryview]]) -> tuple[int, OSError | None]:
-    """Write each view to its offset, stopping at the first error. Returns the number written, and the error or None."""
-    for count, (offset, view) in enumerate(writes):
-        try:
+def write_chunks(volume: Volume, records: RecordWriter, writes: Sequence[tuple[int, memoryview]]) -> OSError | None:
+    """Write each view to its offset, and sync. Returns None, or an error: then no chunk may get a record."""
+    try:
+        records.sync()
+        for offset, view in writes:
             volume.write(offset, view)
-        except OSError as error:
-            return count, error.with_traceback(None)  # the traceback would keep a view of the arena alive
-    return len(writes), None
+        volume.sync_data()
+    except OSError as error:
+        return error.with_traceback(None)  # the traceback would keep a view of the arena alive
+    return None
 
 
 def read_chunks(volume: Volume, reads: Sequence[tuple[Chunk, Want]]) -> list[Found]:
@@ -66,9 +68,15 @@ def read_chunks(volume: Volume, reads: Sequence[tuple[Chunk, Want]]) -> list[Fou
     return results
 
 
+def verify_chunks(volume: Volume, chunks: Sequence[Chunk]) -> list[Found]:
+    """Read each chunk only to compare its checksum."""
+    buffer = aligned_buffer(max(chunk.size_bytes for chunk in chunks))
+    return read_chunks(volume, [(chunk, Want(chunk.key, buffer[: chunk.size_bytes])) for chunk in chunks])
+
+
 def _read(volume: Volume, chunk: Chunk, want: Want) -> int | None:
     part = want.part
-    whole = want.into if part is None else memoryview(mmap.mmap(-1, chunk.size_bytes))
+    whole = want.into if part is None else aligned_buffer(chunk.size_bytes)
     for _ in range(2):  # a second read tells corruption on disk from a transient read error
         volume.read(chunk.offset, whole)
         if checksum(whole) != chunk.checksum:

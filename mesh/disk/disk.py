@@ -3,8 +3,9 @@
 The index is a `Store` whose extents lie in the disk's file instead of the arena, so it evicts as memory does. A chunk
 that is being read has a lease there. The disk's records (per-chunk metadata) persist the node's `RetentionTable`.
 
-Only the event loop accesses the index. Several threads read. One thread writes, in call order: a record is cleared
-before its chunk's extent is reused (`record_writer`). No chunk is written while ranges wait to be erased (`eraser`).
+Only the event loop accesses the index. Several threads read. One thread writes, in call order. Each batch syncs the
+cleared records before it reuses their extents, and its data before it writes the new records. So a power cut leaves no
+record on the wrong bytes. No chunk is written while ranges wait to be erased (`eraser`).
 """
 
 from __future__ import annotations
@@ -22,11 +23,12 @@ from kvmesh.disk import loading
 from kvmesh.disk.batches import Found, read_chunks, write_chunks
 from kvmesh.disk.eraser import Eraser
 from kvmesh.disk.health import DiskHealth, is_hung
-from kvmesh.disk.record import RECORD_BYTES
+from kvmesh.disk.record import RECORD_BYTES, Consistency
 from kvmesh.disk.record_writer import RecordWriter
 from kvmesh.disk.spaces import SpaceDescriptions
 from kvmesh.disk.terms import restore_terms
 from kvmesh.disk.threads import DiskThreads
+from kvmesh.disk.verifier import Verifier
 from kvmesh.disk.volume import DiskInUseError, Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
 from kvmesh.store.chunk import Chunk, ReserveRefusal
@@ -58,6 +60,7 @@ class _Files(NamedTuple):
     volume: Volume
     records: RecordWriter
     eraser: Eraser
+    verifier: Verifier
 
 
 class Disk:
@@ -103,6 +106,8 @@ class Disk:
         """Collects the chunks of a running delete, for one call of `on_change`."""
 
         self._checking: Future[bool] | None = None
+        self._verifying: asyncio.Task[None] | None = None
+        self._has_failed_verification = False
         self._has_refused = False
         self._has_remains = True
         """Whether the disk's free ranges may still contain data of evicted chunks."""
@@ -130,7 +135,7 @@ class Disk:
         """Whether deleted chunks may survive on this disk: it is unavailable, or a delete or erasure has failed."""
         if self.state not in ("used", "read only"):
             return True
-        return self._files.records.has_failed_delete or self._files.eraser.has_failed
+        return self._files.records.has_failed or self._files.eraser.has_failed or self._has_failed_verification
 
     @property
     def has_deferred_changes(self) -> bool:
@@ -139,8 +144,8 @@ class Disk:
 
     @property
     def is_erasing(self) -> bool:
-        """Whether the disk still has bytes of deleted chunks."""
-        return self._opened is not None and self._opened.eraser.task is not None
+        """Whether the disk is still overwriting bytes of deleted chunks, or searching for them."""
+        return self._verifying is not None or (self._opened is not None and self._opened.eraser.task is not None)
 
     @property
     def takes_chunks(self) -> bool:
@@ -183,15 +188,14 @@ class Disk:
             self.health.put_out(str(error))
             return []
 
-        table_length = len(contents.table) // RECORD_BYTES
-        records = RecordWriter(volume, self.writer, self._retention, contents.free_records, table_length)
-        self._opened = _Files(volume, records, Eraser(volume, self.writer, records, self.health.note_error))
+        self._opened = self._new_files(volume, contents)
         self.index = index
         self._files.eraser.add(contents.to_erase)
 
         async for chunks in in_turns(contents.chunks, LOADED_AT_ONCE):
             self._restore(contents, chunks)
 
+        self._mark_in_use()
         self.health.is_loaded = True
         self.counts["loaded"] = len(contents.chunks)
         self.loaded_bytes = sum(index.space_bytes.values())
@@ -205,6 +209,9 @@ class Disk:
         if self.has_deferred_changes:
             log.warning("--disk %s did not open: repeat the deletes and unpins since this agent's start", self.path)
 
+        if self._verifying is not None:
+            self._verifying.cancel()
+
         if self._opened is not None:
             await self._opened.eraser.close(DISK_END_S)
             self.touch(())
@@ -214,6 +221,8 @@ class Disk:
             records.save([chunk for chunk in reversed(self.index.hottest()) if chunk in records.outdated])
             self.spaces.flush()
             records.flush(syncs=True)
+            if self.health.is_loaded:
+                records.mark(self._opened.verifier.consistency)
 
         self._is_closed = True
         if not all(await asyncio.gather(self._readers.end(DISK_END_S), self.writer.end(DISK_END_S))):
@@ -228,9 +237,12 @@ class Disk:
     async def write(self, writes: Sequence[tuple[Chunk, memoryview]]) -> set[bytes]:
         """Store a batch of chunks, whose bytes are in their views until this returns. Returns the keys of those that
         are on the disk. Do not cancel it: the thread would still use the views."""
-        volume, records, eraser = self._files
+        volume, records, eraser, _ = self._files
+        eraser.resume()
         while eraser.task is not None:
             await asyncio.wait([eraser.task])
+        if eraser.has_failed:
+            return set()
 
         places: set[int] = set()
         offsets = [(chunk, view, self._reserve(chunk, places)) for chunk, view in writes if not chunk.doomed]
@@ -241,20 +253,19 @@ class Disk:
 
         records.flush_pending()
         ranges = [(offset, view) for _, view, offset in reserved]
-        count, error = await asyncio.get_running_loop().run_in_executor(self.writer, write_chunks, volume, ranges)
+        error = await asyncio.get_running_loop().run_in_executor(self.writer, write_chunks, volume, records, ranges)
         if error is not None:
             self.health.note_error(error)
         if self._is_closed:  # the disk was hanging when the agent stopped
             return set()
 
         written = []
-        for number, (chunk, _, offset) in enumerate(reserved):
-            if (copy := self._commit(chunk, offset, is_written=number < count)) is not None:
+        for chunk, _, offset in reserved:
+            if (copy := self._commit(chunk, offset, is_written=error is None)) is not None:
                 written.append(copy)
 
         records.save(written)
-        if (error := await asyncio.wrap_future(records.flush())) is not None:
-            self.health.note_error(error)
+        await asyncio.wrap_future(records.flush())
 
         self.counts["written"] += len(written)
         self.counts["written_bytes"] += sum(chunk.size_bytes for chunk in written)
@@ -349,13 +360,31 @@ class Disk:
         return self._files.records.flush(syncs=syncs)
 
     def erase_free(self) -> None:
-        """Zero all free ranges of the disk, because they may still contain the data of evicted chunks."""
-        if self._has_remains and not self.is_away:
-            self._has_remains = False
-            self._files.eraser.add((offset, size_bytes, None) for offset, size_bytes in self.index.extents.holes())
+        """Zero all bytes that belong to no chunk: the free ranges, which may still contain the data of evicted chunks,
+        and the extents of stale records (`verifier`)."""
+        if self.is_away or self._verifying is not None:
+            return
+
+        if self._files.verifier.consistency is Consistency.UNORDERED:
+            self._verifying = asyncio.create_task(self._verify_and_erase())
+        else:
+            self._erase_holes()
+
+    def retry_failed(self) -> Future[None] | None:
+        """Take up the deletes and erasures that an I/O error has left. Returns a future if `is_away` depends on it."""
+        if self.state not in ("used", "read only"):
+            return None
+
+        if self._has_failed_verification:
+            self._has_failed_verification = False
+            self._verifying = asyncio.create_task(self._verify_and_erase())
+
+        self._files.eraser.resume()
+        return self.flush(syncs=True) if self._files.records.has_failed else None
 
     def sweep(self) -> None:
-        """Periodic maintenance: detect a hung disk, removed files and clock jumps, and rewrite outdated records."""
+        """Periodic maintenance: detect a hung disk, removed files and clock jumps, rewrite outdated records, sync the
+        changed ones, and retry what has failed."""
         if not self.health.is_loaded:
             return
 
@@ -370,6 +399,9 @@ class Disk:
         self.touch(())
         if not self.health.hangs:
             self._files.records.save_some()
+        if self.takes_chunks:
+            self.retry_failed()
+            self._mark_in_use()
 
     # --- internals -------------------------------------------------------------------------------------------------
     @property
@@ -391,6 +423,21 @@ class Disk:
         )
         index.add_owner(self)
         return index
+
+    def _new_files(self, volume: Volume, contents: loading.Contents) -> _Files:
+        table_length = len(contents.table) // RECORD_BYTES
+        records = RecordWriter(
+            volume,
+            self.writer,
+            self._retention,
+            self.health.note_error,
+            free=contents.free_records,
+            table_length=table_length,
+            marker=contents.marker,
+        )
+        eraser = Eraser(volume, self.writer, records, self.health.note_error)
+        verifier = Verifier(volume, self._readers, contents.consistency, table_length)
+        return _Files(volume, records, eraser, verifier)
 
     async def _read_when_unlocked(self, index: Store) -> tuple[Volume, loading.Contents, dict[str, Any]]:
         """The disk's files, their contents, and the descriptions of their namespaces."""
@@ -419,12 +466,31 @@ class Disk:
         staying = [chunk for chunk in chunks if chunk.key not in deleted]
         outdated = restore_terms(loading.records_of(contents, staying), table, self._unpinned)
 
+        self._files.verifier.loaded(chunks)
         self.index.restore(chunks)
         self.index.delete(deleted)
 
         hottest_first = (chunk.key for chunk in reversed(staying))
         self.index.retain([key for key in hottest_first if key in table.pinned or key in table.kept], pins=True)
         self.save_records(outdated)
+
+    def _mark_in_use(self) -> None:
+        self._files.records.mark(min(self._files.verifier.consistency, Consistency.ORDERED))
+
+    async def _verify_and_erase(self) -> None:
+        log.info("--disk %s has chunks of an earlier release: the purge reads them once to verify them", self.path)
+        verifier = self._files.verifier
+        try:
+            await verifier.verify(list(self.index.order.chunks.values()), self._check_read)
+            self._erase_holes()
+        finally:
+            self._verifying = None
+            self._has_failed_verification = verifier.consistency is Consistency.UNORDERED
+
+    def _erase_holes(self) -> None:
+        if self._has_remains:
+            self._has_remains = False
+            self._files.eraser.add((offset, size_bytes, None) for offset, size_bytes in self.index.extents.holes())
 
     def _check_files(self) -> None:
         """Take the disk out of service if the last background check found its files removed. Start the next check."""
@@ -493,6 +559,7 @@ class Disk:
         return copy
 
     def _evicted(self, chunk: Chunk) -> None:
+        self._files.verifier.discard(chunk)
         if chunk.doomed:
             self._files.records.deleted(chunk)
             self._files.eraser.add([(chunk.offset, chunk.size_bytes, chunk.record)])
@@ -517,20 +584,32 @@ class Disk:
 
     def _end_read(self, chunk: Chunk, found: Found) -> tuple[Outcome, int]:
         self.index.release(self, chunk)
+        self._check_read(chunk, found)
         if isinstance(found, int):
             self.counts["read"] += 1
             self.counts["read_bytes"] += chunk.size_bytes
             self._read.append(chunk.key)
             return Outcome.LANDED, found
 
-        if found is not None:
+        return Outcome.CORRUPT if found is None and chunk.corrupt else Outcome.NOT_HELD, 0
+
+    def _check_read(self, chunk: Chunk, found: Found) -> None:
+        """Remove a chunk that is unreadable or corrupt, and update the disk's health."""
+        if isinstance(found, OSError):
             self.health.note_error(found)
             self.index.quarantine(chunk)
-            return Outcome.NOT_HELD, 0
+        if self.index.get(chunk.key) is not chunk:
+            return
 
-        if self.index.quarantine(chunk):
+        verifier = self._files.verifier
+        if found is not None:
+            verifier.discard(chunk)
+        elif chunk in verifier:
+            self.index.delete([chunk.key])
+            self.health.note_stale_record()
+        else:
+            self.index.quarantine(chunk)
             self.health.note_corrupt_chunk()
-        return Outcome.CORRUPT if chunk.corrupt else Outcome.NOT_HELD, 0
 
     def _save_spaces(self, spaces: dict[str, Any]) -> None:
         """Save the namespace descriptions, in the writer thread. Errors are only logged: they are just for display."""

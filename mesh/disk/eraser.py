@@ -1,12 +1,15 @@
 """Overwrites byte ranges of one disk with zeros.
 
 It works in small batches, so that writes of records (per-chunk metadata) can interleave. Chunk writes wait meanwhile,
-so the ranges stay free. Runs on the agent's event loop; the disk's writer thread does the I/O.
+so the ranges stay free. After an error they stay queued, and the disk takes no chunks until `resume` has erased them.
+
+Runs on the agent's event loop; the disk's writer thread does the I/O.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Executor
@@ -21,6 +24,8 @@ RANGES_AT_ONCE: Final = 1024
 Range = tuple[int, int, int | None]
 """An offset, a size, and the number of the record to clear afterwards. A plain tuple, since a purge has a million."""
 
+log = logging.getLogger(__name__)
+
 
 class Eraser:
     """The queue of ranges to be zeroed on one disk, and the background task that drains it."""
@@ -29,8 +34,7 @@ class Eraser:
         self, volume: Volume, writer: Executor, records: RecordWriter, on_error: Callable[[OSError], None]
     ) -> None:
         self.task: asyncio.Task[None] | None = None
-        """The erasing task; None if there is nothing to erase."""
-        self.has_failed = False
+        """The erasing task; None if there is nothing to erase, or after an error."""
 
         self._volume = volume
         self._writer = writer
@@ -38,9 +42,18 @@ class Eraser:
         self._on_error = on_error
         self._ranges: deque[Range] = deque()
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether an error has left ranges unerased."""
+        return bool(self._ranges) and self.task is None
+
     def add(self, ranges: Iterable[Range]) -> None:
         """Queue these ranges for erasure in the background."""
         self._ranges.extend(ranges)
+        self.resume()
+
+    def resume(self) -> None:
+        """Start to erase the queued ranges, including those that an error has left."""
         if self._ranges and self.task is None:
             self.task = asyncio.create_task(self._run())
 
@@ -51,25 +64,30 @@ class Eraser:
             task.cancel()
 
     async def _run(self) -> None:
+        batch: list[Range] = []
         try:
             while self._ranges:
-                await self._erase([self._ranges.popleft() for _ in range(min(len(self._ranges), RANGES_AT_ONCE))])
+                batch = [self._ranges.popleft() for _ in range(min(len(self._ranges), RANGES_AT_ONCE))]
+                await self._erase(batch)
+                batch = []
         except OSError as error:
-            self._ranges.clear()  # retried when the agent next starts
-            self.has_failed = True
             self._on_error(error)
-        except Exception:
-            self.has_failed = True  # so that a purge does not report the range as erased
-            raise
+        except Exception as error:
+            log.exception("internal error: --disk %s was not erased", self._volume.path)
+            self._on_error(OSError(repr(error)))
         finally:
+            self._ranges.extend(batch)
             self.task = None
 
     async def _erase(self, ranges: Sequence[Range]) -> None:
+        loop = asyncio.get_running_loop()
         self._records.flush_pending()  # the chunks are marked as deleted before their bytes change
+        await loop.run_in_executor(self._writer, self._records.sync)
 
         extents = _merged(ranges)
         while extents:
-            await asyncio.get_running_loop().run_in_executor(self._writer, self._erase_some, extents)
+            await loop.run_in_executor(self._writer, self._erase_some, extents)
+        await loop.run_in_executor(self._writer, self._volume.sync_data)
 
         self._records.clear([record for _, _, record in ranges if record is not None])
         self._records.flush_pending()

@@ -35,6 +35,7 @@ class DiskHealth:
         self._path = path
         self._on_out = on_out
         self._rests_until_s = 0.0
+        self._has_stale_records = False
         self._corrupt_at: deque[float] = deque(maxlen=DISK_CORRUPT_MAX)
 
     @property
@@ -76,6 +77,13 @@ class DiskHealth:
                 f"--disk {self._path} returned {DISK_CORRUPT_MAX} corrupt chunks within a minute: check the disk, "
                 "then restart the agent"
             )
+
+    def note_stale_record(self) -> None:
+        """Record a checksum mismatch that an unclean stop explains. It does not count against the drive."""
+        self.corrupt_chunks += 1
+        if not self._has_stale_records:
+            log.warning("--disk %s: dropping corrupt chunks that an unclean stop may have left", self._path)
+        self._has_stale_records = True
 
     def note_busy(self, busy_s: float) -> None:
         """Update whether the disk counts as hung. `busy_s`: seconds that its oldest pending call has taken so far."""

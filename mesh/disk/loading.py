@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from kvmesh.disk.eraser import Range
-from kvmesh.disk.record import RECORD_BYTES, Record, pack, record_at, unpack_all
+from kvmesh.disk.record import RECORD_BYTES, Consistency, Record, is_marker, pack, record_at, unpack_all
 from kvmesh.disk.shrinking import shrink
 from kvmesh.disk.volume import Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
@@ -37,6 +37,9 @@ class Contents(NamedTuple):
     """The numbers of the unused record slots in the table, ascending."""
     to_erase: list[Range]
     """The byte ranges of deleted and expired chunks, which must still be zeroed."""
+    marker: int | None
+    """The number of the marker record, if there is one."""
+    consistency: Consistency
 
 
 class _Records(NamedTuple):
@@ -62,9 +65,20 @@ def load(volume: Volume, extents: ExtentAllocator) -> Contents:
     table, old_bytes = volume.load()
     live, dead, invalid = _classify(table, old_bytes)
 
+    marker = next((number for number in invalid if is_marker(record_at(table, number))), None)
+    consistency = Consistency.UNORDERED
+    if marker is not None:
+        invalid.remove(marker)
+        consistency = Consistency(record_at(table, marker).checksum)
+
     with volume.explained():
         for number in invalid:  # a stale record would point at another chunk's bytes
             volume.clear_record(number)
+
+        if table:  # what a killed agent wrote last may be only in the page cache
+            volume.sync_data()
+            volume.sync_records()
+
         if live and record_at(table, next(reversed(live.values()))).end > volume.size_bytes:
             live = _shrink(volume, table, live)
         volume.cut()
@@ -75,9 +89,13 @@ def load(volume: Volume, extents: ExtentAllocator) -> Contents:
     is_free = np.ones(len(table) // RECORD_BYTES, bool)
     is_free[array("q", live.values())] = False
     is_free[dead] = False
+    if marker is not None:
+        is_free[marker] = False
     free_records = np.flatnonzero(is_free).tolist()
 
-    return Contents(table, _chunks_coldest_first(table, live), free_records, list(_to_erase(table, dead, extents)))
+    chunks = _chunks_coldest_first(table, live)
+    to_erase = list(_to_erase(table, dead, extents))
+    return Contents(table, chunks, free_records, to_erase, marker, consistency)
 
 
 def _classify(table: memoryview, data_bytes: int) -> _Records:

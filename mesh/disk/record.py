@@ -7,6 +7,7 @@ Pure functions.
 
 from __future__ import annotations
 
+import enum
 import json
 import struct
 from collections.abc import Iterator
@@ -20,9 +21,20 @@ from kvmesh.transport.errors import SettingsError
 VERSION: Final = 1
 RECORD_BYTES: Final = 256
 HEAD: Final = json.dumps({"format": "kvmesh disk", "version": VERSION}).encode() + b"\n"
+MARKER_KEY: Final = b"kvmesh consistency".ljust(32, b"\0")
 
 _FIELDS = struct.Struct("<32s32s16sQQQddIddI104s")
 _SUM = struct.Struct("<Q")
+
+
+class Consistency(enum.IntEnum):
+    """How far a disk's records can be trusted to match its data. The *marker* record stores it."""
+
+    UNORDERED = 0
+    """Written by a release up to 0.4.0, without syncs: a power cut may have left records on other chunks' bytes."""
+    ORDERED = 1
+    """In use, or stopped uncleanly. The records match, unless the drive has lost writes that it had confirmed."""
+    CLEAN = 2
 
 
 class Record(NamedTuple):
@@ -53,6 +65,16 @@ def pack(record: Record) -> bytes:
     """Serialize a record to 256 bytes, including its checksum."""
     fields = _FIELDS.pack(*record)
     return fields + _SUM.pack(checksum(fields))
+
+
+def pack_marker(consistency: Consistency) -> bytes:
+    """Serialize the marker. Its size is 0, so the releases that do not order their writes clear it as invalid."""
+    return pack(Record(MARKER_KEY, b"", b"", 0, 0, consistency, 0.0, 0.0, 0))
+
+
+def is_marker(record: Record) -> bool:
+    """Whether `record` is the marker, whose `checksum` is a `Consistency`."""
+    return record.key == MARKER_KEY and not record.size_bytes and record.checksum <= Consistency.CLEAN
 
 
 def record_at(table: bytes | memoryview, number: int) -> Record:

@@ -1,8 +1,8 @@
 """Keeps the records (per-chunk metadata) of one disk up to date: allocates their slots, and writes their changes.
 
 Changes are batched for one event loop iteration, and submitted to the disk's writer thread in one call. That thread
-runs calls in order. So to have a record written before other I/O, such as the reuse of its chunk's extent, call `flush`
-first.
+runs calls in order. Before the bytes of an extent change, call `flush_pending`, and then `sync` in that thread: or a
+power cut could leave the extent's old record on its new bytes. Changes that fail are written again by the next sync.
 
 The record of a deleted chunk is first marked expired, and cleared once the bytes are erased. So after a crash the next
 start erases them. Runs on the agent's event loop.
@@ -11,14 +11,14 @@ start erases them. Runs on the agent's event loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import heapq
 import itertools
-import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Executor, Future
 from typing import Final
 
-from kvmesh.disk.record import RECORD_BYTES, Record, pack
+from kvmesh.disk.record import RECORD_BYTES, Consistency, Record, pack, pack_marker
 from kvmesh.disk.terms import record_of
 from kvmesh.disk.volume import Volume
 from kvmesh.store.chunk import Chunk
@@ -30,39 +30,48 @@ DELETED_S: Final = 1.0
 """The expiry time that marks a record as deleted: a Unix timestamp far in the past."""
 CLEARED: Final = bytes(RECORD_BYTES)
 
-log = logging.getLogger(__name__)
-
 
 class RecordWriter:
     """Allocates and writes the records of `volume`.
 
     `free`: the numbers of the unused record slots, ascending.
     `table_length`: the number of slots in the table. All slots beyond it are unused too.
+    `marker`: the slot of the marker record, if there is one.
     """
 
     def __init__(
-        self, volume: Volume, writer: Executor, retention: RetentionTable, free: list[int], table_length: int
+        self,
+        volume: Volume,
+        writer: Executor,
+        retention: RetentionTable,
+        on_error: Callable[[OSError], None],
+        *,
+        free: list[int],
+        table_length: int,
+        marker: int | None,
     ) -> None:
-        self.has_failed_delete = False
-        """Whether persisting a delete has failed, so that a deleted chunk may reappear after a restart."""
+        self.has_failed = False
+        """Whether a change has failed since the last good sync, so that a removed chunk may reappear at a restart."""
         self.outdated: dict[Chunk, None] = {}
         """Chunks whose records are stale. `save_some` rewrites them gradually."""
 
         self._volume = volume
         self._writer = writer
         self._retention = retention
+        self._on_error = on_error
+        self._loop = asyncio.get_running_loop()
+
         self._free = free
         self._table_length = table_length
+        self._marker = self._allocate() if marker is None else marker
+        self._marked = Consistency.UNORDERED
         self._pending: dict[int, bytes] = {}
-        self._has_pending_delete = False
+        self._unsynced: dict[int, bytes] = {}
+        """The changes since the last good sync. Only the writer thread modifies it."""
 
     def add(self, chunk: Chunk) -> None:
         """Allocate the lowest free record slot to a new chunk."""
-        if self._free:
-            chunk.record = heapq.heappop(self._free)
-        else:
-            chunk.record = self._table_length
-            self._table_length += 1
+        chunk.record = self._allocate()
 
     def save(self, chunks: Iterable[Chunk]) -> None:
         """Queue a write of the records of these chunks, which must be on the disk."""
@@ -75,8 +84,10 @@ class RecordWriter:
         self.outdated.update(dict.fromkeys(chunks))
 
     def save_some(self) -> None:
-        """Write the records that have been outdated longest."""
+        """Write the records that have been outdated longest, and sync all changes."""
         self.save(list(itertools.islice(self.outdated, RECORDS_AT_ONCE)))
+        if self._pending or self._unsynced:
+            self.flush(syncs=True)
 
     def evicted(self, chunk: Chunk) -> None:
         """Clear the record of an evicted chunk."""
@@ -86,7 +97,6 @@ class RecordWriter:
     def deleted(self, chunk: Chunk) -> None:
         """Mark the record of a deleted chunk as expired. `clear` follows when its bytes are erased."""
         self.outdated.pop(chunk, None)
-        self._has_pending_delete = True
         self._queue(chunk.record, pack(Record(b"", b"", b"", chunk.offset, chunk.size_bytes, 0, 0.0, DELETED_S, 0)))
 
     def clear(self, numbers: Sequence[int]) -> None:
@@ -95,50 +105,96 @@ class RecordWriter:
             heapq.heappush(self._free, number)
             self._queue(number, CLEARED)
 
-    def flush(self, *, syncs: bool = False) -> Future[OSError | None]:
-        """Submit the pending changes to the writer thread. Returns a future for the first I/O error, or None.
+    def mark(self, consistency: Consistency) -> None:
+        """Update the marker, once all changes so far are synced."""
 
-        `syncs`: also sync the device.
-        """
+        def write() -> None:
+            self.sync()
+            self._write({self._marker: pack_marker(consistency)})
+            self.sync()
+
+        if consistency != self._marked:
+            self._marked = consistency
+            self.flush_pending()
+            self._submit(write)
+
+    def flush(self, *, syncs: bool = False) -> Future[None]:
+        """Submit the pending changes to the writer thread. `syncs`: also sync them, with all earlier ones."""
         records = self._pending
-        confirms_delete = self._has_pending_delete or syncs
         self._pending = {}
-        self._has_pending_delete = False
-        return self._writer.submit(lambda: self._write(records, confirms_delete=confirms_delete, syncs=syncs))
+
+        def write() -> None:
+            self._write(records)
+            if syncs:
+                self.sync()
+
+        return self._submit(write)
 
     def flush_pending(self) -> None:
         """As `flush`, if there are changes."""
         if self._pending:
             self.flush()
 
+    def sync(self) -> None:
+        """In the writer thread: make all flushed changes survive a power cut. Raises `OSError`."""
+        if self.has_failed:
+            self._write(dict(self._unsynced))  # Linux does not retry the pages of a failed sync
+
+        try:
+            if self._unsynced:
+                self._volume.sync_records()
+        except OSError:
+            self.has_failed = True
+            raise
+
+        self._unsynced = {}
+        self.has_failed = False
+
+    def _allocate(self) -> int:
+        if self._free:
+            return heapq.heappop(self._free)
+
+        self._table_length += 1
+        return self._table_length - 1
+
     def _queue(self, number: int, packed: bytes) -> None:
         if not self._pending:
-            asyncio.get_running_loop().call_soon(self.flush_pending)
+            self._loop.call_soon(self.flush_pending)
         self._pending[number] = packed
 
-    def _write(self, records: dict[int, bytes], *, confirms_delete: bool, syncs: bool) -> OSError | None:
-        """Write `records`, in the writer thread. Returns the first error, or None.
+    def _submit(self, write: Callable[[], None]) -> Future[None]:
+        """Run `write` in the writer thread, and report its I/O error on the event loop."""
 
-        Continues after an error, because a record that cannot be written loses at most one chunk.
-        """
+        def run() -> None:
+            try:
+                write()
+            except OSError as error:
+                self._loop.call_soon_threadsafe(self._on_error, error.with_traceback(None))
+
+        return self._writer.submit(run)
+
+    def _write(self, records: dict[int, bytes]) -> None:
+        """In the writer thread: write as many of `records` as possible. Raises the first `OSError`."""
+        self._unsynced |= records
+
         errors = []
         for first, packed in _adjacent(records):
             try:
                 self._volume.write_record(first, packed)
             except OSError as error:
                 errors.append(error.with_traceback(None))
-
-        if syncs:
-            try:
-                self._volume.sync()
-            except OSError as error:
-                errors.append(error.with_traceback(None))
-
         if not errors:
-            return None
-        log.debug("--disk %s: %s", self._volume.path, errors[0].strerror)
-        self.has_failed_delete |= confirms_delete
-        return errors[0]
+            return
+
+        # On a full file system the table cannot grow. Slots beyond its end have no stale record, so they need no retry.
+        with contextlib.suppress(OSError):
+            length = self._volume.table_length()
+            for number in records:
+                if number >= length:
+                    del self._unsynced[number]
+
+        self.has_failed = bool(self._unsynced)
+        raise errors[0]
 
 
 def _adjacent(records: dict[int, bytes]) -> list[tuple[int, bytes]]:

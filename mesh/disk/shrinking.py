@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import logging
-import mmap
 import time
 
 from kvmesh.disk.record import Record, pack
-from kvmesh.disk.volume import Volume
+from kvmesh.disk.volume import Volume, aligned_buffer
 from kvmesh.store.extents import ExtentAllocator, page_aligned
 
 log = logging.getLogger(__name__)
@@ -31,17 +30,15 @@ def shrink(volume: Volume, records: dict[int, Record]) -> dict[int, Record]:
         record = records[number]
         while (offset := extents.allocate(record.size_bytes)) is None and evictable:
             coldest = evictable.pop()
-            volume.clear_record(coldest)
             extents.free(left[coldest].offset, left[coldest].size_bytes)
             del left[coldest]
 
         if offset is not None:
-            left[number] = _move(volume, number, record, offset)
+            left[number] = record._replace(offset=offset)
+
+    _apply(volume, records, left)
 
     dropped = {number: records[number] for number in records.keys() - left.keys()}
-    for number in dropped:
-        volume.clear_record(number)
-
     log.warning(
         "--disk %s is smaller than before: %d of %d chunks were dropped, of which %d were pinned and %d retained",
         volume.path,
@@ -75,11 +72,23 @@ def _most_valuable(records: dict[int, Record], room_bytes: int, wall: float) -> 
     return wanted
 
 
-def _move(volume: Volume, number: int, record: Record, offset: int) -> Record:
-    with mmap.mmap(-1, record.size_bytes) as buffer, memoryview(buffer) as view:
-        volume.read(record.offset, view)
-        volume.write(offset, view)
+def _apply(volume: Volume, old: dict[int, Record], new: dict[int, Record]) -> None:
+    """Change the files from the records `old` to `new`, so that no power cut leaves a record on the wrong bytes."""
+    moved = [number for number in old if number in new and new[number].offset != old[number].offset]
+    written_end = max((new[number].end for number in moved), default=0)
 
-    moved = record._replace(offset=offset)
-    volume.write_record(number, pack(moved))
-    return moved
+    # A move may overwrite the chunk that lies across the new end. That one has the lowest offset, so it is read first.
+    overwritten = [number for number in moved if old[number].offset < written_end]
+    for number in (*(old.keys() - new.keys()), *overwritten):
+        volume.clear_record(number)
+    volume.sync_records()
+
+    for number in moved:
+        buffer = aligned_buffer(old[number].size_bytes)
+        volume.read(old[number].offset, buffer)
+        volume.write(new[number].offset, buffer)
+    volume.sync_data()
+
+    for number in moved:
+        volume.write_record(number, pack(new[number]))
+    volume.sync_records()

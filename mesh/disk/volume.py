@@ -106,13 +106,20 @@ class Volume:
             if error.errno == errno.ENXIO:  # nothing was ever written from here on
                 return size_bytes
 
-        with mmap.mmap(-1, min(size_bytes, ERASED_AT_ONCE_BYTES)) as buffer, memoryview(buffer) as view:
-            self.read(offset, view)
-            zeros = bytes(len(view))
-            if buffer[:] != zeros:
-                view[:] = zeros
-                self.write(offset, view)
-            return len(view)
+        size_bytes = min(size_bytes, ERASED_AT_ONCE_BYTES)
+        found = aligned_buffer(size_bytes)
+        is_zero = False
+        try:
+            self.read(offset, found)
+            is_zero = found.tobytes() == bytes(size_bytes)
+        finally:
+            if not is_zero:  # also after a failed read: a bad sector stays unreadable until it is written
+                self.write(offset, aligned_buffer(size_bytes))
+        return size_bytes
+
+    def table_length(self) -> int:
+        """The number of record slots in the file. Raises `OSError`."""
+        return os.fstat(self._records).st_size // record.RECORD_BYTES
 
     def write_record(self, number: int, packed: bytes) -> None:
         """Write one or more consecutive packed records, starting at slot `number`. Raises `OSError`."""
@@ -138,12 +145,22 @@ class Volume:
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         with open(os.open("spaces.new", flags, 0o600, dir_fd=self._folder), "w") as file:
             json.dump(spaces, file)
+            file.flush()
+            os.fdatasync(file.fileno())
         os.replace("spaces.new", "spaces", src_dir_fd=self._folder, dst_dir_fd=self._folder)
 
-    def sync(self) -> None:
-        """Flush all writes to the device. Raises `OSError`."""
-        for file in (self._data, self._records):
-            os.fdatasync(file)
+    def sync_data(self) -> None:
+        """Make the writes of chunks and zeros survive a power cut. Raises `OSError`."""
+        try:
+            os.fdatasync(self._data)
+        except OSError:
+            # Linux keeps the pages that it could not write, as clean ones. `erase` must not take them for the disk's.
+            os.posix_fadvise(self._data, 0, 0, os.POSIX_FADV_DONTNEED)
+            raise
+
+    def sync_records(self) -> None:
+        """Make the writes of records survive a power cut. Raises `OSError`; they must then be written again."""
+        os.fdatasync(self._records)
 
     def close(self) -> None:
         """Close all files, which releases the lock so that another agent can use the folder."""
@@ -183,12 +200,15 @@ class Volume:
         except BlockingIOError:
             raise DiskInUseError("another agent uses it: give each agent its own directory") from None
 
-        header = os.pread(head, 4096, 0)
+        header = os.pread(head, 4096, 0).rstrip(b"\0")  # a power cut may keep a new file's size without its bytes
         record.check_head(header)
         self._records = self._file("records")
         self._data = self._file("data")
         if not header:
             _write(head, 0, memoryview(record.HEAD))
+            os.fdatasync(head)
+            with contextlib.suppress(OSError):  # not every file system can sync a directory
+                os.fsync(self._folder)
 
     def _take_room(self, old_bytes: int) -> None:
         """Preallocate all space, so that a full file system is noticed at startup and not under load."""
@@ -224,9 +244,17 @@ class Volume:
 
     def _try_direct(self) -> None:
         """Some file systems accept ``O_DIRECT`` but refuse the I/O. So test it by rewriting the first page."""
-        with mmap.mmap(-1, PAGE) as page, memoryview(page) as view:
-            _read(self._direct, 0, view)
-            _write(self._direct, 0, view)
+        page = aligned_buffer(PAGE)
+        _read(self._direct, 0, page)
+        _write(self._direct, 0, page)
+
+
+def aligned_buffer(size_bytes: int) -> memoryview:
+    """Zeroed memory for direct I/O, which is freed with its last view.
+
+    Closing it explicitly would turn an I/O error into a `BufferError`, because the error's traceback holds a view.
+    """
+    return memoryview(mmap.mmap(-1, size_bytes))
 
 
 def _read(file: int, offset: int, into: memoryview) -> None:

@@ -1,12 +1,15 @@
 """The file of a node's provenance: a header, then one JSON line for each fact. docs/disk-format.md describes it.
 
 Facts are appended, and the file is replaced when it has grown or a label is forgotten. A torn last line is ignored.
+Each write is synced. On a disk, a namespace is thus saved before the records of its chunks, which use the same thread.
+
 Runs on the agent's event loop; a thread does the encoding and the I/O.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import io
 import itertools
 import logging
@@ -81,8 +84,17 @@ class FactLog:
             self.saving = None
 
     def _read(self) -> bytes:
+        if self._threads is not None:  # the disk is locked, so no other process is replacing the file
+            self._remove_temporary_files()
+
         with open(os.open(self.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             return file.read()
+
+    def _remove_temporary_files(self) -> None:
+        """Remove the copies that a crash in `replace_private` has left, or they would keep purged labels."""
+        with contextlib.suppress(OSError):
+            for path in self.path.parent.glob(f".{self.path.name}.*"):
+                path.unlink()
 
     def _write(self, facts: Sequence[object], replaces: bool) -> None:
         text = b"".join(msgspec.json.encode(fact) + b"\n" for fact in facts)
@@ -93,3 +105,5 @@ class FactLog:
 
         with open(os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK), "wb") as file:
             file.write(text)
+            file.flush()
+            os.fdatasync(file.fileno())
