@@ -156,6 +156,8 @@ class Discovery:
 
         self._core = Core(identity.name, self._membership, self.map, journal, random)
         self._view = ClusterView(former_peers, clock(), has_seeds=bool(peers))
+        self.awaited_agents: Callable[[], Collection[str]] = tuple
+        """Returns the names of the agents that this process still waits for after its restart, for `view_gap`."""
         self._seeds = UnreachedSeeds(peers)
 
         self._tasks: set[asyncio.Task[None]] = set()
@@ -302,8 +304,13 @@ class Discovery:
     @property
     def view_gap(self) -> ViewGap | None:
         """The reason why this process's view of the cluster may be incomplete; None if the view is complete."""
-        refusal = self.join_refusal or self._seed_refusal
-        return self._view.gap(self._membership.members(), self._clock(), is_joining=self.is_joining, refusal=refusal)
+        return self._view.gap(
+            self._membership.members(),
+            self._clock(),
+            is_joining=self.is_joining,
+            refusal=self.join_refusal or self._seed_refusal,
+            awaited_agents=self.awaited_agents(),
+        )
 
     def peers_to_expect(self) -> list[str]:
         """The sorted names of the peers that this process should see again after a restart."""

@@ -19,6 +19,7 @@ if TYPE_CHECKING:  # clients import this module, and start faster without the pr
 FORMER_PEERS_WAIT_S: Final = SEED_RETRY_S + 15.0
 """How long a restarted node waits for its former peers. By then, each node that has it as a seed has retried it."""
 NAMES_SHOWN_MAX: Final = 3
+NOT_JOINED: Final = "this node has not reached a peer at --join: its log says why"
 
 
 class ViewGap(msgspec.Struct, frozen=True):
@@ -46,21 +47,28 @@ class ClusterView:
         self._awaited_until = now + FORMER_PEERS_WAIT_S
         self._has_seeds = has_seeds
 
-    def gap(self, peers: Sequence[Member], now: float, *, is_joining: bool, refusal: str) -> ViewGap | None:
-        """Why the view is incomplete; None if it is complete. `refusal`: why a seed refuses this node, if one does."""
+    def gap(
+        self, peers: Sequence[Member], now: float, *, is_joining: bool, refusal: str, awaited_agents: Collection[str]
+    ) -> ViewGap | None:
+        """Why the view is incomplete; None if it is complete.
+
+        `refusal`: why a seed refuses this node, if one does.
+        `awaited_agents`: the former agents that are still missing. Meeting another peer does not end the wait for them,
+        because that peer may have restarted too.
+        """
         if refusal:
             return ViewGap(refusal)
         if is_joining:
-            return ViewGap("this node has not reached a peer at --join: its log says why")
+            return ViewGap(NOT_JOINED)
 
-        awaited = self.awaited(peers, now)
+        awaited = sorted({*self.awaited(peers, now), *awaited_agents})
         if awaited:
             names = ", ".join(awaited[:NAMES_SHOWN_MAX])
             if len(awaited) > NAMES_SHOWN_MAX:
                 names += " and others"
             reason = (
                 f"this node has restarted, and its former peers ({names}) have not found it yet: "
-                f"wait up to {self._awaited_until - now:.0f} s"
+                f"wait up to {max(self._awaited_until - now, 1):.0f} s"
             )
             return ViewGap(reason, awaited)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
+import textwrap
 from typing import Annotated, Any
 
 import typer
@@ -27,6 +29,13 @@ COLUMNS = (
     Column("node", lambda node: node["name"], name=True),
     Column("chunks", lambda node: human_count(node["chunks"]), number=True),
     Column("bytes", lambda node: human_bytes(node["bytes"]), number=True),
+)
+ENGINE_CACHES = (
+    "engines keep their own caches, and may store matches again.",
+    "Unless you have just emptied them, do so and repeat the purge:",
+    "  vLLM    restart it; or, if it runs with VLLM_SERVER_DEV_MODE=1:",
+    "          curl -f -X POST http://ENGINE/reset_prefix_cache",
+    "  SGLang  curl -f -X POST http://ENGINE/flush_cache",
 )
 
 
@@ -68,7 +77,7 @@ def purge(
     with cluster.open() as client:
         if dry_run or not yes:
             preview = client.purge(**arguments, dry_run=True)
-            code = _show(preview, selection, "would be deleted", as_json=cluster.as_json, may_be_typo=may_be_typo)
+            code = _show(preview, selection, dry_run=True, as_json=cluster.as_json, may_be_typo=may_be_typo)
             if dry_run:
                 return code
             if input("Purge? This cannot be undone. [y/N] ").strip().lower() not in ("y", "yes"):
@@ -76,7 +85,11 @@ def purge(
                 return 1
 
         result = client.purge(**arguments, timeout_s=timeout)
-    return _show(result, selection, "deleted", as_json=cluster.as_json, may_be_typo=may_be_typo)
+
+    code = _show(result, selection, dry_run=False, as_json=cluster.as_json, may_be_typo=may_be_typo)
+    for line in ENGINE_CACHES:
+        print_note(line)
+    return code
 
 
 def _selector(flags: dict[str, Any]) -> dict[str, Any]:
@@ -91,12 +104,26 @@ def _selector(flags: dict[str, Any]) -> dict[str, Any]:
     return given
 
 
-def _show(document: Document, selection: str, verb: str, *, as_json: bool, may_be_typo: bool) -> int:
+def _print_counts(document: Document, *, dry_run: bool) -> None:
+    """Print the chunks by agent, their total, and the agents that have confirmed."""
+    print_table(COLUMNS, [node for node in document["nodes"] if node["is_agent"]])
+    total = f"{counted(document['chunks'], 'chunk')} ({human_bytes(document['bytes'])})"
+    if dry_run:
+        print_line(f"{total} would be deleted")
+        return
+
+    names = document["confirmed"]
+    agents = f"{counted(len(names), 'agent')}: {', '.join(names)}" if names else "no agent"
+    width = shutil.get_terminal_size().columns
+    print_line(f"{total} deleted")
+    print_line(textwrap.fill(f"confirmed by {agents}", width, break_long_words=False, break_on_hyphens=False))
+
+
+def _show(document: Document, selection: str, *, dry_run: bool, as_json: bool, may_be_typo: bool) -> int:
     if as_json:
         print_json(document)
     else:
-        print_table(COLUMNS, document["nodes"])
-        print_line(f"{counted(document['chunks'], 'chunk')} ({human_bytes(document['bytes'])}) {verb}")
+        _print_counts(document, dry_run=dry_run)
 
     shared = sum(node["shared"] for node in document["nodes"])
     if shared:
@@ -110,7 +137,8 @@ def _show(document: Document, selection: str, verb: str, *, as_json: bool, may_b
 
     for node in document["nodes"]:
         if node["problem"]:
-            print_note(printable(f"{node['name']} may still have matches: {node['problem']}"))
+            risk = "may still have matches" if node["is_agent"] else "cannot list all agents"
+            print_note(printable(f"{node['name']} {risk}: {node['problem']}"))
         if node["unattributed"]:
             chunks = counted(node["unattributed"], "chunk")
             print_note(printable(f"{node['name']} has {chunks} of unknown owner: --unattributed deletes them too"))

@@ -1,15 +1,16 @@
 """Deletes chunks on every node, and reports success only if every node confirms it. The steps, in order:
 
-    roster    list the agents that any node knows of, whether online or not
+    census    list the agents that any agent, router or controller knows of, whether online or not
     find      ask all nodes to resolve the selection: a label to its chunk keys, a served name to its models
     delete    delete on each node. Engines may store new matches, so find and delete repeat until nothing is found
     erase     erase the free ranges of all disks; the step `wait` polls until that is done
+    census    again, for the agents that have joined or become known meanwhile
     forget    drop the label's key list, unless some node may still have its chunks. This also runs after each round,
               so that a prefix that other users store again does not count as the label's
 
-A purge is complete only if the queried node knows at least one agent, that node and the agents all see the whole
-cluster, and each agent has sent its roster and confirmed the last step. A node that fails, restarts or has an
-unavailable disk at any step may still have matching chunks.
+A purge is complete only if there is at least one agent, every live node has sent its roster and sees the whole cluster,
+and each agent in any roster has confirmed the last step or is gone. A node that fails, restarts or has an unavailable
+disk at any step may still have matching chunks.
 """
 
 from __future__ import annotations
@@ -21,31 +22,19 @@ from typing import Any, Final
 
 import msgspec
 
-from kvmesh.discovery.limits import FEATURES
-from kvmesh.discovery.view import ViewGap
+from kvmesh.client.census import NAMES_SHOWN_MAX, SILENT, Census, has_feature
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
-from kvmesh.protocol.queries import (
-    LABELS_FEATURE,
-    PURGE_FEATURE,
-    KnownAgent,
-    NodesQuery,
-    PurgeAnswer,
-    PurgeQuery,
-    RosterAnswer,
-    RosterQuery,
-)
+from kvmesh.protocol.queries import LABELS_FEATURE, PURGE_FEATURE, KnownAgent, NodesQuery, PurgeAnswer, PurgeQuery
 from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 ROUNDS_MAX: Final = 10
 """The most delete rounds. If chunks still match after that, the purge reports that an engine keeps storing them."""
-NAMES_SHOWN_MAX: Final = 20
 SIMILAR_SHOWN_MAX: Final = 3
 POLL_S: Final = 0.05
 TOO_OLD: Final = "its kvmesh is too old to purge: upgrade it"
 NO_LABELS: Final = "its kvmesh is too old to know the labels of chunks that it has fetched: upgrade it"
-NOT_JOINED: Final = "it has reached none of its --join addresses: repeat the purge when it has"
-SILENT: Final = "it does not respond: repeat the purge when `kvmesh nodes` shows it alive"
+JOINED: Final = "it has joined meanwhile: repeat the purge"
 
 
 @dataclass(slots=True)
@@ -61,6 +50,8 @@ class NodePurge:
     """Why the node may still have matching chunks."""
     shared: int = 0
     """How many of `chunks` have so many labels that any label may match."""
+    is_agent: bool = True
+    """A router or a controller is listed only if it may know of agents that the purge has missed."""
 
 
 @dataclass(slots=True)
@@ -71,14 +62,15 @@ class Purge:
     query: PurgeQuery
     nodes: list[NodePurge] = field(default_factory=list)
     given_up: set[str] = field(default_factory=set)
-    doubts: dict[str, str] = field(default_factory=dict)
-    """By node name: why the node's confirmation cannot be trusted, although the node takes part in the purge."""
     confirmed: set[str] = field(default_factory=set)
     epochs: dict[str, int] = field(default_factory=dict)
 
     def run(self, view: dict[str, Any], *, gone: Collection[str], dry_run: bool, timeout_s: float) -> dict[str, Any]:
         """Run the purge, and return the result of `ClusterClient.purge`. `view`: the result of its `nodes` method."""
-        self._find_nodes(view, gone, dry_run=dry_run)
+        census = Census(self.ask, view)
+        census.take()
+        census.declare_gone(gone, dry_run=dry_run)
+        self._list_nodes(census)
         ends_s = time.monotonic() + timeout_s
 
         if dry_run:
@@ -86,7 +78,7 @@ class Purge:
         else:
             self._delete_until_clean()
             self._erase(ends_s)
-            self._note_late_joiners()
+            self._note_late_joiners(census.repeat(self.ask(NodesQuery())))
             if self.query.by in ("label", "all"):
                 self._forget()
 
@@ -94,6 +86,7 @@ class Purge:
         similar = self._count_again() if dry_run or not has_own_matches else []
         return {
             "complete": bool(self.nodes) and all(map(self._is_clean, self.nodes)),
+            "confirmed": [node.name for node in self.nodes if self._is_clean(node)],
             "similar": similar,
             "chunks": sum(node.chunks for node in self.nodes),
             "bytes": sum(node.bytes for node in self.nodes),
@@ -101,91 +94,53 @@ class Purge:
         }
 
     # --- who takes part --------------------------------------------------------------------------------------------
-    def _find_nodes(self, view: dict[str, Any], gone: Collection[str], *, dry_run: bool) -> None:
-        """List the live agents, and those that are away and may have chunks."""
-        members = view["nodes"]
-        live = _live_agents(members)
-        asked = [name for name, member in live.items() if _has_roster(member) and _has_roster(members[0])]
-        known, gaps = self._read_rosters(members, asked)
-
-        _declare_gone(gone, known, live, gaps.values())
-        if gone and not dry_run:
-            for name in asked:
-                self.ask(RosterQuery(name, [known[gone_name] for gone_name in gone]))
-
-        all_gone = {name for name, agent in known.items() if agent.is_gone}
-        self.doubts |= {name: _gap_problem(gap) for name, gap in gaps.items() if not gap.is_closed_by(all_gone)}
-        if self.query.by == "label":
-            self._doubt_agents_without_labels(members, live)
-
-        expected = {name: agent for name, agent in known.items() if name not in all_gone}
-        self._list_nodes(view, live, expected)
-
-    def _doubt_agents_without_labels(self, members: list[dict[str, Any]], live: dict[str, dict[str, Any]]) -> None:
-        """In a cluster of mixed versions, an older agent may have fetched a chunk without its label."""
-        if any(_has_roster(member) for member in members if member["role"] == "agent"):
-            self.doubts |= {name: NO_LABELS for name, member in live.items() if not _has_roster(member)}
-
-    def _list_nodes(
-        self, view: dict[str, Any], live: dict[str, dict[str, Any]], expected: dict[str, KnownAgent]
-    ) -> None:
-        """Fill `self.nodes` with one entry per node, noting any problem that is known before the first step.
-
-        `expected`: the known agents that have not been declared permanently gone.
-        """
-        states = {member["name"]: member["state"] for member in view["nodes"]}
-        for name in sorted(live.keys() | expected.keys()):
-            if name in live:
-                problem = None if PURGE_FEATURE in live[name]["meta"] else TOO_OLD
+    def _list_nodes(self, census: Census) -> None:
+        """Fill `self.nodes` with one entry per agent, noting any problem that is known before the first step."""
+        for name, agent in sorted(census.expected().items()):
+            member = census.members.get(name, {})
+            if name not in census.live_agents:
+                self._give_up(NodePurge(name, problem=_absence(agent, member.get("state"))))
+            elif PURGE_FEATURE not in member["meta"]:
+                self._give_up(NodePurge(name, problem=TOO_OLD))
             else:
-                problem = _absence(expected[name], states.get(name))
-            self.nodes.append(NodePurge(name, problem=problem))
+                self.nodes.append(NodePurge(name))
 
-        entry_node = view["nodes"][0]
-        if entry_node["role"] != "agent":
-            problem = _entry_problem(view, knows_agents=bool(self.nodes))
-            if problem:
-                self.nodes.append(NodePurge(entry_node["name"], problem=problem))
+        if self.query.by == "label":
+            self._doubt_agents_without_labels(census)
+        self._note_doubts(census.doubts())
+        if not self.nodes:
+            self._note_doubts({census.entry_node["name"]: "it knows no agent"})
 
-        self.given_up = {node.name for node in self.nodes if node.problem}
-        for node in self.nodes:
-            node.problem = node.problem or self.doubts.get(node.name)
+    def _doubt_agents_without_labels(self, census: Census) -> None:
+        """In a cluster of mixed versions, an older agent may have fetched a chunk without its label."""
+        agents = (member for member in census.members.values() if member["role"] == "agent")
+        with_labels = {agent["name"] for agent in agents if has_feature(agent, LABELS_FEATURE)}
+        if with_labels:
+            self._note_doubts(dict.fromkeys(census.live_agents.keys() - with_labels, NO_LABELS))
 
-    def _read_rosters(
-        self, members: list[dict[str, Any]], asked: Collection[str]
-    ) -> tuple[dict[str, KnownAgent], dict[str, ViewGap]]:
-        """Collect and merge the rosters (lists of known agents) of the nodes `asked`.
+    def _note_late_joiners(self, census: Census) -> None:
+        listed = {node.name for node in self.nodes}
+        for name, agent in census.expected().items():
+            if name not in listed:
+                state = census.members.get(name, {}).get("state")
+                problem = JOINED if name in census.live_agents else _absence(agent, state)
+                self._give_up(NodePurge(name, problem=problem))
 
-        Returns the newest record of each agent, and a `ViewGap` for each node that does not see the whole cluster.
-        """
-        heard = [
-            KnownAgent.of_member(member["name"], member["epoch"], member["state"], member["meta"])
-            for member in members
-            if member["role"] == "agent"
-        ]
+        self._note_doubts(census.doubts())
 
-        gaps: dict[str, ViewGap] = {}
-        for name in asked:
-            document = self.ask(RosterQuery(name))
-            answer = msgspec.convert(document, RosterAnswer)
-            heard += answer.agents + answer.members
-            if not document:
-                self.doubts[name] = SILENT
-            elif answer.view_gap is not None:
-                gaps[name] = answer.view_gap
-            elif answer.is_joining:
-                self.doubts[name] = NOT_JOINED
+    def _note_doubts(self, doubts: dict[str, str]) -> None:
+        """Record why these nodes keep the purge from being complete. The agents among them still take part."""
+        listed = {node.name: node for node in self.nodes}
+        for name, doubt in doubts.items():
+            if name in listed:
+                listed[name].problem = listed[name].problem or doubt
+            else:
+                self._give_up(NodePurge(name, problem=doubt, is_agent=False))
 
-        known: dict[str, KnownAgent] = {}
-        for agent in heard:
-            if agent.supersedes(known.get(agent.name)):
-                known[agent.name] = agent
-        return known, gaps
-
-    def _note_late_joiners(self) -> None:
-        live = _live_agents(self.ask(NodesQuery())["nodes"])
-        for name in live.keys() - {node.name for node in self.nodes}:
-            self.nodes.append(NodePurge(name, problem="it has joined meanwhile: repeat the purge"))
+    def _give_up(self, node: NodePurge) -> None:
+        """List a node that takes no part in the steps."""
+        self.nodes.append(node)
+        self.given_up.add(node.name)
 
     def _is_clean(self, node: NodePurge) -> bool:
         return node.name in self.confirmed and not (node.problem or node.unattributed)
@@ -307,46 +262,6 @@ class Purge:
         elif answer.away:
             node.problem = f"{', '.join(sorted(set(answer.away)))} cannot be reached: see `kvmesh doctor` there"
         return answer
-
-
-def _live_agents(members: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    agents = (member for member in members if member["role"] == "agent")
-    return {agent["name"]: agent for agent in agents if agent["state"] in ("alive", "suspect")}
-
-
-def _declare_gone(
-    gone: Collection[str], known: dict[str, KnownAgent], live: Collection[str], gaps: Collection[ViewGap]
-) -> None:
-    """Mark the nodes of ``--gone`` in `known`. Raises `CallerError` for one that is alive or unknown."""
-    awaited = {name for gap in gaps for name in gap.absent or ()}
-    for name in gone:
-        if name in live:
-            raise CallerError(f"--gone {name}: that node is alive")
-        if name not in known and name not in awaited:
-            raise CallerError(f"--gone {name}: no node knows it")
-
-        agent = known.get(name) or KnownAgent(name, epoch=0, has_disks=False)
-        known[name] = msgspec.structs.replace(agent, is_gone=True)
-
-
-def _gap_problem(gap: ViewGap) -> str:
-    if not gap.absent:
-        return gap.reason
-    flags = " ".join(f"--gone {name}" for name in gap.absent[:NAMES_SHOWN_MAX])
-    return f"{gap.reason}, and repeat the purge; if they are gone for good, add {flags}"
-
-
-def _entry_problem(view: dict[str, Any], *, knows_agents: bool) -> str | None:
-    """Why the membership view of the queried controller or router cannot be trusted; None if it can."""
-    if view.get("view_gap"):
-        return str(view["view_gap"])
-    if view.get("joining"):
-        return NOT_JOINED
-    return None if knows_agents else "it knows no agent"
-
-
-def _has_roster(member: dict[str, Any]) -> bool:
-    return LABELS_FEATURE in member["meta"].get(FEATURES, "").split(",")
 
 
 def _absence(agent: KnownAgent, state: str | None) -> str:

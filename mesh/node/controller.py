@@ -1,7 +1,7 @@
 """The controller: a node with a full cluster index and no cache. It serves *locate*, *nodes* and *map* queries.
 
-A controller follows every node's journal, and has no state of its own. Run none, one or several. Any of them may die at
-any moment: a new one has the whole index as soon as it has read the journals.
+A controller follows every node's journal, and needs no state of its own. Run none, one or several. Any of them may die
+at any moment: a new one has the whole index as soon as it has read the journals.
 """
 
 from __future__ import annotations

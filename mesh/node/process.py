@@ -48,6 +48,8 @@ from kvmesh.protocol.queries import (
     PURGE_FEATURE,
     QUOTAS_META,
     RELAY_FEATURE,
+    ROOM_FEATURE,
+    ROSTER_FEATURE,
     SIGNALS_FEATURE,
     ExplainQuery,
     LastGetsQuery,
@@ -62,6 +64,8 @@ from kvmesh.protocol.queries import (
     decode,
     encode,
 )
+from kvmesh.provenance.known_agents import KnownAgents
+from kvmesh.purge.roster import Roster
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.settings import LOOPBACK_ONLY, AgentSettings, NodeSettings, is_loopback, parse_address, parse_disk
@@ -204,10 +208,12 @@ async def open_node(
     host = host or bound_host.strip("[]")
     address = join_host_port(host, settings.advertise_mesh_port or bound_port)
     identity = Identity(settings.name, role, epoch, address, meta=_member_meta(bind, settings))
-    _open_discovery(stack, node, settings, identity, journal)
+    peers_file = FormerPeersFile(settings.peers_file)
+    node.discovery = _new_discovery(node, settings, identity, journal, peers_file.names)
 
     local = None if open_local is None else open_local(node)
-    node.queries = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, local)
+    roster = _open_roster(stack, node, local, peers_file)
+    node.queries = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, local, roster)
     node.is_whole = True
 
     if node.gossip is not None and ip_address(bind).is_unspecified and not settings.advertise:
@@ -250,6 +256,8 @@ def _member_meta(bind: str, settings: NodeSettings) -> dict[str, str]:
         SETS_FEATURE,
         PROMPTS_FEATURE,
         PROBE_FEATURE,
+        ROOM_FEATURE,
+        ROSTER_FEATURE,
     )
     meta = host_facts().to_meta() | _security_meta(bind, settings)
     meta |= {"version": __version__, PURGE_FEATURE: "1", FEATURES: ",".join(features)}
@@ -266,12 +274,10 @@ def _member_meta(bind: str, settings: NodeSettings) -> dict[str, str]:
     return meta
 
 
-def _open_discovery(
-    stack: AsyncExitStack, node: MeshProcess, settings: NodeSettings, identity: Identity, journal: Journal | None
-) -> None:
-    """Give the node its discovery, and keep the names of its peers saved for its next start."""
-    peers_file = FormerPeersFile(settings.peers_file)
-    node.discovery = Discovery(
+def _new_discovery(
+    node: MeshProcess, settings: NodeSettings, identity: Identity, journal: Journal | None, former_peers: list[str]
+) -> Discovery:
+    return Discovery(
         identity,
         node.transport.call,
         journal,
@@ -279,11 +285,24 @@ def _open_discovery(
         gossip=node.gossip,
         map_entries=settings.map_entries,
         clock=time.monotonic,
-        former_peers=peers_file.names,
+        former_peers=former_peers,
     )
 
-    stack.push_async_callback(peers_file.save, node.discovery)
-    stack.callback(supervised_task("saving the peers' names", lambda: peers_file.keep_saved(node.discovery)).cancel)
+
+def _open_roster(stack: AsyncExitStack, node: MeshProcess, local: LocalNode | None, file: FormerPeersFile) -> Roster:
+    """Restore the node's roster, and keep it saved for the next start. An agent builds and runs its own."""
+    if local is None:
+        roster = Roster(node.discovery, node.transport.call, KnownAgents())
+        stack.callback(supervised_task("the roster", roster.run).cancel)
+    else:
+        roster = local.roster
+
+    roster.restore(file.roster)
+    node.discovery.awaited_agents = roster.awaited_names
+
+    stack.push_async_callback(file.save, node.discovery, roster, has_left=True)
+    stack.callback(supervised_task("saving the peers' names", lambda: file.keep_saved(node.discovery, roster)).cancel)
+    return roster
 
 
 async def _open_http(stack: AsyncExitStack, node: MeshProcess, settings: NodeSettings, bind: str, host: str) -> None:

@@ -38,10 +38,14 @@ SIGNALS_FEATURE: Final = "signals"
 """Feature flag: the node accepts `EndHandoverQuery` and `SignalsQuery`."""
 LABELS_FEATURE: Final = "labels"
 """Feature flag: the node accepts `LabelsQuery` and `RosterQuery`."""
+ROSTER_FEATURE: Final = "roster"
+"""Feature flag: the node keeps a roster whatever its role, and accepts `FullRosterQuery`."""
 PROMPTS_FEATURE: Final = "prompts"
 """Feature flag: the node accepts `PromptListQuery`, `PromptKeysQuery`, `PromptBreakQuery` and `CopyPromptQuery`."""
 PROBE_FEATURE: Final = "probe"
 """Feature flag: the node accepts `ProbeQuery`."""
+ROOM_FEATURE: Final = "room"
+"""Feature flag: the node accepts `BoundedAdoptQuery`."""
 PROBE_BYTES_MAX: Final = 32 << 20
 PROBE_CHUNKS_MAX: Final = 256
 DISKS_META: Final = "disks"
@@ -286,11 +290,24 @@ class RosterAnswer(msgspec.Struct):
     agents: list[KnownAgent] = []
     """The agents in the node's saved roster."""
     members: list[KnownAgent] = []
-    """The other agents in the node's membership."""
+    """The other agents that the node knows of: its members, and those that it remembers for a limited time."""
     is_joining: bool = False
     """The node's view of the cluster is incomplete. Clients of release 0.3 and before read this instead of
     `view_gap`."""
     view_gap: ViewGap | None = None
+
+
+class FullRosterQuery(RosterQuery, frozen=True, tag="full_roster"):
+    """Like `RosterQuery`, for a `node` of any role and release. The receiver must advertise `ROSTER_FEATURE`."""
+
+
+class FullRosterAnswer(RosterAnswer):
+    """The response to a `FullRosterQuery`."""
+
+    sightings: list[tuple[KnownAgent, float]] | None = None
+    """The agents without disks, each with the seconds since it was last seen. None if the node's release lacks them."""
+    routers: dict[str, int] = {}
+    """The epochs of the routers and controllers that the node sees alive, by name."""
 
 
 class RelayQuery(_Query, frozen=True, tag="relay"):
@@ -344,6 +361,13 @@ class AdoptQuery(_Query, frozen=True, tag="adopt"):
     description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)] = b""
     chunk_bytes: Annotated[int, msgspec.Meta(ge=1, le=CHUNK_BYTES_MAX)] = 1
     within_s: Annotated[float, msgspec.Meta(ge=0, le=DEADLINE_MAX_S)] = 0.0
+
+
+class BoundedAdoptQuery(AdoptQuery, frozen=True, tag="bounded_adopt"):
+    """An `AdoptQuery` whose sender may know of a better place. The response is a `BoundedAdoptAnswer`."""
+
+    evicts_idle_s: Seconds = 0.0
+    """Evict only chunks that have been idle this long. `SECONDS_MAX`: use only free space."""
 
 
 class SpillQuery(AdoptQuery, frozen=True, tag="spill"):
@@ -432,6 +456,22 @@ class AdoptAnswer(msgspec.Struct):
     free_bytes: int = 0
 
 
+class BoundedAdoptAnswer(AdoptAnswer):
+    """The response to a `BoundedAdoptQuery`. A node with a disk reports the room of its disks."""
+
+    coldest_idle_s: Seconds = 0.0
+    """The idle time of the chunk that the node would evict next."""
+    is_persistent: bool = False
+    """The node writes drained chunks to a disk that outlives its host."""
+    is_at_bound: bool = False
+    """The node stopped because of `evicts_idle_s`."""
+    has_failed: bool = False
+    """The node stopped for a reason that may pass, such as a failed fetch or a disk that is still opening."""
+    displaced_chunks: Annotated[int, msgspec.Meta(ge=0)] = 0
+    displaced_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The last copies that the node has evicted to make room."""
+
+
 class DrainQuery(_Query, frozen=True, tag="drain"):
     """Begin to drain this agent, unless it has begun, and report the progress. Only a client sends it, to its agent."""
 
@@ -508,8 +548,10 @@ ClusterQuery = (
     | PurgeQuery
     | LabelsQuery
     | RosterQuery
+    | FullRosterQuery
     | RelayQuery
     | AdoptQuery
+    | BoundedAdoptQuery
     | SpillQuery
     | SecondCopyQuery
     | CopySessionQuery

@@ -1,6 +1,6 @@
 """The saved roster of a node: the agents that may come back with chunks on their disks, so a purge must reach them.
 
-`kvmesh.purge.roster` keeps it up to date, and `kvmesh.provenance.facts` saves it. Runs on the agent's event loop.
+`kvmesh.purge.roster` keeps it up to date, and `kvmesh.provenance.facts` saves an agent's. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from typing import Final
 from kvmesh.protocol.queries import KnownAgent
 
 AGENTS_MAX: Final = 4096
-"""Beyond this limit the oldest agents are dropped, starting with those that are gone for good."""
+"""Beyond this, the oldest agents that are gone for good are dropped. The others never are: they may have chunks."""
 
 
 class KnownAgents:
     """The newest record of each agent. `on_change` is called with each new record, to persist it."""
 
-    def __init__(self, on_change: Callable[[KnownAgent], None]) -> None:
+    def __init__(self, on_change: Callable[[KnownAgent], None] = lambda _: None) -> None:
         self.by_name: dict[str, KnownAgent] = {}
         self.unannounced: set[KnownAgent] = set()
         """This node's former names, which peers may not yet know to be gone. `Roster` announces them."""
@@ -33,7 +33,8 @@ class KnownAgents:
 
         if len(self.by_name) > AGENTS_MAX:
             oldest = min(self.by_name.values(), key=lambda known: (not known.is_gone, known.epoch))
-            del self.by_name[oldest.name]
+            if oldest.is_gone:
+                del self.by_name[oldest.name]
 
     def add_former_name(self, name: str, epoch: int) -> None:
         """Record that this node was renamed, so the agent `name` is gone."""

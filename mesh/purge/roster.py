@@ -1,103 +1,162 @@
-"""Which agents a purge must reach: the members, and offline agents that may have chunks on their disks.
+"""Which agents a purge must reach: the members, and absent agents that may have chunks.
 
-Membership forgets a node after a day, and a new node never hears of one that left before its start. So each agent saves
-the agents it has seen with disks, and merges its peers' rosters at startup. An entry stays until known to be gone.
+Membership forgets a node after a day or at a restart, and a new node never hears of one that vanished before its start.
+So every agent, router and controller saves the agents that it has seen, and merges the roster of each peer that it
+meets. An agent with disks stays until it is known to be gone; for the others, see `kvmesh.purge.sightings`.
 Only a renamed agent can tell from its disks that its former name is gone, so it announces that to its peers.
 
-Runs on the agent's event loop.
+Runs on the node's event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from dataclasses import dataclass, field
 from typing import Final
 
+import msgspec
+
 from kvmesh.discovery import Discovery, Member
-from kvmesh.protocol.queries import DISKS_META, LABELS_FEATURE, Call, KnownAgent, RosterAnswer, RosterQuery, ask_peer
+from kvmesh.discovery.gossip.meta import ROLES
+from kvmesh.protocol.queries import Call, FullRosterAnswer, FullRosterQuery, KnownAgent, RosterAnswer, RosterQuery
 from kvmesh.provenance.known_agents import KnownAgents
+from kvmesh.purge.peer_roster import ask_roster
+from kvmesh.purge.sightings import AwaitedAgents, Sighting, Sightings
 
 log = logging.getLogger(__name__)
 
 NOTE_INTERVAL_S: Final = 1.0
 ANSWER_S: Final = 2.0
 ASKED_PEERS: Final = 3
-"""How many peers' rosters to merge at startup. More than one, because a peer may itself have just started."""
+"""How many peers' rosters to merge at a time."""
+MERGE_INTERVAL_S: Final = 600.0
+"""How often a peer's roster is merged again, for what that peer has learned from nodes that this one never met."""
+SAVED_STEP_S: Final = 3600.0
+"""The sighting of a live agent is saved rounded up to this step, so that a steady cluster rarely writes the file."""
 QUICK_TRIES: Final = 10
 SLOW_RETRY_S: Final = 30.0
 """After `QUICK_TRIES` failures in a row, a peer is logged, and retried at this interval while it is alive."""
 
 
+class SavedRoster(msgspec.Struct):
+    """What a node keeps for its next start."""
+
+    agents: list[KnownAgent] = []
+    sightings: list[Sighting] = []
+    awaited: list[KnownAgent] = []
+
+
 @dataclass(slots=True)
 class _Peer:
-    """The state of the exchanges with one live agent, for one epoch."""
+    """The state of the exchanges with one live node, for one epoch."""
 
     member: Member
     announced: set[KnownAgent] = field(default_factory=set)
     """The set of permanently gone agents that was last announced to this peer and acknowledged."""
     failures: int = 0
     retry_at: float = 0.0
+    merge_at: float = 0.0
 
 
 class Roster:
-    """Keeps the `KnownAgents` of one agent up to date, and reports them."""
+    """Keeps the `KnownAgents` of one node up to date, and reports them."""
 
     def __init__(self, discovery: Discovery, call: Call, known: KnownAgents) -> None:
         self._discovery = discovery
+        self._own_name = discovery.members()[0].name
         self._call = call
         self._known = known
+        self._sightings = Sightings()
+        self._awaited = AwaitedAgents((), time.time())
         self._live: dict[tuple[str, int], _Peer] = {}
         """The live peers, by name and epoch."""
 
-    def answer(self, query: RosterQuery) -> RosterAnswer:
-        """Report the roster to a purge or a starting peer, after recording the agents that the query lists as gone."""
-        for agent in query.gone:
-            self._known.add(agent)
+    def restore(self, saved: SavedRoster) -> None:
+        """Take over what this node knew before its restart."""
+        self._awaited = AwaitedAgents(saved.awaited, time.time())
+        for agent in saved.agents:
+            self._add(agent)
+        for sighting in saved.sightings:
+            self._sightings.add(sighting.agent, sighting.seen_at)
 
-        members = self._note_members()
+    def to_save(self, *, has_left: bool) -> SavedRoster:
+        """What to keep for the next start. `has_left`: this node has left the cluster in order."""
+        now = time.time()
+        members = self._discovery.members()
+        self._note_members(members)
+        alive = {peer.name: _record(peer) for peer in members[1:] if peer.role == "agent" and peer.state == "alive"}
+
+        sightings = []
+        for name, sighting in self._sightings.by_name.items():
+            if name not in alive:
+                sightings.append(sighting)
+            elif not has_left:  # otherwise it is only awaited: when a cluster shuts down, it leaves unseen after us
+                sightings.append(Sighting(sighting.agent, math.ceil(now / SAVED_STEP_S) * SAVED_STEP_S))
+
+        awaited = alive | {agent.name: agent for agent in self._awaited.current(now)}
+        return SavedRoster(list(self._known.by_name.values()), sightings, [awaited[name] for name in sorted(awaited)])
+
+    def awaited_names(self) -> list[str]:
+        """The agents that this node still waits for after its restart."""
+        awaited = self._awaited.current(time.time())
+        return [agent.name for agent in awaited if self._discovery.member(agent.name) is None]
+
+    def answer(self, query: RosterQuery) -> RosterAnswer:
+        """Report the roster to a purge or a peer, after recording the agents that the query lists as gone."""
+        for agent in query.gone:
+            self._add(agent)
+
+        now = time.time()
+        members = self._discovery.members()
+        recent = [*self._note_members(members), *self._sightings.current(now), *self._awaited.current(now)]
         saved = self._known.by_name
-        others = [member for member in members if member.name not in saved]
+        others = [agent for agent in dict.fromkeys(recent) if agent.supersedes(saved.get(agent.name))]
 
         gap = self._discovery.view_gap
         is_open = gap is not None and not gap.is_closed_by({name for name, agent in saved.items() if agent.is_gone})
-        return RosterAnswer(list(saved.values()), others, is_open, gap)
+        if not isinstance(query, FullRosterQuery):
+            return RosterAnswer(list(saved.values()), others, is_open, gap)
+
+        ages = [(sighting.agent, now - sighting.seen_at) for sighting in self._sightings.by_name.values()]
+        routers = (member for member in members if member.role in ("router", "controller"))
+        epochs = {router.name: router.epoch for router in routers if router.state == "alive"}
+        return FullRosterAnswer(list(saved.values()), others, is_open, gap, ages, epochs)
 
     async def run(self) -> None:
         """Keep the roster up to date. Never returns."""
-        has_learnt = False
         while True:
-            self._note_members()
-            if has_learnt or self._peers():
-                has_learnt = has_learnt or await self._learn()
+            self._sightings.expire(time.time())
+            self._note_members(self._discovery.members())
+
+            if peers := self._peers():
+                await self._learn(peers)
                 await self._announce()
                 await asyncio.sleep(NOTE_INTERVAL_S)
             else:
                 await self._discovery.wait_for(lambda: bool(self._peers()), timeout_s=NOTE_INTERVAL_S)
 
     def _peers(self) -> list[_Peer]:
-        """The live agents that keep a roster. The state of all others is dropped."""
+        """The live peers. The state of all others is dropped."""
         before = self._live
         self._live = {}
         for member in self._discovery.members()[1:]:
-            if member.role == "agent" and member.state == "alive" and member.has_feature(LABELS_FEATURE):
+            if member.role in ROLES and member.state == "alive":
                 peer = before.get((member.name, member.epoch)) or _Peer(member)
                 peer.member = member  # its address may have changed
                 self._live[member.name, member.epoch] = peer
         return list(self._live.values())
 
-    async def _ask(self, peer: _Peer, gone: list[KnownAgent]) -> RosterAnswer | None:
+    async def _ask(self, peer: _Peer, gone: list[KnownAgent]) -> FullRosterAnswer | None:
         """Tell the peer which agents are `gone`, and return its roster. None on failure, or during retry backoff."""
         if time.monotonic() < peer.retry_at:
             return None
 
-        name = peer.member.name
-        address = peer.member.address
-        answer = await ask_peer(self._call, address, RosterQuery(name, gone), RosterAnswer, ANSWER_S)
-        # An agent lists at least itself. An empty answer is from another node that has taken over the address.
-        if answer is not None and (answer.agents or answer.members):
+        answer = await ask_roster(self._call, peer.member, gone, ANSWER_S)
+        if answer is not None:
             peer.failures = 0
             return answer
 
@@ -106,28 +165,41 @@ class Roster:
             peer.retry_at = time.monotonic() + SLOW_RETRY_S
         if peer.failures == QUICK_TRIES:
             log.warning(
-                "cannot exchange the list of nodes that purges must reach with agent %r: "
+                "cannot exchange the list of nodes that purges must reach with %s %r: "
                 "check that its mesh port %s is reachable; retrying every %g s",
-                name,
-                address,
+                peer.member.role,
+                peer.member.name,
+                peer.member.address,
                 SLOW_RETRY_S,
             )
         return None
 
-    async def _learn(self) -> bool:
-        """Merge the rosters of a few peers. Returns whether any has responded."""
-        peers = self._peers()
-        random.shuffle(peers)
-        peers.sort(key=lambda peer: (peer.retry_at, peer.failures))
-        asked = (self._ask(peer, []) for peer in peers[:ASKED_PEERS])
-        answers = [answer for answer in await asyncio.gather(*asked) if answer is not None]
+    async def _learn(self, peers: list[_Peer]) -> None:
+        """Merge the rosters of a few of the peers that are due."""
+        now = time.monotonic()
+        due = [peer for peer in peers if now >= max(peer.merge_at, peer.retry_at)]
+        random.shuffle(due)
+        due.sort(key=lambda peer: (peer.failures, peer.merge_at))
+        await asyncio.gather(*map(self._merge, due[:ASKED_PEERS]))
 
-        for agent in (agent for answer in answers for agent in answer.agents):
-            self._known.add(agent)
+    async def _merge(self, peer: _Peer) -> None:
+        answer = await self._ask(peer, [])
+        if answer is None:
+            return
+        peer.merge_at = time.monotonic() + MERGE_INTERVAL_S
+
+        for agent in answer.agents:
+            self._add(agent)
             saved = self._known.by_name.get(agent.name)
             if saved and saved.is_gone and saved.supersedes(agent):
-                self._known.unannounced.add(saved)  # the peer missed it: we stopped before announcing it
-        return bool(answers)
+                self._known.unannounced.add(saved)  # the peer missed it: it was away, or we stopped before announcing
+
+        if answer.sightings is None:
+            for agent in answer.members:
+                self._note(agent, seen_at=None)
+        else:
+            for agent, age_s in answer.sightings:
+                self._note(agent, seen_at=time.time() - age_s)
 
     async def _announce(self) -> None:
         """Tell each live peer which agents are gone for good. Nodes that start later learn it from those peers."""
@@ -144,14 +216,39 @@ class Roster:
         if peers and all(await asyncio.gather(*map(tell, peers))):
             self._known.unannounced -= gone
 
-    def _note_members(self) -> list[KnownAgent]:
-        """Save the members that have disks, or are saved already. Returns all members that are agents."""
+    def _note_members(self, members: list[Member]) -> list[KnownAgent]:
+        """Record the members that are agents, and return them."""
+        now = time.time()
         agents = []
-        for member in self._discovery.members():
-            if member.role != "agent":
-                continue
-            agent = KnownAgent.of_member(member.name, member.epoch, member.state, member.meta)
-            agents.append(agent)
-            if member.meta.get(DISKS_META, "0") != "0" or agent.name in self._known.by_name:
-                self._known.add(agent)
+        for member in members:
+            self._awaited.discard(member.name, member.epoch)
+            if member.role == "agent":
+                agent = _record(member)
+                agents.append(agent)
+                self._note(agent, seen_at=now if member.state in ("alive", "suspect") else None)
         return agents
+
+    def _note(self, agent: KnownAgent, seen_at: float | None) -> None:
+        """Record an agent: for good if it has or had disks, and as a sighting if it has none."""
+        saved = self._known.by_name.get(agent.name)
+        if agent.has_disks or (saved is not None and not saved.is_gone):
+            self._known.add(agent)
+        if agent.has_disks or agent.name == self._own_name:
+            return
+
+        if agent.is_gone:
+            self._awaited.discard(agent.name, agent.epoch)
+        if seen_at is None:
+            self._sightings.add_undated(agent, time.time())
+        else:
+            self._sightings.add(agent, seen_at)
+
+    def _add(self, agent: KnownAgent) -> None:
+        """Record an agent for good."""
+        self._known.add(agent)
+        if agent.is_gone:
+            self._awaited.discard(agent.name, agent.epoch)
+
+
+def _record(member: Member) -> KnownAgent:
+    return KnownAgent.of_member(member.name, member.epoch, member.state, member.meta)

@@ -17,6 +17,8 @@ from kvmesh.discovery import Discovery, Member
 from kvmesh.discovery.gossip.keys import KeysResult
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.purge.peer_roster import ask_roster
+from kvmesh.purge.roster import Roster
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.signals import ask_prefill_node
 from kvmesh.routing.reported_prompts import PrefixLoss
@@ -51,10 +53,13 @@ class NodeCommands:
     """Runs commands on this node, or forwards them. `agent` returns the agent of this process, and raises `CallerError`
     if there is none."""
 
-    def __init__(self, discovery: Discovery, call: queries.Call, agent: Callable[[], LocalNode]) -> None:
+    def __init__(
+        self, discovery: Discovery, call: queries.Call, agent: Callable[[], LocalNode], roster: Roster | None
+    ) -> None:
         self._discovery = discovery
         self._call = call
         self._agent = agent
+        self._own_roster = roster
 
     def run_now(self, query: ImmediateCommand) -> object:
         """The response to a command that needs no other node."""
@@ -145,8 +150,11 @@ class NodeCommands:
     async def _roster(self, query: queries.RosterQuery) -> object:
         """Get the roster of `query.node`, locally or by forwarding the query. Empty if that node does not respond."""
         if query.node == self._discovery.identity.name:
-            return self._agent().roster.answer(query)
+            return {} if self._own_roster is None else self._own_roster.answer(query)
+
         member = self._forward_to(query.node)
+        if member is not None and isinstance(query, queries.FullRosterQuery):
+            return await ask_roster(self._call, member, query.gone, queries.PURGE_STEP_S) or {}
         if member is None or not member.has_feature(queries.LABELS_FEATURE):
             return {}
         return await queries.ask_peer(self._call, member.address, query, dict[str, Any], queries.PURGE_STEP_S) or {}

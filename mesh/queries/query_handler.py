@@ -16,6 +16,7 @@ import msgspec
 from kvmesh.discovery import Discovery
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.purge.roster import Roster
 from kvmesh.queries.agent_reports import AgentReports
 from kvmesh.queries.cluster_views import ChainQuery, ClusterViews
 from kvmesh.queries.local_node import LocalNode
@@ -35,14 +36,16 @@ class QueryHandler:
         stats: Callable[[], dict[str, Any]],
         call: queries.Call,
         local: LocalNode | None = None,
+        roster: Roster | None = None,
     ) -> None:
         """`stats`: returns this process's own counters.
         `call`: sends a query to another node (`Transport.call`).
-        `local`: the agent in this process; None for other roles."""
+        `local`: the agent in this process; None for other roles.
+        `roster`: the agents that this process remembers."""
         self.stats = stats
         self._reports = None if local is None else AgentReports(discovery, local, stats)
         self.views = ClusterViews(discovery, call, self._reports)
-        self._commands = NodeCommands(discovery, call, lambda: self.reports.local)
+        self._commands = NodeCommands(discovery, call, lambda: self.reports.local, roster)
 
     @property
     def reports(self) -> AgentReports:

@@ -19,7 +19,7 @@ def test_purge_through_a_controller_without_agents_is_incomplete(agents, join, d
     assert ("--join" if join else "no agent") in done["nodes"][0]["problem"]
 
 
-@pytest.mark.parametrize("lost", ["", "RosterQuery", "find", "delete", "erase", "forget"])
+@pytest.mark.parametrize("lost", ["", "FullRosterQuery", "find", "delete", "erase", "forget"])
 def test_missing_response_never_counts_as_a_successful_purge(agents, lost):
     (node := Node(agents)).put(chain(0), label="x")
 

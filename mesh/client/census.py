@@ -1,0 +1,140 @@
+"""Collects what all reachable nodes know of the cluster's agents, for `kvmesh.client.purge`.
+
+All queries go through one node, the *entry node*. This module does no I/O of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, Final
+
+import msgspec
+
+from kvmesh.discovery.limits import FEATURES
+from kvmesh.discovery.view import ViewGap
+from kvmesh.protocol.queries import (
+    LABELS_FEATURE,
+    ROSTER_FEATURE,
+    FullRosterAnswer,
+    FullRosterQuery,
+    KnownAgent,
+    RosterQuery,
+)
+from kvmesh.transport.errors import CallerError
+
+NAMES_SHOWN_MAX: Final = 20
+NOT_JOINED: Final = "it has reached none of its --join addresses: repeat the purge when it has"
+SILENT: Final = "it does not respond: repeat the purge when `kvmesh nodes` shows it alive"
+SILENT_ROUTER: Final = "it does not respond at its mesh port: repeat the purge when it does, or has stopped"
+UNSEEN: Final = "only other nodes see it alive: repeat the purge when `kvmesh nodes` shows it alive"
+
+
+class Census:
+    """The merged rosters of the live members in `view`, which is the entry node's response to a `NodesQuery`."""
+
+    def __init__(self, ask: Callable[[Any], dict[str, Any]], view: dict[str, Any]) -> None:
+        self.entry_node: dict[str, Any] = view["nodes"][0]
+        self.members: dict[str, dict[str, Any]] = {member["name"]: member for member in view["nodes"]}
+        self.live_agents = {name: row for name, row in self.members.items() if row["role"] == "agent" and _is_live(row)}
+
+        self._ask = ask
+        self._view = view
+        self._query = FullRosterQuery if has_feature(self.entry_node, ROSTER_FEATURE) else RosterQuery
+        self._asked = [name for name, member in self.members.items() if self._can_ask(member)]
+        self._known: dict[str, KnownAgent] = {}
+        self._gaps: dict[str, ViewGap] = {}
+        self._doubts: dict[str, str] = {}
+
+    def take(self) -> None:
+        """Read the rosters."""
+        agents = (row for row in self.members.values() if row["role"] == "agent")
+        self._merge(KnownAgent.of_member(row["name"], row["epoch"], row["state"], row["meta"]) for row in agents)
+        for name in self._asked:
+            self._read_roster(name)
+
+        entry_name = self.entry_node["name"]
+        if entry_name not in self._asked and (self._view.get("view_gap") or self._view.get("joining")):
+            self._doubts[entry_name] = self._view.get("view_gap") or NOT_JOINED
+
+    def declare_gone(self, names: Collection[str], *, dry_run: bool) -> None:
+        """Record the nodes of ``--gone`` on all nodes. Raises `CallerError` for one that is alive or unknown."""
+        awaited = {name for gap in self._gaps.values() for name in gap.absent or ()}
+        for name in names:
+            if name in self.live_agents:
+                raise CallerError(f"--gone {name}: that node is alive")
+            if name not in self._known and name not in awaited:
+                raise CallerError(f"--gone {name}: no node knows it")
+
+            agent = self._known.get(name) or KnownAgent(name, epoch=0, has_disks=False)
+            self._known[name] = msgspec.structs.replace(agent, is_gone=True)
+
+        if names and not dry_run:
+            gone = [self._known[name] for name in names]
+            for name in self._asked:
+                self._ask(self._query(name, gone))
+
+    def repeat(self, view: dict[str, Any]) -> Census:
+        """Take another census with a newer `view`. It adds to what this one has found."""
+        census = Census(self._ask, view)
+        census._merge(self._known.values())
+        census.take()
+        return census
+
+    def expected(self) -> dict[str, KnownAgent]:
+        """The agents that must confirm a purge, by name."""
+        return {name: agent for name, agent in self._known.items() if name in self.live_agents or not agent.is_gone}
+
+    def doubts(self) -> dict[str, str]:
+        """By the name of a node of any role: why there may be more agents than it has reported."""
+        gone = {name for name, agent in self._known.items() if agent.is_gone}
+        open_gaps = {name: _gap_problem(gap) for name, gap in self._gaps.items() if not gap.is_closed_by(gone)}
+        return self._doubts | open_gaps
+
+    def _can_ask(self, member: dict[str, Any]) -> bool:
+        """An entry node of an older release only forwards the query, so the member must keep a roster itself."""
+        if not _is_live(member) or member["role"] not in ("agent", "router", "controller"):
+            return False
+        if has_feature(self.entry_node, ROSTER_FEATURE):
+            return True
+
+        needed = LABELS_FEATURE if member["role"] == "agent" else ROSTER_FEATURE
+        return has_feature(self.entry_node, LABELS_FEATURE) and has_feature(member, needed)
+
+    def _read_roster(self, name: str) -> None:
+        document = self._ask(self._query(name))
+        answer = msgspec.convert(document, FullRosterAnswer)
+        self._merge(answer.agents + answer.members)
+
+        if not document:
+            self._doubts[name] = SILENT if name in self.live_agents else SILENT_ROUTER
+        elif answer.view_gap is not None:
+            self._gaps[name] = answer.view_gap
+        elif answer.is_joining:
+            self._doubts[name] = NOT_JOINED
+
+        for router, epoch in answer.routers.items():
+            member = self.members.get(router)
+            has_left = member is not None and member["state"] == "left" and member["epoch"] >= epoch
+            if router not in self._asked and not has_left:
+                self._doubts[router] = UNSEEN
+
+    def _merge(self, agents: Iterable[KnownAgent]) -> None:
+        for agent in agents:
+            if agent.supersedes(self._known.get(agent.name)):
+                self._known[agent.name] = agent
+
+
+def has_feature(member: dict[str, Any], feature: str) -> bool:
+    """Whether a member in the response to a `NodesQuery` advertises the feature."""
+    return feature in member["meta"].get(FEATURES, "").split(",")
+
+
+def _is_live(member: dict[str, Any]) -> bool:
+    return member["state"] in ("alive", "suspect")
+
+
+def _gap_problem(gap: ViewGap) -> str:
+    if not gap.absent:
+        return gap.reason
+    flags = " ".join(f"--gone {name}" for name in gap.absent[:NAMES_SHOWN_MAX])
+    return f"{gap.reason}, and repeat the purge; if they are gone for good, add {flags}"
