@@ -188,8 +188,9 @@ class ClusterClient(ABC):
         gone: Sequence[str] = (),
     ) -> dict[str, Any]:
         """Delete the chunks of one `model` (its served name), `tenant`, `salt` or `label`, or `all`, on every node, and
-        erase them from disk: `{"complete", "chunks", "bytes", "nodes": [{"name", "chunks", "bytes", "unattributed",
-        "problem"}]}`. Unless `complete` is true, some node may still have matches.
+        erase them from disk: `{"complete", "confirmed", "chunks", "bytes", "nodes": [{"name", "chunks", "bytes",
+        "unattributed", "problem"}]}`. Unless `complete` is true, some node may still have matches. `confirmed` names
+        the agents that have none left; in a dry run, those that were counted in full.
 
         `unattributed`: also delete chunks whose owner is unknown.
         `dry_run`: only count the matching chunks.
