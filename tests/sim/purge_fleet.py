@@ -1,0 +1,274 @@
+"""A fleet in virtual time that runs the product's purge decisions: `Purge`, `Roster`, `ClusterView`, `NodeCommands`.
+
+Membership is a model, because days of real gossip would take too long. It follows `kvmesh.discovery.gossip.swim`:
+
+- A node dials its seeds and its failed members (`push_pull.py`). That may take until `SEED_RETRY_S`.
+- News of a failed or left node is ignored by those that never knew it (`StateMerger.on_dead`).
+- A member list is lost at a restart, and drops a failed or left node after a day (`nodes.py`).
+
+An agent's chunks are one flag. Calls take no time, so coroutines run without an event loop.
+"""
+
+import itertools
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from random import Random
+from types import ModuleType, SimpleNamespace, coroutine
+from unittest import mock
+
+import msgspec
+
+from kvmesh.client import purge
+from kvmesh.discovery import Discovery, Member, view
+from kvmesh.discovery.limits import FAILED_FORGOTTEN_S
+from kvmesh.discovery.membership import MemberState
+from kvmesh.protocol import queries
+from kvmesh.provenance.known_agents import KnownAgents
+from kvmesh.purge import roster
+from kvmesh.queries.node_commands import NodeCommands
+from kvmesh.transport.errors import ProtocolError, UnreachableError
+
+ALIVE = MemberState.ALIVE
+FAILED = MemberState.FAILED
+LEFT = MemberState.LEFT
+
+
+@dataclass(frozen=True)
+class Rule:
+    """The modules that decide whether a purge is complete."""
+
+    purge: ModuleType = purge
+    roster: ModuleType = roster
+    view: ModuleType = view
+
+
+@dataclass(eq=False)
+class Node:
+    """What outlives a process: its settings, its disks and its state directory."""
+
+    name: str
+    role: str
+    host: int
+    has_disks: bool
+    is_released: bool
+    """It runs 121deb4f."""
+    seeds: list[str] = field(default_factory=list)
+    epoch: int = 0
+    has_chunks: bool = False
+    state: dict = field(default_factory=dict)
+    process: "Process | None" = None
+
+
+class Process:
+    """One run of a node. It stands in for that node's `Discovery`, transport and purger."""
+
+    peers_to_expect = Discovery.peers_to_expect
+
+    def __init__(self, fleet: "Fleet", node: Node) -> None:
+        self.node = node
+        self.table: dict[str, Member] = {}
+        self.member = self.table.get
+        self._fleet = fleet
+        self._clock = fleet.clock
+        self._membership = SimpleNamespace(members=self.table.values)
+        self._view = fleet.rule.view.ClusterView(node.state.get("peers", ()), fleet.now, has_seeds=bool(node.seeds))
+
+        features = "labels" if node.is_released else "labels,roster"
+        meta = {"purge": "1", "features": features, "disks": str(int(node.has_disks))}
+        self.identity = Member(node.name, node.role, ALIVE, node.name, node.epoch, 1, fleet.now, None, None, meta)
+
+        self._known = KnownAgents()
+        self._roster = fleet.rule.roster.Roster(self, self._call, self._known)
+        self._has_roster = node.role == "agent" or not node.is_released
+        self._commands = NodeCommands(self, self._call, lambda: SimpleNamespace(purger=self), self._roster)
+        self._loop = None
+        for agent in node.state.get("provenance", ()):
+            self._known.add(agent)
+        if "roster" in node.state:
+            self._roster.restore(node.state["roster"])
+
+    def members(self) -> list[Member]:
+        return [self.identity, *self.table.values()]
+
+    @property
+    def view_gap(self):
+        facts = {"is_joining": bool(self.node.seeds) and not self.table, "refusal": ""}
+        if self._fleet.rule.view is view:
+            facts["awaited_agents"] = self._roster.awaited_names()
+        return self._view.gap(self.table.values(), self._fleet.now, **facts)
+
+    async def wait_for(self, _seen, timeout_s):
+        await _sleep(timeout_s)
+
+    def hear(self, member: Member) -> None:
+        """Apply a peer's claim about a member."""
+        known = self.table.get(member.name)
+        if known is member or member.name == self.node.name:
+            return
+
+        if member.state is ALIVE:
+            is_news = known is None or member.epoch > known.epoch
+        else:
+            is_news = member.state is LEFT and known is not None and member.epoch == known.epoch
+        if is_news:
+            self.table[member.name] = member
+
+    def run_roster(self) -> None:
+        """Run the roster's loop for as many turns as it takes to ask every live peer."""
+        if not self._has_roster:
+            return
+
+        self._loop = self._loop or self._roster.run()
+        peers = sum(member.state is ALIVE for member in self.table.values())
+        for _ in range(0, max(peers, 1), roster.ASKED_PEERS):
+            self._loop.send(None)
+
+    def save(self, *, has_left: bool) -> None:
+        state = self.node.state
+        state["peers"] = self.peers_to_expect()
+        if self.node.is_released:
+            state["provenance"] = list(self._known.by_name.values())
+        else:
+            state["roster"] = self._roster.to_save(has_left=has_left)
+
+    def ask(self, query) -> dict:
+        """The response to a client."""
+        try:
+            self._respond(query).send(None)
+        except StopIteration as done:
+            return msgspec.json.decode(done.value)
+        raise AssertionError("a query has waited")
+
+    async def answer(self, query: queries.PurgeQuery) -> queries.PurgeAnswer:
+        """One step of a purge."""
+        chunks = int(self.node.has_chunks)
+        if query.step == "delete":
+            self.node.has_chunks = False
+        return queries.PurgeAnswer(chunks)
+
+    async def _call(self, address, request, timeout_s):
+        peer = self._fleet.nodes[address]
+        if not self._fleet.reaches(self.node, peer):
+            raise UnreachableError(address)
+        return await peer.process._respond(queries.decode(request[1:]))
+
+    async def _respond(self, query) -> bytes:
+        if isinstance(query, queries.NodesQuery):
+            gap = self.view_gap
+            return msgspec.json.encode({"nodes": self.members(), "view_gap": gap.reason if gap else ""})
+
+        assert not (self.node.is_released and isinstance(query, queries.FullRosterQuery))
+        if query.node == self.node.name and not self._has_roster:
+            raise ProtocolError("only an agent has engines and chunks")
+        return msgspec.json.encode(await self._commands.run(query, is_local=False))
+
+
+class Fleet:
+    """The nodes, their network and the time."""
+
+    def __init__(self, nodes: list[Node], rule: Rule, random: Random) -> None:
+        self.nodes = {node.name: node for node in nodes}
+        self.rule = rule
+        self.now = 1e6
+        self.cut_off: set[int] = set()
+        """These hosts reach only each other."""
+        self._random = random
+        self._epochs = itertools.count(1)
+
+    def clock(self) -> float:
+        return self.now
+
+    @contextmanager
+    def in_virtual_time(self) -> Iterator[None]:
+        """Give the roster this fleet's clock, scheduler and random source."""
+        with mock.patch.multiple(
+            self.rule.roster,
+            time=SimpleNamespace(time=self.clock, monotonic=self.clock),
+            asyncio=SimpleNamespace(sleep=_sleep, gather=_gather),
+            random=Random(self._random.random()),
+        ):
+            yield
+
+    def running(self) -> list[Node]:
+        return [node for node in self.nodes.values() if node.process]
+
+    def reaches(self, node: Node, peer: Node) -> bool:
+        return peer.process is not None and (node.host in self.cut_off) == (peer.host in self.cut_off)
+
+    def peers(self, node: Node) -> list[Node]:
+        """The nodes that `node` sees alive, and really reaches."""
+        seen = (self.nodes[name] for name, member in node.process.table.items() if member.state is ALIVE)
+        return [peer for peer in seen if self.reaches(node, peer)]
+
+    def cluster_of(self, node: Node) -> list[Node]:
+        """`node`, its peers, their peers, and so on."""
+        found = [node]
+        for member in found:
+            found += [peer for peer in self.peers(member) if peer not in found]
+        return found
+
+    def start(self, node: Node) -> None:
+        """Start a node. Only its seeds hear of it before time passes."""
+        node.epoch = next(self._epochs)
+        node.process = Process(self, node)
+        self._dial(node, node.seeds)
+
+    def stop(self, node: Node, *, in_order: bool) -> None:
+        if in_order:
+            node.process.save(has_left=True)
+            left = self._in_state(node.process.identity, LEFT)
+            for peer in self.peers(node):
+                peer.process.hear(left)
+
+        node.process = None
+        node.has_chunks &= node.has_disks
+
+    def gossip(self, dial_chance: float) -> None:
+        """Detect failures, let some nodes dial, and spread the news within each cluster."""
+        running = self.running()
+        for node in running:
+            self._probe(node)
+        for node in running:
+            if self._random.random() < dial_chance:
+                failed = [name for name, member in node.process.table.items() if member.state is FAILED]
+                self._dial(node, node.seeds + failed)
+
+        while running:
+            cluster = self.cluster_of(running[0])
+            running = [node for node in running if node not in cluster]
+            for node, peer in itertools.permutations(cluster, 2):
+                node.process.table[peer.name] = peer.process.identity
+
+    def _probe(self, node: Node) -> None:
+        table = node.process.table
+        for name, member in list(table.items()):
+            peer = self.nodes[name]
+            if member.state is not ALIVE:
+                if self.now - member.last_seen >= FAILED_FORGOTTEN_S:
+                    del table[name]
+            elif self.reaches(node, peer):
+                peer.process.table[node.name] = node.process.identity
+            else:
+                table[name] = self._in_state(member, FAILED)
+
+    def _dial(self, node: Node, names: list[str]) -> None:
+        for peer in map(self.nodes.get, names):
+            if not self.reaches(node, peer):
+                continue
+            for sender, receiver in itertools.permutations((node.process, peer.process)):
+                receiver.table[sender.node.name] = sender.identity
+                for member in sender.table.values():
+                    receiver.hear(member)
+
+    def _in_state(self, member: Member, state: MemberState) -> Member:
+        return replace(member, state=state, last_seen=self.now)
+
+
+@coroutine
+def _sleep(_seconds):
+    yield
+
+
+async def _gather(*calls):
+    return [await call for call in calls]

@@ -1,0 +1,276 @@
+"""A seeded history of restarts, network faults and purges, in which every successful purge is compared with the truth.
+
+After a success, no agent has a chunk, running or not. The exceptions are those of docs/purge.md. `Evidence` derives
+them from what has happened, never from what a roster says.
+"""
+
+import math
+from collections import Counter, defaultdict
+from random import Random
+
+from kvmesh.protocol.queries import NodesQuery, PurgeQuery
+from tests.sim.purge_fleet import ALIVE, Fleet, Node, Rule
+
+EVENTS = 20
+HOSTS = 5
+MOMENT_S = 10.0
+RESTART_WAIT_S = 75.0
+HOUR_S = 3600.0
+DAY_S = 24 * HOUR_S
+
+
+class Evidence:
+    """Which runs of agents each node can know of. A run is an agent and an epoch."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self.ended: Counter[Node] = Counter()
+        """By agent: the last epoch that was declared gone or, without disks, has left in order."""
+        self._fleet = fleet
+        self._known = defaultdict(dict)
+        """By node and agent: the latest epoch, and until when it counts."""
+        self._awaited = defaultdict(dict)
+        """The same, for the agents that were alive when the node left in order."""
+        self._met = defaultdict(set)
+
+    def on_time_passed(self, *, is_long: bool) -> None:
+        """Nodes have seen their peers, and heard what the new ones knew; after a long time, what all of them knew."""
+        before = {node: dict(self._known[node]) for node in self._fleet.running()}
+        for node in before:
+            peers = self._fleet.peers(node)
+            for peer in peers:
+                if peer.role == "agent":
+                    self._add(node, peer, (peer.epoch, math.inf if peer.has_disks else self._fleet.now + DAY_S))
+                if is_long or peer.epoch not in self._met[node]:
+                    for agent, run in before[peer].items():
+                        self._add(node, agent, run)
+            self._met[node] = {peer.epoch for peer in peers}
+
+    def on_stopping(self, node: Node, *, in_order: bool) -> None:
+        self._met[node].clear()
+        self._awaited[node].clear()
+        if not in_order:
+            return
+
+        if not node.has_disks:
+            self.ended[node] = node.epoch
+        for name, member in node.process.table.items():
+            agent = self._fleet.nodes[name]
+            if member.state is ALIVE and not agent.has_disks and agent in self._known[node]:
+                self._awaited[node][agent] = self._known[node].pop(agent)
+
+    def on_started(self, node: Node) -> None:
+        if not node.state:
+            self._known[node].clear()
+            self._awaited[node].clear()
+
+        until = self._fleet.now + RESTART_WAIT_S
+        self._awaited[node] = {agent: (epoch, until) for agent, (epoch, _) in self._awaited[node].items()}
+
+    def witnesses(self, agent: Node, entry: Node) -> set[str]:
+        """The nodes within reach of `entry` that can know of a run of `agent` that still counts."""
+        return {node.name for node in self._fleet.cluster_of(entry) if self._knows(node, agent)}
+
+    def _knows(self, node: Node, agent: Node) -> bool:
+        runs = [self._known[node].get(agent), self._awaited[node].get(agent)]
+        runs += [(member.epoch, math.inf) for member in node.process.members() if member.name == agent.name]
+        return any(epoch > self.ended[agent] and self._fleet.now < until for epoch, until in filter(None, runs))
+
+    def _add(self, node: Node, agent: Node, run: tuple[int, float]) -> None:
+        has_only_members = node.is_released and node.role != "agent"
+        if agent is not node and not has_only_members:
+            self._known[node][agent] = max(run, self._known[node].get(agent, run))
+
+
+class History:
+    """One history. With a `released` rule all nodes run that release; otherwise some routers and controllers do."""
+
+    def __init__(self, seed: int, released: Rule | None = None) -> None:
+        self.log: list[str] = []
+        self.counts: Counter[str] = Counter()
+        self._random = Random(seed)
+        self._is_released = released is not None
+        self._nodes = self._new_nodes()
+        self._fleet = Fleet(self._nodes, released or Rule(), self._random)
+        self._evidence = Evidence(self._fleet)
+
+    def run(self) -> Counter[str]:
+        """Returns how many purges had which outcome."""
+        events = {
+            self._start_host: 5,
+            self._stop_host: 3,
+            self._reboot_host: 3,
+            self._stop_process: 1,
+            self._scale_to_zero: 1,
+            self._cut_off: 2,
+            self._wait: 6,
+            self._purge_any: 6,
+        }
+        with self._fleet.in_virtual_time():
+            self._start([node for node in self._nodes if node.host < 3])
+            self._pass(RESTART_WAIT_S)
+            for event in self._random.choices(list(events), list(events.values()), k=EVENTS):
+                self._store()
+                event()
+            self._heal()
+        return self.counts
+
+    def _new_nodes(self) -> list[Node]:
+        """Hosts with engines, a cache node, and routers and controllers on any of them or on their own."""
+        random = self._random
+        nodes = [Node("cache", "agent", random.randrange(HOSTS), True, self._is_released)]
+        for host in random.sample(range(HOSTS), 3):
+            has_disks = random.random() < 0.3
+            nodes.append(Node(f"agent{host}", "agent", host, has_disks, self._is_released))
+        for number, role in enumerate(random.sample(["router", "router", "controller"], random.randint(1, 3))):
+            is_released = random.random() < 0.25 or self._is_released
+            nodes.append(Node(f"{role}{number}", role, random.randrange(HOSTS), False, is_released))
+
+        seeds = random.sample(nodes, random.randint(1, 2))
+        for node in nodes:
+            node.seeds = [seed.name for seed in seeds if seed is not node]
+            self.log.append(f"{node.name}: {node.host=}, {node.has_disks=}, {node.is_released=}, {node.seeds=}")
+        return nodes
+
+    # --- events ----------------------------------------------------------------------------------------------------
+    def _store(self) -> None:
+        for node in self._fleet.running():
+            node.has_chunks = node.role == "agent"
+
+    def _any_host(self) -> list[Node]:
+        host = self._random.choice(self._nodes).host
+        return [node for node in self._nodes if node.host == host]
+
+    def _start_host(self) -> None:
+        self._start(self._any_host())
+
+    def _stop_host(self) -> None:
+        self._stop(self._any_host())
+
+    def _reboot_host(self) -> None:
+        nodes = self._any_host()
+        self._stop(nodes)
+        if self._random.random() < 0.5:
+            self._wait()
+        self._start(nodes)
+
+    def _stop_process(self) -> None:
+        self._stop([self._random.choice(self._nodes)])
+
+    def _scale_to_zero(self) -> None:
+        self._stop([node for node in self._nodes if node.role == "agent"])
+
+    def _cut_off(self) -> None:
+        self._fleet.cut_off = set(self._random.sample(range(HOSTS), self._random.randint(0, 2)))
+        self.log.append(f"cut off: {self._fleet.cut_off}")
+
+    def _wait(self) -> None:
+        self._pass(self._random.choice([0, 0, 0, RESTART_WAIT_S, RESTART_WAIT_S, 13 * HOUR_S, 3 * DAY_S]))
+
+    def _start(self, nodes: list[Node]) -> None:
+        has_state = self._random.random() < 0.7
+        for node in self._random.sample(nodes, len(nodes)):
+            if node.process is None:
+                self.log.append(f"start {node.name}, {has_state=}")
+                if not has_state:
+                    node.state.clear()
+                self._fleet.start(node)
+                self._evidence.on_started(node)
+
+    def _stop(self, nodes: list[Node]) -> None:
+        in_order = self._random.random() < 0.6
+        for node in nodes:
+            if node.process is not None:
+                self.log.append(f"stop {node.name}, {in_order=}")
+                self._evidence.on_stopping(node, in_order=in_order)
+                self._fleet.stop(node, in_order=in_order)
+
+    def _pass(self, seconds: float) -> None:
+        """Let a moment pass, and then `seconds`. Within a moment, only some nodes retry their seeds."""
+        self.log.append(f"wait a moment and {seconds} s")
+        fleet = self._fleet
+        for step_s in filter(None, (MOMENT_S, seconds)):
+            fleet.now += step_s
+            fleet.gossip(dial_chance=1.0 if seconds else 0.2)
+            for node in fleet.running():
+                node.process.run_roster()
+            self._evidence.on_time_passed(is_long=step_s >= HOUR_S)
+
+        for node in fleet.running():
+            node.process.save(has_left=False)
+
+    # --- purges ----------------------------------------------------------------------------------------------------
+    def _entries(self) -> list[Node]:
+        return [node for node in self._fleet.running() if node.is_released == self._is_released]
+
+    def _purge_any(self) -> None:
+        """Purge through any node. Sometimes the operator then declares one of the missing agents gone."""
+        if not self._entries():
+            return
+        entry = self._random.choice(self._entries())
+        if self._random.random() < 0.3:
+            self._purge(entry, fault_at=self._random.randrange(16))
+            return
+
+        rows = self._purge(entry)["nodes"]
+        missing = [row["name"] for row in rows if f"--gone {row['name']}" in (row["problem"] or "")]
+        if missing and self._random.random() < 0.3:
+            agent = self._fleet.nodes[self._random.choice(missing)]
+            self._evidence.ended[agent] = agent.epoch
+            self._purge(entry, gone=[agent.name])
+
+    def _purge(self, entry: Node, gone=(), fault_at: int | None = None) -> dict:
+        """Run one purge, and judge it. `fault_at`: another host or the network changes before this query."""
+        holders = [node for node in self._nodes if node.has_chunks]
+        witnesses = {node: self._evidence.witnesses(node, entry) for node in holders}
+        sent = []
+
+        def ask(query):
+            if len(sent) == fault_at:
+                self._disturb(entry)
+            sent.append(query)
+            return entry.process.ask(query)
+
+        purge = self._fleet.rule.purge.Purge(ask, PurgeQuery("tenant", "acme"))
+        result = purge.run(entry.process.ask(NodesQuery()), gone=gone, dry_run=False, timeout_s=1)
+        assert not any(self._fleet.nodes[name].has_chunks for name in result.get("confirmed", ()))
+
+        survivors = [node for node in holders if node.has_chunks]
+        if not result["complete"]:
+            outcome = "incomplete"
+        elif any(witnesses[node] & self._evidence.witnesses(node, entry) for node in survivors):
+            outcome = "false success"
+        else:
+            outcome = "success with an exception" if survivors else "success"
+
+        self.counts[outcome] += 1
+        self.log.append(f"purge through {entry.name}, {gone=}: {outcome}; left on {[node.name for node in survivors]}")
+        return result
+
+    def _disturb(self, entry: Node) -> None:
+        self.log.append("during the next purge:")
+        nodes = [node for node in self._any_host() if node is not entry]
+        fault = self._random.choice(["stop", "start", "restart", "cut"])
+        if fault in ("stop", "restart"):
+            self._stop(nodes)
+        if fault in ("start", "restart"):
+            self._start(nodes)
+        if fault == "cut":
+            self._cut_off()
+
+    def _heal(self) -> None:
+        """A purge must succeed once all nodes are back; or once those with disks are, and the others have expired."""
+        self._fleet.cut_off.clear()
+        if self._random.random() < 0.7:
+            self._start(self._nodes)
+            self._pass(RESTART_WAIT_S)
+        else:
+            seeds = {name for node in self._nodes for name in node.seeds}
+            self._start([node for node in self._nodes if node.has_disks or node.name in seeds])
+            self._pass(RESTART_WAIT_S)
+            self._pass(DAY_S + HOUR_S)
+
+        self._store()
+        result = self._purge(self._random.choice(self._entries()))
+        if not result["complete"] or any(node.has_chunks for node in self._nodes):
+            self.counts["failure in a healed cluster"] += 1
+            self.log.append(str(result))

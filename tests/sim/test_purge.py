@@ -1,0 +1,43 @@
+"""Purges in simulated histories, compared with the truth. ``pytest -s`` prints the outcomes."""
+
+import importlib.util
+import sys
+from collections import Counter
+
+import pytest
+
+from tests.compat import old
+from tests.sim.purge_fleet import Rule
+from tests.sim.purge_history import History
+
+pytestmark = pytest.mark.slow  # many histories
+
+
+@pytest.mark.parametrize("histories", [50, pytest.param(2000, marks=pytest.mark.long)])
+def test_no_purge_succeeds_falsely_and_each_succeeds_in_a_healed_cluster(histories):
+    counts = Counter()
+    for seed in range(histories):
+        history = History(seed)
+        counts += history.run()
+        faults = counts["false success"] + counts["failure in a healed cluster"]
+        assert not faults, "\n".join([f"seed {seed}", *history.log])
+
+    print(dict(counts))
+    assert counts["incomplete"] > histories
+    assert counts["success"] > 1.5 * histories, "purges also succeed before the cluster has healed"
+
+
+def test_the_rule_of_121deb4f_succeeds_falsely(tmp_path, monkeypatch):
+    paths = {"purge": "mesh/client/purge.py", "roster": "mesh/purge/roster.py", "view": "discovery/view.py"}
+    old.extract(tmp_path, *paths.values(), commit="121deb4f")
+    modules = {}
+    for name, path in paths.items():
+        spec = importlib.util.spec_from_file_location(f"released_{name}", tmp_path / path)
+        modules[name] = importlib.util.module_from_spec(spec)
+        monkeypatch.setitem(sys.modules, spec.name, modules[name])
+        spec.loader.exec_module(modules[name])
+
+    counts = sum((History(seed, Rule(**modules)).run() for seed in range(200)), Counter())
+
+    print(dict(counts))
+    assert 0 < counts["false success"] < counts["success"]
