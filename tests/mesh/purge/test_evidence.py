@@ -72,3 +72,21 @@ def test_purge_reports_an_offline_renamed_node_only_under_its_new_name(agents, s
     agents.wait_for(lambda: peer.agent.node.discovery.agents().keys() == {"a"})
     assert [one["name"] for one in peer.mesh.purge(all=True)["nodes"] if one["problem"]] == ["new"]
     assert peer.mesh.purge(all=True, gone=["new"])["complete"]
+
+
+@pytest.mark.parametrize(
+    "news",
+    [{"routers": {"unseen": 1}}, {"agents": [{"name": "unseen", "epoch": 1, "has_disks": True}]}],
+    ids=["router", "agent"],
+)
+def test_node_that_appears_in_a_roster_during_a_purge_makes_it_incomplete(agents, news):
+    node = Node(agents, disks=())
+    steps = []
+
+    def ask(query):
+        steps.append(getattr(query, "step", type(query).__name__))
+        is_late_roster = steps[-1] == "FullRosterQuery" and "erase" in steps
+        return node.mesh._ask(query) | (news if is_late_roster else {})
+
+    done = Purge(ask, PurgeQuery("all", "")).run(node.mesh.nodes(), gone=(), dry_run=False, timeout_s=10)
+    assert (done["complete"], done["nodes"][-1]["name"]) == (False, "unseen")
