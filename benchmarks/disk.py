@@ -2,11 +2,12 @@
 
 Memory has room for one of three prompts, which are got in turn. So each get reads all of its prompt from disk, through
 the same fetch as from a peer, and verifies it. The folder is that of temporary files: set ``TMPDIR`` to measure another
-device.
+device. The section ``writes`` compares with an agent of release 0.4.0, which does not sync.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import shutil
@@ -16,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from benchmarks.figures import Figure, Prepared, Skip, in_turns, main
 from benchmarks.wire_bulk import MIB, size_words
 from kvmesh.disk.disk import DISK_READ_THREADS
 from kvmesh.disk.record import HEAD, Record, pack
+from tests.compat import old
 
 TITLE = "disk: KV cache offloading to disk"
 TOTAL = 256 * MIB
@@ -37,6 +39,9 @@ GETS = 200
 CPU_S_A_GB = 0.35
 START_CPU_S = 2.0
 WAIT_S = 60.0
+UNSYNCED_RELEASE = "121deb4f"
+WRITTEN_CHUNK_BYTES = 10 * MIB
+WRITTEN_CHUNKS = 24
 
 
 @contextmanager
@@ -55,11 +60,86 @@ def put(agent: Agent, of: kvmesh.Namespace, count: int, first: int) -> list[byte
     """Put a prompt, and wait until it is on disk."""
     values = chunks(of, count, first)
     assert agent.mesh.put(of, values).stored == count
+    _wait_until_written(agent)
+    return list(values)
+
+
+def _wait_until_written(agent: Agent) -> None:
     ends = time.monotonic() + WAIT_S
     while agent.mesh.stats()["disk"]["unwritten_chunks"]:
         assert time.monotonic() < ends, "the disk does not keep up"
-        time.sleep(0.01)
-    return list(values)
+        time.sleep(0.002)
+
+
+def writes(rounds: int) -> list[Figure]:
+    """Chunks from memory to an empty disk, and to a full one that evicts for each.
+
+    The release confirms a write while it is in the drive's volatile cache, which on a virtual disk can hold a whole
+    prompt. So a second row ends the time of both agents with a sync.
+    """
+    if subprocess.run(["git", "-C", old.ROOT, "cat-file", "-e", UNSYNCED_RELEASE], check=False).returncode:
+        raise Skip(f"this clone lacks the commit {UNSYNCED_RELEASE}")
+
+    with tempfile.TemporaryDirectory() as source:
+        released = old.environment(Path(source), UNSYNCED_RELEASE)
+        return [row for is_full in (False, True) for row in _writes(rounds, released, is_full=is_full)]
+
+
+def _writes(rounds: int, released: Mapping[str, str], *, is_full: bool) -> list[Figure]:
+    name = f"write to {'a full' if is_full else 'an empty'} disk, chunks of {size_words(WRITTEN_CHUNK_BYTES)}"
+    prompts = 5 if is_full else max(5, rounds + 1)  # below 1 GiB of disk or memory, the batches are smaller
+    prompt_bytes = WRITTEN_CHUNKS * WRITTEN_CHUNK_BYTES
+
+    with (
+        _writer(prompts * prompt_bytes, {}) as (ours, our_times),
+        _writer(prompts * prompt_bytes, released) as (theirs, their_times),
+    ):
+        if is_full:
+            in_turns(ours, theirs, rounds=prompts)
+        synced_s = in_turns(ours, theirs, rounds=rounds)
+        confirmed_s = [statistics.median(times[-rounds:]) for times in (our_times, their_times)]
+
+    prompt_gb = prompt_bytes / 1e9
+    return [
+        Figure(f"{name}, {end}", prompt_gb / our_s, "GB/s", UNSYNCED_RELEASE, prompt_gb / their_s, goal_ratio=0.9)
+        for end, (our_s, their_s) in (("until confirmed", confirmed_s), ("until synced", synced_s))
+    ]
+
+
+@contextmanager
+def _writer(disk_bytes: int, environment: Mapping[str, str]) -> Iterator[tuple[Prepared, list[float]]]:
+    """An agent's write of one new prompt followed by a sync, and the seconds of each write without that sync.
+
+    A pin starts the write, so that the put is not part of the time.
+    """
+    of = space(WRITTEN_CHUNK_BYTES)
+    values = list(chunks(of, WRITTEN_CHUNKS).values())
+    firsts = itertools.count()
+    keys: list[bytes] = []
+    times: list[float] = []
+
+    def prepare() -> None:
+        agent.mesh.unpin(keys)
+        keys[:] = of.chain(range_of(next(firsts), WRITTEN_CHUNKS * of.chunk_tokens))
+        assert agent.mesh.put(of, dict(zip(keys, values, strict=True))).stored == WRITTEN_CHUNKS
+        os.sync()  # so that the timed syncs cover only this prompt
+
+    def write() -> None:
+        began_s = time.perf_counter()
+        agent.mesh.pin(keys)
+        _wait_until_written(agent)
+        times.append(time.perf_counter() - began_s)
+
+        for name in ("data", "records"):
+            with Path(folder, "kvmesh", name).open("rb") as file:
+                os.fdatasync(file)
+
+    with (
+        tempfile.TemporaryDirectory(prefix="kvmesh-disk-") as folder,
+        agents(["a"], memory="1GiB", environment=environment, flags=("--disk", f"{folder}:{disk_bytes}")) as (agent,),
+    ):
+        yield Prepared(write, prepare), times
+        assert agent.mesh.stats()["disk"]["written"] == next(firsts) * WRITTEN_CHUNKS
 
 
 def reads(rounds: int, total: int = TOTAL) -> list[Figure]:
@@ -219,7 +299,7 @@ def _write_records(folder: Path, count: int) -> None:
             file.write(pack(Record(os.urandom(32), bytes(32), bytes(16), number * 4096, 4096, 1, time.time(), 0.0, 0)))
 
 
-SECTIONS = {"reads": reads, "memory": memory, "start": start}
+SECTIONS = {"reads": reads, "writes": writes, "memory": memory, "start": start}
 
 if __name__ == "__main__":
     main(SECTIONS, TITLE)
