@@ -48,6 +48,8 @@ spec:
         app.kubernetes.io/instance: kvmesh
         app.kubernetes.io/name: kvmesh
         role: agent
+      annotations:
+        cluster-autoscaler.kubernetes.io/enable-ds-eviction: "true"
     spec:
       terminationGracePeriodSeconds: 211      
       nodeSelector: {"nvidia.com/gpu.present":"true"}
@@ -138,6 +140,8 @@ spec:
         app.kubernetes.io/instance: kvmesh
         app.kubernetes.io/name: kvmesh
         role: controller
+      annotations:
+        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: state
     spec:
       securityContext:
         runAsNonRoot: true

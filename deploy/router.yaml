@@ -38,6 +38,8 @@ spec:
         app.kubernetes.io/component: router
         app.kubernetes.io/instance: kvmesh
         app.kubernetes.io/name: kvmesh
+      annotations:
+        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: state
     spec:
       terminationGracePeriodSeconds: 660
       securityContext:

@@ -3,6 +3,8 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: sglang
+  annotations: # otherwise the socket's hostPath keeps the node from being scaled down
+    cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: socket
 spec:
   terminationGracePeriodSeconds: 330 # after SIGTERM, SGLang finishes its open requests
   securityContext:

@@ -308,3 +308,23 @@ def test_default_index_sizes_fit_eight_large_hosts():
 
     assert 7 * host_chunks < 0.98 * MAP_ENTRIES_MAX
     assert 8 * host_chunks < 0.98 * values["controller"]["mapEntries"]
+
+
+@pytest.mark.parametrize("values", [EVERYTHING, DURABLE], ids=["everything", "durable"])
+def test_cluster_autoscaler_may_remove_nodes_and_signals_their_agents(values):
+    """Its rules: cluster-autoscaler/FAQ.md in kubernetes/autoscaler."""
+    prefix = "cluster-autoscaler.kubernetes.io/"
+    workloads = [made for (kind, _), made in rendered(values).items() if kind.endswith(("Set", "Deployment"))]
+    engines = [yaml.safe_load((DEPLOY / name).read_text()) for name in ("engine-pod.yaml", "sglang-pod.yaml")]
+
+    def is_local(volume):
+        return "hostPath" in volume or ("emptyDir" in volume and volume["emptyDir"].get("medium") != "Memory")
+
+    for made in (*workloads, *engines):
+        pod = made["spec"].get("template", made)
+        annotations = pod["metadata"]["annotations"]
+        if made["kind"] == "DaemonSet":
+            assert annotations[prefix + "enable-ds-eviction"] == "true"
+        else:
+            local = {volume["name"] for volume in pod["spec"]["volumes"] if is_local(volume)}
+            assert set(annotations[prefix + "safe-to-evict-local-volumes"].split(",")) == local

@@ -33,8 +33,23 @@
 {{- $own := get (index . 0).Values (index . 1) -}}
 labels:
   {{- merge (include "kvmesh.selector" . | fromJson) ($own.podLabels | default dict) (include "kvmesh.stableLabels" . | fromYaml) | toYaml | nindent 2 }}
-{{- with $own.podAnnotations }}
-annotations: {{ toJson . }}
+annotations:
+  {{- mergeOverwrite (include "kvmesh.autoscaler" . | fromJson) ($own.podAnnotations | default dict) | toYaml | nindent 2 }}
+{{- end }}
+
+{{/*
+Annotations for the Cluster Autoscaler. Without them, an agent on an empty node gets no SIGTERM, and the emptyDir of
+any other pod keeps its node from being removed. Takes the context and the component.
+*/}}
+{{- define "kvmesh.autoscaler" -}}
+{{- $role := index . 1 -}}
+{{- $prefix := "cluster-autoscaler.kubernetes.io/" -}}
+{{- if has $role (list "router" "controller") -}}
+{{ dict (print $prefix "safe-to-evict-local-volumes") "state" | toJson }}
+{{- else if (get (index . 0).Values $role).volumeClaims -}}
+{{ dict (print $prefix "safe-to-evict-local-volumes") "socket,state" | toJson }}
+{{- else -}}
+{{ dict (print $prefix "enable-ds-eviction") "true" | toJson }}
 {{- end }}
 {{- end }}
 
