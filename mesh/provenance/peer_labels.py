@@ -3,15 +3,19 @@
 A fetch requests the labels in parallel with the bytes, and never waits for them. A chunk that arrives first is
 `PENDING` until its labels do, and `UNKNOWN` if they never do. A label added later is sent to the chunk's other holders.
 
+No request waits for a drain or a spill. So those get their labels first, and a holder that then deletes a chunk, or
+exits, leaves no copy with unknown labels behind.
+
 Runs on the agent's event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Sequence
 from typing import Any, Final
 
 from kvmesh.discovery import Discovery
@@ -38,12 +42,36 @@ class PeerLabels:
         self._discovery = discovery
         self._call = call
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._ahead: dict[tuple[str, bytes], LabelSet] = {}
+        """The labels that `asking_first` has got, by holder and key."""
         self._has_old_peers = False
         self._peers_checked_at = -OLD_PEERS_FRESH_S
+
+    @contextlib.asynccontextmanager
+    async def asking_first(self, node: str, keys: Sequence[bytes]) -> AsyncIterator[Container[bytes]]:
+        """Get the labels of chunks that the block fetches from `node`. Yields the keys whose labels it has sent."""
+        known = await self._ask(node, keys) if keys else {}
+        self._ahead.update(((node, key), labels) for key, labels in known.items())
+        try:
+            yield known
+        finally:
+            for key in known:
+                self._ahead.pop((node, key), None)
 
     def reading(self, node: str, keys: Sequence[bytes]) -> Callable[[bytes], None]:
         """Start querying the labels of chunks that are being fetched from `node`. Returns a callback, to be called with
         each chunk's key when that chunk is committed."""
+        if not all((node, key) in self._ahead for key in keys):
+            return self._query_beside_read(node, keys)
+
+        known = {key: self._ahead[node, key] for key in keys}
+
+        def committed(key: bytes) -> None:
+            self._table.add([key], known[key])
+
+        return committed
+
+    def _query_beside_read(self, node: str, keys: Sequence[bytes]) -> Callable[[bytes], None]:
         first_query = spawn(self._ask(node, keys), self._tasks)
         waiting: list[bytes] = []
 
