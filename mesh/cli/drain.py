@@ -80,6 +80,11 @@ def drain(
     elif any(lost.values()):
         print_note("all chunks were moved, but peers had no room for more pins or retention: see --keep-share")
 
+    displaced = document.get("displaced", {})  # agents of earlier releases do not report it
+    if displaced.get("chunks"):
+        what = f"{counted(displaced['chunks'], 'colder chunk')} ({human_bytes(displaced['bytes'])})"
+        print_note(f"peers had no free space, and evicted {what}")
+
     unopened_disks = document.get("unopened_disks", [])  # agents of earlier releases do not report them
     for path in unopened_disks:
         print_note(f"--disk {path} did not open in time: to move its chunks, restart the agent and drain it again")
@@ -123,7 +128,7 @@ def _preview(agent: Path | None, *, as_json: bool) -> int:
     peers = [node for node in nodes if node["answers"] and node["name"] != local["name"]]
     free_bytes = sum(node["memory_bytes"] - node["held_bytes"] + node.get("second_copy_bytes", 0) for node in peers)
 
-    disks = [node["disk"] for node in peers if node.get("cache_node") and node.get("disk")]
+    disks = [node["disk"] for node in peers if node.get("disk")]
     free_disk_bytes = sum(disk["size_bytes"] - disk["chunk_bytes"] for disk in disks)
 
     if as_json:
@@ -134,7 +139,7 @@ def _preview(agent: Path | None, *, as_json: bool) -> int:
     print_line(f"{local['name']} would move up to {counted(chunks, 'chunk')} ({human_bytes(size_bytes)})")
     print_line(f"free memory on {counted(len(peers), 'peer')}: {human_bytes(free_bytes)}")
     if disks:
-        print_line(f"free disk space on {counted(len(disks), 'cache node')}: {human_bytes(free_disk_bytes)}")
+        print_line(f"free disk space on {counted(len(disks), 'peer')}: {human_bytes(free_disk_bytes)}")
     if peers and free_bytes + free_disk_bytes < size_bytes:
         print_line("beyond that, a chunk moves only if it replaces a colder one")
     return 0 if peers else 1

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvmesh.cli.disk_advice import idle_disk_advice
 from kvmesh.cli.files import STDIN, read_text
 from kvmesh.cli.isolation import warn_if_isolated
 from kvmesh.cli.live import follow
@@ -112,7 +113,7 @@ def _print_once(by: By, document: Document, *, is_one_tenant: bool, as_json: boo
         print_json(document)
     elif rows:
         print_table(columns, rows)
-        for line in _routing_lines(by, document):
+        for line in _notes(by, document):
             print_line(line)
     elif not document["nodes"]:
         print_note("no agents found")
@@ -141,10 +142,28 @@ def _follow(by: By, read: Callable[[], Document]) -> int:
         before = {node["name"]: node for node in document["nodes"]}
         read_at = now
 
-        lines = [Text(line) for line in _routing_lines(by, document) if line]
+        lines = [Text(line) for line in _notes(by, document) if line]
         return Group(*lines, table(columns, rows, columns_wide=columns_wide))
 
     return follow(draw, flag="top")
+
+
+def _notes(by: By, document: Document) -> list[str]:
+    """The lines that accompany a table."""
+    return [*_routing_lines(by, document), *_disk_lines(by, document)]
+
+
+def _disk_lines(by: By, document: Document) -> list[str]:
+    """A warning about the node that misses the most chunks beside an idle disk, preceded by a blank line."""
+    idle = {node["name"]: node["disk"]["idle"] for node in document["nodes"] if (node.get("disk") or {}).get("idle")}
+    if by not in (By.NODE, By.DISK) or not idle:
+        return []
+
+    name = max(idle, key=lambda name: idle[name]["missed_chunks"])
+    others = f" (also on {counted(len(idle) - 1, 'other node')})" if len(idle) > 1 else ""
+    evidence, remedy = idle_disk_advice(idle[name])
+    warning = f"warning: {printable(name)}: {evidence}{others}. {remedy}"
+    return ["", *textwrap.wrap(warning, 80, subsequent_indent="  ", break_on_hyphens=False)]
 
 
 def _routing_lines(by: By, document: Document) -> list[str]:

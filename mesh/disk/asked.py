@@ -8,6 +8,8 @@ content. So a long prompt always has some forgotten keys, and one key in 255 is 
 key decides. A key is the hash of its whole prefix, so several known keys in a row prove that all keys before them were
 requested too.
 That prefix is admitted as a whole, since a hit ends at the first missing chunk.
+
+The table has only this node's requests. The cluster index proves those on other nodes: see `stored_length`.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from kvmesh.discovery import ClusterMap
 from kvmesh.transport.bounded import BoundedDict
 
 PLACES: Final = 1 << 24
@@ -53,6 +56,19 @@ class AskedKeys:
     def is_wanted(self, key: bytes) -> bool:
         """Whether `key` was admitted before its chunk arrived."""
         return key in self._wanted
+
+
+def stored_length(cluster: ClusterMap, chain: Sequence[bytes], known_chunks: int) -> int:
+    """The length of the prefix of `chain` that an earlier request has stored, on whichever node.
+
+    Beyond `known_chunks`, that is up to the last chunk that a peer holds, or that any node has lost. The index forgets
+    single losses, but each key that it remembers proves its whole prefix.
+    """
+    for length in range(len(chain), known_chunks, -1):
+        key = chain[length - 1]
+        if cluster.departure(key) is not None or cluster.index.holders(key):
+            return length
+    return known_chunks
 
 
 def _fingerprints(chain: Sequence[bytes]) -> tuple[NDArray[np.uint32], NDArray[np.uint8]]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -99,9 +100,8 @@ class Disk:
         self._deleted: set[bytes] = set()
         self._unpinned: set[bytes] = set()
         """Deletes and unpins that came before the disk was loaded, and are applied then."""
-        self._written: list[bytes] = []
         self._read: list[bytes] = []
-        """`_written` and `_read`: the keys of the chunks written and read since the last `touch`."""
+        """The keys of the chunks that were read for a request since the last `touch`."""
         self._removed: list[Chunk] | None = None
         """Collects the chunks of a running delete, for one call of `on_change`."""
 
@@ -216,9 +216,8 @@ class Disk:
             await self._opened.eraser.close(DISK_END_S)
             self.touch(())
 
-            # Coldest first, since a record's last use is the time at which it is written.
             records = self._opened.records
-            records.save([chunk for chunk in reversed(self.index.hottest()) if chunk in records.outdated])
+            records.save(list(records.outdated))
             self.spaces.flush()
             records.flush(syncs=True)
             if self.health.is_loaded:
@@ -271,11 +270,14 @@ class Disk:
         self.counts["written_bytes"] += sum(chunk.size_bytes for chunk in written)
         return existing | {chunk.key for chunk in written}
 
-    def read(self, wants: Sequence[Want], done: Callable[[list[tuple[Outcome, int]]], None]) -> Future[None]:
+    def read(
+        self, wants: Sequence[Want], done: Callable[[list[tuple[Outcome, int]]], None], *, is_use: bool = True
+    ) -> Future[None]:
         """Read a batch of chunks, or slices of them, in a reader thread.
 
         `done` is then called on the event loop, with an (outcome, checksum) pair for each chunk. The returned future
         can be cancelled until a thread starts the batch; in that case `done` is not called.
+        `is_use`: False if the chunks only move to another node, and keep their age.
         """
         loop = asyncio.get_running_loop()
         leases = [self._lease(want) for want in wants]
@@ -285,6 +287,9 @@ class Disk:
             loop.call_soon_threadsafe(end, read_chunks(self._files.volume, reads))
 
         def end(found: list[Found]) -> None:
+            if is_use:
+                self._read += [chunk.key for chunk, _ in reads]
+
             results = iter(found)
             done([self._end_read(lease, next(results)) if isinstance(lease, Chunk) else (lease, 0) for lease in leases])
 
@@ -307,20 +312,25 @@ class Disk:
         return future
 
     def touch(self, keys: Sequence[bytes], *, is_hit: bool = False) -> None:
-        """Mark `keys`, and the chunks written or read since the last call, as recently used (`Store.touch_piece`).
+        """Mark `keys`, and the chunks read since the last call, as recently used (`Store.touch_piece`).
 
         Later calls of `sweep` persist the new last-use times in the records.
         """
         finished = self._retention.finished
-        written = [key for key in reversed(self._written) if key not in finished]
         read = [key for key in reversed(self._read) if key not in finished]
-        self._written = []
         self._read = []
 
-        for used, are_hits in ((written, False), (read, True), (keys, is_hit)):
+        for used, are_hits in ((read, True), (keys, is_hit)):
             if used and self._opened is not None:
                 self.index.touch_piece(used, is_hit=are_hits)
                 self._opened.records.save_later(self._held(reversed(used)))
+
+    def used_at(self, key: bytes, used_s: float) -> None:
+        """See `Eviction.used_at`. A later `sweep` persists the time."""
+        chunk = self.index.get(key)
+        if chunk is not None and chunk.used_s < used_s and self.health.is_loaded:
+            self.index.order.used_at(key, used_s)
+            self._files.records.save_later([chunk])
 
     # --- as a tier of the retention table ----------------------------------------------------------------------------
     def retain(self, keys: Sequence[bytes]) -> None:
@@ -517,6 +527,7 @@ class Disk:
         """
         is_retained = chunk.key in self._retention.pinned or chunk.key in self._retention.kept
         places.add(chunk.place)
+        self.index.order.used_at(chunk.parent, chunk.used_s)
         offset = self.index.reserve(
             self,
             chunk.key,
@@ -545,7 +556,8 @@ class Disk:
         if not is_written or chunk.doomed:  # it was deleted meanwhile, or is corrupt
             self.index.abandon(self, key)
 
-        copy = self.index.commit(self, key, chunk.checksum, chunk.made_s, chunk.maker)
+        used_s = chunk.used_s if math.isfinite(chunk.used_s) else time.monotonic()  # a demoted chunk has no age
+        copy = self.index.commit(self, key, chunk.checksum, chunk.made_s, chunk.maker, used_s)
         if copy is None:
             self._files.eraser.add([(offset, chunk.size_bytes, None)])
             return None
@@ -554,8 +566,6 @@ class Disk:
         self.index.retain([key], pins=True)
         if key in self._retention.finished:
             self.index.order.demote([key])
-        else:
-            self._written.append(key)  # a prompt's prefix is written first, but must be evicted last
         return copy
 
     def _evicted(self, chunk: Chunk) -> None:
@@ -588,7 +598,6 @@ class Disk:
         if isinstance(found, int):
             self.counts["read"] += 1
             self.counts["read_bytes"] += chunk.size_bytes
-            self._read.append(chunk.key)
             return Outcome.LANDED, found
 
         return Outcome.CORRUPT if found is None and chunk.corrupt else Outcome.NOT_HELD, 0

@@ -15,7 +15,7 @@ import itertools
 import logging
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from kvmesh.disk.batches import WRITE_BYTES_MAX, WRITE_CHUNKS_MAX, WRITE_SHARE_MAX, batched
@@ -40,8 +40,10 @@ log = logging.getLogger(__name__)
 class Offloader:
     """The queues and writers of one node's disks."""
 
-    def __init__(self, disks: Sequence[Disk], arena: Arena, store: Store) -> None:
+    def __init__(self, disks: Sequence[Disk], arena: Arena, store: Store, is_storable: Callable[[Chunk], bool]) -> None:
+        """`is_storable`: whether disks take a chunk at all."""
         self.lost = 0
+        self._is_storable = is_storable
         self._disks = disks
         self._arena = arena
         self._store = store
@@ -70,12 +72,21 @@ class Offloader:
     def __contains__(self, key: bytes) -> bool:
         return key in self._unplaced or any(self._is_due(key, disk) for disk in self._disks)
 
-    def add(self, key: bytes) -> None:
-        """Queue a chunk in memory for writing, unless a disk has it."""
-        if not self._is_written(key) and self._store.get(key) is not None and key not in self:
-            self._unplaced[key] = None
-            if self._timer is None:
-                self._timer = asyncio.get_running_loop().call_soon(self._place_all)
+    def is_waiting(self, key: bytes) -> bool:
+        """Whether a chunk is queued, and has no extent on a disk yet."""
+        return key in self._unplaced or any(key in queue for queue in self._queues.values())
+
+    def add(self, key: bytes, *, avoided: Collection[Disk] = ()) -> None:
+        """Queue a chunk in memory for writing, unless a disk has it. `avoided`: disks that have no room for it."""
+        chunk = None if self._is_written(key) else self._store.get(key)
+        if chunk is None or key in self or not self._is_storable(chunk):
+            return
+
+        self._unplaced[key] = None
+        if avoided:
+            self._refused_by[key] = set(avoided)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_soon(self._place_all)
 
     def discard(self, key: bytes) -> bool:
         """Remove a chunk from all write queues. Returns whether it was queued."""

@@ -15,7 +15,7 @@ from kvmesh.store.retention import Keep, RetentionTable
 
 
 def record_of(chunk: Chunk, table: RetentionTable) -> Record:
-    """Build the record of an on-disk chunk from its current retention state, with the current time as its last use."""
+    """Build the record of an on-disk chunk from its last use and its current retention state."""
     wall = time.time()
     now = time.monotonic()
     key = chunk.key
@@ -28,7 +28,7 @@ def record_of(chunk: Chunk, table: RetentionTable) -> Record:
         chunk.offset,
         chunk.size_bytes,
         chunk.checksum,
-        used_s=wall,
+        used_s=max(0.0, wall - (now - chunk.used_s)),
         expires_s=wall + table.expiring[key] - now if key in table.expiring else 0.0,
         is_pinned=int(chunk.pinned),
         kept_until_s=0.0 if keep is None else wall + keep.until_s - now,
@@ -52,8 +52,8 @@ def restore_terms(
         has_changed = key in table.pinned or key in table.kept or key in table.expiring or key in labels
         is_unpinned = key in unpinned
         is_kept = record.kept_until_s > wall and not is_unpinned
-        # Even if the clock was set back, no more time remains than when the record was written.
-        shift_s = now - max(wall, record.used_s)
+        # Even if the clock was set back, no more time remains than when the chunk was stored or last used.
+        shift_s = now - max(wall, record.used_s, record.made_s)
 
         if record.is_pinned or record.expires_s or key in table.expiring:
             expires_s = None

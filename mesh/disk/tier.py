@@ -5,7 +5,8 @@ measured bandwidth, a cost and a deadline, alongside the peers that have the sam
 of a transport (`start`, `backend`). A chunk that is read goes into the arena, and stays on disk.
 
 ``--disk-write asked`` writes only chunks that two requests have needed, on whichever nodes, and those that are pinned
-or retained; ``all`` writes every chunk. `offloader` does the writing. A node without a disk has an empty tier.
+or retained; ``all`` writes every chunk. Tails are never written: they are useless after the next turn, and their small
+extents would fragment a disk. `offloader` does the writing. A node without a disk has an empty tier.
 
 Runs on the agent's event loop.
 """
@@ -22,8 +23,10 @@ from collections.abc import Awaitable, Callable, Collection, Container, Iterable
 from concurrent.futures import Future
 from typing import Any, Final
 
+from kvmesh.discovery import ClusterMap
 from kvmesh.disk import OWN_DISK
-from kvmesh.disk.asked import PROVING_RUN, AskedKeys
+from kvmesh.disk.advice import AdmissionAdvice
+from kvmesh.disk.asked import PROVING_RUN, AskedKeys, stored_length
 from kvmesh.disk.batches import READ_BYTES_MAX, READ_CHUNKS_MAX, batched
 from kvmesh.disk.disk import DISK_READ_THREADS, Disk
 from kvmesh.disk.offloader import Offloader
@@ -93,13 +96,18 @@ class DiskTier:
         *,
         writes_all: bool,
         on_change: Callable[[Sequence[Chunk], bool], None],
+        is_tail: Callable[[bytes], bool],
     ) -> None:
-        """`store`: the chunks in `arena`. `on_change` is called with chunks added to a disk or removed from it."""
+        """`store`: the chunks in `arena`. `on_change` is called with chunks added to a disk or removed from it.
+        `is_tail`: whether the namespace with an id has tails."""
         self.disks = disks
+        self.is_tail = is_tail
+        self.cluster: ClusterMap
+        """Set once the node has its discovery."""
         self.opening = list(disks)
         """The disks whose chunks and provenance `load` has yet to read, and that have not failed."""
         self._opening_changed = asyncio.Event()
-        self.offloader = Offloader(disks, arena, store)
+        self.offloader = Offloader(disks, arena, store, self.is_storable)
         self._on_change = on_change
         for disk in disks:
             disk.on_change = on_change
@@ -110,6 +118,8 @@ class DiskTier:
         self._store = store
         self._retention = store.retention
         self._asked = AskedKeys() if disks and not writes_all else None
+        self.advice = AdmissionAdvice(time.monotonic())
+        self._withheld: set[bytes] = set()
         if disks:
             store.retention.tiers.append(self)
 
@@ -121,12 +131,16 @@ class DiskTier:
     def stats(self) -> dict[str, Any]:
         """The offloading backlog, the sums over all disks, and the state of each."""
         disks = [disk.stats() for disk in self.disks]
+        usable_bytes = sum(disk.size_bytes for disk in self.usable)
+        free_bytes = sum(disk.index.extents.free_bytes for disk in self.usable)
+
         return {
             "unwritten_chunks": self.offloader.unwritten,
             "lost_chunks": self.offloader.lost,
             **{name: sum(disk[name] for disk in disks) for name in SUMS},
             "states": {state.replace(" ", "_"): sum(disk["state"] == state for disk in disks) for state in STATES},
             "disks": disks,
+            "idle": self.advice.document(usable_bytes, free_bytes),
         }
 
     # --- what it has -----------------------------------------------------------------------------------------------
@@ -152,8 +166,9 @@ class DiskTier:
             read.begin(disk, [(index, wants[index]) for index in batch])
         return read.cancel
 
-    def bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
-        """Read the chunks of `keys` that are only on disk into memory, for a peer. See `BringingSource.bring`."""
+    def bring(self, keys: Sequence[bytes], *, is_use: bool = True) -> asyncio.Future[Any] | None:
+        """Read the chunks of `keys` that are only on disk into memory, for a peer. See `BringingSource.bring`, and
+        `Disk.read` for `is_use`."""
         if not self.disks:
             return None
 
@@ -163,9 +178,10 @@ class DiskTier:
 
         new = [key for key in dict.fromkeys(missing) if key not in self._bringing]
         for disk, batch in self._batches(new):
-            self._bring_soon([new[index] for index in batch], disk)
+            self._bring_soon([new[index] for index in batch], disk, is_use=is_use)
 
-        self._store.touch_piece(keys)  # so that loading the missing chunks does not evict the others
+        if is_use:
+            self._store.touch_piece(keys)  # so that loading the missing chunks does not evict the others
         return asyncio.gather(*{self._bringing[key] for key in missing}, return_exceptions=True)
 
     def describe(self, space_id: str, description: Any, known: Container[bytes]) -> None:
@@ -174,10 +190,27 @@ class DiskTier:
             disk.spaces.add(space_id, description, known)
 
     # --- what happens in memory ------------------------------------------------------------------------------------
+    def is_storable(self, chunk: Chunk) -> bool:
+        """Whether disks take a chunk at all: it is neither a slice nor a tail."""
+        return not (chunk.whole or self.is_tail(chunk.space_id))
+
     def admitted(self, chunk: Chunk) -> None:
         """Queue a chunk that has entered memory for offloading, if it is worth writing."""
-        if self.disks and not chunk.whole and self._is_wanted(chunk.key):
+        if not self.disks or chunk.key in self._withheld or self._disk_of(chunk.key) or not self.is_storable(chunk):
+            return
+
+        self.advice.stored(chunk.size_bytes)
+        if self._is_wanted(chunk.key):
             self.offloader.add(chunk.key)
+
+    @contextlib.contextmanager
+    def withholding(self, keys: Collection[bytes]) -> Iterator[None]:
+        """Do not offload these chunks as they arrive from a peer: they have yet to get their ages and labels."""
+        self._withheld.update(keys)
+        try:
+            yield
+        finally:
+            self._withheld.difference_update(keys)
 
     def evicted(self, chunk: Chunk) -> None:
         """Cancel the write of a chunk that has left memory, and count it if it is lost."""
@@ -186,15 +219,27 @@ class DiskTier:
         if not (chunk.doomed or chunk.is_duplicate) and self._disk_of(chunk.key) is None:
             self.offloader.lost += 1
 
-    def asked(self, chain: Sequence[bytes], hit_chunks: int = 0, superseded: Container[bytes] = ()) -> None:
+    def asked(
+        self,
+        chain: Sequence[bytes],
+        hit_chunks: int = 0,
+        superseded: Container[bytes] = (),
+        *,
+        is_handover: bool = False,
+    ) -> None:
         """Count one request for a chain or a piece of it, and offload the prefix that was requested before.
 
         `hit_chunks`: how many chunks were a cache hit, which proves an earlier request, on whichever node.
+        `is_handover`: the chunks on other nodes were computed for this same request, so they prove nothing.
         """
         if self._asked is None:
             return
 
-        proven = chain[: max(len(self._asked.add(chain)), hit_chunks)]
+        proven_chunks = max(len(self._asked.add(chain)), hit_chunks)
+        if not is_handover:
+            proven_chunks = stored_length(self.cluster, chain, proven_chunks)
+
+        proven = chain[:proven_chunks]
         if not proven:
             return
 
@@ -203,6 +248,11 @@ class DiskTier:
         before = itertools.islice(lineage(self._store.order.chunks, proven[0], set()), 1, 2 * PROVING_RUN)
         keys = [*reversed([chunk.key for chunk in before]), *proven]
         self.want([key for key in keys if key not in superseded])
+
+    def missed(self, chunks: int, is_evicted: bool) -> None:
+        """See `AdmissionAdvice.missed`."""
+        if self._asked is not None:
+            self.advice.missed(chunks, is_evicted)
 
     def want(self, keys: Sequence[bytes]) -> None:
         """Offload chunks that two requests have needed: at once, or when they enter memory."""
@@ -224,6 +274,15 @@ class DiskTier:
         """Mark chunks as recently used on the disks, even if an engine got them from memory."""
         for disk in self.disks:
             disk.touch(chain, is_hit=is_hit)
+
+    def used_at(self, key: bytes, used_s: float) -> None:
+        """See `Disk.used_at`."""
+        for disk in self.disks:
+            disk.used_at(key, used_s)
+
+    def is_obsolete(self, chunk: Chunk) -> bool:
+        """Whether a chunk in memory will not be used again: it is finished, or a superseded checkpoint."""
+        return chunk.key in self._retention.finished or self._is_superseded(chunk)
 
     # --- as a tier of the retention table ----------------------------------------------------------------------------
     def holds(self, key: bytes) -> bool:
@@ -305,12 +364,11 @@ class DiskTier:
         """
         order = self._store.order
         chunks = (chunk for chunk in order.hottest() if not (chunk.whole or order.is_spare_copy(chunk)))
-        reusable = (chunk for chunk in chunks if not self._is_superseded(chunk))
-        keys = [chunk.key for chunk in reusable if chunk.key not in self._retention.finished]
+        reusable = [chunk for chunk in chunks if not self.is_obsolete(chunk)]
+        for chunk in reusable:
+            self.used_at(chunk.key, chunk.used_s)
 
-        self.touch(keys)  # carry the LRU order of memory over to the disks
-        await self.offloader.finish(keys, within_s)
-        self.touch(keys)  # the hottest were written first, and are to be evicted last after the next start
+        await self.offloader.finish([chunk.key for chunk in reusable], within_s)
         return self.offloader.waiting
 
     async def close(self) -> None:
@@ -324,7 +382,9 @@ class DiskTier:
         table = self._retention
         if key in table.pinned or (key in table.kept and any(disk.index.kept.room_bytes for disk in self.disks)):
             return True
-        return key not in table.finished and (self._asked is None or self._asked.is_wanted(key))
+        if key in table.finished or key in self._withheld:
+            return False
+        return self._asked is None or self._asked.is_wanted(key)
 
     def _is_superseded(self, chunk: Chunk) -> bool:
         table = self._retention
@@ -343,18 +403,18 @@ class DiskTier:
             for batch in batched(sizes, sizes.__getitem__, chunks_max, READ_BYTES_MAX):
                 yield disk, batch
 
-    def _bring_soon(self, keys: Sequence[bytes], disk: Disk) -> None:
+    def _bring_soon(self, keys: Sequence[bytes], disk: Disk, *, is_use: bool) -> None:
         """Read a batch of chunks into memory for a peer."""
 
         def forget(_task: object) -> None:
             for key in keys:
                 del self._bringing[key]
 
-        task = asyncio.create_task(self._bring(keys, disk))
+        task = asyncio.create_task(self._bring(keys, disk, is_use=is_use))
         task.add_done_callback(forget)
         self._bringing.update(dict.fromkeys(keys, task))
 
-    async def _bring(self, keys: Sequence[bytes], disk: Disk) -> None:
+    async def _bring(self, keys: Sequence[bytes], disk: Disk, *, is_use: bool) -> None:
         owner = object()
         self._store.add_owner(owner)
         try:
@@ -365,10 +425,12 @@ class DiskTier:
                 return
 
             landed: asyncio.Future[list[tuple[Outcome, int]]] = asyncio.get_running_loop().create_future()
-            disk.read(wants, landed.set_result)
+            disk.read(wants, landed.set_result, is_use=is_use)
             for want, (outcome, checksum) in zip(wants, await landed, strict=True):
                 if outcome is Outcome.LANDED:
-                    self._store.commit(owner, want.key, checksum)
+                    on_disk = disk.index.get(want.key)
+                    used_s = time.monotonic() if is_use or on_disk is None else on_disk.used_s
+                    self._store.commit(owner, want.key, checksum, used_s=used_s)
                     self._copy_origin(want)
         finally:
             self._store.drop_owner(owner)

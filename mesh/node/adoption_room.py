@@ -8,26 +8,39 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from typing import NamedTuple
 
-from kvmesh.protocol.queries import AdoptQuery, SecondCopyQuery
+from kvmesh.protocol.queries import SECONDS_MAX, AdoptQuery, BoundedAdoptQuery, SecondCopyQuery
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.quotas import Tenant
 from kvmesh.store.store import Store
 
 
+class Fit(NamedTuple):
+    """The prefix of an offer that fits into a store."""
+
+    chunks: int
+    victims: list[Chunk]
+    """The chunks that it would evict."""
+    is_full: bool = False
+    """The next offered chunk does not fit, whatever the offer's `evicts_idle_s`."""
+
+
 def fitting_chunks(
     store: Store, offer: AdoptQuery, is_held: Callable[[bytes], object], now: float, *, pending_bytes: int = 0
-) -> int:
-    """How many of the offered chunks fit without evicting one that is worth more. `pending_bytes`: the size of
-    earlier chunks that are still queued for writing to `store`."""
+) -> Fit:
+    """The offered chunks that fit without evicting one that is worth more. `pending_bytes`: the size of earlier chunks
+    that are still queued for writing to `store`."""
     order = store.order
     offered_keys = {offered.key for offered in offer.chunks}
-    victims = (chunk for chunk in order.victims(offer.parent) if chunk.key not in offered_keys)
+    candidates = (chunk for chunk in order.victims(offer.parent) if chunk.key not in offered_keys)
+    bound_s = offer.evicts_idle_s if isinstance(offer, BoundedAdoptQuery) else 0.0
 
     room_bytes = store.extents.free_bytes - pending_bytes
     added_bytes = 0
     freed_bytes: Counter[Tenant] = Counter()
+    victims: list[Chunk] = []
 
     def yields_to_quota(victim: Chunk) -> bool:
         quotas = order.quotas
@@ -37,9 +50,12 @@ def fitting_chunks(
         return owner.excess_bytes > freed_bytes[owner]
 
     def may_evict(victim: Chunk, idle_s: float) -> bool:
+        is_colder = victim.used_s <= now - idle_s
         if isinstance(offer, SecondCopyQuery):
-            return order.is_idle(victim) and victim.used_s <= now - idle_s
-        return victim in order.second_copies or victim.used_s <= now - idle_s or yields_to_quota(victim)
+            return is_colder and order.is_idle(victim)
+
+        is_spare = victim in order.second_copies or order.is_demoted(victim)
+        return is_colder or is_spare or (idle_s < SECONDS_MAX and yields_to_quota(victim))
 
     for count, offered in enumerate(offer.chunks):
         if is_held(offered.key):
@@ -47,11 +63,32 @@ def fitting_chunks(
 
         added_bytes += page_aligned(offer.chunk_bytes)
         while room_bytes < added_bytes:
-            victim = next(victims, None)
+            victim = next(candidates, None)
             if victim is None or not may_evict(victim, offered.idle_s):
-                return count
+                return Fit(count, victims, is_full=True)
+            if not may_evict(victim, bound_s):
+                return Fit(count, victims)
 
+            victims.append(victim)
             room_bytes += page_aligned(victim.size_bytes)
             if order.quotas is not None:
                 freed_bytes[order.quotas.owners[victim]] += page_aligned(victim.size_bytes)
-    return len(offer.chunks)
+    return Fit(len(offer.chunks), victims)
+
+
+def next_victims(store: Store, size_bytes: int) -> list[Chunk]:
+    """The chunks that `store` would evict to make room for `size_bytes`."""
+    lacking_bytes = size_bytes - store.extents.free_bytes
+    candidates = store.order.victims()
+
+    victims = []
+    while lacking_bytes > 0 and (victim := next(candidates, None)) is not None:
+        victims.append(victim)
+        lacking_bytes -= page_aligned(victim.size_bytes)
+    return victims
+
+
+def coldest_idle_s(store: Store) -> float:
+    """The idle time of the chunk that `store` would evict next; 0 if it can evict none."""
+    victim = next(store.order.victims(), None)
+    return 0.0 if victim is None else min(max(0.0, store.order.idle_s(victim)), SECONDS_MAX)

@@ -32,7 +32,7 @@ from kvmesh.disk.tier import DiskTier
 from kvmesh.disk.volume import FOLDER
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.fetch.relay import RelayTable
-from kvmesh.keys.descriptions import namespace_from_json
+from kvmesh.keys.descriptions import TAIL_LAYOUT, namespace_from_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.quotas import parse_quotas
 from kvmesh.kv_events.gpu_cache import GpuChange
@@ -129,6 +129,7 @@ class Agent:
         self.engines = EngineLoads(tuple(parse_url(url, flag="--engine") for url in settings.engines))
         self.prompts = ReportedPrompts(self.epoch)
         self.usage = Usage()
+        self.usage.on_miss = self.disk.missed
         self._gpu_copies = GpuCopies()
         self._refused_clients = Counter(version=0, user=0)
 
@@ -276,11 +277,15 @@ class Agent:
             Disk(*parse_disk(spec), self.store.retention, settings.keep_share, self._shares) for spec in settings.disks
         ]
         writes_all = settings.disk_write == "all" or settings.is_cache_node  # no engine requests a cache node's chunks
-        return DiskTier(disks, self.arena, self.store, writes_all=writes_all, on_change=self._on_disk)
+        return DiskTier(
+            disks, self.arena, self.store, writes_all=writes_all, on_change=self._on_disk, is_tail=self._is_tail
+        )
 
     def _attach(self, source: StoreSource, node: MeshProcess) -> LocalNode:
         """Build `network`, once the node has its transport and discovery. Returns the components that serve queries."""
-        network = NetworkParts(node, self.settings, self.arena, self.store, self.disk, self.held, self.catalog)
+        network = NetworkParts(
+            node, self.settings, self.arena, self.store, self.disk, self.held, self.catalog, self.engines
+        )
         self.network = network
 
         tenant_names = self._shares.quotas.names.values() if self._shares else ()
@@ -361,6 +366,10 @@ class Agent:
         if from_disk is not None:
             pending.append(from_disk)
         return asyncio.gather(*pending)
+
+    def _is_tail(self, space_id: bytes) -> bool:
+        origin = self._provenance.origins.get(space_id)
+        return origin is not None and origin.layout.startswith(TAIL_LAYOUT)
 
     def _on_admit(self, chunk: Chunk) -> None:
         self.tenants.recount(chunk.space_id)
@@ -464,12 +473,16 @@ def _start_tasks(agent: Agent) -> list[asyncio.Task[None]]:
         supervised_task("the expiry sweep", agent.sweep),
         supervised_task("following KV events", agent.engine_events.run),
         supervised_task("the roster", agent.network.roster.run),
-        supervised_task("releasing pins", lambda: agent.adopter.follow_up(node.discovery, node.transport.call)),
+        supervised_task(
+            "releasing pins", lambda: agent.adopter.terms.release_pins(node.discovery, node.transport.call)
+        ),
         supervised_task("copying sessions", agent.spiller.copy_sessions),
     ]
     if not agent.settings.is_cache_node:
         tasks.append(supervised_task("spilling", agent.spiller.run))
         tasks.append(supervised_task("probing links", agent.network.link_probe.run))
+    if agent.settings.has_ephemeral_disks:
+        tasks.append(supervised_task("copying an idle host's cache", agent.network.idle_copy.run))
     return tasks
 
 

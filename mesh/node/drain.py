@@ -1,12 +1,16 @@
 """Drains an agent: before it leaves, its peers fetch the chunks that only it has.
 
-Chunks go in *batches*, each a piece of one chain: first pinned and retained chunks with their prefixes, then the most
-recently used. A batch goes to a peer that has it already, which moves no bytes but carries retention, labels and
-recency. Otherwise it goes to the peer with its parent chunk, or to the one with the most free memory. If a peer
-declines (`kvmesh.node.adoption`), the next one is tried. If a peer fails, its chunks are offered to others. Chunks
-whose pin or retention no peer can honour are offered once more without it. Finally the peers are queried for the chunks
-they hold, since later batches may have evicted earlier ones. A second copy whose original is on a peer is not offered.
-Runs on the agent's event loop.
+With room and time, a drain loses nothing on any node. Without room, the cluster loses its coldest chunks.
+
+Chunks go in batches (`drain_batches`): first pinned and retained chunks with their prefixes, then the most recently
+used. A batch goes to a peer that has it already, which moves no bytes but carries retention, labels and recency.
+Otherwise `drain_peers` chooses. If a peer declines (`kvmesh.node.adoption`), the next one is tried. If a peer fails,
+its chunks are offered to others, and it is tried again while it is alive and chunks are left. Chunks whose pin or
+retention no peer can honour are offered once more without it. Finally the peers are queried for the chunks they hold,
+since later batches may have evicted earlier ones. A second copy whose original is on a peer is not offered.
+
+A *copy* (`idle_copy`) is a slow drain to the cache nodes alone. This node keeps its chunks, and their pins and
+retention. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -15,124 +19,103 @@ import asyncio
 import itertools
 import math
 import time
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
 
 from kvmesh.discovery import Discovery
 from kvmesh.discovery.membership import Member
+from kvmesh.disk.tier import DiskTier
+from kvmesh.node.drain_batches import Batch, Batcher
+from kvmesh.node.drain_buffer import DrainBuffer
 from kvmesh.node.drain_ledger import DrainLedger
-from kvmesh.node.offers import ANSWER_S, continues, facts_of
-from kvmesh.protocol.queries import (
-    DRAIN_FEATURE,
-    SECONDS_MAX,
-    AdoptAnswer,
-    AdoptQuery,
-    Call,
-    OfferedChunk,
-    ask_peer,
-    ask_states,
-)
-from kvmesh.provenance.facts import Labelled
+from kvmesh.node.drain_peers import PROBE_S, DrainPeers, Peer, Tries
+from kvmesh.node.offers import ANSWER_S, KEYS_AT_ONCE, facts_of, late_label_pages
+from kvmesh.protocol.queries import AdoptQuery, BoundedAdoptAnswer, Call, ask_states, cache_bytes_of
 from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
+from kvmesh.store.store import Store
 from kvmesh.tiers.held_chunks import HeldChunks
+from kvmesh.transport.limits import MIB
 from kvmesh.turns import in_turns
 
-PROBE_S: Final = 1.0
 BATCH_S: Final = 30.0
 BATCHES_AT_ONCE: Final = 4
-KEYS_AT_ONCE: Final = 2048
-"""The number of chunk keys per message, when handing over labels and in the final verification."""
 BATCHED_AT_ONCE: Final = 8192
 """The number of chunks that are planned and sent in one go. A disk may hold more than can be moved within the time
 limit, so they are not all planned up front."""
 VERIFY_SHARE: Final = 0.1
 VERIFY_S_MAX: Final = 5.0
 """The final verification gets `VERIFY_SHARE` of the drain's time limit, capped at `VERIFY_S_MAX` seconds."""
-
-
-@dataclass(slots=True)
-class _Peer:
-    address: str
-    free_bytes: int
-    member: Member | None
-    full_from_s: float = math.inf
-    """The peer has no room for chunks that have been idle this long or longer."""
-
-
-@dataclass(slots=True)
-class _Batch:
-    chunks: list[Chunk]
-    holder: str
-    """A peer that already has these chunks, according to the cluster index; empty if none has."""
-    is_urgent: bool
-    ended: asyncio.Event = field(default_factory=asyncio.Event)
+RETRY_S: Final = 0.25
+COPY_RETRY_S: Final = 10.0
+PATIENCE_SHARE: Final = 0.25
+PATIENCE_S_MAX: Final = 10.0
+"""For this share of its time limit, and at most this long, a drain rather waits for a peer that has failed than evicts
+chunks on the others."""
+COPY_BYTES_PER_S: Final = 512 * MIB
+"""A sixth of a 25 Gbit/s link. It copies 256 GiB within the ten minutes after which Kubernetes' Cluster Autoscaler
+removes an unneeded node by default."""
 
 
 class Drain:
-    """One drain. Call `find_peers`, then `run`."""
+    """One drain or copy. Call `find_peers`, then `run`."""
 
     def __init__(
-        self, discovery: Discovery, call: Call, held: HeldChunks, description_of: Callable[[bytes], bytes]
+        self,
+        discovery: Discovery,
+        call: Call,
+        store: Store,
+        disk: DiskTier,
+        held: HeldChunks,
+        description_of: Callable[[bytes], bytes],
+        *,
+        is_copy: bool = False,
     ) -> None:
         self.is_done = False
         self._discovery = discovery
         self._call = call
         self._held = held
         self._description_of = description_of
+        self._is_copy = is_copy
 
-        self._peers: dict[str, _Peer] = {}
-        self._old_peers: set[str] = set()
-        """Peers too old to accept drained chunks. Chunks that they already hold do not count as lost."""
-        self._failed: set[str] = set()
-
+        served = [msgspec.json.encode(fact) for fact in held.provenance.served]
+        self._peers = DrainPeers(discovery, call, served, self._is_target)
+        self._buffer = DrainBuffer(store, disk, self._hand_over_early)
         self._ledger = DrainLedger(held)
-        self._batch_of: dict[bytes, _Batch] = {}
-        self._offers_terms = True
+        self._batcher = Batcher(self._willing_holders)
+        self._label_pages: list[list[bytes]] = []
+
+        self._deadline = math.inf
+        """When the offers must end."""
+        self._offers_terms = not is_copy
+        self._has_deferred = False
+        """The current round has left chunks for a reason that may pass."""
         self._settled_bytes = 0
+        self._displaced = Counter(chunks=0, bytes=0)
         self._is_late = False
         self._summary: dict[str, Any] | None = None
 
     async def find_peers(self, within_s: float) -> bool:
-        """Probe all other agents, and record those willing to accept chunks. Returns whether there are any."""
-        own_name = self._discovery.identity.name
-        query = AdoptQuery(own_name, [msgspec.json.encode(fact) for fact in self._held.provenance.served])
-
-        async def probe(name: str, address: str) -> None:
-            member = self._discovery.member(name)
-            if member is not None and not member.has_feature(DRAIN_FEATURE):
-                self._old_peers.add(name)
-                return
-
-            answer = await ask_peer(self._call, address, query, AdoptAnswer, min(within_s, PROBE_S))
-            if answer is not None and not answer.is_stopping:
-                self._peers[name] = _Peer(address, answer.free_bytes, member)
-
-        agents = self._discovery.agents()
-        await asyncio.gather(*(probe(name, address) for name, address in agents.items() if name != own_name))
-        return bool(self._peers)
+        """See `DrainPeers.find`."""
+        return await self._peers.find(within_s)
 
     async def run(self, chunks: Sequence[Chunk], deadline: float) -> None:
         """Hand over `chunks`, the most valuable first."""
-        verifies_at = deadline - min(VERIFY_SHARE * (deadline - time.monotonic()), VERIFY_S_MAX)
+        within_s = deadline - time.monotonic()
+        self._deadline = deadline - min(VERIFY_SHARE * within_s, VERIFY_S_MAX)
+        self._peers.patience_s = min(PATIENCE_SHARE * within_s, PATIENCE_S_MAX)
+        self._label_pages = late_label_pages(self._held)
         try:
             async for some in in_turns(chunks, BATCHED_AT_ONCE):
                 self._ledger.add(some)
 
-            try:
-                async with asyncio.timeout_at(verifies_at):
-                    await self._hand_over_late_labels()
-                    await self._hand_over_all(verifies_at)
-                    if self._ledger.has_unplaced_terms:
-                        self._offers_terms = False
-                        await self._hand_over_all(verifies_at)
-            except TimeoutError:
-                self._is_late = True
-
-            await asyncio.gather(*(self._verify(name, peer.address, deadline) for name, peer in self._peers.items()))
+            is_confirmed = False
+            while not (is_confirmed or self._is_late):
+                await self._hand_over_in_time()
+                is_confirmed = await self._verify(deadline)
         finally:
             self.is_done = True
 
@@ -143,61 +126,71 @@ class Drain:
             return progress | {"settled_bytes": self._settled_bytes}
 
         if self._summary is None:
-            self._ledger.forget_peers(self._failed)
             self._summary = self._ledger.summary()
-        return progress | self._summary | {"timed_out": self._is_late}
+        return progress | self._summary | {"displaced": dict(self._displaced), "timed_out": self._is_late}
+
+    # --- rounds ----------------------------------------------------------------------------------------------------
+    async def _hand_over_in_time(self) -> None:
+        probing = asyncio.create_task(self._peers.keep_probing())
+        try:
+            async with asyncio.timeout_at(self._deadline if math.isfinite(self._deadline) else None):
+                while await self._hand_over_all():
+                    await asyncio.sleep(COPY_RETRY_S if self._is_copy else RETRY_S)
+                    if not self._has_deferred:
+                        await self._peers.changed.wait()
+        except TimeoutError:
+            self._is_late = True
+        finally:
+            probing.cancel()
+            await asyncio.wait([probing])
+
+    async def _hand_over_all(self) -> bool:
+        """Offer the chunks that no peer has. Returns whether a later try may do better."""
+        ledger = self._ledger
+        peers = self._peers
+        peers.changed.clear()
+        ledger.forget_peers(peers.take_lost())
+        self._has_deferred = False
+        self._offers_terms = not self._is_copy
+
+        await self._hand_over_late_labels()
+        await self._round()
+
+        may_keep_terms = (self._has_deferred or peers.silent or peers.changed.is_set()) and peers.is_patient()
+        if self._offers_terms and ledger.has_unplaced_terms:
+            if may_keep_terms:
+                self._has_deferred = True
+            else:
+                self._offers_terms = False
+                await self._round()
+
+        ledger.forget_peers(peers.take_lost())
+        may_improve = self._has_deferred or bool(peers.silent) or peers.changed.is_set()
+        return may_improve and (ledger.has_unplaced_chunks or bool(self._label_pages))
 
     async def _hand_over_late_labels(self) -> None:
         """Hand over the records of labels that were attached to chunks after they were stored (`late_labels`).
 
         They describe other nodes' copies, so any peer may keep them. If a peer fails or is stopping, try the next.
         """
-        pages = self._late_label_pages()
-        for peer in self._peers.values():
-            while pages:
-                query = AdoptQuery(self._discovery.identity.name, pages[-1])
-                answer = await ask_peer(self._call, peer.address, query, AdoptAnswer, PROBE_S)
-                if answer is None or answer.is_stopping:
-                    break
+        pages = self._label_pages
+        name = self._discovery.identity.name
+        for peer in list(self._peers.willing.values()):
+            while pages and await self._peers.ask(peer, AdoptQuery(name, pages[-1]), PROBE_S) is not None:
                 pages.pop()
 
-    def _late_label_pages(self) -> list[list[bytes]]:
-        """Serialize the labels attached to already stored chunks, in pages of about `KEYS_AT_ONCE` keys."""
-        pages: list[list[bytes]] = []
-        room = 0
-        for label, labelled in self._held.provenance.late_labels.items():
-            keys = list(labelled)
-            for start in range(0, len(keys), KEYS_AT_ONCE):
-                if room <= 0:
-                    room = KEYS_AT_ONCE
-                    pages.append([])
-
-                fact = Labelled(label, keys[start : start + KEYS_AT_ONCE])
-                pages[-1].append(msgspec.json.encode(fact))
-                room -= len(fact.keys)
-        return pages
-
-    async def _hand_over_all(self, deadline: float) -> None:
-        """Offer the chunks that no peer has, and repeat until a round completes without a peer failure."""
-        while True:
-            failures = len(self._failed)
-            await self._round(deadline)
-            if len(self._failed) == failures:
-                return
-
-    async def _round(self, deadline: float) -> None:
+    async def _round(self) -> None:
         ledger = self._ledger
-        ledger.forget_peers(self._failed)
         self._settled_bytes = sum(ledger.chunks[key].size_bytes for key in ledger.placed)
-        self._batch_of.clear()
+        self._batcher.batch_of.clear()
 
-        async def work(batches: Iterator[_Batch]) -> None:
+        async def work(batches: Iterator[Batch]) -> None:
             for batch in batches:
-                before = self._batch_of.get(batch.chunks[0].parent)
+                before = self._batcher.batch_of.get(batch.chunks[0].parent)
                 if before is not None and before is not batch:
                     await before.ended.wait()
 
-                await self._hand_over(batch, deadline)
+                await self._hand_over(batch)
                 self._settled_bytes += sum(chunk.size_bytes for chunk in batch.chunks)
                 batch.ended.set()
 
@@ -206,145 +199,156 @@ class Drain:
         for keys, is_urgent in ((urgent, True), (list(ledger.chunks), False)):
             async for some in in_turns(keys, BATCHED_AT_ONCE):
                 batches = iter(self._batches(some, met, is_urgent=is_urgent))
-                await asyncio.gather(*(work(batches) for _ in range(BATCHES_AT_ONCE)))
+                await asyncio.gather(*(work(batches) for _ in range(1 if self._is_copy else BATCHES_AT_ONCE)))
 
-    async def _verify(self, name: str, address: str, deadline: float) -> None:
-        """Ask a peer which of its assigned chunks it still holds, and update the ledger. Stops at the deadline."""
-        keys = [key for key, holder in self._ledger.placed.items() if holder == name]
+    def _batches(self, keys: Sequence[bytes], met: set[bytes], *, is_urgent: bool) -> list[Batch]:
+        """Group the chunks of `keys` and their ancestors into batches, parents first. Skips the keys in `met`, the set
+        of already visited keys, which it extends."""
+        batches: list[Batch] = []
+        for key in keys:
+            moving = []
+            for chunk in reversed(list(lineage(self._ledger.chunks, key, met))):
+                if not is_urgent and (holder := self._sufficient_holder(chunk)):
+                    self._ledger.place([chunk], holder)
+                    self._settled_bytes += chunk.size_bytes
+                else:
+                    moving.append(chunk)
+
+            if moving:
+                batches += self._batcher.add(moving, math.inf if is_urgent else self._held.last_use(key))
+        return batches
+
+    # --- one batch -------------------------------------------------------------------------------------------------
+    async def _hand_over_early(self, victims: list[Chunk]) -> None:
+        """Hand over chunks that memory must evict, ahead of their turn and of their prefixes."""
+        unplaced = [chunk for chunk in reversed(victims) if self._ledger.is_unplaced(chunk.key)]
+        moving = [chunk for chunk in unplaced if not self._sufficient_holder(chunk)]
+        for batch in Batcher(self._willing_holders).add(moving, -math.inf):
+            await self._hand_over(batch, is_early=True)
+
+    async def _hand_over(self, batch: Batch, *, is_early: bool = False) -> None:
+        chunks = batch.chunks
+        tries = Tries()
+        while chunks := list(itertools.dropwhile(self._is_settled, chunks)):
+            peer, evicts_idle_s = self._choose_peer(batch, chunks[0], tries, is_early=is_early)
+            if peer is None:
+                break
+
+            moves_bytes = peer.name != batch.holder
+            run = list(itertools.takewhile(lambda chunk: not self._is_settled(chunk), chunks))
+            async with self._buffer.holding(run, loads=moves_bytes and not is_early) as offered:
+                answer = await self._offer_to(peer, batch, offered, evicts_idle_s)
+            if answer is None:
+                continue
+
+            self._ledger.place(offered[: answer.chunks], peer.name, with_terms=self._offers_terms)
+            self._displaced.update(chunks=answer.displaced_chunks, bytes=answer.displaced_bytes)
+            tries.note(peer.name, answer)
+            if self._is_copy and moves_bytes:
+                await asyncio.sleep(answer.chunks * chunks[0].size_bytes / COPY_BYTES_PER_S)
+
+        await asyncio.sleep(0)
+
+    def _is_settled(self, chunk: Chunk) -> bool:
+        return chunk.key in self._ledger.placed or self._held.get(chunk.key) is None
+
+    def _choose_peer(self, batch: Batch, first: Chunk, tries: Tries, *, is_early: bool) -> tuple[Peer | None, float]:
+        """The best peer for the rest of a batch, which begins with `first`, and the `evicts_idle_s` of its offer."""
+        holder = self._peers.willing.get(batch.holder)
+        if holder is not None and holder.name not in tries.excluded:
+            return holder, 0.0
+
+        self._has_deferred |= bool(tries.failed)
+        if not is_early and self._ledger.is_unplaced(first.parent) and not self._willing_holders(first.parent):
+            return None, 0.0  # useless without its prefix
+
+        awaits_peer = bool(self._peers.silent or tries.failed) and not is_early and self._peers.is_patient()
+        self._has_deferred |= awaits_peer
+
+        idle_s = batch.idle_s(self._held, first, time.monotonic())
+        home = self._ledger.placed.get(first.parent, "") if self._batcher.is_continuation(first) else ""
+        return self._peers.choose(first.size_bytes, idle_s, home, tries, may_evict=not awaits_peer)
+
+    async def _offer_to(
+        self, peer: Peer, batch: Batch, chunks: Sequence[Chunk], evicts_idle_s: float
+    ) -> BoundedAdoptAnswer | None:
+        """The peer's response to an offer; see `DrainPeers.ask`."""
+        now = time.monotonic()
+        first = chunks[0]
+        within_s = min(BATCH_S, self._deadline - now)
+        query = AdoptQuery(
+            node=self._discovery.identity.name,
+            facts=facts_of(self._held, chunks, peer.member),
+            chunks=[batch.offered(self._held, chunk, now, with_terms=self._offers_terms) for chunk in chunks],
+            parent=bytes(first.parent),
+            space_id=first.space_id,
+            description=self._description_of(first.space_id),
+            chunk_bytes=first.size_bytes,
+            within_s=max(0.0, within_s - ANSWER_S),
+        )
+
+        # If this is cancelled, the peer still reads the chunks, so their purpose stays.
+        keys = [chunk.key for chunk in chunks]
+        self._held.peer_reads.expect(keys, "copy")
+
+        # The call outlasts the deadline, since a timeout there would not be the peer's fault.
+        answer = await self._peers.ask(peer, query, max(0.0, within_s) + ANSWER_S, evicts_idle_s)
+        self._held.peer_reads.expect(keys, "request")
+        return answer
+
+    # --- who has a chunk -------------------------------------------------------------------------------------------
+    def _is_target(self, agent: Member) -> bool:
+        return not self._is_copy or cache_bytes_of(agent.meta) > 0
+
+    def _holders(self, key: bytes) -> list[str]:
+        """The peers that have a chunk according to the cluster index, and are not known to fail or stop."""
+        peers = self._peers
+        names = (run.node for run in self._discovery.map.runs([key], exclude={self._discovery.identity.name}))
+        return [name for name in names if name not in peers.silent and name not in peers.stopping]
+
+    def _willing_holders(self, key: bytes) -> list[str]:
+        return [name for name in self._holders(key) if name in self._peers.willing]
+
+    def _sufficient_holder(self, chunk: Chunk) -> str:
+        """A peer whose existing copy makes it unnecessary to offer the chunk; empty if there is none."""
+        if self._held.is_second_copy(chunk):
+            return min(self._holders(chunk.key), default="")
+        if not self._peers.old or self._willing_holders(chunk.key):
+            return ""
+        return min(self._peers.old.intersection(self._holders(chunk.key)), default="")
+
+    async def _verify(self, deadline: float) -> bool:
+        """Ask the peers which of the chunks they hold, and correct the ledger. Returns False if one has failed."""
+        ledger = self._ledger
+        ledger.forget_peers(self._peers.take_lost())
+
+        keys_by_peer: defaultdict[str, list[bytes]] = defaultdict(list)
+        async for chunks in in_turns(list(ledger.chunks.values()), BATCHED_AT_ONCE):
+            if time.monotonic() >= deadline:
+                break
+            for chunk in chunks:
+                if chunk.key not in ledger.placed and (holders := self._willing_holders(chunk.key)):
+                    ledger.place([chunk], holders[0], with_terms=False)
+                if chunk.key in ledger.placed:
+                    keys_by_peer[ledger.placed[chunk.key]].append(chunk.key)
+
+        peers = list(self._peers.willing.values())
+        await asyncio.gather(*(self._verify_peer(peer, keys_by_peer[peer.name], deadline) for peer in peers))
+
+        lost = self._peers.take_lost()
+        ledger.forget_peers(lost)
+        return not lost
+
+    async def _verify_peer(self, peer: Peer, keys: Sequence[bytes], deadline: float) -> None:
+        """Chunks that there is no time to ask about count as the peer has confirmed them before."""
         for start in range(0, len(keys), KEYS_AT_ONCE):
             within_s = min(deadline - time.monotonic(), VERIFY_S_MAX)
             if within_s <= 0:
                 return
 
-            states = await ask_states(self._call, address, keys[start : start + KEYS_AT_ONCE], within_s)
+            states = await ask_states(self._call, peer.member.address, keys[start : start + KEYS_AT_ONCE], within_s)
             if states is None:
+                if not start or time.monotonic() < deadline:
+                    self._peers.lose(peer.name)
                 return
             self._ledger.correct(states)
-
-    def _batches(self, keys: Sequence[bytes], met: set[bytes], *, is_urgent: bool) -> list[_Batch]:
-        """Group the chunks of `keys` and their ancestors into batches, parents first. Skips the keys in `met`, the set
-        of already visited keys, which it extends."""
-        batches: list[_Batch] = []
-        for key in keys:
-            for chunk in reversed(list(lineage(self._ledger.chunks, key, met))):
-                holders = [run.node for run in self._discovery.map.runs([chunk.key])]
-                if not is_urgent and (holder := self._sufficient_holder(chunk, holders)):
-                    self._ledger.place([chunk], holder)
-                    self._settled_bytes += chunk.size_bytes
-                    continue
-
-                batch = self._batch_of.get(chunk.parent)
-                willing = [name for name in holders if name in self._peers]
-                holder = batch.holder if batch is not None and batch.holder in willing else min(willing, default="")
-
-                is_open = batch is not None and batch.holder == holder and not batch.ended.is_set()
-                if batch is None or not is_open or not continues(batch.chunks, chunk):
-                    batch = _Batch([], holder, is_urgent)
-                    batches.append(batch)
-                batch.chunks.append(chunk)
-                self._batch_of[chunk.key] = batch
-        return batches
-
-    def _sufficient_holder(self, chunk: Chunk, holders: Sequence[str]) -> str:
-        """A peer whose existing copy makes it unnecessary to offer the chunk; empty if there is none."""
-        willing = [name for name in holders if name in self._peers]
-        if willing:
-            return min(willing) if self._held.is_second_copy(chunk) else ""
-        return min(self._old_peers.intersection(holders), default="")
-
-    async def _hand_over(self, batch: _Batch, deadline: float) -> None:
-        chunks = batch.chunks
-        tried: set[str] = set()
-        while True:
-            chunks = list(itertools.dropwhile(lambda chunk: self._held.get(chunk.key) is None, chunks))
-            name = self._choose_peer(batch, chunks[0], tried) if chunks else None
-            if name is None:
-                await asyncio.sleep(0)
-                return
-
-            answer = await self._offer_to(name, batch, chunks, deadline)
-            if answer is None:
-                continue
-
-            self._ledger.place(chunks[: answer.chunks], name, with_terms=self._offers_terms)
-            chunks = chunks[answer.chunks :]
-            if answer.is_full or not answer.chunks:
-                tried.add(name)
-
-    def _choose_peer(self, batch: _Batch, first: Chunk, tried: set[str]) -> str | None:
-        """The best peer for the rest of a batch, which begins with `first`."""
-        idle_s = self._idle_s(first, time.monotonic(), is_urgent=batch.is_urgent)
-        is_orphan = first.parent in self._ledger.chunks and first.parent not in self._ledger.placed
-        names = [
-            name
-            for name, peer in self._peers.items()
-            if name not in tried and (name == batch.holder or (idle_s < peer.full_from_s and not is_orphan))
-        ]
-        return max(names, key=lambda name: self._preference(name, batch, first), default=None)
-
-    def _preference(self, name: str, batch: _Batch, first: Chunk) -> tuple[bool, bool, int]:
-        """Rank a peer for a batch: a conversation stays on one node, and the branches of a shared prefix spread out."""
-        before = self._batch_of.get(first.parent)
-        free_bytes = self._peers[name].free_bytes
-        is_continuation = before is not None and before.chunks[-1].key == first.parent and not before.holder
-        has_parent = self._ledger.placed.get(first.parent) == name
-        return name == batch.holder, is_continuation and has_parent and free_bytes >= first.size_bytes, free_bytes
-
-    async def _offer_to(self, name: str, batch: _Batch, chunks: Sequence[Chunk], deadline: float) -> AdoptAnswer | None:
-        """The peer's response to an offer. None if it has failed or is stopping; it gets no further offer then."""
-        peer = self._peers[name]
-        if name != batch.holder:  # concurrent batches must not count on the same free memory
-            peer.free_bytes -= len(chunks) * chunks[0].size_bytes
-
-        within_s = min(BATCH_S, deadline - time.monotonic())
-        query = self._offer(peer, chunks, max(0.0, within_s - ANSWER_S), is_urgent=batch.is_urgent)
-        answer = await ask_peer(self._call, peer.address, query, AdoptAnswer, within_s)
-
-        # A timeout near the deadline is not the peer's fault.
-        if answer is None and time.monotonic() < deadline - ANSWER_S:
-            self._failed.add(name)
-        if answer is None or answer.is_stopping:
-            self._peers.pop(name, None)
-            return None
-
-        peer.free_bytes = answer.free_bytes
-        if answer.is_full and answer.chunks < len(chunks):
-            peer.full_from_s = min(peer.full_from_s, query.chunks[answer.chunks].idle_s)
-        return answer
-
-    def _offer(self, peer: _Peer, chunks: Sequence[Chunk], within_s: float, *, is_urgent: bool) -> AdoptQuery:
-        now = time.monotonic()
-        first = chunks[0]
-        return AdoptQuery(
-            node=self._discovery.identity.name,
-            facts=facts_of(self._held, chunks, peer.member),
-            chunks=[self._offered(chunk, now, is_urgent=is_urgent) for chunk in chunks],
-            parent=bytes(first.parent),
-            space_id=first.space_id,
-            description=self._description_of(first.space_id),
-            chunk_bytes=first.size_bytes,
-            within_s=within_s,
-        )
-
-    def _offered(self, chunk: Chunk, now: float, *, is_urgent: bool) -> OfferedChunk:
-        table = self._held.retention
-        key = bytes(chunk.key)
-        expires_s = table.expiring.get(key)
-        keep = table.kept.get(key) if self._offers_terms else None
-
-        return OfferedChunk(
-            key,
-            idle_s=self._idle_s(chunk, now, is_urgent=is_urgent),
-            pinned=self._offers_terms and key in table.pinned,
-            ttl_s=None if expires_s is None else min(max(0.0, expires_s - now), SECONDS_MAX),
-            keep=None if keep is None else (max(0.0, keep.until_s - now), keep.until_used, keep.label),
-        )
-
-    def _idle_s(self, chunk: Chunk, now: float, *, is_urgent: bool) -> float:
-        """The idle time to report in an offer, by which peers rank the chunk. A spare (second) copy ranks lowest,
-        because its original may still exist on a node that is missing from this node's index."""
-        if is_urgent:
-            return 0.0
-        if self._held.is_second_copy(chunk):
-            return SECONDS_MAX
-        return min(max(0.0, now - chunk.used_s), SECONDS_MAX)

@@ -60,6 +60,15 @@ class DrainLedger:
         """Whether a pinned or retained chunk is on no peer."""
         return any(key not in self.placed for key in (*self.pinned, *self.kept))
 
+    @property
+    def has_unplaced_chunks(self) -> bool:
+        """Whether a chunk is on no peer, and can still be moved."""
+        return any(key not in self.placed and self._held.get(key) for key in self.chunks)
+
+    def is_unplaced(self, key: bytes) -> bool:
+        """Whether the chunk `key` is to move, and is on no peer."""
+        return key in self.chunks and key not in self.placed
+
     def place(self, chunks: Iterable[Chunk], peer: str, *, with_terms: bool = True) -> None:
         """Record that `peer` holds these chunks. `with_terms`: whether the offer included their pins and retention."""
         for chunk in chunks:

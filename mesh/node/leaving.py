@@ -50,6 +50,8 @@ class Leaving:
         self._held_chunks = held_chunks
         self._beginning = asyncio.Lock()
         self._running: tuple[Drain, asyncio.Task[None]] | None = None
+        self._requested: asyncio.Task[tuple[Drain, asyncio.Task[None]] | None] | None = None
+        """The search for peers that ``kvmesh drain`` has begun."""
         self._disk_wait: asyncio.Task[None] | None = None
         """The drain's wait for opening disks. If it is cancelled, the drain goes on without them."""
         self._unopened_disks: list[str] = []
@@ -57,7 +59,19 @@ class Leaving:
 
     async def drain(self, timeout_s: float) -> dict[str, Any]:
         """Start the drain if it has not begun, and return its progress. It continues if the client disconnects."""
-        running = await asyncio.shield(self._begin(timeout_s, waits_for_disks=True))
+        if self._requested is None and self._adopter.is_stopping and self._running is None:
+            raise CallerError("this agent is stopping already: see its log")
+        if self._requested is None:
+            self._requested = asyncio.create_task(self._begin(timeout_s, waits_for_disks=True))
+
+        requested = self._requested
+        await asyncio.wait([requested], timeout=POLL_S)
+        if requested.done():
+            self._requested = None
+        if not requested.done() or requested.cancelled():  # no live peer has responded yet
+            return self._new_drain().document()
+
+        running = requested.result()
         if running is None:
             raise CallerError(
                 "no other agent can take this node's chunks: start or upgrade one, or stop this agent with SIGTERM"
@@ -77,6 +91,8 @@ class Leaving:
     def decline_offers(self) -> None:
         """Take no more chunks from peers that drain or spill."""
         self._adopter.is_stopping = True
+        if self._requested is not None:
+            self._requested.cancel()  # its time limit may be much longer than the shutdown's
 
     async def drain_until(self, deadline: float, *, waits_for_disks: bool) -> None:
         """Drain until `deadline` at the latest, if a peer takes chunks.
@@ -166,3 +182,5 @@ def _log_result(document: dict[str, Any]) -> None:
         lost["pinned"],
         lost["kept"],
     )
+    if displaced := document["displaced"]["chunks"]:
+        log.warning("peers had no free space, and evicted %d colder chunks of their own", displaced)

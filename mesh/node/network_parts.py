@@ -6,6 +6,7 @@ builds and connects them. Runs on the agent's loop.
 
 from __future__ import annotations
 
+import functools
 import random
 import time
 from typing import Any
@@ -21,16 +22,17 @@ from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.limits import PREFETCH_DEADLINE_DEFAULT_S
 from kvmesh.node.adoption import Adopter
 from kvmesh.node.drain import Drain
+from kvmesh.node.idle_copy import IdleCopy
 from kvmesh.node.leaving import Leaving
 from kvmesh.node.link_probe import LinkProbe
 from kvmesh.node.process import MeshProcess
 from kvmesh.node.spill import Spiller
-from kvmesh.node.write_through import WriteThrough
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery, PrefetchSetQuery
 from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.purge.roster import Roster
 from kvmesh.queries.misses import MissReasons
+from kvmesh.routing.engine_loads import EngineLoads
 from kvmesh.settings import AgentSettings
 from kvmesh.store.arena import Arena
 from kvmesh.store.store import Store
@@ -50,12 +52,14 @@ class NetworkParts:
         disk: DiskTier,
         held: HeldChunks,
         catalog: NamespaceCatalog,
+        engines: EngineLoads,
     ) -> None:
         self.node = node
         self._catalog = catalog
         discovery = node.discovery
         transport = node.transport
 
+        disk.cluster = discovery.map
         self.directory = Directory(discovery, transport.call, disk)
         self.fetcher = Fetcher(
             store,
@@ -76,13 +80,10 @@ class NetworkParts:
         self.fetcher.reads.on_peer_read = held.peers.reading
         self.roster = Roster(discovery, transport.call, held.provenance.known_agents)
 
-        write_through = WriteThrough(store, disk, held) if settings.is_cache_node else None
-        self.adopter = Adopter(store, held, self.fetcher, self.directory, catalog.adopt, write_through)
-        # With --disk-write all, second copies would be written to disk.
-        self.adopter.takes_second_copies = not disk.disks or settings.disk_write != "all"
-
-        def new_drain() -> Drain:
-            return Drain(discovery, transport.call, held, catalog.description)
+        self.adopter = Adopter(settings, store, disk, held, self.fetcher, self.directory, catalog.adopt)
+        new_drain = functools.partial(Drain, discovery, transport.call, store, disk, held, catalog.description)
+        new_copy = functools.partial(new_drain, is_copy=True)
+        self.idle_copy = IdleCopy(discovery, engines, new_copy, held.hottest, lambda: self.adopter.is_stopping)
 
         self.leaving = Leaving(store, disk, self.fetcher, self.adopter, new_drain, held.hottest)
         self.leaving.on_draining = held.handovers.drain

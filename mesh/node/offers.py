@@ -23,6 +23,8 @@ from kvmesh.transport.limits import MIB
 
 BATCH_BYTES: Final = 64 * MIB
 """The size limit of one offer, unless a single chunk is larger."""
+KEYS_AT_ONCE: Final = 2048
+"""The number of chunk keys per message, when a drain hands over labels and verifies its result."""
 ANSWER_S: Final = 0.25
 """The part of an offer's time limit that is reserved for its response."""
 
@@ -82,3 +84,20 @@ async def pull(
         for flight in flights.values():
             if not flight.is_done:
                 fetcher.flights.leave(owner, flight)
+
+
+def late_label_pages(held: HeldChunks) -> list[list[bytes]]:
+    """Serialize the labels attached to already stored chunks, in pages of about `KEYS_AT_ONCE` keys."""
+    pages: list[list[bytes]] = []
+    room = 0
+    for label, labelled in held.provenance.late_labels.items():
+        keys = list(labelled)
+        for start in range(0, len(keys), KEYS_AT_ONCE):
+            if room <= 0:
+                room = KEYS_AT_ONCE
+                pages.append([])
+
+            fact = Labelled(label, keys[start : start + KEYS_AT_ONCE])
+            pages[-1].append(msgspec.json.encode(fact))
+            room -= len(fact.keys)
+    return pages

@@ -210,7 +210,7 @@ class Spiller:
         )
 
         keys = [chunk.key for chunk in chunks]
-        purpose: Purpose = "move" if kind is SpillQuery else "second copy"
+        purpose: Purpose = "move" if kind is SpillQuery else "copy"
         self._held.peer_reads.expect(keys, purpose)
         for key in keys:
             self._store.begin_copy(key)

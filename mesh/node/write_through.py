@@ -1,8 +1,8 @@
-"""Writes the chunks of a draining peer through a cache node's memory to its disks.
+"""Writes the chunks of a draining peer through this node's memory to its disks.
 
-The disks decide how much fits. Memory is only a buffer: the node pulls as much as it can hold without evicting a chunk
-that is not written yet, and responds once the chunks are on disk. The draining peer then offers the rest. Runs on the
-agent's event loop.
+The disks decide how much fits. Memory is only a buffer: the chunks that make room for it are written first, and the
+drained ones are its next victims once they are on disk. So a drain of any size displaces little from memory, and loses
+none of it. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from kvmesh.disk.disk import Disk
 from kvmesh.disk.tier import DiskTier
-from kvmesh.node.adoption_room import fitting_chunks
-from kvmesh.protocol.queries import AdoptQuery, OfferedChunk
+from kvmesh.node.adoption_room import Fit, coldest_idle_s, fitting_chunks, next_victims
+from kvmesh.protocol.queries import AdoptQuery
+from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.store import Store
 from kvmesh.tiers.held_chunks import HeldChunks
@@ -25,63 +27,106 @@ MEMORY_SHARE_MAX: Final = 1 / 2
 
 
 class WriteThrough:
-    """The disks of a cache node, as the target of drains."""
+    """The disks of a node, as the target of drains."""
 
     def __init__(self, store: Store, disk: DiskTier, held: HeldChunks) -> None:
         self._store = store
         self._disk = disk
         self._held = held
-        self._batches: list[Sequence[OfferedChunk]] = []
-        """The chunks of each offer since the last `restore_order`."""
+        self._passing: set[Chunk] = set()
+        """The drained chunks in memory that wait for their write."""
+        self._full_disks: list[Disk] = []
+        """The disks that suit the current offer less than another one."""
 
-    @property
-    def is_usable(self) -> bool:
-        """Whether at least one disk can store chunks."""
-        return bool(self._disk.usable)
+    def free_bytes(self) -> int:
+        """The free space of the disks, once their queues are written."""
+        free_bytes = sum(disk.index.extents.free_bytes for disk in self._disk.usable)
+        queued = (chunk for chunk in self._passing if self._disk.offloader.is_waiting(chunk.key))
+        return max(0, free_bytes - sum(page_aligned(chunk.size_bytes) for chunk in queued))
 
-    def fitting(self, offer: AdoptQuery, now: float) -> int:
-        """How many of the offered chunks fit on a disk."""
-        pending_bytes = self._disk.offloader.waiting * page_aligned(offer.chunk_bytes)
-        counts = (
-            fitting_chunks(disk.index, offer, self._held.get, now, pending_bytes=pending_bytes)
-            for disk in self._disk.usable
-        )
-        return max(counts, default=0)
+    async def prepare(self, offer: AdoptQuery, now: float) -> Fit:
+        """Make room in memory for as much of an offer as fits there and on a disk. Raises `TimeoutError` if the disks
+        are too slow for that."""
+        extent_bytes = page_aligned(offer.chunk_bytes)
+        async with asyncio.timeout_at(now + offer.within_s):
+            fit = self._fit(offer, now)
+            while self._passing and (fit.is_full or self._store.room_bytes() < extent_bytes):
+                await asyncio.sleep(WRITE_POLL_S)  # once they are written, they may give way
+                fit = self._fit(offer, now)
 
-    async def buffer(self, count: int, chunk_bytes: int, deadline: float) -> int:
-        """Wait until memory has room for up to `count` chunks without evicting one that is not on disk yet.
+            count = min(fit.chunks, max(1, int(MEMORY_SHARE_MAX * self._store.room_bytes()) // extent_bytes))
+            new_chunks = sum(self._held.get(chunk.key) is None for chunk in offer.chunks[:count])
+            victims = await self._save_victims(new_chunks * extent_bytes)
 
-        Returns the number of chunks that may be fetched; 0 on timeout.
-        """
-        extent_bytes = page_aligned(chunk_bytes)
-        count = min(count, max(1, int(MEMORY_SHARE_MAX * self._store.room_bytes()) // extent_bytes))
+        fit = self._fit(offer, now)
+        return Fit(min(count, fit.chunks), [*victims, *fit.victims], fit.is_full and fit.chunks <= count)
 
-        while self._would_lose_chunks(count * extent_bytes):
-            if time.monotonic() >= deadline:
-                return 0
+    def begin(self, keys: Sequence[bytes]) -> list[Chunk]:
+        """Queue the writes of the chunks that have arrived, and keep them in memory. `finish` must follow."""
+        chunks = list(filter(None, map(self._store.begin_copy, keys)))
+        self._passing.update(chunks)
+        for chunk in chunks:
+            self._disk.offloader.add(chunk.key, avoided=self._full_disks)
+        return chunks
+
+    async def finish(self, chunks: Sequence[Chunk], deadline: float) -> None:
+        """Wait for the writes that `begin` has queued. Memory then evicts those chunks first."""
+        try:
+            await self.wait_for_writes([chunk.key for chunk in chunks], deadline)
+        finally:
+            self._passing.difference_update(chunks)
+            for chunk in chunks:
+                self._store.end_copy(chunk)
+
+        written = (chunk for chunk in chunks if not chunk.doomed and self._disk.get(chunk.key))
+        self._store.order.evict_first(written)
+
+    async def wait_for_writes(self, keys: Sequence[bytes], deadline: float) -> None:
+        """Wait until none of these chunks is queued for a disk, or until `deadline`."""
+        while time.monotonic() < deadline:
+            if not any(map(self._held.is_unwritten, keys)):
+                return
             await asyncio.sleep(WRITE_POLL_S)
-        return count
 
-    def note(self, chunks: Sequence[OfferedChunk]) -> None:
-        """Record the chunks of an offer for `restore_order`."""
-        if chunks:
-            self._batches.append(chunks)
+    def _fit(self, offer: AdoptQuery, now: float) -> Fit:
+        """What fits on the best disks. Free space comes before evictions."""
+        disks = self._disk.usable
+        pending_bytes = self._disk.offloader.waiting * page_aligned(offer.chunk_bytes)
+        fits = {
+            disk: fitting_chunks(disk.index, offer, self._held.get, now, pending_bytes=pending_bytes) for disk in disks
+        }
 
-    async def restore_order(self) -> None:
-        """A drain sends its most valuable chunks first, so the disks would evict those first. Reverse that."""
-        batches = self._batches
-        self._batches = []
-        for chunks in reversed(batches):
-            self._disk.touch([chunk.key for chunk in chunks])
-            await asyncio.sleep(0)
+        def merit(fit: Fit) -> tuple[int, bool, bool]:
+            return fit.chunks, not fit.victims, not fit.is_full
 
-    def _would_lose_chunks(self, size_bytes: int) -> bool:
-        """Whether making this much room in memory would evict a chunk that waits for its write."""
-        room_bytes = self._store.extents.free_bytes
-        for victim in self._store.order.victims():
-            if room_bytes >= size_bytes:
-                break
-            if self._held.is_unwritten(victim.key):
-                return True
-            room_bytes += page_aligned(victim.size_bytes)
-        return room_bytes < size_bytes and self._disk.offloader.unwritten > 0
+        best = max(fits.values(), key=merit, default=Fit(0, [], is_full=True))
+        self._full_disks = [disk for disk in disks if merit(fits[disk]) < merit(best)]
+        return best._replace(victims=[victim for fit in fits.values() for victim in fit.victims])
+
+    async def _save_victims(self, size_bytes: int) -> list[Chunk]:
+        """Write the chunks that memory would evict for `size_bytes`. Returns them, and what they evict on the disks."""
+        victims: dict[Chunk, None] = {}
+        while True:
+            due = next_victims(self._store, size_bytes)
+            saved = [chunk for chunk in due if chunk not in victims and self._is_worth_saving(chunk)]
+            victims.update(dict.fromkeys(due))
+
+            saved_bytes = sum(page_aligned(chunk.size_bytes) for chunk in saved)
+            for disk in self._disk.usable:
+                victims.update(dict.fromkeys(next_victims(disk.index, saved_bytes)))
+            for chunk in saved:
+                self._disk.offloader.add(chunk.key, avoided=self._full_disks)
+
+            if not any(self._held.is_unwritten(chunk.key) for chunk in due):
+                return list(victims)
+            await asyncio.sleep(WRITE_POLL_S)
+
+    def _is_worth_saving(self, chunk: Chunk) -> bool:
+        """Whether a chunk is only in memory, may be used again, and some disk has room or a colder chunk."""
+        order = self._store.order
+        if self._disk.get(chunk.key) or order.is_spare_copy(chunk) or self._disk.is_obsolete(chunk):
+            return False
+
+        indexes = [disk.index for disk in self._disk.usable]
+        has_room = any(index.extents.fits(chunk.size_bytes) for index in indexes)
+        return has_room or any(coldest_idle_s(index) > order.idle_s(chunk) for index in indexes)

@@ -94,6 +94,9 @@ class NodePurger:
     async def answer(self, query: PurgeQuery) -> PurgeAnswer:
         """Execute one step of a purge, and wait until the disks have recorded its deletes."""
         held = self._held
+        if query.step in ("find", "count", "delete"):
+            await held.retry_failed()
+
         # List the loading or unavailable disks first: the step misses their chunks even if they come up while it runs.
         away = [*self._facts.opening, *held.disks_away()]
         answer = await self._step(query)

@@ -136,6 +136,7 @@ class Usage:
     """The counters of one node since its start."""
 
     def __init__(self) -> None:
+        self.on_miss: Callable[[int, bool], None] = lambda _chunks, _is_evicted: None
         self._counts: Counter[str] = Counter()
         self._missed: Counter[Reason] = Counter()
         self._saved_s = 0.0
@@ -239,6 +240,7 @@ class Usage:
     def _count_misses(self, misses: Sequence[Miss]) -> None:
         for miss in misses:
             self._missed[miss.reason] += miss.chunks
+            self.on_miss(miss.chunks, miss.reason is Reason.EVICTED)
 
 
 def _saved_s(tokens: int, waited_s: float, rate: float | None) -> float:

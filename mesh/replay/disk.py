@@ -6,7 +6,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
-from kvmesh.disk.asked import AskedKeys
+from kvmesh.discovery import ClusterMap
+from kvmesh.disk.asked import AskedKeys, stored_length
 
 
 class SimulatedDisk:
@@ -24,10 +25,12 @@ class SimulatedDisk:
     def __contains__(self, key: bytes) -> bool:
         return key in self._keys
 
-    def asked(self, keys: Sequence[bytes]) -> None:
+    def asked(self, keys: Sequence[bytes], cluster: ClusterMap) -> None:
         """Record a request for these chunks. The LRU order is updated so that the first chunk is evicted last."""
-        if self._asked is not None:
-            self._asked.want(key for key in self._asked.add(keys) if key not in self._keys)
+        if self._asked is not None and self._capacity_chunks:
+            proven = keys[: stored_length(cluster, keys, len(self._asked.add(keys)))]
+            self._asked.want(key for key in proven if key not in self._keys)
+
         for key in reversed(keys):
             if key in self._keys:
                 self._keys.move_to_end(key)

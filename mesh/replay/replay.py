@@ -227,7 +227,7 @@ class Replay:
                 job.have = len(node.store.lease_all(job, job.keys[: node.store.prefix_length(job.keys)], self.now))
                 self._local += job.have
                 node.store.order.chains.note_prompt_end(_prompt_end(job, self.machine))
-                node.disk.asked(job.keys)
+                node.disk.asked(job.keys, self._map)
                 if self._fetch(node, job):
                     continue
 

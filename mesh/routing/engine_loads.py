@@ -87,6 +87,12 @@ class EngineLoads:
         self.pressure = MemoryPressure()
         self._processes: dict[ProcessId, _Process] = {}
         """The process with the newest report comes last."""
+        self._connected: set[ProcessId] = set()
+
+    @property
+    def have_all_ended(self) -> bool:
+        """Whether the node has had an engine, and none is connected."""
+        return bool(self._processes) and not self._connected
 
     def tell(
         self,
@@ -118,6 +124,7 @@ class EngineLoads:
         if queue_tokens is not None and decoded is None:
             report = msgspec.json.encode(EngineReport(int(queue_tokens), open_requests))
 
+        self._connected.add(engine)
         process = self._newest(engine, url)
         process.namespaces = namespaces or process.namespaces
         if queue_tokens is not None:
@@ -188,6 +195,7 @@ class EngineLoads:
 
     def ended(self, engine: ProcessId) -> None:
         """Record that a process has closed its last connection. Its models stay listed until another serves them."""
+        self._connected.discard(engine)
         for name, process in self._processes.items():
             if name._replace(url="") == engine:
                 process.report = b""

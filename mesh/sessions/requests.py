@@ -45,8 +45,9 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
     # What a prefill engine has handed over was computed for this same request.
     reused_tokens = report.engine_tokens if report.is_handover else cached
     repeated = repeated_chunks(report.prompt_tokens, wanted.chunk_tokens)
+    hit_chunks = reused_tokens // wanted.chunk_tokens
     for chain in chains:
-        context.held.requested(chain, hit_chunks=reused_tokens // wanted.chunk_tokens, repeated_chunks=repeated)
+        context.held.requested(chain, hit_chunks=hit_chunks, repeated_chunks=repeated, is_handover=report.is_handover)
         context.held.label(chain.keys, report.label)
     if report.is_continued:
         return 0

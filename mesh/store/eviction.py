@@ -1,6 +1,6 @@
 """The eviction order of a store, which eviction, spills, drains and offloading to disks all use. Victims come from:
 
-1. chunks that were demoted, as by ``keep_s: 0``;
+1. chunks that were demoted, as by ``keep_s: 0``, or that only pass through memory to or from a disk;
 2. if there are second copies of sessions (`kvmesh.node.spill`): chunks that have been idle for `IDLE_S`, then those
    copies;
 3. duplicates that a peer has fetched (`duplicates`), in memory;
@@ -26,7 +26,7 @@ from operator import attrgetter
 from typing import Final
 
 from kvmesh.store import order
-from kvmesh.store.chains import Chains
+from kvmesh.store.chains import Chains, lineage
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.duplicates import Duplicates
 from kvmesh.store.quotas import TenantOrders, TenantShares
@@ -148,6 +148,7 @@ class Eviction:
         if oldest is not None and chunk.used_s < oldest.used_s:
             self._overdue[chunk] = None
         self._rank(chunk)
+        self._report_use([chunk], is_hit=False)
 
     def update_tenants(self, chunks: Iterable[Chunk]) -> None:
         """Reassign held chunks whose tenant was unknown when they were admitted. Pass the coldest chunk first."""
@@ -165,6 +166,14 @@ class Eviction:
                 self._demoted[chunk] = None
                 self._demoted.move_to_end(chunk, last=False)
 
+    def evict_first(self, chunks: Iterable[Chunk]) -> None:
+        """Evict these held chunks before all others, and before their children, since a disk has them."""
+        for chunk in chunks:
+            if chunk not in self._protected:
+                chunk.is_transient = True
+                self._demoted[chunk] = None
+                self._demoted.move_to_end(chunk, last=False)
+
     def mark_second_copies(self, chunks: Iterable[Chunk]) -> None:
         """Evict these held chunks early, in the given order, unless they are used first."""
         for chunk in chunks:
@@ -179,10 +188,12 @@ class Eviction:
                 del self.second_copies[chunk]
                 self.second_copy_bytes -= chunk.size_bytes
 
-    def sort(self) -> None:
-        """Rebuild the eviction order from `Chunk.used_s`, after the caller has changed those times directly."""
-        self.settle()
-        self._report_use(sorted(self._by_age.victims(), key=attrgetter("used_s")), is_hit=False)
+    def set_last_use(self, chunk: Chunk, used_s: float) -> None:
+        """Rank a held chunk as if it was last used at `used_s`."""
+        chunk.used_s = used_s
+        if chunk not in self._protected:
+            self._unrank(chunk)
+            self._rank(chunk)
 
     # --- uses ------------------------------------------------------------------------------------------------------
     def used(self, keys: Iterable[bytes], *, is_hit: bool = False) -> None:
@@ -190,6 +201,29 @@ class Eviction:
         chunks = self.chains.with_prefixes(keys)
         self._use(chunks, is_hit=is_hit)
         self._take_deferred(chunks)
+
+    def used_at(self, key: bytes, used_s: float) -> None:
+        """Record an earlier use of the chunk `key` and its ancestors, in another tier or on another node.
+
+        Ancestors may lag by `DEFERRED_S_MAX`, so that not every piece of a long prompt walks its whole prefix.
+        """
+
+        def is_older(chunk: Chunk) -> bool:
+            return chunk.used_s < (used_s if chunk.key == key else used_s - DEFERRED_S_MAX)
+
+        older = list(itertools.takewhile(is_older, lineage(self.chunks, key, set())))
+        for chunk in reversed(older):
+            self.set_last_use(chunk, used_s)
+
+    def arrived(self, keys: Iterable[bytes], used_s: float) -> None:
+        """As `used`, for a spill, which must stay until it is on disk. Its last use elsewhere was at `used_s`."""
+        chunks = self.chains.with_prefixes(keys)
+        for chunk in chunks:
+            chunk.used_s = max(chunk.used_s, used_s)
+
+        self._clear_marks(chunks)
+        self.duplicates.used(chunks)
+        self._report_use(chunks, is_hit=False)
 
     def piece_used(self, keys: Sequence[bytes], *, is_hit: bool = False) -> None:
         """As `used`, for a piece of a chain, in a time that does not depend on the length of its prefix."""
@@ -230,9 +264,17 @@ class Eviction:
         ranking = itertools.chain(self._demoted, self.second_copies, self._overdue, self._policy.victims(), protected)
         return list(reversed(dict.fromkeys(ranking)))
 
+    def idle_s(self, chunk: Chunk) -> float:
+        """The time since a chunk's last use."""
+        return self._clock() - chunk.used_s
+
     def is_idle(self, chunk: Chunk) -> bool:
         """Whether a chunk is unlikely to be used again."""
-        return self._clock() - chunk.used_s >= IDLE_S
+        return self.idle_s(chunk) >= IDLE_S
+
+    def is_demoted(self, chunk: Chunk) -> bool:
+        """Whether a chunk goes before all others, whatever its age."""
+        return chunk in self._demoted
 
     def is_spare_copy(self, chunk: Chunk) -> bool:
         """Whether a chunk is a second copy whose original is still in another node's memory."""

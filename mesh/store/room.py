@@ -8,7 +8,8 @@ Then the victims are scattered, and evicting until a large enough hole appears w
 
 In memory, the window's chunks (even pinned ones) are moved into the holes. If they do not fit there, eviction continues
 in its order, up to `EVICTED_MAX` times the size. No chunk is evicted for its position, since a hit ends at the first
-missing chunk. On a disk, where moving needs I/O, the window's chunks are evicted.
+missing chunk. On a disk, where moving needs I/O, a window is evicted if all its chunks are nearly as cold as the next
+victim, together with the chunks that continue them. Until there is such a window, eviction continues in its order.
 
 A chunk that cannot fit between the leased ones is refused before anything is evicted for it. No I/O but `move`. Runs on
 the agent's event loop.
@@ -32,6 +33,8 @@ EVICTED_MAX: Final = 64
 """A chunk is refused if evicting this multiple of its size has not made room for it."""
 WINDOWS_TRIED: Final = 16
 """How many candidate windows (contiguous ranges to clear) that start at a cold chunk are tried before any others."""
+IDLE_SHARE_MIN: Final = 0.75
+"""A disk evicts a chunk for its position only if it has been idle for this share of the next victim's idle time."""
 
 
 class Occupancy(Protocol):
@@ -58,18 +61,17 @@ class RoomRequest:
     """Whether retained chunks may be evicted as a last resort."""
     evicted_bytes: int = 0
     needed: set[bytes] = field(default_factory=set)
-    """The keys of chunks that must not be evicted. Filled in as candidate windows are examined."""
+    """The keys of `prefix_end` and its ancestors. Filled in only if a disk's windows are examined."""
 
     @property
     def is_over_budget(self) -> bool:
         """Whether nothing more may be evicted for the new chunk."""
         return self.evicted_bytes >= EVICTED_MAX * self.size_bytes
 
-    def may_evict(self, chunk: Chunk, *, spares_kept: bool) -> bool:
+    def may_evict(self, chunk: Chunk) -> bool:
         """Whether a chunk on a disk may be evicted ahead of the eviction order, to clear a contiguous range."""
-        if chunk.leases or chunk.pinned or chunk.key in self.needed:
-            return False
-        return not (spares_kept and chunk.is_kept)
+        is_needed = chunk.key in self.needed or (chunk.place and chunk.place in self.places)
+        return chunk.is_evictable and not is_needed
 
 
 class _Window(NamedTuple):
@@ -194,21 +196,34 @@ class RoomMaker:
 
     # --- on a disk -------------------------------------------------------------------------------------------------
     def _evict_window(self, starts: Sequence[int], request: RoomRequest) -> int | None:
-        """Evict the first window that may go, if possible one without a retained chunk, and allocate it."""
+        """Evict the first window that may go, and allocate it. Each further victim's hole is one more to try."""
+        size_bytes = request.size_bytes
         request.needed = self._prefix_keys(request)
-        passes = (True, False) if request.evicts_kept else (True,)
 
-        for spares_kept, start in itertools.product(passes, starts):
-            window = self._window(start, request.size_bytes)
-            if window is None:
-                continue
+        while not request.is_over_budget and (victim := self._victim(request)) is not None:
+            idle_s = IDLE_SHARE_MIN * self._order.idle_s(victim)
+            windows = filter(None, (self._window(start, size_bytes) for start in starts))
+            choices = (self._with_descendants(window, idle_s, request) for window in windows)
 
-            request.needed.update(chunk.key for chunk in window.chunks if chunk.place and chunk.place in request.places)
-            if all(request.may_evict(chunk, spares_kept=spares_kept) for chunk in window.chunks):
-                for chunk in window.chunks:
-                    self._drop(chunk, request)
-                return self._extents.allocate(request.size_bytes)
+            for chunk in next(filter(None, choices), [victim]):
+                starts = [self._drop(chunk, request)]
+            if self._extents.fits(size_bytes):
+                return self._extents.allocate(size_bytes)
         return None
+
+    def _with_descendants(self, window: _Window, idle_s: float, request: RoomRequest) -> list[Chunk]:
+        """The chunks of a window and all that continue them, each before its parent. Empty if one of them must stay,
+        has been idle for less than `idle_s`, or if they are too many."""
+        left_bytes = EVICTED_MAX * request.size_bytes - request.evicted_bytes
+        keys = {chunk.key for chunk in window.chunks}
+        chunks = [chunk for chunk in window.chunks if chunk.parent not in keys]
+
+        for chunk in chunks:
+            left_bytes -= page_aligned(chunk.size_bytes)
+            if left_bytes < 0 or not request.may_evict(chunk) or self._order.idle_s(chunk) < idle_s:
+                return []
+            chunks += self._order.chains.children(chunk.key)
+        return list(dict.fromkeys(reversed(chunks)))
 
     # --- in both ---------------------------------------------------------------------------------------------------
     def _window(self, start: int, size_bytes: int) -> _Window | None:

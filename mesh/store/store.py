@@ -211,9 +211,14 @@ class Store:
             self._writers[key] = reservation
         return offset
 
-    def commit(self, owner: Owner, key: bytes, checksum: int, made_s: float = 0.0, maker: str = "") -> Chunk | None:
+    def commit(
+        self, owner: Owner, key: bytes, checksum: int, made_s: float = 0.0, maker: str = "", used_s: float = 0.0
+    ) -> Chunk | None:
         """Admit the reserved chunk `key`, whose bytes are written. None if `owner` has no such reservation, if
-        another owner was first, or if the chunk was deleted meanwhile: then the extent is freed."""
+        another owner was first, or if the chunk was deleted meanwhile: then the extent is freed.
+
+        `used_s`: the chunk's last use in another tier. By default it counts as just used.
+        """
         reservation = self._take_reservation(owner, key)
         if reservation is None:
             return None
@@ -228,6 +233,7 @@ class Store:
         chunk.checksum = checksum
         chunk.made_s = made_s
         chunk.maker = maker
+        chunk.used_s = used_s
         self._add(chunk)
         if key in self.retention.pinned or key in self.retention.kept:
             self.retain([key], pins=not reservation.is_speculative)

@@ -33,6 +33,7 @@ class VictimSearch:
         self._prefix_end = prefix_end
         self._places = places
         self._needed: set[bytes] = set()
+        self._prefix: set[Chunk] | None = None
         self._seen: set[Chunk] = set()
         self._listed_followers: Counter[bytes] = Counter()
 
@@ -78,9 +79,14 @@ class VictimSearch:
             return True
 
         may_be_in_prefix = chunk.followers or chunk.key == self._prefix_end
-        if may_be_in_prefix and self._prefix_end not in self._needed:
+        if may_be_in_prefix and self._is_in_prefix(chunk):
             self._spare(self._prefix_end)
         return chunk.key in self._needed
+
+    def _is_in_prefix(self, chunk: Chunk) -> bool:
+        if self._prefix is None:
+            self._prefix = set(lineage(self._chunks, self._prefix_end, set()))
+        return chunk in self._prefix
 
     def _spare(self, key: bytes) -> None:
         self.spared.append(key)

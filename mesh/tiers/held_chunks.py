@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import math
 import time
 from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
@@ -29,6 +30,8 @@ SWEEP_TURNS_MAX: Final = 16
 """The maximum number of `RetentionTable.sweep` calls per second. A pass over a million entries takes half a minute."""
 CONFIRM_S: Final = 4.0
 """How long a delete waits for the disks to record it. Shorter than a client's timeout for the reply."""
+RETRY_S: Final = 1.0
+"""How long a step of a purge waits for a disk to write the records that have failed before."""
 
 _NO_PARENT: Final = frozenset({b"", ROOT_KEY})
 
@@ -144,10 +147,10 @@ class HeldChunks:
         return list(dict.fromkeys([*self.provenance.late_labels.get(label, ()), *local]))
 
     # --- use -------------------------------------------------------------------------------------------------------
-    def requested(self, chain: RequestChain, *, hit_chunks: int, repeated_chunks: int) -> None:
+    def requested(self, chain: RequestChain, *, hit_chunks: int, repeated_chunks: int, is_handover: bool) -> None:
         """Count a request as an access to its chunks, even if the engine's own prefix cache supplies them.
 
-        `hit_chunks`: see `DiskTier.asked`. `repeated_chunks`: see `kvmesh.keys.request_chain`.
+        `hit_chunks`, `is_handover`: see `DiskTier.asked`. `repeated_chunks`: see `kvmesh.keys.request_chain`.
         """
         self._hints.next_turn(chain.keys)
         self.retention.used(chain.keys)
@@ -158,7 +161,7 @@ class HeldChunks:
         self._store.touch(chain.needed(), is_hit=True)
         self._store.order.supersede(superseded)
         self._disk.cancel_superseded(superseded)
-        self._disk.asked(chain.keys, hit_chunks, superseded)
+        self._disk.asked(chain.keys, hit_chunks, superseded, is_handover=is_handover)
 
     def awaited(self, chain: RequestChain) -> None:
         """Keep the chunks of a queued request recent. A lease instead would let a long queue block all saves."""
@@ -170,7 +173,7 @@ class HeldChunks:
     def read_by_peer(self, key: bytes) -> None:
         """Record that a peer begins to read a chunk."""
         purpose = self.peer_reads.purpose_of(key)
-        if purpose not in ("second copy", "probe"):
+        if purpose not in ("copy", "probe"):
             self._store.order.duplicates.read_by_peer(key)
         if purpose == "request":
             self._hints.next_turn([key])
@@ -182,9 +185,10 @@ class HeldChunks:
         self._disk.asked(asked)
         self._disk.touch(found, is_hit=True)
 
-    def touch_on_disks(self, keys: Sequence[bytes]) -> None:
-        """Make these chunks recent on the disks, without counting a hit."""
-        self._disk.touch(keys)
+    def last_use(self, key: bytes) -> float:
+        """When a chunk was last used, in any tier."""
+        copies = filter(None, (store.get(key) for store in self.indexes()))
+        return max((chunk.used_s for chunk in copies), default=-math.inf)
 
     # --- retention -------------------------------------------------------------------------------------------------
     def keep(self, chain: RequestChain, request: KeepRequest) -> int:
@@ -232,6 +236,7 @@ class HeldChunks:
             store.order.settle(DEFERRED_S_MAX)
         for disk in self._disk.disks:
             disk.sweep()
+        self._disk.advice.fade(now)
 
     # --- deleting --------------------------------------------------------------------------------------------------
     def delete(self, keys: Collection[bytes]) -> int:
@@ -261,6 +266,12 @@ class HeldChunks:
 
         unconfirmed = [path for path, flush in flushes.items() if not flush.done()]
         return sorted({*away, *self.disks_away(), *unconfirmed})
+
+    async def retry_failed(self) -> None:
+        """Take up the deletes and erasures that I/O errors have left, so that a disk that is back is not away."""
+        retries = filter(None, (disk.retry_failed() for disk in self._disk.disks))
+        if flushes := [asyncio.wrap_future(retry) for retry in retries]:
+            await asyncio.wait(flushes, timeout=RETRY_S)
 
     def erase_free(self) -> None:
         """Overwrite the free disk ranges, which may still have the bytes of evicted chunks."""

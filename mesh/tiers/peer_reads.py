@@ -23,11 +23,11 @@ PROBE_EXPECTED_S: Final = 2.0
 """A probe reads its chunks as soon as they are offered. If it has not within this time, it has failed."""
 PROBED_MAX: Final = 16 * PROBE_CHUNKS_MAX
 
-Purpose = Literal["request", "handover", "move", "second copy", "probe"]
+Purpose = Literal["request", "handover", "move", "copy", "probe"]
 
 
 class PeerReads:
-    """Tracks the peer reads that this node expects for a handover, a move, a second copy or a link probe."""
+    """Tracks the peer reads that this node expects for a handover, a move, a copy or a link probe."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -66,4 +66,4 @@ class PeerReads:
             purpose = "probe"
         elif purpose == "handover":
             del self._expected[key]
-        return "move" if self._store.is_draining else purpose
+        return "move" if self._store.is_draining and purpose != "copy" else purpose

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+from kvmesh.cli.disk_advice import idle_disk_advice
 from kvmesh.cli.doctor.endpoints import (
     Addresses,
     check_gossip_port,
@@ -175,6 +176,7 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
         *_other_quotas(members),
         *(_check_engine(**engine) for member in members[:1] for engine in member.get("engines", ())),
         *map(_check_disk, disks),
+        *_idle_disks(stats.get("disk", {})),
         *notes,
         *map(_check_fallback, fallbacks),
         *_check_registered(stats.get("gpu", {}).get("registered", []), fallbacks),
@@ -259,6 +261,11 @@ def _check_registered(processes: list[dict[str, Any]], fallbacks: list[dict[str,
         return [Finding("gpu copies", "note", f"{what} so far")]
     advice = "lower --gpu-memory-utilization, or the agent's --memory"
     return [Finding("gpu copies", "warning", f"{what}; copies of the rest are slower", advice)]
+
+
+def _idle_disks(tier: dict[str, Any]) -> Iterator[Finding]:
+    if idle := tier.get("idle"):
+        yield Finding("disk", "warning", *idle_disk_advice(idle))
 
 
 def _check_disk(disk: dict[str, Any]) -> Finding:

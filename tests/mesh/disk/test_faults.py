@@ -22,6 +22,7 @@ from kvmesh.store.retention import RetentionTable
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.interface import Outcome, Want
+from tests.mesh.disk.fake_drive import FakeDrive
 from tests.mesh.disk.support import PROMPT, Node, folder, hold, prompts, read
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put
@@ -63,6 +64,26 @@ def test_failing_disk_pauses_writes_and_still_serves_reads(
     assert caplog.text.count("Input/output error; writes are paused for 60 s") == 1
     assert read(node.mesh, third, tensors) == PROMPT
     assert read(node.mesh, first, tensors) == PROMPT
+
+
+@pytest.mark.parametrize("call", ["read data", "write data", "sync data", "write records", "sync records"])
+def test_io_error_in_a_purge_counts_against_the_disk_and_the_next_purge_erases_the_rest(
+    agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    drive = FakeDrive(folder)
+    monkeypatch.setattr("kvmesh.disk.volume.os", drive)
+    node = Node(agents, folder)
+    node.fill(prompts(1))
+
+    drive.failing = {call}
+    for _ in range(2):
+        assert not node.mesh.purge(all=True)["complete"]
+    assert node.stats()["disks"][0]["state"] == "read only"
+    assert node.stats()["errors"]
+
+    drive.failing = set()
+    assert node.mesh.purge(all=True)["complete"]
+    assert not any(drive.synced.data)
 
 
 @pytest.fixture

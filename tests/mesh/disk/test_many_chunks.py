@@ -200,7 +200,7 @@ def test_drain_offers_hottest_chunks_before_batching_the_rest_of_the_disk(agents
     batched_at_offer, adopt = [], agents.entered["b"].adopter._take
 
     async def noting(*arguments):
-        batched_at_offer.append(len(agent.leaving._running[0]._batch_of))
+        batched_at_offer.append(len(agent.leaving._running[0]._batcher.batch_of))
         return await adopt(*arguments)
 
     agents.entered["b"].adopter._take = noting

@@ -7,7 +7,9 @@ import pytest
 
 from kvmesh.node import adoption
 from kvmesh.protocol.queries import PurgeQuery
+from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.settings import AgentSettings
+from kvmesh.store.spill import Spill
 from kvmesh.transport.errors import SettingsError
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.tiers.support import SPACE, Node, chain
@@ -102,13 +104,13 @@ def test_purge_during_a_spill_removes_the_chunks_from_both_nodes(agents, monkeyp
     mesh, paused, resumed = Mesh(agents, name), [], asyncio.Event()
     real = adoption.pull
 
-    async def pull(*arguments):
+    async def pull(*arguments, **named):
         if moment == "after the pull":
-            await real(*arguments)
+            await real(*arguments, **named)
         paused.append(True)
         await resumed.wait()
         if moment == "before the pull":
-            await real(*arguments)
+            await real(*arguments, **named)
 
     monkeypatch.setattr(adoption, "pull", pull)
     keys = [key for seed in range(4) for key in chain(seed, 4, ACME)]
@@ -157,3 +159,23 @@ def test_a_drain_moves_pins_to_a_cache_node(agents):
     assert not mesh.cache.agent.store.retention.pinned
     report = mesh.a.mesh.drain()
     assert (report["nodes"][0]["pinned"], report["lost"]["chunks"]) == (4, 0)
+
+
+def test_spill_has_its_labels_although_the_holder_deletes_it_right_after_the_read(agents, monkeypatch):
+    cache = Node(agents, "cache", (), is_cache_node=True)
+    host = Node(agents, "host", (), join=("cache",))
+    agents.wait_alive(host.agent, "cache")
+    agents.wait_alive(cache.agent, "host")
+    host.put(keys := chain(0), label="x")
+    real = PeerLabels._ask
+
+    async def ask_slowly(peers, *arguments):
+        while cache.agent.fetcher.flights:  # noqa: ASYNC110 - the bytes overtake the query
+            await asyncio.sleep(0.001)
+        host.agent.held.delete([key for key in keys if cache.agent.store.get(key)])
+        return await real(peers, *arguments)
+
+    monkeypatch.setattr(PeerLabels, "_ask", ask_slowly)
+    agents.run(host.agent.spiller._spill(Spill("cache", list(map(host.agent.store.get, keys)))))
+
+    assert (cache.count(keys), cache.mesh.purge(label="y")["complete"]) == (4, True)

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from kvmesh.node import adoption, drain
+from kvmesh.node import adopted_terms, drain
 from kvmesh.protocol import queries
 from kvmesh.transport.errors import CallerError, KVMeshError, ProtocolError
 from tests.mesh.tiers.support import SPACE, Node, chain
@@ -214,7 +214,7 @@ def test_pins_moved_by_a_drain_are_released_when_the_original_node_repins(agents
     a.restart()
     for keys in (once, both, again):
         put(a, keys, pin=keys is not once)
-    agents.advance(3 * adoption.RELEASE_INTERVAL_S)
+    agents.advance(3 * adopted_terms.RELEASE_INTERVAL_S)
     assert b.agent.store.retention.pinned == {*both, *once}
 
 

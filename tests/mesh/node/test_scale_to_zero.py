@@ -74,7 +74,6 @@ def test_drain_to_a_small_disk_keeps_the_most_valuable_chunks_and_logs_the_loss(
 def test_cache_node_disk_evicts_the_coldest_drained_chunks_first(agents):
     cache, host = cluster(agents, cache_memory=64, cache_disk=48)
     terminate(host)
-    agents.run(cache.agent.adopter._write_through.restore_order())
 
     cache.put(chain(100))
     assert [agents.do(lambda keys=keys: cache.agent.disk.prefix_length(keys, 0)) for keys in PROMPTS] == [0] + [4] * 11
@@ -101,5 +100,5 @@ def test_drain_dry_run_counts_free_disk_space_on_cache_nodes(agents, capsys, mon
     _, host = cluster(agents)
     ran = Cli(capsys, monkeypatch)("drain", "--dry-run", "--agent", host.mesh.socket)
 
-    assert f"free disk space on 1 cache node: {256 * SPACE.chunk_bytes >> 20}.0 MiB" in ran.out
+    assert f"free disk space on 1 peer: {256 * SPACE.chunk_bytes >> 20}.0 MiB" in ran.out
     assert "beyond that" not in ran.out

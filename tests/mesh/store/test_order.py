@@ -95,7 +95,7 @@ def test_agent_follows_the_eviction_policy_and_can_still_drain(agents, policy):
     b = Node(agents, "b", (), memory=32, join=("a",))
     agents.wait_alive(a.agent, "b")
     assert a.mesh.drain()["lost"]["chunks"] == 0
-    agents.do(b.agent.store.order.sort)
+    assert b.agent.store.hottest()
 
 
 def test_trace_replay_follows_the_eviction_policy(policy):

@@ -99,7 +99,7 @@ def test_evicted_bytes_are_bounded_for_any_mix_of_sizes(moves: bool, rng: random
         refused += not memory.put(keys[-1], 1 if pinned else pages, pinned=pinned, parent=rng.choice([b"", keys[-2]]))
         sizes = [chunk.size_bytes // PAGE for chunk in memory.evicted]
         assert sum(size for size in sizes if size <= pages) <= EVICTED_MAX * pages
-        assert not (moves and any(chunk.followers for chunk in memory.evicted))
+        assert not any(chunk.followers for chunk in memory.evicted)
     assert (refused, memory.store.stats().pinned_chunks) == (0, 5)
     assert memory.is_intact()
 
@@ -120,3 +120,25 @@ def test_scattered_tails_are_evicted_up_to_the_bound_and_never_their_hot_neighbo
     assert all(map(memory.store.get, live))
     assert memory.store.stats().refused == (not is_stored)
     assert memory.is_intact()
+
+
+def test_disk_with_mixed_sizes_evicts_no_recent_chunk_for_its_position(rng: random.Random) -> None:
+    memory, now = Memory(1024, moves=False), 1.0
+    memory.store.order._clock = lambda: now
+    conversations = [[b""] for _ in range(4)]
+
+    for number in range(4000):
+        now += 1
+        keys = conversations[number % 4]
+        if len(keys) > 20 and rng.random() < 0.2:
+            del keys[1:]
+
+        is_state = rng.random() < 0.2
+        parent = b"" if is_state else next(key for key in reversed(keys) if not key.startswith(b"state"))
+        keys.append(b"%s %d" % (b"state" if is_state else b"chunk", number))
+        assert memory.put(keys[-1], 7 if is_state else 2, parent=parent)
+        memory.store.touch(keys)
+        assert all(memory.store.get(key) for live in conversations for key in live[1:])
+
+    assert not any(chunk.followers for chunk in memory.evicted)
+    assert memory.store.stats().used_bytes > 0.8 * 1024 * PAGE

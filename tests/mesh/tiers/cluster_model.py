@@ -21,11 +21,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 import kvmesh
+from kvmesh.disk.tier import DiskTier
 from kvmesh.keys.namespace import salted
 from kvmesh.node.agent import Agent
 from kvmesh.node.spill import Spiller
 from kvmesh.protocol.queries import SecondCopyQuery
 from kvmesh.store.spill import Spill
+from tests.mesh.tiers import drains
 from tests.mesh.tiers.support import SPACE, Node, purge_through
 from tests.support import content
 from tests.support.agents import LocalAgents
@@ -52,6 +54,12 @@ UNSALTED = [SPACES[1], PROTECTED, *(replace(one, tenant=tenant) for one in SHARD
 PROTECTING = {"quotas": ("protected=75%", "10%"), "quota_by": "tenant"}
 
 number, prompt, label = st.integers(0, 11), st.sampled_from(range(len(PROMPTS))), st.sampled_from(["x", "y"])
+
+
+def lost_in_drain_to_memories(node):
+    """The peers' disks would have room for everything."""
+    with mock.patch.object(DiskTier, "usable", []):
+        return node.mesh.drain()["lost"]["chunks"]
 
 
 class Cluster(RuleBasedStateMachine):
@@ -147,7 +155,7 @@ class Cluster(RuleBasedStateMachine):
             for at in range(len(self.live) - 1):
                 self.turn_over(at)
             self.settled()
-            assert not node.mesh.drain()["lost"]["chunks"], "a drain has lost a tenant within its quota"
+            assert not lost_in_drain_to_memories(node), "a drain has lost a tenant within its quota"
             self._stop(node, is_killed=False)
             del self.away[node]
             for peer in self.live:
@@ -176,7 +184,7 @@ class Cluster(RuleBasedStateMachine):
                 self._copy_session(source, holder, session)
             holder.put(own, space)
             has_copies = len(holder.agent.store.order.second_copies) == len(old)
-            lost = leaving.mesh.drain()["lost"]["chunks"]
+            lost = lost_in_drain_to_memories(leaving)
         assert not (has_copies and lost), "a drain has lost a last copy beside a second copy"
 
         for node in self.live:
@@ -268,13 +276,37 @@ class Cluster(RuleBasedStateMachine):
             return
         held = self._held(node, everything=True)
         kept = held & node.agent.store.retention.kept.keys()
-        report, peers = node.mesh.drain(), {peer.name: peer for peer in self.live if peer is not node}
+        peers = {peer.name: peer for peer in self.live if peer is not node}
+        (report,) = drains.drain_together([node], list(peers.values())).reports
         for row in report["nodes"]:
             peer = peers[row["name"]]
             assert row["chunks"] <= len(held & self._held(peer, everything=True)), "it reports more than the peer has"
             assert row["kept"] <= sum(map(peer.agent.held.is_kept, kept)), "it reports more than the peer retains"
         assert sum(row["chunks"] for row in [*report["nodes"], report["lost"]]) == len(held), f"{len(held)}: {report}"
         self._stop(node, is_killed=False)
+
+    @rule(is_volume_full=st.booleans())
+    def stop_hosts_together(self, is_volume_full):
+        """Two full hosts drain beside full memories, and a cache node whose volume is empty or has stale chunks."""
+        with mock.patch.object(Spiller, "_willing", return_value={}):
+            for at in range(len(self.live)):
+                self.turn_over(at)
+            self._add(f"k{next(self.numbers)}", disks=(3 * DISK,), is_cache_node=True)
+            self._add(f"d{next(self.numbers)}", disks=(DISK,), has_ephemeral_disks=True)
+            self._add(f"d{next(self.numbers)}", disks=())
+            cache, *hosts = self.live[-3:]
+
+            stale = drains.fill(cache, 3 * DISK * is_volume_full, self.numbers, SPACES[1], age_s=600)
+            for host in hosts:
+                drains.fill(host, DISK, self.numbers, SPACES[1])
+            self.settled()
+            lost = drains.drain_together(hosts, self.live[:-2]).lost
+            assert lost <= stale, "a drain has lost a chunk beside room, or beside a colder one"
+
+            for node in (*hosts, cache):
+                self._stop(node, is_killed=True)
+                del self.away[node]
+        self._node(0).mesh.purge(label="none", gone=[node.name for node in (*hosts, cache)])
 
     @rule(at=number)
     def kill(self, at):

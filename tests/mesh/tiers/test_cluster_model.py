@@ -17,7 +17,8 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 
 from kvmesh.disk import terms
 from kvmesh.node import adoption
-from kvmesh.node.adoption_room import fitting_chunks
+from kvmesh.node.adoption_room import Fit, fitting_chunks
+from kvmesh.node.write_through import WriteThrough
 from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.store.label_table import pack_labels
@@ -132,6 +133,16 @@ FAULTS = {
         "beside a second copy",
         (adoption, "fitting_chunks", counts_second_copies_by_age),
         [methodcaller("drain_beside_second_copies", at=C)],
+    ),
+    "a drain ignores a volume's room": Fault(
+        "beside room",
+        (WriteThrough, "prepare", mock.AsyncMock(return_value=Fit(0, [], is_full=True))),
+        [methodcaller("stop_hosts_together", is_volume_full=False)],
+    ),
+    "a drain hides evictions": Fault(
+        "the true loss",
+        (adoption.Adopter, "_report_displaced", lambda *_: None),
+        [methodcaller("stop_hosts_together", is_volume_full=True)],
     ),
     "a fetch carries no labels": Fault(
         "purged chunk",

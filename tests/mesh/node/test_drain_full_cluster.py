@@ -1,0 +1,233 @@
+"""With room and time a drain loses nothing, on any node. Without room it loses the coldest chunks."""
+
+import itertools
+import time
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from kvmesh.node import adoption
+from kvmesh.store.spill import Spill
+from kvmesh.transport.errors import CallerError, ProtocolError
+from tests.mesh.cli.fakes import Cli
+from tests.mesh.tiers.drains import drain_together, fill, keys_on, wait_for_indexes
+from tests.mesh.tiers.support import SPACE, Node, chain, held_up
+from tests.support.content import KIB, space_of
+from tests.support.plane import beside
+
+SEEDS = itertools.count(1000)
+
+
+@pytest.fixture
+def start(agents):
+    """Starts a node that meets the earlier ones. Only drains move its chunks."""
+    started = []
+
+    def start(name, disks=(), **settings):
+        node = Node(agents, name, disks, join=tuple(other.name for other in started), **settings)
+        node.agent.spiller._willing = dict
+        started.append(node)
+        wait_for_indexes(started)
+        return node
+
+    return start
+
+
+def fail_offers(node, fails):
+    """Make a node fail the probes and offers for which `fails(query)` is true."""
+    local = node.agent.node.queries.reports.local
+
+    async def adopt(query):
+        if fails(query):
+            raise ProtocolError("it has failed")
+        return await local.adopt(query)
+
+    node.agent.node.queries.reports.local = local._replace(adopt=adopt)
+
+
+@pytest.mark.parametrize("disks", [(128,), (16, 112)], ids=["one disk", "two disks"])
+def test_engine_host_takes_a_drain_to_its_disk_and_keeps_its_own_chunks(start, disks):
+    peer = start("peer", disks, disk_write="asked")
+    host = start("host", (96,))
+    fill(host, 96, SEEDS)
+    own = fill(peer, 16, SEEDS)
+
+    assert not drain_together([host], [peer]).lost
+    assert not peer.mesh.stats()["store"]["leases"]
+    assert len(own & keys_on([peer])) == 16
+
+
+def test_drain_through_to_disk_leaves_most_of_the_peers_memory_alone(start):
+    peer = start("peer", (512,), memory=128, disk_write="asked")
+    host = start("host", memory=256)
+    own = fill(peer, 128, SEEDS)
+    fill(host, 256, SEEDS)
+
+    assert not drain_together([host], [peer]).lost
+    assert sum(map(peer.agent.held.is_in_memory, own)) >= 128 - 16
+
+
+def test_drain_evicts_nothing_at_a_peer_beside_an_empty_volume(start):
+    cache = start("cache", (256,), is_cache_node=True)
+    peer, host = start("peer", memory=64), start("host", memory=64)
+    for node in (cache, peer, host):
+        fill(node, 64, SEEDS)
+
+    assert not drain_together([host], [cache, peer]).lost
+    assert not peer.mesh.stats()["store"]["evicted"]
+
+
+def test_persistent_volume_comes_before_a_larger_ephemeral_disk(start):
+    volume, drive = start("volume", (24,)), start("drive", (256,), has_ephemeral_disks=True)
+    host = start("host", memory=32)
+    cold = fill(host, 8, SEEDS, age_s=100)
+    fill(host, 24, SEEDS)
+
+    assert not drain_together([host], [volume, drive]).lost
+    assert (len(keys_on([volume])), len(keys_on([drive]))) == (24, len(cold))
+
+
+@pytest.mark.parametrize("latest_kib", [4, 8, 16])
+def test_reads_from_disk_do_not_evict_chunks_that_have_yet_to_move(start, latest_kib):
+    cache = start("cache", (512,), is_cache_node=True)
+    host = start("host", (128,), memory=32, disk_write="asked")
+    for seed in range(16):
+        host.put(chain(seed))
+        host.mesh.keep(chain(seed), 3600)
+    fill(host, 64, SEEDS, space_of(latest_kib * KIB))
+
+    assert not drain_together([host], [cache]).lost
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
+@pytest.mark.parametrize("how", ["drain", "spill", "shutdown"])
+def test_stale_chunks_keep_their_age_on_disk_and_give_way_to_recent_ones(start, agents, how, restarts):
+    cache = start("cache", (32,), memory=32, is_cache_node=how != "shutdown", disk_write="asked")
+    first = start("first", memory=32)
+    stale = fill(cache if how == "shutdown" else first, 32, SEEDS, age_s=1000)
+    if how == "drain":
+        drain_together([first], [cache])
+    for chunk in agents.do(first.agent.store.hottest) if how == "spill" else ():
+        agents.run(first.agent.spiller._spill(Spill("cache", [chunk])))
+    cache.settle()
+    first.stop()
+    if restarts or how == "shutdown":
+        cache.restart()
+
+    second = Node(agents, "second", (), join=("cache",), memory=32)
+    recent = fill(second, 16, SEEDS, age_s=100)
+    assert drain_together([second], [cache]).lost <= stale
+    assert all(map(cache.agent.disk.get, recent))
+
+
+def test_stale_chunks_evict_no_recent_ones_from_a_full_volume(start):
+    cache, host = start("cache", (32,), is_cache_node=True), start("host")
+    fill(cache, 32, SEEDS, age_s=100)
+    stale = fill(host, 16, SEEDS, age_s=1000)
+
+    assert drain_together([host], [cache]).lost == stale
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_hosts_that_stop_together_lose_only_the_coldest_chunks(start, seed):
+    rng = Random(seed)
+    cache = start("cache", (160,), memory=rng.choice([8, 32]), is_cache_node=True)
+    peer = start("peer", rng.choice([(), (32,)]), memory=32, has_ephemeral_disks=True)
+    hosts = [start(name, rng.choice([(), (48,)]), memory=24, has_ephemeral_disks=True) for name in "abc"]
+
+    stale = fill(cache, 160 * (seed % 2), SEEDS, age_s=1000)
+    fill(peer, 32, SEEDS, age_s=100)
+    for host in hosts:
+        fill(host, 48, SEEDS, age_s=rng.choice([0, 10, 200]), length=rng.choice([4, 12]))
+
+    assert drain_together(hosts, [cache, peer]).lost <= stale
+
+
+def test_drained_tails_stay_off_the_disk(start):
+    cache, host = start("cache", (64,), is_cache_node=True), start("host")
+    fill(host, 4, SEEDS, replace(SPACE, layout="tail of torch"))
+
+    assert not drain_together([host], [cache]).lost
+    assert not cache.disk()["written"]
+
+
+@pytest.mark.parametrize("has_peer", [False, True], ids=["alone", "beside a full peer"])
+@pytest.mark.parametrize("what", ["probe", "offer", "fetch"])
+def test_live_peer_is_tried_again(start, monkeypatch, what, has_peer):
+    cache, host = start("cache", (64,), is_cache_node=True), start("host")
+    peers = [start("peer")] if has_peer else []
+    for node in (*peers, host):
+        fill(node, 16, SEEDS)
+    host.mesh.pin(list(keys_on([host]))[:1])
+    failures = itertools.count()
+    real = adoption.pull
+
+    async def pull(*arguments, **named):
+        if what != "fetch" or next(failures) >= 4:
+            await real(*arguments, **named)
+
+    monkeypatch.setattr(adoption, "pull", pull)
+    fail_offers(cache, lambda query: what == ("offer" if query.chunks else "probe") and next(failures) < 2)
+
+    drained = drain_together([host], [cache, *peers])
+    assert not drained.lost
+    assert not drained.reports[0]["lost"]["pinned"]
+
+
+def test_drain_waits_for_a_volume_that_is_still_opening(start, agents):
+    cache, host = start("cache", (64,), memory=8, is_cache_node=True), start("host", memory=32)
+    keys = fill(host, 32, SEEDS)
+    cache.stop()
+    cache.settings["join"] = ("host",)
+
+    opening = held_up("load")
+    opening.__enter__()
+    cache.start(waits_for_disks=False)
+    wait_for_indexes([cache, host])
+    with beside(host.mesh.drain):
+        agents.wait_for(lambda: len(cache.agent.store.order.chunks) == 8)
+        opening.__exit__(None, None, None)
+
+    assert keys_on([cache]) == keys
+
+
+def test_peer_that_never_responds_delays_evictions_on_others_only_for_a_while(start, caplog):
+    silent, peer, host = start("silent"), start("peer"), start("host")
+    fill(peer, 16, SEEDS, age_s=100)
+    fill(host, 16, SEEDS)
+    fail_offers(silent, lambda _: True)
+
+    report = host.mesh.drain(timeout_s=4)
+
+    assert (report["lost"]["chunks"], report["displaced"]["chunks"], report["timed_out"]) == (0, 16, False)
+    assert caplog.text.count("the peer silent does not respond") == 1
+
+
+def test_agent_stays_if_its_only_peer_never_responds(start):
+    silent, host = start("silent"), start("host")
+    fail_offers(silent, lambda _: True)
+
+    with pytest.raises(CallerError, match="no other agent"):
+        host.mesh.drain(timeout_s=1)
+    assert not host.put(chain(0)).refused
+
+
+@pytest.mark.virtual_time
+def test_shutdown_ends_at_once_if_all_peers_are_stopping(start, agents):
+    peer, host = start("peer"), start("host", shutdown_s=600.0)
+    host.put(chain(0))
+    agents.do(peer.agent.leaving.decline_offers)
+
+    began_s = time.monotonic()
+    agents.run(host.agent.leave())
+    assert time.monotonic() - began_s < 60
+
+
+def test_command_names_what_peers_have_evicted(start, capsys, monkeypatch):
+    peer, host = start("peer"), start("host")
+    fill(peer, 16, SEEDS, age_s=100)
+    fill(host, 8, SEEDS)
+
+    ran = Cli(capsys, monkeypatch)("drain", "--agent", host.mesh.socket)
+    assert "peers had no free space, and evicted 8 colder chunks (64" in ran.err

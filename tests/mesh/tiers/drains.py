@@ -1,0 +1,61 @@
+"""Fills nodes with chunks of a given age, drains several at once, and compares their reports with the true loss."""
+
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+from tests.mesh.tiers.support import SPACE, chain
+
+
+class Drained(NamedTuple):
+    reports: list
+    lost: set
+    """The keys that some node had before, and no remaining node has."""
+
+
+def fill(node, chunks, seeds, space=SPACE, *, age_s=0, length=4):
+    """Store new prompts, and then make all the node's chunks `age_s` older. Returns the new keys."""
+    keys = set()
+    for _ in range(chunks // length):
+        prompt = chain(next(seeds), length, space)
+        node.put(prompt, space)
+        keys.update(prompt)
+
+    def age():
+        for store in node.agent.held.indexes():
+            for chunk in store.hottest():
+                store.order.set_last_use(chunk, chunk.used_s - age_s)
+
+    if age_s:
+        node.agents.do(age)
+    return keys
+
+
+def keys_on(nodes):
+    def collect():
+        tiers = [node.agent.held for node in nodes]
+        return {chunk.key for held in tiers for chunk in held.copies() if held.get(chunk.key)}
+
+    return nodes[0].agents.do(collect)
+
+
+def wait_for_indexes(nodes):
+    def knows(node, other):
+        replica = node.agent.node.discovery.map.replica(other.name)
+        is_current = replica is not None and replica.seq == other.agent.journal.seq
+        return is_current and not other.agent.journal_writer.unwritten
+
+    nodes[0].agents.wait_for(lambda: all(knows(node, other) for node in nodes for other in nodes if other is not node))
+
+
+def drain_together(leaving, staying):
+    wait_for_indexes([*leaving, *staying])
+    before = keys_on([*leaving, *staying])
+
+    with ThreadPoolExecutor() as pool:
+        reports = list(pool.map(lambda node: node.mesh.drain(timeout_s=30), leaving))
+
+    lost = before - keys_on(staying)
+    reported = sum(report["lost"]["chunks"] + report["displaced"]["chunks"] for report in reports)
+    assert reported == len(lost), f"the true loss is {len(lost)} chunks: {reports}"
+    assert not any(report["timed_out"] for report in reports)
+    return Drained(reports, lost)
