@@ -13,6 +13,7 @@ from tests.support.long_engine import BLOCK, CHUNK, Layers, LongEngine
 TOKENS_MAX = 100_000
 REFERENCE_SHARE = 0.7
 KEEP_SHARE = 0.25
+DISK_MEMORIES = 2
 QUOTAS = {"chat": 0.75, "batch": 0.25}
 
 
@@ -30,6 +31,9 @@ class Setup:
     conversations: int = 6
     one_off_share: float = 0.25
     """The share of requests that never get a second turn."""
+    disk_write: str = ""
+    """If set, each host has a disk of `DISK_MEMORIES` times its memory."""
+    has_cache_node: bool = False
 
     @property
     def kinds(self):
@@ -102,12 +106,70 @@ class PromptKeys:
         return sum(-(-reaches[which] // CHUNK) * space.chunk_bytes for which, space in self._spaces.items())
 
 
+class WatchedDisk:
+    """A disk, and a reference that gets the whole chunks of the hosts that it serves."""
+
+    def __init__(self, folder, size_bytes, attention_bytes):
+        folder.mkdir()
+        self.flag = f"{folder}:{size_bytes}"
+        self.reference = PlainLru(REFERENCE_SHARE * size_bytes)
+        self.faults = Counter()
+        self.evicted = 0
+        self.has = None
+        """Whether the disk's node still has a chunk that a host evicts from memory."""
+        self._attention_bytes = attention_bytes
+        self._children = defaultdict(set)
+        self._parents = {}
+
+    def watch(self, agents, agent):
+        agents.wait_for(lambda: not agent.disk.opening)
+        (disk,) = agent.disk.disks
+        self.has = agent.held.get
+        on_change = disk.on_change
+
+        def changed(chunks, is_admitted):
+            for chunk in chunks:
+                (self._admitted if is_admitted else self._evicted)(chunk)
+            on_change(chunks, is_admitted)
+
+        disk.on_change = changed
+
+    def _admitted(self, chunk):
+        self.faults["tails"] += chunk.size_bytes < self._attention_bytes
+        self._parents[chunk.key] = chunk.parent
+        self._children[chunk.parent].add(chunk.key)
+
+    def _evicted(self, chunk):
+        self.evicted += 1
+        self._children[self._parents.pop(chunk.key)].remove(chunk.key)
+        if chunk.size_bytes == self._attention_bytes:
+            self.faults["holes"] += len(self._children[chunk.key])
+
+
+def start_cache_node(agents, setup):
+    """Returns its agent and its disk."""
+    size_bytes = 3 * DISK_MEMORIES * setup.memory_bytes
+    disk = WatchedDisk(agents.directory / "volume", size_bytes, setup.kinds[0].chunk_bytes)
+    agent = agents.start("cache", memory=setup.memory_bytes, disks=(disk.flag,), is_cache_node=True)
+    disk.watch(agents, agent)
+    return agent, disk
+
+
 class Host:
-    def __init__(self, agents, name, setup, peers, tenants):
-        """`tenants`: by namespace id, whose quota it counts for."""
+    def __init__(self, agents, name, setup, peers, tenants, volume=None):
+        """`tenants`: by namespace id, whose quota it counts for. `volume`: the disk of a cache node."""
         self.name = name
+        self.disk = volume
         quotas = tuple(f"{tenant}={share:.0%}" for tenant, share in QUOTAS.items() if setup.has_tenants)
-        self.agent = agents.start(name, memory=setup.memory_bytes, join=peers, quotas=quotas, keep_share=KEEP_SHARE)
+        settings = {"memory": setup.memory_bytes, "join": peers, "quotas": quotas, "keep_share": KEEP_SHARE}
+
+        if setup.disk_write:
+            size_bytes = DISK_MEMORIES * setup.memory_bytes
+            self.disk = WatchedDisk(agents.directory / f"{name}-disk", size_bytes, setup.kinds[0].chunk_bytes)
+            self.agent = agents.start(name, **settings, disks=(self.disk.flag,), disk_write=setup.disk_write)
+            self.disk.watch(agents, self.agent)
+        else:
+            self.agent = agents.start(name, **settings)
         self.store = self.agent.store
 
         socket = self.agent.settings.socket
@@ -148,7 +210,7 @@ class Host:
         lookups = [lookup for tracker in trackers for lookup in (tracker.lookup, tracker.newer) if lookup]
         if self._unsent or not all(lookup.done.is_set() for lookup in lookups):
             return False
-        return not (self.agent.fetcher.flights or self.store.stats().leases)
+        return not (self.agent.fetcher.flights or self.store.stats().leases or self.agent.disk.offloader.unwritten)
 
     def _watch_store(self, tenants, attention_bytes):
         on_admit = self.store._on_admit
@@ -157,6 +219,9 @@ class Host:
 
         def admitted(chunk):
             self.references[tenants[chunk.space_id]].put(chunk.key, chunk.size_bytes)
+            if self.disk is not None and chunk.size_bytes >= attention_bytes:
+                self.disk.reference.put(chunk.key, chunk.size_bytes)
+
             self.counts["admitted_bytes"] += chunk.size_bytes
             if chunk.size_bytes == attention_bytes and chunk.maker.startswith("process"):
                 self.counts["saved_chunks"] += 1
@@ -169,7 +234,7 @@ class Host:
             self._children[parents.pop(chunk.key)].remove(chunk.key)
             if chunk.doomed:  # a tail's TTL is over
                 self.references[tenants[chunk.space_id]].remove([chunk.key])
-            elif chunk.size_bytes == attention_bytes:
+            elif chunk.size_bytes == attention_bytes and not (self.disk and self.disk.has(chunk.key)):
                 self.evicted.append(chunk.key)
                 self.holes += self._children[chunk.key]
             on_evict(chunk)

@@ -7,6 +7,9 @@
 3. Memories add up. The copy that a conversation has left behind, or ended with ``keep_s: 0``, goes before last copies.
 4. A long conversation keeps recent or retains at most 1.5 times the bytes of its hit. Its label is on all its chunks.
 5. Without retention hints, an engine saves about what it has computed.
+6. Rules 1 and 2 also hold for a full disk, which has no tails. With ``--disk-write asked``, rule 1 covers what two
+   earlier prompts had, on whichever hosts. A burst can overtake spills, so a cache node may lack a tenth of its hits.
+   Rule 3 does not hold with either: a host that loads a conversation from there does not read the copy left behind.
 
 ``make test-steady`` runs 20 seeds, and undoes each cure in turn.
 """
@@ -17,7 +20,6 @@ import os
 import pytest
 
 from kvmesh.keys.request_chain import RequestChain
-from kvmesh.store.room import RoomMaker
 from tests.mesh.conftest import agents
 from tests.mesh.engines.vllm.pair import patient
 from tests.steady.hosts import Setup
@@ -50,9 +52,24 @@ AT_TP_8 = [
 SETUPS = [*AT_TP_1, *AT_TP_8, *AT_TP_1, *AT_TP_1[:3]]
 """By seed. Every pair of model, TP size, tenants, hints and GPU size occurs. The short form has the first two."""
 
+SHORT_MEMORY = {"memory_tokens": 160_000, "conversations": 12, "one_off_share": 0.15}
+OFFLOADING = {
+    "disk": Setup(disk_write="asked", **SHORT_MEMORY),
+    "disk with all sizes": Setup("states", disk_write="all", **SHORT_MEMORY),
+    "cache node": Setup(has_cache_node=True, **SHORT_MEMORY),
+}
+
+
+def evict_by_position(room, starts, request):
+    windows = filter(None, (room._window(start, request.size_bytes) for start in starts))
+    for chunk in next(window for window in windows if all(map(request.may_evict, window.chunks))).chunks:
+        room._drop(chunk, request)
+    return room._extents.allocate(request.size_bytes)
+
+
 SCHEDULER = "kvmesh.engines.vllm.scheduler"
 UNDONE = {
-    "compaction": (FULL, "hole", "kvmesh.store.room.RoomMaker._compact", RoomMaker._evict_window),
+    "compaction": (FULL, "hole", "kvmesh.store.room.RoomMaker._compact", evict_by_position),
     "short branches, moved": (FULL, "a moved one", "kvmesh.store.chains.BRANCH_SHARE_MAX", 1e-9),
     "short branches, finished": (HINTS, "do not add up", "kvmesh.store.chains.BRANCH_SHARE_MAX", 1e-9),
     "hints end with a move": (HINTS, "do not add up", "kvmesh.tiers.hints.TURNS_MAX", 0),
@@ -80,6 +97,14 @@ def test_full_cache_keeps_live_conversations(agents, seed):
     counts = run(agents, SETUPS[seed], seed)
 
     assert all(counts[what] for what in ("promised loads", "moves", "queued", "forks")), counts
+
+
+@pytest.mark.parametrize("tier", list(OFFLOADING)[: None if IS_LONG_FORM else 1])
+def test_full_disk_keeps_conversations_that_memory_has_evicted(agents, tier):
+    counts = run(agents, OFFLOADING[tier], 0)
+
+    assert all(counts[what] for what in ("offloaded tokens", "evicted from disks", "moves")), counts
+    assert counts["offloaded tokens missed"] <= 0.1 * counts["offloaded tokens"], counts
 
 
 @pytest.mark.skipif(not IS_LONG_FORM, reason="make test-steady")

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from kvmesh.keys.namespace import salted
 from kvmesh.store.label_table import label_set
-from tests.steady.hosts import Host, PromptKeys
+from tests.steady.hosts import Host, PromptKeys, start_cache_node
 from tests.support.long_engine import CHUNK, text
 
 TICK_S = 3.0
@@ -50,6 +50,8 @@ class Conversation:
     reusable: dict = field(default_factory=dict)
     """By host, how many tokens of `history` it has computed or loaded."""
     keys: PromptKeys | None = None
+    prompt_tokens: list = field(default_factory=lambda: [0, 0])
+    """The length of each earlier prompt."""
 
     @property
     def first_own_chunk(self):
@@ -73,10 +75,19 @@ class Traffic:
         self._tick = 0
         self._events = []
         self._numbers = itertools.count()
+
+        self._nodes = []
+        volume = None
+        if setup.has_cache_node:
+            cache_node, volume = start_cache_node(agents, setup)
+            self._nodes.append(cache_node)
+
         for name in "abc":
-            self.hosts.append(Host(agents, name, setup, tuple(host.name for host in self.hosts), self._tenants))
-        for host in self.hosts:
-            agents.wait_alive(host.agent, *"abc")
+            peers = tuple(node.settings.name for node in self._nodes)
+            self.hosts.append(Host(agents, name, setup, peers, self._tenants, volume))
+            self._nodes.append(self.hosts[-1].agent)
+        for node in self._nodes:
+            agents.wait_alive(node, *(other.settings.name for other in self._nodes))
 
     def close(self):
         for host in self.hosts:
@@ -173,6 +184,7 @@ class Traffic:
     def _run_turn(self, conversation, host, request, keys):
         source = conversation.home
         expected = keys.hit_in(source.references[conversation.quota])
+        offloaded = self._offloaded_tokens(conversation, keys)
         host.queued.pop(conversation, None)
         for waiting in host.queued.items():  # the engine repeats their lookups as it steps
             self._use(host, *waiting)
@@ -186,6 +198,7 @@ class Traffic:
         hit = request.gpu_tokens + request.loaded_tokens
         require(hit >= expected, f"needless miss: {hit} of {expected} tokens, from {source.name} on {host.name}")
         self.counts["promised loads"] += expected > request.gpu_tokens + len(SYSTEM_PROMPT)
+        self._check_offloaded(hit, offloaded, max(expected, request.gpu_tokens))
         host.counts["computed_tokens"] += request.num_tokens - hit
 
         conversation.keys = PromptKeys(host.engine, conversation.tenant, request.all_token_ids[:-1])
@@ -202,6 +215,7 @@ class Traffic:
     def _continue(self, conversation, host, request):
         rng = self._rng
         conversation.home = host
+        conversation.prompt_tokens.append(request.num_prompt_tokens - len(THINK))
         host.cache_on_gpu(conversation, request.num_tokens)
         if rng.random() < 0.3:
             conversation.history = request.all_token_ids[: request.num_prompt_tokens - len(THINK)]
@@ -242,6 +256,8 @@ class Traffic:
         checkpoints = [key for end in (chunks, *periodic) for key in keys.checkpoint(end)]
         needed = keys.attention() + checkpoints + keys.checkpoint(keys.hit_in(reference) // CHUNK)
         reference.use(needed)
+        if host.disk is not None:
+            host.disk.reference.use(needed)
 
         # With the smaller reference as its cache, the engine would save the chunks that only the agent still has.
         for chunk in filter(None, map(host.store.get, reversed(needed))):
@@ -253,7 +269,7 @@ class Traffic:
         def is_settled():
             if not all(host.is_quiet() for host in self.hosts):
                 return False
-            maps = [host.agent.node.discovery.map.summary() for host in self.hosts]
+            maps = [node.node.discovery.map.summary() for node in self._nodes]
             return len({frozenset((node.name, node.seq) for node in summary.nodes) for summary in maps}) == 1
 
         async def settle():
@@ -263,11 +279,31 @@ class Traffic:
         self._agents.run(settle())
 
     # --- the rules ---------------------------------------------------------------------------------------------------
+    def _offloaded_tokens(self, conversation, keys):
+        """The hit that the disk or the cache node of a conversation's host must allow."""
+        disk = conversation.home.disk
+        tokens = 0 if disk is None else keys.hit_in(disk.reference)
+        if self._setup.disk_write == "asked":
+            return min(tokens, conversation.prompt_tokens[-2] // CHUNK * CHUNK)
+        return tokens
+
+    def _check_offloaded(self, hit, offloaded, in_memory):
+        if offloaded > in_memory:
+            self.counts["offloaded tokens"] += offloaded - in_memory
+            self.counts["offloaded tokens missed"] += max(0, offloaded - hit)
+        require(hit >= offloaded or self._setup.has_cache_node, f"needless miss: {hit} of {offloaded} tokens on disk")
+
+        disks = {host.disk for host in self.hosts} - {None}
+        self.counts["evicted from disks"] = sum(disk.evicted for disk in disks)
+        for disk in disks:
+            require(not disk.faults.total(), f"on a disk: {dict(+disk.faults)}")
+
     def _check(self, host, conversation, began_s):
         require(not host.holes, f"hole: {len(host.holes)} chunks have lost their parent")
         require(not host.store.stats().refused, "hole: a put was refused")
 
-        self._check_unwanted(host)
+        if host.disk is None:
+            self._check_unwanted(host)
         self._check_bytes(host, conversation, began_s)
 
         saved_tokens = host.counts["saved_chunks"] * CHUNK / self._setup.tp
