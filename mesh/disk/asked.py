@@ -1,6 +1,6 @@
 """The disk's admission filter: only chunks that were requested more than once are worth offloading.
 
-A chunk that only one prompt has needed is rarely needed again. Writing everything brings 50 % more hits on a busy node,
+A chunk that only one prompt has needed is rarely needed again. Writing everything brings 30 % more hits on a busy node,
 but wears a drive out in months.
 
 Keys are remembered as one-byte fingerprints in a fixed-size table: a key has one slot, and overwrites its previous
