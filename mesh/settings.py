@@ -91,7 +91,7 @@ def state_dir_default() -> Path:
 
 
 def transports_default() -> tuple[str, ...]:
-    """The default of ``--transports``: it includes NIXL only if an RDMA card is usable.
+    """The default of ``--transports``: it includes NIXL only with an RDMA NIC, whose port may come up later.
 
     Over plain TCP, NIXL is slower than zmq, and UCX does not check access keys.
     """

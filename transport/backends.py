@@ -21,8 +21,9 @@ import logging
 import os
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvmesh.transport.access import Access, is_loopback
 from kvmesh.transport.counters import Counters, total
@@ -40,6 +41,7 @@ from kvmesh.transport.interface import (
 )
 from kvmesh.transport.limits import COPY_THREADS, INSTANCE_BYTES, MIB
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings
+from kvmesh.transport.nixl.status import RdmaStatus, status_without_nixl
 from kvmesh.transport.onesided.contract import OneSidedBackend
 from kvmesh.transport.onesided.holder import LeaseServer
 from kvmesh.transport.onesided.leases import LeaseReleaser
@@ -56,6 +58,9 @@ from kvmesh.transport.route_table import FALLBACK_BACKEND, RouteTable
 from kvmesh.transport.shm.shm_backend import ShmBackend
 from kvmesh.transport.zmq.lanes import lane_count
 from kvmesh.transport.zmq.transport import ZmqTransport, open_zmq
+
+if TYPE_CHECKING:
+    from kvmesh.transport.nixl.nixl_backend import NixlBackend
 
 OFFER_WAIT_S: Final = 0.02
 """How long the first read from a peer waits for backend negotiation to find something faster than ``zmq``. For
@@ -111,10 +116,8 @@ async def open_transport(
     transport = MeshTransport(zmq, lease_server, source, instance, context, transports)
 
     try:
-        if access is None or access.clear_bulk or is_loopback(host):
-            await transport.open_nixl(host, nixl)
-        elif "nixl" in transports:
-            log.warning("NIXL is disabled: it cannot encrypt chunks; on a trusted network, --bulk clear allows it")
+        must_encrypt = access is not None and not access.clear_bulk and not is_loopback(host)
+        await transport.open_nixl(host, nixl, must_encrypt)
     except BaseException:
         await transport.close()
         raise
@@ -139,6 +142,8 @@ class MeshTransport(Transport):
         self._fallback = zmq if FALLBACK_BACKEND in transports else None
         self._region = source.region if source is not None else None
         self._transports = transports
+        self._nixl: NixlBackend | None = None
+        self._status_without_nixl = status_without_nixl()
 
         self._backends: dict[str, OneSidedBackend] = {}
         if "shm" in transports:
@@ -156,15 +161,28 @@ class MeshTransport(Transport):
         self._closing: asyncio.Task[None] | None = None
         lease_server.offer(self._backends)
 
-    async def open_nixl(self, host: str, settings: NixlSettings) -> None:
-        """Offer NIXL as well, if its package is installed and works. NIXL can only read into the arena."""
+    async def open_nixl(self, host: str, settings: NixlSettings, must_encrypt: bool = False) -> None:
+        """Offer NIXL as well, if its package is installed. NIXL can only read into the arena."""
         if "nixl" not in self._transports or self._region is None:
             return
 
+        if must_encrypt:
+            log.warning("NIXL is disabled: it cannot encrypt chunks; on a trusted network, --bulk clear allows it")
+            self._status_without_nixl = RdmaStatus("encrypted", "NIXL cannot encrypt chunks")
+            return
+
         nixl = importlib.import_module(".nixl.nixl_backend", __package__)
-        backend: OneSidedBackend | None = await nixl.open_nixl(self._region, host, settings)
-        if backend is not None:
-            self._backends["nixl"] = backend
+        self._nixl = await nixl.open_nixl(self._region, host, settings)
+        if self._nixl is None:
+            self._status_without_nixl = RdmaStatus("not_installed", "NIXL is not installed")
+        else:
+            self._backends["nixl"] = self._nixl
+
+    def rdma_status(self) -> RdmaStatus:
+        """Whether RDMA works, or why not."""
+        if self._nixl is None:
+            return self._status_without_nixl
+        return replace(self._nixl.status(), tcp_peers=self.routes.nixl_faults())
 
     @property
     def address(self) -> str:
@@ -300,7 +318,7 @@ class MeshRead:
             except PeerError as error:
                 log.info("reading from %s over %s failed: %s", self._address, link.backend, error)
                 self._counters.fallbacks += 1
-                self._routes.failed(self._address, link)
+                self._routes.failed(self._address, link, str(error))
             else:
                 return
             last_link = link

@@ -12,6 +12,7 @@ Runs on the event loop.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -32,7 +33,12 @@ BACKEND_RETRY_S: Final = 30.0
 """A backend that failed for a peer is not used for it for this long."""
 OFFER_KEPT_S: Final = BACKEND_RETRY_S
 """A peer is asked for its offers again after this time, while reads continue."""
+NIXL_FAULT_KEPT_S: Final = 600.0
+"""How long after the last read from a peer it is still reported as unreachable by NIXL. It may have left since."""
+NIXL_FAULTS_REPORTED_MAX: Final = 64
 
+
+log = logging.getLogger(__name__)
 
 FALLBACK_BACKEND = "zmq"
 
@@ -53,6 +59,8 @@ class _Route:
     used_s: float = 0.0
     skipped_until_s: dict[str, float] = field(default_factory=dict)
     """For each backend that failed, the time until which it is skipped."""
+    nixl_fault: str = ""
+    """Why NIXL is not used for this peer, although this node has it. Cleared when a link opens."""
     refreshing: asyncio.Task[None] | None = None
 
 
@@ -87,6 +95,12 @@ class RouteTable:
             return FALLBACK_BACKEND
         return route.came_by or route.backend
 
+    def nixl_faults(self) -> dict[str, str]:
+        """For the address of each peer that was recently read over ``zmq`` instead of NIXL, the reason."""
+        since_s = self._loop.time() - NIXL_FAULT_KEPT_S
+        routes = [route for route in self._routes.values() if route.nixl_fault and route.used_s > since_s]
+        return {route.address: route.nixl_fault for route in routes[-NIXL_FAULTS_REPORTED_MAX:]}
+
     def note(self, address: str, backend: str, landings: Sequence[Landing]) -> None:
         """Record `backend` as the latest to deliver data from `address`, if any of these results is a success."""
         route = self._routes.get(address)
@@ -120,7 +134,7 @@ class RouteTable:
         if route is not None:
             route.fresh_until_s = 0.0
 
-    def failed(self, address: str, link: ArenaLink) -> None:
+    def failed(self, address: str, link: ArenaLink, reason: str) -> None:
         """Record that a read over `link` failed. If the backend caused the failure, it is not used for this peer for
         `BACKEND_RETRY_S`. That applies even if the link is already closed, because a live peer may drop the connection
         on every attempt."""
@@ -129,6 +143,7 @@ class RouteTable:
         if link.broken and route is not None and route.instance == link.instance:
             route.skipped_until_s[link.backend] = self._loop.time() + BACKEND_RETRY_S
             if route.link is link:
+                _note_fault(route, link.backend, reason)
                 self._close_link(route)
 
     def lost(self, arena: RemoteArena) -> None:
@@ -197,13 +212,17 @@ class RouteTable:
             if route.link is not None and route.link.backend == name:
                 return
             offer = offers.by_backend.get(name)
-            if offer is None or route.skipped_until_s.get(name, 0.0) > self._loop.time():
+            if offer is None:
+                _note_fault(route, name, f"{route.address} does not offer NIXL")
+                continue
+            if route.skipped_until_s.get(name, 0.0) > self._loop.time():
                 continue
 
             reader = os.urandom(INSTANCE_BYTES)
             try:
                 arena = await backend.open_arena(offer, route.address, reader)
-            except PeerError:
+            except PeerError as error:
+                _note_fault(route, name, str(error))
                 route.skipped_until_s[name] = self._loop.time() + BACKEND_RETRY_S
                 continue
 
@@ -218,6 +237,7 @@ class RouteTable:
                 self._context,
             )
             route.backend = name
+            route.nixl_fault = ""
             return
 
         self._close_link(route)
@@ -238,3 +258,10 @@ class RouteTable:
                 backend = route.backend
                 self._close_link(route)
                 route.backend = backend
+
+
+def _note_fault(route: _Route, backend: str, reason: str) -> None:
+    """Keep and log why NIXL is not used for a peer. That shm is not is no fault: most peers are on other hosts."""
+    if backend == "nixl" and reason != route.nixl_fault:
+        route.nixl_fault = reason
+        log.warning("falling back to TCP: %s", reason)

@@ -197,6 +197,8 @@ class Agent:
         }
         if self.disk.disks:
             stats["disk"] = self.disk.stats()
+        if isinstance(self.node.transport, backends.MeshTransport):
+            stats["rdma"] = asdict(self.node.transport.rdma_status())
         return stats
 
     async def open(self, stack: AsyncExitStack, open_transport: OpenTransport) -> None:

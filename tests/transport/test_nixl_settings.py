@@ -60,7 +60,6 @@ def test_usable_rdma_nic_enables_nixl_by_default_without_tcp() -> None:
         ("uverbs3", None, "uverbs3 is missing"),
         ("uverbs3", "no device", "uverbs3 is missing"),
         ("infiniband_verbs/uverbs3/ibdev", None, "ib_uverbs"),
-        ("infiniband/mlx5_0/ports/1/state", "1: DOWN\n", "no port is active"),
     ],
 )
 def test_unusable_rdma_nic_is_ignored(host: Path, name: str, text: str | None, fault: str) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Sequence
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -26,7 +28,10 @@ from kvmesh.transport.nixl.transfers import (
     UncertainError,
 )
 
-ARENA, SCRATCH, BASE = 1 << 20, 7, 1 << 40
+MEMORY = np.frombuffer(mmap.mmap(-1, 1 << 30), np.uint8)
+"""Only the pages that a test touches take memory."""
+ARENA = MEMORY.ctypes.data
+SCRATCH, BASE = 7, 1 << 40
 
 
 class FakeEngine:
@@ -76,7 +81,7 @@ class Bench:
     def __init__(self) -> None:
         self.engine = FakeEngine()
         self.told: list[FromChild] = []
-        self.transfers = TransferScheduler(self.engine, ARENA, SCRATCH, self.told.append)
+        self.transfers = TransferScheduler(self.engine, MEMORY, SCRATCH, self.told.append)
         self.transfers.handle(ConnectPeer(1, "a", b"good", BASE, 1 << 30))
         self.engine.let_all()
         assert self.transfers.turn()
@@ -100,7 +105,7 @@ class Bench:
 
 def test_connect_probes_the_peer_with_a_read_into_scratch_memory() -> None:
     engine, told = FakeEngine(), []
-    transfers = TransferScheduler(engine, ARENA, SCRATCH, told.append)
+    transfers = TransferScheduler(engine, MEMORY, SCRATCH, told.append)
     transfers.handle(ConnectPeer(1, "a", b"good", BASE, 1 << 30))
     assert engine.under_way == {1: ([(BASE, NIXL_PROBE_BYTES)], [SCRATCH])}
     assert transfers.busy
@@ -114,7 +119,7 @@ def test_connect_probes_the_peer_with_a_read_into_scratch_memory() -> None:
 
 def test_probe_read_is_capped_at_the_peers_arena_size() -> None:
     engine = FakeEngine()
-    TransferScheduler(engine, ARENA, SCRATCH, [].append).handle(ConnectPeer(1, "a", b"good", BASE, 3))
+    TransferScheduler(engine, MEMORY, SCRATCH, [].append).handle(ConnectPeer(1, "a", b"good", BASE, 3))
     assert engine.under_way == {1: ([(BASE, 3)], [SCRATCH])}
 
 

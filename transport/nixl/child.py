@@ -21,6 +21,7 @@ import select
 import signal
 import socket
 import sys
+import time
 import traceback
 from collections.abc import Sequence
 from importlib import import_module
@@ -28,6 +29,7 @@ from typing import Final
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
 from kvmesh.transport import syscalls
 from kvmesh.transport.limits import NIXL_PROBE_BYTES
@@ -35,17 +37,21 @@ from kvmesh.transport.nixl.process_supervisor import (
     LENGTH,
     READ,
     SERVE,
+    ChildFailed,
     ChildReady,
     ToChild,
     frame,
     installed,
 )
+from kvmesh.transport.nixl.settings import opened_cards
 from kvmesh.transport.nixl.transfers import NixlCalls, TransferScheduler, UncertainError
 
 NIXL_POLL_MIN_S: Final = 50e-6
 """The polling interval for in-flight transfers right after one has completed. It doubles with each poll that finds no
 completion, up to `NIXL_POLL_MAX_S`."""
 NIXL_POLL_MAX_S: Final = 1e-3
+NIXL_PROGRESS_INTERVAL_S: Final = 0.1
+"""The interval at which the agent hears of progress."""
 NIXL_SERVE_POLL_MS: Final = 5
 """The polling interval of NIXL's progress thread. UCX wakes the thread when data arrives, but wakeups are sometimes
 missed."""
@@ -108,12 +114,13 @@ class Nixl(NixlCalls):
             self._agent.invalidateRemoteMD(agent)
 
 
-def read(control: socket.socket, nixl: Nixl, arena: int, scratch: int) -> None:
+def read(control: socket.socket, nixl: Nixl, arena: NDArray[np.uint8], scratch: int) -> None:
     """Handle the agent's messages until the socket closes."""
     transfers = TransferScheduler(nixl, arena, scratch, lambda message: control.sendall(frame(message)))
     decoder = msgspec.msgpack.Decoder(ToChild)
     received = bytearray()
     pause_s = NIXL_POLL_MIN_S
+    report_at_s = 0.0
 
     while True:
         timeout_s = pause_s if transfers.busy else None
@@ -133,10 +140,16 @@ def read(control: socket.socket, nixl: Nixl, arena: int, scratch: int) -> None:
 
         pause_s = NIXL_POLL_MIN_S if transfers.turn() else min(2 * pause_s, NIXL_POLL_MAX_S)
 
+        now_s = time.monotonic()
+        if now_s >= report_at_s:
+            transfers.report_progress()
+            report_at_s = now_s + NIXL_PROGRESS_INTERVAL_S
+
 
 def main(role: str, control_fd: str, arena_fd: str, size: str, loopback: str, plugin: str) -> None:
     """The child's entry point: map and register the arena, report readiness, then serve or read as `role` says."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which then stops this process
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # systemd signals the whole unit, and the drain needs this process
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # UCX aborts when a peer exits at the wrong moment
     control = socket.socket(fileno=int(control_fd))
     size_bytes = int(size)
@@ -144,18 +157,23 @@ def main(role: str, control_fd: str, arena_fd: str, size: str, loopback: str, pl
     # On loopback (TCP), the serving process maps the arena read-only: a peer that tries to write crashes this process
     # instead of changing the arena. RDMA NICs register memory for reading and writing, and refuse a read-only mapping.
     is_read_only = role == SERVE and loopback == "1"
-    arena = syscalls.map_arena(int(arena_fd), size_bytes, writable=not is_read_only)
-    base = np.frombuffer(arena, np.uint8).ctypes.data
+    mapping = syscalls.map_arena(int(arena_fd), size_bytes, writable=not is_read_only)
+    arena = np.frombuffer(mapping, np.uint8)
+    base = arena.ctypes.data
     scratch = np.zeros(NIXL_PROBE_BYTES, np.uint8)
 
-    nixl = Nixl(own_thread=role == SERVE, plugin=plugin)
-    nixl.register(base, size_bytes)
-    if role == READ:
-        nixl.register(scratch.ctypes.data, scratch.nbytes)
+    try:
+        nixl = Nixl(own_thread=role == SERVE, plugin=plugin)
+        nixl.register(base, size_bytes)
+        if role == READ:
+            nixl.register(scratch.ctypes.data, scratch.nbytes)
+    except Exception as error:  # noqa: BLE001  # NIXL's exceptions have no base class of their own
+        control.sendall(frame(ChildFailed(str(error) or repr(error))))
+        return
 
-    control.sendall(frame(ChildReady(nixl.name, nixl.metadata(), base, nixl.package)))
+    control.sendall(frame(ChildReady(nixl.name, nixl.metadata(), base, nixl.package, tuple(opened_cards()))))
     if role == READ:
-        read(control, nixl, base, scratch.ctypes.data)
+        read(control, nixl, arena, scratch.ctypes.data)
     else:
         control.recv(1)
 

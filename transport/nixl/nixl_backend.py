@@ -11,8 +11,10 @@ Runs on the event loop. NIXL itself runs in the two child processes; process_sup
 
 The design relies on one fact: a process that has exited and was reaped can no longer write to the arena.
 
-Two kinds of transfer can only be ended by the exit of the reading process: one that was stopped but did not end within
-NIXL_STOP_GRACE_S, because its peer hangs; and one that failed, because NIXL does not say which bytes may still arrive.
+Three kinds of transfer can only be ended by the exit of the reading process: one that was stopped but did not end
+within NIXL_STOP_GRACE_S, because its peer hangs; one whose peer has sent nothing for NIXL_STALL_S, because verbs retry
+in silence on a dead link; and one that failed, because NIXL does not say which bytes may still arrive.
+
 The next process may take minutes to register the arena. Meanwhile, transfers from other peers fail and fall back to
 zmq. A process connects to a peer once and does not forget it, because UCX keeps the connection. After
 NIXL_CONNECTIONS_MAX peers, a new process without connections replaces it.
@@ -57,6 +59,7 @@ from kvmesh.transport.nixl.process_supervisor import (
     ForgetPeer,
     FromChild,
     PeerConnected,
+    PeerProgressed,
     PeerUnreachable,
     ProcessSupervisor,
     QueueRuns,
@@ -65,6 +68,7 @@ from kvmesh.transport.nixl.process_supervisor import (
     installed,
 )
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NIXL_INSTALL, NixlSettings
+from kvmesh.transport.nixl.status import RdmaStatus
 from kvmesh.transport.onesided.contract import CopyRun, OneSidedBackend, RemoteArena, Transfer
 
 NIXL_RUNS_PER_MESSAGE: Final = 4096
@@ -76,6 +80,11 @@ NIXL_CONNECT_S: Final = 2.0
 NIXL_STOP_GRACE_S: Final = 1.0
 """How long a stopped transfer may take to end. After that, the reading process is killed, and its other transfers fail
 too."""
+NIXL_STALL_S: Final = 1.5
+"""If no bytes arrive from a peer for this long, the reading process is killed, and its reads fall back to zmq."""
+NIXL_STALL_CHECKS: Final = 6
+"""The number of checks in that time. Checks are counted instead of seconds, so that a pause of the agent itself is not
+taken for a stall."""
 NIXL_OPEN_S: Final = 3.0
 """The longest that agent startup waits for NIXL's serving process to become ready."""
 
@@ -91,19 +100,15 @@ def nixl_missing_reason() -> str | None:
 
 
 async def open_nixl(region: Region, host: str, settings: NixlSettings = NIXL_DEFAULTS) -> NixlBackend | None:
-    """This node's backend, which serves `region`; None if NIXL is not installed or does not start, which is logged.
-    NIXL's processes listen on loopback if `host`, the node's address, is loopback."""
+    """This node's backend, which serves `region`; None if NIXL is not installed, which is logged. NIXL's processes are
+    restarted until they work. They listen on loopback if `host`, the node's address, is loopback."""
     reason = nixl_missing_reason()
     if reason is not None:
         log.warning("NIXL is unavailable: %s", reason)
         return None
 
     backend = NixlBackend(region, host, settings)
-    if not await backend.open():
-        await backend.close()
-        log.warning("NIXL is installed but failed to start: falling back to other transports")
-        return None
-
+    await backend.open()
     backend.reading.start()  # early: registering a large arena takes minutes, and no read waits for it
     return backend
 
@@ -120,6 +125,7 @@ class NixlBackend(OneSidedBackend):
         self._up = asyncio.Event()
         """Set while a reading process accepts messages. It stays set until all transfers of the process have ended."""
         self._connections = 0
+        self._stall_timer: asyncio.TimerHandle | None = None
 
         self.serving = ProcessSupervisor(SERVE, region, host, self._serve, _ignore, self._stop_serving, settings)
         self.reading = ProcessSupervisor(
@@ -136,6 +142,11 @@ class NixlBackend(OneSidedBackend):
         except TimeoutError:
             return True  # the arena is large or the machine is busy: the offer comes later
         return bool(self._offer)
+
+    def status(self) -> RdmaStatus:
+        """The status of the process that is worse off."""
+        ranks = {"ready": 3, "tcp": 2, "starting": 1}
+        return min(self.serving.status, self.reading.status, key=lambda status: ranks.get(status.state, 0))
 
     def offer(self) -> bytes:
         """As `OneSidedBackend.offer`: empty while the serving process restarts."""
@@ -169,6 +180,8 @@ class NixlBackend(OneSidedBackend):
             self._lose(peer, "this node is shutting down")
         await self.reading.close()
         await self.serving.close()
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
 
     def begin(self, arena: NixlRemoteArena, runs: list[tuple[int, int, int]]) -> NixlTransfer:
         """Start to copy. Raises `UnreachableError` while no reading process is ready."""
@@ -179,6 +192,7 @@ class NixlBackend(OneSidedBackend):
         self._transfers[transfer.number] = transfer
         if runs:
             self._submit(transfer)
+            self._watch_progress()
         else:
             self._drop(transfer)  # nothing to copy, so it is already complete
         return transfer
@@ -196,6 +210,9 @@ class NixlBackend(OneSidedBackend):
         """Wait for a reading process. If the peer is not `known` and the process has too many connections, replace the
         process first, unless it has transfers."""
         self.reading.start()
+        if not self._up.is_set() and self.reading.status.state not in ("starting", "ready", "tcp"):
+            raise UnreachableError(f"the NIXL reader process is not running: {self.reading.status.reason}")
+
         if not known and self._connections >= NIXL_CONNECTIONS_MAX and not self._transfers and self._up.is_set():
             self._up.clear()
             self.reading.kill()
@@ -255,6 +272,27 @@ class NixlBackend(OneSidedBackend):
             self._lose(transfer.arena.peer, "the transfer stalled")
             self.reading.kill()
 
+    def _watch_progress(self) -> None:
+        if self._stall_timer is None:
+            interval_s = NIXL_STALL_S / NIXL_STALL_CHECKS
+            self._stall_timer = asyncio.get_running_loop().call_later(interval_s, self._check_progress)
+
+    def _check_progress(self) -> None:
+        """Give up on peers that send nothing. Their transfers end only when the reading process has been reaped."""
+        self._stall_timer = None
+        awaited = {transfer.arena.peer for transfer in self._transfers.values()}
+        if self.reading.killed == self.reading.pid:
+            awaited.clear()  # no peer is to blame while the process exits
+
+        for peer in list(self._peers.values()):
+            peer.quiet_checks = peer.quiet_checks + 1 if peer in awaited else 0
+            if peer.quiet_checks >= NIXL_STALL_CHECKS:
+                self.reading.kill()
+                self._lose(peer, f"the transfer stalled for {NIXL_STALL_S} s")
+
+        if awaited:
+            self._watch_progress()
+
     def _serve(self, ready: ChildReady) -> None:
         size = self.region.size_bytes
         offer = NixlOffer(OFFER_VERSION, ready.package, ready.agent, ready.metadata, ready.base, size)
@@ -272,12 +310,14 @@ class NixlBackend(OneSidedBackend):
 
     def _handle(self, message: FromChild) -> None:
         match message:
-            case PeerConnected(number) | PeerUnreachable(number):
+            case PeerConnected(number) | PeerProgressed(number) | PeerUnreachable(number):
                 peer = next((peer for peer in self._peers.values() if peer.number == number), None)
                 if peer is None:
                     return
                 if isinstance(message, PeerUnreachable):
                     self._lose(peer, message.reason)
+                elif isinstance(message, PeerProgressed):
+                    peer.quiet_checks = 0
                 else:
                     peer.known.set()
             case TransferEnded(number, complete):
@@ -319,6 +359,8 @@ class NixlPeer:
         """Why the peer is lost; None while it is usable."""
         self.known = asyncio.Event()
         """Set when the probe read from the peer has succeeded, or the peer is lost."""
+        self.quiet_checks = 0
+        """The number of consecutive checks at which it had transfers, and no bytes had arrived."""
         self.arenas = 0
         """The number of its open arenas. A peer without any is forgotten when the reading process exits."""
 

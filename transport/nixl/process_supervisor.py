@@ -15,6 +15,9 @@ transfer whose state is uncertain.
 The messages are length-prefixed msgpack. Both ends come from the same installation, so the protocol is unversioned. The
 child's messages are still validated, because its memory cannot be trusted. The supervisor knows nothing of peers and
 transfers.
+
+UCX looks for ports only when it starts. So no child starts while all RDMA ports are down, and a child is replaced when
+a port comes up that was down at its start.
 """
 
 from __future__ import annotations
@@ -38,8 +41,10 @@ from kvmesh.transport import syscalls
 from kvmesh.transport.access import is_loopback
 from kvmesh.transport.interface import Region
 from kvmesh.transport.limits import GIB, MIB, NIXL_START_S
-from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings, has_rdma
+from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, PORT_DOWN, NixlSettings, active_ports, has_rdma
+from kvmesh.transport.nixl.status import STARTING, RdmaStatus, explain_failure
 from kvmesh.transport.supervisor import supervised_task
+from kvmesh.transport.throttle import ThrottledLog
 
 NIXL_MESSAGE_BYTES_MAX: Final = 1 * MIB
 """The maximum size of a message between an agent and its NIXL process."""
@@ -51,6 +56,8 @@ NIXL_STEADY_S: Final = 10.0
 NIXL_RESTART_INTERVAL_MIN_S: Final = 0.05
 """The initial backoff before a child is restarted. It doubles each time a child exits within `NIXL_STEADY_S`."""
 NIXL_RESTART_INTERVAL_MAX_S: Final = 30.0
+NIXL_PORT_POLL_S: Final = 2.0
+"""The interval at which the states of the RDMA ports are read."""
 
 
 log = logging.getLogger(__name__)
@@ -104,6 +111,8 @@ class ChildReady(msgspec.Struct, frozen=True, tag=5, array_like=True):
     """The address of the arena in the child. Peers add chunk offsets to it to get remote addresses."""
     package: str
     """The version of NIXL in the child."""
+    nics: tuple[str, ...] = ()
+    """The RDMA NICs that the child has open."""
 
 
 class PeerConnected(msgspec.Struct, frozen=True, tag=6, array_like=True):
@@ -126,8 +135,20 @@ class TransferEnded(msgspec.Struct, frozen=True, tag=8, array_like=True):
     complete: bool
 
 
+class PeerProgressed(msgspec.Struct, frozen=True, tag=9, array_like=True):
+    """From the child: bytes have arrived from the peer since the last such message."""
+
+    peer: int
+
+
+class ChildFailed(msgspec.Struct, frozen=True, tag=10, array_like=True):
+    """From the child, instead of `ChildReady`: NIXL did not start, or did not register the arena. The child exits."""
+
+    error: str
+
+
 ToChild: TypeAlias = ConnectPeer | QueueRuns | StopTransfer | ForgetPeer
-FromChild: TypeAlias = ChildReady | PeerConnected | PeerUnreachable | TransferEnded
+FromChild: TypeAlias = ChildReady | ChildFailed | PeerConnected | PeerProgressed | PeerUnreachable | TransferEnded
 
 
 def installed() -> tuple[str, str] | None:
@@ -171,6 +192,13 @@ def environment(host: str, settings: NixlSettings = NIXL_DEFAULTS) -> dict[str, 
     return {**defaults, **os.environ, **{name: str(value) for name, value in chosen.items() if value}}
 
 
+def _allows_tcp(transports: str) -> bool:
+    """Whether this value of ``UCX_TLS`` includes TCP. A leading ``^`` negates the list."""
+    names = transports.removeprefix("^").split(",")
+    is_listed = "tcp" in names or "all" in names
+    return is_listed != transports.startswith("^")
+
+
 class ProcessSupervisor:
     """Keeps one NIXL child process running, and restarts it when it exits. Runs on the event loop.
 
@@ -202,6 +230,17 @@ class ProcessSupervisor:
         self._decoder = msgspec.msgpack.Decoder(FromChild)
         self._task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
+        self._warnings = ThrottledLog(log)
+
+        self._watches_ports = not is_loopback(host) and has_rdma()
+        self._needs_nic = self._watches_ports and not _allows_tcp(environment(host)["UCX_TLS"])
+        self._ports: set[str] = set()
+        """The ports that were active when the child started."""
+        self._has_active_port = True
+        self._port_watcher: asyncio.Task[None] | None = None
+
+        self._status = STARTING
+        """A failure stays here until a later child is ready."""
         self.killed = 0
         """The process id of the last child that was killed. It may take long to unpin a large arena and exit."""
         self.first = asyncio.Event()
@@ -212,10 +251,21 @@ class ProcessSupervisor:
         """The child's process id, for tests and logs."""
         return self._child.pid if self._child is not None else None
 
+    @property
+    def status(self) -> RdmaStatus:
+        """Whether the child can use RDMA, or why not."""
+        if self._status.state == "ready" and not self._has_active_port:
+            return RdmaStatus("port_down", PORT_DOWN)  # the child keeps its NICs, and needs no restart
+        return self._status
+
     def start(self) -> None:
         """Start the supervising task, unless it is running already."""
-        if self._task is None:
-            self._task = supervised_task(f"nixl-{self._role}", self._keep_running)
+        if self._task is not None:
+            return
+
+        self._task = supervised_task(f"nixl-{self._role}", self._keep_running)
+        if self._watches_ports:
+            self._port_watcher = supervised_task(f"nixl-{self._role}-ports", self._watch_ports)
 
     def send(self, message: ToChild) -> None:
         """Send a message to the child. The message is dropped if no child is ready."""
@@ -232,13 +282,14 @@ class ProcessSupervisor:
         """Kill the child and start no other. `on_death` has been called when this returns."""
         self._closing.set()
         self.kill()
-        if self._task is not None:
-            await asyncio.wait([self._task])
+        for task in (self._task, self._port_watcher):
+            if task is not None:
+                await asyncio.wait([task])
 
     async def _keep_running(self) -> None:
         loop = asyncio.get_running_loop()
         interval_s = NIXL_RESTART_INTERVAL_MIN_S
-        while not self._closing.is_set():
+        while await self._wait_for_port():
             began_s = loop.time()
             try:
                 await self._run_child()
@@ -247,10 +298,78 @@ class ProcessSupervisor:
 
             if loop.time() - began_s > NIXL_STEADY_S:
                 interval_s = NIXL_RESTART_INTERVAL_MIN_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(interval_s):
-                    await self._closing.wait()
+            await self._pause(interval_s)
             interval_s = min(2 * interval_s, NIXL_RESTART_INTERVAL_MAX_S)
+
+    async def _pause(self, duration_s: float) -> None:
+        """Sleep, but not beyond `close`."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(duration_s):
+                await self._closing.wait()
+
+    async def _active_ports(self) -> set[str]:
+        return await asyncio.to_thread(active_ports, self._settings)  # a driver may ask the NIC's firmware
+
+    async def _wait_for_port(self) -> bool:
+        """Wait until a child may start. Returns False after `close`."""
+        while self._watches_ports and not self._closing.is_set():
+            self._ports = await self._active_ports()
+            self._has_active_port = bool(self._ports)
+            if self._ports or not self._needs_nic:
+                break
+
+            self._report(RdmaStatus("port_down", PORT_DOWN))
+            self.first.set()
+            await self._pause(NIXL_PORT_POLL_S)
+
+        if self._status.state == "port_down":
+            self._status = STARTING
+        return not self._closing.is_set()
+
+    async def _watch_ports(self) -> None:
+        while not self._closing.is_set():
+            ports = await self._active_ports()
+            late_ports = sorted(ports - self._ports)
+            if late_ports and self.pid not in (None, self.killed):
+                log.info("restarting the NIXL process (%s) to use %s", self._role, ", ".join(late_ports))
+                self.kill()
+
+            self._has_active_port = bool(ports)
+            await self._pause(NIXL_PORT_POLL_S)
+
+    def _report(self, status: RdmaStatus) -> None:
+        """Set the status, and log it if it has changed."""
+        if status == self._status:
+            return
+
+        self._status = status
+        if status.state in ("ready", "tcp"):
+            log.info("the NIXL process (%s) uses %s", self._role, ", ".join(status.nics) or "TCP")
+        else:
+            log.warning("the NIXL process (%s) cannot use RDMA: %s; see kvmesh doctor", self._role, status.reason)
+
+    def _report_failure(self, error: str) -> None:
+        if self._needs_nic:
+            self._report(explain_failure(error, self._region.size_bytes, self._settings))
+        else:
+            self._report(RdmaStatus("failed", error))
+
+    def _report_ready(self, ready: ChildReady) -> None:
+        if ready.nics:
+            self._report(RdmaStatus("ready", nics=list(ready.nics)))
+        elif self._needs_nic:
+            self._report_failure("NIXL has opened no RDMA NIC")
+        else:
+            self._report(RdmaStatus("tcp", "NIXL runs over TCP"))
+
+    def _report_exit(self) -> None:
+        if self.killed == self.pid:
+            return  # whoever killed it has logged why
+
+        if self._writer is None:
+            self._report(RdmaStatus("failed", "NIXL crashed or was OOM-killed while it started"))
+        else:
+            self._warnings.warn(f"the NIXL process ({self._role}) has exited: restarting it")
 
     async def _run_child(self) -> None:
         """Run one child until it ends."""
@@ -261,7 +380,7 @@ class ProcessSupervisor:
                 self._child = self._spawn(theirs)
                 stack.pop_all()
         except OSError as error:
-            log.warning("the NIXL process (%s) failed to start: %s", self._role, error)
+            self._report(RdmaStatus("failed", f"NIXL's process did not start: {error}"))
             return
 
         reader, writer = await asyncio.open_unix_connection(sock=ours)
@@ -269,20 +388,24 @@ class ProcessSupervisor:
         try:
             async with asyncio.timeout(start_s):
                 ready = await self._message(reader)
+            if isinstance(ready, ChildFailed):
+                self._report_failure(ready.error)
+                return
+
             if isinstance(ready, ChildReady):
                 self._writer = writer
+                self._report_ready(ready)
                 self._on_start(ready)
                 self.first.set()
             while True:
                 self._on_message(await self._message(reader))
         except TimeoutError:
-            log.warning(
-                "the NIXL process (%s) did not register the cache memory in %.0f s: restarting it", self._role, start_s
-            )
+            self._report(RdmaStatus("failed", f"NIXL did not register the cache memory in {start_s:.0f} s"))
         except (asyncio.IncompleteReadError, ConnectionError, msgspec.DecodeError, UnicodeDecodeError):
-            if not self._closing.is_set():
-                log.info("the NIXL process (%s, %s) has exited", self._role, self.pid)
+            self._report_exit()
         finally:
+            if self._writer is not None:
+                self._status = STARTING
             self._writer = None
             writer.close()
             self.kill()

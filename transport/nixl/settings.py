@@ -5,6 +5,7 @@ Reads /sys and /dev at each call, and opens no device. Imports neither NIXL nor 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from dataclasses import dataclass
@@ -17,6 +18,9 @@ NIXL_INSTALL: Final = "pip install --no-deps 'nixl-cu12>=1.5.1,<1.6'"
 NIXL_PLUGINS: Final = ("ucx", "libfabric")
 SYS_CLASS = Path("/sys/class")
 VERBS_DEVICES = Path("/dev/infiniband")
+PORT_DOWN: Final = "no port is active"
+NVIDIA_NIC_VENDOR: Final = "0x15b3"
+"""Mellanox's PCI vendor id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,13 +53,48 @@ def rdma_cards() -> dict[str, str]:
     A container sees the host's NICs in /sys even if it lacks their device files. UCX requires a readable and writable
     character device (``uct_ib_device_is_accessible``).
     """
-    verbs = {_read(path): VERBS_DEVICES / path.parent.name for path in SYS_CLASS.glob("infiniband_verbs/*/ibdev")}
+    verbs = _verbs_devices()
     return {card.name: _fault(card, verbs.get(card.name)) for card in sorted(SYS_CLASS.glob("infiniband/*"))}
 
 
 def has_rdma() -> bool:
-    """Whether this process can use an RDMA card."""
-    return "" in rdma_cards().values()
+    """Whether this process can open an RDMA NIC. Its ports may still be down, as they are soon after a boot."""
+    return any(fault in ("", PORT_DOWN) for fault in rdma_cards().values())
+
+
+def active_ports(settings: NixlSettings) -> set[str]:
+    """The active ports of the usable NICs, such as ``mlx5_0:1``. If `settings` lists ports, only those count."""
+    cards = rdma_cards()
+    is_usable = {}
+    for card, fault in cards.items():
+        for state in SYS_CLASS.glob(f"infiniband/{card}/ports/*/state"):
+            is_usable[f"{card}:{state.parent.name}"] = not fault and _is_active(state)
+
+    listed = set((settings.devices or os.environ.get("UCX_NET_DEVICES", "")).split(","))
+    ports = min(listed, is_usable.keys())  # any other syntax is left to UCX
+    return {port for port in ports if is_usable[port]}
+
+
+def opened_cards() -> list[str]:
+    """The RDMA NICs that this process has open."""
+    files = set()
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):  # it was closed meanwhile
+            files.add(descriptor.readlink())
+    return sorted(card for card, device in _verbs_devices().items() if device in files)
+
+
+def is_nvidia(card: str) -> bool:
+    """Whether the NIC is NVIDIA's, the only vendor whose driver is in NIXL's wheel."""
+    return _read(SYS_CLASS / "infiniband" / card / "device/vendor") == NVIDIA_NIC_VENDOR
+
+
+def _verbs_devices() -> dict[str, Path]:
+    return {_read(path): VERBS_DEVICES / path.parent.name for path in SYS_CLASS.glob("infiniband_verbs/*/ibdev")}
+
+
+def _is_active(state: Path) -> bool:
+    return _read(state).endswith(": ACTIVE")
 
 
 def _fault(card: Path, device: Path | None) -> str:
@@ -63,8 +102,8 @@ def _fault(card: Path, device: Path | None) -> str:
         return "the kernel module ib_uverbs is not loaded"
     if not os.access(device, os.R_OK | os.W_OK) or not device.is_char_device():
         return f"{device} is missing or not accessible"
-    if not any(_read(state).endswith(": ACTIVE") for state in card.glob("ports/*/state")):
-        return "no port is active"
+    if not any(_is_active(state) for state in card.glob("ports/*/state")):
+        return PORT_DOWN
     return ""
 
 

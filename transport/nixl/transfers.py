@@ -5,7 +5,10 @@ NIXL cannot cancel a transfer, so transfers are split into small requests, with 
 peer. A new connection is probed by reading a few bytes into scratch memory. If a read fails, the peer is lost. If a
 transfer from it was in flight, it is unknown what may still be written, so the process exits with `UncertainError`.
 
-child.py passes the agent's messages to it, and calls `turn`.
+NIXL reports only whole requests. To tell a slow link from a dead one, a request's destination is marked before it
+starts, with one byte in every NIXL_MARK_STRIDE_BYTES. The arriving bytes overwrite the marks.
+
+child.py passes the agent's messages to it, and calls `turn` and `report_progress`.
 """
 
 from __future__ import annotations
@@ -13,14 +16,18 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
-from kvmesh.transport.limits import MIB, NIXL_PROBE_BYTES
+import numpy as np
+from numpy.typing import NDArray
+
+from kvmesh.transport.limits import KIB, MIB, NIXL_PROBE_BYTES
 from kvmesh.transport.nixl.process_supervisor import (
     ConnectPeer,
     ForgetPeer,
     FromChild,
     PeerConnected,
+    PeerProgressed,
     PeerUnreachable,
     QueueRuns,
     StopTransfer,
@@ -33,6 +40,9 @@ NIXL_TRANSFER_BYTES_MAX: Final = 4 * MIB
 NIXL_TRANSFER_RUNS_MAX: Final = 256
 NIXL_WINDOW_BYTES: Final = 16 * MIB
 """The most bytes in flight from one peer."""
+NIXL_MARK_STRIDE_BYTES: Final = 64 * KIB
+NIXL_MARK: Final = 0xA5
+"""Any value but a common one, such as 0. Where the data has the same value, progress shows at the next mark."""
 
 
 class NixlCalls(Protocol):
@@ -61,15 +71,27 @@ class _Transfer:
     under_way: int = 0
 
 
+class _Request(NamedTuple):
+    transfer: int
+    """The transfer's id, or -1 for the connection probe."""
+    size_bytes: int
+    marks: Sequence[NDArray[np.uint8]] = ()
+    """For each run, a view of its marked bytes."""
+
+
 @dataclass(slots=True)
 class _Peer:
     agent: str
     base: int
     transfers: deque[int] = field(default_factory=deque)
     """The ids of the transfers that still have runs to submit, in FIFO order."""
-    requests: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Maps each in-flight NIXL request to (transfer id, bytes). The id -1 stands for the connection probe."""
+    requests: dict[int, _Request] = field(default_factory=dict)
+    """The requests in flight, by NIXL's handle."""
     under_way_bytes: int = 0
+    has_completed: bool = False
+    """Whether a request has completed since the last `report_progress`."""
+    overwritten_marks: int = 0
+    """How many marks of the requests in flight were overwritten at the last `report_progress`."""
 
 
 class UncertainError(Exception):
@@ -81,9 +103,12 @@ class TransferScheduler:
 
     PROBE: Final = -1
 
-    def __init__(self, nixl: NixlCalls, arena: int, scratch: int, send: Callable[[FromChild], None]) -> None:
+    def __init__(
+        self, nixl: NixlCalls, arena: NDArray[np.uint8], scratch: int, send: Callable[[FromChild], None]
+    ) -> None:
         self._nixl = nixl
         self._arena = arena
+        self._base = arena.ctypes.data
         self._scratch = scratch
         self._send = send
         self._peers: dict[int, _Peer] = {}
@@ -113,9 +138,10 @@ class TransferScheduler:
         completed."""
         any_completed = False
         for number, peer in list(self._peers.items()):
-            for request, (transfer, length) in list(peer.requests.items()):
+            for request, (transfer, length, _) in list(peer.requests.items()):
                 if self._call(number, self._nixl.done, request):
                     any_completed = True
+                    peer.has_completed = True
                     del peer.requests[request]
                     peer.under_way_bytes -= length
                     if transfer == self.PROBE:
@@ -128,6 +154,17 @@ class TransferScheduler:
             else:
                 self._start(number)
         return any_completed
+
+    def report_progress(self) -> None:
+        """Tell the agent from which peers bytes have arrived since the last call."""
+        for number, peer in self._peers.items():
+            views = [view for request in peer.requests.values() for view in request.marks]
+            overwritten = int(np.count_nonzero(np.concatenate(views) != NIXL_MARK)) if views else 0
+            if peer.has_completed or overwritten > peer.overwritten_marks:
+                self._send(PeerProgressed(number))
+
+            peer.has_completed = False
+            peer.overwritten_marks = overwritten
 
     def _queue(self, message: QueueRuns) -> None:
         number = message.transfer
@@ -167,7 +204,7 @@ class TransferScheduler:
         remote = [(peer.base, probe_bytes)]
         request = self._call(message.peer, self._nixl.read, peer.agent, remote, [self._scratch])
         if request is not None:
-            peer.requests[request] = (self.PROBE, probe_bytes)
+            peer.requests[request] = _Request(self.PROBE, probe_bytes)
             peer.under_way_bytes = probe_bytes
 
     def _start(self, number: int) -> None:
@@ -183,15 +220,21 @@ class TransferScheduler:
 
             runs = _take(transfer.runs)
             remote = [(peer.base + remote_offset, length) for remote_offset, _, length in runs]
-            local = [self._arena + local_offset for _, local_offset, _ in runs]
+            local = [self._base + local_offset for _, local_offset, _ in runs]
+            marks = [self._mark(local_offset, length) for _, local_offset, length in runs]
             request = self._call(number, self._nixl.read, peer.agent, remote, local)
             if request is None:
                 return
 
             length = sum(length for _, _, length in runs)
-            peer.requests[request] = (peer.transfers[0], length)
+            peer.requests[request] = _Request(peer.transfers[0], length, marks)
             peer.under_way_bytes += length
             transfer.under_way += 1
+
+    def _mark(self, offset: int, length: int) -> NDArray[np.uint8]:
+        view = self._arena[offset : offset + length : NIXL_MARK_STRIDE_BYTES]
+        view.fill(NIXL_MARK)
+        return view
 
     def _end_if_done(self, number: int) -> None:
         transfer = self._transfers[number]

@@ -6,6 +6,7 @@ Start at `checks`. The modules:
     checks           runs the checks of this host, and checks a running agent
     software         Python, packages and the C extension
     host             memory, limits, file systems, GPUs and RDMA NICs
+    rdma             whether the running agent uses RDMA, or why not
     endpoints        the agent's socket directory and ports
     agent_settings   the key file, HTTP port, engines, disks and seeds in an agent's flags
     probe            --peer: connectivity to one peer

@@ -37,6 +37,7 @@ from kvmesh.cli.doctor.host import (
     check_memory,
     check_nixl,
 )
+from kvmesh.cli.doctor.rdma import check_rdma
 from kvmesh.cli.doctor.software import PACKAGES, check_compiled, check_package, check_python, version_of
 from kvmesh.discovery.limits import FEATURES, SETS_FEATURE
 from kvmesh.node.host import host_facts
@@ -107,14 +108,15 @@ def examine(
     else:
         findings.append(check_memory(facts.memory_available_bytes, arena_bytes, agent_runs=agent_runs))
 
-    return [
-        *findings,
+    findings += [
         check_dev_shm(shm_bytes),
         check_memlock(resource.getrlimit(resource.RLIMIT_MEMLOCK)[0], arena_bytes),
         check_descriptors(resource.getrlimit(resource.RLIMIT_NOFILE)[1]),
         check_gpus(facts, version_of("torch")),
-        check_nixl(nixl_missing_reason(), rdma_cards()),
     ]
+    if not any(finding.name == "nixl" for finding in findings):  # no agent runs, or one older than 0.5
+        findings.append(check_nixl(nixl_missing_reason(), rdma_cards()))
+    return findings
 
 
 def check_agent(path: Path, uid: int, connect: Callable[[Path], AgentConnection]) -> tuple[Finding, Addresses | None]:
@@ -156,7 +158,7 @@ def check_agent(path: Path, uid: int, connect: Callable[[Path], AgentConnection]
 
 
 def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> list[Finding]:
-    """Check a running agent: its join, clients, cluster index, quotas, engines, disks and GPU copies."""
+    """Check a running agent: its join, clients, cluster index, quotas, engines, disks, GPU copies and RDMA."""
     try:
         mesh = connect(path)
         try:
@@ -180,7 +182,13 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
         *notes,
         *map(_check_fallback, fallbacks),
         *_check_registered(stats.get("gpu", {}).get("registered", []), fallbacks),
+        *_rdma(stats),
     ]
+
+
+def _rdma(stats: dict[str, Any]) -> Iterator[Finding]:
+    if "rdma" in stats:
+        yield check_rdma(stats["rdma"], rdma_cards())
 
 
 def _other_quotas(members: Sequence[dict[str, Any]]) -> Iterator[Finding]:

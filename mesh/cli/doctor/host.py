@@ -147,7 +147,9 @@ def check_nixl(missing: str | None, cards: dict[str, str]) -> Finding:
         return Finding("nixl", "warning", f"no usable RDMA NIC, so transfers use TCP{faults}", advice)
     if missing:
         return Finding("nixl", "warning", f"this host has RDMA, but {missing}", f"install it: {NIXL_INSTALL}")
-    return Finding("nixl", "ok", f"installed, and this host has RDMA: {', '.join(usable)}{faults}")
+
+    what = f"installed, and this host has RDMA: {', '.join(usable)}{faults}"
+    return Finding("nixl", "note", what, "to see whether it works, run kvmesh doctor beside an agent of 0.5 or newer")
 
 
 def _gib(count: int) -> str:

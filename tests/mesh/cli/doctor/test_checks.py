@@ -289,7 +289,7 @@ def test_doctor_checks_gpus_and_driver(driver: str, gpus: int, torch: str | None
         ("no package", {}, "note", "not installed, and not needed"),
         (None, {}, "note", "installed, and not needed"),
         ("no package", {"mlx5_0": ""}, "warning", "this host has RDMA, but no package"),
-        (None, {"mlx5_0": "", "mlx5_1": "no port is active"}, "ok", "has RDMA: mlx5_0; mlx5_1: no port is active"),
+        (None, {"mlx5_0": "", "mlx5_1": "no port is active"}, "note", "has RDMA: mlx5_0; mlx5_1: no port is active"),
         (None, {"mlx5_0": "no port is active"}, "warning", "transfers use TCP; mlx5_0: no port is active"),
     ],
 )
