@@ -60,7 +60,7 @@ async def _preallocate(arena: Arena) -> None:
             prefault.__name__,
             *arguments,
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             pass_fds=[arena.fileno()],
             start_new_session=True,  # Ctrl-C reaches only the agent, which then kills the child
@@ -69,20 +69,31 @@ async def _preallocate(arena: Arena) -> None:
         log.warning(warning, error.strerror)
         return
 
+    assert child.stdout is not None
+    was_short = False
     try:
+        async for line in child.stdout:
+            if line == prefault.SHORT:
+                was_short = True
+                _warn_of_shortage(arena)
         code = await child.wait()
     except asyncio.CancelledError:
         with contextlib.suppress(ProcessLookupError):
             child.kill()
-        await child.wait()
+        await child.communicate()
         raise
 
-    if code == prefault.SHORT:
-        log.warning(
-            "--memory %.1fGiB is more than this host or cgroup can spare: %.1f GiB are available; use a smaller "
-            "--memory or raise the memory limit, or engines may be OOM-killed when the cache fills up",
-            arena.size_bytes / GIB,
-            memory_now().available_bytes / GIB,
-        )
-    elif code:
+    if code:
         log.warning(warning, f"the preallocation process exited with code {code}")
+    elif was_short:
+        log.info("memory has become available, and the whole host memory cache is allocated")
+
+
+def _warn_of_shortage(arena: Arena) -> None:
+    log.warning(
+        "--memory %.1fGiB is more than this host or cgroup can spare: %.1f GiB are available, and the agent keeps "
+        "trying; if this lasts, use a smaller --memory or raise the memory limit, or engines may be OOM-killed when "
+        "the cache fills up",
+        arena.size_bytes / GIB,
+        memory_now().available_bytes / GIB,
+    )

@@ -5,15 +5,21 @@ it first. That would be an engine, whose container may be killed for it. So the 
 soon after its start. Existing content stays, and engines put and get meanwhile.
 
 This is a process, not a thread: a thread of idle priority could be descheduled for long while it holds a lock that the
-event loop needs, such as the GIL. It exits with the agent, when all is allocated, or when memory runs short (`SHORT`).
+event loop needs, such as the GIL. It exits with the agent, or when all is allocated.
+
+If memory runs short, it prints one line for the agent, and keeps trying. After a restart the shortage passes: engines
+hold the previous agent's arena until they have unregistered it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import mmap
 import os
 import sys
+import time
+from collections.abc import Callable
 from typing import Final
 
 from kvmesh.node.memory import Memory, memory_now
@@ -26,31 +32,43 @@ PREFAULT_SPARED_SHARE: Final = 32
 """This fraction (1/n) of memory is left to other processes, to keep the OOM killer away."""
 CGROUP_SPARED_BYTES_MAX: Final = 1024 * MIB
 """The most headroom left within a cgroup's limit, since the host's other processes do not count against that limit."""
-SHORT: Final = 3
-"""The exit code if the memory ran short."""
+PREFAULT_RETRY_S: Final = 1.0
+SHORT: Final = b"memory is short\n"
+"""The line that tells the agent of a shortage."""
 
 
-def prefault(arena: int, size_bytes: int, agent: int) -> bool:
-    """Allocate the arena, as long as the process `agent` is this one's parent. False if the memory ran short."""
-    for offset in range(0, size_bytes, PREFAULT_STEP_BYTES):
-        if os.getppid() != agent:
-            break
-        if _spare_bytes(memory_now()) < PREFAULT_STEP_BYTES:
-            return False
+def prefault(arena: int, size_bytes: int, agent: int, on_short: Callable[[], bool] = lambda: False) -> bool:
+    """Allocate the arena, as long as the process `agent` is this one's parent.
 
+    `on_short`: called whenever memory is short, and returns whether to try again. If not, the result is False.
+    """
+    offset = 0
+    while offset < size_bytes and os.getppid() == agent:
         step_bytes = min(PREFAULT_STEP_BYTES, size_bytes - offset)
-        try:
-            os.posix_fallocate(arena, offset, step_bytes)
-        except OSError:
+        if _allocate(arena, offset, step_bytes):
+            offset += step_bytes
+        elif not on_short():
             return False
+    return True
 
-        # The kernel zeroes a page at its first use. After that it can map many with one fault (`Arena.map_pages`), and
-        # engines see the page as allocated (`Arena.allocated_bytes`).
-        with contextlib.suppress(OSError), mmap.mmap(arena, step_bytes, offset=offset) as step:
-            try:
-                step.madvise(MADV_POPULATE_READ)
-            except OSError:  # before Linux 5.14
-                step[:: mmap.PAGESIZE]
+
+def _allocate(arena: int, offset: int, size_bytes: int) -> bool:
+    """Allocate one step. False if memory is short."""
+    if _spare_bytes(memory_now()) < PREFAULT_STEP_BYTES:
+        return False
+
+    try:
+        os.posix_fallocate(arena, offset, size_bytes)
+    except OSError:
+        return False
+
+    # The kernel zeroes a page at its first use. After that it can map many with one fault (`Arena.map_pages`), and
+    # engines see the page as allocated (`Arena.allocated_bytes`).
+    with contextlib.suppress(OSError), mmap.mmap(arena, size_bytes, offset=offset) as step:
+        try:
+            step.madvise(MADV_POPULATE_READ)
+        except OSError:  # before Linux 5.14
+            step[:: mmap.PAGESIZE]
     return True
 
 
@@ -63,7 +81,17 @@ def _spare_bytes(memory: Memory) -> int:
     return min(spare, host.available_bytes - host.total_bytes // PREFAULT_SPARED_SHARE)
 
 
+@functools.cache
+def _report_shortage_once() -> None:
+    os.write(sys.stdout.fileno(), SHORT)
+
+
+def _wait_for_memory() -> bool:
+    _report_shortage_once()
+    time.sleep(PREFAULT_RETRY_S)
+    return True
+
+
 if __name__ == "__main__":
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-    if not prefault(int(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])):
-        sys.exit(SHORT)
+    prefault(int(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), _wait_for_memory)

@@ -1,16 +1,24 @@
 """Prefaulting: the agent allocates the arena's pages up front without changing their contents."""
 
+import asyncio
+import logging
 import os
 import resource
 
 import pytest
 
 import kvmesh
-from kvmesh.node import prefault
+from kvmesh.node import agent_process, prefault
 from kvmesh.node.memory import Memory
 from kvmesh.store.arena import Arena
+from tests.support.waiting import wait_until
 
 MIB = 1 << 20
+FULL_HOST = """
+import os, psutil
+real = psutil.virtual_memory
+psutil.virtual_memory = lambda: real()._replace(available=1 << 20) if os.path.exists({flag!r}) else real()
+"""
 
 
 @pytest.fixture
@@ -74,3 +82,41 @@ def test_put_into_a_prefaulted_arena_causes_few_page_faults(agents):
         mesh.put(space, {space.chain([token] * 256)[0]: lambda view: view.numpy().fill(1)})
         faults.append(resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before)
     assert faults[1] < space.chunk_bytes // 4096 // 4
+
+
+def test_prefault_that_waits_for_memory_stops_when_agent_is_gone(arena: Arena, monkeypatch):
+    monkeypatch.setattr(prefault, "memory_now", lambda: Memory(64 * MIB, 0))
+
+    def lose_agent():
+        monkeypatch.setattr(os, "getppid", lambda: -1)
+        return True
+
+    assert prefault.prefault(arena.fileno(), arena.size_bytes, os.getppid(), lose_agent)
+    assert taken_bytes(arena) == 0
+
+
+@pytest.mark.slow  # starts a process, which retries after a second
+@pytest.mark.parametrize("is_freed", [True, False], ids=["memory is freed", "the agent stops"])
+def test_agent_warns_once_of_a_shortage_and_allocates_after_it(arena, tmp_path, monkeypatch, caplog, is_freed):
+    flag = tmp_path / "full"
+    flag.touch()
+    (tmp_path / "sitecustomize.py").write_text(FULL_HOST.format(flag=str(flag)))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    caplog.set_level(logging.INFO, agent_process.__name__)
+
+    async def preallocate():
+        task = asyncio.create_task(agent_process._preallocate(arena))
+        await asyncio.to_thread(wait_until, lambda: "can spare" in caplog.text, 60, "the agent warns")
+        assert taken_bytes(arena) == 0
+
+        if is_freed:
+            flag.unlink()
+        else:
+            task.cancel()
+        await asyncio.wait([task])
+
+    asyncio.run(preallocate())
+
+    assert taken_bytes(arena) == (arena.size_bytes if is_freed else 0)
+    assert caplog.text.count("can spare") == 1
+    assert ("the whole host memory cache is allocated" in caplog.text) == is_freed
