@@ -71,7 +71,7 @@ def active_ports(settings: NixlSettings) -> set[str]:
             is_usable[f"{card}:{state.parent.name}"] = not fault and _is_active(state)
 
     listed = set((settings.devices or os.environ.get("UCX_NET_DEVICES", "")).split(","))
-    ports = min(listed, is_usable.keys())  # any other syntax is left to UCX
+    ports = listed if listed.issubset(is_usable) else set(is_usable)  # any other syntax is left to UCX
     return {port for port in ports if is_usable[port]}
 
 
