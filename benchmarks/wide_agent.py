@@ -3,6 +3,8 @@
 LANES is their number. With COPY_NS, the bytes of chunks are not moved: both ends sleep for so many nanoseconds a byte,
 as if further cores did that, and hold Python's lock for COLD_NS more, since real copies empty the processor's caches.
 What lands is then no chunk, so its checksum counts as right. Everything else is the product's own code.
+
+FRAME_BYTES fixes the frame size, which a holder otherwise chooses by the link's bandwidth.
 """
 
 from __future__ import annotations
@@ -14,11 +16,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from kvmesh.cli import main
-from kvmesh.transport.zmq import assembly, sender, transport, zmtp
+from kvmesh.transport.zmq import assembly, read_scheduler, sender, transport, zmtp
 
 LANES = int(os.environ["LANES"])
 COPY_NS = float(os.environ.get("COPY_NS", "0"))
 COLD_NS = float(os.environ.get("COLD_NS", "0"))
+FRAME_BYTES = int(os.environ.get("FRAME_BYTES", "0"))
 
 
 class Right(int):
@@ -69,10 +72,17 @@ def take(_connection: zmtp.ZmtpConnection, _most: int) -> memoryview:
     return memoryview(b"")
 
 
+def fixed_frame_bytes(_scheduler: object, _connection: bytes, window_bytes: int) -> int:
+    """Replaces `ReadScheduler._fast_frame_bytes`."""
+    return min(FRAME_BYTES, window_bytes // read_scheduler.FRAMES_PER_WINDOW_ALONE)
+
+
+if FRAME_BYTES:
+    setattr(read_scheduler.ReadScheduler, "_fast_frame_bytes", fixed_frame_bytes)  # noqa: B010
 setattr(transport, "lane_count", lambda: LANES)  # noqa: B010 - it is imported there
 if COPY_NS:
     setattr(assembly, "hashed_buffer", SleptBuffer)  # noqa: B010 - it is final
-    setattr(sender, "COMPILED", send)  # noqa: B010
+    setattr(sender, "SEND", send)  # noqa: B010
     setattr(zmtp.ZmtpConnection, "take", take)  # noqa: B010
     # A short last piece of a chunk would be copied behind its header and sent. The reader would take it for a frame.
     setattr(zmtp, "JOINED_BYTES_MAX", 0)  # noqa: B010

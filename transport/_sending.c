@@ -1,5 +1,5 @@
-/* Sends buffers without the interpreter's lock, and waits for room there as well. transport/zmq/sender.py does the same in
-   Python where this file was not compiled. */
+/* Sends and receives without the GIL, and waits for the socket there as well: see transport/zmq/socket_calls.py. Where
+   this file was not compiled, the callers wait in Python. */
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -8,8 +8,10 @@
 #include <poll.h>
 #include <sys/socket.h>
 #include <sys/uio.h>
+#include <time.h>
 
 #define PIECES 64 /* buffers of one system call */
+#define WAKE_BYTES (512 << 10) /* a receiver sleeps until this much has arrived */
 
 /* Take `sent` bytes from the front of all[at…]. Returns the new front. */
 static Py_ssize_t advance(struct iovec *all, Py_ssize_t at, Py_ssize_t count, size_t sent)
@@ -95,7 +97,75 @@ static PyObject *sending_send(PyObject *Py_UNUSED(module), PyObject *args)
     return PyLong_FromSsize_t(sent);
 }
 
-static PyMethodDef methods[] = {{"send", sending_send, METH_VARARGS, NULL}, {NULL}};
+static int64_t now_ms(void)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * 1000LL + now.tv_nsec / 1000000;
+}
+
+static void set_low_water(int fd, int *current, int wanted)
+{
+    if (*current != wanted)
+        setsockopt(fd, SOL_SOCKET, SO_RCVLOWAT, &wanted, sizeof wanted);
+    *current = wanted;
+}
+
+/* The bytes received. `error` is that of the last recv, and 0 at the end of the stream. */
+static Py_ssize_t receive_awaited(int fd, Py_buffer *into, Py_ssize_t awaited, int wake_fd, int wait_ms, int *error)
+{
+    Py_ssize_t filled = 0;
+    int low_water = 1;
+    int64_t until_ms = now_ms() + wait_ms;
+
+    while (filled < awaited && filled < into->len) {
+        ssize_t count = recv(fd, (char *)into->buf + filled, (size_t)(into->len - filled), MSG_DONTWAIT);
+        *error = count < 0 ? errno : 0;
+        if (count > 0)
+            filled += count;
+        if (count > 0 || *error == EINTR)
+            continue;
+
+        int64_t left_ms = until_ms - now_ms();
+        if (*error != EAGAIN || left_ms <= 0)
+            break;
+
+        set_low_water(fd, &low_water, awaited - filled < WAKE_BYTES ? (int)(awaited - filled) : WAKE_BYTES);
+        struct pollfd both[2] = {{fd, POLLIN, 0}, {wake_fd, POLLIN, 0}};
+        if (poll(both, 2, (int)left_ms) <= 0 || both[1].revents)
+            until_ms = 0; /* take what is there, and return */
+    }
+
+    set_low_water(fd, &low_water, 1);
+    return filled;
+}
+
+/* receive(fd, buffer, awaited_bytes, wake_fd, wait_ms) → bytes */
+static PyObject *sending_receive(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Py_buffer into;
+    Py_ssize_t awaited, filled;
+    int fd, wake_fd, wait_ms, error = 0;
+    if (!PyArg_ParseTuple(args, "iw*nii", &fd, &into, &awaited, &wake_fd, &wait_ms))
+        return NULL;
+
+    Py_BEGIN_ALLOW_THREADS;
+    filled = receive_awaited(fd, &into, awaited, wake_fd, wait_ms, &error);
+    Py_END_ALLOW_THREADS;
+    PyBuffer_Release(&into);
+
+    if (error && !filled) { /* otherwise the next call reports it */
+        errno = error;
+        return PyErr_SetFromErrno(PyExc_OSError);
+    }
+    return PyLong_FromSsize_t(filled);
+}
+
+static PyMethodDef methods[] = {
+    {"send", sending_send, METH_VARARGS, NULL},
+    {"receive", sending_receive, METH_VARARGS, NULL},
+    {NULL},
+};
 static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, .m_name = "_sending", .m_size = -1, .m_methods = methods};
 
 PyMODINIT_FUNC PyInit__sending(void)

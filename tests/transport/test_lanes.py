@@ -173,3 +173,19 @@ def test_frame_size_scales_with_the_combined_throughput_of_a_nodes_lanes(lanes: 
         assert read.packer.frame_bytes > 0.9 * frame_mib * MIB, "a small grant does not make the window smaller"
 
     run(test)
+
+
+@pytest.mark.parametrize(("left_s", "runs"), [(3600, [[3], [0, 1, 2]]), (0, [[3], [2], [0], [1]])])
+def test_reports_of_lanes_are_merged_into_runs_unless_the_deadline_is_near(monkeypatch, left_s, runs) -> None:
+    monkeypatch.setattr(module, "report_interval_s", lambda _: 60)
+
+    async def main() -> list[list[Landing]]:
+        reported: list[list[Landing]] = []
+        ends_s = asyncio.get_running_loop().time() + left_s
+        reports = module._Reports(zmq_reads.BulkRead("", [], ends_s, reported.append, list))
+        for index in (3, 2, 0, 1):
+            reports.add([Landing(index, Outcome.LANDED, 0)])
+        reports.flush()
+        return reported
+
+    assert [[landing.index for landing in landings] for landings in asyncio.run(main())] == runs

@@ -8,6 +8,7 @@ import os
 import socket
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import closing
 
 import pytest
 import zmq
@@ -192,6 +193,27 @@ def test_record_key_rotates_at_the_record_limit(wire: Wire, monkeypatch: pytest.
     encrypted = [wire.send(b"same") for _ in range(10)]
     assert len(set(encrypted)) == 10, "a nonce was used twice with one key"
     assert wire.hear(b"".join(encrypted)) == b"same" * 10
+
+
+@pytest.mark.parametrize(("record_bytes", "keys"), [(ciphers.RECORD_BYTES_MAX, 4), (ciphers.OLD_RECORD_BYTES_MAX, 1)])
+def test_record_key_rotates_by_bytes_unless_the_peer_is_of_an_older_release(monkeypatch, record_bytes, keys) -> None:
+    monkeypatch.setattr(ciphers, "BYTES_PER_KEY", 1000)
+    wire = Wire(lambda as_server: AesGcmRecordCipher(b"s" * 32, as_server=as_server, record_bytes=record_bytes))
+
+    secrets = set()
+    with closing(wire):
+        for size in (600, 400, 1, 900, 100, 1000):
+            assert wire.hear(wire.send(pattern(size, size))) == pattern(size, size)
+            secrets.add(wire.holder._out._secret)
+    assert len(secrets) == keys
+
+
+def test_bytes_of_a_modified_record_are_never_returned(wire: Wire) -> None:
+    wire.ours.send(wire.send(bytes(5000))[:-16] + bytes(16))
+
+    with pytest.raises(ZmtpError, match="authentication"):
+        wire.reader.receive(wire.theirs, memoryview(bytearray(10)))
+    assert not wire.reader.has_buffered
 
 
 def test_modified_replayed_dropped_or_reordered_record_is_refused() -> None:

@@ -456,3 +456,14 @@ def test_internal_error_in_one_read_does_not_affect_other_reads(caplog: pytest.L
 
     run(test, Broken())
     assert "a read could not be served" in caplog.text
+
+
+@pytest.mark.parametrize(("size_kib", "frames_kib"), [(1152, [1152]), (2304, [1152, 1152]), (1536, [1024, 512])])
+def test_frames_grow_a_little_to_avoid_a_short_last_one(size_kib, frames_kib) -> None:
+    async def test(scheduler, wire, source, _counters) -> None:
+        source.fill(2, size_kib * 1024)
+        read(scheduler, b"r", 1, range(2), size_kib * 1024, 16 * MIB)
+        await settled(20)
+        assert [item.bytes // 1024 for _, message in wire.sent for item in message.items] == 2 * frames_kib
+
+    run(test)

@@ -7,16 +7,16 @@ used only for calls. `AesGcmRecordCipher` is for chunk data: the whole stream is
 
 The length is authenticated. The nonce is the number of the record, which is not sent. So a record that is dropped,
 replayed or reordered cannot be decrypted, and the connection ends. Each direction has its own key, and a new one after
-`RECORDS_PER_KEY` records. A record is encrypted from the arena, and decrypted into its buffer, without an intermediate
-copy. Both release the GIL.
+`BYTES_PER_KEY` or `RECORDS_PER_KEY`. A record is encrypted from the arena, and decrypted into its buffer, without an
+intermediate copy. Both release the GIL. The caller learns of a record's bytes only once its tag is verified.
 
 One thread at a time may use each direction of a cipher.
 """
 
 from __future__ import annotations
 
+import math
 import socket
-import struct
 from collections import deque
 from typing import Final
 
@@ -27,20 +27,19 @@ from nacl import bindings as nacl
 from nacl.exceptions import CryptoError
 
 from kvmesh.transport.access import expand
-from kvmesh.transport.limits import KIB, MIB
+from kvmesh.transport.limits import GIB, KIB, MIB
+from kvmesh.transport.zmq.record_buffer import LENGTH, OVERHEAD_BYTES, RECORD_BYTES_MAX, TAG_BYTES, RecordBuffer
 from kvmesh.transport.zmq.zmtp import COMMAND, LONG, MORE, Buffer, FrameCipher, RecordCipher, ZmtpError, frame_header
 
 RECORD_BYTES: Final = 128 * KIB
 """The largest plaintext of a record for a peer that does not advertise a limit."""
-RECORD_BYTES_MAX: Final = 512 * KIB
-"""The largest plaintext of a record that this node accepts, and advertises in the handshake."""
+OLD_RECORD_BYTES_MAX: Final = 512 * KIB
+"""Releases up to 0.4.0 advertise at most this size. They rotate keys only by records, so after at most 8 TiB."""
 RECORDS_PER_KEY: Final = 1 << 24
-"""One key encrypts at most 2 TiB. AES-GCM allows more, so no connection comes near its limit."""
-ENCRYPTED_AT_ONCE_BYTES: Final = 1 * MIB
-"""How many bytes are encrypted before each send: few enough that they are still in the CPU cache when sent."""
-RECEIVED_AT_ONCE_BYTES: Final = 2 * RECORD_BYTES_MAX
-LENGTH: Final = struct.Struct(">I")
-TAG_BYTES: Final = 16
+BYTES_PER_KEY: Final = 256 * GIB
+"""Less than TLS 1.3 allows for one AES-GCM key: 2^24.5 records of 16 KiB (RFC 8446, section 5.5)."""
+ENCRYPTED_AT_ONCE_BYTES: Final = 2 * MIB
+"""Records are encrypted until they have this many bytes, and then sent together."""
 MESSAGE: Final = b"\x07MESSAGE"
 BOX_FLAGS: Final = {b"\0": 0, b"\1": MORE, b"\2": COMMAND}
 """ZMTP's flags for the first byte of a decrypted frame."""
@@ -54,72 +53,54 @@ class AesGcmRecordCipher(RecordCipher):
         `record_bytes`: the largest plaintext of a record that the peer accepts."""
         self._record_bytes = min(record_bytes, RECORD_BYTES_MAX)
         to_reader, to_holder = (expand(shared, f"kvmesh records 1 {way}") for way in ("to reader", "to holder"))
-        self._out = _Keys(to_reader if as_server else to_holder)
-        self._in = _Keys(to_holder if as_server else to_reader)
+        bytes_per_key = BYTES_PER_KEY if record_bytes > OLD_RECORD_BYTES_MAX else math.inf
+        self._out = _Keys(to_reader if as_server else to_holder, bytes_per_key)
+        self._in = _Keys(to_holder if as_server else to_reader, bytes_per_key)
 
-        self._raw = memoryview(bytearray(RECEIVED_AT_ONCE_BYTES))
-        self._low = self._high = 0
+        self._received = RecordBuffer()
         self._plain = memoryview(b"")
         """Decrypted bytes that the caller has not taken yet."""
 
     # --- receiving ---------------------------------------------------------------------------------------------------
     @property
     def has_buffered(self) -> bool:
-        return bool(self._plain) or self._size() > 0
+        return bool(self._plain) or self._received.has_record
 
     def feed(self, data: memoryview) -> None:
-        self._raw[: len(data)] = data
-        self._high = len(data)
+        self._received.feed(data)
 
-    def receive(self, connection: socket.socket, into: memoryview) -> int:
+    def shrink(self) -> None:
+        self._received.shrink()
+
+    def receive(
+        self, connection: socket.socket, into: memoryview, coming_bytes: int = 0, wake_fd: int = -1, wait_ms: int = 0
+    ) -> int:
         if not self._plain:
-            while not (size_bytes := self._size()):
-                if not self._receive_raw(connection):
+            while (record := self._received.take()) is None:
+                if not self._received.receive(connection, coming_bytes, wake_fd, wait_ms):
                     return 0
+                wait_ms = 0
 
-            direct = into[:size_bytes] if size_bytes <= len(into) else memoryview(bytearray(size_bytes))
-            at = self._low + LENGTH.size
-            length = self._raw[self._low : at]
-            self._low = at + size_bytes + TAG_BYTES
-
-            cipher, nonce = self._in.next()
-            try:
-                cipher.decrypt_into(nonce, self._raw[at : self._low], length, direct)
-            except InvalidTag:
-                raise ZmtpError("a record failed authentication: modified, dropped or replayed") from None
-
+            size_bytes = len(record) - OVERHEAD_BYTES
             if size_bytes <= len(into):
+                self._decrypt(record, into[:size_bytes])
                 return size_bytes
-            self._plain = direct
+
+            plain = np.empty(size_bytes, np.uint8).data
+            self._decrypt(record, plain)
+            self._plain = plain
 
         count = min(len(into), len(self._plain))
         into[:count] = self._plain[:count]
-        self._plain = self._plain[count:]
+        self._plain = self._plain[count:] or memoryview(b"")  # an empty slice would keep the buffer
         return count
 
-    def _size(self) -> int:
-        """The size of the next record's plaintext if the whole record has been received, otherwise 0."""
-        buffered_bytes = self._high - self._low - LENGTH.size
-        if buffered_bytes < 0:
-            return 0
-
-        record_bytes: int = LENGTH.unpack_from(self._raw, self._low)[0]
-        if not TAG_BYTES < record_bytes <= RECORD_BYTES_MAX + TAG_BYTES:
-            raise ZmtpError(f"an encrypted record has the invalid length {record_bytes}")
-        return record_bytes - TAG_BYTES if buffered_bytes >= record_bytes else 0
-
-    def _receive_raw(self, connection: socket.socket) -> int:
-        if self._low == self._high:
-            self._low = self._high = 0
-        elif self._low:
-            rest = self._high - self._low
-            self._raw[:rest] = self._raw[self._low : self._high]
-            self._low = 0
-            self._high = rest
-
-        count = connection.recv_into(self._raw[self._high :])
-        self._high += count
-        return count
+    def _decrypt(self, record: memoryview, into: memoryview) -> None:
+        cipher, nonce = self._in.next(len(into))
+        try:
+            cipher.decrypt_into(nonce, record[LENGTH.size :], record[: LENGTH.size], into)
+        except InvalidTag:
+            raise ZmtpError("a record failed authentication: modified, dropped or replayed") from None
 
     # --- sending -----------------------------------------------------------------------------------------------------
     def encrypt(self, sending: deque[Buffer]) -> memoryview:
@@ -140,30 +121,35 @@ class AesGcmRecordCipher(RecordCipher):
             body_at = at + LENGTH.size
             end = body_at + len(piece) + TAG_BYTES
             LENGTH.pack_into(encrypted, at, end - body_at)
-            cipher, nonce = self._out.next()
+            cipher, nonce = self._out.next(len(piece))
             cipher.encrypt_into(nonce, piece, encrypted[at:body_at], encrypted[body_at:end])
             at = end
         return encrypted
 
 
 class _Keys:
-    """The current key and the record counter for one direction of a connection. Rekeys every `RECORDS_PER_KEY`."""
+    """The current key and its usage, for one direction of a connection."""
 
-    __slots__ = ("_cipher", "_count", "_secret")
+    __slots__ = ("_bytes_per_key", "_cipher", "_count", "_secret", "_used_bytes")
 
-    def __init__(self, secret: bytes) -> None:
-        self._secret = secret
-        self._cipher = AESGCM(secret)
-        self._count = 0
+    def __init__(self, secret: bytes, bytes_per_key: float) -> None:
+        self._bytes_per_key = bytes_per_key
+        self._use(secret)
 
-    def next(self) -> tuple[AESGCM, bytes]:
-        """The key and the nonce of the next record."""
-        if self._count == RECORDS_PER_KEY:
-            self._secret = expand(self._secret, "kvmesh records 1 next")
-            self._cipher = AESGCM(self._secret)
-            self._count = 0
+    def next(self, size_bytes: int) -> tuple[AESGCM, bytes]:
+        """The key and the nonce of the next record, whose plaintext has `size_bytes`."""
+        if self._count == RECORDS_PER_KEY or self._used_bytes + size_bytes > self._bytes_per_key:
+            self._use(expand(self._secret, "kvmesh records 1 next"))
+
         self._count += 1
+        self._used_bytes += size_bytes
         return self._cipher, self._count.to_bytes(12, "big")
+
+    def _use(self, secret: bytes) -> None:
+        self._secret: bytes = secret
+        self._cipher: AESGCM = AESGCM(secret)
+        self._count: int = 0
+        self._used_bytes: int = 0
 
 
 class CurveFrameCipher(FrameCipher):

@@ -86,13 +86,16 @@ class PeerConnection(Generic[R]):
         assert self.socket is not None
         return self.socket.fileno()
 
-    def receive(self, into: memoryview) -> int:
+    def receive(self, into: memoryview, wait_ms: int = 0) -> int:
         """Receive the available bytes, and return their number, which may be 0. Raises `OSError` if the connection has
-        closed."""
+        closed. Only an encrypted connection waits up to `wait_ms`."""
         assert self.socket is not None
         cipher = self.zmtp.record_cipher
         try:
-            count = self.socket.recv_into(into) if cipher is None else cipher.receive(self.socket, into)
+            if cipher is None:
+                count = self.socket.recv_into(into)
+            else:
+                count = cipher.receive(self.socket, into, 0, self.wake_fd, wait_ms)
         except BlockingIOError:
             return 0
         if not count:
@@ -104,15 +107,17 @@ class PeerConnection(Generic[R]):
         `wait_ms`. Raises `BlockingIOError` if there are none, and another `OSError` if the connection has ended."""
         assert self.socket is not None
         cipher = self.zmtp.record_cipher
+        wait_ms = self.wait_ms
+        self.wait_ms = 0
         if cipher is None:
-            wait_ms = self.wait_ms
-            self.wait_ms = 0
-            return buffer.receive(self.fileno(), len(into), self.wake_fd, wait_ms)
+            count = buffer.receive(self.fileno(), len(into), self.wake_fd, wait_ms)
+        else:
+            count = cipher.receive(self.socket, into, self.zmtp.left, self.wake_fd, wait_ms)
+            if not count:
+                raise ConnectionError("closed by the peer")
+            buffer.written(count)
 
-        count = cipher.receive(self.socket, into)
-        if not count:
-            raise ConnectionError("closed by the peer")
-        buffer.written(count)
+        self.zmtp.passed(count)
         return count
 
     @property
@@ -318,6 +323,9 @@ class ConnectionPool(Generic[R]):
     def _tick(self, connection: PeerConnection[R], now: float) -> bool:
         if not connection.connected:
             return now - connection.opened_s < CONNECT_TIMEOUT_S
+
+        if not connection.reads and connection.zmtp.record_cipher is not None:
+            connection.zmtp.record_cipher.shrink()
 
         try:
             connection.zmtp.tick(now)

@@ -6,14 +6,17 @@ together, because the holder verifies the chunk once for all of them. Runs on th
 
 from __future__ import annotations
 
+import asyncio
 import os
+import time
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Final
 
 from kvmesh.transport.interface import Landing, Want
-from kvmesh.transport.limits import MIB
+from kvmesh.transport.limits import MIB, READ_GRACE_S
 from kvmesh.transport.zmq.bulk_thread import BulkThread
-from kvmesh.transport.zmq.reads import BulkRead
+from kvmesh.transport.zmq.reads import REPORT_S_MAX, BulkRead, report_interval_s
 
 LANES_MAX: Final = 8
 """The most receiving threads. With 16, contention for the GIL cost more than the threads gained."""
@@ -27,6 +30,38 @@ LANE_BYTES_MIN: Final = 8 * MIB
 def lane_count() -> int:
     """The number of lanes (receiving threads) to use on this host. It is 1 with fewer than 8 cores."""
     return max(1, min(LANES_MAX, len(os.sched_getaffinity(0)) // CORES_PER_LANE))
+
+
+class _Reports:
+    """Merges the reports of one read's lanes, so that its caller gets runs of chunks as often as from one lane."""
+
+    def __init__(self, read: BulkRead) -> None:
+        self._read = read
+        self._landings: list[Landing] = []
+        self._began_s = self._due_s = time.monotonic()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, landings: list[Landing]) -> None:
+        """Report these chunks with the next run, or at once if the caller's deadline is near."""
+        self._landings += landings
+        now = time.monotonic()
+        if now >= self._due_s or self._due_s >= self._read.ends_s - READ_GRACE_S - REPORT_S_MAX:
+            self.flush()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(self._due_s - now, self.flush)
+
+    def flush(self) -> None:
+        """Report the chunks so far, in the order of the read."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+
+        now = time.monotonic()
+        self._due_s = now + report_interval_s(now - self._began_s)
+        landings = sorted(self._landings, key=attrgetter("index"))
+        self._landings = []
+        if landings:
+            self._read.on_landed(landings)
 
 
 class Lanes:
@@ -45,7 +80,8 @@ class Lanes:
         if len(shares) == 1:  # take the least busy lane
             first_lane = min(range(len(self._threads)), key=self._reads.__getitem__)
 
-        parts = [(lane, self._part(read, lane, share)) for lane, share in enumerate(shares, first_lane)]
+        reports = _Reports(read)
+        parts = [(lane, self._part(read, lane, share, reports)) for lane, share in enumerate(shares, first_lane)]
         self._dealt[read] = parts
         for lane, part in parts:
             self._reads[lane] += 1
@@ -61,11 +97,11 @@ class Lanes:
         for thread in self._threads:
             await thread.stop()
 
-    def _part(self, read: BulkRead, lane: int, share: Sequence[int]) -> BulkRead:
+    def _part(self, read: BulkRead, lane: int, share: Sequence[int], reports: _Reports) -> BulkRead:
         """Build the sub-read for one lane, with the entries of `read.wants` at the indexes in `share`."""
 
         def landed(landings: list[Landing]) -> None:
-            read.on_landed([Landing(share[landing.index], landing.outcome, landing.checksum) for landing in landings])
+            reports.add([Landing(share[landing.index], landing.outcome, landing.checksum) for landing in landings])
 
         def ended() -> None:
             self._reads[lane] -= 1
@@ -73,6 +109,7 @@ class Lanes:
             parts.remove((lane, part))
             if not parts:
                 del self._dealt[read]
+                reports.flush()
                 read.on_ended()
 
         part = BulkRead(read.address, [read.wants[index] for index in share], read.ends_s, landed, ended, read.loss)

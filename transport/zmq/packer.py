@@ -1,6 +1,6 @@
 """The holder's side of one read: packs the requested chunks into messages.
 
-A message has up to `frame_bytes` of payload, which is sent from the arena without a copy.
+A message has up to about `frame_bytes` of payload, which is sent from the arena without a copy.
 
 A part of a chunk is sent only after the whole chunk was verified against its stored checksum. A thread does that,
 and copies the part if it has gaps or is large. Meanwhile the read sends nothing. Consecutive requests for one chunk
@@ -36,6 +36,7 @@ from kvmesh.transport.frames import (
 )
 from kvmesh.transport.interface import ChunkSource, Slice
 from kvmesh.transport.limits import (
+    FRAME_BYTES_DEFAULT,
     ITEM_COST_BYTES,
     ITEMS_PER_MESSAGE_MAX,
     MESH_PROTOCOL_VERSION,
@@ -48,6 +49,10 @@ from kvmesh.transport.zmq.zmtp import Buffer
 EXTRACT_ON_LOOP_BYTES_MAX: Final = 1 * MIB
 """A slice of up to this size is copied out of an already verified chunk directly on the event loop, because waking a
 thread for each layer would take just as long."""
+
+STRETCH_MAX: Final = 1.25
+STRETCHED_BYTES_MIN: Final = 1 * MIB
+"""A frame of at least this size may grow by that factor, if its chunk then needs one frame less."""
 
 BRING_AHEAD: Final = 3
 """How many chunks are prefetched into the arena while an earlier one is sent."""
@@ -130,7 +135,8 @@ class Packer:
         room_bytes = min(credit_bytes, self.frame_bytes + ITEM_COST_BYTES * ITEMS_PER_MESSAGE_MAX)
 
         while self._index < self.count and len(items) < ITEMS_PER_MESSAGE_MAX:
-            item = self._next_item(room_bytes - ITEM_COST_BYTES, payload)
+            stretch_bytes = 0 if items else min(credit_bytes - ITEM_COST_BYTES, FRAME_BYTES_DEFAULT)
+            item = self._next_item(room_bytes - ITEM_COST_BYTES, stretch_bytes, payload)
             if item is None:
                 break
             items.append(item)
@@ -144,8 +150,11 @@ class Packer:
         self._counters.bytes_served += spent - ITEM_COST_BYTES * len(items)
         return [encode(Bulk(MESH_PROTOCOL_VERSION, self._id, items)), *payload], spent
 
-    def _next_item(self, room_bytes: int, payload: list[Buffer]) -> Item | None:
-        """The next item. Adds its bytes to `payload`. None if it does not fit, or a part is not ready."""
+    def _next_item(self, room_bytes: int, stretch_bytes: int, payload: list[Buffer]) -> Item | None:
+        """The next item. Adds its bytes to `payload`. None if it does not fit, or a part is not ready.
+
+        `stretch_bytes`: how large the item may become if that saves a message.
+        """
         if self._bringing is not None:
             if not self._bringing.done():
                 return None
@@ -178,6 +187,10 @@ class Packer:
         piece = sending.view[sending.offset : sending.offset + self.frame_bytes]
         if len(piece) > room_bytes:
             return None
+
+        even_bytes = _even_bytes(len(sending.view) - sending.offset, self.frame_bytes)
+        if STRETCHED_BYTES_MIN <= len(piece) < even_bytes <= stretch_bytes:
+            piece = sending.view[sending.offset : sending.offset + even_bytes]
 
         item = Item(self._index, HELD, mask_checksum(sending.checksum, key, part), sending.offset, len(piece))
         payload.append(piece)
@@ -233,6 +246,12 @@ class Packer:
         bring(self._source, [self._wanted[index][0] for index in ahead])
         self._bringing.add_done_callback(lambda _: self._on_ready())
         return True
+
+
+def _even_bytes(left_bytes: int, frame_bytes: int) -> int:
+    """The size of equal frames for the rest of a chunk. A short last frame would take the GIL as long as a full one."""
+    frames = -(-left_bytes // int(STRETCH_MAX * frame_bytes))
+    return -(-left_bytes // max(frames, left_bytes // frame_bytes))
 
 
 def _extract(chunk: _Chunk, part: Slice) -> _Sending | None:

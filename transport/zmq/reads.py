@@ -82,6 +82,11 @@ Notify = Callable[[Iterable[Callable[[], None]]], None]
 """A function that schedules the given callbacks on the event loop, in order."""
 
 
+def report_interval_s(elapsed_s: float) -> float:
+    """The interval between two reports of a read: see `REPORT_SHARE`."""
+    return min(REPORT_S_MAX, max(REPORT_S_MIN, elapsed_s * REPORT_SHARE))
+
+
 @dataclass(slots=True, eq=False)
 class BulkRead:
     """A read as the caller requests it. Both callbacks run on the event loop."""
@@ -241,7 +246,7 @@ class ReadReceiver:
                     if event is not None:
                         self._accept(connection, event)
                         continue
-                    count = connection.receive(zmtp.room())
+                    count = connection.receive(zmtp.room(), self._header_wait_ms(connection))
                     zmtp.received(count)
 
                 if not count:
@@ -267,6 +272,11 @@ class ReadReceiver:
         """Whether the bulk thread has no other connection to read from. Always False on the event loop."""
         return self._busy_connections == 1 and connection.wake_fd >= 0
 
+    def _header_wait_ms(self, connection: PeerConnection[ActiveRead]) -> int:
+        """How long to wait for the next message here, which takes the GIL less often than a return to epoll."""
+        has_work = self._unreported or connection.zmtp.outgoing or connection.unsent
+        return WAIT_MS if connection.reads and self._is_alone(connection) and not has_work else 0
+
     def _fill(self, connection: PeerConnection[ActiveRead], bytes_max: int) -> int:
         """Receive up to `bytes_max` bytes of the current payload frame, or all of it if no other connection is waiting.
         Returns the number of bytes received."""
@@ -288,9 +298,10 @@ class ReadReceiver:
             if self._is_alone(connection):  # nothing else needs this thread, so it may block, without the GIL
                 connection.wait_ms = WAIT_MS_UNREPORTED if self._unreported else WAIT_MS
                 bytes_max = zmtp.left
+            elif zmtp.record_cipher is not None:  # a record that is taken in part is copied with the GIL held
+                bytes_max = zmtp.left
             count, landings = active.assembly.receive(connection.fill, min(bytes_max, zmtp.left))
             connection.wait_ms = 0
-            zmtp.passed(count)
 
         if landings:
             self._report_corrupt(active, landings)
@@ -392,7 +403,7 @@ class ReadReceiver:
             return
 
         now = time.monotonic()
-        wait_s = min(REPORT_S_MAX, max(REPORT_S_MIN, (now - active.began_s) * REPORT_SHARE))
+        wait_s = report_interval_s(now - active.began_s)
         wait_s *= min(REPORT_SLOWER_MAX, len(active.connection.reads))
         wanted_until_s = active.read.ends_s - READ_GRACE_S
         self.report_at_s = min(self.report_at_s, self._reported_s + wait_s, max(now, wanted_until_s - REPORT_S_MIN))

@@ -28,8 +28,9 @@ from nacl import bindings as nacl
 from nacl.exceptions import CryptoError
 
 from kvmesh.transport.access import Access, ClusterKeys, DerivedKeys
-from kvmesh.transport.zmq.ciphers import RECORD_BYTES, RECORD_BYTES_MAX, AesGcmRecordCipher, CurveFrameCipher
+from kvmesh.transport.zmq.ciphers import RECORD_BYTES, AesGcmRecordCipher, CurveFrameCipher
 from kvmesh.transport.zmq.handshake import decode_properties, encode_property, encode_socket
+from kvmesh.transport.zmq.record_buffer import RECORD_BYTES_MAX
 from kvmesh.transport.zmq.zmtp import NODE, FrameCipher, Mechanism, RecordCipher, RefusedError, ZmtpError
 
 BULK: Final = b"X-Kvmesh-Bulk"

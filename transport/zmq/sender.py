@@ -22,12 +22,12 @@ import select
 import socket
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from importlib import import_module
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvmesh.transport import supervisor
 from kvmesh.transport.limits import FRAME_BYTES_DEFAULT, HEADER_BYTES_MAX, KIB, MIB, READ_WINDOW_BYTES
+from kvmesh.transport.zmq.socket_calls import SEND
 from kvmesh.transport.zmq.zmtp import Buffer, RecordCipher
 
 DIRECT_SEND_BYTES_MAX: Final = FRAME_BYTES_DEFAULT + HEADER_BYTES_MAX
@@ -61,23 +61,6 @@ unfair: when many reads start together, the earliest ones have waited longest, s
 WAIT_MS: Final = 100
 """The longest wait for space in one socket's send buffer, if no other connection has data to send. New work interrupts
 it."""
-
-
-def _compiled() -> Callable[..., int] | None:
-    """The C function `send(fd, buffers, call_bytes, wake_fd, wait_ms)`, which releases the GIL; None if it is
-    unavailable."""
-    if os.environ.get("KVMESH_PLAIN"):
-        return None
-
-    try:
-        module = import_module("._sending", "kvmesh.transport")
-    except ImportError:
-        return None
-    send: Callable[..., int] = module.send
-    return send
-
-
-COMPILED: Final = _compiled()
 
 
 class FairQueue:
@@ -375,15 +358,15 @@ def _send(outbox: Outbox, wake_fd: int = -1) -> None:
     does not take everything now. With a `wake_fd`, the call may wait for buffer space until that descriptor is
     readable."""
     if outbox.record_cipher is not None:
-        _send_encrypted(outbox, outbox.record_cipher)
+        _send_encrypted(outbox, outbox.record_cipher, wake_fd)
         return
 
     sending = outbox.sending
     while sending:
-        if COMPILED is not None:
+        if SEND is not None:
             size_bytes = sum(map(len, sending))
             wait_ms = WAIT_MS if wake_fd >= 0 else 0
-            sent = COMPILED(outbox.socket.fileno(), sending, CALL_BYTES, wake_fd, wait_ms)
+            sent = SEND(outbox.socket.fileno(), sending, CALL_BYTES, wake_fd, wait_ms)
         else:
             call = _call(sending)
             size_bytes = sum(map(len, call))
@@ -415,7 +398,7 @@ def _call(sending: Iterable[Buffer]) -> list[memoryview]:
     return call
 
 
-def _send_encrypted(outbox: Outbox, cipher: RecordCipher) -> None:
+def _send_encrypted(outbox: Outbox, cipher: RecordCipher, wake_fd: int) -> None:
     """Encrypt and send the outbox's buffers. Raises `BlockingIOError` when the socket's send buffer is full."""
     while outbox.unsent:
         if not outbox.raw:
@@ -424,4 +407,13 @@ def _send_encrypted(outbox: Outbox, cipher: RecordCipher) -> None:
                 outbox.raw = memoryview(outbox.sending.popleft())
             else:
                 outbox.raw = cipher.encrypt(outbox.sending)
-        outbox.raw = outbox.raw[outbox.socket.send(outbox.raw) :]
+
+        if SEND is None:
+            sent = outbox.socket.send(outbox.raw)
+        else:
+            sent = SEND(outbox.socket.fileno(), [outbox.raw], CALL_BYTES, wake_fd, WAIT_MS if wake_fd >= 0 else 0)
+
+        if sent < len(outbox.raw):
+            outbox.raw = outbox.raw[sent:]
+            raise BlockingIOError
+        outbox.raw = memoryview(b"")

@@ -114,8 +114,17 @@ class RecordCipher(Protocol):
     def feed(self, data: memoryview) -> None:
         """Pass in the ciphertext that was received together with the last bytes of the handshake."""
 
-    def receive(self, connection: socket.socket, into: memoryview) -> int:
-        """As `socket.recv_into`, but decrypted. Raises `ZmtpError` if that fails."""
+    def receive(
+        self, connection: socket.socket, into: memoryview, coming_bytes: int = 0, wake_fd: int = -1, wait_ms: int = 0
+    ) -> int:
+        """As `socket.recv_into`, but decrypted. Raises `ZmtpError` if that fails.
+
+        `coming_bytes`: how much plaintext the peer has announced. The call may wait up to `wait_ms` for it, unless
+        `wake_fd` becomes readable.
+        """
+
+    def shrink(self) -> None:
+        """Give back the memory that large records have needed."""
 
     def encrypt(self, sending: deque[Buffer]) -> memoryview:
         """Pop a batch of buffers from the front of `sending`, and return their ciphertext."""
