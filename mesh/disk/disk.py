@@ -11,11 +11,12 @@ record on the wrong bytes. No chunk is written while ranges wait to be erased (`
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -103,7 +104,7 @@ class Disk:
         self._read: list[bytes] = []
         """The keys of the chunks that were read for a request since the last `touch`."""
         self._removed: list[Chunk] | None = None
-        """Collects the chunks of a running delete, for one call of `on_change`."""
+        """See `_removing`."""
 
         self._checking: Future[bool] | None = None
         self._verifying: asyncio.Task[None] | None = None
@@ -244,7 +245,8 @@ class Disk:
             return set()
 
         places: set[int] = set()
-        offsets = [(chunk, view, self._reserve(chunk, places)) for chunk, view in writes if not chunk.doomed]
+        with self._removing():
+            offsets = [(chunk, view, self._reserve(chunk, places)) for chunk, view in writes if not chunk.doomed]
         existing = {chunk.key for chunk, _, offset in offsets if offset == ReserveRefusal.EXISTS}
         reserved = [(chunk, view, offset) for chunk, view, offset in offsets if offset >= 0]
         if not reserved:
@@ -263,6 +265,7 @@ class Disk:
             if (copy := self._commit(chunk, offset, is_written=error is None)) is not None:
                 written.append(copy)
 
+        self.on_change(written, True)
         records.save(written)
         await asyncio.wrap_future(records.flush())
 
@@ -358,12 +361,8 @@ class Disk:
         if not (self.health.is_loaded or self.is_out):
             self._deleted.update(keys)
 
-        removed = self._removed = []
-        try:
+        with self._removing():
             return self.index.delete(keys)
-        finally:
-            self._removed = None
-            self.on_change(removed, False)
 
     def flush(self, *, syncs: bool) -> Future[Any]:
         """A future that completes once all record changes so far are written and, if `syncs`, synced to the device."""
@@ -425,7 +424,7 @@ class Disk:
 
         index = Store(
             self.size_bytes,
-            on_admit=lambda chunk: self.on_change([chunk], True),
+            on_admit=lambda _chunk: None,  # `write` reports its whole batch
             on_evict=self._evicted,
             keep_share=self._keep_share,
             retention=self._retention,
@@ -581,6 +580,17 @@ class Disk:
             self.on_change([chunk], False)
         else:
             self._removed.append(chunk)
+
+    @contextlib.contextmanager
+    def _removing(self) -> Iterator[None]:
+        """Report all chunks that the block removes in one call of `on_change`."""
+        outer = self._removed
+        removed = self._removed = []
+        try:
+            yield
+        finally:
+            self._removed = outer
+            self.on_change(removed, False)
 
     def _lease(self, want: Want) -> Chunk | Outcome:
         """Lease the requested chunk for a read, or return the `Outcome` that says why it cannot be read."""

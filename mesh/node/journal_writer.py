@@ -61,8 +61,8 @@ class JournalWriter:
                 self._admit_all(chunks, "ram")
                 continue
 
+            self._journal.evict_all([chunk.key for chunk in chunks], "ram")
             for chunk in chunks:
-                self._journal.evict(chunk.key, "ram")
                 if chunk.corrupt:
                     self._on_corrupt(chunk.key)
 

@@ -94,7 +94,8 @@ class PeerLabels:
             if first_query.done() and not first_query.cancelled():
                 known = first_query.result()
                 if key in known:
-                    self._table.add([key], known[key])
+                    if known[key]:
+                        self._table.add([key], known[key])
                     return
 
             self._table.add([key], PENDING)

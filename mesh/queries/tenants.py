@@ -17,6 +17,8 @@ from kvmesh.provenance.facts import Origin
 from kvmesh.store.store import Store
 
 NO_TENANT: Final = "none"
+CHANGED_MAX: Final = 256
+"""How many namespaces may wait to be counted again."""
 UNKNOWN_TENANT: Final = "unknown"
 OTHERS: Final = "other"
 ROWS_MAX: Final = 50
@@ -79,6 +81,7 @@ class Tenants:
         self._total = TenantUsage(OTHERS)
         self._spaces: dict[bytes, tuple[str, int, int]] = {}
         """By held namespace: its tenant, and its bytes in memory and on disk, as last counted."""
+        self._changed: set[bytes] = set()
         self._sizes = Ranking[str]()
         self._in_memory = Ranking[str]()
         self._labelled = set(self._counted)
@@ -96,7 +99,16 @@ class Tenants:
         return tag[:16] or NO_TENANT
 
     def recount(self, space_id: bytes) -> None:
-        """Update the bytes of a namespace, after its chunks or its tenant have changed."""
+        """Note that the chunks or the tenant of a namespace have changed. A run of chunks is counted once."""
+        self._changed.add(space_id)
+        if len(self._changed) > CHANGED_MAX:
+            self._recount_changed()
+
+    def _recount_changed(self) -> None:
+        while self._changed:
+            self._recount(self._changed.pop())
+
+    def _recount(self, space_id: bytes) -> None:
         counted = self._spaces.pop(space_id, None)
         if counted is not None:
             tag, in_memory, on_disk = counted
@@ -121,10 +133,12 @@ class Tenants:
 
     def largest(self) -> list[TenantUsage]:
         """The usage of the largest tenants, plus one row for all others, for `kvmesh top`."""
+        self._recount_changed()
         return largest(self._rows({*self._sizes.largest(ROWS_MAX), *self._largest_counted(ROWS_MAX)}))
 
     def labelled(self) -> list[TenantUsage]:
         """The usage rows to export as metrics. A tenant never moves to another row, so the counters stay monotonic."""
+        self._recount_changed()
         for tag in self._sizes.largest(self._labelled_max):
             self._label(tag)
         return self._rows(self._labelled)
@@ -146,6 +160,7 @@ class Tenants:
             return row
 
         if len(self._counted) >= COUNTED_MAX:
+            self._recount_changed()
             kept = {*self._largest_counted(COUNTED_MAX // 2), *self._labelled}
             self._counted = {name: usage for name, usage in self._counted.items() if name in kept}
 

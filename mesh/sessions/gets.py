@@ -173,8 +173,9 @@ class PendingGet(msgspec.Struct, eq=False):
 
         Returns the miss reason of the next chunk; None if that chunk is still being fetched, or the get is complete.
         """
-        while self.found < len(self.keys):
-            key = self.keys[self.found]
+        wanted = len(self.keys)
+        while (found := len(self.chunks)) < wanted:
+            key = self.keys[found]
             if key in self.held:
                 self.chunks.append(self.held.pop(key))
                 continue

@@ -184,7 +184,18 @@ class Chains:
             return True
         if chunk.key not in self._orphans:
             return False
-        return any(ancestor.parent == chunk.key for ancestor in lineage(self.chunks, chunk.parent, set()))
+
+        # The ancestors in a cycle are also descendants. A chunk that its children have overtaken in a fetch has few of
+        # those, so the walk ends with them, and not at the start of the prompt.
+        pairs = zip(lineage(self.chunks, chunk.parent, set()), self._descendants(chunk.key), strict=False)
+        return any(ancestor.parent == chunk.key for ancestor, _ in pairs)
+
+    def _descendants(self, key: bytes) -> Iterator[Chunk]:
+        parents = [key]
+        while parents:
+            for child in self.children(parents.pop()):
+                yield child
+                parents.append(child.key)
 
 
 def lineage(chunks: Mapping[bytes, Chunk], key: bytes, met: set[bytes]) -> Iterator[Chunk]:

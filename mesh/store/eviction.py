@@ -293,8 +293,18 @@ class Eviction:
 
         Skipped chunks are moved back in the eviction order, so that later searches are short.
         """
+        ranking = self._ranking()
+        first = next(ranking, None)
+        if first is None:
+            return None
+
+        is_needed = first.followers or first.key == prefix_end or (first.place and first.place in places)
+        if first.is_evictable and not is_needed:  # the usual case needs no search
+            first.is_duplicate = self.duplicates.is_duplicate(first)
+            return first
+
         search = VictimSearch(self.chunks, self._held_back, prefix_end, places)
-        victim = next(search.victims(self._ranking()), None)
+        victim = next(search.victims(itertools.chain([first], ranking)), None)
         if victim is None:
             return None
 

@@ -156,3 +156,13 @@ def test_chunks_whose_parent_keys_form_a_cycle_can_be_evicted():
 
     memory.put("a", 20)
     assert memory.held() == {"a": 20}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_long_cycle_is_broken_in_any_order_of_arrival(seed):
+    memory = Memory("100%")
+    for number in Random(seed).sample(range(12), 12):
+        memory.store.reserve(memory, b"c%d" % number, b"cycle", PAGE, parent=b"c%d" % ((number + 1) % 12))
+        memory.store.commit(memory, b"c%d" % number, 0)
+
+    assert sum(not chunk.parent for chunk in memory.store.hottest()) == 1
