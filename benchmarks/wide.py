@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import psutil  # type: ignore[import-untyped]
-
+from benchmarks import wide_costs
 from benchmarks.agents import ZMQ_ONLY, Agent, agents
 from benchmarks.figures import Figure, Prepared, in_turns, main
 from benchmarks.wire_bulk import MIB, fetched, size_words
-from kvmesh.cli.bench_wire import checksum_s
 
 TITLE = "wide: the data plane on several threads"
 TOTAL = 256 * MIB
@@ -24,12 +22,14 @@ COPY_NS, COLD_NS = 0.3, 0.03
 
 
 @contextmanager
-def pair(lanes: int, total: int = TOTAL, **environment: float) -> Iterator[tuple[Agent, Agent]]:
+def pair(
+    lanes: int, total: int = TOTAL, bulk: str | None = None, **environment: float
+) -> Iterator[tuple[Agent, Agent]]:
     """Two agents with so many lanes."""
     environment |= {"LANES": lanes}
     with agents(
         ["a", "b"], memory=f"{2 * total // MIB + 64}MiB", transports=ZMQ_ONLY, module="benchmarks.wide_agent",
-        environment={name: str(value) for name, value in environment.items()},
+        environment={name: str(value) for name, value in environment.items()}, bulk=bulk,
     ) as (holder, reader):  # fmt: skip
         yield holder, reader
 
@@ -38,31 +38,11 @@ def lanes(rounds: int, total: int = TOTAL) -> list[Figure]:
     """Four lanes beside one, with real bytes: more threads than cores must cost nothing."""
     rows = []
     for chunk in CHUNKS:
-        with pair(4, total) as four, pair(1, total) as one:
+        with pair(4, total, "sealed") as four, pair(1, total, "sealed") as one:
             gets = [fetched(*each, chunk, total // chunk) for each in (four, one)]
             value, base = (total / seconds / 1e9 for seconds in in_turns(*gets, rounds=rounds))
-        rows.append(Figure(f"4 lanes, chunks of {size_words(chunk)}", value, "GB/s", "1 lane", base, goal_ratio=0.95))
+        rows.append(Figure(f"4 lanes, encrypted, {size_words(chunk)}", value, "GB/s", "1 lane", base, goal_ratio=0.95))
     return rows
-
-
-def lock(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """How long Python's lock is held for a GB: the processor time in user mode without that of the checksum."""
-    with pair(4, total) as (holder, reader):
-        get = fetched(holder, reader, CHUNKS[0], total // CHUNKS[0])
-        used, checksum = [0.0, 0.0], 0.0
-        for _ in range(4 * rounds):  # the kernel counts this time in ticks of 10 ms
-            checksum += checksum_s(total)  # in turns, since the speed of a shared processor changes
-            get.prepare()
-            before = [psutil.Process(agent.pid).cpu_times().user for agent in (reader, holder)]
-            get.action()
-            after = [psutil.Process(agent.pid).cpu_times().user for agent in (reader, holder)]
-            used = [sum_s + end - start for sum_s, end, start in zip(used, after, before, strict=True)]
-    read_ms, held_ms, checksum_ms = (seconds * 1e12 / (4 * rounds * total) for seconds in (*used, checksum))
-    return [
-        Figure("GIL time per GB, receiver", max(0.0, read_ms - checksum_ms), "ms", goal=40),
-        Figure("GIL time per GB, sender", held_ms, "ms", goal=28),
-        Figure("checksum time per GB, a measure of CPU speed", checksum_ms, "ms"),
-    ]
 
 
 def ceiling(rounds: int, total: int = 4 * TOTAL) -> list[Figure]:
@@ -70,10 +50,16 @@ def ceiling(rounds: int, total: int = 4 * TOTAL) -> list[Figure]:
     with pair(8, total, COPY_NS=COPY_NS, COLD_NS=COLD_NS) as many, pair(1, total, COPY_NS=COPY_NS) as one:
         gets: list[Prepared] = [fetched(*each, CHUNKS[0], total // CHUNKS[0]) for each in (many, one)]
         value, base = (total / seconds / 1e9 for seconds in in_turns(*gets, rounds=rounds))
-    return [Figure("8 lanes, copies replaced by waiting", value, "GB/s", "1 lane", base, goal=12)]
+    return [Figure("8 lanes, clear, copies replaced by waiting", value, "GB/s", "1 lane", base, goal=12)]
 
 
-SECTIONS = {"lanes": lanes, "lock": lock, "ceiling": ceiling}
+SECTIONS = {
+    "encrypted": wide_costs.encrypted,
+    "lanes": lanes,
+    "clear": wide_costs.clear,
+    "disk": wide_costs.disk,
+    "ceiling": ceiling,
+}
 
 if __name__ == "__main__":
     main(SECTIONS, TITLE)

@@ -11,9 +11,9 @@ from benchmarks.figures import Section, main
 
 TITLE = "wire: fetching chunks from peers, on loopback"
 SECTIONS: dict[str, Section] = {
+    "sealed": wire_sealed.bulk,
     "tcp": wire_bulk.tcp,
     "shm": wire_bulk.shm,
-    "sealed": wire_sealed.bulk,
     "sealed-calls": wire_sealed.calls,
     "strangers": wire_sealed.beside_strangers,
     "latency": wire_cost.latency,

@@ -20,6 +20,7 @@ from benchmarks import (
     local,
     state_splice,
     wide,
+    wide_costs,
     wire,
     wire_baselines,
     wire_bulk,
@@ -64,7 +65,6 @@ def test_key_benchmark_has_values_and_baselines() -> None:
         (lambda rounds: wire_cost.memory(rounds, totals=(8 * MIB,)), 1),
         (lambda rounds: wire_sealed.beside_strangers(rounds, blocks=1), 3),
         (lambda rounds: wide.lanes(rounds, total=32 * MIB), 2),
-        (lambda rounds: wide.lock(rounds, total=32 * MIB), 3),
         (lambda rounds: wide.ceiling(rounds, total=64 * MIB), 1),
         (lambda rounds: disk.memory(rounds, total=32 * MIB), 2 if shutil.which("fio") else 1),
         (lambda rounds: disk.start(rounds, count=300), 1),
@@ -79,7 +79,6 @@ def test_key_benchmark_has_values_and_baselines() -> None:
         "memory",
         "strangers",
         "lanes",
-        "lock",
         "ceiling",
         "disk-memory",
         "disk-start",
@@ -245,3 +244,16 @@ def test_the_tenant_benchmarks_run_at_small_scale(monkeypatch):
     cpu, stall, provenance = cluster.tenants(1)
     assert (cpu.value > 0, stall.value > 0, provenance.ratio) == (True, True, 1)
     assert cluster.tenant_hits(1)[0].value > 10
+
+
+@pytest.mark.long  # compiles and starts a release beside this tree
+@pytest.mark.cluster
+@pytest.mark.parametrize(("section", "rows"), [(wide_costs.encrypted, 24), (wide_costs.disk, 12)])
+def test_gil_meter_measures_both_trees(section, rows) -> None:
+    try:
+        figures = section(1, total=32 * MIB)
+    except Skip as why:
+        pytest.skip(str(why))
+
+    assert len(figures) == rows
+    assert all(row.value > 0 and row.baseline_value > 0 for row in figures)
