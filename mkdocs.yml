@@ -24,6 +24,7 @@ nav:
       - SGLang: sglang.md
       - transformers: transformers.md
       - Deploy: deployment.md
+      - RDMA: rdma.md
       - Security: security.md
       - Route requests: routing.md
       - Coding agents: coding-agents.md
