@@ -13,7 +13,8 @@ logFormat: text # or json
 agent:
   enabled: true
   memoryGiB: 64 # the host memory cache; the pod gets 4 GiB more, and 1 for each 128
-  hugePages: false # take it from the node's hugepages-2Mi
+  hugePages: false # take it from the node's huge pages
+  hugePageSize: 2Mi # must be the nodes' default, Hugepagesize in /proc/meminfo: 512Mi on Arm with pages of 64 KiB
   # Directories on the nodes' own drives, such as {path: /mnt/nvme/kvmesh, sizeGiB: 800}. They are given to user 7950.
   disks: []
   ephemeralDisks: false # true if those drives go away with their node: a stopping agent then drains to its peers

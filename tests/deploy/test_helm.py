@@ -85,7 +85,9 @@ def test_each_workload_applies_scheduling_label_and_annotation_values(role):
     assert ({name: pod[name] for name in same}, container["imagePullPolicy"]) == (same, "Always")
     assert (env in container["env"], volume in pod["volumes"], mount in container["volumeMounts"]) == (True,) * 3
     labels = {"team": "x", "cost": "z", "app.kubernetes.io/component": role, **workload["selector"]["matchLabels"]}
-    assert (labels.items() <= metadata["labels"].items(), metadata["annotations"]) == (True, {"note": "y"})
+    assert labels.items() <= metadata["labels"].items()
+    name, value = ("enable-ds-eviction", "true") if role == "agent" else ("safe-to-evict-local-volumes", "state")
+    assert metadata["annotations"] == {"note": "y", f"cluster-autoscaler.kubernetes.io/{name}": value}
     standard = {"app.kubernetes.io/name": "kvmesh", "app.kubernetes.io/instance": "kvmesh", "cost": "z"}
     assert all(standard.items() <= one["metadata"]["labels"].items() for one in found.values())
 
@@ -262,6 +264,13 @@ def test_chart_installs_upgrades_and_uninstalls(apiserver, tmp_path):
         "--validate=strict",
         *(f"--filename={DEPLOY / name}.yaml" for name in ("kubernetes", "router")),
     )
+
+
+@pytest.mark.parametrize(("size", "resource"), [("512Mi", "hugepages-512Mi"), (None, "hugepages-2Mi")])
+def test_huge_page_size_is_a_value_that_reused_values_may_lack(size, resource):
+    found = rendered(EVERYTHING | {"agent": {"hugePages": True, "hugePageSize": size}})
+    [container] = found["DaemonSet", "kvmesh-agent"]["spec"]["template"]["spec"]["containers"]
+    assert container["resources"]["limits"] == {"memory": "4Gi", resource: "64Gi"}
 
 
 def test_cache_nodes_inherit_agent_values_except_size_and_node_selector():

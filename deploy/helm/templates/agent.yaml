@@ -136,7 +136,7 @@ spec:
             limits:
               memory: {{ $podMemory }}Gi
               {{- if $agent.hugePages }}
-              hugepages-2Mi: {{ $memory }}Gi
+              hugepages-{{ $agent.hugePageSize | default "2Mi" }}: {{ $memory }}Gi
               {{- end }}
               {{- if $agent.rdma.enabled }}
               {{ quote $agent.rdma.resource }}: {{ int $agent.rdma.count }}
