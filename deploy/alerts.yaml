@@ -50,6 +50,16 @@ groups:
         annotations:
           summary: "Peers of {{ $labels.instance }} answer gossip only over TCP: open the gossip port for UDP"
 
+      - alert: KvmeshRdmaFallback
+        expr: >
+          sum by (instance) (rate(kvmesh_backend_received_bytes_total{backend="zmq"}[5m]))
+          > 0.1 * sum by (instance) (rate(kvmesh_backend_received_bytes_total{backend!="shm"}[5m]))
+          unless on (instance) kvmesh_rdma_state{state=~"encrypted|no_device|no_nic|disabled|tcp"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reads over TCP instead of RDMA: see kvmesh doctor"
+
       - alert: KvmeshEnginesDiffer
         expr: rate(kvmesh_missed_chunks_total{reason="other_namespace"}[15m]) > 0
         for: 30m

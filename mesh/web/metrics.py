@@ -66,6 +66,8 @@ METRICS: Final = (
     MetricSpec("gpu_fallback_engines", "Engines that fell back to pageable GPU copies", "gpu.fallback_engines"),
     MetricSpec("gpu_registered_ratio", "Lowest share of the memory that an engine has pinned", "gpu.registered_ratio"),
     MetricSpec("received_bytes_total", "Chunk bytes received from peers", "transport.bytes_read"),
+    MetricSpec("backend_received_bytes_total", "Chunk bytes received, by backend", "received_bytes", "backend"),
+    MetricSpec("rdma_state", "Always 1; the label says whether RDMA is ready, or why not", "rdma_state", "state"),
     MetricSpec("sent_bytes_total", "Chunk bytes sent to peers", "transport.bytes_served"),
     MetricSpec("reads_total", "Reads from peers", "fetch.reads"),
     MetricSpec("transfer_errors_total", "Errors in chunk transfers between peers", "transport", "reason",
@@ -121,6 +123,10 @@ def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: 
     members = {state: states.get(state, 0) for state in MemberState}
     stats = {**stats, "build": {__version__: 1}, "members": members, "started_s": stats["epoch"] / 1000}
     stats["join_refused"] = int(bool(stats.get("discovery", {}).get("join_refusal")))
+    if "transport" in stats:
+        stats["received_bytes"] = _received_by_backend(stats["transport"])
+    if "rdma" in stats:
+        stats["rdma_state"] = {stats["rdma"]["state"]: 1}
     if "cache_node" in stats:
         stats["cache_node"] = {**stats["cache_node"], "info": 1}
 
@@ -135,6 +141,11 @@ def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: 
 
     encode, content_type = exposition.choose_encoder(accept)
     return encode(_Families([family for family in families if family.samples])), content_type
+
+
+def _received_by_backend(counters: Document) -> dict[str, int]:
+    one_sided = {"shm": counters["bytes_read_shm"], "nixl": counters["bytes_read_nixl"]}
+    return {**one_sided, "zmq": counters["bytes_read"] - sum(one_sided.values())}
 
 
 def _model_tokens_family(tokens_by_model: Document) -> Metric:

@@ -37,6 +37,31 @@ tests:
           - {labels: '{alertname="KvmeshNodeDown", instance="c"}', value: 1}
           - {labels: '{alertname="KvmeshSplit", instance="b"}', value: 1}
 
+  - name: reads fall back from RDMA to TCP
+    interval: 1m
+    input_series:
+      - {series: 'kvmesh_rdma_state{instance="works", state="ready"}', values: 1x60}
+      - {series: 'kvmesh_backend_received_bytes_total{instance="works", backend="zmq"}', values: 0+1x60}
+      - {series: 'kvmesh_backend_received_bytes_total{instance="works", backend="nixl"}', values: 0+99x60}
+      - {series: 'kvmesh_rdma_state{instance="blip", state="ready"}', values: 1x60}
+      - {series: 'kvmesh_backend_received_bytes_total{instance="blip", backend="zmq"}', values: 0x20 5000x40}
+      - {series: 'kvmesh_backend_received_bytes_total{instance="blip", backend="nixl"}', values: 0+99x60}
+      - {series: 'kvmesh_rdma_state{instance="plain", state="no_nic"}', values: 1x60}
+      - {series: 'kvmesh_backend_received_bytes_total{instance="plain", backend="zmq"}', values: 0+99x60}
+      - {series: 'kvmesh_backend_received_bytes_total{instance="plain", backend="nixl"}', values: 0x60}
+      - {series: 'kvmesh_rdma_state{instance="link", state="ready"}', values: 1x60}
+      - {series: 'kvmesh_backend_received_bytes_total{instance="link", backend="zmq"}', values: 0+20x60}
+      - {series: 'kvmesh_backend_received_bytes_total{instance="link", backend="nixl"}', values: 0+80x60}
+      - {series: 'kvmesh_rdma_state{instance="limit", state="memlock"}', values: 1x60}
+      - {series: 'kvmesh_backend_received_bytes_total{instance="limit", backend="zmq"}', values: 0+99x60}
+      - {series: 'kvmesh_backend_received_bytes_total{instance="limit", backend="nixl"}', values: 0x60}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (max_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples:
+          - {labels: '{alertname="KvmeshRdmaFallback", instance="link"}', value: 1}
+          - {labels: '{alertname="KvmeshRdmaFallback", instance="limit"}', value: 1}
+
   - name: everything else
     interval: 1m
     input_series:
