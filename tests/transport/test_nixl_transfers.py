@@ -16,6 +16,7 @@ from kvmesh.transport.nixl.process_supervisor import (
     ForgetPeer,
     FromChild,
     PeerConnected,
+    PeerProgressed,
     PeerUnreachable,
     QueueRuns,
     StopTransfer,
@@ -234,3 +235,25 @@ def test_every_byte_of_every_transfer_is_copied_once(moves: list[list[int]], dat
         assert got == length
     assert next(whole, None) is None
     assert sorted(bench.told, key=repr) == [TransferEnded(number, True) for number in range(len(moves))]
+
+
+def test_progress_is_reported_within_a_request_and_only_when_bytes_arrive() -> None:
+    def has_progressed() -> bool:
+        bench.told.clear()
+        bench.transfers.turn()
+        bench.transfers.report_progress()
+        return PeerProgressed(1) in bench.told
+
+    bench = Bench()
+    assert has_progressed(), "the probe"
+    MEMORY[:MIB] = 7  # as if the extent had held the same chunk before
+    bench.copy(1, (0, 0, MIB))
+
+    for arrived_bytes in (1, MIB // 8, MIB // 4):
+        assert not has_progressed()
+        MEMORY[:arrived_bytes] = 7
+        assert has_progressed()
+
+    bench.engine.let_all()
+    assert has_progressed()
+    assert not has_progressed()

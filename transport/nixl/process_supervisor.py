@@ -254,6 +254,8 @@ class ProcessSupervisor:
     @property
     def status(self) -> RdmaStatus:
         """Whether the child can use RDMA, or why not."""
+        if self._writer is not None and self.killed == self.pid:
+            return STARTING  # it may take long to exit
         if self._status.state == "ready" and not self._has_active_port:
             return RdmaStatus("port_down", PORT_DOWN)  # the child keeps its NICs, and needs no restart
         return self._status
