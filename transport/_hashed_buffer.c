@@ -25,6 +25,7 @@
 
 #define STRIPE 64
 #define BLOCK 1024
+#define PAGE 4096
 #define SHORT 240       /* up to this size XXH3 is another function: xxhash itself does it */
 #define STEP (256 << 10) /* received at a time: still in the cache when it is hashed */
 #define PATIENCE_NS 20000 /* more is waited for so long without sleep, once some has come: to be woken takes longer */
@@ -108,6 +109,7 @@ __attribute__((target("avx2"))) static void blocks_avx2(uint64_t *acc, const uin
     for (; blocks; blocks--) {
         for (int s = 0; s < BLOCK / STRIPE; s++, in += STRIPE) {
             const __m256i *secret = (const __m256i *)(SECRET + 8 * s);
+            _mm_prefetch((const char *)in + PAGE, _MM_HINT_T1); /* the CPU's own prefetch stops at each page's end */
             __m256i one = _mm256_loadu_si256((const __m256i *)in), two = _mm256_loadu_si256((const __m256i *)(in + 32));
             if (out) {
                 _mm256_stream_si256((__m256i *)out, one);
@@ -177,19 +179,35 @@ static uint64_t fold(uint64_t a, uint64_t b)
     return (uint64_t)product ^ (uint64_t)(product >> 64);
 }
 
-static uint64_t finish(const HashedBuffer *self)
+static void start(uint64_t *acc)
 {
-    const uint8_t *in = self->view.buf;
-    size_t size = (size_t)self->view.len;
-    uint64_t acc[8], sum = size * PRIME64_1;
-    memcpy(acc, self->acc, sizeof acc);
-    for (size_t s = 0; s < (size - 1 - self->hashed) / STRIPE; s++)
-        stripe(acc, in + self->hashed + STRIPE * s, SECRET + 8 * s);
+    const uint64_t first[8] = {PRIME32_3, PRIME64_1, PRIME64_2, PRIME64_3, PRIME64_4, PRIME32_2, PRIME64_5, PRIME32_1};
+    memcpy(acc, first, sizeof first);
+}
+
+/* Take in the last block, of 1 to BLOCK bytes. If it is shorter than a stripe, bytes before it are read too. */
+static void take_last(uint64_t *acc, const uint8_t *in, size_t size)
+{
+    for (size_t s = 0; s < (size - 1) / STRIPE; s++)
+        stripe(acc, in + STRIPE * s, SECRET + 8 * s);
     stripe(acc, in + size - STRIPE, SECRET + sizeof SECRET - STRIPE - 7);
+}
+
+static uint64_t merge(const uint64_t *acc, const uint8_t *secret, uint64_t sum)
+{
     for (int i = 0; i < 4; i++)
-        sum += fold(acc[2 * i] ^ read64(SECRET + 11 + 16 * i), acc[2 * i + 1] ^ read64(SECRET + 19 + 16 * i));
+        sum += fold(acc[2 * i] ^ read64(secret + 16 * i), acc[2 * i + 1] ^ read64(secret + 8 + 16 * i));
     sum = (sum ^ (sum >> 37)) * 0x165667919E3779F9;
     return sum ^ (sum >> 32);
+}
+
+static uint64_t finish(const HashedBuffer *self)
+{
+    size_t size = (size_t)self->view.len;
+    uint64_t acc[8];
+    memcpy(acc, self->acc, sizeof acc);
+    take_last(acc, (const uint8_t *)self->view.buf + self->hashed, size - self->hashed);
+    return merge(acc, SECRET + 11, size * PRIME64_1);
 }
 
 /* --- the type ----------------------------------------------------------------------------------------------------- */
@@ -206,8 +224,7 @@ static int hashed_buffer_init(HashedBuffer *self, PyObject *args, PyObject *kwar
     }
     if (!PyArg_ParseTuple(args, "O", &view) || PyObject_GetBuffer(view, &self->view, PyBUF_WRITABLE) < 0)
         return -1;
-    const uint64_t start[8] = {PRIME32_3, PRIME64_1, PRIME64_2, PRIME64_3, PRIME64_4, PRIME32_2, PRIME64_5, PRIME32_1};
-    memcpy(self->acc, start, sizeof start);
+    start(self->acc);
     self->filled = self->hashed = 0;
     return 0;
 }
@@ -371,6 +388,200 @@ static PyType_Spec hashed_buffer_spec = {
     .slots = hashed_buffer_slots,
 };
 
+/* --- many chunks with one release of the lock --------------------------------------------------------------------- */
+/* checksums(buffers) -> the XXH3-64 of each. See mesh/client/checksums.py. */
+static PyObject *checksums(PyObject *Py_UNUSED(module), PyObject *given)
+{
+    PyObject *buffers = PySequence_Tuple(given), *results = NULL;
+    if (!buffers)
+        return NULL;
+
+    Py_ssize_t count = PyTuple_GET_SIZE(buffers), held = 0;
+    size_t total = 0;
+    HashedBuffer *all = PyMem_Calloc((size_t)count, sizeof *all);
+    if (!all) {
+        PyErr_NoMemory();
+        goto end;
+    }
+    for (; held < count; held++) {
+        if (PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, held), &all[held].view, PyBUF_SIMPLE) < 0)
+            goto end;
+        all[held].filled = (size_t)all[held].view.len;
+        total += all[held].filled;
+    }
+
+    PyThreadState *released = total > FEW ? PyEval_SaveThread() : NULL;
+    for (Py_ssize_t i = 0; i < count; i++) {
+        start(all[i].acc);
+        hash_filled(&all[i]);
+    }
+    if (released)
+        PyEval_RestoreThread(released);
+
+    results = PyList_New(count);
+    for (Py_ssize_t i = 0; results && i < count; i++) {
+        PyObject *value = hashed_buffer_digest(&all[i], NULL);
+        if (value)
+            PyList_SET_ITEM(results, i, value);
+        else
+            Py_CLEAR(results);
+    }
+
+end:
+    while (held)
+        PyBuffer_Release(&all[--held].view);
+    PyMem_Free(all);
+    Py_DECREF(buffers);
+    return results;
+}
+
+typedef struct {
+    const uint8_t *from;
+    uint8_t *to; /* NULL: the bytes are only hashed */
+    size_t size;
+} Span;
+
+typedef struct {
+    Span *spans;
+    size_t size;                  /* of all spans; more than SHORT */
+    unsigned long long low, high; /* the halves of XXH3-128 */
+} Chunk;
+
+static void advance(Span *span, size_t size)
+{
+    span->from += size;
+    span->size -= size;
+    if (span->to)
+        span->to += size;
+}
+
+/* Copy the next `size` bytes of the spans by way of `bounce`. Returns the span in which they end. */
+static Span *copy_through(Span *span, uint8_t *bounce, size_t size)
+{
+    while (size) {
+        while (!span->size)
+            span++;
+
+        size_t piece = span->size < size ? span->size : size;
+        memcpy(bounce, span->from, piece);
+        if (span->to)
+            memcpy(span->to, bounce, piece);
+
+        advance(span, piece);
+        bounce += piece;
+        size -= piece;
+    }
+    return span;
+}
+
+/* Each source byte is read once, so the hash is of what was written. */
+static void copy_chunk(Chunk *chunk)
+{
+    uint8_t bounce[2 * BLOCK];
+    uint64_t acc[8];
+    Span *span = chunk->spans;
+    size_t left = chunk->size;
+    start(acc);
+
+    /* The last two blocks are left over, since the last stripe may lie in both. */
+    while (left > 2 * BLOCK) {
+        size_t most = left - BLOCK - 1;
+        size_t blocks = (span->size < most ? span->size : most) / BLOCK;
+        if (blocks && ((uintptr_t)span->to & 31) == 0) {
+            take_blocks(acc, span->from, blocks, span->to);
+            advance(span, blocks * BLOCK);
+            left -= blocks * BLOCK;
+        } else if (span->size) {
+            span = copy_through(span, bounce, BLOCK);
+            take_blocks(acc, bounce, 1, NULL);
+            left -= BLOCK;
+        } else {
+            span++;
+        }
+    }
+
+    size_t whole = (left - 1) / BLOCK;
+    copy_through(span, bounce, left);
+    take_blocks(acc, bounce, whole, NULL);
+    take_last(acc, bounce + whole * BLOCK, left - whole * BLOCK);
+
+    chunk->low = merge(acc, SECRET + 11, chunk->size * PRIME64_1);
+    chunk->high = merge(acc, SECRET + sizeof SECRET - STRIPE - 11, ~(chunk->size * PRIME64_2));
+}
+
+/* Returns 0 with an exception set. The caller frees `chunk->spans` in either case. */
+static int parse_chunk(PyObject *given, Chunk *chunk)
+{
+    PyObject *spans = PySequence_Tuple(given);
+    if (!spans)
+        return 0;
+
+    chunk->spans = PyMem_Calloc((size_t)PyTuple_GET_SIZE(spans), sizeof(Span));
+    if (!chunk->spans)
+        PyErr_NoMemory();
+    for (Py_ssize_t i = 0; chunk->spans && i < PyTuple_GET_SIZE(spans); i++) {
+        Py_ssize_t from, to, size;
+        if (!PyArg_Parse(PyTuple_GET_ITEM(spans, i), "(nnn)", &from, &to, &size))
+            break;
+        if (size < 0) {
+            PyErr_SetString(PyExc_ValueError, "a range has a negative size");
+            break;
+        }
+        chunk->spans[i] = (Span){(const uint8_t *)from, (uint8_t *)to, (size_t)size};
+        chunk->size += (size_t)size;
+    }
+    Py_DECREF(spans);
+
+    if (!PyErr_Occurred() && chunk->size <= SHORT)
+        PyErr_SetString(PyExc_ValueError, "a chunk must have more than 240 bytes");
+    return !PyErr_Occurred();
+}
+
+/* copy_and_hash(chunks) -> (low, high) of the XXH3-128 of each. See mesh/client/hashed_copy.py. */
+static PyObject *copy_and_hash(PyObject *Py_UNUSED(module), PyObject *given)
+{
+    PyObject *chunks = PySequence_Tuple(given), *results = NULL;
+    if (!chunks)
+        return NULL;
+
+    Py_ssize_t count = PyTuple_GET_SIZE(chunks);
+    Chunk *all = PyMem_Calloc((size_t)count, sizeof *all);
+    if (!all) {
+        PyErr_NoMemory();
+        goto end;
+    }
+    for (Py_ssize_t i = 0; i < count; i++)
+        if (!parse_chunk(PyTuple_GET_ITEM(chunks, i), &all[i]))
+            goto end;
+
+    Py_BEGIN_ALLOW_THREADS;
+    for (Py_ssize_t i = 0; i < count; i++)
+        copy_chunk(&all[i]);
+    Py_END_ALLOW_THREADS;
+
+    results = PyList_New(count);
+    for (Py_ssize_t i = 0; results && i < count; i++) {
+        PyObject *halves = Py_BuildValue("KK", all[i].low, all[i].high);
+        if (halves)
+            PyList_SET_ITEM(results, i, halves);
+        else
+            Py_CLEAR(results);
+    }
+
+end:
+    for (Py_ssize_t i = 0; all && i < count; i++)
+        PyMem_Free(all[i].spans);
+    PyMem_Free(all);
+    Py_DECREF(chunks);
+    return results;
+}
+
+static PyMethodDef functions[] = {
+    {"checksums", checksums, METH_O, NULL},
+    {"copy_and_hash", copy_and_hash, METH_O, NULL},
+    {NULL},
+};
+
 static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, .m_name = "_hashed_buffer", .m_size = -1};
 
 PyMODINIT_FUNC PyInit__hashed_buffer(void)
@@ -384,6 +595,9 @@ PyMODINIT_FUNC PyInit__hashed_buffer(void)
     if (__builtin_cpu_supports("avx2"))
         take_blocks = blocks_avx2;
 #endif
+    if (take_blocks != blocks_plain) /* otherwise callers use xxhash, which has vector code for other CPUs */
+        module.m_methods = functions;
+
     PyObject *xxhash = PyImport_ImportModule("xxhash"), *made = NULL, *type = NULL;
     if (xxhash && (short_digest = PyObject_GetAttrString(xxhash, "xxh3_64_intdigest")) && (made = PyModule_Create(&module)))
         type = PyType_FromSpec(&hashed_buffer_spec);

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from importlib import import_module
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import numpy as np
 import xxhash
@@ -85,7 +85,8 @@ class PlainHashedBuffer(HashedBuffer):
         return self._view[self._filled : self._filled + size_bytes]
 
 
-def _compiled() -> Callable[[memoryview], HashedBuffer] | None:
+def compiled_function(name: str) -> Callable[..., Any] | None:
+    """A class or function of the C module; None if that is not built, is disabled, or lacks it on this CPU."""
     if os.environ.get("KVMESH_PLAIN"):
         return None
 
@@ -93,11 +94,10 @@ def _compiled() -> Callable[[memoryview], HashedBuffer] | None:
         module = import_module("._hashed_buffer", __package__)
     except ImportError:
         return None
-    buffer_class: Callable[[memoryview], HashedBuffer] = module.HashedBuffer
-    return buffer_class
+    return getattr(module, name, None)
 
 
-COMPILED: Final = _compiled()
+COMPILED: Final[Callable[[memoryview], HashedBuffer] | None] = compiled_function("HashedBuffer")
 """The C implementation; None if it is not built or is disabled."""
 hashed_buffer: Final[Callable[[memoryview], HashedBuffer]] = COMPILED or PlainHashedBuffer
 """Wraps a writable, contiguous buffer in a `HashedBuffer`, using the C implementation if it is available."""

@@ -178,6 +178,10 @@ class AgentSocket:
         self._notes.put(protocol.frame(message))
         self._flush()
 
+    def has_reply(self) -> bool:
+        """Whether a reply has begun to arrive, or the agent has disconnected. Does not wait."""
+        return bool(self._frames or self._readable.poll(0))
+
     def receive(self, timeout_s: float) -> protocol.Reply:
         """Wait for the next reply. Raises the agent's error, or `AgentUnavailableError`."""
         ends_s = time.monotonic() + timeout_s

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from kvmesh.client.checksums import checksum_threads, start_checksum
+from kvmesh.client.checksums import checksum_threads, checksums, chunks_ahead, start_checksums
 from kvmesh.client.connection import AgentSocket
 from kvmesh.client.leases import HitLeases
 from kvmesh.keys.namespace import Namespace, part_key
@@ -30,7 +30,6 @@ from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_checksums
 from kvmesh.protocol.reasons import older
 from kvmesh.store.arena import Arena
-from kvmesh.transport.checksum import checksum
 from kvmesh.transport.errors import CorruptChunkError, KVMeshError, LeaseError, ProtocolError
 
 if TYPE_CHECKING:
@@ -80,6 +79,7 @@ class Hit:
         self._verified: set[int] = set()  # arena offsets of the chunks whose checksum has been verified
         self._started: dict[int, Callable[[], int]] = {}
         """The checksums started in worker threads, by arena offset. Each function waits for its result."""
+        self._started_end = 0  # the index after the last chunk in `_started`
 
         self._leases = leases
         self._final: protocol.GetProgress | None = None
@@ -228,7 +228,7 @@ class Hit:
             if not offsets:
                 return
 
-            self._start_verifying(first + 1, 2 * chunks_max)
+            self._start_verifying(first)
             self._leases.check()
             batch = []
             for offset in offsets:
@@ -244,6 +244,43 @@ class Hit:
                     raise
             yield batch
             first += len(batch)
+
+    def _copy_and_verify(self, copy: Callable[[int, list[int]], list[int]]) -> Iterator[int]:
+        """Have whole chunks copied as they arrive, and yield the index of each whose copy has the right checksum.
+
+        `copy` gets the index of a run's first chunk and the addresses of its chunks, which are not verified yet. It
+        returns the checksums of what it has written.
+        """
+        assert self.part is None
+
+        first = 0
+        while True:
+            self._wait_for(first)
+            self._receive_ready()
+            addresses = [self._arena.address + offset for offset in self._offsets[first:]]
+            if not addresses:
+                return
+
+            self._leases.check()
+            for index, value in enumerate(copy(first, addresses), first):
+                self._compare(index, value)
+                yield index
+            first += len(addresses)
+
+    def _verify_ahead(self) -> None:
+        """Start verifying the first chunks, as far as the agent has reported them. Does not wait for more."""
+        self._receive_ready()
+        self._start_verifying(0)
+
+    def _receive_ready(self) -> None:
+        """Read the reports that have arrived. An error is raised only when the caller waits for a further chunk."""
+        try:
+            while self._final is None and self._failed is None and self._connection.has_reply():
+                self._receive()
+        except KVMeshError as error:
+            # `_failed` keeps the error. Its frames would keep this hit, and so the arena of an agent that has exited.
+            error.__traceback__ = None
+            error.__context__ = None
 
     def _wait_for(self, index: int) -> None:
         """Block until chunk `index` has arrived or the get has finished."""
@@ -285,18 +322,20 @@ class Hit:
         self._connection.close()
         self._on_settled(self._connection)
 
-    def _start_verifying(self, first: int, chunks_min: int = 0) -> None:
+    def _start_verifying(self, first: int) -> None:
         """Checksum the next received chunks, from `first` on, in worker threads while the caller uses earlier ones."""
         if not self._verify_all:
             return
-        size_bytes = self.part.slice.bytes if self.part else self._chunk_bytes
-        threads = checksum_threads(size_bytes)
-        if not threads:
+
+        size_bytes = self.part.slice.bytes if self.part and not self._wholes else self._chunk_bytes
+        start = max(first, self._started_end)
+        offsets = self._offsets[start : first + chunks_ahead(size_bytes)]
+        if not checksum_threads(len(offsets) * size_bytes):
             return
 
-        for offset in self._offsets[first : first + max(threads, chunks_min)]:
-            if offset not in self._started:
-                self._started[offset] = start_checksum(self._stored(offset))
+        waits = start_checksums([self._stored(offset) for offset in offsets])
+        self._started.update(zip(offsets, waits, strict=True))
+        self._started_end = start + len(offsets)
 
     def _stored(self, offset: int) -> memoryview:
         """The bytes that are stored at `offset`: a whole chunk, or only its requested part."""
@@ -311,18 +350,22 @@ class Hit:
             return
 
         started = self._started.get(offset)
-        value = started() if started else checksum(self._stored(offset))
+        value = started() if started else checksums([self._stored(offset)])[0]
+        self._compare(index, value)
+        self._verified.add(offset)
+
+    def _compare(self, index: int, value: int) -> None:
+        """Raises `CorruptChunkError`, and notifies the agent, unless `value` is the checksum of chunk `index`."""
         if value != self._checksums[index]:
             self._leases.check()  # if the leases have expired, these are the bytes of another chunk
             key = self._chain[index]
-            if self.part is not None and offset not in self._wholes:
+            if self.part is not None and self._offsets[index] not in self._wholes:
                 key = part_key(key, self.part.slice)
             self._connection.notify(protocol.SuspectRequest(0, key))
             raise CorruptChunkError(
                 f"chunk {index} of this hit is corrupt (checksum mismatch): use the chunks before it, and "
                 "recompute the rest; the agent was notified and drops its copy"
             )
-        self._verified.add(offset)
 
     def _settle(self) -> protocol.GetProgress:
         """Block until the get has finished, and return the agent's final progress report."""

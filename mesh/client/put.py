@@ -6,12 +6,13 @@ thread.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
 from kvmesh.client import tensors
-from kvmesh.client.checksums import start_checksum
+from kvmesh.client.checksums import start_checksums
 from kvmesh.client.connection import Mappings
 from kvmesh.keys.namespace import Namespace
 
@@ -42,15 +43,18 @@ class PutValues:
             is_registered = max(batch.values()) + space.chunk_bytes <= pinned.registered_bytes
             checksummed = pinned if is_registered else arena
             for key, offset in batch.items():
-                checksummed.map_pages(offset, space.chunk_bytes)
+                if not is_registered:  # registering has mapped the pages
+                    checksummed.map_pages(offset, space.chunk_bytes)
                 if writer is None:
                     tensors.write(tensors.views(arena, offset, space), self._values[key])
             if writer is not None:
                 writer.write({key: tensors.views(arena, offset, space) for key, offset in batch.items()})
 
-            reservation.checksums += [
-                start_checksum(checksummed.view(offset, space.chunk_bytes)) for offset in batch.values()
-            ]
+            if writer is not None and writer.checksum_of is not None:
+                reservation.checksums += [functools.partial(writer.checksum_of, key) for key in batch]
+            else:
+                written = [checksummed.view(offset, space.chunk_bytes) for offset in batch.values()]
+                reservation.checksums += start_checksums(written)
 
 
 class Reservation:

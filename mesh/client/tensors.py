@@ -51,6 +51,8 @@ class BatchWriter(NamedTuple):
 
     chunks_max: int
     write: Callable[[Mapping[bytes, Any]], None]
+    checksum_of: Callable[[bytes], int] | None = None
+    """Returns the checksum of a written chunk by its key, if `write` computes that while it copies."""
 
 
 def part_view(

@@ -240,6 +240,23 @@ class OpenLoad:
 
         return self._take(take)
 
+    def copy_and_verify(self, copy: Callable[[int, list[int]], list[int]]) -> LoadedChunks:
+        """Like the method `copy`, for a callback that computes checksums while it copies: see `Hit._copy_and_verify`.
+
+        The targets of the chunks that do not count as loaded may hold any bytes afterwards.
+        """
+
+        def take(hit: Hit, loaded: LoadedChunks) -> None:
+            for _ in hit._copy_and_verify(copy):  # noqa: SLF001 - the public API gives out only verified bytes
+                loaded.count += 1
+
+        return self._take(take)
+
+    def verify_ahead(self) -> None:
+        """Start verifying the chunks that have arrived, so that their copy need not wait for that."""
+        if not isinstance(self._hit, KVMeshError):
+            self._hit._verify_ahead()  # noqa: SLF001 - no public API
+
     def close(self) -> None:
         """Release the chunks without copying them."""
         if not isinstance(self._hit, KVMeshError):

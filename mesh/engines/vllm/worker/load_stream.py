@@ -1,9 +1,9 @@
 """One load in one worker: streams its chunks from the agent's memory into the engine's blocks, piece by piece.
 
 A long prompt's KV cache may be larger than the agent's memory. So only two pieces are leased at a time: the one that is
-being copied, and the next, which arrives meanwhile. A worker alternates between its kinds of layers and its sources,
-and all workers get small pieces over the same link. They advance together, so whenever a load ends, what it has loaded
-is a usable prefix.
+being copied, and the next, which arrives and is verified meanwhile. A worker alternates between its kinds of layers and
+its sources, and all workers get small pieces over the same link. They advance together, so whenever a load ends, what
+it has loaded is a usable prefix.
 
 | a piece ends early because | the load |
 |---|---|
@@ -239,6 +239,10 @@ class LoadStream:
         def copy(first: int, chunks: Sequence[torch.Tensor]) -> Callable[[], object]:
             if self.cancelled.is_set():
                 raise KVMeshError("the request has finished")
+
+            for later in self._open:
+                later.load.verify_ahead()
+
             self._wait_for_model()
             self._wait_for_model = _no_wait
 

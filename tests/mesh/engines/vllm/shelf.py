@@ -151,6 +151,9 @@ class _Hit:
     def close(self) -> None:
         """It has no leases."""
 
+    def _verify_ahead(self) -> None:
+        """It has no checksums."""
+
     def _batches(self, chunks_max):
         views = iter(self)
         return iter(lambda: [*itertools.islice(views, chunks_max)], [])
