@@ -7,16 +7,17 @@ them in the order of SGLang's `get_data_page`, so a page saved through the non-z
 DeepSeek V4's KV pool holds no bytes: all of its data is in its other pools. Each of its pages is stored as a short
 marker, so that routers, `top` and `explain` have a chain to follow.
 
-The calling thread makes one copy, without holding the GIL. This module does not use the mesh.
+A page is copied and hashed in one pass (`kvmesh.client.hashed_copy`). This module does not use the mesh.
 """
 
 from __future__ import annotations
 
-import ctypes
+from collections.abc import Sequence
 from typing import Any, Final
 
 import torch
 
+from kvmesh.client.hashed_copy import NO_TARGET, Hashes, Spans, copy_and_hash
 from kvmesh.transport.errors import UnsupportedModelError
 
 PageBuffers = list[tuple[int, int]]
@@ -79,13 +80,26 @@ class HostPages:
         return pages
 
 
-def copy_page(buffers: PageBuffers, chunk: torch.Tensor, *, to_pool: bool) -> None:
-    """Copy a page between the pool and its chunk in the arena, which is uint8 and of the page's size."""
+def copy_pages(pages: Sequence[PageBuffers], chunks: Sequence[int], *, to_pool: bool) -> list[Hashes]:
+    """Copy pages between the pool and their chunks, which are at the addresses `chunks`. Returns the copies' hashes."""
+    return copy_and_hash([_spans(page, chunk, to_pool=to_pool) for page, chunk in zip(pages, chunks, strict=True)])
+
+
+def copy_page(buffers: PageBuffers, chunk: torch.Tensor, *, to_pool: bool) -> Hashes:
+    """As `copy_pages`, for one chunk, which is uint8 and of the page's size."""
     assert sum(size for _, size in buffers) == chunk.nbytes
-    position = chunk.data_ptr()
+    return copy_pages([buffers], [chunk.data_ptr()], to_pool=to_pool)[0]
+
+
+def hash_pages(pages: Sequence[PageBuffers]) -> list[Hashes]:
+    """Hash pages without copying them."""
+    return copy_and_hash([[(address, NO_TARGET, size) for address, size in page] for page in pages])
+
+
+def _spans(buffers: PageBuffers, chunk: int, *, to_pool: bool) -> Spans:
+    spans = []
+    position = chunk
     for address, size in buffers:
-        if to_pool:
-            ctypes.memmove(address, position, size)
-        else:
-            ctypes.memmove(position, address, size)
+        spans.append((position, address, size) if to_pool else (address, position, size))
         position += size
+    return spans

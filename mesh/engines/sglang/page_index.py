@@ -1,21 +1,24 @@
 """Tracks where pages are in a host pool, so that they can be saved again: SGLang passes each to a backend only once.
 
-SGLang does not say when it reuses a slot, and may do so at any moment. So each page is recorded with a checksum, and a
-copy counts only if it has that checksum. A page is also recorded with the weights that computed it: its name is the
+SGLang does not say when it reuses a slot, and may do so at any moment. So each page is recorded with its hashes, and a
+copy counts only if it has those hashes. A page is also recorded with the weights that computed it: its name is the
 same for all weights. There is at most one entry for each page of the pool. Thread-safe.
+
+The 64-bit checksum of a chunk guards against rare faults. Here other content in a slot is the usual case, and the hash
+alone keeps it from being saved under this page's name. So a page is identified by 128 bits, which cost no extra pass.
 """
 
 from __future__ import annotations
 
-import ctypes
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import torch
-import xxhash
 
-from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_page
+from kvmesh.client.hashed_copy import Hashes
+from kvmesh.client.tensors import BatchWriter
+from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_page, hash_pages
 
 
 class PageOverwrittenError(Exception):
@@ -26,7 +29,7 @@ class Place(NamedTuple):
     """Where a page was last seen."""
 
     first_token: int
-    checksum: int
+    hashes: Hashes
     weights: str
 
 
@@ -40,12 +43,10 @@ class PageIndex:
         self._names: dict[int, str] = {}
         """Page names by `Place.first_token`."""
 
-    def note(
-        self, names: Sequence[str], host_indices: torch.Tensor, buffers: Sequence[PageBuffers], weights: str
-    ) -> None:
-        """Record that these pages are in the pool. SGLang does not change them during this call."""
+    def note(self, names: Sequence[str], host_indices: torch.Tensor, hashes: Sequence[Hashes], weights: str) -> None:
+        """Record that these pages are in the pool."""
         firsts = host_indices[:: self._pages.page_tokens].tolist()
-        places = [Place(firsts[index], _checksum(buffers[index]), weights) for index in range(len(names))]
+        places = [Place(firsts[index], hashes[index], weights) for index in range(len(names))]
         with self._lock:
             for name, place in zip(names, places, strict=True):
                 self._forget(name)
@@ -62,15 +63,19 @@ class PageIndex:
         place = self._places.get(name)
         if place is None or place.weights != weights:
             return None
-        if _checksum(self._buffers(place)) != place.checksum:
+        if hash_pages([self._buffers(place)]) != [place.hashes]:
             return None
         return place
 
-    def copy(self, place: Place, chunk: torch.Tensor) -> None:
-        """Copy a page into its chunk. Raises `PageOverwrittenError`."""
-        copy_page(self._buffers(place), chunk, to_pool=False)
-        if _checksum([(chunk.data_ptr(), chunk.nbytes)]) != place.checksum:
-            raise PageOverwrittenError
+    def writer(self, places: Mapping[bytes, Place]) -> BatchWriter:
+        """Copies pages into the chunks of a put, by key. The put raises `PageOverwrittenError` if one has changed."""
+
+        def write(chunks: Mapping[bytes, torch.Tensor]) -> None:
+            [(key, chunk)] = chunks.items()
+            if copy_page(self._buffers(places[key]), chunk, to_pool=False) != places[key].hashes:
+                raise PageOverwrittenError
+
+        return BatchWriter(1, write, lambda key: places[key].hashes.checksum)
 
     def _buffers(self, place: Place) -> PageBuffers:
         return self._pages.page_buffers(torch.arange(place.first_token, place.first_token + self._pages.page_tokens))[0]
@@ -79,10 +84,3 @@ class PageIndex:
         place = self._places.pop(name, None)
         if place is not None:
             del self._names[place.first_token]
-
-
-def _checksum(buffers: PageBuffers) -> int:
-    state = xxhash.xxh3_128()
-    for address, size in buffers:
-        state.update(memoryview((ctypes.c_char * size).from_address(address)))
-    return state.intdigest()

@@ -4,6 +4,9 @@ SGLang calls from its own threads, and each call blocks: when a load returns, SG
 ends at its deadline, and reports how many leading pages are intact. SGLang prefills the rest. This holds for every
 failure: an agent that is absent or exits, a peer that dies, a checksum mismatch, an internal error. No method raises.
 
+A page is verified while it is copied into the pool, so the slot of a page that is not loaded may hold any bytes. SGLang
+does not use such a slot (``_page_get_zero_copy`` in ``sglang/srt/managers/cache_controller.py``).
+
 Without an agent or a namespace, a save is still reported to SGLang as a success. Otherwise SGLang would log each
 failure, and not pass the pages that follow. They are saved when a request next uses them (`PoolStorage.save_again`).
 """
@@ -15,17 +18,19 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import torch
 
-from kvmesh.engines.link import AgentLink
+from kvmesh.client.hashed_copy import Hashes
+from kvmesh.client.tensors import BatchWriter, Fill
+from kvmesh.engines.link import AgentLink, LoadedChunks, OpenLoad
 from kvmesh.engines.outage import NO_ROOM, Outage
 from kvmesh.engines.resaves import ResaveLimit
-from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_page
+from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_pages, hash_pages
 from kvmesh.engines.sglang.page_index import PageIndex, PageOverwrittenError
 from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.keys.namespace_set import AttentionWindow
@@ -45,8 +50,8 @@ _STOP_S_PER_TOKEN = 0.25 / 1024
 """The default of SGLang's ``prefetch_timeout_per_ki_token``, for one token."""
 _TRANSFERS_KEPT = 1024
 
-Copy = Callable[[int, torch.Tensor], None]
-"""A callback (page index, chunk tensor) that copies one page from or to its chunk."""
+Writers = Callable[[Sequence[bytes]], Mapping[bytes, Fill | BatchWriter]]
+"""Returns the values for `Mesh.put`, given the keys of a save's pages."""
 TransferSample = tuple[int, float, int]
 """(pages, seconds, bytes)"""
 
@@ -138,10 +143,20 @@ class PoolStorage:
         """
         buffers = self._page_buffers(names, host_indices)
         weights = self._backend.weights()
-        count = self._load(names, lambda index, chunk: copy_page(buffers()[index], chunk, to_pool=True))
+        hashes: list[Hashes] = []
+
+        def copy(first: int, chunks: list[int]) -> list[int]:
+            pages = buffers()[first : first + len(chunks)]
+            if self.pages.marker is None:
+                hashes.extend(copy_pages(pages, chunks, to_pool=True))
+            else:  # all pages share the marker, so a corrupt chunk must not overwrite it
+                hashes.extend(hash_pages([[(chunk, self.pages.page_bytes)] for chunk in chunks]))
+            return [page.checksum for page in hashes[first:]]
+
+        count = self._load(names, lambda load: load.copy_and_verify(copy))
         if count:
             with self._no_errors("a load"):
-                self._index.note(names[:count], host_indices, buffers(), weights)
+                self._index.note(names[:count], host_indices, hashes, weights)
         return [index < count for index in range(len(names))]
 
     def save(self, names: Sequence[str], host_indices: torch.Tensor, before: str | None = None) -> list[bool]:
@@ -151,10 +166,16 @@ class PoolStorage:
         it evicts last.
         """
         buffers = self._page_buffers(names, host_indices)
+        weights = self._backend.weights()
+        hashes: dict[int, Hashes] = {}
+        saved = self._save(names, functools.partial(_page_writers, buffers, hashes), before)
+
         with self._no_errors("a save"):
             if self.pages is not None:
-                self._index.note(names, host_indices, buffers(), self._backend.weights())
-        return self._save(names, lambda index, chunk: copy_page(buffers()[index], chunk, to_pool=False), before)
+                skipped = [index for index in range(len(names)) if index not in hashes]
+                hashes.update(zip(skipped, hash_pages([buffers()[index] for index in skipped]), strict=True))
+                self._index.note(names, host_indices, [hashes[index] for index in range(len(names))], weights)
+        return saved
 
     def save_again(self, names: Sequence[str], *, computed_pages: int = 0, on_this_node: bool = False) -> None:
         """Save the pages of a prefix that no node has, if they are still in the pool.
@@ -180,10 +201,10 @@ class PoolStorage:
                 for first in range(0, len(missing), PAGES_PER_CALL):
                     batch = missing[first : first + PAGES_PER_CALL]
                     places = {chain[index]: self._index.find(names[index], weights) for index in batch}
-                    copies = {key: functools.partial(self._index.copy, place) for key, place in places.items() if place}
+                    found = {key: place for key, place in places.items() if place}
                     with suppress(PageOverwrittenError):
-                        if copies and weights == self._backend.weights() and space == self.space():
-                            mesh.put(space, copies)
+                        if found and weights == self._backend.weights() and space == self.space():
+                            mesh.put(space, dict.fromkeys(found, self._index.writer(found)))
 
     def load_flat(self, names: Sequence[str], targets: Sequence[torch.Tensor | None]) -> list[torch.Tensor | None]:
         """Like `load`, but into page-sized tensors. For a target of None, allocates a tensor of the pool's dtype.
@@ -203,7 +224,7 @@ class PoolStorage:
             target.view(torch.uint8).view(-1).copy_(chunk)
             filled[index] = target
 
-        count = self._load(names, copy)
+        count = self._load(names, lambda load: load.copy(copy))
         return [page if index < count else None for index, page in enumerate(filled)]
 
     def save_flat(self, names: Sequence[str], values: Sequence[torch.Tensor]) -> list[bool]:
@@ -213,7 +234,7 @@ class PoolStorage:
             page = values[index] if self.pages.marker is None else self.pages.marker
             chunk.copy_(page.contiguous().view(torch.uint8).view(chunk.shape))
 
-        return self._save(names, copy)
+        return self._save(names, lambda chain: {key: functools.partial(copy, index) for index, key in enumerate(chain)})
 
     # --- internals -------------------------------------------------------------------------------------------------
     def _deadline(self, pages: int) -> float:
@@ -232,6 +253,8 @@ class PoolStorage:
             buffers = self.pages.page_buffers(host_indices)
             if len(buffers) != len(names):
                 raise ValueError(f"SGLang passed {len(names)} page keys, but host indices for {len(buffers)}")
+            if any(sum(size for _, size in page) != self.pages.page_bytes for page in buffers):
+                raise ValueError(f"SGLang passed a page that does not have {self.pages.page_bytes} bytes")
             return buffers
 
         return find
@@ -252,7 +275,7 @@ class PoolStorage:
             self._backend.last_error = str(error)
             log.warning("kvmesh could not look up, load or save all pages: %s", error)
 
-    def _load(self, names: Sequence[str], copy: Copy) -> int:
+    def _load(self, names: Sequence[str], copy: Callable[[OpenLoad], LoadedChunks]) -> int:
         start = time.monotonic()
         count = 0  # stays 0 after an error
         with self._no_errors("a load"):
@@ -260,8 +283,9 @@ class PoolStorage:
             if space is None:
                 return 0
 
+            assert space.chunk_bytes == self.pages.page_bytes
             terms = {"deadline_s": self._deadline(len(names)), "is_reported": self._backend.is_reported()}
-            loaded = self._link.load(space, _keys(space, names), copy, **terms)
+            loaded = copy(self._link.open_load(space, _keys(space, names), **terms))
             if loaded.error is not None:
                 self._log(loaded.error)
 
@@ -272,7 +296,7 @@ class PoolStorage:
                 count = loaded.count
         return count
 
-    def _save(self, names: Sequence[str], copy: Copy, before: str | None = None) -> list[bool]:
+    def _save(self, names: Sequence[str], writers: Writers, before: str | None = None) -> list[bool]:
         start = time.monotonic()
         stored = 0
         with self._no_errors("a save"):
@@ -280,13 +304,14 @@ class PoolStorage:
             if space is None:
                 return [True] * len(names)
 
+            assert space.chunk_bytes == self.pages.page_bytes
             chain = with_parents(_keys(space, names))
             if before is not None:
                 chain[0].parent = space.key_of(before.encode())
 
             try:
                 with self._link.use() as mesh:
-                    result = mesh.put(space, {key: functools.partial(copy, index) for index, key in enumerate(chain)})
+                    result = mesh.put(space, writers(chain))
                     stored = mesh.lookup(space, chain).local if result.refused else len(chain)
             except AgentUnavailableError:
                 return [True] * len(names)
@@ -302,6 +327,21 @@ class PoolStorage:
             if result.stored:
                 self._backend.stats.saves.append((result.stored, time.monotonic() - start, result.bytes_stored))
         return [index < stored for index in range(len(names))]
+
+
+def _page_writers(
+    buffers: Callable[[], list[PageBuffers]], hashes: dict[int, Hashes], chain: Sequence[bytes]
+) -> dict[bytes, BatchWriter]:
+    """The values of a put that copies pages out of the pool. It adds each copied page to `hashes`, by its index."""
+    index_of = {key: index for index, key in enumerate(chain)}
+
+    def write(chunks: Mapping[bytes, torch.Tensor]) -> None:
+        indexes = [index_of[key] for key in chunks]
+        pages = [buffers()[index] for index in indexes]
+        addresses = [chunk.data_ptr() for chunk in chunks.values()]
+        hashes.update(zip(indexes, copy_pages(pages, addresses, to_pool=False), strict=True))
+
+    return dict.fromkeys(chain, BatchWriter(PAGES_PER_CALL, write, lambda key: hashes[index_of[key]].checksum))
 
 
 def _missing(mesh: Mesh, space: Namespace, chain: list[bytes], *, on_this_node: bool) -> list[int]:

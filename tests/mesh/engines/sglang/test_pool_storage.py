@@ -29,6 +29,11 @@ class Hit:
     def __iter__(self) -> Iterator[torch.Tensor]:
         return self.chunks
 
+    def _copy_and_verify(self, copy: Any) -> Iterator[int]:
+        for index, chunk in enumerate(self.chunks):
+            copy(index, [chunk.data_ptr()])
+            yield index
+
 
 class Mesh:
     """A connection whose gets give `good` chunks of ones, and then `error`, at once or as the hit is released."""

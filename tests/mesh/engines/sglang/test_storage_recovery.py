@@ -63,7 +63,7 @@ def test_lost_page_is_not_resaved_if_overwritten_in_host_pool(saved, monkeypatch
         assert all(storage.batch_get_v1(page_names(1, "other"), places(1)))
     else:
         copy = page_index.copy_page
-        monkeypatch.setattr(page_index, "copy_page", lambda *args, **how: (overwrite(), copy(*args, **how)))
+        monkeypatch.setattr(page_index, "copy_page", lambda *args, **how: overwrite() or copy(*args, **how))
     save_last(storage)
     assert [storage.exists(name) for name in NAMES[:2]] == [True, False]
 
