@@ -119,8 +119,11 @@ class CopyPath:
     def start(self, mappings: Mappings, reserve: Reserve, on_end: Callable[[], None]) -> threading.Thread | None:
         """Start a thread that registers the allocated part of the arena and runs the self-test once, and return it."""
         with _lock:
-            if mappings.pinned in self._tests or self.error or time.monotonic() < self._retry_at:
-                return self._tests.get(mappings.pinned)
+            # A registration that has ended for lack of GPU memory continues once an older arena is unregistered.
+            last = self._tests.get(mappings.pinned)
+            is_needed = last is None or not (last.is_alive() or registration.has_ended(mappings.pinned))
+            if not is_needed or self.error or time.monotonic() < self._retry_at:
+                return last
 
             work = functools.partial(self._prepare, mappings, reserve, on_end)
             try:

@@ -59,6 +59,7 @@ from kvmesh.transport.errors import (
 )
 
 if TYPE_CHECKING:
+    from kvmesh.client.cuda import CopyPath
     from kvmesh.client.put import Reservation
     from kvmesh.client.tensors import BatchWriter, Value
     from kvmesh.client.warm import Document, Warmed
@@ -95,6 +96,7 @@ class Mesh(EngineClient, PinningClient):
         self._renewal_connection = RenewalConnection(path, timeout_s, self._call)
         self._renewals = LeaseRenewer(lease_s, self._renewal_connection.renew, self._renewal_connection.close)
         self._closed: Future[None] = Future()
+        self._first_pinned_epoch: int | None = None
 
     # --- chunks ----------------------------------------------------------------------------------------------------
     def put(
@@ -134,7 +136,7 @@ class Mesh(EngineClient, PinningClient):
         keys = list(chunks)
         gpu_paths = [cuda.default_path(gpu) for gpu in values.gpus()]
         if gpu_paths:
-            self.start_pinning(*gpu_paths, wait=True)
+            self._pin_for_put(gpu_paths)
 
         with self._connection(space) as connection:
             offsets = self._reserve(connection, space, keys, pin=pin, ttl_s=ttl_s, label=label, beside=beside)
@@ -172,7 +174,7 @@ class Mesh(EngineClient, PinningClient):
         Local chunks are leased at once; the others are fetched from peers. A miss is a shorter hit, never an exception.
         `part`: fetch and return only this slice of each chunk (see `Namespace.part`).
         `prefill_tokens_per_s`: your prefill throughput. Chunks that are faster to recompute are not fetched.
-        `verify`: check each chunk's checksum before returning its view (about 25 GB/s).
+        `verify`: check each chunk's checksum before returning its view, which reads the chunk once.
         `is_reported`: you will call `report_request` for this request, so the statistics do not count the get too.
         `stall_s`: an inactivity timeout. Stop if the peers that have the next chunk send nothing for this many seconds.
 
@@ -407,6 +409,15 @@ class Mesh(EngineClient, PinningClient):
                 f"a chunk of this namespace has {space.chunk_bytes} bytes, but the host memory cache of {self.node!r} "
                 f"has {self.arena_bytes}: start the agent with more --memory, or use fewer chunk_tokens"
             )
+
+    def _pin_for_put(self, paths: Sequence[CopyPath]) -> None:
+        """Register the arena with CUDA. After an agent's restart, do not make the running engine wait for that."""
+        with self._connection() as connection:
+            epoch = connection.welcome.epoch
+        if self._first_pinned_epoch is None:
+            self._first_pinned_epoch = epoch
+
+        self.start_pinning(*paths, wait=epoch == self._first_pinned_epoch)
 
     def _reserve(
         self,

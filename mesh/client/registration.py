@@ -17,6 +17,8 @@ GPU does not end it. The rules of CUDA that matter here:
 - Free memory also changes for other reasons: an engine in sleep mode releases its KV cache, which is not torch's
   memory. So registering pauses then, counts on the least free memory that it has seen, and ignores outliers of the
   cost.
+- Unregistering may hold up other calls too, so it is paced in the same way. After an agent's restart, the new mapping
+  is registered once the old one has returned its page tables, and may take as much GPU memory as those did.
 
 This module is independent of chunks, and can be called from any thread.
 """
@@ -46,6 +48,9 @@ PORTABLE: Final = 1
 READ_ONLY: Final = 8
 """cudaHostRegisterReadOnly: required for a mapping without write access."""
 EXIT_WAIT_S: Final = 5.0
+UNREGISTER_STALL_S: Final = 5.0
+"""Registering is left to a later call if the unregistering that it waits for makes no progress for this long."""
+UNREGISTER_POLL_S: Final = 0.02
 GPU_BYTES_MAX = 384 * MIB
 """The GPU memory that page tables may take. vLLM leaves at least 1 GiB free, of which 512 MiB are for all that is not
 torch's (``vllm/v1/worker/extensible_kv_cache.py``)."""
@@ -63,7 +68,17 @@ segments as soon as all of it is registered."""
 log = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
+class _Release:
+    """A mapping that was unregistered."""
+
+    device: int
+    registered_bytes: int
+    free_bytes: int
+    """The free GPU memory with which the engine ran while the mapping was registered."""
+
+
+@dataclass(slots=True, eq=False)
 class _Registration:
     """The CUDA registration state of one mapping. `addresses` has the start address of each registered segment."""
 
@@ -72,6 +87,9 @@ class _Registration:
     spare_bytes: float = math.inf
     """The least free GPU memory seen so far, counting the page tables as free."""
     is_capped: bool = False
+    releases: int = 0
+    """The length of `_releases` for which `spare_bytes` and `is_capped` hold."""
+    registered_bytes: int = 0
     addresses: list[int] = field(default_factory=list)
     error: str = ""
     """CUDA's error. After one, no part of the mapping counts as registered, and nothing is tried again."""
@@ -81,6 +99,9 @@ _lock = threading.Lock()
 _registrations: weakref.WeakKeyDictionary[Arena, _Registration] = weakref.WeakKeyDictionary()
 _threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 _exiting = threading.Event()
+# A finaliser may run in a thread that holds the lock. So these two are changed only by atomic operations.
+_unregistering: set[_Registration] = set()
+_releases: list[_Release] = []
 
 
 def start_thread(device: int, work: Callable[[], object]) -> threading.Thread:
@@ -106,8 +127,8 @@ def register(
 ) -> str:
     """Register the first `allocated_bytes` of `arena` with CUDA, in segments of `step_bytes`, until the arena is freed.
 
-    Returns CUDA's error message, or "" if there was none. Returns early once `is_paused()` is true. Call it in a thread
-    started by `start_thread`.
+    Returns CUDA's error message, or "" if there was none. Returns early once `is_paused()` is true. Waits while other
+    mappings are unregistered. Call it in a thread started by `start_thread`.
     """
     with _lock:
         state = _registrations.get(arena)
@@ -115,10 +136,17 @@ def register(
             state = _begin_registration(arena)
         end = allocated_bytes if allocated_bytes == arena.size_bytes else allocated_bytes // step_bytes * step_bytes
 
-        while not (state.error or state.is_capped or is_paused()) and arena.registered_bytes < end:
+        while not state.error and arena.registered_bytes < end:
+            if not _wait_for_unregistering() or is_paused() or _is_capped(state):
+                break
+            if state.releases != len(_releases):
+                state.is_capped = False
+                state.spare_bytes = math.inf
+                state.releases = len(_releases)
+
             start = arena.registered_bytes
             steps = range(start, min(start + STEPS_MEASURED * step_bytes, end), step_bytes)
-            if not _has_room(state, start * cost_share(arena), steps.stop * cost_share(arena)):
+            if not _has_room(state, steps, cost_share(arena)):
                 state.is_capped = True
                 log.warning(
                     "only %.1f of the %.1f GiB of the host memory cache are registered with CUDA, so other copies are "
@@ -130,7 +158,10 @@ def register(
             before = _outside_torch()
             state.error = _register_steps(arena.address, steps, flags, state.addresses)
             arena.registered_bytes = 0 if state.error else steps.stop
-            if not state.error and not is_paused():
+            state.registered_bytes = arena.registered_bytes
+
+            is_disturbed = is_paused() or bool(_unregistering) or state.releases != len(_releases)
+            if not state.error and not is_disturbed:
                 state.cost_shares.append((_outside_torch() - before) / (steps.stop - start))
         return state.error
 
@@ -155,7 +186,7 @@ def has_begun(arena: Arena) -> bool:
 
 def has_ended(arena: Arena) -> bool:
     """Whether all of this mapping is registered, or as much as the GPU's memory allows."""
-    return is_registered(arena) or _registrations.get(arena, _Registration()).is_capped
+    return is_registered(arena) or _is_capped(_registrations.get(arena, _Registration()))
 
 
 def is_registered(arena: Arena) -> bool:
@@ -170,18 +201,46 @@ def _begin_registration(arena: Arena) -> _Registration:
 
     mapped = arena.view(0, arena.size_bytes)
     device = torch.cuda.current_device()
-    weakref.finalize(arena, _unregister_soon, device, state.addresses, mapped, os.getpid()).atexit = False
+    weakref.finalize(arena, _unregister_soon, device, state, mapped, os.getpid()).atexit = False
     return state
 
 
-def _has_room(state: _Registration, taken_bytes: float, needed_bytes: float) -> bool:
-    """Whether page tables of `taken_bytes` may grow to `needed_bytes`."""
+def _is_capped(state: _Registration) -> bool:
+    """Whether the GPU had no room for more page tables, and none have been released since."""
+    return state.is_capped and state.releases == len(_releases)
+
+
+def _wait_for_unregistering() -> bool:
+    """Wait until no mapping is being unregistered. Returns False if that stalls, or if the process is exiting."""
+    last_steps = 0
+    progress_at = time.monotonic()
+
+    while _unregistering:
+        steps = sum(len(state.addresses) for state in _unregistering.copy())
+        if steps != last_steps:
+            last_steps = steps
+            progress_at = time.monotonic()
+
+        if time.monotonic() - progress_at >= UNREGISTER_STALL_S or _exiting.wait(UNREGISTER_POLL_S):
+            return False
+    return True
+
+
+def _has_room(state: _Registration, steps: range, share: float) -> bool:
+    """Whether the GPU has room for the page tables of the next `steps`, at a cost of `share` per registered byte."""
+    taken_bytes = steps.start * share
+    needed_bytes = steps.stop * share
     free_bytes, total_bytes = torch.cuda.mem_get_info()
     state.spare_bytes = min(state.spare_bytes, free_bytes + taken_bytes)
 
     kept_free: float = FREE_BYTES_MIN
     if needed_bytes > GPU_BYTES_MAX:
         kept_free = max(GPU_RESERVE_SHARE * total_bytes, 2 * GIB)
+
+    # torch's allocator grows after the first registration, so a running engine may have less than that margin.
+    for release in _releases:
+        if release.device == torch.cuda.current_device() and steps.stop <= release.registered_bytes:
+            kept_free = min(kept_free, release.free_bytes)
     return state.spare_bytes - needed_bytes >= kept_free
 
 
@@ -211,24 +270,41 @@ def _register_steps(base: int, offsets: range, flags: int, addresses: list[int])
     return ""
 
 
-def _unregister_soon(device: int, addresses: list[int], mapped: memoryview, pid: int) -> None:
+def _unregister_soon(device: int, state: _Registration, mapped: memoryview, pid: int) -> None:
     """Unregister in a new thread. Called by whichever thread drops the arena. `mapped` keeps the memory mapped until it
     is unregistered."""
 
     def unregister() -> None:
+        free_bytes = None
         with mapped:
-            _unregister(addresses)
+            try:
+                with contextlib.suppress(RuntimeError):  # unregister even if CUDA cannot tell
+                    free_bytes, _ = torch.cuda.mem_get_info()
+                if _unregister(state.addresses) and free_bytes is not None:
+                    _releases.append(_Release(device, state.registered_bytes, free_bytes))
+            finally:
+                _unregistering.discard(state)
 
-    if addresses and os.getpid() == pid and not _exiting.is_set():  # CUDA does not work in a forked child
-        with contextlib.suppress(RuntimeError):
+    if state.addresses and os.getpid() == pid and not _exiting.is_set():  # CUDA does not work in a forked child
+        _unregistering.add(state)
+        try:
             start_thread(device, unregister)
+        except RuntimeError:
+            _unregistering.discard(state)
 
 
-def _unregister(addresses: list[int]) -> None:
+def _unregister(addresses: list[int]) -> bool:
+    """Unregister these steps, and remove each from the list. Returns whether CUDA has accepted every call."""
     cudart: Any = torch.cuda.cudart()  # type: ignore[no-untyped-call]
-    for address in addresses:
-        if not _exiting.is_set():
-            cudart.cudaHostUnregister(address)
+    is_accepted = True
+    while addresses and not _exiting.is_set():
+        start = time.monotonic()
+        if int(cudart.cudaHostUnregister(addresses.pop())):
+            is_accepted = False
+
+        if addresses:
+            _exiting.wait(time.monotonic() - start)
+    return is_accepted
 
 
 @atexit.register

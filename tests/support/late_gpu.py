@@ -261,7 +261,7 @@ def wait_until_unregistered() -> None:
 
 def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
     """Put it in place of `torch.cuda`, with a new default stream and runtime. kvmesh forgets earlier ones."""
-    from kvmesh.client import cuda
+    from kvmesh.client import cuda, registration
 
     counts.clear()
     _streams.clear()
@@ -285,5 +285,7 @@ def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
         lambda at, _, size: from_address(at, torch.device("cpu"), size),
     )
     patch.setattr(cuda, "_errors", {})
+    patch.setattr(registration, "_releases", [])
+    patch.setattr(registration, "_unregistering", set())
     cuda.default_path.cache_clear()
     return new

@@ -236,7 +236,8 @@ def test_pinned_copy_self_test_reruns_after_agent_restart(mesh, agents, runtime)
     agents.start("a", memory=2 * MIB, allocated=True)
     runtime.faults.add("pinned downloads flip a byte")
     round_trip(mesh)
-    assert "after a copy from the GPU" in cuda.fallback_error()
+    assert "after a copy from the GPU" in wait_until(cuda.fallback_error, 30, "the self-test has run in the background")
+    round_trip(mesh, 1)
 
 
 @pytest.mark.parametrize(("free_bytes", "steps"), [(1 << 30, 16), (256 * MIB + 1024, 8), (20 << 30, 32)])
