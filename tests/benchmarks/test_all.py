@@ -32,6 +32,7 @@ def test_every_benchmark_subject_is_discovered() -> None:
         "encoder",
         "engines",
         "keys",
+        "loads",
         "local",
         "map",
         "router",
