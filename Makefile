@@ -25,7 +25,7 @@ SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/e
 
 .PHONY: help setup links demo demo-conda hosts test test-all test-long test-exclusive coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
 	test-newest test-newest-transformers test-newest-vllm test-newest-sglang test-releases \
-	test-clients test-helm test-workflows test-kubernetes test-ray test-model test-steady test-image version image dist manifests nightly check docs sim fuzz \
+	test-clients test-helm test-workflows test-kubernetes test-ray test-model test-steady test-image test-vm version image dist manifests nightly check docs sim fuzz \
 	soak bench bench-serving clean distclean
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -148,6 +148,10 @@ manifests: $(MADE)/helm ## render deploy/kubernetes.yaml and router.yaml from th
 
 test-image: $(MADE)/dev $(MADE)/package ## build the image with buildah on a base from debootstrap, and start an agent
 	@KVMESH_TEST_IMAGE=1 $(BIN)/python -m pytest -q tests/deploy/test_image.py $(ARGS)
+
+test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA on Soft-RoCE, the systemd unit and a power cut, under QEMU
+	@echo "==> test-vm: Debian's kernel under software emulation, without a NIC" >&2
+	@KVMESH_VM="$(CURDIR)/.venv/vm" $(BIN)/python -m pytest -q -s tests/vm $(ARGS)
 
 # One version for all artifacts: a release's is without its commit. A chart's must be SemVer, and an image's tag has no
 # plus sign.

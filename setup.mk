@@ -210,6 +210,11 @@ $(MADE)/ray: $(MADE)/venv
 	@touch .venv/ray/opentelemetry/__init__.py # else the package of that name in the gateway's protos hides it
 	@touch $@
 
+$(MADE)/vm: $(MADE)/venv tests/vm/build.sh deploy/requirements-slim.txt constraints.txt
+	@echo "==> set-up: the image of a virtual machine (1 GB, a few minutes)" >&2
+	@tests/vm/build.sh .venv/vm $(BIN)/python '$(NIXL)' >&2
+	@touch $@
+
 # The stamp holds the commit, which is a part of the version.
 COMMIT := $(shell git rev-parse HEAD 2>/dev/null || echo none)
 ifneq ($(COMMIT),$(shell cat $(MADE)/package 2>/dev/null))

@@ -55,6 +55,7 @@ PARTS = {
     "kubernetes": Part(make("test-kubernetes")),
     "image": Part(make("test-image")),
     "ray": Part(make("test-ray")),
+    "vm": Part(make("test-vm")),
     "soak": Part(make("soak")),
     # These install releases that are not pinned, so they can fail without any change of ours.
     "newest-transformers": Part(make("test-newest-transformers"), is_gate=False),

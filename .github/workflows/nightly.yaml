@@ -11,7 +11,7 @@ permissions:
 jobs:
   nightly:
     runs-on: ubuntu-latest
-    timeout-minutes: 240
+    timeout-minutes: 300
     container:
       image: debian:12
       options: --privileged --init --shm-size 4g
@@ -33,6 +33,7 @@ jobs:
       - run: |
           bash .ci/run --only-setup
           apt-get install -y -qq --no-install-recommends buildah debootstrap g++ libssl-dev ninja-build npm
+          apt-get install -y -qq --no-install-recommends e2fsprogs mmdebstrap qemu-system-x86 xz-utils
       - run: make nightly
       - uses: actions/upload-artifact@v4
         if: always()

@@ -1,0 +1,1 @@
+"""Tests on a real kernel in a virtual machine: ``make test-vm``."""

@@ -1,0 +1,132 @@
+"""Agents on the guest's hosts, and a client that needs no torch."""
+
+import contextlib
+import functools
+import json
+from types import SimpleNamespace
+
+import kvmesh
+from kvmesh.transport.checksum import checksum
+
+from .hosts import LOGS, create_hosts, nic_bytes, start_kvmesh, wait_until
+
+SYSTEM_VERBS = {"LD_PRELOAD": "libibverbs.so.1"}
+"""Without this, NIXL's wheel finds only NVIDIA's NICs."""
+
+
+def namespace(tenant):
+    """Its chunks have 256 KiB."""
+    return kvmesh.Namespace("m", "r", "float32", 64, kv_heads=2, head_dim=16, chunk_tokens=16, tenant=tenant)
+
+
+SPACE = namespace("t")
+
+
+def chain(seed, count, space=SPACE):
+    return space.chain([seed] * space.chunk_tokens * count)
+
+
+def content(key):
+    return bytes(key) * (SPACE.chunk_bytes // len(key))
+
+
+class Client:
+    """Puts and gets chunks whose bytes are their key, repeated."""
+
+    def __init__(self, socket):
+        wait_until(lambda: self._connect(socket), "the agent listens")
+
+    def _connect(self, socket):
+        with contextlib.suppress(kvmesh.AgentUnavailableError):
+            self.mesh = kvmesh.connect(socket, timeout_s=20)
+            return True
+        return False
+
+    def put(self, keys, space=SPACE):
+        with self.mesh._connection(space) as connection:
+            offsets = self.mesh._reserve(connection, space, keys, pin=False, ttl_s=None, label="", beside=())
+            for key, offset in zip(keys, offsets, strict=True):
+                assert offset >= 0, "the agent refuses a chunk"
+                connection.arenas[0].view(offset, space.chunk_bytes)[:] = content(key)
+
+            checksums = [functools.partial(checksum, content(key)) for key in keys]
+            reservation = SimpleNamespace(written_keys=lambda: keys, unwritten_keys=list, checksums=checksums)
+            self.mesh._commit(connection, reservation)
+        return keys
+
+    def get(self, keys, space=SPACE, deadline_s=10, meanwhile=lambda: None):
+        """The number of chunks that arrived. Their bytes are compared."""
+        with self.mesh.get(space, keys, deadline_s=deadline_s) as hit:
+            meanwhile()
+            for key, offset in zip(keys[: hit.count], hit._offsets, strict=False):
+                assert bytes(hit._stored(offset)) == content(key), "wrong bytes"
+            return hit.count
+
+    def counter(self, name):
+        return self.mesh.stats()["transport"][name]
+
+    def wait_for_state(self, state):
+        wait_until(lambda: self.mesh.stats()["rdma"]["state"] == state, f"RDMA is {state}", interval_s=1)
+
+
+class Agent(Client):
+    def __init__(self, host, flags="--join 10.0.0.2:7951", variables=SYSTEM_VERBS, **limits):
+        create_hosts()
+        self.host = host
+        words = f"""agent --name h{host} --bind 10.0.0.{host} --key-file /home/h{host}/key --bulk clear
+            --memory 64MiB --socket-group root {flags}"""
+        self._process = start_kvmesh(host, words, LOGS / f"h{host}.log", variables, **limits)
+        super().__init__(f"/home/h{host}/run/sock")
+
+    def fetch(self, keys, **terms):
+        """Get a peer's chunks, and drop them again. Returns their number, and whether all came by RDMA."""
+        nic_before = nic_bytes(self.host)
+        nixl_before = self.counter("bytes_read_nixl")
+        count = self.get(keys, **terms)
+        moved_bytes = min(nic_bytes(self.host) - nic_before, self.counter("bytes_read_nixl") - nixl_before)
+
+        self.mesh.delete(keys)
+        return count, moved_bytes >= count * SPACE.chunk_bytes > 0
+
+    def wait_for_index(self, keys):
+        def is_known():
+            return any(holder["run_chunks"] == len(keys) for holder in self.mesh.locate(keys)["holders"])
+
+        wait_until(is_known, "the cluster index has the chunks")
+
+    def wait_for_rdma(self, keys):
+        self.wait_for_state("ready")
+        self.wait_for_index(keys)
+        wait_until(lambda: self.fetch(keys[:1]) == (1, True), "a read uses RDMA", interval_s=2)
+
+    def command(self, words):
+        """The exit code and output of a command in an operator's shell, which has no limit on locked memory."""
+        output = LOGS / "command.log"
+        code = start_kvmesh(self.host, words, output, {}).wait()
+        return code, output.read_text()
+
+    def doctor(self):
+        """Doctor's finding about RDMA."""
+        _, text = self.command("doctor --json")
+        document = json.loads(text[text.index("{") : text.rindex("}") + 1])
+        [finding] = [finding for finding in document["findings"] if finding["name"] == "nixl"]
+        print("doctor:", finding)
+        return finding
+
+    def reading_process(self):
+        [process] = [child for child in self._process.children(recursive=True) if "read" in child.cmdline()]
+        return process
+
+    def kill(self):
+        for first in self._process.children():
+            first.kill()  # the rest of its namespace ends with it
+        self._process.wait(20)
+        self.mesh.close()
+
+
+@functools.cache
+def shared_agent(host):
+    """An agent with RDMA that several checks use. Host 2 reads, host 1 holds, and host 3 is free for each check."""
+    agent = Agent(host)
+    agent.wait_for_state("ready")
+    return agent

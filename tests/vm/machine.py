@@ -1,0 +1,114 @@
+"""Boots the guest that build.sh made, and calls the functions of guest/ in it.
+
+QEMU emulates the CPU in software, and the guest has no NIC: requests and results are files in a shared folder. The
+guest's clock counts instructions, so its timeouts do not depend on the host's load. Only its NVMe drive persists.
+"""
+
+from __future__ import annotations
+
+import compileall
+import shutil
+import subprocess
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+CALL_S_MAX = 1800
+DRIVE_BYTES = 1 << 30
+
+# Most of these options and masks only shorten the boot. Calibrating the APIC timer takes minutes with this clock.
+KERNEL_OPTIONS = """
+    console=ttyS0 panic=-1 mitigations=off norandmaps cryptomgr.notests init_on_alloc=0 tsc=reliable no_timer_check
+    noapictimer i8042.noaux i8042.nokbd lsm=capability
+    initcall_blacklist=ftrace_check_for_weak_functions,trace_eval_init,tracer_init_tracefs
+    systemd.default_timeout_start_sec=900 systemd.unit=command.service
+"""
+MASKED_UNITS = """
+    ldconfig.service modprobe@.service systemd-firstboot.service systemd-hwdb-update.service
+    systemd-journal-catalog-update.service systemd-random-seed.service systemd-udev-trigger.service
+    systemd-udevd.service systemd-udevd-control.socket systemd-udevd-kernel.socket
+"""
+
+
+class Machine:
+    """A guest from the files in `image`, with its own files in `folder`. It boots at the first call."""
+
+    def __init__(self, image: Path, folder: Path) -> None:
+        self._image = image
+        self._folder = folder
+        self._share = folder / "share"
+        self._qemu: subprocess.Popen[bytes] | None = None
+
+        self._pack_code()
+        with (folder / "drive.img").open("wb") as drive:
+            drive.truncate(DRIVE_BYTES)
+
+        shutil.copytree(ROOT / "deploy", self._share / "deploy")
+        shutil.copytree(Path(__file__).with_name("guest"), self._share / "guest")
+        (self._share / "command").write_text("python -m guest")
+        (self._share / "output").touch()
+
+    def call(self, function: str) -> str | None:
+        """Run ``MODULE.FUNCTION`` of guest/, and print its output. Returns why it failed, or None. After a failure, the
+        next call gets a fresh boot."""
+        output = self._share / "output"
+        printed_bytes = output.stat().st_size
+        began_s = time.monotonic()
+        result = self._ask(function)
+
+        print(f"==> {function}, {time.monotonic() - began_s:.0f} s: {result}")
+        print(output.read_bytes()[printed_bytes:].decode(errors="replace"), end="", flush=True)
+        if result == "passed":
+            return None
+
+        self.cut_power()
+        return f"{function} has failed:\n{result}"
+
+    def cut_power(self) -> None:
+        """Kill QEMU, so that the guest's page cache is lost."""
+        if self._qemu is not None:
+            self._qemu.kill()
+            self._qemu.wait()
+            self._qemu = None
+
+    def _ask(self, function: str) -> str:
+        result = self._share / "result"
+        result.unlink(missing_ok=True)
+        request = self._share / "request.new"
+        request.write_text(function)
+        request.replace(self._share / "request")
+        if self._qemu is None:
+            self._qemu = self._boot()
+
+        ends_s = time.monotonic() + CALL_S_MAX
+        while not result.exists():
+            assert self._qemu.poll() is None, f"the guest has stopped: see {self._folder}/console"
+            assert time.monotonic() < ends_s, f"the guest does not respond: see {self._folder}/console"
+            time.sleep(0.1)
+        return result.read_text()
+
+    def _pack_code(self) -> None:
+        """Put the working tree's package on a disk, with bytecode: compiling takes minutes under emulation."""
+        code = self._folder / "code"
+        shutil.copytree(ROOT / "mesh", code)
+        for name in ("transport", "discovery"):
+            shutil.copytree(ROOT / name, code / name)
+
+        assert compileall.compile_dir(code, quiet=1)
+        subprocess.run(["mkfs.ext4", "-q", "-d", code, self._folder / "code.img", "64M"], check=True)
+
+    def _boot(self) -> subprocess.Popen[bytes]:
+        masks = [f"systemd.mask={unit}" for unit in MASKED_UNITS.split()]
+        command = [
+            "qemu-system-x86_64", "-nodefaults", "-no-reboot", "-nic", "none", "-display", "none",
+            "-accel", "tcg,thread=single,tb-size=512", "-icount", "shift=1", "-cpu", "max,la57=off", "-m", "2048",
+            "-kernel", self._image / "kernel", "-initrd", self._image / "initrd",
+            "-append", " ".join([*KERNEL_OPTIONS.split(), *masks]),
+            "-serial", "file:console",
+            "-drive", f"file={self._image}/root.img,format=raw,if=virtio,snapshot=on",
+            "-drive", "file=code.img,format=raw,if=virtio",
+            "-drive", "file=drive.img,format=raw,if=none,id=nvme",
+            "-device", "nvme,drive=nvme,serial=1,logical_block_size=4096,physical_block_size=4096",
+            "-virtfs", "local,path=share,mount_tag=share,security_model=none",
+        ]  # fmt: skip
+        return subprocess.Popen(command, cwd=self._folder, stdin=subprocess.DEVNULL)
