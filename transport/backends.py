@@ -124,6 +124,13 @@ async def open_transport(
     return transport
 
 
+def rdma_status_of(transport: Transport) -> RdmaStatus:
+    """Whether `transport` uses RDMA, or why not. Only those from `open_transport` can."""
+    if isinstance(transport, MeshTransport):
+        return transport.rdma_status()
+    return RdmaStatus("disabled", "its transport has no NIXL backend")
+
+
 class MeshTransport(Transport):
     """One node's end of the data plane, with all of its backends. Create it with `open_transport`."""
 

@@ -192,13 +192,12 @@ class Agent:
             "fetch": self.fetcher.stats(),
             "engine_events": self.engine_events.stats(),
             "gpu": self._gpu_copies.stats(),
+            "rdma": asdict(backends.rdma_status_of(self.node.transport)),
             "gets": self.usage.stats(),
             "tags": self.prompts.stats(),
         }
         if self.disk.disks:
             stats["disk"] = self.disk.stats()
-        if isinstance(self.node.transport, backends.MeshTransport):
-            stats["rdma"] = asdict(self.node.transport.rdma_status())
         return stats
 
     async def open(self, stack: AsyncExitStack, open_transport: OpenTransport) -> None:

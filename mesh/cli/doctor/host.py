@@ -95,10 +95,10 @@ def check_dev_shm(total_bytes: int | None) -> Finding:
 def check_memlock(limit_bytes: int, arena_bytes: int) -> Finding:
     """Whether the arena may be locked in memory. RDMA needs that, TCP does not."""
     if limit_bytes == resource.RLIM_INFINITY:
-        return Finding("locked memory", "ok", "unlimited")
+        return Finding("locked memory", "ok", "unlimited in this shell")
     if limit_bytes >= arena_bytes:
-        return Finding("locked memory", "ok", f"{_gib(limit_bytes)} may be locked")
-    what = f"{_gib(limit_bytes)} may be locked: enough for TCP, too little to register the cache for RDMA"
+        return Finding("locked memory", "ok", f"{_gib(limit_bytes)} may be locked in this shell")
+    what = f"{_gib(limit_bytes)} may be locked in this shell: enough for TCP, too little to register the cache for RDMA"
     return Finding("locked memory", "note", what, "for RDMA: ulimit -l unlimited (systemd: LimitMEMLOCK=infinity)")
 
 

@@ -12,10 +12,10 @@ REMEDIES: Final = {
     "no_nic": "restart the agent",
     "no_device": "load ib_uverbs, give the agent access to /dev/infiniband, and restart it",
     "encrypted": "on a trusted network, use --bulk clear on all nodes",
-    "not_installed": f"install it, and restart the agent: {NIXL_INSTALL}",
+    "not_installed": f"{NIXL_INSTALL}, then restart the agent",
     "port_down": "check the link with ibv_devinfo; the agent uses a port once it is active",
-    "no_driver": "install ibverbs-providers, and start the agent with LD_PRELOAD=libibverbs.so.1",
-    "memlock": "start the agent with ulimit -l unlimited (systemd: LimitMEMLOCK=infinity)",
+    "no_driver": "set LD_PRELOAD=libibverbs.so.1 for the agent; install ibverbs-providers",
+    "memlock": "ulimit -l unlimited (systemd: LimitMEMLOCK=infinity), then restart the agent",
     "failed": "see UCX's errors in the agent's log; check --nixl-devices, and the agent's memory limit",
 }
 
@@ -36,7 +36,7 @@ def check_rdma(rdma: dict[str, Any], cards: dict[str, str]) -> Finding:
     if state == "disabled" or (state == "tcp" and not cards):
         return Finding("nixl", "note", what)
     if state == "tcp":
-        return Finding("nixl", "note", what, "for RDMA, it needs /dev/infiniband, --bind beyond loopback, no UCX_TLS")
+        return Finding("nixl", "note", what, "for RDMA, check the agent's --bind, UCX_TLS and /dev/infiniband")
     return Finding("nixl", "warning", what, REMEDIES.get(state, REMEDIES["failed"]))
 
 
