@@ -25,6 +25,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, help="of what is done (default: a new one, which is printed)")
     parser.add_argument("--nodes", type=int, default=5)
     parser.add_argument("--clients", type=int, default=6)
+    parser.add_argument("--encrypted", action="store_true", help="with a cluster key")
     parser.add_argument("--folder", type=Path, help="for the logs of all processes (default: thrown away)")
     parser.add_argument("--flips", type=int, help="flip so many bits instead")
     options = parser.parse_args()
@@ -39,9 +40,18 @@ def main() -> int:
         folder.mkdir(parents=True, exist_ok=True)
         if options.flips is not None:
             return _flips(folder, options.flips, seed)
-        outcome = soak(folder, 60 * options.minutes, seed, nodes=options.nodes, clients=options.clients, tell=_tell)
+        outcome = soak(
+            folder,
+            60 * options.minutes,
+            seed,
+            nodes=options.nodes,
+            clients=options.clients,
+            is_encrypted=options.encrypted,
+            tell=_tell,
+        )
     print(outcome)
-    print(f"again: python -m tests.soak --minutes {options.minutes:g} --seed {seed} --nodes {options.nodes}")
+    flag = " --encrypted" if options.encrypted else ""
+    print(f"again: python -m tests.soak --minutes {options.minutes:g} --seed {seed} --nodes {options.nodes}{flag}")
     return 1 if outcome.findings else 0
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 from tests.soak import account
 from tests.soak.clients import CHAINS, CHUNKS_MAX, SPACES, Client, Seat, Tally
 from tests.soak.deleter import Deleter
@@ -67,13 +68,25 @@ def told(counts: Mapping[str, int]) -> str:
 
 
 def soak(
-    folder: Path, seconds: float, seed: int, *, nodes: int = 5, clients: int = 6, tell: Callable[[str], None]
+    folder: Path,
+    seconds: float,
+    seed: int,
+    *,
+    nodes: int = 5,
+    clients: int = 6,
+    is_encrypted: bool = False,
+    tell: Callable[[str], None],
 ) -> Outcome:
     """Run one soak in `folder`."""
     rng = random.Random(f"{seed} soak")
     marker = uuid.uuid4().hex
     tally, outcome = Tally(), Outcome()
-    with Plane(folder, environment={MARKER: marker}) as plane:
+    environment = {MARKER: marker}
+    if is_encrypted:
+        Keyring([generate_key()]).save(folder / "cluster.key")
+        environment["KVMESH_KEY_FILE"] = str(folder / "cluster.key")
+
+    with Plane(folder, environment=environment) as plane:
         names = [f"n{number}" for number in range(nodes)]
         memory = {name: MEMORIES[number % len(MEMORIES)] for number, name in enumerate(names)}
         disks = {name: folder / f"disk-{name}" for name in names[: -len(names) // 5]}
