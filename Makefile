@@ -216,7 +216,8 @@ fuzz: $(MADE)/dev $(MADE)/package ## the decoders of gossip under 10 million mut
 soak: $(MADE)/dev $(MADE)/package ## 10 minutes of gets under kills, stops, cuts, flipped bits and evictions
 	@echo "==> soak: real agents under faults; every byte that is delivered is checked" >&2
 ifeq ($(strip $(ARGS)),)
-	@$(BIN)/python -m tests.soak --minutes 10
+	@$(BIN)/python -m tests.soak --minutes 5 --encrypted
+	@$(BIN)/python -m tests.soak --minutes 5
 	@$(BIN)/python -m tests.soak --flips 1000000
 else
 	@$(BIN)/python -m tests.soak $(ARGS)

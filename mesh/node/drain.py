@@ -39,6 +39,7 @@ from kvmesh.store.chunk import Chunk
 from kvmesh.store.store import Store
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.transport.limits import MIB
+from kvmesh.transport.supervisor import supervised_task
 from kvmesh.turns import in_turns
 
 BATCH_S: Final = 30.0
@@ -131,7 +132,7 @@ class Drain:
 
     # --- rounds ----------------------------------------------------------------------------------------------------
     async def _hand_over_in_time(self) -> None:
-        probing = asyncio.create_task(self._peers.keep_probing())
+        probing = supervised_task("probing a drain's peers", self._peers.keep_probing)
         try:
             async with asyncio.timeout_at(self._deadline if math.isfinite(self._deadline) else None):
                 while await self._hand_over_all():

@@ -114,7 +114,7 @@ def examine(
         check_descriptors(resource.getrlimit(resource.RLIMIT_NOFILE)[1]),
         check_gpus(facts, version_of("torch")),
     ]
-    if not any(finding.name == "nixl" for finding in findings):  # no agent runs, or one older than 0.5
+    if not any(finding.name == "nixl" for finding in findings):  # no agent has reported on it
         findings.append(check_nixl(nixl_missing_reason(), rdma_cards()))
     return findings
 
@@ -187,8 +187,10 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
 
 
 def _rdma(stats: dict[str, Any]) -> Iterator[Finding]:
-    if "rdma" in stats:
-        yield check_rdma(stats["rdma"], rdma_cards())
+    """Nothing if neither the host nor the agent has anything to do with RDMA."""
+    cards = rdma_cards()
+    if "rdma" in stats and (cards or stats["rdma"]["state"] not in ("no_nic", "disabled")):
+        yield check_rdma(stats["rdma"], cards)
 
 
 def _other_quotas(members: Sequence[dict[str, Any]]) -> Iterator[Finding]:

@@ -155,7 +155,7 @@ def test_eviction_victim_search_does_not_scan_retained_chunks(monkeypatch, pins)
 
     assert len(list(store.order.victims(looked_at_max=64))) == 64
     assert store.reserve("writer", b"new", b"", PAGE) >= 0
-    assert len(looked_at) == 65
+    assert len(looked_at) == 64, "the first victim needs no search"
 
 
 @pytest.mark.parametrize("pins", [False, True])
