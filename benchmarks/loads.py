@@ -25,7 +25,7 @@ import xxhash
 
 from benchmarks import null_gpu
 from benchmarks.agents import agents
-from benchmarks.figures import Call, Figure, main
+from benchmarks.figures import Call, Figure, Section, main
 from benchmarks.null_gpu import Layers
 from kvmesh.client import checksums
 from kvmesh.client.mesh import Mesh
@@ -194,7 +194,7 @@ def sglang(rounds: int, pages: int = PAGES_PER_CALL) -> list[Figure]:
     ]
 
 
-SECTIONS = {"bus": bus, "vllm": vllm, "sglang": sglang}
+SECTIONS: dict[str, Section] = {"bus": bus, "vllm": vllm, "sglang": sglang}
 
 if __name__ == "__main__":
     main(SECTIONS, TITLE)
