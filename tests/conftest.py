@@ -8,6 +8,7 @@ import random
 import zlib
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -60,11 +61,19 @@ def rng(request: pytest.FixtureRequest) -> random.Random:
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _state_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def _state_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Tests, and the engines that they start, leave no digests of weights in the user's own state folder."""
+    folder = tmp_path_factory.mktemp("state")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
-        yield
+        patch.setenv("XDG_STATE_HOME", str(folder))
+        yield folder / "kvmesh"
+
+
+@pytest.fixture(autouse=True)
+def _no_peers_of_another_test(_state_folder: Path) -> None:
+    """A router would remember the agents of an earlier test's router of its name, and a purge would wait for them."""
+    for file in _state_folder.glob("*.peers"):
+        file.unlink(missing_ok=True)
 
 
 @pytest.fixture(autouse=True)
