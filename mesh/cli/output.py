@@ -1,7 +1,8 @@
 """Prints results: as JSON for programs, as tables with readable sizes and times for people.
 
 A table is as wide as its content. If the terminal is narrower, less important columns are left out (`Column.wide`,
-`Column.spare`), and long names wrap after a dot or a dash. A pipe gets plain text, one line a row.
+`Column.spare`), and long names wrap after a dot or a dash. No other column is ever left out: those that do not fit
+continue in a second table. A pipe gets plain text, one line a row.
 """
 
 from __future__ import annotations
@@ -10,14 +11,21 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 import typer
 
 if TYPE_CHECKING:
     from rich.console import Console, JustifyMethod, RenderableType
+    from typing_extensions import TypeVar
+
+    RowT = TypeVar("RowT", default=Any)  # `typing` has defaults from Python 3.13 on
+else:
+    from typing import TypeVar
+
+    RowT = TypeVar("RowT")
 
 ERROR = 2
 """The exit code of an error."""
@@ -27,6 +35,8 @@ NAME_CELLS_MIN = 12
 """The minimum width, in terminal cells, to which a name column is wrapped. Narrower ones are hard to read."""
 NAME_PART_CELLS_MAX = 32
 """Names wrap at separators (see `_parts`). On a narrow terminal, a part longer than this may also be split mid-word."""
+NAME_LINES_MAX = 2
+"""A name column stays wide enough for each name to fit in this many lines, up to `NAME_PART_CELLS_MAX`."""
 PIPE_COLUMNS = 4096
 """The console width when stdout is a pipe: large enough that nothing wraps."""
 
@@ -56,11 +66,11 @@ def print_json(document: Any, *, one_line: bool = False) -> None:
 
 
 @dataclass(frozen=True)
-class Column:
-    """One column of a table."""
+class Column(Generic[RowT]):
+    """One column of a table. Annotate it with the type of its rows to have `cell` type-checked."""
 
     title: str
-    cell: Callable[[Any], str] | None = None
+    cell: Callable[[RowT], str] | None = None
     """Returns this column's cell text for a row. If None, each row is a list of strings, indexed by column."""
     number: bool = False
     """Whether the column is numeric, and therefore right-aligned."""
@@ -70,7 +80,7 @@ class Column:
     """Whether the column is only for wide terminals: it is dropped first if the unwrapped table does not fit."""
     spare: bool = False
     """Whether the column is dropped next, if the table does not fit even with names wrapped and the `wide` columns
-    dropped. If that is still not enough, ordinary columns are dropped too."""
+    dropped."""
 
 
 def console() -> Console:
@@ -96,13 +106,24 @@ def print_table(columns: Sequence[Column], rows: Sequence[Any]) -> None:
 
 def table(columns: Sequence[Column], rows: Sequence[Any], *, columns_wide: int) -> RenderableType:
     """The table for a console of this width."""
+    from rich.console import Group
+
+    cells = [[_cell(column, i, row) for i, column in enumerate(columns)] for row in rows]
+    sizes = [_size(column, {row[i] for row in cells}) for i, column in enumerate(columns)]
+    shown = _shown(columns, cells, sizes, columns_wide)
+
+    parts: list[RenderableType] = []
+    for section in _sections(shown, sizes, columns_wide):
+        parts += ["", _rendered(columns, cells, _widths(section, sizes, columns_wide))]
+    return Group(*parts[1:])
+
+
+def _rendered(columns: Sequence[Column], cells: Sequence[Sequence[str]], widths: Mapping[int, int]) -> RenderableType:
+    """The table of the columns that `widths` names by their indexes."""
     from rich.table import Table
     from rich.text import Text
 
-    cells = [[_cell(column, i, row) for i, column in enumerate(columns)] for row in rows]
-    shown = _shown(columns, cells, columns_wide)
-    widths = _widths(columns, cells, shown, columns_wide)
-
+    shown = list(widths)
     built = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="bold")
     for index in shown:
         column = columns[index]
@@ -120,56 +141,73 @@ def _cell(column: Column, index: int, row: Any) -> str:
     return row[index] if column.cell is None else column.cell(row)
 
 
-def _shown(columns: Sequence[Column], rows: Sequence[Sequence[str]], columns_wide: int) -> list[int]:
-    """The indexes of the columns that fit. The last ones are left out first."""
+class _Size(NamedTuple):
+    """The width of a column in terminal cells: unwrapped, and wrapped as far as it stays readable."""
+
+    full: int
+    least: int
+
+
+def _size(column: Column, texts: Collection[str]) -> _Size:
     from rich.cells import cell_len
 
+    full = max(map(cell_len, (column.title, *texts)))
+    if not column.name:
+        return _Size(full, full)
+
+    names = {name for text in texts for name in text.split()}
+    least = max(map(_readable_width, names), default=NAME_CELLS_MIN)
+    return _Size(full, min(least, full))
+
+
+def _readable_width(name: str) -> int:
+    """The least width at which a name wraps only at separators, and into at most `NAME_LINES_MAX` lines."""
+    for width in range(max(NAME_CELLS_MIN, *map(len, _parts(name))), NAME_PART_CELLS_MAX):
+        if _in_lines(name, width).count("\n") < NAME_LINES_MAX:
+            return width
+    return NAME_PART_CELLS_MAX
+
+
+def _shown(
+    columns: Sequence[Column], rows: Sequence[Sequence[str]], sizes: Sequence[_Size], columns_wide: int
+) -> list[int]:
+    """The indexes of the columns to show. Of the wide and the spare ones, the last are left out first."""
     # A column without any value would only take room from the others.
     shown = [index for index in range(len(columns)) if not rows or any(row[index] not in ("", NOTHING) for row in rows)]
-    widths = [max(map(cell_len, (column.title, *(row[i] for row in rows)))) for i, column in enumerate(columns)]
-    least = [_least(column, widths[i], [row[i] for row in rows]) for i, column in enumerate(columns)]
 
-    for index in _drop_order(columns, shown):
-        needed = widths if columns[index].wide else least
-        if sum(needed[i] + GAP for i in shown) - GAP > columns_wide:
+    for index in shown[::-1]:
+        if columns[index].wide and _total(sizes[i].full for i in shown) > columns_wide:
+            shown.remove(index)
+
+    for index in shown[::-1]:
+        if columns[index].spare and _total(sizes[i].least for i in shown) > columns_wide:
             shown.remove(index)
     return shown
 
 
-def _drop_order(columns: Sequence[Column], shown: Sequence[int]) -> list[int]:
-    """The order in which columns are left out: wide ones, spare ones, then the others except the first."""
-    wide = [index for index in reversed(shown) if columns[index].wide]
-    spare = [index for index in reversed(shown) if columns[index].spare and not columns[index].wide]
-    others = [index for index in reversed(shown) if not (columns[index].wide or columns[index].spare)]
-    return wide + spare + others[:-1]
+def _sections(shown: Sequence[int], sizes: Sequence[_Size], columns_wide: int) -> list[list[int]]:
+    """Split the columns into tables that fit. Each begins with the first column, which identifies the rows."""
+    sections = [list(shown[:2])]
+    for index in shown[2:]:
+        if _total(sizes[i].least for i in (*sections[-1], index)) > columns_wide:
+            sections.append([shown[0]])
+        sections[-1].append(index)
+    return sections
 
 
-def _least(column: Column, width: int, texts: Sequence[str]) -> int:
-    """The minimum width of a column. A name column needs room for its longest part, up to `NAME_PART_CELLS_MAX`."""
-    if not column.name:
-        return width
-
-    parts = [min(len(part), NAME_PART_CELLS_MAX) for text in texts for part in _parts(text)]
-    if not parts:
-        return width
-    return min(width, max(NAME_CELLS_MIN, *parts))
-
-
-def _widths(
-    columns: Sequence[Column], rows: Sequence[Sequence[str]], shown: Sequence[int], columns_wide: int
-) -> dict[int, int]:
-    """The widths of the columns that are shown. Name columns shrink to fit, the one with the most slack first."""
-    from rich.cells import cell_len
-
-    widths = {i: max(map(cell_len, (columns[i].title, *(row[i] for row in rows)))) for i in shown}
-    least = {i: _least(columns[i], widths[i], [row[i] for row in rows]) for i in shown}
-
-    while sum(widths.values()) + GAP * (len(shown) - 1) > columns_wide:
-        widest = max(shown, key=lambda i: widths[i] - least[i])
-        if widths[widest] == least[widest]:
+def _widths(shown: Sequence[int], sizes: Sequence[_Size], columns_wide: int) -> dict[int, int]:
+    """The widths of a table's columns. Name columns shrink to fit, the one with the most slack first."""
+    widths = {i: sizes[i].full for i in shown}
+    while _total(widths.values()) > columns_wide:
+        widest = max(shown, key=lambda i: widths[i] - sizes[i].least)
+        if widths[widest] == sizes[widest].least:
             break
         widths[widest] -= 1
     return widths
+
+
+def _total(widths: Iterable[int]) -> int:
+    return sum(width + GAP for width in widths) - GAP
 
 
 def _parts(name: str) -> list[str]:
@@ -181,10 +219,10 @@ def _in_lines(name: str, width: int) -> str:
     """Wrap a name to `width`, breaking lines only after separators (see `_parts`)."""
     lines = [""]
     for part in _parts(name):
-        if lines[-1] and len(lines[-1] + part) > width:
+        if lines[-1] and len(lines[-1] + part.rstrip()) > width:
             lines.append("")
         lines[-1] += part
-    return "\n".join(lines)
+    return "\n".join(line.rstrip() for line in lines)
 
 
 NOTHING = "-"
@@ -198,6 +236,11 @@ STYLES = {
 def printable(text: str) -> str:
     """The text without control characters. Names come from peers, and could have escape sequences for the terminal."""
     return "".join(letter if letter.isprintable() else "\N{REPLACEMENT CHARACTER}" for letter in text)
+
+
+def short_hashes(text: str) -> str:
+    """The text with each hexadecimal hash cut to its first eight digits, as in a model's revision."""
+    return re.sub(r"\b([0-9a-f]{8})[0-9a-f]{8,}\b", r"\1", text)
 
 
 def human_bytes(count: int | None) -> str:

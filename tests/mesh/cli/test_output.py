@@ -77,11 +77,29 @@ def test_names_wrap_after_dot_or_dash(capsys: pytest.CaptureFixture[str], monkey
     monkeypatch.setenv("COLUMNS", str(wide))
     columns = [Column("name", name=True), Column("state"), *(Column(f"figure {n}", number=True) for n in range(4))]
     print_table(columns, [[name, "alive", "1", "2", "3", "4"] for name in names])
-    lines = capsys.readouterr().out.splitlines()
-    assert max(map(len, lines)) <= wide
+    out = capsys.readouterr().out
+    assert max(map(len, out.splitlines())) <= wide
+    lines = out.split("\n\n")[0].splitlines()
     parts = [line.split()[0] for line in lines[1:-1]]
     assert "".join(parts) == names[0]
     assert all(part[-1] in "-." for part in parts[:-1])
+
+
+@pytest.mark.parametrize("figures", range(12))
+@pytest.mark.parametrize("model", ["meta-llama/Llama-3.3-70B-Instruct", "Qwen/Qwen3-Coder-480B-A35B-Instruct-FP8"])
+def test_80_columns_keep_every_ordinary_column_and_a_model_name_within_two_lines(capsys, monkeypatch, model, figures):
+    monkeypatch.setenv("COLUMNS", "80")
+    numbers = [f"{n},000,111" for n in range(figures)]
+    columns = [Column("node"), Column("model", name=True), *(Column("tokens") for _ in numbers), Column("answer")]
+    print_table(columns, [["n1", model, *numbers, "evicted"]])
+
+    out = capsys.readouterr().out
+    assert max(map(len, out.splitlines())) <= 80
+    assert {*numbers, "evicted"} <= set(out.split())
+    for section in out.split("\n\n"):
+        _, first, *wrapped = section.splitlines()
+        assert first.startswith("n1")
+        assert len(wrapped) <= 1
 
 
 def test_table_is_coloured_on_a_tty_and_markup_in_cells_is_not_interpreted(monkeypatch: pytest.MonkeyPatch):
