@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from itertools import groupby
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -23,7 +23,6 @@ from kvmesh.cli.options import (
 from kvmesh.cli.output import (
     NOTHING,
     Column,
-    Document,
     counted,
     human_age,
     human_bytes,
@@ -34,10 +33,19 @@ from kvmesh.cli.output import (
     print_note,
     print_table,
     printable,
+    short_hashes,
 )
 from kvmesh.cli.prompts import PromptFlags
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol.reasons import SOURCES
+from kvmesh.protocol.responses.explain import (
+    ExplainedChunk,
+    ExplainResponse,
+    InspectedChunk,
+    LastGetsResponse,
+    MissedChunks,
+    RecentGet,
+)
 from kvmesh.transport.errors import SettingsError
 
 
@@ -139,12 +147,12 @@ def inspect(
     return 0 if is_cached else 1
 
 
-def _state(chunk: Document) -> str:
-    words = [chunk["tier"], *(name for name in ("pinned", "kept") if chunk[name]), chunk["recipe"]]
+def _state(chunk: InspectedChunk) -> str:
+    words = [chunk["tier"], "pinned" if chunk["pinned"] else "", "kept" if chunk["kept"] else "", chunk["recipe"]]
     return ", ".join(filter(None, words))
 
 
-INSPECT_COLUMNS = (
+INSPECT_COLUMNS: tuple[Column[tuple[int, InspectedChunk]], ...] = (
     Column("chunk", lambda row: "tail" if row[1].get("tail") else str(row[0]), number=True),
     Column("label", lambda row: row[1]["label"] or NOTHING, name=True, wide=True),
     Column("bytes", lambda row: human_bytes(row[1].get("bytes")), number=True),
@@ -166,7 +174,7 @@ COLUMNS = (
 )
 
 
-def _print(document: Document) -> None:
+def _print(document: ExplainResponse) -> None:
     """Print a table of the chunks, and a summary. Consecutive chunks with the same outcome share a row."""
     rows = []
     first = 0
@@ -181,7 +189,7 @@ def _print(document: Document) -> None:
     _print_summary(document)
 
 
-def _print_summary(document: Document) -> None:
+def _print_summary(document: ExplainResponse) -> None:
     node = document["node"]
     local = document["local"]
     found = f"{document['found'] or 'none'} of {counted(document['chunks'], 'chunk')}"
@@ -200,7 +208,7 @@ def _print_summary(document: Document) -> None:
         print_note("the node's cluster index is incomplete: more chunks may be cached")
 
 
-def _cells(chunk: Document) -> tuple[str, str, str]:
+def _cells(chunk: ExplainedChunk) -> tuple[str, str, str]:
     more = chunk["copies"] - len(chunk["holders"])
     holders = ", ".join(chunk["holders"])
     if more > 0:
@@ -210,18 +218,18 @@ def _cells(chunk: Document) -> tuple[str, str, str]:
     return chunk["does"], holders or NOTHING, why
 
 
-def _sum(chunks: list[Document], name: str) -> str:
-    times = [chunk[f"{name}_s"] for chunk in chunks]
+def _sum(chunks: list[ExplainedChunk], name: Literal["fetch", "prefill"]) -> str:
+    times = [chunk["fetch_s"] if name == "fetch" else chunk["prefill_s"] for chunk in chunks]
     if None in times:
         return NOTHING
 
     mark = "~" if any(name in chunk["assumed"] for chunk in chunks) else ""
-    return mark + human_duration(sum(times))
+    return mark + human_duration(sum(filter(None, times)))
 
 
-def _miss_reason(miss: Document, chunks: str = "") -> str:
+def _miss_reason(miss: ExplainedChunk | MissedChunks, chunks: str = "") -> str:
     """Format a miss reason with its details. `chunks` is an optional suffix with the chunk count, such as ":12"."""
-    details = [f"{name} is {value} there" for name, value in miss["differs"].items()]
+    details = [f"{name} is {short_hashes(str(value))} there" for name, value in miss["differs"].items()]
     if miss["node"] is not None:
         details.append(miss["node"])
         if miss["age_s"] is not None:
@@ -231,7 +239,7 @@ def _miss_reason(miss: Document, chunks: str = "") -> str:
     return f"{reason} ({', '.join(details)})" if details else reason
 
 
-def _show_gets(document: Document, *, as_json: bool) -> int:
+def _show_gets(document: LastGetsResponse, *, as_json: bool) -> int:
     if as_json:
         print_json(document)
     elif document["gets"]:
@@ -244,7 +252,7 @@ def _show_gets(document: Document, *, as_json: bool) -> int:
     return 0 if document["gets"] else 1
 
 
-GET_COLUMNS = (
+GET_COLUMNS: tuple[Column[RecentGet], ...] = (
     Column("ago", lambda get: human_age(get["age_s"]), number=True),
     Column("pid", lambda get: str(get["engine_pid"]), number=True, wide=True),
     Column("call", lambda get: get["kind"]),
@@ -257,11 +265,11 @@ GET_COLUMNS = (
 )
 
 
-def _tokens(source: str, request: Document) -> str:
-    return human_count(request["prompt_tokens"][source])
+def _tokens(source: str, request: RecentGet) -> str:
+    return human_count((request["prompt_tokens"] or {}).get(source))
 
 
-REQUEST_COLUMNS = (
+REQUEST_COLUMNS: tuple[Column[RecentGet], ...] = (
     GET_COLUMNS[0],
     Column("pid", lambda request: str(request["engine_pid"]), number=True, wide=True),
     Column("call", lambda request: request["kind"], wide=True),
@@ -273,7 +281,7 @@ REQUEST_COLUMNS = (
 """The columns of ``explain --last`` for requests: each request's prompt tokens, split by where their KV came from."""
 
 
-def _miss_reasons(get: Document) -> str:
+def _miss_reasons(get: RecentGet) -> str:
     if not get["model"]:
         return "the engine has no namespace yet: see its log"
     if not get["chunks"] and "chunk_tokens" in get:  # older agents do not send "chunk_tokens"

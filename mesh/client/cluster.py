@@ -6,17 +6,16 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
-
-import msgspec
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
 from kvmesh.client.purge import Purge
 from kvmesh.discovery.gossip.keys import Operation
-from kvmesh.keys.descriptions import describe, namespace_from_json, namespace_to_json
+from kvmesh.keys.descriptions import namespace_from_json, namespace_to_json
 from kvmesh.keys.namespace import Namespace, token_bytes
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
+from kvmesh.protocol.responses.explain import ExplainResponse, InspectResponse, LastGetsResponse
 from kvmesh.transport.errors import CallerError
 
 if TYPE_CHECKING:
@@ -72,23 +71,14 @@ class ClusterClient(ABC):
         *,
         deadline_s: float = GET_DEADLINE_DEFAULT_S,
         prefill_tokens_per_s: float | None = None,
-    ) -> dict[str, Any]:
+    ) -> ExplainResponse:
         """What a `get` of `chain` would do now on this node, and why it would miss: `{"node", "chunks", "found",
         "by_chunk": [{"does", "holders", "fetch_s", "prefill_s", "reason", …}], …}`.
 
         `prefill_tokens_per_s`: by default the prefill throughput that the node's engines have reported.
         """
-        return self._ask(
-            queries.ExplainQuery(
-                pack_keys(chain),
-                space.id_bytes,
-                msgspec.json.encode(describe(space)),
-                space.chunk_tokens,
-                space.chunk_bytes,
-                deadline_s,
-                prefill_tokens_per_s,
-            )
-        )
+        query = queries.ExplainQuery.of(space, chain, deadline_s, prefill_tokens_per_s)
+        return cast("ExplainResponse", self._ask(query))
 
     def order(self, space: Namespace, front: Tokens, documents: Sequence[Tokens], *, keep_last: int = 0) -> list[int]:
         """Order RAG documents for the longest cached prefix. Returns indexes into `documents` (token ids).
@@ -106,10 +96,10 @@ class ClusterClient(ABC):
         order: list[int] = self._ask(query)["order"]
         return order
 
-    def inspect(self, chain: Sequence[bytes] = (), *, label: str = "") -> dict[str, Any]:
+    def inspect(self, chain: Sequence[bytes] = (), *, label: str = "") -> InspectResponse:
         """This node's metadata for each chunk of `chain`, or for the chunks with `label`: `{"node", "chunks": [{"key",
         "tier", "bytes", "age_s", "maker", "recipe", "reads", "saved_s", …}]}`."""
-        return self._ask(queries.InspectQuery(pack_keys(chain), label))
+        return cast("InspectResponse", self._ask(queries.InspectQuery(pack_keys(chain), label)))
 
     def count_retained(self, chain: Sequence[bytes], *, timeout_s: float = 30.0) -> int:
         """How many chunks of `chain` are actually pinned or retained on this node.
@@ -146,12 +136,12 @@ class ClusterClient(ABC):
         """The URLs of the engines on this node, from the agent's `--engine` and their own `engine_url`."""
         return list(self._ask(queries.LoadQuery()).get("engines", ()))
 
-    def last_gets(self, count: int = 20) -> dict[str, Any]:
+    def last_gets(self, count: int = 20) -> LastGetsResponse:
         """The last `count` gets of this node's engines, newest first, with miss reasons: `{"node", "gets": [{"kind",
         "age_s", "chunks", "found", "fetched", "misses": [{"reason", "chunks", "node", …}], …}]}`."""
         if not isinstance(count, int) or count < 1:
             raise CallerError(f"count is {count!r}: use an integer, 1 or more")
-        return self._ask(queries.LastGetsQuery(count))
+        return cast("LastGetsResponse", self._ask(queries.LastGetsQuery(count)))
 
     def top(self) -> dict[str, Any]:
         """Hits, misses and saved prefill time by node, and the prefixes that save most: `{"nodes": [{"name", "gets",

@@ -7,7 +7,7 @@ with `CALL_PREFIX`. A query is a tagged msgpack array. `kvmesh.queries.query_han
 from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping, Sequence
-from typing import Annotated, Final, Literal, Protocol, TypeVar
+from typing import Annotated, Final, Literal, Protocol, Self, TypeVar
 
 import msgspec
 
@@ -15,6 +15,8 @@ from kvmesh.discovery.gossip.keys import Operation
 from kvmesh.discovery.gossip.wire.keyring import KEY_SIZES
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, NAMESPACE_ID_BYTES
 from kvmesh.discovery.view import ViewGap
+from kvmesh.keys.descriptions import describe
+from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import RANKS_MAX, AttentionWindow
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.handover import HandoverId, PrefillEnd
@@ -112,6 +114,13 @@ class ExplainQuery(_Query, frozen=True, tag="explain"):
     chunk_bytes: Annotated[int, msgspec.Meta(ge=1, le=CHUNK_BYTES_MAX)]
     deadline_s: Annotated[float, msgspec.Meta(ge=0, le=DEADLINE_MAX_S)]
     prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
+
+    @classmethod
+    def of(cls, space: Namespace, chain: Sequence[bytes], deadline_s: float, tokens_per_s: float | None) -> Self:
+        """The query for a chain in `space`."""
+        keys = pack_keys(chain)
+        description = msgspec.json.encode(describe(space))
+        return cls(keys, space.id_bytes, description, space.chunk_tokens, space.chunk_bytes, deadline_s, tokens_per_s)
 
 
 class OrderQuery(_Query, frozen=True, tag="order"):

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from kvmesh.discovery import Discovery
 from kvmesh.disk import OWN_DISK
+from kvmesh.protocol.responses.explain import InspectResponse, LastGetsResponse
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, NodeUsage
 from kvmesh.routing.node_load import NodeLoad
@@ -36,7 +37,7 @@ class AgentReports:
         load.prompt_seq = self.local.prompts.seq
         return load
 
-    def gets(self, count: int) -> dict[str, Any]:
+    def gets(self, count: int) -> LastGetsResponse:
         """The last gets of this node's engines, the newest first."""
         gets = self.local.usage.last(count, time.monotonic(), self.local.prompts.loss_of)
         return {"node": self._discovery.identity.name, "gets": gets}
@@ -80,7 +81,7 @@ class AgentReports:
             second_copy_bytes=store["second_copies_held_bytes"],
         )
 
-    def inspect(self, chain: Sequence[bytes], label: str) -> dict[str, Any]:
+    def inspect(self, chain: Sequence[bytes], label: str) -> InspectResponse:
         """What this agent knows of the chunks of a chain, or of a label."""
         chunks = self.local.inspect(chain, label, self.load().prefill_tokens_per_s)
         return {"node": self._discovery.identity.name, "chunks": chunks}

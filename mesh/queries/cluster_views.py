@@ -11,7 +11,7 @@ import functools
 import random
 import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +24,7 @@ from kvmesh.fetch.directory import ASK_TIMEOUT_S
 from kvmesh.keys import descriptions
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.responses.explain import ExplainResponse
 from kvmesh.queries.agent_reports import AgentReports
 from kvmesh.queries.cache_map import by_model, served_names
 from kvmesh.queries.explain import Explainer
@@ -58,7 +59,7 @@ class ClusterViews:
         misses = MissReasons(discovery) if self._local is None else self._local.misses
         self._explainer = Explainer(discovery, misses, self._local)
 
-    async def about_chain(self, query: ChainQuery) -> dict[str, Any]:
+    async def about_chain(self, query: ChainQuery) -> Mapping[str, object]:
         """Answer a locate, route or explain query. Asks a controller if the local index is full and lacks the chain."""
         keys = unpack_keys(query.keys)
         controllers = self.controllers_for(query)
@@ -217,7 +218,7 @@ class ClusterViews:
             holders.append(holder)
         return {"chunks": len(chain), "holders": holders}
 
-    def explain(self, query: queries.ExplainQuery) -> dict[str, Any]:
+    def explain(self, query: queries.ExplainQuery) -> ExplainResponse:
         """What a get of a chain would do now."""
         return self._explainer.explain(query, self._own_load().prefill_cost())
 
@@ -268,7 +269,7 @@ class ClusterViews:
 
     async def _explain_with(
         self, controllers: list[str], query: queries.ExplainQuery, keys: Sequence[bytes]
-    ) -> dict[str, Any]:
+    ) -> ExplainResponse:
         """`explain`, after asking these controllers for the chunks that are not in memory."""
         if not controllers or self._local is None:
             return self.explain(query)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from kvmesh.discovery import Discovery
 from kvmesh.disk import OWN_DISK
@@ -19,6 +19,7 @@ from kvmesh.fetch.price import PrefillCost, fetch_s, prefill_s
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.reasons import Reason
+from kvmesh.protocol.responses.explain import ExplainedChunk, ExplainResponse, MissedChunks
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
 from kvmesh.routing import parameters
@@ -38,7 +39,7 @@ class Explainer:
         self._misses = misses
         self._local = local
 
-    def explain(self, query: queries.ExplainQuery, prefill: PrefillCost | None) -> dict[str, Any]:
+    def explain(self, query: queries.ExplainQuery, prefill: PrefillCost | None) -> ExplainResponse:
         """The JSON response. `prefill`: the local engines' cost model, used if the query has no throughput."""
         keys = unpack_keys(query.keys)
         if len(keys) > EXPLAINED_CHUNKS_MAX:
@@ -73,8 +74,8 @@ class Explainer:
         }
 
     def _by_chunk(
-        self, keys: Sequence[bytes], estimate: Estimate, wanted: FetchRequest, reasons: Sequence[dict[str, Any]]
-    ) -> list[dict[str, Any]]:
+        self, keys: Sequence[bytes], estimate: Estimate, wanted: FetchRequest, reasons: Sequence[MissedChunks]
+    ) -> list[ExplainedChunk]:
         """What a get would do with each chunk: "use" it if it is here, "fetch" it, or let the engine "compute" it."""
         rate = wanted.prefill_tokens_per_s
         computing_s = prefill_s(wanted.chunk_tokens, rate or parameters.DEFAULT.prefill_tokens_per_s)
@@ -82,11 +83,11 @@ class Explainer:
         missing = set(estimate.missing)
         runs = self._discovery.map.runs if self._local is None else self._local.directory.runs
 
-        chunks = []
+        chunks: list[ExplainedChunk] = []
         for index, key in enumerate(keys):
             holders = [run.node for run in runs([key], exclude=(OWN_DISK,))]
             fetching_s, is_measured = fetches.get(index, (None, True))
-            miss = reasons[index - estimate.chunks] if index >= estimate.chunks else {}
+            miss = reasons[index - estimate.chunks] if index >= estimate.chunks else None
             if miss:
                 action = "compute"
             elif index in missing:
@@ -102,10 +103,10 @@ class Explainer:
                     "fetch_s": fetching_s,
                     "prefill_s": computing_s,
                     "assumed": [name for name, known in (("fetch", is_measured), ("prefill", rate)) if not known],
-                    "reason": miss.get("reason"),
-                    "node": miss.get("node"),
-                    "age_s": miss.get("age_s"),
-                    "differs": miss.get("differs", {}),
+                    "reason": miss["reason"] if miss else None,
+                    "node": miss["node"] if miss else None,
+                    "age_s": miss["age_s"] if miss else None,
+                    "differs": miss["differs"] if miss else {},
                 }
             )
         return chunks

@@ -14,6 +14,7 @@ from kvmesh.fetch.relay import RelayTable
 from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
 from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, PrefetchQuery, PrefetchSetQuery
+from kvmesh.protocol.responses.explain import InspectedChunk
 from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.purge.purger import NodePurger
 from kvmesh.purge.roster import Roster
@@ -52,7 +53,7 @@ class LocalNode(NamedTuple):
     roster: Roster
     tenants: Tenants
 
-    def inspect(self, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None) -> list[dict[str, Any]]:
+    def inspect(self, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None) -> list[InspectedChunk]:
         """One row for each chunk of `chain` or, if `chain` is empty, for each chunk that has `label`.
 
         `prefill_tokens_per_s`: the engines' prefill throughput, used to estimate the time saved by each chunk's hits.
@@ -68,7 +69,7 @@ class LocalNode(NamedTuple):
         rows = []
         for key, display_name in zip(keys, self.labels.of(keys), strict=True):
             chunk = self.held.get(key)
-            row: dict[str, Any] = {"key": key.hex(), "label": display_name, "tier": None}
+            row: InspectedChunk = {"key": key.hex(), "label": display_name, "tier": None}
             if chunk is not None:
                 fields = fields_of(chunk.space_id)
                 tokens = fields.get("chunk_tokens") or 0

@@ -21,6 +21,7 @@ from kvmesh.discovery.journal.departures import DepartureCause
 from kvmesh.keys.descriptions import description_fields, differing_fields, mismatch_notes
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.reasons import Reason
+from kvmesh.protocol.responses.explain import MissedChunks
 
 SPACES_FRESH_S: Final = 1.0
 """How long the table of held namespaces is cached, since each new prompt needs it."""
@@ -47,7 +48,7 @@ class Miss(msgspec.Struct):
     differs: dict[str, Any] = {}
     """The namespace fields that differ on peers, each with the peers' value."""
 
-    def document(self, now: float) -> dict[str, Any]:
+    def document(self, now: float) -> MissedChunks:
         """The miss as JSON."""
         return {
             "reason": self.reason.value,

@@ -22,6 +22,7 @@ import msgspec
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.protocol.reasons import SOURCES, Reason
+from kvmesh.protocol.responses.explain import RecentGet
 from kvmesh.queries.misses import Miss
 from kvmesh.queries.tenants import ROWS_MAX, TenantUsage
 from kvmesh.routing.reported_prompts import PrefixLoss
@@ -60,7 +61,7 @@ class GetRecord(msgspec.Struct):
     last_key: bytes = b""
     """For a request: the key of its last whole chunk."""
 
-    def document(self, now: float, loss: PrefixLoss | None = None) -> dict[str, Any]:
+    def document(self, now: float, loss: PrefixLoss | None = None) -> RecentGet:
         """The record as JSON. If a router reported a prefix-cache break (`loss`), the never-stored chunks are split
         into those lost to the break and those that are new."""
         absent = sum(miss.chunks for miss in self.misses if miss.reason is Reason.ABSENT)
@@ -228,7 +229,7 @@ class Usage:
             "saved_prefill_s": round(self._saved_s, 6),
         }
 
-    def last(self, count: int, now: float, loss_of: Callable[[bytes], PrefixLoss | None]) -> list[dict[str, Any]]:
+    def last(self, count: int, now: float, loss_of: Callable[[bytes], PrefixLoss | None]) -> list[RecentGet]:
         """The last requests, gets and lookups, the newest first."""
         records = zip(reversed(self._last), range(count), strict=False)
         return [record.document(now, loss_of(record.last_key)) for record, _ in records]
