@@ -117,7 +117,7 @@ class Site:
     async def router(self, *more_flags: str, module: str = "kvmesh.cli") -> Front:
         """A new ``kvmesh router`` that is ready. `module` is started in place of the command."""
         port, http_port = free_port(), free_port()
-        flags = ["--join", self._mesh.nodes()["nodes"][0]["gossip_address"], "--state-dir", self._folder]
+        flags = ["--join", str(self._mesh.nodes()["nodes"][0]["gossip_address"]), "--state-dir", self._folder]
         flags += ["--port", str(port), "--http-port", str(http_port), "--mesh-port", "0", "--gossip-port", "0"]
         flags += ["--name", f"r{port}", "--log-level", "error", "--shutdown-s", "0"]
         process = await self._start(

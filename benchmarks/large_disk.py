@@ -149,7 +149,7 @@ def _million(*, has_terms: bool) -> list[Figure]:
             query()
         stalls["stats, top and map"] = agent.longest_stall_s()
 
-        with _agent("b", "--join", agent.mesh.nodes()["nodes"][0]["gossip_address"]) as joiner:
+        with _agent("b", "--join", str(agent.mesh.nodes()["nodes"][0]["gossip_address"])) as joiner:
             _wait(lambda: joiner.mesh.stats()["discovery"]["map_entries"] == CHUNKS)
             stalls["a peer's join"] = max(agent.longest_stall_s(), joiner.longest_stall_s())
 

@@ -14,6 +14,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from random import Random
 from statistics import median
+from typing import NoReturn
 
 from benchmarks.cores import READING, SERVING, on
 from benchmarks.figures import Call, Figure, Prepared, in_turns, main, timed
@@ -176,8 +177,12 @@ def _served(node: Discovery) -> Iterator[str]:
         process.join()
 
 
+def _no_stats() -> NoReturn:
+    raise AssertionError("this benchmark asks for no statistics")
+
+
 def _serve(node: Discovery, pipe: Connection) -> None:
-    handler = QueryHandler(node, dict, _no_call)
+    handler = QueryHandler(node, _no_stats, _no_call)
 
     async def answer(request: bytes) -> bytes:
         answer = handler.answer(request[1:])

@@ -140,7 +140,7 @@ def world(*router_flags: str, tokens: int = TOKENS) -> Iterator[World]:
     try:
         engine = ready(start(sys.executable, "-m", "benchmarks.stub_engine", str(tokens)))["port"]
         with agents("ab", memory="64MiB") as nodes:
-            flags = ["--join", nodes[0].mesh.nodes()["nodes"][0]["gossip_address"], "--state-dir", str(folder)]
+            flags = ["--join", str(nodes[0].mesh.nodes()["nodes"][0]["gossip_address"]), "--state-dir", str(folder)]
             flags += [word for name in "ab" for word in ("--backend", f"{name}=http://127.0.0.1:{engine}")]
             flags += ["--port", "0", "--mesh-port", "0", "--gossip-port", "0", "--log-level", "error"]
             router = start(sys.executable, "-m", "kvmesh.cli", "router", "--json", "--name", "r", *flags, *router_flags)

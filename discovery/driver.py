@@ -49,6 +49,7 @@ from kvmesh.discovery.journal.departures import DepartureLog
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.limits import LEAVE_ROUND_S, LEAVE_ROUNDS, MAP_ENTRIES_MAX, PING_TIMEOUT_S
+from kvmesh.discovery.link_faults import LinkFaults
 from kvmesh.discovery.membership import Conflict, Member, MemberState
 from kvmesh.discovery.messages import Identity, decode_answer, decode_request
 from kvmesh.discovery.reports import DiscoveryStats, gossip_stats, log_event
@@ -159,6 +160,7 @@ class Discovery:
         self.awaited_agents: Callable[[], Collection[str]] = tuple
         """Returns the names of the agents that this process still waits for after its restart, for `view_gap`."""
         self._seeds = UnreachedSeeds(peers)
+        self._faults = LinkFaults()
 
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
@@ -372,6 +374,10 @@ class Discovery:
             unexpected_errors=self._unexpected_errors,
             join_refusal=self.join_refusal,
             map_entries_missing=self.missing(),
+            seeds=self._peers,
+            join_failure=self._faults.join_failure,
+            unreached_peers=tuple(self._faults.unreached(self._membership.members(), self._clock())),
+            udp_blocked_peer=self._faults.udp_blocked_peer(self._clock()),
         )
 
     async def keys(self, operation: Operation, key: bytes = b"") -> KeysResult:
@@ -431,6 +437,7 @@ class Discovery:
                 self._answers.resolve(token, result)
             case Notify(event):
                 log_event(event)
+                self._faults.notice(event, self._clock())
             case LeaveFinished():
                 self._left.set()
             case SaveMembers() if self._leaving:
@@ -450,12 +457,14 @@ class Discovery:
                     await asyncio.sleep(_TIMER_S_MIN)
             event = CallAnswered(call.tag, decode_answer(answer))
             self._seeds.reached(call.address)
+            self._faults.answered(call.address)
         except ProtocolError as error:
             self._protocol_errors += 1
             _log.debug("%s refused a call or sent a malformed response: %r", call.address, error)
             self._count_failed_join(call.address, error)
         except PeerError as error:
             self._calls_failed += 1
+            self._faults.failed(call.address, self._clock())
             self._count_failed_join(call.address, error)
         except Exception:  # noqa: BLE001 - any error of a transport is a failed call; discovery continues
             self._unexpected_errors += 1

@@ -62,6 +62,14 @@ class DiscoveryStats:
     """Why the cluster refuses this process, or empty: see `Discovery.join_refusal`."""
     map_entries_missing: int = 0
     """An estimate of the chunks missing from the cluster index because it is full: see `Discovery.missing`."""
+    seeds: tuple[str, ...] = ()
+    """The addresses of ``--join``."""
+    join_failure: str = ""
+    """Why the last attempt to join has failed; empty once a peer was met."""
+    unreached_peers: tuple[str, ...] = ()
+    """The live members whose mesh port does not respond to this process."""
+    udp_blocked_peer: str = ""
+    """A peer that has lately answered gossip probes only over TCP."""
 
 
 def gossip_stats(membership: GossipMembership, network: GossipNetwork) -> GossipStats:

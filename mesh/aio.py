@@ -115,6 +115,7 @@ class AsyncMesh:
     report_request = _as_coroutine(client.Mesh.report_request)
     peers_prefill_rate = _as_coroutine(client.Mesh.peers_prefill_rate)
     nodes = _as_coroutine(client.Mesh.nodes)
+    problems = _as_coroutine(client.Mesh.problems)
     map = _as_coroutine(client.Mesh.map)
     stats = _as_coroutine(client.Mesh.stats)
     keys = _as_coroutine(client.Mesh.keys)

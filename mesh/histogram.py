@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import bisect
-from typing import Any
+
+from kvmesh.protocol.responses.agent_stats import Durations
 
 
 class Histogram:
@@ -19,6 +20,6 @@ class Histogram:
         self._counts[bisect.bisect_left(self._bounds_s, seconds)] += 1
         self._sum_s += seconds
 
-    def document(self) -> dict[str, Any]:
+    def document(self) -> Durations:
         """The histogram as a stats entry. `counts` has one more bucket than `bounds_s`, and is not cumulative."""
         return {"bounds_s": self._bounds_s, "counts": [*self._counts], "sum_s": self._sum_s}

@@ -48,3 +48,6 @@ DISK_OPEN_WAIT_SHARE: Final = 0.5
 """The fraction of its time limit for which a drain or a shutdown waits for disks to open. The rest is for the drain."""
 TAIL_TTL_S: Final = 600.0
 """A tail's TTL on the node that saved it. Most tails are useless after the next turn, which completes the chunk."""
+
+MEMORY_FACTOR: Final = 2
+"""The advised ratio of an agent's memory to its engines' caches. At 1, it holds only what they have themselves."""

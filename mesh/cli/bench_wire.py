@@ -18,6 +18,7 @@ from kvmesh.cli import options
 from kvmesh.cli.options import AgentSocket, AsJson
 from kvmesh.cli.output import counted, print_json, print_line, print_note
 from kvmesh.cli.peers import find_peer
+from kvmesh.protocol.responses.agent_stats import CpuStats
 from kvmesh.settings import parse_size
 from kvmesh.transport.errors import AgentUnavailableError, CallerError, SettingsError
 from kvmesh.transport.limits import MIB
@@ -96,12 +97,13 @@ def _measure(mesh: Mesh, peer: str, chunks: int, wait_s: float) -> dict[str, Any
         before = mesh.stats()["process"]
         psutil.cpu_percent()
         seconds = [_fetch_s(mesh, their_space, their_chain) for _ in range(ROUNDS)]
-        after = mesh.stats()["process"] | {"busy": psutil.cpu_percent() / 100}
+        after = mesh.stats()["process"]
+        host_load = psutil.cpu_percent() / 100
 
         _wait_until_both_done(mesh, peer)
     finally:
         mesh.delete([*our_chain, *their_chain])
-    return _result(mesh.node, peer, chunks * CHUNK_BYTES, seconds, before, after)
+    return _result(mesh.node, peer, chunks * CHUNK_BYTES, seconds, before, after, host_load)
 
 
 def _fetch_s(mesh: Mesh, space: Namespace, chain: list[bytes]) -> float:
@@ -145,12 +147,12 @@ def _holds(mesh: Mesh, chain: Sequence[bytes], node: str) -> bool:
 
 
 def _result(
-    node: str, peer: str, size_bytes: int, seconds: Sequence[float], before: dict[str, Any], after: dict[str, Any]
+    node: str, peer: str, size_bytes: int, seconds: Sequence[float], before: CpuStats, after: CpuStats, host_load: float
 ) -> dict[str, Any]:
     """The benchmark result, as a JSON document.
 
     The agent sends and receives at the same time, so its CPU time per GB covers one GB in each direction.
-    `before` and `after`: the agent's process statistics. ``after["busy"]`` is the CPU utilization of the host.
+    `before` and `after`: the agent's process statistics. `host_load`: the CPU utilization of the host.
     """
     moved_gb = len(seconds) * size_bytes / 1e9
     user_s = (after["user_s"] - before["user_s"]) / moved_gb
@@ -161,7 +163,7 @@ def _result(
     lock_s = max(0.0, user_s - checksum_s_per_gb)
     busy = {
         "Python's lock": lock_s * rate,
-        "the processor": after["busy"],
+        "the processor": host_load,
         "the number of its threads": (user_s + system_s) * rate / (2 * after["lanes"]),
     }
     limit, share = max(busy.items(), key=lambda item: item[1])

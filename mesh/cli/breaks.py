@@ -7,6 +7,7 @@ import shutil
 import sys
 import tempfile
 import textwrap
+from collections.abc import Sequence
 from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
@@ -16,6 +17,8 @@ import typer
 
 from kvmesh.cli.options import ClusterFlags
 from kvmesh.cli.output import Column, Document, counted, human_count, print_json, print_line, print_table, printable
+from kvmesh.protocol.responses.stats import BreakRow
+from kvmesh.protocol.responses.top import RoutingQuality
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -117,7 +120,7 @@ def _print_analysis(document: Document) -> None:
     _print_notes([*notes, LOG_LIMITS])
 
 
-def _print_counts(causes: list[Document], routing: Document | None) -> None:
+def _print_counts(causes: list[BreakRow], routing: RoutingQuality | None) -> None:
     if causes:
         _print_causes(causes)
     elif routing is None:
@@ -130,7 +133,7 @@ def _print_counts(causes: list[Document], routing: Document | None) -> None:
         _print_notes([f"Engines report no keys for {share:.0%} of the prompts, so template_changed is not seen there."])
 
 
-def _print_causes(causes: list[Document]) -> None:
+def _print_causes(causes: Sequence[Document]) -> None:
     from kvmesh.breaks.detector import ADVICE
 
     print_table(COLUMNS, causes)

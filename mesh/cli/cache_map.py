@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import typer
 
@@ -13,7 +13,6 @@ from kvmesh.cli.options import ClusterFlags
 from kvmesh.cli.output import (
     NOTHING,
     Column,
-    Document,
     counted,
     human_bytes,
     human_count,
@@ -21,6 +20,7 @@ from kvmesh.cli.output import (
     print_line,
     print_table,
 )
+from kvmesh.protocol.responses.cache_map import Cached, IndexedNode, LabelRow, MapResponse, ModelRow, NamespaceRow, Size
 
 ROWS_SHOWN = 6
 """The maximum number of rows per table in the overview, chosen so that the overview fits on one screen."""
@@ -73,7 +73,7 @@ def map_(
     return 0
 
 
-def _index_state(document: Document, *, is_isolated: bool) -> str:
+def _index_state(document: MapResponse, *, is_isolated: bool) -> str:
     missing = document.get("missing")  # an agent of an earlier release has neither this field nor "models"
     if missing:
         return f"full and lacks about {missing:,} more: query a controller, or raise --map-entries"
@@ -82,10 +82,10 @@ def _index_state(document: Document, *, is_isolated: bool) -> str:
     return "complete" if document["complete"] else "not complete yet"
 
 
-def _print_models(document: Document, by: By | None, tenant_names: Mapping[str, str]) -> None:
+def _print_models(document: MapResponse, by: By | None, tenant_names: Mapping[str, str]) -> None:
     """Print all rows of the view `by`, or else an overview with the largest rows of several views."""
     models = _named_models(document)
-    has_tenants = any(row["tenant"] for model in models for row in model["by_tenant"])
+    has_tenants = any(row["tenant"] for model in document["models"] for row in model["by_tenant"])
     if by:
         views = [by]
         rows_max = None
@@ -97,64 +97,80 @@ def _print_models(document: Document, by: By | None, tenant_names: Mapping[str, 
         rows_max = ROWS_SHOWN
 
     for view in views:
-        rows, total = _view_rows(view, models, document["models_total"])
-        rows = sorted(rows, key=lambda row: -row["bytes"])[:rows_max]
+        rows, total = _view_rows(view, models, document["models_total"], tenant_names)
+        rows = sorted(rows, key=lambda row: -row.cached["bytes"])[:rows_max]
         print_line("")
-        print_table(_view_columns(view, tenant_names), rows)
+        print_table(VIEW_COLUMNS[view], rows)
         if total > len(rows):
             hint = "" if by else f": kvmesh map --by {view}"
             print_line(f"and {total - len(rows):,} more{hint}")
 
+    if any(name != _name_of(model) for name, model in models):
+        print_line("# tells revisions of one model apart, which share no cache: see kvmesh doctor")
     if document["sampled"] and by is not By.NODE:
         print_line("tokens, distinct and copies are estimated from a sample of the index")
 
 
-def _named_models(document: Document) -> list[Document]:
-    """The models, each with a "name". Duplicate names get a short hash of the model's revision as a suffix."""
+def _name_of(model: ModelRow) -> str:
+    return model["served_as"] or model["model"] or "unknown"
+
+
+def _named_models(document: MapResponse) -> list[tuple[str, ModelRow]]:
+    """The models with their names. Duplicate names get a short hash of the model's revision as a suffix."""
     from kvmesh.keys.descriptions import tag_of
 
-    names = [model["served_as"] or model["model"] or "unknown" for model in document["models"]]
-    models: list[Document] = []
-    for name, model in zip(names, document["models"], strict=True):
-        suffix = "" if names.count(name) == 1 else f" #{tag_of(model['revision'])[:4]}"
-        models.append({**model, "name": name + suffix})
-    return models
+    names = list(map(_name_of, document["models"]))
+    return [
+        (name if names.count(name) == 1 else f"{name} #{tag_of(model['revision'])[:4]}", model)
+        for name, model in zip(names, document["models"], strict=True)
+    ]
 
 
-def _view_rows(view: By, models: list[Document], models_total: int) -> tuple[list[Document], int]:
+class _Row(NamedTuple):
+    model: str
+    scope: str
+    """The node, the tenant, or the model's number of nodes."""
+    cached: Cached
+
+
+def _view_rows(
+    view: By, models: list[tuple[str, ModelRow]], models_total: int, tenant_names: Mapping[str, str]
+) -> tuple[list[_Row], int]:
     """The rows of a view, and their total number, including those that the response leaves out."""
     if view is By.MODEL:
-        return models, models_total
-
-    rows: list[Document] = [{**row, "name": model["name"]} for model in models for row in model[f"by_{view}"]]
-    return rows, sum(model[f"{view}s"] for model in models)
-
-
-def _view_columns(view: By, tenant_names: Mapping[str, str]) -> tuple[Column, ...]:
-    model = Column("model", lambda row: row["name"], name=True)
-    if view is By.MODEL:
-        return model, *CACHED_COLUMNS, Column("nodes", lambda row: str(row["nodes"]), number=True)
+        return [_Row(name, str(model["nodes"]), model) for name, model in models], models_total
     if view is By.NODE:
-        return Column("node", lambda row: row["node"], name=True), model, *CACHED_COLUMNS[:2], *CACHED_COLUMNS[3:]
+        rows = [_Row(name, row["node"], row) for name, model in models for row in model["by_node"]]
+        return rows, sum(model["nodes"] for _, model in models)
 
-    tenant = Column("tenant", lambda row: tenant_names.get(row["tenant"], row["tenant"]) or "none", name=True)
-    return tenant, model, *CACHED_COLUMNS
+    rows = [
+        _Row(name, tenant_names.get(row["tenant"], row["tenant"]) or "none", row)
+        for name, model in models
+        for row in model["by_tenant"]
+    ]
+    return rows, sum(model["tenants"] for _, model in models)
 
 
-CACHED_COLUMNS = (
-    Column("tokens", lambda row: human_count(row["tokens"]), number=True),
-    Column("distinct", lambda row: human_bytes(row["distinct_bytes"]), number=True),
-    Column("copies", lambda row: f"{row['bytes'] / max(row['distinct_bytes'], 1):.1f}", number=True),
-    Column("memory", lambda row: human_bytes(row["memory_bytes"]), number=True),
-    Column("disk", lambda row: human_bytes(row["disk_bytes"] or None), number=True),
+CACHED_COLUMNS: tuple[Column[_Row], ...] = (
+    Column("model", lambda row: row.model, name=True),
+    Column("tokens", lambda row: human_count(row.cached["tokens"]), number=True),
+    Column("distinct", lambda row: human_bytes(row.cached["distinct_bytes"]), number=True),
+    Column("copies", lambda row: f"{row.cached['bytes'] / max(row.cached['distinct_bytes'], 1):.1f}", number=True),
+    Column("memory", lambda row: human_bytes(row.cached["memory_bytes"]), number=True),
+    Column("disk", lambda row: human_bytes(row.cached["disk_bytes"] or None), number=True),
 )
+VIEW_COLUMNS: dict[By, tuple[Column[_Row], ...]] = {
+    By.MODEL: (*CACHED_COLUMNS, Column("nodes", lambda row: row.scope, number=True)),
+    By.NODE: (Column("node", lambda row: row.scope, name=True), *CACHED_COLUMNS[:3], *CACHED_COLUMNS[4:]),
+    By.TENANT: (Column("tenant", lambda row: row.scope, name=True), *CACHED_COLUMNS),
+}
 
 
-def _print_namespaces(document: Document) -> None:
+def _print_namespaces(document: MapResponse) -> None:
     spaces = document["namespaces"]
     if spaces:
         print_line("")
-        print_table(SPACE_COLUMNS, spaces)
+        print_table((*SPACE_COLUMNS, *SIZE_COLUMNS), spaces)
 
     rest = document.get("unlisted")
     if rest and rest["namespaces"]:
@@ -163,7 +179,7 @@ def _print_namespaces(document: Document) -> None:
     nodes = document["nodes"]
     if nodes:
         tiers = sorted({tier for node in nodes for tier in node["tiers"]})
-        name = Column("node", lambda node: node["name"], name=True)
+        name = Column[IndexedNode]("node", lambda node: node["name"], name=True)
         print_line("")
         print_table((name, *SIZE_COLUMNS, *map(_tier_column, tiers)), nodes)
 
@@ -173,21 +189,20 @@ def _print_namespaces(document: Document) -> None:
         print_table(LABEL_COLUMNS, labels)
 
 
-SIZE_COLUMNS = (
+SIZE_COLUMNS: tuple[Column[Size], ...] = (
     Column("chunks", lambda row: human_count(row["chunks"]), number=True),
     Column("bytes", lambda row: human_bytes(row["bytes"]), number=True),
 )
-SPACE_COLUMNS = (
+SPACE_COLUMNS: tuple[Column[NamespaceRow], ...] = (
     Column("namespace", lambda space: space["id"][:NAMESPACE_DIGITS]),
     Column("model", lambda space: space.get("model") or NOTHING, name=True),
     Column("dtype", lambda space: str(space.get("dtype") or NOTHING), wide=True),
     Column("layout", lambda space: str(space.get("layout") or NOTHING), wide=True),
     Column("shard", lambda space: "/".join(map(str, space.get("shard") or ())) or NOTHING, wide=True),
-    *SIZE_COLUMNS,
 )
 
 
-LABEL_COLUMNS = (
+LABEL_COLUMNS: tuple[Column[LabelRow], ...] = (
     Column("label", lambda row: row["label"], name=True),
     Column("chunks", lambda row: human_count(row["chunks"]), number=True),
     Column("in local memory", lambda row: human_count(row["held"]), number=True),
@@ -197,7 +212,7 @@ LABEL_COLUMNS = (
 def _tier_column(tier: str) -> Column:
     """The size of the chunks in a tier, or their count if the document has only that."""
 
-    def cell(node: Document) -> str:
+    def cell(node: IndexedNode) -> str:
         held = node["tiers"].get(tier)
         return human_bytes(held["bytes"]) if isinstance(held, Mapping) else human_count(held)
 

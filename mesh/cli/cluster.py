@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvmesh.cli.files import parse_key
-from kvmesh.cli.isolation import isolation, warn_if_isolated
+from kvmesh.cli.isolation import warn_if_isolated
 from kvmesh.cli.live import follow
 from kvmesh.cli.options import ClusterFlags, Keys
 from kvmesh.cli.output import (
@@ -28,7 +28,10 @@ from kvmesh.cli.output import (
     printable,
     table,
 )
+from kvmesh.cli.problems import problem_lines, read_problems
 from kvmesh.cli.prompts import PromptFlags
+from kvmesh.protocol.responses.locate import PrefixHolder
+from kvmesh.protocol.responses.nodes import MemberRow, NodesResponse
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -42,7 +45,7 @@ def nodes(
     watch: Annotated[bool, typer.Option("--watch", help="Refresh every second until Ctrl-C.")] = False,
     cluster: ClusterFlags,
 ) -> int:
-    """List the nodes with their state, engines and cache usage.
+    """List the nodes, their engines, and the cluster's problems.
 
     All values are as seen by the queried node. "changed" is the time since it learned of a change in a node's cache,
     "rtt" the round-trip time, and "transport" and "bandwidth" describe its latest reads from that node.
@@ -57,44 +60,23 @@ def nodes(
         print_json(document)
     else:
         print_table(NODE_COLUMNS, document["nodes"])
-        for sentence in _warnings(document):
-            print_note(sentence)
+        for line in problem_lines(document["problems"]):
+            typer.echo(line, err=True)
     return 0 if document["nodes"] else 1
 
 
-def _nodes(cluster: ClusterFlags) -> Document:
+def _nodes(cluster: ClusterFlags) -> NodesResponse:
     """Query the node list. The queried node comes first; the others are sorted by name, so that the row order of
     ``--watch`` is stable."""
     with cluster.open() as client:
         document = client.nodes()
+        problems = read_problems(client, document)
 
     others = sorted(document["nodes"][1:], key=lambda node: str(node["name"]))
-    return {**document, "nodes": [*document["nodes"][:1], *others]}
+    return {**document, "nodes": [*document["nodes"][:1], *others], "problems": problems}
 
 
-def _warnings(document: Document) -> list[str]:
-    """Warning messages: one if the queried node is isolated, one per unhealthy engine, and one per duplicate name."""
-    warnings = []
-    cut_off = isolation(document)
-    if cut_off:
-        warnings.append(cut_off)
-
-    for node in document["nodes"]:
-        for engine in node.get("engines", ()):
-            if engine["state"] in ENGINE_PROBLEMS:
-                name = engine["url"] or engine["model"]
-                warnings.append(f"{node['name']}: engine {name} {ENGINE_PROBLEMS[engine['state']]}")
-
-    warnings += [
-        f"duplicate node name {conflict['name']}: at {conflict['address']} and at "
-        f"{conflict['other_address']}; change the --name of one"
-        for conflict in document.get("conflicts", ())
-    ]
-    return [printable(warning) for warning in warnings]
-
-
-ENGINE_PROBLEMS = {"down": "is down", "stalled": "makes no progress", "absent": "has not connected to the agent"}
-NODE_COLUMNS = (
+NODE_COLUMNS: tuple[Column[MemberRow], ...] = (
     Column("name", lambda node: node["name"], name=True),
     Column("role", lambda node: "cache" if node.get("cache_node") else node["role"]),
     Column("state", lambda node: node["state"]),
@@ -112,7 +94,7 @@ NODE_COLUMNS = (
 )
 
 
-def _engines(node: Document) -> str:
+def _engines(node: MemberRow) -> str:
     states = Counter(f"{engine['model']} {engine['state']}".strip() for engine in node.get("engines", ()))
     return ", ".join(text if count == 1 else f"{count}x {text}" for text, count in states.items()) or NOTHING
 
@@ -145,7 +127,7 @@ def _watch_nodes(cluster: ClusterFlags) -> int:
     def draw(columns_wide: int) -> RenderableType:
         document = _nodes(cluster)
         shown = table(NODE_COLUMNS, document["nodes"], columns_wide=columns_wide)
-        return Group(shown, *(Text(sentence, style="yellow") for sentence in _warnings(document)))
+        return Group(*(Text(line, style="yellow") for line in problem_lines(document["problems"])), shown)
 
     return follow(draw, flag="--watch")
 
@@ -171,7 +153,7 @@ def locate(*, prompt: PromptFlags, key: Keys = None, cluster: ClusterFlags) -> i
     if cluster.as_json:
         print_json(document)
     elif holders:
-        columns = (
+        columns: tuple[Column[PrefixHolder], ...] = (
             Column("node", lambda holder: holder["node"], name=True),
             Column("chunks", lambda holder: human_count(holder["run_chunks"]), number=True),
             Column("of", lambda _: human_count(document["chunks"]), number=True),

@@ -20,6 +20,7 @@ from kvmesh.cli.output import (
     print_table,
 )
 from kvmesh.limits import DISK_OPEN_WAIT_SHARE
+from kvmesh.protocol.responses.stats import StatsResponse
 from kvmesh.transport.errors import SettingsError
 
 TIMEOUT_S_MAX = 86_400
@@ -91,9 +92,9 @@ def drain(
     return 1 if lost["pinned"] or lost["kept"] or unopened_disks else 0
 
 
-def _opening_disks(stats: Document) -> list[str]:
+def _opening_disks(stats: StatsResponse) -> list[str]:
     """The paths of the agent's disks that are loading, or waiting for their lock."""
-    disks = stats.get("disk", {}).get("disks", [])
+    disks = stats["disk"]["disks"] if "disk" in stats else []
     return [disk["path"] for disk in disks if disk["state"] in ("loading", "waits")]
 
 
@@ -128,7 +129,7 @@ def _preview(agent: Path | None, *, as_json: bool) -> int:
     peers = [node for node in nodes if node["answers"] and node["name"] != local["name"]]
     free_bytes = sum(node["memory_bytes"] - node["held_bytes"] + node.get("second_copy_bytes", 0) for node in peers)
 
-    disks = [node["disk"] for node in peers if node.get("disk")]
+    disks = [tier for node in peers if (tier := node.get("disk"))]
     free_disk_bytes = sum(disk["size_bytes"] - disk["chunk_bytes"] for disk in disks)
 
     if as_json:

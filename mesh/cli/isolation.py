@@ -4,20 +4,21 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvmesh.cli.output import Document, print_note, printable
+from kvmesh.cli.output import print_note, printable
+from kvmesh.protocol.responses.nodes import NodesResponse
 
 if TYPE_CHECKING:
     from kvmesh.client.cluster import ClusterClient
 
 
-def isolation(view: Document) -> str:
+def isolation(view: NodesResponse) -> str:
     """Why the node is cut off; empty if it is not. `view`: its response to the *nodes* query."""
     if "view_gap" in view:
-        return str(view["view_gap"])
+        return view["view_gap"]
 
     # Nodes of release 0.3 and earlier do not report "view_gap", so derive it from the rest of their response.
     if refusal := view.get("join_refusal"):
-        return str(refusal)
+        return refusal
     if view.get("joining"):
         return "this node has not reached a peer at --join: its log says why"
     if {node["state"] for node in view["nodes"][1:]} - {"left"} == {"failed"}:

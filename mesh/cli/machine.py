@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -35,11 +36,14 @@ Peer = Annotated[
     typer.Option(metavar="HOST:PORT", help="Check connectivity to the peer at this gossip address instead."),
 ]
 Gpu = Annotated[bool, typer.Option("--gpu", help="Check the correctness and bandwidth of GPU copies instead.")]
-
+Controller = Annotated[
+    str | None,
+    typer.Option(metavar="HOST:PORT", help="Check only the cluster, through the node at this mesh address."),
+]
 
 DOCTOR_FLAGS_SHOWN = (
-    "peer", "gpu", "config", "socket", "key_file", "label", "bind", "join", "mesh_port", "gossip_port", "http_port",
-    "memory", "huge_pages", "disk", "as_json",
+    "peer", "gpu", "controller", "config", "socket", "key_file", "label", "bind", "join", "mesh_port", "gossip_port",
+    "http_port", "memory", "huge_pages", "disk", "as_json",
 )  # fmt: skip
 
 
@@ -47,22 +51,28 @@ def doctor(
     *,
     peer: Peer = None,
     gpu: Gpu = False,
+    controller: Controller = None,
     config: Config = None,
     node: AgentNodeFlags,
     agent_flags: AgentFlags,
     output: OutputFlags,
 ) -> int:
-    """Check this host's setup and suggest fixes.
+    """Check this host and its cluster, and suggest fixes.
 
     Pass any flags or --config that you would pass to the agent: doctor checks whether an agent would work with them.
+    On the host of a router or controller, pass --key-file. The exit code is 1 only for a problem of this host.
     """
     if gpu and peer is not None:
         raise SettingsError("--gpu and --peer are separate checks: give one of them")
+    if controller is not None and (gpu or peer is not None):
+        raise SettingsError("--controller is a separate check: give it without --gpu and --peer")
 
     if gpu:
         findings = _gpus()
     elif peer is not None:
         findings = [*_probe(peer, node.key_file, node.label), *_speed(peer, agent_flags.socket)]
+    elif controller is not None:
+        findings = _cluster(controller, node.key_file)
     else:
         findings = _host(node, agent_flags, output.log_level)
 
@@ -80,6 +90,7 @@ def _host(node: AgentNodeFlags, agent_flags: AgentFlags, log_level: str) -> list
     from kvmesh.cli.doctor.agent_settings import check_settings
     from kvmesh.cli.doctor.checks import examine
     from kvmesh.cli.doctor.finding import Finding
+    from kvmesh.cli.doctor.local_router import with_local_router
     from kvmesh.node.addresses import bind_address
 
     ports = parse_port(node.mesh_port), parse_port(node.gossip_port, flag="--gossip-port")
@@ -95,7 +106,19 @@ def _host(node: AgentNodeFlags, agent_flags: AgentFlags, log_level: str) -> list
     agent_runs = any(finding.name == "agent" and finding.status == "ok" for finding in findings)
     if not (agent_runs or is_loopback(bind_address(node.bind))):
         findings = [finding for finding in findings if finding.name != "other machines"]
-    return [*findings, *check_settings(settings, agent_runs=agent_runs)]
+    findings += check_settings(settings, agent_runs=agent_runs)
+
+    if os.path.lexists(socket):  # an agent runs here, or has crashed
+        return findings
+    return with_local_router(findings, bind_address(node.bind), settings.mesh_port, settings.key_file)
+
+
+def _cluster(address: str, key_file: Path | None) -> list[Finding]:
+    from kvmesh.cli.doctor.running import check_running
+
+    with options.open_cluster_client(None, address, key_file) as client:
+        client.nodes()  # a node that does not respond is an error, since nothing else is checked
+        return check_running(client, is_local=False)
 
 
 def _gpus() -> list[Finding]:
@@ -135,7 +158,7 @@ def _print_findings(findings: list[Finding]) -> None:
     columns = (Column("check"), Column("status"), Column("finding", name=True))
     print_table(columns, [[finding.name, finding.status, finding.what] for finding in findings])
 
-    advice = [[finding.name, finding.advice] for finding in findings if finding.advice]
+    advice = list(dict.fromkeys((finding.name, finding.advice) for finding in findings if finding.advice))
     if advice:
         print_line("")
         print_table((Column("check"), Column("what to do", name=True)), advice)

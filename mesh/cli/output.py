@@ -11,11 +11,15 @@ import json
 import os
 import re
 import sys
+import textwrap
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 import typer
+
+from kvmesh.wording import counted as counted
+from kvmesh.wording import size_text
 
 if TYPE_CHECKING:
     from rich.console import Console, JustifyMethod, RenderableType
@@ -52,6 +56,13 @@ def print_line(sentence: str) -> None:
 def print_note(sentence: str) -> None:
     """Print a sentence on stderr, where it is not part of the result."""
     typer.echo(f"kvmesh: {printable(sentence)}", err=True)
+
+
+def wrapped(sentence: str) -> list[str]:
+    """The lines of a sentence on the terminal, with a hanging indent. A pipe gets one line."""
+    return textwrap.wrap(
+        printable(sentence), console().width, subsequent_indent="  ", break_on_hyphens=False, break_long_words=False
+    )
 
 
 def print_json(document: Any, *, one_line: bool = False) -> None:
@@ -245,15 +256,7 @@ def short_hashes(text: str) -> str:
 
 def human_bytes(count: int | None) -> str:
     """Format a size in binary units, such as ``4.0 GiB``."""
-    if count is None:
-        return NOTHING
-
-    size = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
-        if abs(size) < 1024 or unit == "TiB":
-            return f"{size:.0f} B" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1024
-    raise AssertionError("unreachable: the last unit takes every size")
+    return NOTHING if count is None else size_text(count)
 
 
 def human_count(count: int | None) -> str:
@@ -285,8 +288,3 @@ def human_duration(seconds: float | None) -> str:
     if milliseconds < 1000:
         return f"{milliseconds:.0f} ms"
     return f"{seconds:.2f} s"
-
-
-def counted(count: int, noun: str) -> str:
-    """Format a count with its noun in the singular or plural: ``1 chunk``, ``12 chunks``."""
-    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Sequence
-from typing import Any
 
+from kvmesh.protocol.responses.nodes import MemberRow
 from kvmesh.settings import parse_address
 from kvmesh.transport.errors import SettingsError
 
 
-def find_peer(peer: str, nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
+def find_peer(peer: str, nodes: Sequence[MemberRow]) -> MemberRow:
     """Find the live peer agent that matches `peer`: a node name, HOST, or HOST:PORT (its mesh or gossip port).
 
     `nodes`: as `Mesh.nodes` lists them, the queried node first. Raises `SettingsError` unless exactly one matches.
@@ -27,13 +27,13 @@ def find_peer(peer: str, nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
     raise SettingsError(f"--peer {peer} matches no agent; this agent knows {known or 'no other'}")
 
 
-def _nodes_at(peer: str, nodes: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def _nodes_at(peer: str, nodes: Sequence[MemberRow]) -> list[MemberRow]:
     host, port = _split(peer)
     hosts = {host}
     with contextlib.suppress(OSError, UnicodeError):
         hosts |= {str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
 
-    def is_there(node: dict[str, Any]) -> bool:
+    def is_there(node: MemberRow) -> bool:
         # A host name may resolve to an address outside the mesh's network, so compare node names, too.
         addresses = [_split(address) for address in (node["address"], node.get("gossip_address")) if address]
         return any((ip in hosts or node["name"] == host) and port in (None, its_port) for ip, its_port in addresses)

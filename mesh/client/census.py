@@ -20,6 +20,7 @@ from kvmesh.protocol.queries import (
     KnownAgent,
     RosterQuery,
 )
+from kvmesh.protocol.responses.nodes import MemberRow, NodesResponse
 from kvmesh.transport.errors import CallerError
 
 NAMES_SHOWN_MAX: Final = 20
@@ -32,9 +33,9 @@ UNSEEN: Final = "only other nodes see it alive: repeat the purge when `kvmesh no
 class Census:
     """The merged rosters of the live members in `view`, which is the entry node's response to a `NodesQuery`."""
 
-    def __init__(self, ask: Callable[[Any], dict[str, Any]], view: dict[str, Any]) -> None:
-        self.entry_node: dict[str, Any] = view["nodes"][0]
-        self.members: dict[str, dict[str, Any]] = {member["name"]: member for member in view["nodes"]}
+    def __init__(self, ask: Callable[[Any], dict[str, Any]], view: NodesResponse) -> None:
+        self.entry_node = view["nodes"][0]
+        self.members = {member["name"]: member for member in view["nodes"]}
         self.live_agents = {name: row for name, row in self.members.items() if row["role"] == "agent" and _is_live(row)}
 
         self._ask = ask
@@ -73,7 +74,7 @@ class Census:
             for name in self._asked:
                 self._ask(self._query(name, gone))
 
-    def repeat(self, view: dict[str, Any]) -> Census:
+    def repeat(self, view: NodesResponse) -> Census:
         """Take another census with a newer `view`. It adds to what this one has found."""
         census = Census(self._ask, view)
         census._merge(self._known.values())
@@ -84,13 +85,17 @@ class Census:
         """The agents that must confirm a purge, by name."""
         return {name: agent for name, agent in self._known.items() if name in self.live_agents or not agent.is_gone}
 
+    def state_of(self, name: str) -> str | None:
+        """A node's state at the entry node; None if it is no member there."""
+        return self.members[name]["state"] if name in self.members else None
+
     def doubts(self) -> dict[str, str]:
         """By the name of a node of any role: why there may be more agents than it has reported."""
         gone = {name for name, agent in self._known.items() if agent.is_gone}
         open_gaps = {name: _gap_problem(gap) for name, gap in self._gaps.items() if not gap.is_closed_by(gone)}
         return self._doubts | open_gaps
 
-    def _can_ask(self, member: dict[str, Any]) -> bool:
+    def _can_ask(self, member: MemberRow) -> bool:
         """An entry node of an older release only forwards the query, so the member must keep a roster itself."""
         if not _is_live(member) or member["role"] not in ("agent", "router", "controller"):
             return False
@@ -124,12 +129,12 @@ class Census:
                 self._known[agent.name] = agent
 
 
-def has_feature(member: dict[str, Any], feature: str) -> bool:
+def has_feature(member: MemberRow, feature: str) -> bool:
     """Whether a member in the response to a `NodesQuery` advertises the feature."""
     return feature in member["meta"].get(FEATURES, "").split(",")
 
 
-def _is_live(member: dict[str, Any]) -> bool:
+def _is_live(member: MemberRow) -> bool:
     return member["state"] in ("alive", "suspect")
 
 

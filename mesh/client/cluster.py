@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
+from kvmesh.client.census import has_feature
 from kvmesh.client.purge import Purge
 from kvmesh.discovery.gossip.keys import Operation
 from kvmesh.keys.descriptions import namespace_from_json, namespace_to_json
@@ -15,7 +16,13 @@ from kvmesh.keys.namespace import Namespace, token_bytes
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
+from kvmesh.protocol.responses.cache_map import MapResponse
 from kvmesh.protocol.responses.explain import ExplainResponse, InspectResponse, LastGetsResponse
+from kvmesh.protocol.responses.locate import LocateResponse
+from kvmesh.protocol.responses.nodes import NodesResponse
+from kvmesh.protocol.responses.problems import Problem, ProblemsResponse
+from kvmesh.protocol.responses.stats import StatsResponse
+from kvmesh.protocol.responses.top import TopResponse
 from kvmesh.transport.errors import CallerError
 
 if TYPE_CHECKING:
@@ -33,10 +40,10 @@ class ServedModel(NamedTuple):
 class ClusterClient(ABC):
     """The cluster, as one of its processes sees it."""
 
-    def locate(self, chain: Sequence[bytes]) -> dict[str, Any]:
+    def locate(self, chain: Sequence[bytes]) -> LocateResponse:
         """The nodes that have a cached prefix of `chain` (chunk keys), the longest prefix first: `{"chunks", "holders":
         [{"node", "run_chunks", "tier"}]}`."""
-        return self._ask(queries.LocateQuery(pack_keys(chain)))
+        return cast("LocateResponse", self._ask(queries.LocateQuery(pack_keys(chain))))
 
     def route(
         self,
@@ -143,22 +150,30 @@ class ClusterClient(ABC):
             raise CallerError(f"count is {count!r}: use an integer, 1 or more")
         return cast("LastGetsResponse", self._ask(queries.LastGetsQuery(count)))
 
-    def top(self) -> dict[str, Any]:
+    def top(self) -> TopResponse:
         """Hits, misses and saved prefill time by node, and the prefixes that save most: `{"nodes": [{"name", "gets",
         "missed_chunks", "saved_prefill_s", …}], "prefixes": […]}`."""
-        return self._ask(queries.TopQuery())
+        return cast("TopResponse", self._ask(queries.TopQuery()))
 
-    def nodes(self) -> dict[str, Any]:
+    def nodes(self) -> NodesResponse:
         """The members of the cluster: `{"nodes": [{"name", "role", "state", "address", "chunks", …}]}`."""
-        return self._ask(queries.NodesQuery())
+        return cast("NodesResponse", self._ask(queries.NodesQuery()))
 
-    def map(self) -> dict[str, Any]:
+    def problems(self) -> list[Problem]:
+        """The cluster's problems, the most severe first: `[{"cause", "severity", "nodes", "evidence", "remedy"}]`.
+        Raises `CallerError` if the queried node is older than 0.5."""
+        entry_node = self.nodes()["nodes"][0]
+        if not has_feature(entry_node, queries.PROBLEMS_FEATURE):
+            raise CallerError(f"the kvmesh of {entry_node['name']} is too old to list problems: upgrade it")
+        return cast("ProblemsResponse", self._ask(queries.ProblemsQuery()))["problems"]
+
+    def map(self) -> MapResponse:
         """A summary of the cluster index: `{"complete", "entries", "missing", "models", "namespaces", "nodes"}`."""
-        return self._ask(queries.MapQuery())
+        return cast("MapResponse", self._ask(queries.MapQuery()))
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> StatsResponse:
         """The agent's counters: store, transport, fetches and discovery."""
-        return self._ask(queries.StatsQuery())
+        return cast("StatsResponse", self._ask(queries.StatsQuery()))
 
     def keys(self, operation: Operation, key: bytes = b"") -> dict[str, Any]:
         """Apply "list", "install", "use" or "remove" to the cluster keys of all nodes, like `kvmesh keys --json`."""

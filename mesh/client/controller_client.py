@@ -52,7 +52,7 @@ def open_cluster_client(
         client = ControllerClient(address, key_file)
         try:
             client.nodes()
-        except _WrongKeyError:
+        except WrongKeyError:
             client.close()
             raise
         except AgentUnavailableError:
@@ -63,7 +63,7 @@ def open_cluster_client(
         return client
 
 
-class _WrongKeyError(AgentUnavailableError):
+class WrongKeyError(AgentUnavailableError):
     """The process responds, but its cluster key differs from the client's, or only one of them has a key."""
 
 
@@ -95,7 +95,7 @@ class ControllerClient(ClusterClient):
         except UnreachableError as error:
             why = str(error).partition(f"{self._address}: ")[2]
             if "key" in why:
-                raise _WrongKeyError(f"{self._address} {self._wrong_key(why)}") from None
+                raise WrongKeyError(f"{self._address} {self._wrong_key(why)}") from None
             detail = f" ({why})" if why else ""
             raise AgentUnavailableError(
                 f"no response from {self._address}{detail}: start `kvmesh controller`, or pass its mesh address"

@@ -18,13 +18,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
 from kvmesh.client.census import NAMES_SHOWN_MAX, SILENT, Census, has_feature
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import LABELS_FEATURE, PURGE_FEATURE, KnownAgent, NodesQuery, PurgeAnswer, PurgeQuery
+from kvmesh.protocol.responses.nodes import NodesResponse
 from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
@@ -65,7 +66,7 @@ class Purge:
     confirmed: set[str] = field(default_factory=set)
     epochs: dict[str, int] = field(default_factory=dict)
 
-    def run(self, view: dict[str, Any], *, gone: Collection[str], dry_run: bool, timeout_s: float) -> dict[str, Any]:
+    def run(self, view: NodesResponse, *, gone: Collection[str], dry_run: bool, timeout_s: float) -> dict[str, Any]:
         """Run the purge, and return the result of `ClusterClient.purge`. `view`: the result of its `nodes` method."""
         census = Census(self.ask, view)
         census.take()
@@ -78,7 +79,7 @@ class Purge:
         else:
             self._delete_until_clean()
             self._erase(ends_s)
-            self._note_late_joiners(census.repeat(self.ask(NodesQuery())))
+            self._note_late_joiners(census.repeat(cast("NodesResponse", self.ask(NodesQuery()))))
             if self.query.by in ("label", "all"):
                 self._forget()
 
@@ -97,10 +98,9 @@ class Purge:
     def _list_nodes(self, census: Census) -> None:
         """Fill `self.nodes` with one entry per agent, noting any problem that is known before the first step."""
         for name, agent in sorted(census.expected().items()):
-            member = census.members.get(name, {})
             if name not in census.live_agents:
-                self._give_up(NodePurge(name, problem=_absence(agent, member.get("state"))))
-            elif PURGE_FEATURE not in member["meta"]:
+                self._give_up(NodePurge(name, problem=_absence(agent, census.state_of(name))))
+            elif PURGE_FEATURE not in census.members[name]["meta"]:
                 self._give_up(NodePurge(name, problem=TOO_OLD))
             else:
                 self.nodes.append(NodePurge(name))
@@ -122,8 +122,7 @@ class Purge:
         listed = {node.name for node in self.nodes}
         for name, agent in census.expected().items():
             if name not in listed:
-                state = census.members.get(name, {}).get("state")
-                problem = JOINED if name in census.live_agents else _absence(agent, state)
+                problem = JOINED if name in census.live_agents else _absence(agent, census.state_of(name))
                 self._give_up(NodePurge(name, problem=problem))
 
         self._note_doubts(census.doubts())

@@ -17,6 +17,9 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 from rich.text import Text
 
+from kvmesh.protocol.responses.cache_map import IndexedNode
+from kvmesh.protocol.responses.nodes import MemberRow
+
 INDENT = 2
 BAR_CELLS = 40
 
@@ -99,7 +102,7 @@ class Narrator:
             table.add_row(name, Text("█" * cells, "cyan"), Text(seconds(ttft_s), "bold"), Text(compared, "green"))
         self.console.print(Padding(table, (0, 0, 0, INDENT)))
 
-    def map(self, nodes: Sequence[Mapping[str, Any]], held: Mapping[str, Mapping[str, Any]]) -> None:
+    def map(self, nodes: Sequence[MemberRow], held: Mapping[str, IndexedNode]) -> None:
         """Print the nodes, and the chunks that each holds."""
         table = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
         for title in ("node", "role", "state"):

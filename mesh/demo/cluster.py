@@ -101,7 +101,7 @@ class Cluster:
         self._start_agent(node)
         self.agents[node].expect(READY_S)
         with kvmesh.connect(socket) as mesh:
-            wait_for(lambda: mesh.stats()["disk"]["disks"][0]["loaded"], READY_S)
+            wait_for(lambda: mesh.stats()["disk"]["disks"][0]["loaded"] > 0, READY_S)
 
     def _start_agent(self, node: str) -> None:
         """Start a node's agent. Node B's agent also gets a disk tier."""

@@ -6,7 +6,9 @@ Sans-IO: the time comes in as `now` (monotonic seconds).
 from __future__ import annotations
 
 import math
-from typing import Any, Final
+from typing import Final
+
+from kvmesh.protocol.responses.agent_stats import IdleDisks
 
 DAY_S: Final = 86_400
 FADE_S: Final = 3600.0
@@ -47,7 +49,7 @@ class AdmissionAdvice:
         self._stored_bytes *= share
         self._evicted_chunks *= share
 
-    def document(self, size_bytes: int, free_bytes: int) -> dict[str, Any] | None:
+    def document(self, size_bytes: int, free_bytes: int) -> IdleDisks | None:
         """The evidence for ``--disk-write all`` on disks of `size_bytes`; None if it would not help."""
         has_room = free_bytes > FREE_SHARE_MIN * size_bytes
         if not has_room or self._evicted_chunks < max(EVICTED_CHUNKS_MIN, EVICTED_SHARE_MIN * self._missed_chunks):

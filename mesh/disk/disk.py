@@ -33,6 +33,7 @@ from kvmesh.disk.threads import DiskThreads
 from kvmesh.disk.verifier import Verifier
 from kvmesh.disk.volume import DiskInUseError, Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
+from kvmesh.protocol.responses.agent_stats import DiskRow
 from kvmesh.store.chunk import Chunk, ReserveRefusal
 from kvmesh.store.eviction import Eviction
 from kvmesh.store.quotas import TenantShares
@@ -158,7 +159,7 @@ class Disk:
         health = self.health
         return key in self.index.order.chunks and health.is_loaded and not (health.reason or health.hangs)
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> DiskRow:
         """The disk's state, and its counters since the agent started."""
         held = self.index.stats()
         return {
@@ -173,7 +174,11 @@ class Disk:
             "reason": self.health.reason,
             "writes_a_day": self._writes_a_day(),
             "state": self.state,
-            **{name: self.counts[name] for name in ("loaded", "written", "written_bytes", "read", "read_bytes")},
+            "loaded": self.counts["loaded"],
+            "written": self.counts["written"],
+            "written_bytes": self.counts["written_bytes"],
+            "read": self.counts["read"],
+            "read_bytes": self.counts["read_bytes"],
             "corrupt": self.health.corrupt_chunks,
             "errors": self.health.errors,
         }

@@ -31,6 +31,7 @@ from kvmesh.disk.batches import READ_BYTES_MAX, READ_CHUNKS_MAX, batched
 from kvmesh.disk.disk import DISK_READ_THREADS, Disk
 from kvmesh.disk.offloader import Offloader
 from kvmesh.keys.namespace import part_key
+from kvmesh.protocol.responses.agent_stats import DiskTierStats
 from kvmesh.store.arena import Arena
 from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
@@ -39,8 +40,6 @@ from kvmesh.transport import syscalls
 from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEnded, Outcome, Transport, Want
 from kvmesh.turns import in_turns
 
-SUMS: Final = ("size_bytes", "chunk_bytes", "written", "read", "corrupt", "errors", "pinned_bytes")
-"""The per-disk counters that `DiskTier.stats` also reports as totals over all disks."""
 STATES: Final = ("used", "read only", "loading", "waits", "hangs", "out of use")
 TOLD_AT_ONCE: Final = 2000
 """The batch size, in chunks per event loop iteration, for publishing a disk's contents to peers or withdrawing them."""
@@ -128,7 +127,7 @@ class DiskTier:
         """The disks that accept writes."""
         return [disk for disk in self.disks if disk.takes_chunks]
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> DiskTierStats:
         """The offloading backlog, the sums over all disks, and the state of each."""
         disks = [disk.stats() for disk in self.disks]
         usable_bytes = sum(disk.size_bytes for disk in self.usable)
@@ -137,7 +136,13 @@ class DiskTier:
         return {
             "unwritten_chunks": self.offloader.unwritten,
             "lost_chunks": self.offloader.lost,
-            **{name: sum(disk[name] for disk in disks) for name in SUMS},
+            "size_bytes": sum(disk["size_bytes"] for disk in disks),
+            "chunk_bytes": sum(disk["chunk_bytes"] for disk in disks),
+            "written": sum(disk["written"] for disk in disks),
+            "read": sum(disk["read"] for disk in disks),
+            "corrupt": sum(disk["corrupt"] for disk in disks),
+            "errors": sum(disk["errors"] for disk in disks),
+            "pinned_bytes": sum(disk["pinned_bytes"] for disk in disks),
             "states": {state.replace(" ", "_"): sum(disk["state"] == state for disk in disks) for state in STATES},
             "disks": disks,
             "idle": self.advice.document(usable_bytes, free_bytes),

@@ -12,13 +12,12 @@ from typing import Final
 
 from kvmesh import limits_reached
 from kvmesh.engines.link import AgentLink
+from kvmesh.limits import MEMORY_FACTOR
 
 COMPUTED_SHARE: Final = 1 / 4
 """In the long run, an engine saves this many bytes again for each byte that it computes."""
 BURST_SHARE: Final = 1 / 4
 """It may save this share of the agent's memory at once, and all of it after the agent has restarted."""
-MEMORY_FACTOR: Final = 2
-"""The advised ratio of an agent's memory to its engines' caches. At 1, it holds only what they have themselves."""
 _GIB: Final = 1 << 30
 
 

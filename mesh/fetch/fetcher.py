@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -41,6 +41,7 @@ from kvmesh.histogram import Histogram
 from kvmesh.keys.namespace import Namespace, part_key, with_parents
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.protocol.reasons import Reason
+from kvmesh.protocol.responses.agent_stats import FetchStats
 from kvmesh.store.arena import Arena
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.store import Owner, Store
@@ -275,9 +276,9 @@ class Fetcher:
             times[index] = math.inf if rate == 0 else fetch_s(request.size_bytes, rate, 0.0)
         return times
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> FetchStats:
         """Counters and fetch durations since the start, and the measured rates of the paths to peers."""
-        return self.reads.stats() | {"flights": len(self.flights), "duration": self._durations.document()}
+        return {**self.reads.stats(), "flights": len(self.flights), "duration": self._durations.document()}
 
     def cancel(self, keys: Collection[bytes]) -> None:
         """Cancel the running fetches of these deleted chunks, which would otherwise store them again."""

@@ -32,8 +32,9 @@ Bounded: `RATE_PATHS_MAX` paths; the least recently used one is removed first. S
 from __future__ import annotations
 
 import math
-from typing import Any, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
+from kvmesh.protocol.responses.agent_stats import PathRow
 from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import MIB, PEERS_MAX
 
@@ -225,7 +226,7 @@ class Rates:
             return pinged_s or read_s or 0.0
         return min(pinged_s, read_s)
 
-    def document(self, now: float) -> list[dict[str, Any]]:
+    def document(self, now: float) -> list[PathRow]:
         """The measurements for display: one row for each path, sorted by peer."""
         return [
             {

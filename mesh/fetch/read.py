@@ -12,7 +12,7 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from kvmesh.discovery.limits import WIRE_WARNING_INTERVAL_S
 from kvmesh.disk import OWN_DISK
@@ -20,6 +20,7 @@ from kvmesh.fetch.events import ChunkFailed, ChunksReceived, Event, FetchRequest
 from kvmesh.fetch.rates import PeerPath, Rates
 from kvmesh.fetch.survey import HolderMap
 from kvmesh.protocol.reasons import Reason
+from kvmesh.protocol.responses.agent_stats import ReadStats
 from kvmesh.store.arena import Arena
 from kvmesh.store.store import Store
 from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEnded, Outcome, Want
@@ -70,10 +71,19 @@ class ReadRegistry:
         """Set after `close`, once nothing writes to the arena any more."""
         self._warnings = Throttle(WIRE_WARNING_INTERVAL_S)
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> ReadStats:
         """Counters since the start, and what is known of the paths to peers."""
-        names = (*(outcome.value for outcome in Outcome), "bytes", "reads", "hedges", "reassigned", "refused_by_price")
-        return {name: self.counts[name] for name in (*names, "relayed")} | {
+        return {
+            "landed": self.counts["landed"],
+            "not_held": self.counts["not_held"],
+            "wrong_size": self.counts["wrong_size"],
+            "corrupt": self.counts["corrupt"],
+            "bytes": self.counts["bytes"],
+            "reads": self.counts["reads"],
+            "hedges": self.counts["hedges"],
+            "reassigned": self.counts["reassigned"],
+            "refused_by_price": self.counts["refused_by_price"],
+            "relayed": self.counts["relayed"],
             "quarantined_bytes": sum(read.owed_bytes for read in self._open if read.is_over),
             "paths": self.rates.document(self.clock()),
         }

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 import zmq
 import zmq.asyncio
@@ -29,6 +29,7 @@ from kvmesh.keys.descriptions import namespace_from_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.prompts import with_salt
 from kvmesh.kv_events.gpu_cache import EngineCache, GpuChange
+from kvmesh.protocol.responses.agent_stats import EventStreamStats
 from kvmesh.routing.engine_loads import EngineLoads
 from kvmesh.settings import parse_engine_events
 from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S, MIB
@@ -86,7 +87,7 @@ class EngineEvents:
         finally:
             context.destroy(linger=0)
 
-    def stats(self) -> list[dict[str, Any]]:
+    def stats(self) -> list[EventStreamStats]:
         """The counters of each engine."""
         return [follower.stats() for follower in self._followers]
 
@@ -155,7 +156,7 @@ class _Follower:
         self._is_connected = False
         self._messages = 0
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> EventStreamStats:
         return {
             "url": self._url,
             "connected": self._is_connected,

@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -45,6 +45,8 @@ from kvmesh.node.network_parts import NetworkParts
 from kvmesh.node.process import MeshProcess, OpenTransport, epoch_now, open_node
 from kvmesh.node.shutdown import Shutdown
 from kvmesh.node.spill import Spiller
+from kvmesh.protocol.responses.agent_stats import CpuStats, MemoryStats, RdmaStats
+from kvmesh.protocol.responses.stats import RoleStats
 from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.provenance.fact_log import FactLog
 from kvmesh.provenance.facts import DiskUser, Provenance
@@ -172,14 +174,15 @@ class Agent:
             "cache_node": self.settings.is_cache_node,
         }
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> RoleStats:
         """The agent-specific counters. `open_node` merges them with the counters common to all mesh processes."""
-        stats = {
+        stats: RoleStats = {
             "node": self.settings.name,
             "epoch": self.epoch,
             "process": _process(),
             "clients": self.listener.clients,
             "refused_clients": dict(self._refused_clients),
+            "engines": self.engines.processes(time.monotonic()),
             "store": self._store_stats(),
             "tenants": msgspec.to_builtins(self.tenants.labelled()),
         }
@@ -192,7 +195,7 @@ class Agent:
             "fetch": self.fetcher.stats(),
             "engine_events": self.engine_events.stats(),
             "gpu": self._gpu_copies.stats(),
-            "rdma": asdict(backends.rdma_status_of(self.node.transport)),
+            "rdma": cast("RdmaStats", asdict(backends.rdma_status_of(self.node.transport))),
             "gets": self.usage.stats(),
             "tags": self.prompts.stats(),
         }
@@ -338,14 +341,16 @@ class Agent:
             refused_clients=self._refused_clients,
         )
 
-    def _store_stats(self) -> dict[str, Any]:
+    def _store_stats(self) -> MemoryStats:
         order = self.store.order
-        return asdict(self.store.stats()) | {
+        return {
+            **cast("MemoryStats", asdict(self.store.stats())),
             "duplicates_evicted": order.duplicates.evicted,
             "second_copies": len(order.second_copies),
             "second_copies_held_bytes": order.second_copy_bytes,
             "second_copy_bytes": self.adopter.second_copy_bytes,
-            **self.spiller.counts,
+            "spilled": self.spiller.counts["spilled"],
+            "unspilled": self.spiller.counts["unspilled"],
         }
 
     async def _close_disks(self) -> None:
@@ -487,7 +492,7 @@ def _start_tasks(agent: Agent) -> list[asyncio.Task[None]]:
     return tasks
 
 
-def _process() -> dict[str, Any]:
+def _process() -> CpuStats:
     """The CPU time that this process has used, and the cores and transport lanes that it may use."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     cores = len(os.sched_getaffinity(0))

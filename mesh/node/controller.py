@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any
 
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
+from kvmesh.protocol.responses.stats import RoleStats
 from kvmesh.settings import ControllerSettings
 from kvmesh.transport import open_zmq
 
@@ -35,7 +35,7 @@ async def open_controller(
     """Run a controller on the current event loop for the duration of the `async with` block."""
     epoch = epoch_now()
 
-    def stats() -> dict[str, Any]:
+    def stats() -> RoleStats:
         return {"node": settings.name, "epoch": epoch}
 
     async with AsyncExitStack() as stack:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import random
 import time
-from typing import Any
 
 from kvmesh.discovery.limits import SETS_FEATURE
 from kvmesh.disk import OWN_DISK
@@ -29,6 +28,7 @@ from kvmesh.node.process import MeshProcess
 from kvmesh.node.spill import Spiller
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery, PrefetchSetQuery
+from kvmesh.protocol.responses.agent_stats import PathRow
 from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.purge.roster import Roster
 from kvmesh.queries.misses import MissReasons
@@ -110,7 +110,7 @@ class NetworkParts:
             self._catalog.add(space)
         return self.fetcher.prefetch_set(chains, PREFETCH_DEADLINE_DEFAULT_S, query.prefill_tokens_per_s)
 
-    def paths(self) -> list[dict[str, Any]]:
+    def paths(self) -> list[PathRow]:
         """The measured bandwidth of peers and of this node's disks, with the transport backend that really carried the
         bytes. The measurements themselves are keyed by the backend that was expected."""
         paths = self.fetcher.reads.rates.document(time.monotonic())

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict
 from ipaddress import ip_address
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, cast
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -44,6 +44,7 @@ from kvmesh.protocol.queries import (
     HANDOVER_FEATURE,
     LABELS_FEATURE,
     PROBE_FEATURE,
+    PROBLEMS_FEATURE,
     PROMPTS_FEATURE,
     PURGE_FEATURE,
     QUOTAS_META,
@@ -58,12 +59,14 @@ from kvmesh.protocol.queries import (
     MapQuery,
     ModelsQuery,
     NodesQuery,
+    ProblemsQuery,
     RouteQuery,
     StatsQuery,
     TopQuery,
     decode,
     encode,
 )
+from kvmesh.protocol.responses.stats import CommonStats, MembershipStats, RoleStats, TransportStats
 from kvmesh.provenance.known_agents import KnownAgents
 from kvmesh.purge.roster import Roster
 from kvmesh.queries.local_node import LocalNode
@@ -87,6 +90,7 @@ GC_THRESHOLDS: Final = (50_000, 20, 20)
 """The thresholds of the garbage collector's three generations: see `gc.set_threshold`."""
 READ_ONLY_QUERIES: Final = (
     NodesQuery, MapQuery, ModelsQuery, LocateQuery, ExplainQuery, LastGetsQuery, LoadQuery, TopQuery, StatsQuery,
+    ProblemsQuery,
 )  # fmt: skip
 """The queries that a read-only key allows, besides `RouteQuery`."""
 
@@ -158,11 +162,11 @@ class MeshProcess:
             facts["http_address"] = self.http_address
         return facts
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> CommonStats:
         """The counters of transport and discovery."""
         return {
-            "transport": asdict(self.transport.stats()),
-            "discovery": asdict(self.discovery.stats()),
+            "transport": cast("TransportStats", asdict(self.transport.stats())),
+            "discovery": cast("MembershipStats", asdict(self.discovery.stats())),
             "task_errors": supervisor.errors.total(),
             "limits_reached": dict(limits_reached.counts),
         }
@@ -180,7 +184,7 @@ async def open_node(
     source: ChunkSource | None,
     journal: Journal | None,
     epoch: int,
-    stats: Callable[[], dict[str, Any]],
+    stats: Callable[[], RoleStats],
     open_transport: OpenTransport = open_zmq,
     open_local: Callable[[MeshProcess], LocalNode] | None = None,
 ) -> MeshProcess:
@@ -213,7 +217,7 @@ async def open_node(
 
     local = None if open_local is None else open_local(node)
     roster = _open_roster(stack, node, local, peers_file)
-    node.queries = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, local, roster)
+    node.queries = QueryHandler(node.discovery, lambda: {**node.stats(), **stats()}, node.transport.call, local, roster)
     node.is_whole = True
 
     if node.gossip is not None and ip_address(bind).is_unspecified and not settings.advertise:
@@ -258,6 +262,7 @@ def _member_meta(bind: str, settings: NodeSettings) -> dict[str, str]:
         PROBE_FEATURE,
         ROOM_FEATURE,
         ROSTER_FEATURE,
+        PROBLEMS_FEATURE,
     )
     meta = host_facts().to_meta() | _security_meta(bind, settings)
     meta |= {"version": __version__, PURGE_FEATURE: "1", FEATURES: ",".join(features)}

@@ -70,6 +70,8 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """This rank's host has no API server. Its requests go to the URL of rank 0 with the same `server_id`."""
     port: Count = 0
     """The port of the API server, by which an agent finds this engine among its ``--engine`` URLs."""
+    cache_bytes: Count = 0
+    """The memory that the agent would need for the contents of this engine's own cache on its host."""
 
     @property
     def rate_weight(self) -> float:

@@ -48,6 +48,8 @@ PROBE_FEATURE: Final = "probe"
 """Feature flag: the node accepts `ProbeQuery`."""
 ROOM_FEATURE: Final = "room"
 """Feature flag: the node accepts `BoundedAdoptQuery`."""
+PROBLEMS_FEATURE: Final = "problems"
+"""Feature flag: the node accepts `ProblemsQuery`."""
 PROBE_BYTES_MAX: Final = 32 << 20
 PROBE_CHUNKS_MAX: Final = 256
 DISKS_META: Final = "disks"
@@ -192,6 +194,10 @@ class ModelSpacesQuery(_Query, frozen=True, tag="model_spaces"):
 
     model: str
     revision: str
+
+
+class ProblemsQuery(_Query, frozen=True, tag="problems"):
+    """The cluster's problems."""
 
 
 class StatsQuery(_Query, frozen=True, tag="stats"):
@@ -551,6 +557,7 @@ ClusterQuery = (
     | PrefetchQuery
     | PrefetchSetQuery
     | ModelSpacesQuery
+    | ProblemsQuery
     | StatsQuery
     | ChangesQuery
     | KeysQuery

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
+from kvmesh.protocol.responses.cache_map import LabelRow
 from kvmesh.store.store import Store
 
 LABELLED_CHUNKS_MAX: Final = 65_536
@@ -49,7 +50,7 @@ class DisplayNames:
         while len(self._labels) > LABELLED_CHUNKS_MAX:
             self._labels.popitem(last=False)
 
-    def summary(self) -> list[dict[str, Any]]:
+    def summary(self) -> list[LabelRow]:
         """One row for each of the most common labels: its chunk count, and how many of those are in local memory."""
         held = Counter(label for key, (label, _) in self._labels.items() if self._store.get(key) is not None)
         chunks = Counter(label for label, _ in self._labels.values() if label)

@@ -10,7 +10,9 @@ from typing import Any, Final
 
 from kvmesh.discovery import Discovery
 from kvmesh.disk import OWN_DISK
+from kvmesh.protocol.responses.agent_stats import PathRow
 from kvmesh.protocol.responses.explain import InspectResponse, LastGetsResponse
+from kvmesh.protocol.responses.stats import StatsResponse
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, NodeUsage
 from kvmesh.routing.node_load import NodeLoad
@@ -22,7 +24,7 @@ DISK_RATE_KEPT_S: Final = 600.0
 class AgentReports:
     """The read-only queries that only an agent answers. `stats` returns the counters of its process."""
 
-    def __init__(self, discovery: Discovery, local: LocalNode, stats: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, discovery: Discovery, local: LocalNode, stats: Callable[[], StatsResponse]) -> None:
         self.local = local
         self._discovery = discovery
         self._stats = stats
@@ -79,6 +81,7 @@ class AgentReports:
             spilled_chunks=store["spilled"],
             unspilled_chunks=store["unspilled"],
             second_copy_bytes=store["second_copies_held_bytes"],
+            recent=gets["recent"],
         )
 
     def inspect(self, chain: Sequence[bytes], label: str) -> InspectResponse:
@@ -98,20 +101,20 @@ class AgentReports:
             "evicted": None if evicted is None else [key.hex() for key in evicted],
         }
 
-    def paths(self, *, with_peer_disks: bool = True) -> dict[str, dict[str, Any]]:
+    def paths(self, *, with_peer_disks: bool = True) -> dict[str, PathRow]:
         """The most recent bandwidth measurement for each peer."""
         paths = self.local.paths()
         paths = [path for path in paths if with_peer_disks or path["tier"] != "disk" or path["peer"] == OWN_DISK]
         return {path["peer"]: path for path in sorted(paths, key=_newest_last)}
 
 
-def _rate_for_routers(path: dict[str, Any]) -> float | None:
-    confirmed: float | None = path["confirmed_bytes_per_s"]
-    if confirmed and path["peer"] == OWN_DISK and path["confirmed_age_s"] > DISK_RATE_KEPT_S:
+def _rate_for_routers(path: PathRow) -> float | None:
+    confirmed = path["confirmed_bytes_per_s"]
+    if path["peer"] == OWN_DISK and (path["confirmed_age_s"] or 0.0) > DISK_RATE_KEPT_S:
         confirmed = None
     return path["bytes_per_s"] or confirmed
 
 
-def _newest_last(path: dict[str, Any]) -> float:
+def _newest_last(path: PathRow) -> float:
     ages_s = (float(age_s) for age_s in (path["age_s"], path["confirmed_age_s"]) if age_s is not None)
     return -min(ages_s, default=math.inf)

@@ -12,7 +12,7 @@ import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -20,6 +20,7 @@ from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.journal.tally import Totals
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
 from kvmesh.keys.descriptions import TAIL_LAYOUT, description_fields
+from kvmesh.protocol.responses.cache_map import Cached, ModelRow, ModelTotals
 from kvmesh.routing.node_load import NodeLoad
 
 SAMPLE_CHUNKS: Final = 20_000
@@ -59,11 +60,18 @@ class _Row:
         for tier, name in (("ram", "memory_bytes"), ("disk", "disk_bytes")):
             self.sums[name] += totals.tiers.get(tier, (0, 0))[1]
 
-    def document(self) -> dict[str, int]:
+    def document(self) -> Cached:
         tokens: Counter[object] = Counter()
         for space, chunks in self.chunks.items():
             tokens[space.same_tokens] = max(tokens[space.same_tokens], round(chunks) * space.chunk_tokens)
-        return {"tokens": tokens.total(), **self.sums}
+
+        return {
+            "tokens": tokens.total(),
+            "bytes": self.sums["bytes"],
+            "distinct_bytes": self.sums["distinct_bytes"],
+            "memory_bytes": self.sums["memory_bytes"],
+            "disk_bytes": self.sums["disk_bytes"],
+        }
 
 
 @dataclass
@@ -79,7 +87,7 @@ def served_names(loads: Iterable[NodeLoad]) -> dict[tuple[str, str], str]:
     return {(space.model, space.revision): name for space, name in spaces}
 
 
-async def by_model(cluster: ClusterMap, names: Mapping[tuple[str, str], str]) -> dict[str, Any]:
+async def by_model(cluster: ClusterMap, names: Mapping[tuple[str, str], str]) -> ModelTotals:
     """The per-model fields of the `MapQuery` response, largest model first. `names` comes from `served_names`."""
     shares, is_sample = await _distinct_shares(cluster)
     spaces = {base: _described(text) for base, (text, _) in cluster.described().items()}
@@ -97,11 +105,11 @@ async def by_model(cluster: ClusterMap, names: Mapping[tuple[str, str], str]) ->
 
     listed = sorted(models, key=lambda key: -models[key].sums["bytes"])[:MODELS_MAX]
 
-    def largest(rows: Mapping[str, _Row], title: str) -> list[dict[str, Any]]:
+    def largest(rows: Mapping[str, _Row]) -> list[tuple[str, Cached]]:
         order = sorted(rows, key=lambda name: (-rows[name].sums["bytes"], name))
-        return [{title: name, **rows[name].document()} for name in order[: ROWS_MAX // len(listed)]]
+        return [(name, rows[name].document()) for name in order[: ROWS_MAX // len(listed)]]
 
-    rows = []
+    rows: list[ModelRow] = []
     for key in listed:
         model = models[key]
         rows.append(
@@ -111,9 +119,9 @@ async def by_model(cluster: ClusterMap, names: Mapping[tuple[str, str], str]) ->
                 "revision": key[1],
                 **model.document(),
                 "nodes": len(model.nodes),
-                "by_node": largest(model.nodes, "node"),
+                "by_node": [{"node": name, **cached} for name, cached in largest(model.nodes)],
                 "tenants": len(model.tenants),
-                "by_tenant": largest(model.tenants, "tenant"),
+                "by_tenant": [{"tenant": name, **cached} for name, cached in largest(model.tenants)],
             }
         )
     return {"models": rows, "models_total": len(models), "sampled": is_sample}

@@ -12,11 +12,11 @@ import random
 import statistics
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
-from kvmesh.discovery import Discovery, Member, MemberState
+from kvmesh.discovery import Discovery, Member, MemberState, NamespaceSummary
 from kvmesh.discovery.gossip.meta import public_key_text
 from kvmesh.discovery.journal.tally import Totals
 from kvmesh.discovery.limits import DESCRIPTIONS_MAX
@@ -24,7 +24,11 @@ from kvmesh.fetch.directory import ASK_TIMEOUT_S
 from kvmesh.keys import descriptions
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.responses.agent_stats import PathRow
+from kvmesh.protocol.responses.cache_map import IndexSummary, MapResponse, NamespaceRow
 from kvmesh.protocol.responses.explain import ExplainResponse
+from kvmesh.protocol.responses.locate import LocateResponse, PrefixHolder
+from kvmesh.protocol.responses.nodes import MemberRow, NameConflict, NodesResponse
 from kvmesh.queries.agent_reports import AgentReports
 from kvmesh.queries.cache_map import by_model, served_names
 from kvmesh.queries.explain import Explainer
@@ -82,17 +86,17 @@ class ClusterViews:
             return []
         return self._local.directory.controllers(unpack_keys(query.keys))
 
-    def nodes(self) -> dict[str, Any]:
+    def nodes(self) -> NodesResponse:
         """Every member, this process first."""
         held = {node.name: node.totals for node in self._discovery.map.summary(()).nodes}
         now = time.monotonic()
         paths = {} if self._reports is None else self._reports.paths()
         rows = [
-            self._node_row(member, held.get(member.name), paths.get(member.name, {}), now)
+            self._node_row(member, held.get(member.name), paths.get(member.name), now)
             for member in self._discovery.members()
         ]
 
-        conflicts = [
+        conflicts: list[NameConflict] = [
             {"name": conflict.name, "address": conflict.address, "other_address": conflict.other_address}
             for conflict in self._discovery.conflicts()
         ]
@@ -109,22 +113,18 @@ class ClusterViews:
         gap = self._discovery.view_gap
         return "" if gap is None else gap.reason
 
-    async def top_document(self) -> dict[str, Any]:
-        """The usage of all agents that this node sees."""
-        return await self.top.document() | {"view_gap": self.view_gap()}
-
-    async def nodes_and_engines(self) -> dict[str, Any]:
+    async def nodes_and_engines(self) -> NodesResponse:
         """`nodes`, with the engines of each agent that responds."""
         loads = await self.route.loads()
         document = self.nodes()
         for node in document["nodes"]:
-            node["engines"] = loads.get(node["name"], NO_LOAD).statuses
+            node["engines"] = loads.get(node["name"], NO_LOAD).engine_rows()
         return document
 
-    async def map_and_models(self) -> dict[str, Any]:
+    async def map_and_models(self) -> MapResponse:
         """`map`, with the totals by model."""
         models = await by_model(self._discovery.map, served_names((await self.route.loads()).values()))
-        return self.map() | models
+        return {**self.map(), **models}
 
     async def models(self) -> dict[str, Any]:
         """Each pair of served model name and namespace, with the URLs of its engines. Running engines come first,
@@ -139,7 +139,7 @@ class ClusterViews:
                 urls_by_model.setdefault((name, space), []).extend(urls)
         return {"models": [[*served, urls[:ENGINES_LISTED_MAX]] for served, urls in urls_by_model.items()]}
 
-    def map(self) -> dict[str, Any]:
+    def map(self) -> IndexSummary:
         """Totals by namespace and by node."""
         cluster = self._discovery.map
         summary = cluster.summary(cluster.sizes.largest(LARGEST_LISTED))
@@ -158,17 +158,7 @@ class ClusterViews:
             "entries": summary.entries,
             "missing": self._discovery.missing(),
             "labels": [] if self._local is None else self._local.labels.summary(),
-            "namespaces": [
-                {
-                    "model": "",
-                    **descriptions.description_fields(space.description, space.tag),
-                    "id": space.namespace_id.hex(),
-                    "nodes": space.nodes,
-                    "chunks": space.totals.chunks,
-                    "bytes": space.totals.size_bytes,
-                }
-                for space in spaces
-            ],
+            "namespaces": list(map(_namespace_row, spaces)),
             "unlisted": {
                 "namespaces": len(cluster.sizes.sizes) - len(spaces),
                 "chunks": summary.entries - sum(space.totals.chunks for space in spaces),
@@ -199,7 +189,7 @@ class ClusterViews:
         matching = [space for space in spaces if (space.get("model"), space.get("revision")) == (model, revision)]
         return {"namespaces": matching}
 
-    def locate(self, chain: Sequence[bytes]) -> dict[str, Any]:
+    def locate(self, chain: Sequence[bytes]) -> LocateResponse:
         """The nodes that hold a prefix of the chain, best first. Each row has:
 
         `run_chunks`: the length of the prefix that the node holds.
@@ -210,7 +200,7 @@ class ClusterViews:
 
         holders = []
         for run in self._discovery.map.locate(chain):
-            holder = {"node": run.node, "run_chunks": run.run_chunks, "tier": run.tier}
+            holder: PrefixHolder = {"node": run.node, "run_chunks": run.run_chunks, "tier": run.tier}
             if run.fast_chunks:
                 holder["fast_chunks"] = run.fast_chunks
             if shared.get(run.node, 0) < run.run_chunks:
@@ -280,7 +270,7 @@ class ClusterViews:
         with directory.told(missing, locations):
             return self.explain(query)
 
-    def _node_row(self, member: Member, totals: Totals | None, path: dict[str, Any], now: float) -> dict[str, Any]:
+    def _node_row(self, member: Member, totals: Totals | None, path: PathRow | None, now: float) -> MemberRow:
         """A member's row in the output of `kvmesh nodes`.
 
         `totals`: the member's chunk totals in the cluster index.
@@ -299,8 +289,8 @@ class ClusterViews:
             "chunks": totals.chunks if totals else 0,
             "bytes": totals.size_bytes if totals else 0,
             "rtt_s": None if is_self else member.rtt_s,
-            "backend": path.get("backend"),
-            "bytes_per_s": path.get("bytes_per_s"),
+            "backend": path["backend"] if path else None,
+            "bytes_per_s": path["bytes_per_s"] if path else None,
             "head_age_s": 0.0 if is_self and member.head else head_age_s(member, now),
             "up_s": up_s(member),
             "gossip_address": member.gossip_address or None,
@@ -308,6 +298,15 @@ class ClusterViews:
             "public_key": public_key_text(member.public_key) or None,
             "meta": dict(member.meta),
         }
+
+
+def _namespace_row(space: NamespaceSummary) -> NamespaceRow:
+    row = cast("NamespaceRow", {"model": "", **descriptions.description_fields(space.description, space.tag)})
+    row["id"] = space.namespace_id.hex()
+    row["nodes"] = space.nodes
+    row["chunks"] = space.totals.chunks
+    row["bytes"] = space.totals.size_bytes
+    return row
 
 
 @functools.lru_cache(DESCRIPTIONS_MAX)

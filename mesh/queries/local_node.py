@@ -14,6 +14,7 @@ from kvmesh.fetch.relay import RelayTable
 from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
 from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, PrefetchQuery, PrefetchSetQuery
+from kvmesh.protocol.responses.agent_stats import PathRow
 from kvmesh.protocol.responses.explain import InspectedChunk
 from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.purge.purger import NodePurger
@@ -42,7 +43,7 @@ class LocalNode(NamedTuple):
     prefetch: Callable[[PrefetchQuery | PrefetchSetQuery], int]
     """Starts fetching a chain in the background. Returns the number of chunks being fetched."""
     copy_session: Callable[[str, Sequence[Sequence[bytes]]], None]
-    paths: Callable[[], list[dict[str, Any]]]
+    paths: Callable[[], list[PathRow]]
     """The measured bandwidth to peers and disks (`Rates.document`)."""
     directory: Directory
     relays: RelayTable

@@ -16,9 +16,11 @@ import msgspec
 from kvmesh.discovery import Discovery
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.responses.stats import StatsResponse
 from kvmesh.purge.roster import Roster
 from kvmesh.queries.agent_reports import AgentReports
 from kvmesh.queries.cluster_views import ChainQuery, ClusterViews
+from kvmesh.queries.health_poll import HealthPoll
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.node_commands import Command, ImmediateCommand, NodeCommands
 from kvmesh.transport.errors import CallerError
@@ -33,7 +35,7 @@ class QueryHandler:
     def __init__(
         self,
         discovery: Discovery,
-        stats: Callable[[], dict[str, Any]],
+        stats: Callable[[], StatsResponse],
         call: queries.Call,
         local: LocalNode | None = None,
         roster: Roster | None = None,
@@ -45,6 +47,7 @@ class QueryHandler:
         self.stats = stats
         self._reports = None if local is None else AgentReports(discovery, local, stats)
         self.views = ClusterViews(discovery, call, self._reports)
+        self.health = HealthPoll(self.views, stats, self._reports, call)
         self._commands = NodeCommands(discovery, call, lambda: self.reports.local, roster)
 
     @property
@@ -71,7 +74,9 @@ class QueryHandler:
             case queries.RouteQuery():
                 return _later(partial(views.route.answer, query))
             case queries.TopQuery():
-                return _later(views.top_document)
+                return _later(views.top.document)
+            case queries.ProblemsQuery():
+                return _later(self.health.document)
             case queries.PeersRateQuery():
                 return _later(partial(views.peers_rate, query.space_id))
             case queries.LoadQuery():

@@ -12,13 +12,16 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import chain
-from typing import Annotated, Any, Final
+from typing import Annotated, Final, cast
 
 import msgspec
 from msgspec.structs import asdict, replace
 
 from kvmesh.discovery import Discovery, Member, MemberState
 from kvmesh.protocol.queries import Call, StatsQuery, UsageQuery, ask_peer, cache_bytes_of
+from kvmesh.protocol.responses.stats import BreakRow
+from kvmesh.protocol.responses.top import PrefixRow, RoutingQuality, TopResponse, UsageRow
+from kvmesh.queries.savings import cluster_savings
 from kvmesh.queries.tenants import largest
 from kvmesh.queries.usage import NodeUsage, Prefix
 
@@ -70,16 +73,16 @@ class Top:
         self._own = own
         self._call = call
         self._asking = asyncio.Lock()
-        self._known: tuple[float, dict[str, Any]] = (0.0, {})
+        self._known: TopResponse | None = None
+        self._known_until = 0.0
 
-    async def document(self) -> dict[str, Any]:
+    async def document(self) -> TopResponse:
         """The response: each agent's counters, sorted by name, and the prefixes that save the most prefill time."""
         async with self._asking:  # concurrent callers share one round of queries
-            until, document = self._known
-            if time.monotonic() >= until:
-                document = await self._ask_all()
-                self._known = time.monotonic() + TOP_FRESH_S, document
-            return document
+            if self._known is None or time.monotonic() >= self._known_until:
+                self._known = await self._ask_all()
+                self._known_until = time.monotonic() + TOP_FRESH_S
+            return self._known
 
     async def routers(self) -> dict[str, RouterUsage]:
         """The statistics of the routers that respond, by name."""
@@ -91,26 +94,22 @@ class Top:
     def _members(self, role: str) -> list[Member]:
         return [member for member in self._discovery.members() if member.role == role]
 
-    async def _ask_all(self) -> dict[str, Any]:
+    async def _ask_all(self) -> TopResponse:
         members = [member for member in self._members("agent") if member.state is not MemberState.LEFT]
         members.sort(key=lambda member: member.name)
         answers, routers = await asyncio.gather(asyncio.gather(*map(self._ask, members)), self.routers())
 
-        nodes = []
-        for member, usage in zip(members, answers, strict=True):
-            counters = {} if usage is None else asdict(usage)
-            counters.pop("prefixes", None)
-            counters.pop("tenants", None)
-            is_cache_node = bool(cache_bytes_of(member.meta))
-            nodes.append({"name": member.name, "answers": usage is not None, "cache_node": is_cache_node, **counters})
-
+        nodes = list(map(_usage_row, members, answers))
         answered = [usage for usage in answers if usage is not None]
+        gap = self._discovery.view_gap
         return {
             "nodes": nodes,
+            "view_gap": "" if gap is None else gap.reason,
+            "savings": cluster_savings({node["name"]: node.get("recent") for node in nodes if not node["cache_node"]}),
             "breaks": _breaks([router.breaks for router in routers.values() if router.breaks is not None]),
             "routing": _routing(routers.values()),
             "prefixes": _merged_prefixes(usage.prefixes for usage in answered),
-            "tenants": [asdict(row) for row in largest(row for usage in answered for row in usage.tenants)],
+            "tenants": msgspec.to_builtins(largest(row for usage in answered for row in usage.tenants)),
         }
 
     async def _ask(self, member: Member) -> NodeUsage | None:
@@ -121,7 +120,16 @@ class Top:
         return await ask_peer(self._call, member.address, UsageQuery(), NodeUsage, TOP_TIMEOUT_S)
 
 
-def _breaks(by_router: list[list[_Breaks]]) -> list[dict[str, Any]] | None:
+def _usage_row(member: Member, usage: NodeUsage | None) -> UsageRow:
+    counters = {} if usage is None else asdict(usage)
+    counters.pop("prefixes", None)
+    counters.pop("tenants", None)
+
+    row = {"name": member.name, "answers": usage is not None, "cache_node": bool(cache_bytes_of(member.meta))}
+    return cast("UsageRow", row | counters)
+
+
+def _breaks(by_router: list[list[_Breaks]]) -> list[BreakRow] | None:
     """The prefix-cache breaks of all routers, summed by model and cause, most lost tokens first. None if no router
     counts them."""
     if not by_router:
@@ -133,10 +141,10 @@ def _breaks(by_router: list[list[_Breaks]]) -> list[dict[str, Any]] | None:
         known.requests += row.requests
         known.lost_tokens += row.lost_tokens
         known.clients = list(dict.fromkeys(known.clients + row.clients))[:CLIENTS_SHOWN_MAX]
-    return [asdict(row) for row in sorted(sums.values(), key=lambda row: -row.lost_tokens)]
+    return [cast("BreakRow", asdict(row)) for row in sorted(sums.values(), key=lambda row: -row.lost_tokens)]
 
 
-def _routing(routers: Iterable[RouterUsage]) -> dict[str, Any] | None:
+def _routing(routers: Iterable[RouterUsage]) -> RoutingQuality | None:
     """How accurately the routers predicted the chunk keys of recent prompts (`kvmesh.router.self_check`). None if no
     router has checked a prompt."""
     checks: Counter[str] = Counter()
@@ -148,11 +156,16 @@ def _routing(routers: Iterable[RouterUsage]) -> dict[str, Any] | None:
     requests = checks.total()
     if not requests:
         return None
-    shares = {f"{outcome}_share": checks[outcome] / requests for outcome in ("blind", "mispredicted", "unreported")}
-    return {"requests": requests, **shares, "warnings": list(warnings)}
+    return {
+        "requests": requests,
+        "blind_share": checks["blind"] / requests,
+        "mispredicted_share": checks["mispredicted"] / requests,
+        "unreported_share": checks["unreported"] / requests,
+        "warnings": list(warnings),
+    }
 
 
-def _merged_prefixes(answers: Iterable[list[Prefix]]) -> list[dict[str, Any]]:
+def _merged_prefixes(answers: Iterable[list[Prefix]]) -> list[PrefixRow]:
     """Merge the prefixes that the nodes report, and return those that saved the most prefill time, in that order."""
     by_last_key: dict[bytes, Prefix] = {}
     for prefix in chain.from_iterable(answers):
@@ -163,6 +176,7 @@ def _merged_prefixes(answers: Iterable[list[Prefix]]) -> list[dict[str, Any]]:
                 gets=known.gets + prefix.gets,
                 saved_prefill_s=known.saved_prefill_s + prefix.saved_prefill_s,
                 label=known.label or prefix.label,
+                served_as=known.served_as or prefix.served_as,
             )
         by_last_key[prefix.marks[-1]] = prefix
 
@@ -172,6 +186,6 @@ def _merged_prefixes(answers: Iterable[list[Prefix]]) -> list[dict[str, Any]]:
     return [_prefix_row(prefix) for prefix in best]
 
 
-def _prefix_row(prefix: Prefix) -> dict[str, Any]:
+def _prefix_row(prefix: Prefix) -> PrefixRow:
     marks = [mark.hex() for mark in prefix.marks]
-    return {"key": marks[-1]} | asdict(prefix) | {"marks": marks}
+    return cast("PrefixRow", {"key": marks[-1]} | asdict(prefix) | {"marks": marks})

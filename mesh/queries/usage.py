@@ -13,8 +13,9 @@ The saved time is the estimated prefill time, less the time that the engine wait
 from __future__ import annotations
 
 import heapq
+import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -22,8 +23,10 @@ import msgspec
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.protocol.reasons import SOURCES, Reason
+from kvmesh.protocol.responses.agent_stats import GetStats, RecentTokens
 from kvmesh.protocol.responses.explain import RecentGet
 from kvmesh.queries.misses import Miss
+from kvmesh.queries.savings import TokenWindow
 from kvmesh.queries.tenants import ROWS_MAX, TenantUsage
 from kvmesh.routing.reported_prompts import PrefixLoss
 from kvmesh.transport.limits import KEY_BYTES
@@ -98,6 +101,8 @@ class Prefix(msgspec.Struct):
     saved_prefill_s: float = 0.0
     label: str = ""
     """The display name of the prefix."""
+    served_as: str = ""
+    """The model's name in requests."""
 
 
 class NodeUsage(msgspec.Struct):
@@ -117,8 +122,8 @@ class NodeUsage(msgspec.Struct):
     held_bytes: int
     memory_bytes: int
     prefixes: list[Prefix]
-    disk: dict[str, Any] | None = None
-    """The offloading backlog and the state of each disk, as in *stats*."""
+    disk: Mapping[str, Any] | None = None
+    """The offloading backlog and the state of each disk, as in *stats*. Its fields depend on the node's release."""
     kept_for: dict[str, int] = {}
     """Bytes that retention hints protect, by label."""
     requests: int = 0
@@ -131,6 +136,8 @@ class NodeUsage(msgspec.Struct):
     """How many chunks with no other copy were evicted before they could be spilled to a cache node."""
     second_copy_bytes: int = 0
     """The part of `held_bytes` that is second copies of other nodes' sessions."""
+    recent: RecentTokens | None = None
+    """None: the node's release does not count them."""
 
 
 class Usage:
@@ -142,6 +149,7 @@ class Usage:
         self._missed: Counter[Reason] = Counter()
         self._saved_s = 0.0
         self._prompt_tokens: Counter[str] = Counter()
+        self._recent = TokenWindow(time.monotonic())
         self._tokens_by_model: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._last: deque[GetRecord] = deque(maxlen=GETS_REMEMBERED_MAX)
         self._prefixes: dict[bytes, Prefix] = {}
@@ -184,6 +192,7 @@ class Usage:
         assert tokens is not None
         self._counts.update(("requests", "lookups"))
         self._prompt_tokens.update(tokens)
+        self._recent.add(tokens, request.misses, request.chunk_tokens, request.at)
 
         model = served_as or request.model
         if not model or (model not in self._tokens_by_model and len(self._tokens_by_model) >= METRICS_MODELS_MAX):
@@ -195,9 +204,11 @@ class Usage:
             return
         loaded = tokens["memory"] + tokens["disk"] + tokens["peer"]
         if loaded:
-            self._count_saving(request, keys, wanted, _saved_s(loaded, request.took_s, rate))
+            self._count_saving(request, keys, wanted, _saved_s(loaded, request.took_s, rate), served_as)
 
-    def _count_saving(self, get: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, saved_s: float) -> None:
+    def _count_saving(
+        self, get: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, saved_s: float, served_as: str = ""
+    ) -> None:
         """Credit the saved prefill time to this node, and to the prefix that was found."""
         self._saved_s += saved_s
 
@@ -210,6 +221,7 @@ class Usage:
             prefix = Prefix(marks, get.model, wanted.space_id.hex(), found)
             self._prefixes[marks[-1]] = prefix
 
+        prefix.served_as = served_as or prefix.served_as
         prefix.gets += 1
         prefix.saved_prefill_s += saved_s
 
@@ -219,14 +231,19 @@ class Usage:
         self._counts["lookups"] += 1
         self._count_misses(lookup.misses)
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> GetStats:
         """The counters."""
-        names = ("requests", "gets", "lookups", "local_chunks", "fetched_chunks")
-        return {name: self._counts[name] for name in names} | {
+        return {
+            "requests": self._counts["requests"],
+            "gets": self._counts["gets"],
+            "lookups": self._counts["lookups"],
+            "local_chunks": self._counts["local_chunks"],
+            "fetched_chunks": self._counts["fetched_chunks"],
             "missed_chunks": {reason.value: self._missed[reason] for reason in Reason},
             "prompt_tokens": {source: self._prompt_tokens[source] for source in SOURCES},
             "prompt_tokens_by_model": {name: dict(tokens) for name, tokens in self._tokens_by_model.items()},
             "saved_prefill_s": round(self._saved_s, 6),
+            "recent": self._recent.document(time.monotonic()),
         }
 
     def last(self, count: int, now: float, loss_of: Callable[[bytes], PrefixLoss | None]) -> list[RecentGet]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -15,6 +15,7 @@ from kvmesh.breaks.detector import Break, BreakDetector
 from kvmesh.breaks.parts import parts_of
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.prompts.body import Body
+from kvmesh.protocol.responses.stats import BreakRow
 
 CLIENTS_COUNTED_MAX: Final = 16
 CLIENTS_SHOWN_MAX: Final = 3
@@ -45,11 +46,16 @@ class BreakCounts:
         if client and (client in clients or len(clients) < CLIENTS_COUNTED_MAX):
             clients[client] += lost_tokens
 
-    def document(self) -> list[dict[str, Any]]:
+    def document(self) -> list[BreakRow]:
         """The counts as rows for the stats query. Each row lists the clients that have lost the most tokens."""
         return [
-            {"model": model, "cause": cause, "requests": self._requests[model, cause], "lost_tokens": tokens}
-            | {"clients": [client for client, _ in self._clients[model, cause].most_common(CLIENTS_SHOWN_MAX)]}
+            {
+                "model": model,
+                "cause": cause,
+                "requests": self._requests[model, cause],
+                "lost_tokens": tokens,
+                "clients": [client for client, _ in self._clients[model, cause].most_common(CLIENTS_SHOWN_MAX)],
+            }
             for (model, cause), tokens in self._tokens.most_common()
         ]
 

@@ -28,6 +28,7 @@ from kvmesh.node.addresses import bind_address, join_host_port
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
+from kvmesh.protocol.responses.stats import RoleStats
 from kvmesh.queries.signals import ask_prefill_node
 from kvmesh.router.connections import open_session
 from kvmesh.router.headers import LINE_BYTES_MAX
@@ -186,8 +187,8 @@ async def open_router(
     epoch = epoch_now()
     proxy: Proxy | None = None
 
-    def stats() -> dict[str, Any]:
-        document: dict[str, Any] = {"node": settings.name, "epoch": epoch}
+    def stats() -> RoleStats:
+        document: RoleStats = {"node": settings.name, "epoch": epoch}
         if proxy is not None:
             document["router"] = proxy.stats()
         return document

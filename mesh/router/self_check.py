@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
-from typing import Any, Final, Literal, get_args
+from typing import Final, Literal, get_args
 
+from kvmesh.protocol.responses.stats import SelfCheckStats
 from kvmesh.transport.throttle import ThrottledLog
 
 Outcome = Literal["confirmed", "mispredicted", "unreported", "blind"]
@@ -70,7 +71,7 @@ class SelfCheck:
         if warning:
             self._warnings.warn(warning)
 
-    def document(self) -> dict[str, Any]:
+    def document(self) -> SelfCheckStats:
         """The counts and the current warnings, for the stats query."""
         warnings = (self._warning(outcome) for outcome in OUTCOMES)
         return {

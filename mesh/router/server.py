@@ -26,6 +26,7 @@ from aiohttp import hdrs, web
 
 from kvmesh.limits import BODY_MEMORY_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.prompts.body import PATHS
+from kvmesh.protocol.responses.stats import RouterStats
 from kvmesh.router import stored_responses
 from kvmesh.router.bodies import Body, BodyMemory
 from kvmesh.router.breaks import Analysis, with_sorted_tools
@@ -153,11 +154,14 @@ class Proxy:
         await self.engines.close()
         await self.learner.close()
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> RouterStats:
         """The router's counters, for the stats query."""
-        prompts = {"prompts_read_by": dict(self._prompts.sources), "tags": self.selector.histories.stats()}
-        waits = {"expected_wait_s": self.selector.expected_waits_s()}
-        return self.statistics.document(self.engines, self.bodies.used_bytes) | prompts | waits
+        return {
+            **self.statistics.document(self.engines, self.bodies.used_bytes),
+            "prompts_read_by": dict(self._prompts.sources),
+            "tags": self.selector.histories.stats(),
+            "expected_wait_s": self.selector.expected_waits_s(),
+        }
 
     def no_engine(self, model: str) -> web.Response:
         """The error for a request that no engine can take."""

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from kvmesh.histogram import Histogram
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
+from kvmesh.protocol.responses.stats import RequestStats, RoutedEngine
 from kvmesh.router.breaks import Analysis, BreakCounts
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
@@ -132,7 +133,7 @@ class Statistics:
         if record.status == 200 and record.ttft_s is not None:
             ttft.add(record.ttft_s)
 
-    def document(self, pool: EnginePool, body_bytes: int) -> dict[str, Any]:
+    def document(self, pool: EnginePool, body_bytes: int) -> RequestStats:
         """All counters, for the stats query."""
         return {
             "engines": [_engine_document(engine) for engine in pool.all()],
@@ -177,11 +178,13 @@ def _log_access(record: Record, took_s: float, method: str, path: str, client: s
     access_log.info(" ".join(f"{name}={value!r}" for name, value in fields.items()), extra={"fields": fields})
 
 
-def _engine_document(engine: Engine) -> dict[str, Any]:
+def _engine_document(engine: Engine) -> RoutedEngine:
     return {
         "node": engine.node,
         "url": engine.url,
         "state": engine.state.name,
+        "why": "" if engine.state.name == "up" else engine.state.why,
+        "base_models": sorted(engine.base_models),
         "open_requests": engine.running_requests,
         "name": engine.name,
         "statuses": _by_text(engine.statuses),

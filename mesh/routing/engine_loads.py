@@ -17,6 +17,7 @@ import msgspec
 
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol.engine_report import EngineReport, read_report
+from kvmesh.protocol.responses.agent_stats import EngineProcess
 from kvmesh.routing.memory_pressure import MemoryPressure
 from kvmesh.routing.node_load import NO_REPORT, EngineStatus, NodeLoad, RelayedReport
 
@@ -73,6 +74,8 @@ class _Process:
     namespaces: NamespaceSet | None = None
     has_ended: bool = False
     """The process has closed its last connection."""
+    connected_at: float = 0.0
+    is_leaving: bool = False
 
     def has_queue(self, now: float) -> bool:
         return now - self.queue_at < QUEUE_KEPT_S
@@ -124,8 +127,11 @@ class EngineLoads:
         if queue_tokens is not None and decoded is None:
             report = msgspec.json.encode(EngineReport(int(queue_tokens), open_requests))
 
-        self._connected.add(engine)
         process = self._newest(engine, url)
+        if engine not in self._connected:
+            self._connected.add(engine)
+            process.connected_at = now
+
         process.namespaces = namespaces or process.namespaces
         if queue_tokens is not None:
             process.queue_tokens = queue_tokens
@@ -150,6 +156,7 @@ class EngineLoads:
         if decoded is not None:
             process.port = 0 if url or decoded.is_headless else decoded.port
             process.rank = decoded.rank
+            process.is_leaving = decoded.is_leaving
         if process.port:
             self._match_ports(now)
 
@@ -227,6 +234,18 @@ class EngineLoads:
             sets=tuple(sets),
             evicted_share=self.pressure.evicted_share(now),
         )
+
+    def processes(self, now: float) -> list[EngineProcess]:
+        """When each engine has started or stopped, for the stats query."""
+        default_url = self._default_url(now)
+        return [
+            {
+                "url": process.url or default_url,
+                "since_s": round(now - (process.serves_at if process.has_ended else process.connected_at), 1),
+                "leaving": process.is_leaving,
+            }
+            for process in self._serving(now)
+        ]
 
     def endpoint_of(self, engine: ProcessId, now: float) -> tuple[str, int]:
         """The URL of a process, and its data-parallel rank there. The URL is empty if it is unknown."""

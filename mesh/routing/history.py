@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from kvmesh.prompts.content import CHARS_PER_TOKEN
 from kvmesh.prompts.hashes import PromptHashes
 from kvmesh.protocol.prompt_tags import ListedPrompt
+from kvmesh.protocol.responses.agent_stats import TagStats
 from kvmesh.routing.turn_table import TurnTable
 from kvmesh.transport.limits import MIB
 
@@ -209,7 +210,7 @@ class PromptHistories:
         prompt.is_reported = True
         self._put(prompt)
 
-    def stats(self) -> dict[str, int]:
+    def stats(self) -> TagStats:
         """The size of the table, for the stats query."""
         return {"prompts": len(self._table), "bytes": self._table.size_bytes}
 

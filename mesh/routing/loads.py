@@ -132,7 +132,7 @@ class AgentLoads:
 
     def _usable_urls(self, name: str, address: str, urls: tuple[str, ...]) -> tuple[str, ...]:
         """An agent's `urls`, without the loopback ones if it is on another host. Here they would be another server."""
-        routable = tuple(url for url in urls if not _is_loopback_url(url))
+        routable = tuple(url for url in urls if not is_loopback_url(url))
         if routable == urls:
             return urls
 
@@ -168,7 +168,7 @@ class AgentLoads:
 
 
 @functools.lru_cache(AGENTS_KEPT_MAX)
-def _is_loopback_url(url: str) -> bool:
+def is_loopback_url(url: str) -> bool:
     """Whether `url` leads each host to itself, as a wildcard address does too."""
     try:
         host = urlsplit(url).hostname or ""

@@ -17,6 +17,7 @@ from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.price import PrefillCost
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol.engine_report import EngineReport, read_report
+from kvmesh.protocol.responses.nodes import EngineRow
 
 Positive = Annotated[float, msgspec.Meta(gt=0)]
 
@@ -196,6 +197,10 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
         if self.queue_tokens is None:
             return None
         return self.roles.get(url, self.roles.get("", "both"))
+
+    def engine_rows(self) -> list[EngineRow]:
+        """`statuses`, for the *nodes* query."""
+        return [{"url": engine.url, "model": engine.model, "state": engine.state} for engine in self.statuses]
 
     @property
     def is_down(self) -> bool:

@@ -14,6 +14,7 @@ from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.messages import PromptReport
 from kvmesh.protocol.prompt_tags import CHAINS_BYTES_MAX, ListedPrompt, PromptKeys, PromptList, ReportedChain
 from kvmesh.protocol.queries import PromptKeysQuery
+from kvmesh.protocol.responses.agent_stats import TagStats
 from kvmesh.routing.turn_table import TurnTable
 from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.limits import KEY_BYTES, MIB
@@ -153,6 +154,6 @@ class ReportedPrompts:
         if any(is_purged(space_id, unpack_keys(prompt.chains[space_id])) for space_id in prompt.routed_by):
             self._table.remove(tag)
 
-    def stats(self) -> dict[str, int]:
+    def stats(self) -> TagStats:
         """The size of the table, for the stats query."""
         return {"prompts": len(self._table), "bytes": self._table.size_bytes}

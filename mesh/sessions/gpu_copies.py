@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from kvmesh.protocol.messages import FallbackReport, RegisteredReport
+from kvmesh.protocol.responses.agent_stats import GpuStats, PinnedShare
 from kvmesh.routing.engine_loads import ProcessId
 
 
@@ -27,14 +26,14 @@ class GpuCopies:
         self._fallbacks.pop(process, None)
         self._registered.pop(process, None)
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> GpuStats:
         """The reports as JSON. `registered_ratio` is the lowest of any process, and missing while none has reported
         one."""
-        registered = [
+        registered: list[PinnedShare] = [
             {"pid": process.pid, "ratio": report.share, "has_ended": report.has_ended}
             for process, report in self._registered.items()
         ]
-        document: dict[str, Any] = {
+        document: GpuStats = {
             "fallback_engines": len(self._fallbacks),
             "fallbacks": [{"pid": process.pid, "error": error} for process, error in self._fallbacks.items()],
             "registered": registered,

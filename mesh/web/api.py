@@ -20,6 +20,9 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.queries import ExplainQuery, LocateQuery
+from kvmesh.protocol.responses.nodes import NodesResponse
+from kvmesh.protocol.responses.top import TopResponse
+from kvmesh.queries.health_poll import METRICS_FRESH_S_PER_PEER
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.web import metrics, openapi
 from kvmesh.web.guard import PAGE_PATHS
@@ -45,12 +48,12 @@ class Api:
     def __init__(self, queries: QueryHandler, discovery: Discovery) -> None:
         self._queries = queries
         self._discovery = discovery
-        self.overview = Overview(queries.views, discovery)
+        self.overview = Overview(queries.views, queries.health, discovery)
 
     def routes(self) -> list[web.RouteDef]:
         """The HTTP routes of the web UI, the API and the metrics."""
         views = self._queries.views
-        collected = {"top": views.top.document, "nodes": views.nodes_and_engines, "map": views.map_and_models}
+        collected = {"top": self._top, "nodes": self._nodes, "map": views.map_and_models}
         return [
             *(web.get(path, partial(_file, PAGE / name)) for path, name in PAGE_PATHS.items()),
             web.get("/metrics", self._metrics),
@@ -67,9 +70,17 @@ class Api:
     async def _overview_document(self, _: web.Request) -> web.Response:
         return web.Response(body=await self.overview.document(), content_type="application/json")
 
+    async def _nodes(self) -> NodesResponse:
+        return {**await self._queries.views.nodes_and_engines(), "problems": await self._queries.health.problems()}
+
+    async def _top(self) -> TopResponse:
+        return {**await self._queries.views.top.document(), "problems": await self._queries.health.problems()}
+
     async def _metrics(self, request: web.Request) -> web.Response:
         states = Counter(member.state for member in self._discovery.members())
-        text, content_type = metrics.exposition_text(self._queries.stats(), states, request.headers.get("Accept", ""))
+        problems = await self._queries.health.problems(METRICS_FRESH_S_PER_PEER)
+        accept = request.headers.get("Accept", "")
+        text, content_type = metrics.exposition_text(self._queries.stats(), states, accept, problems)
         return web.Response(body=text, headers={"Content-Type": content_type})
 
     async def _locate(self, request: web.Request) -> web.Response:

@@ -17,6 +17,9 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 
 from kvmesh.discovery import MemberState
+from kvmesh.protocol.responses.agent_stats import Durations, TenantRow
+from kvmesh.protocol.responses.problems import CAUSES, Problem
+from kvmesh.protocol.responses.stats import RouterStats, StatsResponse, TransportStats
 from kvmesh.queries.tenants import NO_TENANT, OTHERS, UNKNOWN_TENANT
 from kvmesh.version import __version__
 
@@ -38,6 +41,7 @@ class MetricSpec(NamedTuple):
 METRICS: Final = (
     MetricSpec("build_info", "Always 1; the label has the version of kvmesh", "build", "version"),
     MetricSpec("nodes", "Cluster members known to this node, by state", "members", "state"),
+    MetricSpec("problems", "Nodes of the cluster that have a problem, by its cause", "problems", "cause"),
     MetricSpec("join_refused", "1 if the cluster at --join refuses this node, as with a wrong key", "join_refused"),
     MetricSpec("task_errors_total", "Internal errors of background tasks; the log has each", "task_errors"),
     MetricSpec("limits_reached_total", "Times that a limit cut or refused work", "limits_reached", "limit"),
@@ -114,28 +118,24 @@ class _Families(Collector):
         return self._families
 
 
-def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: str) -> tuple[bytes, str]:
+def exposition_text(
+    stats: StatsResponse, states: Mapping[MemberState, int], accept: str, problems: Iterable[Problem] = ()
+) -> tuple[bytes, str]:
     """Render the response body of a Prometheus scrape, and its content type.
 
     `states`: the number of nodes in each state.
     `accept`: the ``Accept`` header of the request.
     """
-    members = {state: states.get(state, 0) for state in MemberState}
-    stats = {**stats, "build": {__version__: 1}, "members": members, "started_s": stats["epoch"] / 1000}
-    stats["join_refused"] = int(bool(stats.get("discovery", {}).get("join_refusal")))
-    if "transport" in stats:
-        stats["received_bytes"] = _received_by_backend(stats["transport"])
-    if "rdma" in stats:
-        stats["rdma_state"] = {stats["rdma"]["state"]: 1}
-    if "cache_node" in stats:
-        stats["cache_node"] = {**stats["cache_node"], "info": 1}
+    values = {**stats, **_derived(stats), "problems": _nodes_by_cause(problems)}
+    values["members"] = {state: states.get(state, 0) for state in MemberState}
 
-    families = [_family(metric, stats) for metric in METRICS + CACHE_NODE_METRICS]
+    families = [_family(metric, values) for metric in METRICS + CACHE_NODE_METRICS]
     if "fetch" in stats:
         text = "Duration of fetches from peers and disks"
         families.append(_histogram(FETCH_DURATION, text, stats["fetch"]["duration"]))
     families += _tenant_families(stats.get("tenants", ()))
-    families.append(_model_tokens_family(stats.get("gets", {}).get("prompt_tokens_by_model", {})))
+    if "gets" in stats:
+        families.append(_model_tokens_family(stats["gets"]["prompt_tokens_by_model"]))
     if "router" in stats:
         families += _router_families(stats["router"])
 
@@ -143,12 +143,31 @@ def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: 
     return encode(_Families([family for family in families if family.samples])), content_type
 
 
-def _received_by_backend(counters: Document) -> dict[str, int]:
+def _derived(stats: StatsResponse) -> Document:
+    """The values of `METRICS` that the statistics have in another form."""
+    derived = {"build": {__version__: 1}, "started_s": stats["epoch"] / 1000}
+    derived["join_refused"] = int("discovery" in stats and bool(stats["discovery"]["join_refusal"]))
+    if "transport" in stats:
+        derived["received_bytes"] = _received_by_backend(stats["transport"])
+    if "rdma" in stats:
+        derived["rdma_state"] = {stats["rdma"]["state"]: 1}
+    if "cache_node" in stats:
+        derived["cache_node"] = {**stats["cache_node"], "info": 1}
+    return derived
+
+
+def _nodes_by_cause(problems: Iterable[Problem]) -> dict[str, int]:
+    """Each cause has a sample, so that a healthy cluster differs from a missing metric."""
+    affected = {(problem["cause"], node) for problem in problems for node in problem["nodes"]}
+    return dict.fromkeys(CAUSES, 0) | Counter(cause for cause, _ in affected)
+
+
+def _received_by_backend(counters: TransportStats) -> dict[str, int]:
     one_sided = {"shm": counters["bytes_read_shm"], "nixl": counters["bytes_read_nixl"]}
     return {**one_sided, "zmq": counters["bytes_read"] - sum(one_sided.values())}
 
 
-def _model_tokens_family(tokens_by_model: Document) -> Metric:
+def _model_tokens_family(tokens_by_model: Mapping[str, Mapping[str, int]]) -> Metric:
     family = CounterMetricFamily(MODEL_TOKENS, "Prompt tokens by model and source", labels=["model", "source"])
     for model, tokens in tokens_by_model.items():
         for source, count in tokens.items():
@@ -156,7 +175,7 @@ def _model_tokens_family(tokens_by_model: Document) -> Metric:
     return family
 
 
-def _tenant_families(tenants: Iterable[Document]) -> list[Metric]:
+def _tenant_families(tenants: Iterable[TenantRow]) -> list[Metric]:
     """The metrics by tenant, from the rows of `Tenants.labelled`."""
     used = GaugeMetricFamily("kvmesh_tenant_used_bytes", "Cache used by a tenant", labels=["tenant", "tier"])
     quota = GaugeMetricFamily("kvmesh_tenant_quota_ratio", "A tenant's share of each tier", labels=["tenant"])
@@ -175,7 +194,7 @@ def _tenant_families(tenants: Iterable[Document]) -> list[Metric]:
     return [used, quota, evicted, tokens]
 
 
-def _router_families(router: Document) -> Iterator[Metric]:
+def _router_families(router: RouterStats) -> Iterator[Metric]:
     """A router's metrics, from the document of `kvmesh.router.statistics`."""
     states = Counter(up=0, suspect=0, asleep=0, leaving=0, down=0)
     states.update(engine["state"] for engine in router["engines"])
@@ -188,7 +207,7 @@ def _router_families(router: Document) -> Iterator[Metric]:
     yield from _router_model_families(router)
 
 
-def _engine_families(router: Document) -> list[Metric]:
+def _engine_families(router: RouterStats) -> list[Metric]:
     """A router's metrics by engine."""
     labels = ["node", "engine"]
     requests = CounterMetricFamily(
@@ -202,18 +221,20 @@ def _engine_families(router: Document) -> list[Metric]:
     )
     running = GaugeMetricFamily("kvmesh_router_open_requests", "Requests that the engine works on", labels=labels)
 
-    for engine in (*router["engines"], {"node": "", "url": "", "statuses": router["statuses"]}):
+    for engine in router["engines"]:
         names = [engine["node"], engine.get("name", engine["url"])]
         for status, count in engine["statuses"].items():
             requests.add_metric([*names, status], count)
-        if engine["url"]:
-            up.add_metric(names, engine["state"] == "up")
-            running.add_metric(names, engine["open_requests"])
-            failures.add_metric(names, engine["failures"])
+        up.add_metric(names, engine["state"] == "up")
+        running.add_metric(names, engine["open_requests"])
+        failures.add_metric(names, engine["failures"])
+
+    for status, count in router["statuses"].items():
+        requests.add_metric(["", "", status], count)
     return [requests, up, running, failures]
 
 
-def _router_model_families(router: Document) -> Iterator[Metric]:
+def _router_model_families(router: RouterStats) -> Iterator[Metric]:
     """A router's metrics by model."""
     by_model = CounterMetricFamily(
         "kvmesh_router_model_requests_total", "Inference requests that have ended", labels=["model", "status"]
@@ -225,20 +246,20 @@ def _router_model_families(router: Document) -> Iterator[Metric]:
         ttft.add_metric([model], _buckets(counts["ttft"]), counts["ttft"]["sum_s"])
     yield from (by_model, ttft)
 
-    for name, field, text in (("breaks", "requests", "Requests"), ("break_lost_tokens", "lost_tokens", "Lost tokens")):
-        family = CounterMetricFamily(
-            f"kvmesh_router_{name}_total", f"{text} of prefix breaks", labels=["model", "cause"]
-        )
-        for row in router.get("breaks") or ():
-            family.add_metric([row["model"], row["cause"]], row[field])
-        yield family
+    labels = ["model", "cause"]
+    breaks = CounterMetricFamily("kvmesh_router_breaks_total", "Requests of prefix breaks", labels=labels)
+    lost = CounterMetricFamily("kvmesh_router_break_lost_tokens_total", "Lost tokens of prefix breaks", labels=labels)
+    for row in router.get("breaks") or ():
+        breaks.add_metric([row["model"], row["cause"]], row["requests"])
+        lost.add_metric([row["model"], row["cause"]], row["lost_tokens"])
+    yield from (breaks, lost)
 
 
-def _histogram(name: str, text: str, histogram: Document) -> Metric:
+def _histogram(name: str, text: str, histogram: Durations) -> Metric:
     return HistogramMetricFamily(name, text, _buckets(histogram), histogram["sum_s"])
 
 
-def _buckets(histogram: Document) -> list[tuple[str, float]]:
+def _buckets(histogram: Durations) -> list[tuple[str, float]]:
     return list(zip([*map(str, histogram["bounds_s"]), "+Inf"], itertools.accumulate(histogram["counts"]), strict=True))
 
 

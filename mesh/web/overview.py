@@ -26,8 +26,11 @@ from kvmesh.breaks.detector import ADVICE
 from kvmesh.discovery import ClusterMap, Discovery, NamespaceSummary
 from kvmesh.keys import descriptions
 from kvmesh.protocol.reasons import SOURCES
+from kvmesh.protocol.responses.nodes import MemberRow, NodesResponse
+from kvmesh.protocol.responses.top import PrefixRow, TopResponse, UsageRow
 from kvmesh.queries.cache_map import served_names
 from kvmesh.queries.cluster_views import ClusterViews
+from kvmesh.queries.health_poll import HealthPoll
 from kvmesh.queries.top import RouterUsage
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.web import history
@@ -56,8 +59,9 @@ log = logging.getLogger(__name__)
 class Overview:
     """Builds and caches the document that this process's web UI shows."""
 
-    def __init__(self, views: ClusterViews, discovery: Discovery) -> None:
+    def __init__(self, views: ClusterViews, health: HealthPoll, discovery: Discovery) -> None:
         self._views = views
+        self._health = health
         self._discovery = discovery
         self._history = history.History()
         self._asking = asyncio.Lock()
@@ -82,9 +86,11 @@ class Overview:
         self._made_at = now
         self._received = received
 
-        loads, routers = await asyncio.gather(self._views.route.loads(), self._views.top.routers())
+        loads, routers, problems = await asyncio.gather(
+            self._views.route.loads(), self._views.top.routers(), self._health.problems()
+        )
         document = overview(nodes, self._discovery.map, top, rates, loads, routers)
-        self._made = msgspec.json.encode(document | {"history": self._history.document(now)})
+        self._made = msgspec.json.encode(document | {"history": self._history.document(now), "problems": problems})
 
     async def record_history(self) -> None:
         """Periodically sample the cluster's counters for the history charts, until cancelled."""
@@ -123,9 +129,9 @@ def bytes_per_s(before: Received, now: Received, passed_s: float) -> dict[tuple[
 
 
 def overview(
-    nodes: Document,
+    nodes: NodesResponse,
     cluster: ClusterMap,
-    top: Document,
+    top: TopResponse,
     rates: Mapping[tuple[str, str], float],
     loads: Mapping[str, NodeLoad],
     routers: Mapping[str, RouterUsage],
@@ -161,16 +167,17 @@ def overview(
         "namespaces": _namespaces(summary.namespaces, top["prefixes"], names, cluster, served_names(loads.values())),
         "tenants": [{**tenant, "name": tenant["name"][:TEXT_MAX]} for tenant in top["tenants"]],
         "breaks": [
-            row | {"advice": ADVICE.get(row["cause"], "")} for row in (top.get("breaks") or ())[:NAMESPACES_SHOWN_MAX]
+            {**row, "advice": ADVICE.get(row["cause"], "")} for row in (top.get("breaks") or ())[:NAMESPACES_SHOWN_MAX]
         ],
         "routing": top.get("routing"),
+        "savings": top["savings"],
         "moves": _moves(rates, names),
         "missed_chunks": missed,
         "prompt_tokens": tokens,
     }
 
 
-def _shown_agents(agents: Sequence[Document]) -> list[Document]:
+def _shown_agents(agents: Sequence[MemberRow]) -> list[MemberRow]:
     """Select the agents to show, sorted by name. If there are too many, prefer those that are not alive, then those
     with the most chunks."""
     ranked = sorted(agents, key=lambda node: (node["state"] == "alive", -int(node["chunks"])))
@@ -182,7 +189,7 @@ def _engine_states(routers: Iterable[RouterUsage]) -> dict[str, str]:
     return {engine.url: engine.state[:TEXT_MAX] for router in routers for engine in router.engines}
 
 
-def _totals(usages: Iterable[Document]) -> tuple[Counter[str], Counter[str]]:
+def _totals(usages: Iterable[UsageRow]) -> tuple[Counter[str], Counter[str]]:
     """The cluster's missed chunks by reason, and its prompt tokens by source."""
     missed: Counter[str] = Counter()
     tokens = Counter(dict.fromkeys(SOURCES, 0))
@@ -192,13 +199,13 @@ def _totals(usages: Iterable[Document]) -> tuple[Counter[str], Counter[str]]:
     return missed, tokens
 
 
-def _prompt_tokens(usage: Document) -> dict[str, int]:
+def _prompt_tokens(usage: UsageRow) -> dict[str, int]:
     return {source: usage["prompt_tokens"].get(source, 0) for source in SOURCES}
 
 
 def _namespaces(
     spaces: Iterable[NamespaceSummary],
-    prefixes: Iterable[Document],
+    prefixes: Iterable[PrefixRow],
     names: Sequence[str],
     cluster: ClusterMap,
     served: Mapping[tuple[str, str], str],
@@ -224,7 +231,7 @@ def _moves(rates: Mapping[tuple[str, str], float], names: Sequence[str]) -> list
     ]
 
 
-def _member(node: Document) -> dict[str, Any]:
+def _member(node: MemberRow) -> dict[str, Any]:
     version = node["version"][:TEXT_MAX] if node["version"] else node["version"]
     return {"name": node["name"], "state": node["state"], "version": version}
 
@@ -245,7 +252,7 @@ def _model_of(fields: Document) -> tuple[str, str]:
     return str(fields.get("model")), str(fields.get("revision"))
 
 
-def _node(node: Document, usage: Document | None) -> dict[str, Any]:
+def _node(node: MemberRow, usage: UsageRow | None) -> dict[str, Any]:
     """A node with its cache usage. `usage` is its row in the ``top`` response, or None if it did not respond."""
     document = _member(node) | {name: node[name] for name in ("chunks", "bytes", "cache_node")}
     if usage is None:
@@ -294,7 +301,7 @@ def _space(space: NamespaceSummary, names: Sequence[str], served: Mapping[tuple[
     }
 
 
-def _prefix(prefix: Document, names: Sequence[str], cluster: ClusterMap) -> dict[str, Any]:
+def _prefix(prefix: PrefixRow, names: Sequence[str], cluster: ClusterMap) -> dict[str, Any]:
     """A prefix, and how many of its leading chunks each node holds. That count is estimated from `marks`, a sample of
     evenly spaced chunk keys of the prefix."""
     marks = prefix["marks"]

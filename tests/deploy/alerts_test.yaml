@@ -108,3 +108,17 @@ tests:
           - {labels: '{alertname="KvmeshModelUnavailable"}', value: 1}
           - {labels: '{alertname="KvmeshRouterErrors"}', value: 1}
           - {labels: '{alertname="KvmeshRouterBlind"}', value: 1}
+
+  - name: a lasting problem fires once for the cluster, and a passing one does not
+    interval: 1m
+    input_series:
+      - {series: 'kvmesh_problems{job="kvmesh", instance="a", cause="no_engine_url"}', values: 1x60}
+      - {series: 'kvmesh_problems{job="kvmesh", instance="b", cause="no_engine_url"}', values: 1x60}
+      - {series: 'kvmesh_problems{job="kvmesh", instance="a", cause="engines_differ"}', values: 2x60}
+      - {series: 'kvmesh_problems{job="kvmesh", instance="a", cause="engine_down"}', values: 0x50 1x10}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1h
+        exp_samples:
+          - {labels: '{alertname="KvmeshProblem"}', value: 1}
+          - {labels: '{alertname="KvmeshEnginesDiffer"}', value: 1}

@@ -56,13 +56,19 @@ class Extra:
         self.received: Counter[str] = Counter()
         self.told = b""
         """What it said of itself. Kept until that changes: the work of other machines should not slow this one."""
+        self.is_broken = False
+        """Its responses to queries are invalid."""
         self._publisher = Publisher(self.journal)
 
     async def answer(self, request: bytes) -> bytes:
         """As an agent does."""
         if request.startswith(queries.CALL_PREFIX):
+            if self.is_broken:
+                return b"no answer"
             if isinstance(queries.decode(request[1:]), queries.LoadQuery):
                 return LOAD
+            if isinstance(queries.decode(request[1:]), queries.StatsQuery):
+                return b"{}"
             self.told = self.told or msgspec.json.encode(self._usage())
             return self.told
         question = decode_request(request[1:])

@@ -9,6 +9,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down"
 
+      # The causes that are left out have alerts of their own.
+      - alert: KvmeshProblem
+        expr: >
+          max by (job, cause) (kvmesh_problems{
+          cause!~"join_refused|node_failed|udp_blocked|engines_differ|engine_failing|no_engines",
+          cause!~"routing_degraded|evictions|disk_fault|index_full|rdma_off"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nodes have the problem {{ $labels.cause }}: see kvmesh doctor"
+
       - alert: KvmeshRestarts
         expr: changes(kvmesh_start_time_seconds[1h]) > 2
         labels: {severity: warning}
@@ -61,11 +72,13 @@ groups:
           summary: "{{ $labels.instance }} reads over TCP instead of RDMA: see kvmesh doctor"
 
       - alert: KvmeshEnginesDiffer
-        expr: rate(kvmesh_missed_chunks_total{reason="other_namespace"}[15m]) > 0
+        expr: >
+          rate(kvmesh_missed_chunks_total{reason="other_namespace"}[15m]) > 0
+          or on (job) max by (job) (kvmesh_problems{cause="engines_differ"}) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "The engines at {{ $labels.instance }} cannot reuse their peers' KV cache: the namespaces differ"
+          summary: "Engines of one model cannot reuse each other's KV cache: see kvmesh doctor"
 
       - alert: KvmeshMemorySmall
         expr: >

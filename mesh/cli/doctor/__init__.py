@@ -3,7 +3,9 @@
 Start at `checks`. The modules:
 
     finding          the result of a check
-    checks           runs the checks of this host, and checks a running agent
+    checks           runs the checks of this host
+    running          the cluster's problems, and what works on a running node
+    local_router     a host with a router or a controller instead of an agent
     software         Python, packages and the C extension
     host             memory, limits, file systems, GPUs and RDMA NICs
     rdma             whether the running agent uses RDMA, or why not

@@ -83,10 +83,10 @@ def check_gossip_port(host: str, port: int, agent: Addresses | None) -> Finding:
 
 
 def check_other_hosts(agent: Addresses | None) -> Finding:
-    """Whether other machines reach the agent. By default they do not."""
+    """Whether the agent listens for other machines. By default it does not."""
     name = "other machines"
     if agent is not None and not is_loopback(agent.mesh.rpartition(":")[0].strip("[]")):
-        return Finding(name, "ok", f"they reach the agent at {agent.mesh}")
+        return Finding(name, "ok", f"the agent listens for them at {agent.mesh}")
     what = "no access: without --bind, an agent listens on loopback only"
     return Finding(name, "note", what, "to share between hosts, give --bind and --key-file on each of them")
 

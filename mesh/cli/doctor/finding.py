@@ -25,3 +25,7 @@ class Finding:
     """What the user should do; empty if nothing."""
     figures: dict[str, Any] = field(default_factory=dict)
     """Measured values, for ``--json``."""
+    cause: str = ""
+    """For one of the cluster's problems: its `Cause`."""
+    nodes: list[str] = field(default_factory=list)
+    """The nodes that have that problem."""

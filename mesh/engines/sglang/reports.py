@@ -194,7 +194,8 @@ class Reporter:
             return
 
         load = self._load
-        report = serving.add_server(self._with_health(load))
+        cache_bytes = pools[KV].pages.size_bytes * space.shard[1]
+        report = msgspec.structs.replace(serving.add_server(self._with_health(load)), cache_bytes=cache_bytes)
         lookahead_tokens = int(load.is_bigram)
         served = {serving.name(): replace(space, lookahead_tokens=lookahead_tokens)}
         stage_spaces = NamespaceSet.of(
@@ -202,7 +203,7 @@ class Reporter:
         )
 
         with self._link.use() as mesh:
-            self._memory_check.compare(pools[KV].pages.size_bytes * space.shard[1], mesh.arena_bytes)
+            self._memory_check.compare(cache_bytes, mesh.arena_bytes)
             if self.rate.measured_tokens_per_s is None and time.monotonic() >= self._ask_peers_at:
                 self._ask_peers_at = time.monotonic() + TELL_INTERVAL_S
                 self.rate.assume(mesh.peers_prefill_rate(space))  # an engine that only loads measures no prefill

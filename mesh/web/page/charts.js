@@ -48,15 +48,15 @@ function drawChart(id, points, { series, has, top, label, legend }) {
   fit(figure.querySelector(".legend"), legend.length, "span").forEach((one, n) => put(one, legend[n][1], legend[n][0]));
 }
 
-export function drawCharts({ history: points, others }) {
+export function drawCharts({ history: points, others, savings }) {
   const share = (sources) => (point) => (100 * sum(sources.map((one) => point.prompt_tokens[one]))) / tokensOf(point);
-  const all = sum(points.map(tokensOf));
+  const all = sum(Object.values(savings.tokens));
   drawChart("cached", points, {
     series: CACHED.map((name, n) => ({ name, value: share(CACHED.slice(0, n + 1)), below: share(CACHED.slice(0, n)) })),
     has: tokensOf,
     top: 100,
     label: (value) => `${value} %`,
-    legend: CACHED.map((name) => [name, `${name} ${percent(sum(points.map((one) => one.prompt_tokens[name])), all)} %`]),
+    legend: CACHED.map((name) => [name, `${name} ${percent(savings.tokens[name], all)} %`]),
   });
   const timed = points.filter((point) => point.ttft_s.p50 !== null);
   $("ttft").hidden = !timed.length && !others.some((node) => node.role === "router");

@@ -1,16 +1,28 @@
-// The table of nodes, those with a problem first, and the tables of tenants and of prefix breaks.
+// The cluster's problems, the table of nodes with the affected ones first, and the tables of tenants and of prefix breaks.
 
 import { $, bytes, count, fit, percent, put, sum, time } from "./parts.js";
 
 export const isSilent = (node) => node.memory_bytes === undefined;
-const down = (node) => (node.engines ?? []).filter(({ state }) => ["down", "suspect"].includes(state)).length;
+const NAMES_LISTED_MAX = 3;
 
-/** What is wrong with a node, in a word or two. */
-export function problemOf(node) {
+/** A node's worst problem, in a few words. */
+function problemOf(node, problems) {
   if (node.state !== "alive") return node.state;
-  if (!node.role && isSilent(node)) return "not responding";
-  if (node.disk?.problem) return `disk ${node.disk.problem}`;
-  return down(node) ? "engine down" : "";
+  return problems.find(({ nodes }) => nodes.includes(node.name))?.cause.replaceAll("_", " ") ?? "";
+}
+
+/** Hidden while the cluster is healthy. */
+export function drawProblems({ problems }) {
+  $("warnings").hidden = !problems.length;
+  fit($("warnings"), problems.length, "p").forEach((line, n) => {
+    const { severity, nodes, evidence, remedy } = problems[n];
+    const more = nodes.length > NAMES_LISTED_MAX ? ` and ${count(nodes.length - NAMES_LISTED_MAX)} more` : "";
+    const [mark, finding, advice] = fit(line, 3, "span");
+    put(mark, `${severity}: `, severity);
+    put(finding, `${nodes.slice(0, NAMES_LISTED_MAX).join(", ")}${more}: ${evidence}. `);
+    put(advice, `To do: ${remedy}.`, "faint");
+    finding.title = nodes.join(", ");
+  });
 }
 
 function enginesOf({ engines = [], models = [], cache_node }) {
@@ -24,7 +36,7 @@ function enginesOf({ engines = [], models = [], cache_node }) {
 function cellsOf(node) {
   const used = (part, whole) => (whole ? [`${percent(part, whole)} % of ${bytes(whole)}`, percent(part, whole)] : ["–"]);
   const tokens = sum(Object.values(node.prompt_tokens ?? {}));
-  const facts = [[node.name], [problemOf(node) || "alive"], [node.version ?? "–"]];
+  const facts = [[node.name], [node.problem || "alive"], [node.version ?? "–"]];
   if (node.role) return [...facts, [""], [""], [node.role], [""], [""], [""], [""]];
   return [
     ...facts,
@@ -38,13 +50,14 @@ function cellsOf(node) {
   ];
 }
 
-export function drawNodes({ nodes, others }) {
-  const all = [...nodes, ...others].sort((one, other) => !problemOf(one) - !problemOf(other));
+export function drawNodes({ nodes, others, problems }) {
+  const all = [...nodes, ...others].map((node) => ({ ...node, problem: problemOf(node, problems) }));
+  all.sort((one, other) => !one.problem - !other.problem);
   fit($("members").tBodies[0], all.length, "tr").forEach((line, y) => {
     const cells = cellsOf(all[y]);
     fit(line, cells.length, "td").forEach((cell, x) => {
       const [text, part] = cells[x];
-      const state = problemOf(all[y]) ? "dot wrong" : "dot";
+      const state = all[y].problem ? "dot wrong" : "dot";
       put(cell, text, x === 1 ? state : part !== undefined ? "used" : x > 5 ? "n" : "");
       cell.style.setProperty("--part", `${Math.min(part ?? 0, 100)}%`);
       cell.title = text;

@@ -1,7 +1,7 @@
 // Draws /api/v1/overview, every three seconds while somebody looks. What nodes say becomes text, never markup.
 
 import { drawCharts } from "./charts.js";
-import { drawBreaks, drawNodes, drawTenants, isSilent, problemOf } from "./nodes.js";
+import { drawBreaks, drawNodes, drawProblems, drawTenants, isSilent } from "./nodes.js";
 import { $, bytes, count, fit, path, percent, put, time } from "./parts.js";
 
 const REFRESH_MS = 3000;
@@ -35,7 +35,6 @@ const chunks = (number) => `${count(number)} chunk${number === 1 ? "" : "s"}`;
 const found = (node) => node.local_chunks + node.fetched_chunks;
 const wanted = (node) => found(node) + node.missed_chunks;
 const prompted = ({ prompt_tokens: tokens = {} }) => Object.values(tokens).reduce((total, one) => total + one, 0);
-const cached = (node) => prompted(node) - (node.prompt_tokens?.computed ?? 0);
 
 let shown; // the document
 // Rows of the map: {kind, name, title, facts, full: its chunks, held: those of each node, says: held in words}.
@@ -79,30 +78,33 @@ function labels(names) {
   return short.map((name) => cut(rest(name), LABEL_CHARS));
 }
 
-function drawFigures({ nodes, nodes_total, moves, prompt_tokens, history, routing }) {
-  const tokens = prompted({ prompt_tokens });
+function hitRate({ period, tokens }) {
+  const all = prompted({ prompt_tokens: tokens });
+  const byKvmesh = tokens.memory + tokens.disk + tokens.peer;
+  if (!all) return [`Hit rate, ${period}`, "–", "no requests"];
+  return [`Hit rate, ${period}`, `${percent(tokens.engine + byKvmesh, all)} %`, `${percent(byKvmesh, all)} % from kvmesh`];
+}
+
+function drawFigures({ nodes, nodes_total, moves, history, routing, savings }) {
   const sum = (value) => nodes.reduce((total, node) => total + (value(node) || 0), 0);
   const silent = nodes.filter(isSilent).length;
   const [held, memory, asked] = [sum((node) => node.held_bytes), sum((node) => node.memory_bytes), sum(wanted)];
   const rate = history.at(-1)?.bytes_per_s ?? moves.reduce((total, move) => total + move.bytes_per_s, 0);
-  const byKvmesh = tokens && percent(cached({ prompt_tokens }) - (prompt_tokens.engine ?? 0), tokens);
   const figures = [
     ["Nodes", count(nodes_total), silent ? `${count(silent)} not responding` : "all responding"],
     ["Chunks cached", count(sum((node) => node.chunks)), bytes(sum((node) => node.bytes))],
     ["Memory in use", `${percent(held, memory)} %`, `of ${bytes(memory)}`],
-    tokens
-      ? ["Hit rate", `${percent(cached({ prompt_tokens }), tokens)} %`, `${byKvmesh} % from kvmesh`]
+    prompted(shown)
+      ? hitRate(savings)
       : ["Chunk hit rate", asked ? `${percent(sum(found), asked)} %` : "–", `of ${chunks(asked)}`],
-    ["Prefill saved", time(sum((node) => node.saved_prefill_s)), "across all engines"],
+    ["Prefill saved", time(sum((node) => node.saved_prefill_s)), "since the agents' start"],
     ["Transfer rate", `${bytes(rate)}/s`, "between nodes"],
   ];
   if (routing) {
     const [blind, wrong] = [routing.blind_share, routing.mispredicted_share].map((share) => percent(share, 1));
     figures.push(["Routed blind", `${blind} %`, `${wrong} % mispredicted`]);
   }
-  const warnings = routing?.warnings ?? [];
-  $("warnings").hidden = !warnings.length;
-  fit($("warnings"), warnings.length, "p").forEach((line, n) => put(line, `Router: ${warnings[n]}`, "bad"));
+  put($("savings"), savings.summary);
   fit($("figures"), figures.length, "div").forEach((group, n) => {
     if (!group.children.length) group.append(...["dt", "dd", "small"].map((tag) => document.createElement(tag)));
     [...group.children].forEach((element, part) => put(element, figures[n][part]));
@@ -194,6 +196,7 @@ function draw() {
   labels(nodes.map(({ name }) => name)).forEach((label, n) => (nodes[n].label = label));
   rows = rowsOf(shown);
   drawFigures(shown);
+  drawProblems(shown);
   drawCharts(shown);
   drawNodes(shown);
   drawTenants(shown);
@@ -228,8 +231,16 @@ function describe(cell) {
   put($("cell"), `${node.name} ${said}.`);
 }
 
+function verdict({ problems }) {
+  const counts = ["problem", "warning"].flatMap((kind) => {
+    const number = problems.filter(({ severity }) => severity === kind).length;
+    return number ? [`${count(number)} ${kind}${number === 1 ? "" : "s"}`] : [];
+  });
+  return counts.join(" and ") || "No problems";
+}
+
 function lacks({ view_gap, map_complete, nodes_total, namespaces_total }) {
-  if (view_gap) return `; ${view_gap}`;
+  if (view_gap) return ", which may not see the whole cluster";
   if (!map_complete) return "; its cluster index is still incomplete";
   if (!nodes_total) return "; no agent has joined yet";
   return namespaces_total ? "" : "; no engine has stored a chunk yet";
@@ -243,11 +254,8 @@ async function refresh() {
       document.title = `${shown.node} – kvmesh`;
       document.querySelector("main").hidden = false;
       draw();
-      const wrong = [...shown.nodes, ...shown.others].filter(problemOf);
-      const first = wrong.slice(0, 3).map((node) => `${cut(node.name, NAME_CHARS)}: ${problemOf(node)}; `).join("");
-      const problems = `${first}${wrong.length > 3 ? `${count(wrong.length - 3)} more; ` : ""}`;
-      const state = wrong.length || shown.view_gap ? "dot wrong" : "dot";
-      put($("state"), `${problems}as seen by node ${shown.node}${lacks(shown)}`, state);
+      const state = shown.problems.length ? "dot wrong" : "dot";
+      put($("state"), `${verdict(shown)}, as seen by node ${shown.node}${lacks(shown)}`, state);
     } catch (error) {
       put($("state"), `${error.message}${shown ? ` Showing data from ${shown.at}.` : ""}`, "bad");
     }
@@ -299,8 +307,9 @@ async function find() {
   const runs = Object.fromEntries(holders.map((holder) => [holder.node, holder.run_chunks]));
   const says = (number) => `has ${count(number)} of ${chunks(full)} of your prompt`;
   prompt = { kind: "asked", name: "Your prompt", title: "", facts: [count(full)], full, runs, says };
-  const { node, found, local, by_chunk } = await ask("api/v1/explain", asked);
-  const who = local === null ? "A node with an empty cache could fetch" : `A get at ${node} would return`;
+  const { node, found, local, engine, by_chunk } = await ask("api/v1/explain", asked);
+  const here = engine ? `${engine} at ${node} would load` : `A get at ${node} would return`;
+  const who = local === null ? "A node with an empty cache could fetch" : here;
   const said = `${who} ${count(found)} of ${chunks(full)}.`;
   if (local) await inspect("Your prompt", asked);
   if (found === full) return said;

@@ -12,6 +12,8 @@ import pytest
 import typer
 
 from kvmesh.cli import main, options
+from kvmesh.cli.doctor.finding import Finding
+from kvmesh.cli.doctor.running import check_running
 from kvmesh.client.cluster import ServedModel
 from kvmesh.keys.namespace import Namespace
 
@@ -85,6 +87,9 @@ class FakeClusterClient:
 
     def nodes(self) -> Any:
         return self._document("nodes") if "nodes" in self.documents else {"nodes": []}
+
+    def stats(self) -> Any:
+        return self.documents.get("stats", {})
 
     def map(self) -> Any:
         return self._document("map")
@@ -206,3 +211,10 @@ class FakeHit:
 
     def __getitem__(self, index: int) -> Any:
         return self._chunks[index]
+
+
+def findings_of(stats: Mapping[str, Any], check: str) -> list[Finding]:
+    """What doctor's `check` finds for a lone agent with these statistics."""
+    view = {"nodes": [{"name": "a", "role": "agent", "state": "alive", "address": "a:1", "meta": {}}]}
+    findings = check_running(FakeClusterClient({"nodes": view, "stats": stats}))
+    return [finding for finding in findings if finding.name == check]

@@ -9,7 +9,7 @@ import pytest
 
 from kvmesh.cli import options
 from kvmesh.cli.doctor.agent_settings import check_settings
-from kvmesh.cli.doctor.checks import check_running
+from kvmesh.cli.doctor.running import check_running
 from kvmesh.discovery import ClusterMap
 from kvmesh.keys.descriptions import describe, tag_of
 from kvmesh.keys.namespace import Namespace
@@ -123,7 +123,7 @@ def test_node_with_engine_down_is_reported_and_excluded_from_routing(cli, agents
     wait_until(lambda: "a: engine http://127.0.0.1:1 is down" in cli("nodes", *at(agents, "b")).err, 5, "it is down")
     assert [one["node"] for one in asker.route(CHAT, [])["candidates"]] == ["b"]
     assert "engines are down" in asker.route(CHAT, [], nodes=["a"])["reason"]
-    [finding] = check_running(at(agents, "a")[1], options.open_mesh)
+    [finding] = check_running(agents.mesh("a"))
     assert (finding.name, finding.status) == ("engine", "problem")
 
 

@@ -151,7 +151,7 @@ def test_an_error_is_reported_even_when_stderr_is_closed(monkeypatch: pytest.Mon
 def test_json_flag_prints_a_single_json_document(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": {"nodes": []}}))
     ran = cli("nodes", "--json")
-    assert (ran.code, json.loads(ran.out)) == (1, {"nodes": []})
+    assert (ran.code, json.loads(ran.out)) == (1, {"nodes": [], "problems": []})
 
 
 def test_shell_completion_suggests_matching_flags(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):

@@ -30,7 +30,8 @@ def test_doctor_prints_findings_as_text_and_json(cli: Cli, monkeypatch: pytest.M
     ran = cli("doctor", "--json")
     document = json.loads(ran.out)
     assert (document["problems"], document["warnings"]) == (0, 1)
-    assert document["findings"][0] == {"name": "python", "status": "ok", "what": "3.11.7", "advice": "", "figures": {}}
+    empty = {"advice": "", "figures": {}, "cause": "", "nodes": []}
+    assert document["findings"][0] == {"name": "python", "status": "ok", "what": "3.11.7", **empty}
 
 
 def test_doctor_exits_1_on_problem(cli: Cli, monkeypatch: pytest.MonkeyPatch):

@@ -10,7 +10,7 @@ import kvmesh
 from kvmesh.cli.doctor.host import check_file_system
 from kvmesh.cli.entry import main
 from kvmesh.cli.logs import JsonFormatter, TextFormatter
-from kvmesh.cli.top import By, _table
+from kvmesh.cli.top_tables import By, view_table
 from kvmesh.keys.prompts import prompt_chain
 from tests.support.chunks import SPACE
 from tests.support.cluster import Cluster
@@ -70,9 +70,9 @@ def test_top_table_ends_with_a_totals_row():
 
     nodes = [node("a", {"peer": 300}), node("b", {"computed": 100}), {"name": "c", "answers": False}]
     total = ["total", "75.0%", "8", "absent:2", "2.0 KiB", "0 B", "25% of 2.0 KiB", "4.0s"]
-    assert _table(By.NODE, {"nodes": nodes})[1][-1] == total
-    assert _table(By.NODE, {"nodes": nodes}, {"a": nodes[0] | {"bytes_in": 0}}, 2.0)[1][-1][4] == "512 B/s"
-    assert _table(By.SOURCE, {"nodes": nodes})[1][-1]["prompt_tokens"] == {"peer": 300, "computed": 100}
+    assert view_table(By.NODE, {"nodes": nodes})[1][-1] == total
+    assert view_table(By.NODE, {"nodes": nodes}, {"a": nodes[0] | {"bytes_in": 0}}, 2.0)[1][-1][4] == "512 B/s"
+    assert view_table(By.SOURCE, {"nodes": nodes})[1][-1]["prompt_tokens"] == {"peer": 300, "computed": 100}
 
 
 def test_explain_tokenizes_chat_request_via_engine_and_shows_chunk_labels(agents, tmp_path, capsys):

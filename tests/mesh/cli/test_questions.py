@@ -53,7 +53,10 @@ def test_json_flag_prints_response_unchanged(cli: Cli, command: list[str], docum
     client = FakeClusterClient({command[0]: document})
     cli.answer(client)
     ran = cli(*command, "--json")
-    assert (ran.code, json.loads(ran.out), ran.err) == (0, document, "")
+    printed = json.loads(ran.out)
+    if command == ["nodes"]:
+        assert [problem["cause"] for problem in printed.pop("problems")] == ["node_failed"]
+    assert (ran.code, printed, ran.err) == (0, document, "")
     assert client.asked[-1] == "closed"
 
 

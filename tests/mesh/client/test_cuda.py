@@ -16,7 +16,7 @@ import pytest
 import torch
 
 import kvmesh
-from kvmesh.cli.doctor import checks
+from kvmesh.cli.doctor.running import check_running
 from kvmesh.client import cuda, registration
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm.messages import StepPlan
@@ -254,7 +254,7 @@ def test_arena_registration_stops_early_and_warns_when_gpu_memory_is_low(
 
     stats = wait_until(lambda: (stats := mesh.stats())["gpu"]["registered"] and stats, 10, "the agent knows")
     assert f"kvmesh_gpu_registered_ratio {steps / 32}".encode() in exposition_text(stats, {}, "")[0]
-    [finding] = checks._check_registered(stats["gpu"]["registered"], [])
+    [finding] = [finding for finding in check_running(mesh) if finding.name == "gpu copies"]
     assert (finding.status, f"{100 * steps // 32} %" in finding.what) == (
         ("warning", True) if steps < 32 else ("ok", False)
     )
@@ -355,7 +355,7 @@ def test_failed_self_test_falls_back_to_pageable_copies_and_is_reported(mesh, ag
     assert stats["store"]["chunks"] == stats["store"]["admitted"] == 6, "the self-test publishes nothing"
     assert stats["store"]["reserved_chunks"] == 0
     assert b"kvmesh_gpu_fallback_engines 1.0" in exposition_text(stats, {}, "")[0]
-    [finding] = checks.check_running(agents.directory / "a.sock", kvmesh.connect)
+    [finding] = check_running(agents.mesh("a"))
     assert (finding.name, finding.status) == ("gpu copies", "warning")
     if fault.startswith("registering"):
         assert finding.what.endswith("GPU 3: cudaHostRegister: out of memory (2)")

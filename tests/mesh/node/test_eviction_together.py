@@ -7,8 +7,7 @@ from functools import cache
 
 import pytest
 
-import kvmesh
-from kvmesh.cli.doctor.checks import check_running
+from kvmesh.cli.doctor.running import check_running
 from kvmesh.engines.vllm.worker import worker
 from kvmesh.store.eviction import IDLE_S
 from tests.mesh.engines.vllm.world import Engine
@@ -64,8 +63,8 @@ def test_doctor_warns_when_quota_settings_differ_between_agents(agents, caplog):
     agents.start("same", quotas=("batch=10%", "chat=90%"), join=("a",))
     agents.start("other", join=("a",))
     agents.wait_alive(a, "same", "other")
-    found = check_running(agents.directory / "a.sock", kvmesh.connect)
-    assert [one.what for one in found] == ["--quota or --quota-by differs on other"]
+    found = check_running(agents.mesh("a"))
+    assert [one.what for one in found] == ["other: --quota or --quota-by differs from that of a, same"]
 
 
 def second_copy(agents, taken, idle_s=0.0):

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import torch
 
-import kvmesh
-from kvmesh.cli.doctor.checks import check_running
+from kvmesh.cli.doctor.running import check_running
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put
 
@@ -52,6 +51,9 @@ def test_doctor_recommends_a_map_entries_value_when_the_index_is_full(agents: Lo
     b = agents.start("b", join=("a",), map_entries=2)
     agents.wait_for(lambda: b.node.discovery.missing() == 8)
 
-    (finding,) = check_running(agents.directory / "b.sock", kvmesh.connect)
-    assert (finding.status, finding.what) == ("warning", "it is full, and lacks 8 of the peers' 8 chunks")
+    (finding,) = check_running(agents.mesh("b"))
+    assert (finding.status, finding.what) == (
+        "warning",
+        "b: the cluster index is full, and lacks 8 of the peers' 8 chunks",
+    )
     assert "--map-entries 1000000, which takes up to 0.1 GiB" in finding.advice

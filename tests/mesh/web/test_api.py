@@ -27,9 +27,9 @@ from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put, range_of
 from tests.support.crowd import SPACES, Crowd, controller_of
 from tests.support.engine import StubEngine
+from tests.support.schemas import check_response
 
 ROOT = Path(__file__).parents[3]
-KINDS = {"object": dict, "array": list, "string": str, "number": int | float, "boolean": bool, "null": type(None)}
 TOKENS = range_of(0, 5 * SPACE.chunk_tokens)
 
 
@@ -68,22 +68,13 @@ def client(agents: LocalAgents) -> Client:
     return Client(agents, agent)
 
 
-def check(schema: dict[str, Any], value: Any, where: str) -> None:
-    """Check that `value` matches `schema`."""
-    kinds = [schema["type"]] if isinstance(schema["type"], str) else schema["type"]
-    assert any(isinstance(value, KINDS[kind]) for kind in kinds), where
-    for name, inner in schema.get("properties", {}).items():
-        check(inner, value[name], f"{where}.{name}")
-    for one in value if "items" in schema else ():
-        check(schema["items"], one, f"{where}[]")
-
-
 def test_api_responses_match_cli_and_openapi_schema(client: Client, agents: LocalAgents) -> None:
     prompt = {"model": "chat", "token_ids": TOKENS}
-    for name, (_, schema) in ANSWERS.items():
+    description = client("GET", "openapi.json")[1]
+    for name in ANSWERS:
         status, document = client(*(("POST", name, prompt) if name in ABOUT_PROMPTS else ("GET", name)))
         assert status == 200, document
-        check(schema, document, name)
+        check_response(description, name, document)
     mesh = agents.mesh("a")
     assert client("GET", "map")[1] == mesh.map()
     space = json.loads(descriptions.namespace_to_json(SPACE))
@@ -91,9 +82,8 @@ def test_api_responses_match_cli_and_openapi_schema(client: Client, agents: Loca
         assert client("POST", "locate", fields)[1] == mesh.locate(chain_of(SPACE, 5))
     assert mesh.locate(chain_of(SPACE, 5))["holders"] == [{"node": "a", "run_chunks": 3, "tier": "ram"}]
     assert client("POST", "locate", prompt | {"cache_salt": "x"})[1]["holders"] == []
-    description = client("GET", "openapi.json")[1]
     assert {path.rpartition("/")[2] for path in description["paths"]} == set(ANSWERS)
-    assert set(description["components"]["schemas"]) == {"Prompt"}
+    assert "Prompt" in description["components"]["schemas"]
 
 
 @pytest.mark.parametrize(
@@ -183,7 +173,7 @@ def test_docs_list_all_metrics() -> None:
     assert re.findall(r"^\| `(kvmesh_(?!router|model_|tenant_|cache_node_)\w+)", manual, re.MULTILINE) == list(
         metrics.NAMES
     )
-    assert len(metrics.NAMES) <= 40
+    assert len(metrics.NAMES) <= 41
 
 
 def look(crowd: Crowd, *, before: Callable[[], None] | None = None) -> Any:

@@ -65,14 +65,14 @@ def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: py
             crowd.move(3, 1 << 30)
             await page.until("document.querySelectorAll('#arcs path').length > 0")
             assert page.complaints == []
-            crowd.nodes["n2"].told = b"no answer"
-            await page.until("state.className === 'dot wrong' && state.textContent.startsWith('n2: not responding')")
+            crowd.nodes["n2"].is_broken = True
+            await page.until("state.className === 'dot wrong' && warnings.textContent.startsWith('warning: n2: alive')")
             assert await page.run("members.tBodies[0].rows[0].cells[0].textContent") == "n2"
-            crowd.nodes["n2"].told = b""
+            crowd.nodes["n2"].is_broken = False
             await page.go_offline()
             await page.until("state.textContent.startsWith('This browser is offline. Showing data from ')")
             await page.go_offline(is_offline=False)
-            await page.until("state.textContent === 'as seen by node controller'")
+            await page.until("state.textContent === 'No problems, as seen by node controller'")
             await close()
             await page.until("state.textContent.startsWith('controller is not responding: it may be down. Showing ')")
 
@@ -116,9 +116,9 @@ def test_page_warns_until_the_node_has_joined(tmp_path: Path, agents: LocalAgent
     async def scene() -> None:
         async with browser(tmp_path) as page:
             await page.open(url)
-            await page.until("document.querySelector('#state.wrong')?.textContent.includes('--join')")
+            await page.until("document.querySelector('#state.wrong') && warnings.textContent.includes('--join')")
             agents.start("b", join=("a",))
-            await page.until("state.className === 'dot' && !state.textContent.includes('--join')")
+            await page.until("state.className === 'dot' && warnings.hidden")
 
     asyncio.run(scene())
 

@@ -304,7 +304,8 @@ class Reporter:
         if self._settings.saves:
             local = [cache for cache in self._caches if self._lookups.nodes.get(cache.rank) == mesh.node]
             if all(cache.rank in self._lookups.nodes for cache in self._caches):
-                self._memory_check.compare(_cache_bytes(local, self._settings.num_blocks), mesh.arena_bytes)
+                report = msgspec.structs.replace(report, cache_bytes=_cache_bytes(local, self._settings.num_blocks))
+                self._memory_check.compare(report.cache_bytes, mesh.arena_bytes)
 
         health = {"since_step_s": self._since_step_s(), "is_leaving": self._serving.is_leaving()}
         self._about["report"] = msgspec.structs.replace(self._rate.add_to(report), **health)

@@ -17,8 +17,10 @@ import pytest
 from kvmesh.cli.doctor import checks, endpoints, host, software
 from kvmesh.cli.doctor.endpoints import Addresses
 from kvmesh.cli.doctor.finding import Finding
+from kvmesh.cli.doctor.running import check_running
 from kvmesh.node.host import Gpu, HostFacts
 from kvmesh.transport.errors import AgentUnavailableError, UnreachableError, VersionMismatchError
+from tests.mesh.cli.fakes import FakeClusterClient, findings_of
 from tests.support.ports import free_port
 
 GIB = 1 << 30
@@ -79,19 +81,14 @@ def refuse(error: Exception) -> Callable[[Path], FakeMesh]:
 )
 def test_doctor_reports_disk_state_and_wear(changes: dict[str, Any], status: str, says: str) -> None:
     disk = {"path": "/mnt", "chunks": 7, "writes_a_day": 0.25, "state": "used"} | changes
-    mesh = type(
-        "Mesh",
-        (),
-        {
-            "stats": lambda _: {"disk": {"disks": [disk]}},
-            "nodes": lambda _: {"nodes": [{"meta": {}}]},
-            "close": lambda _: None,
-        },
-    )
-    [finding] = checks.check_running(Path(), lambda _: mesh())
+    [finding] = findings_of({"disk": {"disks": [disk]}}, "disk")
     assert finding.status == status
     assert says in finding.what
-    assert checks.check_running(Path(), refuse(AgentUnavailableError("no"))) == []
+
+
+def test_node_that_stops_responding_does_not_pass_for_healthy() -> None:
+    [finding] = check_running(FakeClusterClient({"nodes": AgentUnavailableError("it has exited")}))
+    assert (finding.status, finding.what) == ("warning", "not checked: it has exited")
 
 
 def test_doctor_checks_python_version():

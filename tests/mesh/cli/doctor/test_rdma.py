@@ -7,20 +7,33 @@ from typing import get_args
 
 import pytest
 
-from kvmesh.cli.doctor.rdma import REMEDIES, check_rdma
+from kvmesh.cli.doctor import running
+from kvmesh.problems.resources import RDMA_REMEDIES
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.nixl.status import RdmaState, RdmaStatus
 from kvmesh.web.metrics import exposition_text
+from tests.mesh.cli.fakes import findings_of
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.transport.test_nixl import LONG_S, slow
 
 CARDS = {"mlx5_0": "", "mlx5_1": "no port is active"}
+REMEDIES = RDMA_REMEDIES | {"no_nic": "restart the agent"}
+
+
+def rdma_findings(rdma, cards):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(running, "rdma_cards", lambda: cards)
+        return findings_of({"rdma": asdict(rdma)}, "nixl")
+
+
+def test_host_without_a_nic_has_no_rdma_finding():
+    assert rdma_findings(RdmaStatus("no_nic"), {}) == []
 
 
 @pytest.mark.parametrize("state", sorted(set(get_args(RdmaState)) - {"ready", "disabled", "tcp"}))
 def test_each_fault_is_a_warning_with_its_remedy(state):
-    finding = check_rdma(asdict(RdmaStatus(state, "the reason")), CARDS)
+    [finding] = rdma_findings(RdmaStatus(state, "the reason"), CARDS)
     assert (finding.status, finding.advice) == ("warning", REMEDIES[state])
     assert "the reason" in finding.what
 
@@ -30,14 +43,13 @@ def test_each_fault_is_a_warning_with_its_remedy(state):
     [
         (RdmaStatus("ready", nics=["mlx5_0"]), CARDS, "ok", "ready on mlx5_0; mlx5_1: no port is active"),
         (RdmaStatus("ready", tcp_peers={"a:1": "it stalled"}), CARDS, "warning", "1 peer use TCP: it stalled"),
-        (RdmaStatus("no_nic"), {}, "note", "not needed"),
         (RdmaStatus("disabled"), CARDS, "note", "does not use RDMA"),
         (RdmaStatus("tcp"), CARDS, "note", "does not use RDMA"),
         (RdmaStatus("of_a_newer_agent"), CARDS, "warning", "does not use RDMA"),
     ],
 )
 def test_only_working_rdma_is_ok(rdma, cards, status, says):
-    finding = check_rdma(asdict(rdma), cards)
+    [finding] = rdma_findings(rdma, cards)
     assert finding.status == status
     assert says in finding.what
 

@@ -1,0 +1,130 @@
+"""Checks a running node: the cluster's problems as it lists them, and what works on it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from kvmesh.cli.doctor.finding import Finding
+from kvmesh.cli.doctor.host import check_file_system
+from kvmesh.cli.doctor.rdma import check_rdma
+from kvmesh.cli.problems import lists_problems, read_problems
+from kvmesh.problems.resources import disk_problem, rdma_problem
+from kvmesh.problems.state import ReportedDisk
+from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.nixl.settings import rdma_cards
+from kvmesh.wording import counted, listed
+
+if TYPE_CHECKING:
+    from kvmesh.client.cluster import ClusterClient
+    from kvmesh.protocol.responses.agent_stats import DiskRow, GpuStats, RdmaStats
+    from kvmesh.protocol.responses.nodes import NodesResponse
+    from kvmesh.protocol.responses.problems import Cause, Problem
+
+_CAUSES_BY_CHECK: Final[dict[str, tuple[Cause, ...]]] = {
+    "join": ("join_refused", "not_joined", "no_seeds", "partial_view", "duplicate_name"),
+    "peers": ("loopback_address", "node_failed", "node_unreachable", "udp_blocked", "bulk_differs"),
+    "quotas": ("quotas_differ",),
+    "clients": ("engine_refused",),
+    "engine": ("engine_absent", "engine_down", "engine_stalled", "engine_failing"),
+    "engine url": (
+        "engines_ambiguous", "no_engine_url", "loopback_engine_url", "shared_engine_url", "wrong_engine_url",
+        "engine_unreachable",
+    ),
+    "routing": ("no_engines", "routing_degraded"),
+    "sharing": ("engines_differ", "nothing_saved"),
+    "bandwidth": ("slow_link",),
+    "cache size": ("memory_small", "evictions"),
+    "disk": ("disk_idle", "disk_fault", "disk_wear"),
+    "cluster index": ("index_full",),
+    "nixl": ("rdma_off",),
+    "gpu copies": ("gpu_copies_slow",),
+}  # fmt: skip
+CHECK_NAMES: Final[dict[str, str]] = {cause: check for check, causes in _CAUSES_BY_CHECK.items() for cause in causes}
+
+
+def check_running(client: ClusterClient, *, is_local: bool = True) -> list[Finding]:
+    """The findings about the node of `client` and its cluster. `is_local`: that node runs on this host."""
+    try:
+        view = client.nodes()
+        stats = client.stats()
+        problems = read_problems(client, view)
+    except KVMeshError as error:
+        return [unchecked_cluster(error)]
+
+    own = view["nodes"][0]
+    findings = [_finding(problem, own["name"] if is_local else "") for problem in problems]
+    findings += _summary(view, has_problems=bool(problems))
+    if not is_local:
+        return findings
+
+    for engine in own.get("engines", ()):
+        if engine["state"] in ("up", "leaving"):
+            name = " at ".join(filter(None, (engine["model"], engine["url"])))
+            findings.append(Finding("engine", "ok", f"{name} is {engine['state']}"))
+    if "disk" in stats:
+        findings += _working_disks(stats["disk"]["disks"])
+    if "gpu" in stats:
+        findings += _pinning(stats["gpu"])
+    if "rdma" in stats:
+        findings += _rdma(stats["rdma"])
+    return findings
+
+
+def unchecked_cluster(error: KVMeshError) -> Finding:
+    """The finding for a node that has stopped responding."""
+    return Finding("cluster", "warning", f"not checked: {error}", "run kvmesh doctor again")
+
+
+def _finding(problem: Problem, local_node: str) -> Finding:
+    """Another host's fault is only a warning: programs take the exit code for this host's health."""
+    return Finding(
+        CHECK_NAMES.get(problem["cause"], "cluster"),
+        problem["severity"] if local_node in problem["nodes"] else "warning",
+        f"{listed(problem['nodes'])}: {problem['evidence']}",
+        problem["remedy"],
+        cause=problem["cause"],
+        nodes=problem["nodes"],
+    )
+
+
+def _summary(view: NodesResponse, *, has_problems: bool) -> Iterator[Finding]:
+    """Says how much was checked, so that a node that is alone does not pass for a cluster."""
+    if not lists_problems(view):
+        what = f"the kvmesh of {view['nodes'][0]['name']} is too old to check the other nodes"
+        yield Finding("cluster", "note", what, "upgrade it")
+    elif not has_problems:
+        nodes = [node for node in view["nodes"] if node["state"] == "alive"]
+        engines = sum(len(node.get("engines", ())) for node in nodes)
+        yield Finding("cluster", "ok", f"no problem in {counted(len(nodes), 'node')} with {counted(engines, 'engine')}")
+
+
+def _working_disks(disks: list[DiskRow]) -> Iterator[Finding]:
+    for disk in disks:
+        if disk_problem("", msgspec.convert(disk, ReportedDisk)) is None:
+            what = f"{disk['path']}: {disk['chunks']} chunks; {disk['writes_a_day']:.2g} drive writes per day"
+            yield Finding("disk", "ok", what)
+        if note := check_file_system(disk["path"]):
+            yield note
+
+
+def _pinning(gpu: GpuStats) -> Iterator[Finding]:
+    """How far the engines have pinned (page-locked) the agent's memory, unless they have given up."""
+    fallen_back = {fallback["pid"] for fallback in gpu["fallbacks"]}
+    pinning = [process for process in gpu.get("registered", ()) if process["pid"] not in fallen_back]
+    lowest = min(pinning, key=lambda process: process["ratio"], default=None)
+
+    if lowest and lowest["ratio"] == 1:
+        yield Finding("gpu copies", "ok", "the engines have pinned all of the agent's memory")
+    elif lowest and not lowest["has_ended"]:
+        what = f"process {lowest['pid']} has pinned {int(100 * lowest['ratio'])} % of the agent's memory so far"
+        yield Finding("gpu copies", "note", what)
+
+
+def _rdma(rdma: RdmaStats) -> Iterator[Finding]:
+    """Nothing if it is among the problems, or if neither the host nor the agent has anything to do with RDMA."""
+    cards = rdma_cards()
+    if rdma_problem("", rdma) is None and (cards or rdma["state"] not in ("no_nic", "disabled")):
+        yield check_rdma(rdma, cards)

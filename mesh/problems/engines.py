@@ -1,0 +1,179 @@
+"""The rules about engines that their agent or a router cannot use.
+
+An agent knows whether an engine's connector reports. Only a router knows whether its URL works.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from kvmesh.problems.state import NO_STATS, ClusterState, PooledEngine, problem
+from kvmesh.protocol.responses.nodes import EngineRow
+from kvmesh.protocol.responses.problems import Problem
+from kvmesh.routing.loads import is_loopback_url
+from kvmesh.wording import counted, listed
+
+RESTART_S: Final = 600.0
+"""An engine that has shut down in order is only a warning for this long: a large model takes minutes to restart."""
+REFUSAL_REMEDIES: Final = {
+    "version": "upgrade kvmesh in these engines",
+    "user": "run the agent as the engine's user, or with --socket-group",
+}
+RESTART_REMEDY: Final = "see the engine's log, and restart it"
+URL_REMEDY: Final = (
+    "set the agent's --engine, or the connector's engine_url, to a URL by which routers reach that engine"
+)
+
+
+def _connectors(state: ClusterState) -> Iterator[Problem]:
+    for node in state.agents:
+        for engine in state.engines_of(node):
+            name = f"engine {engine['url'] or engine['model']}"
+            if engine["state"] == "absent":
+                remedy = "start it with the connector and the agent's socket; if it has both, its log says why"
+                yield problem("engine_absent", [node], f"{name} has not connected to the agent", remedy)
+            elif engine["state"] == "stalled":
+                yield problem("engine_stalled", [node], f"{name} makes no progress", RESTART_REMEDY, "problem")
+            elif engine["state"] == "down":
+                is_recent = _may_be_restarting(state, node, engine)
+                yield problem(
+                    "engine_down", [node], f"{name} is down", RESTART_REMEDY, "warning" if is_recent else "problem"
+                )
+
+
+def _may_be_restarting(state: ClusterState, node: str, engine: EngineRow) -> bool:
+    return any(
+        process["url"] == engine["url"] and process["leaving"] and process["since_s"] < RESTART_S
+        for process in state.stats.get(node, NO_STATS).engines
+    )
+
+
+def _refused_connectors(state: ClusterState) -> Iterator[Problem]:
+    """The counts never fall, so they matter only while the node lacks an engine."""
+    for node, stats in state.stats.items():
+        if {engine["state"] for engine in state.engines_of(node)} == {"up"}:
+            continue
+
+        for reason, remedy in REFUSAL_REMEDIES.items():
+            if count := stats.refused_clients.get(reason):
+                evidence = f"the agent has refused {counted(count, 'connection')} for the client's {reason}"
+                yield problem("engine_refused", [node], evidence, remedy)
+
+
+def _ambiguous_engines(state: ClusterState) -> Iterator[Problem]:
+    for node, load in state.loads.items():
+        endpoints = Counter(
+            (relayed.url, report.rank) for relayed, report in load.decoded_reports if relayed.url and report.tag_header
+        )
+        shared_urls = {url for (url, _), count in endpoints.items() if count > 1}
+
+        if load.has_unassigned_engines:
+            evidence = "the engines cannot be told apart, so they are routed without their own load and chunk keys"
+        elif shared_urls and state.routers:
+            evidence = f"several engines count as the one at {listed(shared_urls)}, so only that one gets requests"
+        else:
+            continue
+        yield problem("engines_ambiguous", [node], evidence, "give each engine's connector its own engine_url")
+
+
+def _unrouted_engines(state: ClusterState) -> Iterator[Problem]:
+    """Running engines for which a router has no URL. ``--backend`` or a server's first host may supply one."""
+    pooled_urls: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+    for router, pool in state.routers.items():
+        for pooled in pool.engines:
+            pooled_urls[router, pooled.node].add(pooled.url)
+
+    for node, load in state.loads.items():
+        engines = state.engines_of(node)
+        own_urls = {engine["url"] for engine in engines}
+        for engine in engines:
+            url = engine["url"]
+            others = own_urls - {url}
+            routers = [router for router in state.routers if pooled_urls[router, node] <= others]
+            if engine["state"] != "up" or not routers:
+                continue
+
+            severity = state.severity_on(node, *routers)
+            possible_urls = {url} if url else set(load.engines) - others
+            if not possible_urls:
+                evidence = f"the engine of {engine['model']} has no URL, so routers send it no requests"
+                yield problem("no_engine_url", [node], evidence, URL_REMEDY, severity)
+            elif all(map(is_loopback_url, possible_urls)) and not _is_one_host(state, node, routers):
+                evidence = f"{listed(possible_urls)} is a loopback URL, but router {listed(routers)} is on another host"
+                yield problem("loopback_engine_url", [node], evidence, URL_REMEDY, severity)
+
+
+def _is_one_host(state: ClusterState, node: str, routers: list[str]) -> bool:
+    return len({state.members[name]["address"].rpartition(":")[0] for name in (node, *routers)}) == 1
+
+
+def _shared_urls(state: ClusterState) -> Iterator[Problem]:
+    """The data-parallel ranks of one server share its URL, but have different names."""
+    running = _running_engines(state)
+    for pool in state.routers.values():
+        nodes_by_name: defaultdict[str, set[str]] = defaultdict(set)
+        for pooled in pool.engines:
+            if pooled.name and (pooled.node, pooled.url) in running:
+                nodes_by_name[pooled.name].add(pooled.node)
+
+        for name, nodes in nodes_by_name.items():
+            if len(nodes) > 1:
+                evidence = f"they all name {name} as their engine, so that server gets all their requests"
+                yield problem("shared_engine_url", nodes, evidence, URL_REMEDY)
+
+
+def _running_engines(state: ClusterState) -> dict[tuple[str, str], EngineRow]:
+    """By node and URL."""
+    engines = ((node, engine) for node in state.agents for engine in state.engines_of(node))
+    return {(node, engine["url"]): engine for node, engine in engines if engine["state"] == "up"}
+
+
+def _router_verdicts(state: ClusterState) -> Iterator[Problem]:
+    running = _running_engines(state)
+    verdicts: defaultdict[tuple[str, str, str], dict[str, PooledEngine]] = defaultdict(dict)
+    for router, pool in state.routers.items():
+        for pooled in pool.engines:
+            verdicts[pooled.node, pooled.url, pooled.state][router] = pooled
+
+    for (node, url, verdict), by_router in verdicts.items():
+        pooled = by_router[min(by_router)]
+        engine = running.get((node, url))
+        if engine is None and _is_explained(state, node, url):
+            continue
+
+        at_routers = f"router {listed(by_router)}" + (f": {pooled.why}" if pooled.why else "")
+        if verdict == "down":
+            severity = state.severity_on(node) if engine else "warning"
+            remedy = "check that URL's host and port, the engine's --host, and the firewall"
+            yield problem("engine_unreachable", [node], f"{url} does not respond to {at_routers}", remedy, severity)
+        elif verdict == "suspect":
+            yield problem("engine_failing", [node], f"{url} fails the requests of {at_routers}", RESTART_REMEDY)
+        elif engine and pooled.base_models and set(pooled.base_models).isdisjoint(state.loads[node].of(url).serves):
+            evidence = f"the engine serves {engine['model']}, but {url} serves {listed(pooled.base_models)}"
+            yield problem("wrong_engine_url", [node], evidence, URL_REMEDY)
+
+
+def _is_explained(state: ClusterState, node: str, url: str) -> bool:
+    """Whether an engine that is not known to run has left with its node, or its agent reports what is wrong."""
+    has_gone = node in state.members and node not in state.agents
+    return has_gone or any(engine["url"] == url for engine in state.engines_of(node))
+
+
+def _routers(state: ClusterState) -> Iterator[Problem]:
+    """A router without engines is reported only if no other rule can say why it has none."""
+    may_have_engines = any(map(state.engines_of, state.agents)) or state.silent or state.view.get("view_gap")
+    for router, pool in state.routers.items():
+        if not pool.engines and not may_have_engines:
+            remedy = "start engines with the connector, and their agents with --engine"
+            yield problem("no_engines", [router], "no agent has an engine, so requests get status 503", remedy)
+
+        for warning in pool.warnings:
+            evidence, _, remedy = warning.partition(": ")
+            yield problem("routing_degraded", [router], evidence, remedy)
+
+
+RULES: Final = (
+    _connectors, _refused_connectors, _ambiguous_engines, _unrouted_engines, _shared_urls, _router_verdicts, _routers,
+)  # fmt: skip

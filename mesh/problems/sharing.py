@@ -1,0 +1,164 @@
+"""The rules about engines that serve requests, but get no hits from each other."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from kvmesh.fetch.price import PRICE_SHARE
+from kvmesh.keys.descriptions import namespace_from_json
+from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.namespace_set import NamespaceSet
+from kvmesh.problems.state import NO_STATS, ClusterState, problem
+from kvmesh.protocol.responses.problems import Problem
+from kvmesh.routing.node_load import NodeLoad, common_slowdown
+from kvmesh.transport.errors import NamespaceError
+from kvmesh.wording import counted, listed
+
+MODEL_FIELDS: Final = ("model", "dtype", "lookahead_tokens")
+FORMAT_FIELDS: Final = ("layout", "chunk_tokens", "layers", "head_dim")
+"""With `MODEL_FIELDS` and the revision, what engines must agree on. The other fields follow from the TP size."""
+LONG_PROMPT_TOKENS: Final = 131_072
+"""A link is judged by a prompt of this length, since later tokens take longer to prefill."""
+UNSAVED_REQUESTS_MIN: Final = 8
+UNSAVED_CHUNKS_MIN: Final = 16
+SPACES_KEPT_MAX: Final = 1024
+_GBIT_BYTES: Final = 1e9 / 8
+
+
+class _Replica(NamedTuple):
+    """A running engine of a served model."""
+
+    node: str
+    space: Namespace
+    load: NodeLoad
+
+    @property
+    def spaces(self) -> NamespaceSet:
+        return NamespaceSet.among(self.load.sets, self.space)
+
+
+def _replicas(state: ClusterState) -> list[tuple[str, list[_Replica]]]:
+    """The engines that should share: those of one served name and tenant. An alias is not listed again."""
+    groups: defaultdict[tuple[str, str], list[_Replica]] = defaultdict(list)
+    for node, load in sorted(state.loads.items()):
+        running = {load.serves.get(engine.model) for engine in load.statuses if engine.state == "up"}
+        for engine in load.by_engine.values() or [load]:
+            for name, text in engine.serves.items():
+                is_running = engine is not load or text in running
+                if is_running and " lora " not in text and (space := _parsed(text)):
+                    groups[name, space.tenant].append(_Replica(node, space, engine))
+
+    distinct: dict[object, tuple[str, list[_Replica]]] = {}
+    for (name, _), replicas in groups.items():
+        distinct.setdefault(tuple((replica.node, replica.space) for replica in replicas), (name, replicas))
+    return list(distinct.values())
+
+
+@functools.lru_cache(SPACES_KEPT_MAX)
+def _parsed(text: str) -> Namespace | None:
+    try:
+        return namespace_from_json(text.encode())
+    except NamespaceError:  # a newer engine may have further fields
+        return None
+
+
+def _differing_engines(state: ClusterState) -> Iterator[Problem]:
+    for name, replicas in _replicas(state):
+        by_space: defaultdict[Namespace, list[_Replica]] = defaultdict(list)
+        for replica in replicas:
+            by_space[replica.space].append(replica)
+        variants = sorted(by_space.values(), key=len, reverse=True)
+
+        for variant in variants[1:]:
+            same_tp_size = next(other for other in variants if other[0].space.shard == variant[0].space.shard)
+            for usual in (variants[0], same_tp_size):
+                if differences := _differences(variant[0], usual[0]):
+                    others = listed({replica.node for replica in usual})
+                    evidence = f"{name} shares no KV cache with its engines on {others}: {'; '.join(differences)}"
+                    remedy = "run the engines of one model with the same weights, release and settings"
+                    yield problem("engines_differ", {replica.node for replica in variant}, evidence, remedy)
+                    break
+
+
+def _differences(replica: _Replica, usual: _Replica) -> list[str]:
+    """The fields in which `replica` differs. The revision hashes most others, so it is named only if it alone does."""
+    ours = replica.space
+    theirs = usual.space
+    # A hybrid model's block size, and the shapes of its states, depend on the TP size.
+    has_own_format = ours.shard != theirs.shard and (len(replica.spaces.groups) > 1 or " states " in ours.layout)
+    fields = MODEL_FIELDS if has_own_format else MODEL_FIELDS + FORMAT_FIELDS
+
+    values = {field: (getattr(ours, field), getattr(theirs, field)) for field in fields}
+    differences = [f"{field} is {our!r}, not {their!r}" for field, (our, their) in values.items() if our != their]
+    if not differences and ours.revision != theirs.revision:
+        return [_revision_difference(ours.revision, theirs.revision)]
+    return differences
+
+
+def _revision_difference(ours: str, theirs: str) -> str:
+    """A connector's revision is ``WEIGHTS-CONFIGURATION``, followed by any weight updates."""
+    difference = re.sub(r"\b([0-9a-f]{8})[0-9a-f]{8,}\b", r"\1", f"revision is {ours!r}, not {theirs!r}")
+    our_parts, their_parts = (re.fullmatch(r"(.+)-[0-9a-f]{8,}( .*)?", revision) for revision in (ours, theirs))
+    if our_parts is None or their_parts is None:
+        return difference
+    if our_parts.groups() == their_parts.groups():
+        return f"{difference} (the same weights with another configuration, such as quantization)"
+    return f"{difference} (other weights)"
+
+
+def _slow_links(state: ClusterState) -> Iterator[Problem]:
+    cache_nodes = {name for name, agent in state.agents.items() if agent.get("cache_node")}
+    for name, replicas in _replicas(state):
+        holders = cache_nodes | {replica.node for replica in replicas}
+        slowdown = common_slowdown(replica.load for replica in replicas)
+
+        for node, replica in {replica.node: replica for replica in replicas}.items():
+            needed = _needed_bytes_per_s(replica, slowdown)
+            slow = {peer: rate for peer, rate in _link_rates(state, node).items() if peer in holders and rate < needed}
+            if slow:
+                evidence = (
+                    f"fetches of {name} from {listed(slow)} never beat prefill: they reach "
+                    f"{max(slow.values()) / _GBIT_BYTES:.3g} Gbit/s, and need {needed / _GBIT_BYTES:.3g}"
+                )
+                remedy = "kvmesh bench wire finds the bottleneck; use RDMA, a faster network or an fp8 KV cache"
+                yield problem("slow_link", [node], evidence, remedy)
+
+
+def _needed_bytes_per_s(replica: _Replica, slowdown: float) -> float:
+    """The bandwidth from which an engine fetches a long prompt; 0 if it is unknown."""
+    prefill = replica.load.prefill_cost(slowdown)
+    if prefill is None:
+        return 0.0
+
+    chunks = max(LONG_PROMPT_TOKENS // replica.space.chunk_tokens, 1)
+    try:
+        per_chunk_bytes, per_hit_bytes = replica.spaces.hit_bytes(chunks)
+    except NamespaceError:
+        return 0.0
+
+    allowed_s = PRICE_SHARE * prefill.seconds(0, chunks * replica.space.chunk_tokens)
+    return (chunks * per_chunk_bytes + per_hit_bytes) / allowed_s
+
+
+def _link_rates(state: ClusterState, node: str) -> dict[str, float]:
+    """The best confirmed bandwidth from each peer's memory. One slow read confirms nothing."""
+    rates: dict[str, float] = {}
+    for path in state.stats.get(node, NO_STATS).fetch.paths:
+        if path.tier == "ram" and path.confirmed_bytes_per_s:
+            rates[path.peer] = max(path.confirmed_bytes_per_s, rates.get(path.peer, 0.0))
+    return rates
+
+
+def _unsaved(state: ClusterState) -> Iterator[Problem]:
+    for node, stats in state.stats.items():
+        missed = sum(stats.gets.missed_chunks.values())
+        if not stats.store.admitted and stats.gets.requests >= UNSAVED_REQUESTS_MIN and missed >= UNSAVED_CHUNKS_MIN:
+            evidence = f"its engines have prefilled {counted(missed, 'chunk')}, and neither saved nor loaded any"
+            yield problem("nothing_saved", [node], evidence, "set kv_role to kv_both; if it is, see the engine's log")
+
+
+RULES: Final = (_differing_engines, _slow_links, _unsaved)

@@ -1,0 +1,79 @@
+"""The response to the *top* query."""
+
+from typing import NotRequired, TypedDict
+
+from kvmesh.protocol.responses import Added
+from kvmesh.protocol.responses.agent_stats import DiskTierStats, RecentTokens, TenantRow
+from kvmesh.protocol.responses.problems import Problem
+from kvmesh.protocol.responses.stats import BreakRow
+
+
+class UsageRow(TypedDict):
+    """An agent's counters since its start. They are missing unless it `answers`."""
+
+    name: str
+    answers: bool
+    cache_node: Added[bool]
+    gets: NotRequired[int]
+    local_chunks: NotRequired[int]
+    fetched_chunks: NotRequired[int]
+    missed_chunks: NotRequired[dict[str, int]]
+    saved_prefill_s: NotRequired[float]
+    bytes_in: NotRequired[int]
+    bytes_out: NotRequired[int]
+    received: NotRequired[dict[str, int]]
+    held_bytes: NotRequired[int]
+    memory_bytes: NotRequired[int]
+    disk: NotRequired[DiskTierStats | None]
+    kept_for: NotRequired[dict[str, int]]
+    requests: NotRequired[int]
+    prompt_tokens: NotRequired[dict[str, int]]
+    spilled_chunks: NotRequired[int]
+    unspilled_chunks: NotRequired[int]
+    second_copy_bytes: NotRequired[int]
+    recent: NotRequired[RecentTokens | None]
+
+
+class PrefixRow(TypedDict):
+    """A prefix that was found in the cache. `marks` has the key of the last chunk of each quarter."""
+
+    key: str
+    marks: list[str]
+    model: str
+    served_as: Added[str]
+    namespace_id: str
+    chunks: int
+    gets: int
+    saved_prefill_s: float
+    label: Added[str]
+
+
+class RoutingQuality(TypedDict):
+    """How well the routers predicted the chunk keys of recent prompts."""
+
+    requests: int
+    blind_share: float
+    mispredicted_share: float
+    unreported_share: float
+    warnings: list[str]
+
+
+class Savings(RecentTokens):
+    """The cluster's recent prompt tokens. `period` names the time, and `summary` gives their shares in one line."""
+
+    period: str
+    summary: str
+
+
+class TopResponse(TypedDict):
+    """Cache hits and saved prefill time by node, prefix and tenant."""
+
+    nodes: list[UsageRow]
+    breaks: Added[list[BreakRow] | None]
+    routing: Added[RoutingQuality | None]
+    prefixes: list[PrefixRow]
+    tenants: Added[list[TenantRow]]
+    view_gap: Added[str]
+    savings: Added[Savings]
+    problems: NotRequired[list[Problem]]
+    """Only over HTTP and in the CLI."""

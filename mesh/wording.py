@@ -1,0 +1,34 @@
+"""Sizes, counts and lists of names as text, for the CLI and for the sentences that nodes compose."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+NAMES_LISTED_MAX: Final = 3
+
+
+def size_text(size_bytes: float) -> str:
+    """Format a size in binary units, such as ``4.0 GiB``."""
+    if abs(size_bytes) < 1024:
+        return f"{size_bytes:.0f} B"
+
+    size = size_bytes / 1024
+    for unit in ("KiB", "MiB", "GiB"):
+        if abs(size) < 1024:
+            return f"{size:.1f} {unit}"
+        size /= 1024
+    return f"{size:.1f} TiB"
+
+
+def counted(count: int, noun: str) -> str:
+    """Format a count with its noun in the singular or plural: ``1 chunk``, ``12 chunks``."""
+    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
+
+
+def listed(names: Collection[str]) -> str:
+    """The first few of the sorted names: ``a, b, c and 5 more``."""
+    text = ", ".join(sorted(names)[:NAMES_LISTED_MAX])
+    if len(names) > NAMES_LISTED_MAX:
+        text += f" and {len(names) - NAMES_LISTED_MAX:,} more"
+    return text

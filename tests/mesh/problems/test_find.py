@@ -1,0 +1,110 @@
+"""`find_problems` on states that are hard to set up with real nodes: large fleets, other releases, hybrid models."""
+
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from kvmesh.cli.doctor.running import CHECK_NAMES
+from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.problems.find import find_problems
+from kvmesh.problems.state import ClusterState, NodeStats
+from kvmesh.protocol.responses.problems import CAUSES
+from kvmesh.routing.node_load import EngineStatus, NodeLoad
+from tests.support.chunks import SPACE
+
+
+def member(name, **fields):
+    return {"name": name, "role": "agent", "state": "alive", "address": f"{name}:7950", "meta": {}, **fields}
+
+
+def find(*members, stats=None, loads=None):
+    stats = msgspec.convert(stats or {}, dict[str, NodeStats])
+    return find_problems(ClusterState({"nodes": list(members)}, stats, loads or {}))
+
+
+def serving(state="up", **spaces):
+    serves = {name: namespace_to_json(space).decode() for name, space in spaces.items()}
+    return NodeLoad(serves=serves, statuses=(EngineStatus("", next(iter(serves)), state),))
+
+
+def differences(first, second):
+    return [problem["evidence"] for problem in find(member("a"), member("b"), loads={"a": first, "b": second})]
+
+
+def test_manual_and_doctor_know_each_cause():
+    manual = (Path(__file__).parents[3] / "docs/troubleshooting.md").read_text()
+    assert re.findall(r"^\| `(\w+)` \| (?:. )?\|", manual, re.MULTILINE) == list(CAUSES)
+    assert sorted(CHECK_NAMES) == sorted(CAUSES)
+
+
+def test_fault_of_512_engines_fits_on_a_screen_and_names_every_node():
+    names = [f"gpu-{number:02}" for number in reversed(range(64))]
+    members = [
+        member(name, engines=[{"url": f"http://{name}:{port}", "model": "m", "state": "down"} for port in range(8)])
+        for name in names
+    ]
+    problems = find(*members)
+
+    assert len(problems) == 12
+    assert sum(problem["nodes"] == [names[0]] for problem in problems) == 8, "the asking node keeps its evidence"
+    assert {node for problem in problems for node in problem["nodes"]} == set(names)
+
+
+def test_nodes_with_the_same_evidence_share_an_entry_behind_more_severe_ones():
+    rdma = {"state": "memlock", "reason": "too little", "nics": [], "tcp_peers": {}, "of_a_newer_release": 1}
+    disk = {"disks": [{"path": "/mnt", "state": "hangs"}]}
+    problems = find(
+        *map(member, "ab"), member("c", state="failed"), stats={"a": {"rdma": rdma}, "b": {"rdma": rdma, "disk": disk}}
+    )
+    assert [(problem["cause"], problem["nodes"]) for problem in problems] == [
+        ("disk_fault", ["b"]), ("node_failed", ["c"]), ("rdma_off", ["a", "b"]),
+    ]  # fmt: skip
+
+
+def test_nodes_that_have_left_and_other_programs_are_no_problem():
+    assert find(member("a"), member("b", state="left"), member("serf", role="web", state="failed")) == []
+
+
+@pytest.mark.parametrize(("boot_id", "cause"), [("same", "node_failed"), ("other", "loopback_address")])
+def test_failed_node_on_loopback_lacks_bind_only_if_it_is_on_another_host(boot_id, cause):
+    failed = member("b", state="failed", address="127.0.0.1:7950", meta={"boot": boot_id})
+    assert [problem["cause"] for problem in find(member("a", meta={"boot": "same"}), failed)] == [cause]
+
+
+def test_refused_clients_count_only_until_the_engine_has_connected():
+    stats = {"a": {"refused_clients": {"user": 3}}}
+    [problem] = find(member("a"), stats=stats)
+    assert "--socket-group" in problem["remedy"]
+    assert find(member("a", engines=[{"url": "", "model": "m", "state": "up"}]), stats=stats) == []
+
+
+def test_controller_makes_up_for_an_agents_full_index_but_not_for_a_routers():
+    full = {"discovery": {"map_entries_missing": 5}}
+    members = member("a"), member("c", role="controller"), member("r", role="router")
+    assert [problem["nodes"] for problem in find(*members, stats={"a": full, "c": {}, "r": full})] == [["r"]]
+
+
+@pytest.mark.parametrize(
+    ("weights", "says"), [("a", "(the same weights with another configuration"), ("b", "(other weights)")]
+)
+def test_revision_says_which_part_differs_once_for_all_aliases_and_adapters(weights, says):
+    def engine(revision):
+        space = replace(SPACE, revision=revision)
+        return serving(m=space, alias=space, adapter=replace(space, revision=f"{revision} lora x"))
+
+    [evidence] = differences(engine(f"{'a' * 32}-{'1' * 16}"), engine(f"{weights * 32}-{'2' * 16}"))
+    assert f"revision is '{weights * 8}-22222222', not 'aaaaaaaa-11111111' {says}" in evidence
+
+
+def test_engine_that_has_stopped_differs_from_nobody():
+    assert differences(serving(m=SPACE), serving("down", m=replace(SPACE, revision="old"))) == []
+
+
+def test_state_shapes_may_differ_only_between_tp_sizes():
+    first = replace(SPACE, layout="vllm states [(4, 64)]")
+    second = replace(SPACE, layout="vllm states [(2, 64)]")
+    assert differences(serving(m=first), serving(m=replace(second, shard=(0, 2)))) == []
+    assert len(differences(serving(m=first), serving(m=second))) == 1
