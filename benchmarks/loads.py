@@ -31,8 +31,9 @@ from kvmesh.client import checksums
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.sglang.memory import HostPages
-from kvmesh.engines.sglang.pool_storage import PAGES_PER_CALL, Backend, PoolStorage
+from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
 from kvmesh.engines.vllm.worker.load_stream import PIECE_BYTES_MAX, PIECE_CHUNKS_MAX
+from kvmesh.fetch.load_choice import PAGES_PER_CALL
 from kvmesh.transport.limits import MIB
 
 TITLE = "loads: what local loads and saves cost an engine"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from itertools import groupby
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, cast
 
 import typer
 
@@ -35,7 +35,8 @@ from kvmesh.cli.output import (
     printable,
     short_hashes,
 )
-from kvmesh.cli.prompts import PromptFlags
+from kvmesh.cli.prompts import PromptFlags, TokenizedPrompt
+from kvmesh.discovery.limits import FEATURES
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol.reasons import SOURCES
 from kvmesh.protocol.responses.explain import (
@@ -48,6 +49,9 @@ from kvmesh.protocol.responses.explain import (
 )
 from kvmesh.transport.errors import SettingsError
 
+if TYPE_CHECKING:
+    from kvmesh.client.cluster import ClusterClient
+
 
 def explain(
     *,
@@ -56,8 +60,14 @@ def explain(
         int | None, typer.Option(metavar="N", min=1, help="Show the node's last N requests instead of a prompt.")
     ] = None,
     deadline: Annotated[
-        float, typer.Option(metavar="SECONDS", min=0, help="How long the simulated get may wait for peers.")
-    ] = GET_DEADLINE_DEFAULT_S,
+        float | None,
+        typer.Option(
+            metavar="SECONDS",
+            min=0,
+            help="Simulate one get of one shard, which may wait this long for peers.",
+            show_default="predict the engine's load",
+        ),
+    ] = None,
     prefill_rate: Annotated[
         float | None,
         typer.Option(metavar="TOKENS/S", help="Prefill throughput.", show_default="as the node's engines report"),
@@ -65,6 +75,9 @@ def explain(
     cluster: ClusterFlags,
 ) -> int:
     """Explain the cache hits and misses of a prompt.
+
+    Predicts what this node's engine would load, by its connector's own rules and for all its shards, if its GPUs have
+    nothing of the prompt cached.
 
     vLLM and SGLang report their namespace to the agent. For other engines, pass --space.
 
@@ -86,8 +99,6 @@ def explain(
     For chats that went through a router, --last splits `absent` into `new` chunks and chunks lost to a prefix break,
     shown under the break's cause: see `kvmesh breaks`.
     """
-    from kvmesh.keys.prompts import with_salt
-
     if last is not None:
         if prompt.given or prompt.space or prompt.model:
             raise SettingsError("--last shows past requests: it takes no prompt")
@@ -101,10 +112,7 @@ def explain(
     with cluster.open() as client:
         if not cluster.as_json:
             warn_if_isolated(client)
-        tokenized = resolve(client)
-        namespace = with_salt(tokenized.space, tokenized.salt)
-        chain = tokenized.chain()
-        document = client.explain(namespace, chain, deadline_s=deadline, prefill_tokens_per_s=prefill_rate)
+        document = predict(client, resolve(client), deadline, prefill_rate)
 
     if cluster.as_json:
         print_json(document)
@@ -113,6 +121,27 @@ def explain(
             print_line(printable(f"label: {document['label']}"))
         _print(document)
     return 0 if document["found"] else 1
+
+
+def predict(
+    client: ClusterClient, prompt: TokenizedPrompt, deadline_s: float | None = None, tokens_per_s: float | None = None
+) -> ExplainResponse:
+    """The node's prediction for its engine's load of `prompt`; with a deadline, for one get."""
+    from kvmesh.keys.prompts import with_salt
+    from kvmesh.protocol.queries import EXPLAIN_FEATURE, ExplainLoadQuery
+
+    chain = prompt.chain()
+    if deadline_s is None:
+        node = client.nodes()["nodes"][0]
+        if EXPLAIN_FEATURE in node["meta"].get(FEATURES, "").split(","):
+            query = ExplainLoadQuery.of(prompt.space, prompt.token_ids, prompt.salt, tokens_per_s)
+            return cast("ExplainResponse", client._ask(query))  # noqa: SLF001 - no public API
+
+        deadline_s = GET_DEADLINE_DEFAULT_S
+        print_note(f"this is one get within {deadline_s:g} s: upgrade {node['name']} to predict its engine's load")
+
+    space = with_salt(prompt.space, prompt.salt)
+    return client.explain(space, chain, deadline_s=deadline_s, prefill_tokens_per_s=tokens_per_s)
 
 
 def inspect(
@@ -200,7 +229,9 @@ def _print_summary(document: ExplainResponse) -> None:
         print_line(printable(f"according to {node}, a node with an empty cache could fetch {found}"))
     else:
         here = f", {human_count(local)} of them from its local cache" if local else ""
-        print_line(printable(f"a get at {node} would return {found} now{here}"))
+        engine = document.get("engine")
+        action = f"{engine} at {node} would load" if engine else f"a get at {node} would return"
+        print_line(printable(f"{action} {found} now{here}"))
 
     if any(chunk["reason"] == "absent" for chunk in document["by_chunk"]):
         print_line("if it was sent before, `kvmesh breaks` shows what changed (docs/hit-rate.md)")

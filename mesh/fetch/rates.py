@@ -195,6 +195,11 @@ class Rates:
         state = self._paths.get(path) or _PathState()
         self.confirm(path, min(bytes_per_s, state.confirmed_bytes_per_s or math.inf), now)
 
+    def confirmed_bytes_per_s(self, path: PeerPath) -> float | None:
+        """A path's last confirmed rate, however old."""
+        state = self._paths.get(path)
+        return None if state is None else state.confirmed_bytes_per_s
+
     def confirmed_at(self, path: PeerPath) -> float:
         """When a path's rate was last confirmed; -inf if never."""
         state = self._paths.get(path)

@@ -95,8 +95,13 @@ class Surveyor:
         chunks = sum(stretch.chunks for stretch in stretches)
         return Survey(chunks, holders, stretches, min(holder.rtt_s for holder in holders if holder.has(0)))
 
-    def rates(self, keys: Sequence[bytes], now: float, shards: int = 1) -> list[float | None]:
-        """For each of `keys`, the bandwidth of its reachable holders together: 0 without any, None if it is unknown."""
+    def rates(
+        self, keys: Sequence[bytes], now: float, shards: int = 1, or_confirmed: bool = False
+    ) -> list[float | None]:
+        """For each of `keys`, the bandwidth of its reachable holders together: 0 without any, None if it is unknown.
+
+        `or_confirmed`: for a path without a recent measurement, take its last confirmed rate.
+        """
         rates: list[float | None] = []
         left_out = {self._node}
         while len(rates) < len(keys):
@@ -108,8 +113,12 @@ class Surveyor:
                 if run.fast_chunks:  # only the part in memory has this rate
                     run = Run(run.node, run.fast_chunks, "ram", 0)
                 holder = self._holder(run, now, shards)
-                if holder is not None:
-                    held.append((run.run_chunks, holder.bytes_per_s))
+                if holder is None:
+                    continue
+                if holder.bytes_per_s is None and or_confirmed:
+                    path = PeerPath.of(run.node, self._backend_of(holder.address), run.tier)
+                    holder.bytes_per_s = self._rates.confirmed_bytes_per_s(path)
+                held.append((run.run_chunks, holder.bytes_per_s))
 
             known = [rate for _, rate in held if rate is not None]
             rate = sum(sorted(known)[-PLAN_HOLDERS_MAX:]) if len(known) == len(held) else None

@@ -9,6 +9,7 @@ shows whether two tenants are equal.
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -38,6 +39,12 @@ def describe(space: Namespace) -> dict[str, Any]:
         "shard": space.shard,
         "tenant": tag_of(space.tenant),
     }
+
+
+def stage_of(layout: str) -> int:
+    """The pipeline stage that the connectors name in a layout; 0 without pipeline parallelism."""
+    match = re.search(r" stage (\d{1,4})/", layout)
+    return int(match[1]) if match else 0
 
 
 def mismatch_notes(space: Namespace, descriptions: Iterable[bytes]) -> list[str]:

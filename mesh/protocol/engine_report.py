@@ -20,6 +20,24 @@ Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 
 
+class LoadTerms(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What an engine's next load depends on, beside the cache: its `LoadPolicy`, and its workers. For `explain`."""
+
+    tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    """With `slowdown`, the `PrefillCost` that the engine assumes: its own, or its peers'."""
+    slowdown: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    deadline_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
+    waiting_requests: Count = 1
+    loads: bool = True
+    """False if the engine only saves."""
+    stages: Annotated[int, msgspec.Meta(ge=1, lt=4096)] = 1
+    """The size of its pipeline parallelism."""
+    reshards: bool = True
+    """Whether vLLM can take its heads from the chunks of other tensor-parallel sizes."""
+    hosts: tuple[tuple[str, Annotated[int, msgspec.Meta(ge=1, le=1024)]], ...] = ()
+    """If it spans hosts: the agent and the number of workers of each, in the order of their ranks."""
+
+
 class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """The load and health of one engine, or of one data-parallel rank."""
 
@@ -72,6 +90,7 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """The port of the API server, by which an agent finds this engine among its ``--engine`` URLs."""
     cache_bytes: Count = 0
     """The memory that the agent would need for the contents of this engine's own cache on its host."""
+    load_terms: LoadTerms | None = None
 
     @property
     def rate_weight(self) -> float:

@@ -15,8 +15,8 @@ from kvmesh.discovery.gossip.keys import Operation
 from kvmesh.discovery.gossip.wire.keyring import KEY_SIZES
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, NAMESPACE_ID_BYTES
 from kvmesh.discovery.view import ViewGap
-from kvmesh.keys.descriptions import describe
-from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.descriptions import describe, namespace_to_json
+from kvmesh.keys.namespace import Namespace, token_bytes
 from kvmesh.keys.namespace_set import RANKS_MAX, AttentionWindow
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.handover import HandoverId, PrefillEnd
@@ -48,6 +48,10 @@ PROBE_FEATURE: Final = "probe"
 """Feature flag: the node accepts `ProbeQuery`."""
 ROOM_FEATURE: Final = "room"
 """Feature flag: the node accepts `BoundedAdoptQuery`."""
+EXPLAIN_FEATURE: Final = "explain"
+"""Feature flag: the node accepts `ExplainLoadQuery`."""
+EXPLAINED_TOKENS_MAX: Final = 1_040_000
+"""The token ids of a longer prompt do not fit a message to the agent."""
 PROBLEMS_FEATURE: Final = "problems"
 """Feature flag: the node accepts `ProblemsQuery`."""
 PROBE_BYTES_MAX: Final = 32 << 20
@@ -123,6 +127,22 @@ class ExplainQuery(_Query, frozen=True, tag="explain"):
         keys = pack_keys(chain)
         description = msgspec.json.encode(describe(space))
         return cls(keys, space.id_bytes, description, space.chunk_tokens, space.chunk_bytes, deadline_s, tokens_per_s)
+
+
+class ExplainLoadQuery(_Query, frozen=True, tag="explain_load"):
+    """Predict how much of a prompt this node's engine would load, and explain any misses."""
+
+    space: bytes
+    """The namespace that the engine serves, as JSON."""
+    tokens: bytes
+    """Packed uint32 token ids. Only the node knows all namespaces in which they must be hashed."""
+    salt: str = ""
+    prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
+
+    @classmethod
+    def of(cls, space: Namespace, token_ids: Sequence[int], salt: str, tokens_per_s: float | None = None) -> Self:
+        """The query for a prompt, or for its first `EXPLAINED_TOKENS_MAX` tokens."""
+        return cls(namespace_to_json(space), bytes(token_bytes(token_ids[:EXPLAINED_TOKENS_MAX])), salt, tokens_per_s)
 
 
 class OrderQuery(_Query, frozen=True, tag="order"):
@@ -546,6 +566,7 @@ ClusterQuery = (
     | LocateQuery
     | RouteQuery
     | ExplainQuery
+    | ExplainLoadQuery
     | OrderQuery
     | InspectQuery
     | LastGetsQuery

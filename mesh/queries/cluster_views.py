@@ -32,6 +32,7 @@ from kvmesh.protocol.responses.nodes import MemberRow, NameConflict, NodesRespon
 from kvmesh.queries.agent_reports import AgentReports
 from kvmesh.queries.cache_map import by_model, served_names
 from kvmesh.queries.explain import Explainer
+from kvmesh.queries.explain_load import LoadExplainer
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.top import Top
 from kvmesh.routing.node_load import NO_LOAD, NodeLoad, common_slowdown
@@ -211,6 +212,13 @@ class ClusterViews:
     def explain(self, query: queries.ExplainQuery) -> ExplainResponse:
         """What a get of a chain would do now."""
         return self._explainer.explain(query, self._own_load().prefill_cost())
+
+    async def explain_load(self, query: queries.ExplainLoadQuery) -> ExplainResponse:
+        """What this node's engine would load of a prompt now."""
+        own = self._own_load()
+        loads = [own] if own.reports else (await self.route.loads()).values()
+        explainer = LoadExplainer(self._discovery, self._explainer, self._local, query, own)
+        return await explainer.explain(spaces for load in loads for spaces in load.sets)
 
     def order(self, query: queries.OrderQuery) -> dict[str, Any]:
         """The document order that gives the longest cached prefix, and that prefix's length in chunks."""

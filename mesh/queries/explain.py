@@ -1,7 +1,8 @@
 """The *explain* query: which nodes hold each chunk of a prompt, and what a get at this node would do with it.
 
 It reads the same cluster index, bandwidths and store as a get, but moves no data. A controller has no store and fetches
-no chunks, so it only reports which nodes hold them, or why none does. Runs on the event loop.
+no chunks, so it only reports which nodes hold them, or why none does. `explain_load` has the same response for
+an engine's whole load. Runs on the event loop.
 """
 
 from __future__ import annotations
@@ -15,11 +16,12 @@ from kvmesh.discovery import Discovery
 from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Estimate
-from kvmesh.fetch.price import PrefillCost, fetch_s, prefill_s
+from kvmesh.fetch.price import PrefillCost, fetch_s
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.reasons import Reason
 from kvmesh.protocol.responses.explain import ExplainedChunk, ExplainResponse, MissedChunks
+from kvmesh.queries.load_prediction import Prediction
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
 from kvmesh.routing import parameters
@@ -40,25 +42,31 @@ class Explainer:
         self._local = local
 
     def explain(self, query: queries.ExplainQuery, prefill: PrefillCost | None) -> ExplainResponse:
-        """The JSON response. `prefill`: the local engines' cost model, used if the query has no throughput."""
-        keys = unpack_keys(query.keys)
-        if len(keys) > EXPLAINED_CHUNKS_MAX:
-            raise CallerError(f"the prompt has {len(keys)} chunks: explain accepts at most {EXPLAINED_CHUNKS_MAX}")
-
-        mean_rate = None if prefill is None else prefill.tokens_per_s_at(len(keys) * query.chunk_tokens / 2)
-        rate = query.prefill_tokens_per_s or mean_rate
-        now = time.monotonic()
-        wanted = FetchRequest(query.space_id, query.chunk_bytes, query.chunk_tokens, now + query.deadline_s, rate)
+        """The response for one get. `prefill`: the local engines' cost model, used if the query has no throughput."""
+        keys = _keys_of(query)
+        rate = query.prefill_tokens_per_s or _mean_rate(prefill, len(keys) * query.chunk_tokens)
+        deadline = time.monotonic() + query.deadline_s
+        wanted = FetchRequest(query.space_id, query.chunk_bytes, query.chunk_tokens, deadline, rate)
 
         estimate = self._estimate(keys, wanted)
-        found = estimate.chunks
-        misses = self._misses.find(keys, found, estimate.reason, wanted.space_id, query.description)
+        fetches = _fetches(estimate, wanted.size_bytes)
+        prediction = Prediction(estimate.chunks, estimate.reason, set(estimate.missing), fetches, query.deadline_s)
+        return self.response(query, prediction, None if rate is None else PrefillCost(rate))
+
+    def response(
+        self, query: queries.ExplainQuery, prediction: Prediction, prefill: PrefillCost | None
+    ) -> ExplainResponse:
+        """Add the holders and miss reasons of the query's chain to a prediction."""
+        keys = _keys_of(query)
+        found = prediction.chunks
+        now = time.monotonic()
+        misses = self._misses.find(keys, found, prediction.reason, query.space_id, query.description)
         reasons = [miss.document(now) for miss in misses for _ in range(miss.chunks)]
 
         local = None
         label = ""
         if self._local is not None:
-            local = found - sum(index < found for index in estimate.missing)
+            local = found - sum(index < found for index in prediction.missing)
             label = self._local.labels.of_prompt(keys)
 
         return {
@@ -66,31 +74,36 @@ class Explainer:
             "chunks": len(keys),
             "found": found,
             "local": local,
-            "deadline_s": query.deadline_s,
-            "prefill_tokens_per_s": rate,
+            "deadline_s": prediction.deadline_s,
+            "prefill_tokens_per_s": _mean_rate(prefill, len(keys) * query.chunk_tokens),
             "map_complete": self._discovery.map.complete,
-            "by_chunk": self._by_chunk(keys, estimate, wanted, reasons),
+            "by_chunk": self._by_chunk(keys, query.chunk_tokens, prediction, prefill, reasons),
             "label": label,
         }
 
+    def is_reachable(self, key: bytes) -> bool:
+        """Whether a live node holds the chunk."""
+        return any(self._discovery.reach(run.node) for run in self._discovery.map.runs([key]))
+
     def _by_chunk(
-        self, keys: Sequence[bytes], estimate: Estimate, wanted: FetchRequest, reasons: Sequence[MissedChunks]
+        self,
+        keys: Sequence[bytes],
+        chunk_tokens: int,
+        prediction: Prediction,
+        prefill: PrefillCost | None,
+        reasons: Sequence[MissedChunks],
     ) -> list[ExplainedChunk]:
-        """What a get would do with each chunk: "use" it if it is here, "fetch" it, or let the engine "compute" it."""
-        rate = wanted.prefill_tokens_per_s
-        computing_s = prefill_s(wanted.chunk_tokens, rate or parameters.DEFAULT.prefill_tokens_per_s)
-        fetches = _fetches(estimate, wanted.size_bytes)
-        missing = set(estimate.missing)
+        cost = prefill or PrefillCost(parameters.DEFAULT.prefill_tokens_per_s)
         runs = self._discovery.map.runs if self._local is None else self._local.directory.runs
 
         chunks: list[ExplainedChunk] = []
         for index, key in enumerate(keys):
             holders = [run.node for run in runs([key], exclude=(OWN_DISK,))]
-            fetching_s, is_measured = fetches.get(index, (None, True))
-            miss = reasons[index - estimate.chunks] if index >= estimate.chunks else None
+            fetching_s, is_measured = prediction.fetches.get(index, (None, True))
+            miss = reasons[index - prediction.chunks] if index >= prediction.chunks else None
             if miss:
                 action = "compute"
-            elif index in missing:
+            elif index in prediction.missing:
                 action = "fetch"
             else:
                 action = "use"
@@ -101,8 +114,8 @@ class Explainer:
                     "holders": holders[:HOLDERS_NAMED_MAX],
                     "copies": len(holders),
                     "fetch_s": fetching_s,
-                    "prefill_s": computing_s,
-                    "assumed": [name for name, known in (("fetch", is_measured), ("prefill", rate)) if not known],
+                    "prefill_s": cost.seconds(index * chunk_tokens, (index + 1) * chunk_tokens),
+                    "assumed": [name for name, known in (("fetch", is_measured), ("prefill", prefill)) if not known],
                     "reason": miss["reason"] if miss else None,
                     "node": miss["node"] if miss else None,
                     "age_s": miss["age_s"] if miss else None,
@@ -114,9 +127,7 @@ class Explainer:
     def _estimate(self, keys: Sequence[bytes], wanted: FetchRequest) -> Estimate:
         """The expected result of a get, limited by the free space of this node."""
         if self._local is None:  # not an agent: estimate what a node with an empty cache could fetch
-            reach = self._discovery.reach
-            runs = self._discovery.map.runs
-            lacks = (index for index, key in enumerate(keys) if not any(reach(run.node) for run in runs([key])))
+            lacks = (index for index, key in enumerate(keys) if not self.is_reachable(key))
             found = next(lacks, len(keys))
             reason = Reason.ABSENT if found < len(keys) else None
             return Estimate(found, reason, range(len(keys)))
@@ -127,6 +138,17 @@ class Explainer:
         if len(coming) > room:
             estimate = estimate._replace(chunks=coming[max(0, room)], reason=Reason.NO_ROOM)
         return estimate
+
+
+def _keys_of(query: queries.ExplainQuery) -> Sequence[bytes]:
+    keys = unpack_keys(query.keys)
+    if len(keys) > EXPLAINED_CHUNKS_MAX:
+        raise CallerError(f"the prompt has {len(keys)} chunks: explain accepts at most {EXPLAINED_CHUNKS_MAX}")
+    return keys
+
+
+def _mean_rate(prefill: PrefillCost | None, tokens: int) -> float | None:
+    return None if prefill is None else prefill.tokens_per_s_at(tokens / 2)
 
 
 def _fetches(estimate: Estimate, size_bytes: int) -> dict[int, tuple[float, bool]]:

@@ -18,7 +18,7 @@ import msgspec
 
 from kvmesh.discovery import Discovery
 from kvmesh.discovery.journal.departures import DepartureCause
-from kvmesh.keys.descriptions import description_fields, differing_fields, mismatch_notes
+from kvmesh.keys.descriptions import describe, description_fields, differing_fields, mismatch_notes, stage_of
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.reasons import Reason
 from kvmesh.protocol.responses.explain import MissedChunks
@@ -116,8 +116,24 @@ class MissReasons:
         return misses
 
     def notes(self, space: Namespace) -> list[str]:
-        """Warnings about mismatches that keep `space` from hitting peers' chunks of its model (`mismatch_notes`)."""
-        return mismatch_notes(space, (text for text, _ in self._map.described().values()))
+        """Warnings about the fields in which `space` differs from the most similar namespace of its model on peers.
+
+        Empty if a peer has a matching one. Namespaces that differ by design do not count: this node's other kinds of
+        layers, and the variants of `_is_variant`.
+        """
+        mine = describe(space)
+        journal = self._discovery.journal
+
+        candidates = []
+        for base_id, (text, _) in self._map.described().items():
+            theirs = description_fields(text)
+            if theirs | {"shard": None} == mine | {"shard": None}:
+                return []
+            differs = differing_fields(mine, theirs)
+            is_own = journal is not None and bool(journal.descriptions.get(base_id))
+            if differs and not is_own and not _is_variant(mine, theirs):
+                candidates.append((len(differs), text))
+        return mismatch_notes(space, [min(candidates)[1]]) if candidates else []
 
     def _first(self, keys: Sequence[bytes], start: int, reason: Reason) -> Miss | None:
         """The `Miss` for the first missing chunk, ``keys[start]``; None if this node has no record of it."""
@@ -160,3 +176,12 @@ class MissReasons:
         fields = description_fields(description)
         differences = [differing_fields(fields, theirs) for theirs in self._spaces]
         return min(filter(None, differences), key=len, default={})
+
+
+def _is_variant(mine: dict[str, Any], theirs: dict[str, Any]) -> bool:
+    """Whether two namespaces are for different stages of a pipeline, or for a LoRA adapter or an update of the same
+    weights, which add a suffix to the revision."""
+    revisions = {str(fields.get("revision")) for fields in (mine, theirs)}
+    if len(revisions) == 2 and len({revision.partition(" ")[0] for revision in revisions}) == 1:
+        return True
+    return stage_of(str(mine.get("layout"))) != stage_of(str(theirs.get("layout")))

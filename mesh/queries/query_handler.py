@@ -73,6 +73,8 @@ class QueryHandler:
         match query:
             case queries.RouteQuery():
                 return _later(partial(views.route.answer, query))
+            case queries.ExplainLoadQuery():
+                return _later(partial(views.explain_load, query))
             case queries.TopQuery():
                 return _later(views.top.document)
             case queries.ProblemsQuery():

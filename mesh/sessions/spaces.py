@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import logging
+
 from kvmesh.keys.descriptions import namespace_from_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol import messages as protocol
 from kvmesh.sessions.context import AgentContext
 from kvmesh.transport.errors import ChunkTooLargeError, NamespaceError
+
+log = logging.getLogger(__name__)
 
 
 class SessionSpaces:
@@ -33,7 +37,11 @@ class SessionSpaces:
             catalog.closed(oldest.id_bytes)
 
         base = catalog.add(space)
-        return [] if base is None else self._context.misses.notes(base)
+        notes = [] if base is None else self._context.misses.notes(base)
+        if space.shard[0] == 0:  # the other shards differ in the same way
+            for note in notes:
+                log.warning("%s; start the engines with the same weights and settings if they should", note)
+        return notes
 
     def get(self, space_id: bytes) -> Namespace:
         """The namespace with this id. Raises `NamespaceError` if it is not open."""

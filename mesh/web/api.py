@@ -11,15 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import msgspec
 from aiohttp import web
 
 from kvmesh.discovery import Discovery
-from kvmesh.keys import descriptions
-from kvmesh.keys.namespace import Namespace
-from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol.blobs import pack_keys
-from kvmesh.protocol.queries import ExplainQuery, LocateQuery
+from kvmesh.protocol.queries import ExplainLoadQuery, LocateQuery
 from kvmesh.protocol.responses.nodes import NodesResponse
 from kvmesh.protocol.responses.top import TopResponse
 from kvmesh.queries.health_poll import METRICS_FRESH_S_PER_PEER
@@ -27,7 +23,7 @@ from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.web import metrics, openapi
 from kvmesh.web.guard import PAGE_PATHS
 from kvmesh.web.overview import Overview
-from kvmesh.web.prompt import Prompt, resolve_prompt
+from kvmesh.web.prompt import Prompt, ResolvedPrompt, resolve_prompt
 from kvmesh.web.server import json_response, read
 
 PAGE: Final = Path(__file__).with_name("page")
@@ -84,22 +80,19 @@ class Api:
         return web.Response(body=text, headers={"Content-Type": content_type})
 
     async def _locate(self, request: web.Request) -> web.Response:
-        _, keys = await self._prompt(request, await read(request, Prompt))
-        return json_response(await self._queries.views.about_chain(LocateQuery(pack_keys(keys))))
+        prompt = await self._prompt(request, await read(request, Prompt))
+        return json_response(await self._queries.views.about_chain(LocateQuery(pack_keys(prompt.keys))))
 
     async def _explain(self, request: web.Request) -> web.Response:
-        space, keys = await self._prompt(request, await read(request, Prompt))
-        description = msgspec.json.encode(descriptions.describe(space))
-        query = ExplainQuery(
-            pack_keys(keys), space.id_bytes, description, space.chunk_tokens, space.chunk_bytes, GET_DEADLINE_DEFAULT_S
-        )
-        return json_response(await self._queries.views.about_chain(query))
+        prompt = await self._prompt(request, await read(request, Prompt))
+        query = ExplainLoadQuery.of(prompt.space, prompt.token_ids, prompt.salt)
+        return json_response(await self._queries.views.explain_load(query))
 
     async def _inspect(self, request: web.Request) -> web.Response:
         prompt = await read(request, Prompt)
         keys: list[bytes] = []
         if not prompt.label:
-            _, keys = await self._prompt(request, prompt)
+            keys = (await self._prompt(request, prompt)).keys
         return json_response(self._queries.reports.inspect(keys, prompt.label))
 
     async def _models(self, _: web.Request) -> web.Response:
@@ -107,7 +100,7 @@ class Api:
         agents = (await self._queries.views.route.agents()).values()
         return json_response({"models": sorted({name for agent in agents for name in agent.models})})
 
-    async def _prompt(self, request: web.Request, prompt: Prompt) -> tuple[Namespace, list[bytes]]:
+    async def _prompt(self, request: web.Request, prompt: Prompt) -> ResolvedPrompt:
         """The namespace and the keys of a prompt."""
         is_complete = prompt.space is not None and prompt.token_ids is not None
         agents = {} if is_complete else await self._queries.views.route.agents()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
@@ -37,9 +37,16 @@ class Prompt(Body):
     """For ``inspect``: the chunks with this label, in place of a prompt."""
 
 
-async def resolve_prompt(
-    request: Prompt, body: bytes, agents: Iterable[AgentEndpoints]
-) -> tuple[Namespace, list[bytes]]:
+class ResolvedPrompt(NamedTuple):
+    """A prompt's tokens, the namespace of its model, and its chunk keys with its salt."""
+
+    space: Namespace
+    token_ids: list[int]
+    salt: str
+    keys: list[bytes]
+
+
+async def resolve_prompt(request: Prompt, body: bytes, agents: Iterable[AgentEndpoints]) -> ResolvedPrompt:
     """Return the prompt's namespace and chunk keys.
 
     `body`: the raw HTTP body from which `request` was decoded.
@@ -55,9 +62,10 @@ async def resolve_prompt(
         engines = [url for agent in agents if description in agent.models.values() for url in agent.engines]
         tokens = await _tokenize(TokenPlan(path_of(request), request, body), engines)
 
-    space, chain = prompt_chain(space, tokens, request.cache_salt or "")
+    salt = request.cache_salt or ""
+    _, chain = prompt_chain(space, tokens, salt)
     if chain:
-        return space, chain
+        return ResolvedPrompt(space, tokens, salt, chain)
     raise web.HTTPBadRequest(text=f"the prompt has {len(tokens)} tokens, less than one chunk of {space.chunk_tokens}")
 
 

@@ -4,6 +4,9 @@ import re
 
 from tests.compat.commands import check, kvmesh_command
 
+CHANGED_DEFAULTS = {("explain", "--deadline"): None}
+"""The changelog announces each of these."""
+
 
 def help_of(*command):
     """None: there is no such command, or it does not take these flags."""
@@ -53,6 +56,8 @@ def compare_flags(old, new):
                 continue
             check(now[flag][0] == takes, f"{what} {'takes no value any more' if takes else 'demands a value now'}")
             check(variable in (None, now[flag][1]), f"{what} does not read {variable} any more")
-            check(default in (None, now[flag][2]), f"{what} is {now[flag][2]} by default, and was {default}")
+            is_announced = ((command, flag), now[flag][2]) in CHANGED_DEFAULTS.items()
+            is_kept = default in (None, now[flag][2])
+            check(is_kept or is_announced, f"{what} is {now[flag][2]} by default, and was {default}")
         for flag, (*_, is_demanded) in now.items():
             check(not is_demanded or (flag in flags and flags[flag][3]), f"`kvmesh {command}` demands {flag} now")

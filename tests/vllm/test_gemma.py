@@ -10,8 +10,8 @@ import pytest
 import torch
 
 import kvmesh
-from kvmesh.engines.vllm.sharding import PAGES
 from kvmesh.keys import descriptions
+from kvmesh.keys.heads import PAGES
 from kvmesh.keys.namespace import TensorSpec
 from tests.support.gemma import gemma
 from tests.support.plane import Plane

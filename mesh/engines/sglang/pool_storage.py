@@ -32,6 +32,7 @@ from kvmesh.engines.outage import NO_ROOM, Outage
 from kvmesh.engines.resaves import ResaveLimit
 from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_pages, hash_pages
 from kvmesh.engines.sglang.page_index import PageIndex, PageOverwrittenError
+from kvmesh.fetch.load_choice import PAGES_PER_CALL, call_deadline_s, count_pages
 from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
@@ -42,12 +43,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("sglang.kvmesh")
 
-PAGES_PER_CALL = 128
-"""The pages that SGLang loads with one call (``STORAGE_BATCH_SIZE``). Each call has a deadline of its own."""
-_STOP_S = 1.0
-"""The default of SGLang's ``prefetch_timeout_base``, after which it stops waiting."""
-_STOP_S_PER_TOKEN = 0.25 / 1024
-"""The default of SGLang's ``prefetch_timeout_per_ki_token``, for one token."""
 _TRANSFERS_KEPT = 1024
 
 Writers = Callable[[Sequence[bytes]], Mapping[bytes, Fill | BatchWriter]]
@@ -112,14 +107,12 @@ class PoolStorage:
             if space is None:
                 return 0
 
-            with self._link.use() as mesh:
-                for first in range(0, len(names), PAGES_PER_CALL):
-                    chain = _keys(space, names[first : first + PAGES_PER_CALL])
-                    chunks = mesh.lookup(space, chain, deadline_s=self._deadline(len(chain)), decides=decides).chunks
-                    available += chunks
-                    if chunks < len(chain):
-                        break
-        return available
+            def lookup(pages: slice, deadline_s: float) -> int:
+                with self._link.use() as mesh:
+                    return mesh.lookup(space, _keys(space, names[pages]), deadline_s=deadline_s, decides=decides).chunks
+
+            available = count_pages(lookup, len(names), self.pages.page_tokens, self._backend.deadline_s)
+        return available  # noqa: RET504 - it stays 0 after an error
 
     def fetch_times(self, names: Sequence[str]) -> list[float]:
         """For each of these pages, the seconds that all ranks take to fetch it; infinite if no node has it."""
@@ -238,9 +231,7 @@ class PoolStorage:
 
     # --- internals -------------------------------------------------------------------------------------------------
     def _deadline(self, pages: int) -> float:
-        if self._backend.deadline_s is not None:
-            return self._backend.deadline_s
-        return _STOP_S + _STOP_S_PER_TOKEN * pages * self.pages.page_tokens
+        return call_deadline_s(pages * self.pages.page_tokens, self._backend.deadline_s)
 
     def _page_buffers(self, names: Sequence[str], host_indices: torch.Tensor) -> Callable[[], list[PageBuffers]]:
         """Return a memoized function that looks up the address ranges of these pages.

@@ -116,16 +116,21 @@ class Reporter:
 
     `pools`: returns the host pools that are shared through the mesh, by name.
     `serving`: how to advertise the engine to routers; None on every rank but the first, which alone reports.
+    `deadline_s`: the user's deadline for loads.
     """
 
     def __init__(
-        self, link: AgentLink, pools: Callable[[], Mapping[str, PoolStorage]], serving: Serving | None
+        self,
+        link: AgentLink,
+        pools: Callable[[], Mapping[str, PoolStorage]],
+        serving: Serving | None,
+        deadline_s: float | None = None,
     ) -> None:
         self._link = link
         self._pools = pools
         self._serving = serving
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
-        self.rate = PrefillRate()
+        self.rate = PrefillRate(deadline_s=deadline_s)
         self._load = EngineLoad()
         self._paused_at = 0.0
         self._ask_peers_at = 0.0

@@ -13,7 +13,6 @@ Written for the interface of SGLang 0.5.23 and 1.0.1 (``sglang/srt/mem_cache/hic
 from __future__ import annotations
 
 import logging
-import math
 import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -32,7 +31,8 @@ from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
 from kvmesh.engines.sglang.reports import Reporter, Serving
 from kvmesh.engines.sglang.spaces import PoolSpaces
 from kvmesh.engines.sglang.updates import call_after_updates
-from kvmesh.fetch.price import chunks_worth_loading, prefix_costs_s
+from kvmesh.fetch.load_choice import lengths_worth_loading
+from kvmesh.fetch.price import prefix_costs_s
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.protocol.engine_report import EngineReport
@@ -87,7 +87,9 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
             warn_if_untested("SGLang", __version__, log)
 
         serving = Serving(_served_name, self._settings.get("engine_url", ""), storage_config.pp_size, _add_server)
-        self._reporter = Reporter(self._link, self._shared_pools, serving if is_first else None)
+        self._reporter = Reporter(
+            self._link, self._shared_pools, serving if is_first else None, self._backend.deadline_s
+        )
         self._steps = steps.StepWatcher(self._reporter)
         steps.watch(self._steps)
 
@@ -273,15 +275,10 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
         Lengths beyond the one that saves the most time compared with prefill are left out.
         """
-        prefill = self._reporter.rate.break_even if self._backend.deadline_s is None else None
+        prefill = self._reporter.rate.break_even
         times = [(window, pool.fetch_times(keys)) for pool, window in pools if prefill or window.reach]
         costs_s = [self._config.pp_size * cost_s for cost_s in prefix_costs_s(times, len(keys), self._key_tokens())]
-
-        available = [length for length, cost_s in enumerate(costs_s, 1) if cost_s < math.inf]
-        best = len(keys)
-        if prefill:
-            best = chunks_worth_loading(costs_s, self._key_tokens(), prefill, math.inf)
-        return [length for length in available if length <= best]
+        return lengths_worth_loading(self._reporter.rate, costs_s, self._key_tokens())
 
     def _key_tokens(self) -> int:
         """The tokens that one page name stands for. All pools use the KV pool's names, whatever their own page size."""

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from kvmesh.engines.load_pace import LoadPace
+from kvmesh.fetch.load_pace import LoadPace
 from kvmesh.keys.namespace import Namespace, parent_of
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.parts import Part

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -110,6 +111,53 @@ def test_explain_last_and_top_show_recent_gets(cli: Cli, agents: LocalAgents) ->
                 assert "3m" in ran.out  # of prefill, less what the get took
             if len(command) < 4:
                 assert "evicted" in ran.out
+
+
+def test_dtype_mismatch_is_named_at_80_columns_and_in_the_agents_log(cli: Cli, agents: LocalAgents, caplog) -> None:
+    weights = "5bfeca628a128180a1b738f2e593fc95"
+    theirs = replace(OURS, revision=f"{weights}-d9863677664d2cfd")
+    ours = replace(OURS, revision=f"{weights}-0123456789abcdef", dtype="bfloat16", tensors={})
+    mesh = beside(agents, [theirs])
+    mesh.report_request(ours, [ours.chain(TOKENS)], prompt_tokens=100_000, load_s=0.12)
+
+    out = cli("explain", "--last", 20, *at(agents, "b"), env={"COLUMNS": "80"}).out
+    assert f"revision is 5bfeca62-d9863677 there, dtype is {theirs.dtype}" in " ".join(out.split())
+    assert f"dtype is 'bfloat16' here and '{theirs.dtype}' on a peer" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("held", "opened"),
+    [
+        ([{}, {"layout": "window"}], [{}, {"layout": "window"}]),
+        ([{}], [{}, {"layout": "state"}]),
+        ([{"shard": (0, 2)}], [{}]),
+        ([{"layout": "x stage 0/2"}], [{"layout": "x stage 1/2"}]),
+        ([{"revision": "r lora 1"}], [{"revision": "r"}]),
+    ],
+)
+def test_namespaces_that_differ_by_design_are_not_logged(agents: LocalAgents, caplog, held, opened) -> None:
+    mesh = beside(agents, [replace(OURS, **fields) for fields in held])
+    for fields in opened:
+        mesh.lookup(replace(OURS, **fields), CHAIN)
+    assert "share no chunks" not in caplog.text
+
+
+def beside(agents: LocalAgents, spaces: list[kvmesh.Namespace]) -> kvmesh.Mesh:
+    """A client of the agent b, whose peer holds the prompt in these namespaces."""
+    agents.start("a")
+    b = agents.start("b", join=("a",))
+    for space in spaces:
+        put(agents.mesh("a"), space, space.chain(TOKENS))
+    agents.wait(b, lambda: b.node.discovery.map.has("a", spaces[-1].chain(TOKENS)[-1]))
+    return agents.mesh("b")
+
+
+def test_explain_sends_an_older_node_a_get_and_says_so(cli: Cli, agents: LocalAgents, files: Path, monkeypatch) -> None:
+    monkeypatch.setattr("kvmesh.node.process.EXPLAIN_FEATURE", "other")
+    beside(agents, [OURS])
+    ran = cli("explain", "--tokens", files / "t.json", "--space", files / "s.json", *at(agents, "b"), "--json")
+    assert (json.loads(ran.out)["found"], json.loads(ran.out)["deadline_s"]) == (5, 0.5)
+    assert "upgrade b" in ran.err
 
 
 def test_top_shows_disks_of_all_nodes(cli: Cli, agents: LocalAgents, tmp_path: Path) -> None:

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from kvmesh.engines.load_pace import LoadPace
 from kvmesh.engines.rate import PrefillRate
+from kvmesh.fetch.load_pace import LoadPace
 from kvmesh.fetch.price import PrefillCost, chunks_worth_loading
 from kvmesh.protocol.engine_report import EngineReport
 from tests.support.long_engine import LLAMA_70B, Pace

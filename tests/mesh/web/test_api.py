@@ -138,7 +138,7 @@ def test_tokenization_falls_back_to_next_engine() -> None:
                 "a", ("http://x..y:1", engine.url), {"chat": descriptions.namespace_to_json(SPACE).decode()}
             )
             text = "x" * SPACE.chunk_tokens
-            _, keys = await chain_of_prompt(Prompt(prompt=text), [place])
+            *_, keys = await chain_of_prompt(Prompt(prompt=text), [place])
             assert keys == SPACE.chain(list(text.encode()))
 
     asyncio.run(scene())

@@ -23,8 +23,9 @@ from numpy.typing import NDArray
 
 from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.engines.vllm.messages import HeadSlice, WorkerCacheSpec
-from kvmesh.engines.vllm.sharding import PAGES, pages_of
+from kvmesh.engines.vllm.sharding import pages_of
 from kvmesh.keys.descriptions import TAIL_LAYOUT
+from kvmesh.keys.heads import PAGES
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, lookahead_root
 
 Media = Sequence[tuple[int, int, bytes]]

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import functools
 import logging
-import math
 import queue
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 from kvmesh import limits_reached
@@ -28,12 +27,14 @@ from kvmesh.engines.vllm.scheduler.handover.waiter import HandoverWaiter
 from kvmesh.engines.vllm.scheduler.key_cache import KeyCache, segments_of
 from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixHit, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
-from kvmesh.fetch.price import PrefillCost, chunks_worth_loading, prefix_costs_s
+from kvmesh.fetch.load_choice import choose_load
+from kvmesh.fetch.price import chunks_worth_loading, prefix_costs_s
+from kvmesh.keys.descriptions import describe
+from kvmesh.keys.heads import common_fields
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.request_chain import RequestChain
 from kvmesh.limits import ENGINE_DEADLINE_MIN_S, PREFETCH_DEADLINE_DEFAULT_S
-from kvmesh.protocol.reasons import Reason
 from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, UnsupportedModelError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
@@ -66,7 +67,7 @@ class LookupClient:
         """For each worker, by rank, the name of its agent. In a multi-host engine, it may be a remote one."""
         self._queue: queue.SimpleQueue[PrefixLookup | None] = queue.SimpleQueue()
         self._tp_sizes: dict[tuple[Any, ...], tuple[float, set[int]]] = {}
-        """Cache of the cluster's tensor-parallel sizes: `_common_fields` of a namespace -> (expiry time, sizes)."""
+        """Cache of the cluster's tensor-parallel sizes: `common_fields` of a namespace -> (expiry time, sizes)."""
 
         self._outage = Outage(log, "kvmesh's lookups fail, so prompts are prefilled", "kvmesh's lookups succeed again")
         self._sizes_outage = Outage(
@@ -234,53 +235,37 @@ class LookupClient:
         """How many chunks are worth loading for every worker, if engines of this tensor-parallel size stored them."""
         sources = self._sources(lookup, tp_size)
         chunk_tokens = next(iter(lookup.by_cache.values())).chunk_tokens
-        chunks = local = len(sources[0][1].keys) if sources else 0
-        deadline_s = lookup.rate.load_deadline_s(chunks * chunk_tokens)
-        prefill, agent_rate = _prices(lookup.rate, chunks * chunk_tokens)
-
-        times: list[tuple[AttentionWindow, Sequence[float]]] = []
-        offered: list[int] = []
+        length = len(sources[0][1].keys) if sources else 0
         shards = len({cache.rank for cache, _, _ in sources})
-        for cache, source, node in sources:
-            needs_end = cache.reach is not None
+        local_prefixes: list[int] = []
+
+        def ask(index: int, chunks: int, deadline_s: float, rate: float | None) -> tuple[int, Sequence[float]]:
+            cache, source, node = sources[index]
             reply = mesh.lookup(
                 source.space,
                 source.keys[:chunks],
                 deadline_s=deadline_s,
                 part=source.part,
-                prefill_tokens_per_s=agent_rate,
+                prefill_tokens_per_s=rate,
                 each=True,
                 node=node,
                 shards=shards,
             )
             self.progress += 1
 
-            times.append((cache.window, reply.fetch_s))
-            if not needs_end:
-                chunks = min(chunks, reply.chunks)
-            if not needs_end or cache.kind == 0:  # kind 0 has a window if the model has no full attention
-                local = min(local, reply.local)
-            offered.append(chunks)
-            if not chunks:
-                break
+            if cache.reach is None or cache.kind == 0:  # kind 0 has a window if the model has no full attention
+                local_prefixes.append(reply.local)
+            return reply.chunks, reply.fetch_s
 
+        choice = choose_load(lookup.rate, [cache.window for cache, _, _ in sources], ask, length, chunk_tokens)
         if any(cache.reach is None for cache, _, _ in sources):
-            lookup.attention_chunks = max(lookup.attention_chunks, chunks)
-
-        costs_s = prefix_costs_s(times, chunks, chunk_tokens)
-        chunks = chunks_worth_loading(costs_s, chunk_tokens, prefill, deadline_s)
-
-        reason = ""  # the agent itself knows the miss reason of the first source
-        if min(costs_s[chunks:], default=math.inf) < math.inf:
-            reason = Reason.DEADLINE if prefill is None else Reason.SLOWER_THAN_COMPUTING
-        elif offered and chunks < offered[0]:
-            reason = Reason.ABSENT
-        return PrefixHit(chunks, min(local, chunks), tp_size, reason)
+            lookup.attention_chunks = max(lookup.attention_chunks, choice.attention_chunks)
+        return PrefixHit(choice.chunks, min([choice.chunks, *local_prefixes]), tp_size, choice.reason or "")
 
     def _count_tail(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Set how many short chunks after the loadable chunks are worth loading for every worker."""
         size = lookup.tail_tokens
-        prefill, agent_rate = _prices(lookup.rate, len(lookup.tokens))
+        prefill, agent_rate = lookup.rate.prices(len(lookup.tokens))
         times: list[tuple[AttentionWindow, Sequence[float]]] = []
         chunks = CHAIN_CHUNKS_MAX
         first = 0
@@ -355,34 +340,18 @@ class LookupClient:
     def _other_tp_sizes(self, mesh: Mesh, space: Namespace) -> list[int]:
         """The other tensor-parallel sizes of which the cluster has chunks of this model."""
         now = time.monotonic()
-        common = _common_fields(lambda name: getattr(space, name))
+        common = common_fields(describe(space))
         until, sizes = self._tp_sizes.get(common, (now, set()))
         if now >= until:
             try:
                 spaces = mesh._model_spaces(space.model, space.revision)  # noqa: SLF001 - no public API
-                shards = [known.get("shard") for known in spaces if _common_fields(known.get) == common]
+                shards = [known.get("shard") for known in spaces if common_fields(known) == common]
                 sizes = {shard[1] for shard in shards if isinstance(shard, list) and len(shard) == 2}
                 self._sizes_outage.succeeded()
             finally:  # cache failures too, so that the query is not retried at once
                 valid = {fields: entry for fields, entry in self._tp_sizes.items() if entry[0] > now}
                 self._tp_sizes = valid | {common: (now + ENGINE_SHARDINGS_S, sizes)}
         return sorted(sizes - {space.shard[1]})
-
-
-def _prices(rate: PrefillRate, tokens: int) -> tuple[PrefillCost | None, float | None]:
-    """The prefill cost that a load has to beat, and the prefill throughput to pass to the agent.
-
-    The throughput is the rate at the prompt's end, which is the lowest. The agent uses it to cut off its fetch estimate
-    where prefill would be faster. Older agents also forward it to routers as the engine's real throughput, so it is
-    None if `load_weight` has scaled the cost.
-    """
-    cost = rate.break_even
-    weight = rate.load_weight
-    if cost is None:
-        return None, None
-
-    agent_rate = cost.tokens_per_s_at(tokens) if weight == 1 else None
-    return cost._replace(tokens_per_s=cost.tokens_per_s / weight), agent_rate
 
 
 def _needed_tail(lookup: PrefixLookup, cache: WorkerCacheSpec, whole: HeadSlice) -> HeadSlice:
@@ -406,8 +375,3 @@ def _prefetch(mesh: Mesh, lookup: PrefixLookup, space: Namespace, keys: Sequence
     """Start a prefetch. While it makes progress, it may take as long as the load that it is for."""
     deadline_s = max(lookup.rate.load_deadline_s(len(lookup.tokens)), PREFETCH_DEADLINE_DEFAULT_S)
     mesh.prefetch(space, keys, deadline_s=deadline_s, stall_s=PREFETCH_DEADLINE_DEFAULT_S)
-
-
-def _common_fields(field_of: Callable[[str], Any]) -> tuple[Any, ...]:
-    """The fields of a namespace that are equal in engines of different tensor-parallel size."""
-    return tuple(field_of(name) for name in ("model", "revision", "dtype", "layers", "layout", "chunk_tokens"))

@@ -34,7 +34,7 @@ from kvmesh.engines.vllm.scheduler.saves import savers_of
 from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
-from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.protocol.engine_report import REPORT_BYTES_MAX, EngineReport, LoadTerms
 from kvmesh.protocol.handover import PrefillEnd, Role
 from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
@@ -308,8 +308,23 @@ class Reporter:
                 self._memory_check.compare(report.cache_bytes, mesh.arena_bytes)
 
         health = {"since_step_s": self._since_step_s(), "is_leaving": self._serving.is_leaving()}
-        self._about["report"] = msgspec.structs.replace(self._rate.add_to(report), **health)
+        report = self._rate.add_to(report)
+        self._about["report"] = msgspec.structs.replace(report, load_terms=self._load_terms(mesh), **health)
         mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
+
+    def _load_terms(self, mesh: Mesh) -> LoadTerms:
+        nodes = [node for _, node in sorted(self._lookups.nodes.items())]
+        hosts = tuple((node, len(list(workers))) for node, workers in itertools.groupby(nodes))
+        if set(nodes) <= {mesh.node} or len(msgspec.json.encode(hosts)) > REPORT_BYTES_MAX // 2:
+            hosts = ()
+
+        return msgspec.structs.replace(
+            self._rate.terms(),
+            loads=self._settings.loads,
+            stages=max(cache.stage[1] for cache in self._caches),
+            reshards=all(cache.sliceable or cache.shards_max == 1 for cache in self._caches),
+            hosts=hosts,
+        )
 
     def _since_step_s(self) -> float:
         """Seconds since the scheduler last planned a step or took a request; 0 without requests. Measured in the

@@ -16,6 +16,9 @@ import pytest
 import torch
 
 import kvmesh
+from kvmesh.cli.explain import predict
+from kvmesh.cli.prompts import TokenizedPrompt
+from kvmesh.keys import prompts
 from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.sglang import support as engine
 from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
@@ -381,10 +384,33 @@ def test_remote_pages_count_as_misses_if_fetch_is_slower_than_prefill(agents, at
     wait_until(lambda: at_b.batch_exists(names) == 6, 10, "b knows what a has")
     assert at_b.batch_get_v1(names[:2], places(0, 1)) == [True] * 2
 
-    at_b._backend.deadline_s = None
+    at_b._backend.deadline_s = at_b._reporter.rate.fixed_deadline_s = None
     at_b._reporter.rate.assume(tokens_per_s)
     with mock.patch.object(agents.entered["b"].fetcher._surveyor, "rates", lambda keys, *_: [1e6] * len(keys)):
         assert at_b.batch_exists(names) == at_b.batch_exists_v2(names).kv_hit_pages == pages
+
+
+@pytest.mark.parametrize(("tokens_per_s", "deadline_s", "pages"), [(10.0, None, 300), (1e9, None, 2), (1e9, 60.0, 300)])
+def test_explain_predicts_the_hit_that_sglang_is_told(agents, attach, tokens_per_s, deadline_s, pages) -> None:
+    pair(agents)
+    at_a = attach("a", host_pool("page_first"))
+    at_b = attach("b", host_pool("page_first"))
+    mesh = agents.mesh("b")
+    (space,) = wait_until(mesh.models, 10, "the engine has reported").values()
+    tokens = list(range(300 * space.chunk_tokens))
+    names = prompts.page_names(b"", tokens, space.chunk_tokens)
+    at_a.batch_set_v1(names, places(*[0] * 300))
+    wait_until(lambda: at_b.batch_exists(names) == 300, 10, "b knows what a has")
+    at_b.batch_get_v1(names[:2], places(0, 1))
+
+    def explained():
+        return predict(mesh, TokenizedPrompt(space, tokens, "the prompt", ""))
+
+    at_b._backend.deadline_s = at_b._reporter.rate.fixed_deadline_s = deadline_s
+    at_b._reporter.rate.assume(tokens_per_s)
+    wait_until(lambda: explained()["prefill_tokens_per_s"], 10, "the engine has reported its terms")
+    with mock.patch.object(agents.entered["b"].fetcher._surveyor, "rates", lambda keys, *_: [1e6] * len(keys)):
+        assert explained()["found"] == at_b.batch_exists(names) == pages
 
 
 def test_a_prefill_server_with_an_engine_url_gets_a_warning(agents, attach, model, caplog) -> None:

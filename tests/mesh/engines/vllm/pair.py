@@ -11,7 +11,7 @@ from tests.support.waiting import wait_until
 def patient(monkeypatch):
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_WAIT_S", 5.0)
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
-    monkeypatch.setattr("kvmesh.engines.rate.ENGINE_DEADLINE_MIN_S", 10.0)
+    monkeypatch.setattr("kvmesh.fetch.load_policy.ENGINE_DEADLINE_MIN_S", 10.0)
 
 
 class Pair:

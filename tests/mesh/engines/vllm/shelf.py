@@ -13,8 +13,8 @@ from typing import Any
 import torch
 
 from kvmesh.client.results import Lookup
-from kvmesh.engines.vllm.sharding import PAGES
 from kvmesh.keys.descriptions import describe
+from kvmesh.keys.heads import PAGES
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
 from kvmesh.protocol.queries import Signals

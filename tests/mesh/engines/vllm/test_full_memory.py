@@ -183,6 +183,7 @@ def test_turns_save_about_what_they_compute_if_the_gpu_caches_more_than_the_agen
 
     assert a.engine.counts["saved_bytes"] / SIZE <= 1.25 * 36 * 4
     assert limits_reached.counts["resaves"] > reached
+    assert "memory_small" in [problem["cause"] for problem in a.mesh.problems()]
     (warning,) = [record for record in caplog.records if "is larger than the memory" in record.message]
     assert (warning.levelno, "--memory 1GiB" in warning.message) == (logging.WARNING, True)
 

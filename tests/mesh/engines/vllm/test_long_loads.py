@@ -12,10 +12,12 @@ import pytest
 from kvmesh.engines import rate
 from kvmesh.engines.vllm.scheduler import lookup_wait
 from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS, LEASED_SHARE, LoadStream
+from kvmesh.fetch import load_policy
 from kvmesh.fetch.rates import PeerPath, Rates
 from kvmesh.keys.namespace import Namespace
 from tests.support.agents import MIB
 from tests.support.long_engine import CHUNK, CHUNK_BYTES, LLAMA_70B, TP, LongEngine, Pace, text
+from tests.support.prediction import explained
 from tests.support.waiting import wait_until
 
 TOKENS = 100_000
@@ -42,10 +44,10 @@ class Site:
         self._stack.callback(engine.close)
         return engine
 
-    def reader_of(self, prompts, memory=32 * MIB, **how):
+    def reader_of(self, prompts, memory=32 * MIB, writer_tp=TP, **how):
         """An engine at b, which has measured its prefill."""
         longest = max(map(len, prompts))
-        writer = self.engine("a", longest)
+        writer = self.engine("a", longest, tp=writer_tp)
         for prompt in prompts:
             writer.answer(prompt)
 
@@ -55,6 +57,24 @@ class Site:
         engine = self.engine("b", longest, slots=len(prompts), **how)
         engine.answer(text(2 * CHUNK + 1, 99))
         return engine
+
+    def explain(self, engine, prompt):
+        return explained(self.agents.mesh("b"), engine, prompt)
+
+    def answer(self, engine, prompt):
+        """Run a request at b, and check that `explain` has predicted its hit."""
+        predicted = self.explain(engine, prompt)["found"]
+        request = engine.answer(prompt)
+        assert request.loaded_tokens == predicted * CHUNK
+        return request
+
+    def set_link(self, monkeypatch, bytes_per_s):
+        """Let b believe that it has measured this bandwidth from a."""
+        monkeypatch.setattr(Rates, "bytes_per_s", lambda *_: bytes_per_s)
+        monkeypatch.setattr(Rates, "rtt_s", lambda *_: 0.0)
+        rates = self.reader.fetcher.reads.rates
+        path = PeerPath("a", "memory")
+        self.agents.do(lambda: (rates.began(path, 0.0), rates.ended(path, 0.0)))
 
     def stats(self, name):
         return self.agents.mesh(name).stats()
@@ -82,7 +102,7 @@ def test_prompt_twice_the_arena_size_loads_and_its_prefix_stays_cached(site, mon
     store = site.reader.store
     after_each_piece(monkeypatch, lambda *_: blocked.append(store.capacity_bytes - site.agents.do(store.room_bytes)))
 
-    assert engine.answer(prompt).loaded_tokens == CHUNKS * CHUNK
+    assert site.answer(engine, prompt).loaded_tokens == CHUNKS * CHUNK
     assert 0 < max(blocked) <= LEASED_SHARE * store.capacity_bytes * 1.1
     assert site.stats("b")["fetch"]["landed"] == CHUNKS * TP
     assert site.in_memory(engine, prompt) >= CHUNKS // 3
@@ -94,7 +114,7 @@ def test_prompt_twice_the_arena_size_loads_and_its_prefix_stays_cached(site, mon
 def test_prompt_that_fits_in_arena_stays_cached_and_is_evicted_suffix_first(site):
     prompt = text(TOKENS)
     engine = site.reader_of([prompt])
-    engine.answer(prompt)
+    site.answer(engine, prompt)
 
     assert site.in_memory(engine, prompt) == CHUNKS
     chain = next(iter(engine.spaces.values())).chain(prompt)
@@ -106,6 +126,7 @@ def test_five_concurrent_loads_interleave_and_complete_with_small_arena(site, mo
     prompts, pieces = [text(TOKENS, seed) for seed in range(5)], []
     engine = site.reader_of(prompts, memory=PROMPT_BYTES // 2)
     after_each_piece(monkeypatch, lambda stream, piece: pieces.append((stream, piece.chunks.stop)))
+    assert [site.explain(engine, prompt)["found"] for prompt in prompts] == [CHUNKS] * 5
     requests = [engine.ask(prompt, slot=slot) for slot, prompt in enumerate(prompts)]
     wait_until(lambda: all(one.lookup.done.is_set() for one in engine.planner._requests.values()), 60, "all are found")
     engine.run()
@@ -123,20 +144,20 @@ def test_load_completes_when_arena_is_almost_entirely_pinned(site):
     pinned = dict.fromkeys(space.chain(range(1000 * space.chunk_tokens)), lambda _: None)
     assert site.agents.mesh("b").put(space, pinned, pin=True).stored == 1000
 
-    assert engine.answer(prompt).loaded_tokens == len(prompt) // CHUNK * CHUNK
+    assert site.answer(engine, prompt).loaded_tokens == len(prompt) // CHUNK * CHUNK
 
 
 @pytest.mark.parametrize("pace", [SLOW, None], ids=["measured", "no prefill was measured"])
 def test_load_that_makes_progress_may_run_longer_than_stall_timeout(site, monkeypatch, pace):
     prompt = text(TOKENS)
-    monkeypatch.setattr(rate, "ENGINE_STALL_S_MAX", 2.0)
-    monkeypatch.setattr(rate, "ENGINE_FIRST_DEADLINE_S", 2.0)
-    monkeypatch.setattr(rate, "FIRST_TOKENS_PER_S", 100.0)
+    monkeypatch.setattr(load_policy, "ENGINE_STALL_S_MAX", 2.0)
+    monkeypatch.setattr(load_policy, "ENGINE_FIRST_DEADLINE_S", 2.0)
+    monkeypatch.setattr(load_policy, "FIRST_TOKENS_PER_S", 100.0)
     monkeypatch.setattr(rate.PrefillRate, "assume", lambda *_: None)
     engine = site.reader_of([prompt], pace=pace)
     after_each_piece(monkeypatch, lambda *_: time.sleep(0.5))
 
-    assert engine.answer(prompt).loaded_tokens == CHUNKS * CHUNK
+    assert site.answer(engine, prompt).loaded_tokens == CHUNKS * CHUNK
 
 
 def test_configured_deadline_truncates_load_to_prefix_common_to_all_shards(site, monkeypatch):
@@ -150,7 +171,9 @@ def test_configured_deadline_truncates_load_to_prefix_common_to_all_shards(site,
 
     after_each_piece(monkeypatch, pass_the_deadline)
     monkeypatch.setattr("kvmesh.engines.vllm.scheduler.lookups._prefetch", lambda *_: None)  # only the load fetches
-    assert engine.answer(prompt).loaded_tokens == 128 * CHUNK  # the second piece was under way
+    assert site.explain(engine, prompt)["deadline_s"] == 60
+    request = engine.answer(prompt)
+    assert request.loaded_tokens == 128 * CHUNK  # the second piece was under way
     assert site.stats("b")["fetch"]["landed"] == 128 * TP
 
 
@@ -158,11 +181,9 @@ def test_slow_load_is_accepted_once_long_prefill_cost_is_measured(site, monkeypa
     prompt, scale = text(250_000), 100
     engine = site.reader_of([prompt], 64 * MIB, pace=Pace(*(scale * one for one in LLAMA_70B)), step_tokens=2048)
     load_s = 18 * scale  # its prefill takes 29 s, and would take 10 s at the rate of a short prompt
-    monkeypatch.setattr(Rates, "bytes_per_s", lambda *_: len(prompt) / CHUNK * TP * CHUNK_BYTES / load_s)
-    monkeypatch.setattr(Rates, "rtt_s", lambda *_: 0.0)
-    rates, path = site.reader.fetcher.reads.rates, PeerPath("a", "memory")
-    site.agents.do(lambda: (rates.began(path, 0.0), rates.ended(path, 0.0)))
+    site.set_link(monkeypatch, len(prompt) / CHUNK * TP * CHUNK_BYTES / load_s)
 
+    assert site.explain(engine, prompt)["found"] == 0
     refused = engine.ask(prompt)
     engine.run(until=lambda: refused.num_computed_tokens >= 20_000)
     assert (refused.loaded_tokens, refused.state) == (0, "running")
@@ -170,7 +191,50 @@ def test_slow_load_is_accepted_once_long_prefill_cost_is_measured(site, monkeypa
     engine.planner.request_finished(refused, [refused.blocks])
     engine.run()
 
-    assert engine.answer(prompt).hit > 0.99
+    assert site.answer(engine, prompt).hit > 0.99
+
+
+@pytest.mark.parametrize(("tp", "load_s", "prefill_s", "chunks"), [(1, 420, 2000, CHUNKS), (8, 1000, 700, 0)])
+def test_explain_prices_all_shards_against_the_prefill(site, monkeypatch, tp, load_s, prefill_s, chunks):
+    """Llama 8B and 70B behind 25 Gbit/s, a hundred times slower."""
+    prompt = text(TOKENS)
+    engine = site.reader_of([prompt], writer_tp=tp, tp=tp, pace=Pace(prefill_s / TOKENS))
+    site.set_link(monkeypatch, CHUNKS * tp * CHUNK_BYTES / load_s)
+
+    by_chunk = site.explain(engine, prompt)["by_chunk"]
+    assert sum(chunk["fetch_s"] for chunk in by_chunk) == pytest.approx(load_s, rel=0.02)
+    assert by_chunk[-1]["reason"] == (None if chunks else "slower_than_computing")
+    assert site.answer(engine, prompt).loaded_tokens == chunks * CHUNK
+
+
+def test_explain_names_the_reason_of_the_shard_that_ends_the_hit(site):
+    prompt = text(20_000)
+    engine = site.reader_of([prompt])
+    lost = engine.spaces[0, 5].chain(prompt)[30:]
+    site.agents.mesh("a").delete(lost)
+    site.agents.wait_for(lambda: site.reader.node.discovery.map.departure(lost[0]))
+
+    assert site.explain(engine, prompt)["by_chunk"][30]["reason"] == "evicted"
+    assert site.answer(engine, prompt).loaded_tokens == 30 * CHUNK
+
+
+def test_explain_ends_the_hit_at_a_configured_deadline(site, monkeypatch):
+    prompt = text(20_000)
+    engine = site.reader_of([prompt], deadline_s=50.5)
+    site.set_link(monkeypatch, TP * CHUNK_BYTES)
+
+    response = site.explain(engine, prompt)
+    assert (response["found"], response["by_chunk"][50]["reason"]) == (50, "deadline")
+
+
+def test_explain_expects_a_load_to_be_aborted_on_a_link_that_was_slow_long_ago(site):
+    prompt = text(100 * CHUNK + 1)
+    engine = site.reader_of([prompt], pace=Pace(1 / CHUNK))
+    rates = site.reader.fetcher.reads.rates
+    site.agents.do(lambda: rates.confirm(PeerPath("a", "memory"), TP * CHUNK_BYTES / 3, time.monotonic() - 60))
+
+    response = site.explain(engine, prompt)
+    assert (response["found"], response["by_chunk"][3]["reason"]) == (3, "deadline"), "within a tenth of the prefill"
 
 
 def test_scheduler_measures_and_reports_prefill_cost(site):

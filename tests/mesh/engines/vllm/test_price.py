@@ -16,6 +16,8 @@ import msgspec
 import pytest
 import torch
 
+from kvmesh.cli.explain import predict
+from kvmesh.cli.prompts import TokenizedPrompt
 from kvmesh.discovery import Run
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.rate import PrefillRate
@@ -30,6 +32,7 @@ from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.fetch.rates import PeerPath, Rates
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol import queries
+from kvmesh.protocol.engine_report import EngineReport, LoadTerms
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.node_selector import NodeSelector
 from kvmesh.routing.prompt import InferenceRequest
@@ -90,7 +93,19 @@ class Hosts:
         assert lookup.done.wait(10)
         client.close()
         link.close()
+        assert self.explain(caches, tokens_per_s, waiting)["found"] == lookup.loadable_chunks
         return lookup.loadable_chunks
+
+    def explain(self, caches=CACHES, tokens_per_s=20_000, waiting=0, deadline_s=None):
+        spaces = CacheSpaces(caches, model="m", revision="r", tenant="", chunk_tokens=256)
+        served = spaces.served(["m"])
+        hosts = tuple((self.nodes.get(rank, "a"), 1) for rank in sorted({rank for _, rank in caches}))
+        terms = LoadTerms(tokens_per_s, waiting_requests=waiting, stages=caches[0, 0].stage[1], hosts=hosts)
+
+        mesh = self.agents.mesh("a")
+        report = EngineReport(load_terms=terms)
+        mesh.tell_load(0, tokens_per_s, serves=served, namespaces=spaces.namespace_set(), report=report)
+        return predict(mesh, TokenizedPrompt(served["m"], TOKENS, "the prompt", ""), deadline_s)
 
 
 @pytest.fixture
@@ -127,6 +142,23 @@ def test_load_deadline_grows_with_queue_length_unless_configured(start):
     fixed = PrefillRate(1000, deadline_s=0.5)
     fixed.waiting_requests = 3
     assert fixed.load_deadline_s(1000) == 0.5
+
+
+@pytest.mark.parametrize(("writer", "reader"), [(8, 2), (2, 8)])
+@pytest.mark.parametrize(("gbit_per_s", "reason"), [(60, "slower_than_computing"), (70, None)])
+def test_chunks_of_another_tensor_parallel_size_are_priced_alike(hosts, writer, reader, gbit_per_s, reason):
+    def caches(tp):
+        return {(0, rank): replace(CACHES[0, rank], shard=(rank, tp), heads=TP // tp) for rank in range(tp)}
+
+    hosts.gbit_per_s = gbit_per_s
+    hosts.put("b", range(writer), caches(writer))
+    assert hosts.offered(caches(reader)) == (0 if reason else CHUNKS)
+    assert hosts.explain(caches(reader))["by_chunk"][0]["reason"] == reason
+
+
+def test_explain_with_a_deadline_simulates_one_get_of_one_shard(hosts):
+    hosts.put("b", [0])
+    assert [hosts.explain(deadline_s=seconds)["found"] for seconds in (None, 0.01, 0.5)] == [0, 2, CHUNKS]
 
 
 def test_local_shards_add_no_fetch_cost(hosts):
@@ -223,16 +255,14 @@ def test_in_flight_load_halves_the_estimated_bandwidth_for_the_next_load(hosts, 
 @pytest.mark.parametrize("caches", [CACHES, STAGES, REPLICAS, WINDOWED])
 def test_router_and_engine_estimate_the_same_fetch_time(hosts, caches, monkeypatch):
     priced = []
-    monkeypatch.setattr(
-        "kvmesh.engines.vllm.scheduler.lookups.chunks_worth_loading", lambda s, *_: priced.append(s[-1]) or CHUNKS
-    )
+    monkeypatch.setattr("kvmesh.fetch.load_choice.chunks_worth_loading", lambda s, *_: priced.append(s[-1]) or CHUNKS)
     hosts.put("b", range(TP), caches)
     hosts.offered(caches, tokens_per_s=1)
     prompt = hosts.prompt(caches)
     candidate = Candidate("a", 0, 1.0, {"b": hosts.rates.bytes_per_s()})
     [cost] = NodeSelector(Random(0)).costs(prompt, [candidate], [Run("b", CHUNKS, "ram", 0)])
     [routed] = hosts.agents.mesh("a").route(prompt.space, prompt.keys, nodes=["a"])["candidates"]
-    assert [cost.fetch_s, routed["fetch_s"]] == pytest.approx(priced * 2, rel=0.02)
+    assert [cost.fetch_s, routed["fetch_s"]] == pytest.approx(priced, rel=0.02)
 
 
 @pytest.mark.parametrize(

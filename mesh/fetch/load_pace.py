@@ -26,7 +26,7 @@ class LoadPace:
     growth: float = 1.0
     """The prefill time of the load's last token, divided by that of its first token."""
     weight: float = 1.0
-    """A multiplier for the allowed time, above 1 when requests are queued. See `PrefillRate.load_weight`."""
+    """A multiplier for the allowed time, above 1 when requests are queued. See `LoadPolicy.load_weight`."""
 
     def due_s(self, done: float, wanted: float, rivals: float = 1.0) -> float:
         """The deadline, in seconds since the load started, for it to have received the fraction `wanted` of its bytes.
