@@ -1,6 +1,7 @@
 # Two engines on one host, each with its own GPU, share one KV cache and one endpoint, http://localhost:8000/v1:
 #   docker compose --file deploy/compose.yaml up
 # All services listen on loopback only, so they need no cluster key.
+# The agent's --memory suits two GPUs of 48 GB. For others, see "Size the agent's memory" in docs/vllm.md.
 
 x-kvmesh: &kvmesh
   build: {context: .., dockerfile: deploy/Containerfile}
@@ -15,22 +16,28 @@ x-engine: &engine
   ipc: host
   ulimits: {memlock: -1}
   depends_on: [agent]
-  volumes: ["socket:/run/kvmesh", "models:/root/.cache/huggingface"]
+  restart: unless-stopped
+  stop_grace_period: 330s # more than --shutdown-timeout
+  environment: {XDG_STATE_HOME: /state} # for the digests of the weights, so that a new container need not hash them
+  volumes: ["socket:/run/kvmesh", "models:/root/.cache/huggingface", "engine-state:/state"]
   entrypoint:
     - vllm
     - serve
     - Qwen/Qwen3-8B
     - --host=127.0.0.1
     - --enable-prompt-tokens-details
+    - --shutdown-timeout=300 # after SIGTERM, finish the open requests
 
 services:
   agent:
     <<: *kvmesh
-    command: agent --memory 16GiB --engine http://127.0.0.1:8001 --engine http://127.0.0.1:8002
-    volumes: ["socket:/run/kvmesh"]
+    command: agent --memory 128GiB --engine http://127.0.0.1:8001 --engine http://127.0.0.1:8002
+    stop_grace_period: 60s # more than its --shutdown-s
+    volumes: ["socket:/run/kvmesh", "agent-state:/var/lib/kvmesh"]
   router:
     <<: *kvmesh
-    command: router --join 127.0.0.1:7951 --mesh-port 0 --gossip-port 0 --http-port off
+    command: router --join 127.0.0.1:7951 --mesh-port 0 --gossip-port 0 --http-port off --shutdown-s 300
+    stop_grace_period: 330s
   engine-1:
     <<: *engine
     command:
@@ -53,3 +60,5 @@ services:
 volumes:
   socket:
   models:
+  agent-state:
+  engine-state:

@@ -2,7 +2,8 @@
 # Build the image (deploy/Containerfile), push it to your registry, and set its name at each `image:`.
 #   (umask 077; docker run --rm kvmesh keygen > cluster.key)
 #   kubectl create secret generic kvmesh --from-file=cluster.key
-# Set the agents' KVMESH_MEMORY, and request 4 GiB more for the pod; KVMESH_SHUTDOWN_S and the grace period grow with it.
+# Set the agents' KVMESH_MEMORY: 64GiB suits one GPU of 48 GB; take 128GiB for each of 80 GB.
+# Request 4 GiB more for the pod; KVMESH_SHUTDOWN_S and the grace period grow with it.
 # The namespace must allow hostPath volumes. Then:
 #   kubectl apply --filename deploy/kubernetes.yaml
 

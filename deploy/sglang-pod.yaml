@@ -3,8 +3,8 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: sglang
-  annotations: # otherwise the socket's hostPath keeps the node from being scaled down
-    cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: socket
+  annotations: # otherwise the hostPath volumes keep the node from being scaled down
+    cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: socket,state,models
 spec:
   terminationGracePeriodSeconds: 330 # after SIGTERM, SGLang finishes its open requests
   securityContext:
@@ -33,6 +33,7 @@ spec:
         - name: POD_IP # for engine_url, which is advertised to routers: see router.yaml
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
         - {name: KVMESH_SOCKET, value: /run/kvmesh/agent.sock}
+        - {name: XDG_STATE_HOME, value: /state}
       ports: [{name: http, containerPort: 8000}]
       readinessProbe:
         httpGet: {path: /health, port: http}
@@ -41,9 +42,15 @@ spec:
         limits: {nvidia.com/gpu: 1}
       volumeMounts:
         - {name: socket, mountPath: /run/kvmesh}
+        - {name: state, mountPath: /state}
+        - {name: models, mountPath: /root/.cache/huggingface}
         - {name: shm, mountPath: /dev/shm}
   volumes:
     - name: socket # mount the directory, not the socket: a restarted agent creates a new one
       hostPath: {path: /run/kvmesh, type: DirectoryOrCreate} # the engine may start before the agent
+    - name: state # the digests of the weights and the count of clears, for the node's next pod
+      hostPath: {path: /var/lib/kvmesh-engines/state, type: DirectoryOrCreate}
+    - name: models # or your own volume: weights that are downloaded again are hashed again
+      hostPath: {path: /var/lib/kvmesh-engines/models, type: DirectoryOrCreate}
     - name: shm # for the engine's own processes
       emptyDir: {medium: Memory, sizeLimit: 8Gi}

@@ -2,6 +2,8 @@
 # Prefill on GPU 0 and decode on GPU 1 of this host, behind one router on port 8000. Ctrl-C ends all of it.
 #
 #   examples/disaggregate.sh MODEL [flags of vllm serve]
+#
+# The agent's memory suits two GPUs of 48 GB. For others, set KVMESH_MEMORY to twice their KV cache.
 set -eu
 test $# -gt 0 || { echo "usage: $0 MODEL [flags of vllm serve]" >&2; exit 2; }
 PORT=${PORT:-8000} PREFILL_PORT=${PREFILL_PORT:-8001} DECODE_PORT=${DECODE_PORT:-8002} GOSSIP_PORT=${GOSSIP_PORT:-7946}
@@ -15,6 +17,7 @@ engine() { # role, port, GPU, flags
     \"kv_role\": \"kv_both\", \"kv_connector_extra_config\": $settings}" &
 }
 
+export KVMESH_MEMORY=${KVMESH_MEMORY:-128GiB}
 kvmesh agent --gossip-port "$GOSSIP_PORT" --mesh-port 0 --http-port off &
 engine prefill "$PREFILL_PORT" 0 "$@"
 engine decode "$DECODE_PORT" 1 "$@"

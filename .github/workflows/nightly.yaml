@@ -25,6 +25,9 @@ jobs:
         with:
           fetch-depth: 0 # tests/compat runs the released commits
       - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v4 # the coding agents need a newer one than Debian's
+        with:
+          node-version: 22
       - uses: actions/cache@v4
         with:
           path: .cache/vllm-reference
@@ -32,7 +35,7 @@ jobs:
           restore-keys: vllm-reference-
       - run: |
           bash .ci/run --only-setup
-          apt-get install -y -qq --no-install-recommends buildah debootstrap g++ libssl-dev ninja-build npm
+          apt-get install -y -qq --no-install-recommends buildah debootstrap g++ libssl-dev ninja-build
           apt-get install -y -qq --no-install-recommends e2fsprogs mmdebstrap qemu-system-x86 xz-utils
       - run: make nightly
       - uses: actions/upload-artifact@v4

@@ -6,13 +6,15 @@ fullnameOverride: "" # the name of all objects, and of the socket's folder in /r
 commonLabels: {} # for all objects and pods
 # An existing Secret with the cluster key as cluster.key. For the ServiceMonitor, also its HTTP token as token.
 secretName: kvmesh
+serviceAccountName: "" # an existing one for all pods, such as one with an SCC on OpenShift. They call no API
 # The gossip address of a mesh to join. Default: this release's own.
 join: ""
 logFormat: text # or json
 
 agent:
   enabled: true
-  memoryGiB: 64 # the host memory cache; the pod gets 4 GiB more, and 1 for each 128
+  # The host memory cache: twice the KV cache of the node's GPUs. 64 suits one GPU of 48 GB; take 128 for each of 80 GB.
+  memoryGiB: 64 # the pod gets 4 GiB more, and 1 for each 128
   hugePages: false # take it from the node's huge pages
   hugePageSize: 2Mi # must be the nodes' default, Hugepagesize in /proc/meminfo: 512Mi on Arm with pages of 64 KiB
   # Directories on the nodes' own drives, such as {path: /mnt/nvme/kvmesh, sizeGiB: 800}. They are given to user 7950.
@@ -51,6 +53,7 @@ cacheNode:
   # StatefulSet of `replicas` pods, whose cache outlives their nodes.
   volumeClaims: []
   replicas: 1
+  podDisruptionBudget: {enabled: true, maxUnavailable: 1} # with volumeClaims
   nodeSelector: {kvmesh/cache-node: "true"} # label the nodes so, or set this one to null and add your own
   tolerations: []
   affinity: {}

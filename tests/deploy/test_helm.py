@@ -256,6 +256,8 @@ def test_chart_installs_upgrades_and_uninstalls(apiserver, tmp_path):
     assert (admits("privileged", engine), admits("privileged", pods["kvmesh-agent"])) == (True, True)
     run("helm", "upgrade", "kvmesh", CHART, "--namespace", "gpu", "--values", "-", given=json.dumps(DURABLE))
     assert run("kubectl", "get", "statefulsets", "--namespace", "gpu", "--output", "name").stdout.endswith("-cache\n")
+    cache = rendered({"cacheNode": {"enabled": True}})["DaemonSet", "kvmesh-cache"]
+    assert admits("restricted", cache["spec"]["template"]["spec"])
     run("helm", "uninstall", "kvmesh", "--namespace", "gpu")
     assert names() == []
     run(
@@ -302,12 +304,26 @@ def test_cache_nodes_with_volume_claims_are_a_stateful_set():
     )
     assert container["args"] == ["agent", "--cache-node", "--disk=/mnt/disk0:92160MiB"]
     assert {"name": "KVMESH_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}} in container["env"]
-    for mounts in (container["volumeMounts"], pod["initContainers"][0]["volumeMounts"]):
-        assert {"name": claim["metadata"]["name"], "mountPath": "/mnt/disk0"} in mounts
+    assert {"name": claim["metadata"]["name"], "mountPath": "/mnt/disk0"} in container["volumeMounts"]
+    assert "initContainers" not in pod
+    assert found["PodDisruptionBudget", "kvmesh-cache"]["spec"]["selector"] == workload["selector"]
     assert not any("hostPath" in volume for volume in pod["volumes"])
 
     (agent,) = found["DaemonSet", "kvmesh-agent"]["spec"]["template"]["spec"]["containers"]
     assert "--ephemeral-disks" in agent["args"]
+
+
+def test_cache_node_with_host_disks_gets_them_from_an_init_container():
+    found = rendered({"cacheNode": {"enabled": True, "disks": DURABLE["agent"]["disks"]}})
+    (init,) = found["DaemonSet", "kvmesh-cache"]["spec"]["template"]["spec"]["initContainers"]
+    assert init["command"][-1] == "/mnt/disk0"
+    assert ("PodDisruptionBudget", "kvmesh-cache") not in found
+
+
+def test_all_pods_get_the_service_account():
+    found = rendered(DURABLE | {"serviceAccountName": "ours", "router": {"enabled": True}})
+    pods = [item["spec"]["template"]["spec"] for item in found.values() if "template" in item["spec"]]
+    assert [pod["serviceAccountName"] for pod in pods] == ["ours"] * 4
 
 
 def test_default_index_sizes_fit_eight_large_hosts():

@@ -76,7 +76,9 @@ def test_router_matches_its_service_and_engine_pod_advertises_its_url(monkeypatc
         assert {"name": port["targetPort"], "containerPort": number} in template["spec"]["containers"][0]["ports"]
     assert FRONT["spec"]["selector"].items() <= template["metadata"]["labels"].items()
     (engine,) = ENGINE["spec"]["containers"]
-    (name,) = (one["name"] for one in engine["env"] if one["valueFrom"]["fieldRef"]["fieldPath"] == "status.podIP")
+    (name,) = (
+        one["name"] for one in engine["env"] if one.get("valueFrom") == {"fieldRef": {"fieldPath": "status.podIP"}}
+    )
     for address, url in (("10.1.0.5", "http://10.1.0.5:8000"), ("fd00::5", "http://[fd00::5]:8000")):
         transfer = json.loads(engine["args"][2].replace(f"$({name})", address))
         assert identity.settings(transfer["kv_connector_extra_config"]) == {"engine_url": url}
@@ -111,7 +113,7 @@ def test_sglang_pod_has_the_same_agent_socket_setup_as_the_vllm_pod():
 
 def test_engine_pod_creates_socket_host_path_if_agent_has_not_yet():
     for path in (DEPLOY / "engine-pod.yaml", DEPLOY / "helm/templates/NOTES.txt"):
-        assert re.findall(r"hostPath: .*type: (\w+)", path.read_text()) == ["DirectoryOrCreate"]
+        assert set(re.findall(r"hostPath: .*type: (\w+)", path.read_text())) == {"DirectoryOrCreate"}
 
 
 def test_the_chart_has_copies_of_the_alerts_and_the_dashboard():

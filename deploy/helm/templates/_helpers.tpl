@@ -99,6 +99,9 @@ imagePullSecrets:
   - {{ ternary (dict "name" .) . (kindIs "string" .) | toJson }}
   {{- end }}
 {{- end }}
+{{- with .Values.serviceAccountName }}
+serviceAccountName: {{ quote . }}
+{{- end }}
 automountServiceAccountToken: false
 {{- end }}
 

@@ -1,5 +1,5 @@
-{{- if or .Values.agent.volumeClaims (hasKey .Values.agent "replicas") }}
-{{- fail "volumeClaims and replicas are values of cacheNode, not of agent" }}
+{{- if or .Values.agent.volumeClaims .Values.agent.podDisruptionBudget (hasKey .Values.agent "replicas") }}
+{{- fail "podDisruptionBudget, volumeClaims and replicas are values of cacheNode, not of agent" }}
 {{- end }}
 {{- include "kvmesh.agents" (list . "agent") }}
 {{- if (.Values.cacheNode | default dict).enabled }}
@@ -68,6 +68,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
       {{- include "kvmesh.podSecurity" (merge (dict "seLinuxOptions" $agent.seLinuxOptions) .) | nindent 6 }}
+      {{- if or (not $isCache) $agent.disks }}{{/* fsGroup covers all volumes but those of the host */}}
       initContainers:
         - name: socket-folder # Kubernetes creates host directories owned by root
           image: {{ include "kvmesh.image" . | quote }}
@@ -85,6 +86,7 @@ spec:
             {{- range $index, $_ := $mounts }}
             - {name: disk{{ $index }}, mountPath: /mnt/disk{{ $index }}}
             {{- end }}
+      {{- end }}
       containers:
         - name: agent
           image: {{ include "kvmesh.image" . | quote }}

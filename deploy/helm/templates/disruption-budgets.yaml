@@ -1,6 +1,8 @@
 {{- $name := include "kvmesh.fullname" . }}
-{{- range $component := list "controller" "router" }}
-{{- $own := get $.Values $component }}
+{{- $components := dict "controller" .Values.controller "router" .Values.router }}
+{{- /* Without volume claims, cache nodes are a DaemonSet, whose pods a drain does not evict. */}}
+{{- if (.Values.cacheNode | default dict).volumeClaims }}{{ $_ := set $components "cache" .Values.cacheNode }}{{ end }}
+{{- range $component, $own := $components }}
 {{- if and $own.enabled ($own.podDisruptionBudget | default dict).enabled }}
 ---
 apiVersion: policy/v1
