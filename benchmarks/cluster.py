@@ -29,9 +29,9 @@ from benchmarks.agents import ZMQ_ONLY, Agent, agents, chunks, space, wait_until
 from benchmarks.figures import Figure, Skip, main
 from benchmarks.link import throttled
 from benchmarks.tenants import tenant_hits, tenants
-from kvmesh.cli import replay as defaults
 from kvmesh.cli.bench import GBIT_BYTES, MODELS
 from kvmesh.cli.traces import read_trace
+from kvmesh.replay import defaults
 from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.model import Machine
 from kvmesh.replay.replay import Replay

@@ -16,8 +16,8 @@ from random import Random
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from kvmesh.cli import replay as defaults
 from kvmesh.cli import traces
+from kvmesh.replay import defaults
 from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.model import Machine, TracedRequest
 from kvmesh.replay.replay import Replay, unbounded

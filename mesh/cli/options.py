@@ -107,6 +107,11 @@ def with_flag_groups(command: Command) -> Command:
     return run
 
 
+def is_given(context: typer.Context, name: str) -> bool:
+    """Whether a flag, an environment variable or a TOML file has set the parameter `name`."""
+    return getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"
+
+
 def open_cluster_client(agent: Path | None, controller: str | None, key_file: Path | None = None) -> ClusterClient:
     """Connect to the given agent or controller. By default, try this host's agent, then this host's controller."""
     if agent is not None and controller is not None:

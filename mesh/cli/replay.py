@@ -2,60 +2,54 @@
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvmesh.cli.bench import GBIT_BYTES, MODELS
-from kvmesh.cli.options import AsJson
-from kvmesh.cli.output import (
-    Column,
-    human_age,
-    human_bytes,
-    human_count,
-    human_duration,
-    print_json,
-    print_note,
-    print_table,
-    printable,
+from kvmesh.cli.bench import GBIT_BYTES
+from kvmesh.cli.options import AsJson, is_given
+from kvmesh.cli.output import human_bytes, print_json, print_note
+from kvmesh.cli.replay_tables import print_runs
+from kvmesh.replay.defaults import (
+    DISK_GB_PER_S,
+    LINK_GBIT,
+    MODEL,
+    OUTPUT_TOKEN_MS,
+    PREFILL_TOKENS_PER_S,
+    TRACE_CHUNK_TOKENS,
 )
 from kvmesh.settings import DISK_WRITES, parse_size
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
+    from kvmesh.cli.model_config import TokenSize
+    from kvmesh.cli.workload import Workload
     from kvmesh.replay.model import Machine, TracedRequest
-
-MODEL = "Llama-3.1-70B"
-PREFILL_TOKENS_PER_S = 12_300.0
-OUTPUT_TOKEN_MS = 38.75
-"""The default prefill rate and time per output token are those of Llama 3.3 70B, FP8, on two H100s: a prefill of 5,000
-tokens in 0.407 s, and the inter-token latency with 25 concurrent requests.
-Source: NVIDIA NIM for LLMs, "Performance" (docs.nvidia.com/nim/benchmarking/llm/1.0.0/performance)."""
-LINK_GBIT = 100.0
-"""The default link bandwidth: one port of a typical NIC in an H100 server."""
-DISK_GB_PER_S = 7.0
-"""The default disk read bandwidth: that of one PCIe 4 NVMe drive."""
-TENANTS_SHOWN_MAX = 10
-TRACE_CHUNK_TOKENS = 512
-"""The number of tokens per hash id in Mooncake's published traces."""
 
 
 def replay(
     context: typer.Context,
-    trace: Annotated[
-        Path,
+    traces: Annotated[
+        list[Path],
         typer.Argument(
-            metavar="TRACE", help="JSON lines with timestamp, input_length, output_length and hash_ids; also .gz."
+            metavar="TRACE",
+            help="Files or folders: from kvmesh router --trace, request logs, or in Mooncake's format; also .gz.",
         ),
     ],
     nodes: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="Number of nodes.")] = 4,
     memory: Annotated[
-        str | None,
-        typer.Option(metavar="SIZE", help="Memory cache per node, such as 512GiB.", show_default="--capacity-chunks"),
+        list[str] | None,
+        typer.Option(
+            metavar="SIZE",
+            help="Memory cache per node. Several are compared: 256GiB,512GiB,1TiB.",
+            show_default="--capacity-chunks",
+        ),
     ] = None,
     capacity_chunks: Annotated[int, typer.Option(min=1, metavar="C", help="Memory cache per node, in chunks.")] = 8_000,
     policy: Annotated[
@@ -76,9 +70,19 @@ def replay(
     model: Annotated[
         str,
         typer.Option(
-            metavar="NAME|PATH", help=f"For the KV size: a config.json or its folder, or {', '.join(MODELS)}."
+            metavar="NAME|PATH",
+            help="A model of the trace; or, for the KV size, a known model or a config.json or its folder. The default "
+            "applies only if the trace has no KV size.",
         ),
     ] = MODEL,
+    kv_bytes_per_token: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SIZE",
+            help="KV cache stored per token, in all shards, such as 46kB.",
+            show_default="from the trace or --model",
+        ),
+    ] = None,
     kv_cache_dtype: Annotated[
         str, typer.Option(metavar="NAME", help="fp8, bfloat16, float16 or float32; auto follows the config.json.")
     ] = "auto",
@@ -98,7 +102,9 @@ def replay(
         float, typer.Option(min=0, metavar="MS", help="Time per output token (TPOT).")
     ] = OUTPUT_TOKEN_MS,
     link: Annotated[float, typer.Option(metavar="GBIT", help="Network bandwidth per node, in Gbit/s.")] = LINK_GBIT,
-    disk: Annotated[str, typer.Option(metavar="SIZE|CHUNKS", help="Disk cache per node, such as 4TB.")] = "0",
+    disk: Annotated[
+        list[str], typer.Option(metavar="SIZE|CHUNKS", help="Disk cache per node. Several are compared: 0,4TB.")
+    ] = ["0"],  # noqa: B006 - typer copies it
     disk_rate: Annotated[float, typer.Option(metavar="GB/S", help="Disk read bandwidth per node.")] = DISK_GB_PER_S,
     disk_write: Annotated[
         str, typer.Option(metavar="asked|all", help="Which chunks to write to disk: asked (requested twice), or all.")
@@ -145,55 +151,81 @@ def replay(
     It runs kvmesh's own cache, index and routing code. Engines and network are modeled by their throughput.
     The defaults are a 70B model on two H100s per node, with 100 Gbit/s links.
     """
+    from kvmesh.cli.workload import read_workload
     from kvmesh.keys.quotas import parse_quotas
     from kvmesh.replay.baselines import POLICIES
     from kvmesh.replay.model import Machine
 
     if policy not in POLICIES:
         raise SettingsError(f"--policy {policy!r}: use one of {', '.join(POLICIES)}")
-    token_bytes = _token_bytes(model, kv_cache_dtype)
     if disk_write not in DISK_WRITES:
         raise SettingsError(f"--disk-write {disk_write!r}: use one of {', '.join(DISK_WRITES)}")
     _check_positive({"--prefill": prefill, "--link": link, "--disk-rate": disk_rate, "--load": load})
     _check_cache_nodes(cache_nodes, cache_chunks, cache_memory)
-    if (memory and _is_given(context, "capacity_chunks")) or (cache_memory and cache_chunks):
+    if (memory and is_given(context, "capacity_chunks")) or (cache_memory and cache_chunks):
         raise SettingsError("give a memory size either in bytes or in chunks, not both")
     quotas = parse_quotas(quota or ())
 
-    requests, chunk_tokens = _read_requests(context, trace, chunk_tokens, time_unit)
+    wanted_model = model if is_given(context, "model") else None
+    workload = read_workload(
+        traces,
+        wanted_model,
+        chunk_tokens if is_given(context, "chunk_tokens") else None,
+        time_unit if is_given(context, "time_unit") else None,
+    )
     if quotas:
-        _note_absent_tenants(quotas.names.values(), requests)
+        _note_absent_tenants(quotas.names.values(), workload.requests)
 
-    chunk_bytes = chunk_tokens * token_bytes
-    if memory:
-        capacity_chunks = _chunks(memory, "--memory", chunk_bytes)
+    token = _token_size(workload, wanted_model, kv_cache_dtype, kv_bytes_per_token)
+    chunk_bytes = workload.chunk_tokens * token.size_bytes
+    memories = {size: _chunks(size, "--memory", chunk_bytes) for size in _sizes(memory or (), "--memory")}
+    memories = memories or {human_bytes(capacity_chunks * chunk_bytes): capacity_chunks}
+    disks = {size: _disk_chunks(size, chunk_bytes) for size in _sizes(disk, "--disk")}
     if cache_memory:
         cache_chunks = _chunks(cache_memory, "--cache-memory", chunk_bytes)
-    machine = Machine(
+
+    new_machine = partial(
+        Machine,
         prefill_tokens_per_s=prefill,
         output_token_s=output_token_ms / 1000,
         link_bytes_per_s=link * GBIT_BYTES,
-        chunk_tokens=chunk_tokens,
+        chunk_tokens=workload.chunk_tokens,
         chunk_bytes=chunk_bytes,
-        disk_chunks=_disk_chunks(disk, chunk_bytes),
         disk_bytes_per_s=disk_rate * 1e9,
         disk_writes_all=disk_write == "all",
         cache_nodes=cache_nodes,
-        cache_chunks=cache_chunks or capacity_chunks,
         quotas=quotas,
         prefill_slowdown=1 / prefill_halves_at if prefill_halves_at else 0.0,
     )
 
-    document = _simulate(requests, machine, nodes, capacity_chunks, policy=policy, load=load, keep=keep, seed=seed)
+    simulate = partial(_simulate, workload.requests, policy=policy, load=load, keep=keep, seed=seed)
+    size_fields = {"kv_bytes_per_token": token.size_bytes, "kv_bytes_guessed": bool(token.doubt)}
+    runs = []
+    with _progress_bar(len(memories) * len(disks) * len(workload.requests)) as advance:
+        for memory_chunks, disk_chunks in product(memories.values(), disks.values()):
+            machine = new_machine(disk_chunks=disk_chunks, cache_chunks=cache_chunks or memory_chunks)
+            runs.append(simulate(machine, nodes, memory_chunks, on_request=advance) | size_fields)
+
     if as_json:
-        print_json(document)
+        print_json(runs[0] if len(runs) == 1 else {"runs": runs})
     else:
-        print_table((Column("metric"), Column("value", number=True)), _rows(document))
+        print_runs(runs, product(memories, disks))
     return 0
 
 
+@contextmanager
+def _progress_bar(requests: int) -> Iterator[Callable[[], None]]:
+    """Show a progress bar if stderr is a terminal. Yields the function that counts one request."""
+    from rich.console import Console
+    from rich.progress import Progress
+
+    console = Console(stderr=True)
+    with Progress(console=console, transient=True, disable=not console.is_terminal) as bar:
+        yield partial(bar.advance, bar.add_task("simulating", total=requests))
+
+
 def _simulate(
-    requests: list[TracedRequest],
+    requests: Sequence[TracedRequest],
     machine: Machine,
     nodes: int,
     capacity_chunks: int,
@@ -202,6 +234,7 @@ def _simulate(
     load: float | None,
     keep: float,
     seed: int,
+    on_request: Callable[[], None],
 ) -> dict[str, Any]:
     """Run the simulation, and return the JSON document of its results."""
     from random import Random
@@ -219,7 +252,7 @@ def _simulate(
     random = Random(seed)  # noqa: S311 - it breaks ties, and draws hints
     keeps = hints(requests, machine.chunk_tokens, keep, random) if keep else ()
     run = Replay(nodes, capacity_chunks, machine, POLICIES[policy], random)
-    run.run(requests, speed, keeps=keeps)
+    run.run(requests, speed, keeps=keeps, on_request=on_request)
 
     return {
         "policy": policy,
@@ -248,10 +281,20 @@ def _check_cache_nodes(cache_nodes: int, cache_chunks: int | None, cache_memory:
         raise SettingsError(f"{flag} is the size of cache nodes: give --cache-nodes, too")
 
 
-def _note_absent_tenants(tenants: Iterable[str], requests: list[TracedRequest]) -> None:
+def _note_absent_tenants(tenants: Iterable[str], requests: Sequence[TracedRequest]) -> None:
     absent = set(tenants) - {request.tenant for request in requests}
     if absent:
         print_note(f"no request of the trace has the tenant {', '.join(map(repr, sorted(absent)))}")
+
+
+def _sizes(values: Iterable[str], flag: str) -> list[str]:
+    """The sizes of a repeatable flag, whose values may have commas between sizes, but not within one."""
+    sizes = []
+    for value in values:
+        if re.search(r"(^|,)[1-9]\d{0,2},(0\d|\d+ ?[A-Za-z])", value):
+            raise SettingsError(f"{flag} {value}: a comma separates sizes; write for example 1.5TB, or 1TB,5TB")
+        sizes += value.split(",")
+    return sizes
 
 
 def _disk_chunks(size: str, chunk_bytes: int) -> int:
@@ -268,86 +311,18 @@ def _chunks(size: str, flag: str, chunk_bytes: int) -> int:
     return chunks
 
 
-def _token_bytes(model: str, kv_dtype: str) -> int:
-    from kvmesh.cli.model_config import VALUE_BYTES, kv_bytes_per_token
+def _token_size(workload: Workload, model: str | None, kv_dtype: str, given: str | None) -> TokenSize:
+    from kvmesh.cli.model_config import SET_SIZE, VALUE_BYTES, TokenSize
+    from kvmesh.cli.workload import token_size
 
     if kv_dtype not in ("auto", *VALUE_BYTES):
         raise SettingsError(f"--kv-cache-dtype {kv_dtype!r}: use one of auto, {', '.join(VALUE_BYTES)}")
-    if model in MODELS:
-        return MODELS[model].kv_bytes_per_token // 2 * VALUE_BYTES.get(kv_dtype, 2)
-    if not os.path.exists(model):
-        raise SettingsError(f"--model {model!r}: use one of {', '.join(MODELS)}, or the path of a config.json")
-    return kv_bytes_per_token(Path(model), kv_dtype)
+    if given is not None:
+        size_bytes = parse_size(given, flag="--kv-bytes-per-token")
+        _check_positive({"--kv-bytes-per-token": size_bytes})
+        return TokenSize(size_bytes)
 
-
-def _is_given(context: typer.Context, name: str) -> bool:
-    return getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"
-
-
-def _read_requests(
-    context: typer.Context, path: Path, chunk_tokens: int, time_unit: str
-) -> tuple[list[TracedRequest], int]:
-    """Read the trace. Returns its requests, with timestamps in milliseconds, and the number of tokens per hash id.
-
-    Prints a warning if --chunk-tokens or --time-unit does not seem to match the trace.
-    """
-    from kvmesh.cli import traces
-
-    if time_unit not in ("ms", "s"):
-        raise SettingsError(f"--time-unit {time_unit!r}: use ms or s")
-    requests = traces.read_trace(path)
-
-    if not traces.fits(requests, chunk_tokens):
-        inferred = traces.tokens_per_id(requests)
-        misfit = f"input_length does not fit ids of {chunk_tokens} tokens"
-        if inferred is None:
-            print_note(f"{misfit}, nor any other size: check --chunk-tokens")
-        elif _is_given(context, "chunk_tokens"):
-            print_note(f"{misfit}; it would fit --chunk-tokens {inferred}")
-        else:
-            print_note(f"{misfit}: using --chunk-tokens {inferred}, which --capacity-chunks and --disk count too")
-            chunk_tokens = inferred
-
-    traces.separate_tenants(requests)
-    if traces.chain_ids(requests):
-        print_note("the same hash id occurs after different prefixes, so ids are chained with their prefix")
-
-    if time_unit == "s":
-        for request in requests:
-            request.timestamp *= 1000
-    elif not _is_given(context, "time_unit") and (doubt := traces.doubt_of_milliseconds(requests)):
-        print_note(f"{doubt}: if they are seconds, pass --time-unit s")
-    return requests, chunk_tokens
-
-
-def _rows(document: dict[str, Any]) -> list[list[str]]:
-    rows = [
-        ["requests", human_count(document["requests"])],
-        ["trace duration", human_age(document["trace"]["duration_s"])],
-        ["tokens per id", human_count(document["trace"]["chunk_tokens"])],
-        ["memory per node", human_bytes(document["capacity_bytes"])],
-    ]
-    if document["cache_nodes"]:
-        rows.append(["memory per cache node", human_bytes(document["cache_node_bytes"])])
-
-    rows.append(["hit rate", f"{document['hit_rate']:.2%}"])
-    for tenant in sorted(document["tenants"], key=lambda tenant: -tenant["blocks"])[:TENANTS_SHOWN_MAX]:
-        name = printable(tenant["name"])[:40] or "no tenant"
-        rows.append([f"hit rate, {name}", f"{tenant['hit_rate']:.2%}"])
-    rows.append(["local hit rate", f"{document['local_hit_rate']:.2%}"])
-    if document["disk_bytes"]:
-        rows.append(["disk hit rate", f"{document['disk_hit_rate']:.2%}"])
-    rows.append(["ideal hit rate (unbounded cache)", f"{document['unbounded_hit_rate']:.2%}"])
-
-    if document["disk_bytes"]:
-        rows.append(["written to disks", human_bytes(document["disk_bytes_written"])])
-    rows.append(["transferred between nodes", human_bytes(document["bytes_moved"])])
-    if document["cache_nodes"]:
-        rows.append(["spilled to cache nodes", human_bytes(document["bytes_spilled"])])
-
-    return [
-        *rows,
-        *([f"TTFT, {name}", human_duration(document["ttft_s"][name])] for name in ("mean", "p50", "p90", "p99")),
-        ["prefill utilization, mean", f"{document['load']['mean']:.0%}"],
-        ["prefill utilization, busiest node", f"{document['load']['busiest']:.0%}"],
-    ]
+    size = token_size(workload, model, kv_dtype)
+    if size.doubt:
+        print_note(f"the KV size of {size.size_bytes:,} bytes per token is a guess: {size.doubt}; {SET_SIZE}")
+    return size

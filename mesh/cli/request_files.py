@@ -16,14 +16,15 @@ import shutil
 import sys
 import tempfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import IO, Any, Final
 
 from kvmesh.cli.files import STDIN, json_items
 from kvmesh.discovery.text import decode_text
-from kvmesh.prompts.gateway_logs import Logged, Request, gateway_requests
+from kvmesh.prompts.gateway_logs import Logged, Request, gateway_requests, output_tokens_in, time_in
+from kvmesh.prompts.trace_format import is_trace_start
 from kvmesh.transport.errors import SettingsError
 
 LINES: Final = (".jsonl", ".ndjson")
@@ -51,7 +52,7 @@ def requests_in(text: str, path: Path, form: str = "auto") -> dict[str, Request]
             raise
         return None
 
-    logged = {where: _logged(where, item) for where, item in items}
+    logged = {where: logged_in(where, item) for where, item in items}
     if not is_required and all(requests is None for requests in logged.values()):
         return None
 
@@ -99,9 +100,9 @@ class RequestLog:
         self._files: list[Path] | None = None
         self._copy: IO[bytes] | None = None
         if path != STDIN and path.is_dir():
-            self._files = _files_in(path)
+            self._files = files_in(path)
         elif not path.is_file():
-            self._copy = _copied(path, self._name, stack)
+            self._copy = copy_of_pipe(path, self._name, stack)
 
     def __iter__(self) -> Iterator[Logged]:
         if self._files is None:
@@ -120,7 +121,7 @@ class RequestLog:
             raise SettingsError(f"no file in {self._name} has requests")
 
 
-def _files_in(folder: Path) -> list[Path]:
+def files_in(folder: Path) -> list[Path]:
     """The files in a folder and its subfolders, except hidden ones, by name, with ``2.json`` before ``10.json``."""
 
     def fail(error: OSError) -> None:
@@ -133,7 +134,7 @@ def _files_in(folder: Path) -> list[Path]:
     return sorted(filter(Path.is_file, files), key=lambda file: re.sub(r"\d+", lambda n: n[0].zfill(32), str(file)))
 
 
-def _copied(path: Path, name: str, stack: ExitStack) -> IO[bytes]:
+def copy_of_pipe(path: Path, name: str, stack: ExitStack) -> IO[bytes]:
     """Copy a pipe into a temporary file, since it can be read only once."""
     try:
         source = sys.stdin.buffer if path == STDIN else stack.enter_context(path.open("rb"))
@@ -149,10 +150,10 @@ def _read(path: Path, name: str, copy: IO[bytes] | None) -> Iterator[Logged]:
     is_log = has_requests = False
     try:
         with nullcontext(copy) if copy else path.open("rb") as file:
-            for where, item in _items(file, name):
-                requests = _logged(where, item)
+            for where, item in items_in(file, name):
+                requests = logged_in(where, item)
                 if requests is None:
-                    raise SettingsError(f'{where} is not a request: it has no "messages", "input" or "prompt"')
+                    raise SettingsError(f"{where} is not a request: {why_no_request(item)}")
                 is_log = True
                 has_requests = has_requests or bool(requests)
                 yield from requests
@@ -169,7 +170,8 @@ def _read(path: Path, name: str, copy: IO[bytes] | None) -> Iterator[Logged]:
         raise NoRequestsError(f"{name} has no requests")
 
 
-def _items(raw: IO[bytes], name: str) -> Iterator[tuple[str, Any]]:
+def items_in(raw: IO[bytes], name: str, skips: Callable[[bytes], bool] = lambda _: False) -> Iterator[tuple[str, Any]]:
+    """The JSON values of a file, with their locations. `skips` says whether to tolerate an invalid JSON line."""
     raw.seek(0)
     is_gzipped = raw.read(2) == b"\x1f\x8b"
     raw.seek(0)
@@ -177,7 +179,9 @@ def _items(raw: IO[bytes], name: str) -> Iterator[tuple[str, Any]]:
 
     first = next(filter(None, map(bytes.strip, file)), b"").removeprefix(codecs.BOM_UTF8)
     file.seek(0)
-    if first[:1] + first[-1:] != b"{}":
+    is_whole_line = first.startswith(b"{") and first.endswith(b"}")
+    is_cut_trace = bool(first) and is_trace_start(first)
+    if not (is_whole_line or is_cut_trace):
         yield from json_items(decode_text(file.read()), name)
         return
 
@@ -187,30 +191,54 @@ def _items(raw: IO[bytes], name: str) -> Iterator[tuple[str, Any]]:
         try:
             yield f"{name}, line {number}", json.loads(line)
         except (ValueError, RecursionError) as error:
-            raise SettingsError(f"{name}, line {number}: invalid JSON: {error}") from None
+            if not skips(line):
+                raise SettingsError(f"{name}, line {number}: invalid JSON: {error}") from None
 
 
-def _logged(where: str, item: Any) -> list[Logged] | None:
+def logged_in(where: str, item: Any) -> list[Logged] | None:
     """The requests in one JSON value; None if the value is neither a request nor a gateway log entry."""
     entries = gateway_requests(where, item)
     if entries is not None:
         return entries
 
     request = _request(item)
-    return None if request is None else [Logged(where, request)]
+    if request is None:
+        return None
+    return [Logged(where, request, time=time_in(item), output_tokens=output_tokens_in(item))]
+
+
+def why_no_request(item: Any) -> str:
+    """Why `logged_in` has found no request in a JSON value."""
+    if not isinstance(item, dict):
+        return "it is not a JSON object"
+    if not _has_prompt_url(item):
+        return f'its "url" ends with none of {", ".join(PROMPT_PATHS)}'
+
+    body = _unwrapped(item)
+    if "messages" in body:
+        return 'its "messages" must be a list of objects with a "role"'
+    if "input" in body:
+        return 'it has "input", but no "model"; add that, or rename a plain text to "prompt"'
+    if "prompt" in body:
+        return 'its "prompt" must be a text or a list'
+    return 'it has no "messages", "input" or "prompt"'
+
+
+def _has_prompt_url(item: dict[str, Any]) -> bool:
+    return str(item.get("url", "/completions")).endswith(PROMPT_PATHS)
 
 
 def _begins_with_request(text: str) -> bool:
     """Whether the first JSON value is a request. A corrupt or truncated log must not pass as a document."""
     try:
         first, _ = json.JSONDecoder().raw_decode(text.lstrip().removeprefix("[").lstrip())
-        return _logged("", first) is not None
+        return logged_in("", first) is not None
     except (ValueError, RecursionError):
         return False
 
 
 def _request(item: Any) -> Request | None:
-    if not isinstance(item, dict) or not str(item.get("url", "/completions")).endswith(PROMPT_PATHS):
+    if not isinstance(item, dict) or not _has_prompt_url(item):
         return None
 
     body = _unwrapped(item)

@@ -1,7 +1,7 @@
-"""Reads the trace of ``kvmesh replay``.
+"""Checks traces in Mooncake's format.
 
-Published traces share their field names but differ in units, so this module also detects where a trace does not match
-the assumed block size, id scheme or time unit.
+Published traces share their field names but differ in units, so this module detects where a trace does not match the
+assumed block size, id scheme or time unit.
 """
 
 from __future__ import annotations
@@ -11,41 +11,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
-from kvmesh.cli.files import json_items, read_text
 from kvmesh.cli.output import human_age
+from kvmesh.cli.trace_files import EPOCH_S, TraceFiles
 from kvmesh.replay.model import TracedRequest
-from kvmesh.transport.errors import SettingsError
 
-FORM: Final = "a trace is JSON lines with timestamp, input_length, output_length and hash_ids, which name prefixes"
 FITTING_SHARE_MIN: Final = 0.9
 REQUESTS_PER_S_MAX: Final = 500
 """At a higher request rate, the timestamps are more likely seconds than milliseconds."""
-EPOCH_S: Final = (1e9, 1e10)
 
 
 def read_trace(path: Path) -> list[TracedRequest]:
-    """The requests of a trace, sorted by timestamp.
-
-    Integer fields may be written as floats (27.0), as some exporters do. Raises `SettingsError`, with the line number,
-    for an invalid line.
-    """
-    text = read_text(path, "TRACE")
-    if text.strip() and not text.lstrip().startswith(("{", "[")):
-        is_csv = any(mark in text.lstrip().partition("\n")[0] for mark in ",;\t")
-        kind = "CSV" if is_csv else "not JSON"
-        raise SettingsError(f"TRACE {path}, line 1, is {kind}: {FORM}")
-
-    requests = []
-    for where, item in json_items(text, f"TRACE {path}"):
-        try:
-            requests.append(msgspec.convert(item, TracedRequest, strict=False))
-        except msgspec.ValidationError as error:
-            raise SettingsError(f"{where}: {error}; {FORM}") from None
-    if not requests:
-        raise SettingsError(f"TRACE {path} has no requests")
-    return sorted(requests, key=lambda request: request.timestamp)
+    """The requests of a trace in Mooncake's format, sorted by timestamp. Raises `SettingsError`."""
+    return TraceFiles([path]).published
 
 
 def fits(requests: Sequence[TracedRequest], chunk_tokens: int) -> bool:
@@ -94,6 +71,6 @@ def doubt_of_milliseconds(requests: Sequence[TracedRequest]) -> str:
     span_s = (requests[-1].timestamp - first) / 1000
     if EPOCH_S[0] < first < EPOCH_S[1]:
         return "the timestamps look like Unix times in seconds"
-    if span_s and len(requests) >= 100 and len(requests) / span_s > REQUESTS_PER_S_MAX:
+    if first < EPOCH_S[0] and span_s and len(requests) >= 100 and len(requests) / span_s > REQUESTS_PER_S_MAX:
         return f"with timestamps in milliseconds, {len(requests):,} requests arrive in {human_age(span_s)}"
     return ""

@@ -27,6 +27,8 @@ _LITELLM_PATHS: Final = {
 """The API of each ``call_type``. The type of an asynchronous call has the prefix "a"."""
 _LITELLM_REDACTED: Final = "redacted-by-litellm"
 _LITELLM_SETTINGS: Final = ("tools", "instructions", "reasoning", "reasoning_effort", "previous_response_id")
+_TIME_FIELDS: Final = ("startTime", "startedDateTime", "start_time", "timestamp", "@timestamp", "time", "created_at")
+_OUTPUT_TOKENS_MAX: Final = 1 << 24
 
 
 class Logged(NamedTuple):
@@ -38,6 +40,24 @@ class Logged(NamedTuple):
     path: str = ""
     """The request's API, if the log names it."""
     gap: Gap | None = None
+    time: object = None
+    """When the request arrived, as the log has written it."""
+    output_tokens: int = 0
+    """The length of the response; 0 if the log lacks it."""
+
+
+def time_in(entry: dict[str, Any]) -> object:
+    """The time of a log's entry, in any form; None if it has none."""
+    return next((entry[name] for name in _TIME_FIELDS if entry.get(name) not in (None, "")), None)
+
+
+def output_tokens_in(entry: dict[str, Any]) -> int:
+    """The length of the response in a log's entry; 0 if it has none."""
+    for usage in (entry, _object(entry, "usage"), _object(_object(entry, "response"), "usage")):
+        tokens = usage.get("completion_tokens") or usage.get("output_tokens")
+        if isinstance(tokens, int | float) and 0 < tokens < _OUTPUT_TOKENS_MAX:
+            return int(tokens)
+    return 0
 
 
 def gateway_requests(where: str, item: Any) -> list[Logged] | None:
@@ -72,7 +92,9 @@ def _from_litellm(where: str, payload: dict[str, Any]) -> Iterator[Logged]:
         gap = "no_tools"
     elif path == MESSAGES:
         gap = "no_system"
-    yield Logged(where, _litellm_request(payload, path, messages), path, gap)
+    yield Logged(
+        where, _litellm_request(payload, path, messages), path, gap, time_in(payload), output_tokens_in(payload)
+    )
 
 
 def _litellm_request(payload: dict[str, Any], path: str, messages: Any) -> Request:
@@ -125,7 +147,7 @@ def _from_har(where: str, entries: list[dict[str, Any]]) -> Iterator[Logged]:
 
         place = f"{where.removesuffix(', line 1')}, entry {number}"
         if isinstance(body, dict):
-            yield Logged(place, body, path)
+            yield Logged(place, body, path, time=time_in(entry))
         else:
             yield Logged(place, None, path, "no_body")
 

@@ -26,6 +26,29 @@ class TracedRequest(msgspec.Struct):
     tenant: Any = None
     """The tenant's name. The ids of different tenants must differ: see `kvmesh.cli.traces.separate_tenants`."""
 
+    def blocks(self, chunk_tokens: int) -> float:
+        """The prompt's weight in a hit rate."""
+        return len(self.hash_ids)
+
+    def stored_ids(self) -> list[int]:
+        """The ids of the chunks that the request leaves in the cache."""
+        return self.hash_ids
+
+
+class RecordedRequest(TracedRequest):
+    """A request from a router's trace or a log. Only whole chunks have ids, so a short prompt has none."""
+
+    response_ids: list[int] = msgspec.field(default_factory=list)
+    """The chunks that the response completes."""
+
+    def blocks(self, chunk_tokens: int) -> float:
+        """All tokens count, as in an engine's hit rate."""
+        return max(self.input_length / chunk_tokens, len(self.hash_ids))
+
+    def stored_ids(self) -> list[int]:
+        """The ids of the prompt and the response."""
+        return self.hash_ids + self.response_ids
+
 
 class Machine(msgspec.Struct, frozen=True):
     """The speed of each node, and the size of a chunk."""

@@ -6,6 +6,7 @@ For each request, a policy selects a node, where the request waits for its turn.
 holds. If a peer holds more, and fetching is faster than prefill, these are fetched while the engine continues with
 other prompts. The engine prefills the rest, one prompt after the other. Then the node holds the whole prompt, if it
 fits. As with vLLM, each request also leaves a tail behind, which takes memory until its TTL ends. Tails give no hits.
+A `RecordedRequest` leaves the chunks of its response, too.
 
 The readers of a node share its link. A fetch ends at the engine's deadline: the time that a prefill of its chunks would
 take. Chunks that memory evicts may go to a disk, from which the node and its peers read them. For the selector, a
@@ -118,7 +119,7 @@ class Replay:
         self._by_tenant: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
-        self._blocks = 0
+        self._blocks = 0.0
         self._local = 0
         self._fetched = 0
         self._from_disk = 0
@@ -126,18 +127,25 @@ class Replay:
         self._ended_s = 0.0
 
     def run(
-        self, requests: Sequence[TracedRequest], speed: float = 1.0, *, keeps: Container[int] = frozenset()
+        self,
+        requests: Sequence[TracedRequest],
+        speed: float = 1.0,
+        *,
+        keeps: Container[int] = frozenset(),
+        on_request: Callable[[], None] = lambda: None,
     ) -> None:
         """Simulate all requests, which must be sorted by arrival time.
 
         `speed`: the factor by which arrivals are sped up relative to the trace.
-        `keeps`: the indexes of the requests that send a retention hint."""
+        `keeps`: the indexes of the requests that send a retention hint.
+        `on_request`: called at each arrival."""
         for index, request in enumerate(requests):
             at_s = (request.timestamp - requests[0].timestamp) / 1000 / speed
             while self._events and self._events[0][0] <= at_s:
                 self._step()
             self.now = at_s
             self._arrive(request, index in keeps)
+            on_request()
 
         while self._events:
             self._step()
@@ -151,7 +159,7 @@ class Replay:
 
         return {
             "requests": self.arrived,
-            "blocks": self._blocks,
+            "blocks": round(self._blocks),
             "hit_rate": (self._local + self._from_disk + self._fetched) / self._blocks,
             "local_hit_rate": self._local / self._blocks,
             "disk_hit_rate": self._from_disk / self._blocks,
@@ -205,7 +213,7 @@ class Replay:
 
         cost = self._policy(self, job)
         self.arrived += 1
-        self._blocks += len(job.keys)
+        self._blocks += request.blocks(machine.chunk_tokens)
 
         node = self.nodes[cost.node]
         job.sent.prefill_s = cost.prefill_s
@@ -316,6 +324,7 @@ class Replay:
 
     def _done(self, node: Node, job: Job) -> None:
         node.store.retention.sweep(self.now)
+        self._store_response(node, job)
         self._store_tail(node, job)
         if job.keeps:
             node.store.retention.keep(job.keys, Keep(self.now + KEEP_S, until_used=True))
@@ -346,10 +355,21 @@ class Replay:
                 store.commit(job, key, 0)
         store.touch(job.keys[:upto])
 
+    def _store_response(self, node: Node, job: Job) -> None:
+        response_ids = job.request.stored_ids()[len(job.keys) :]
+        if not response_ids or (job.keys and node.store.get(job.keys[-1]) is None):
+            return
+
+        job.have = len(job.keys)
+        job.keys = [*job.keys, *map(_key_of, response_ids)]
+        node.store.add_owner(job)
+        self._store(node, job, len(job.keys))
+        node.store.drop_owner(job)
+
     def _store_tail(self, node: Node, job: Job) -> None:
         store = node.store
         machine = self.machine
-        parent = job.keys[-1]
+        parent = job.keys[-1] if job.keys else b""
         rest_tokens = (job.request.input_length + job.request.output_length) % machine.chunk_tokens
         if rest_tokens < BLOCK_TOKENS or store.get(parent) is None:
             return
@@ -378,13 +398,13 @@ def unbounded(requests: Iterable[TracedRequest], chunk_tokens: int, slowdown: fl
     soon as it arrives. This hit rate is an upper bound for any cluster."""
     seen: set[int] = set()
     hits = 0
-    blocks = 0
+    blocks = 0.0
     work = 0.0
 
     for request in requests:
         cached = sum(1 for _ in takewhile(seen.__contains__, request.hash_ids))
         hits += cached
-        blocks += len(request.hash_ids)
+        blocks += request.blocks(chunk_tokens)
         work += prefill_work(min(cached * chunk_tokens, request.input_length - 1), request.input_length, slowdown)
-        seen.update(request.hash_ids)
+        seen.update(request.stored_ids())
     return hits / blocks, work

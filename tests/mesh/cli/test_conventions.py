@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvmesh.cli.model_config import kv_bytes_per_token
+from kvmesh.cli.model_config import size_by_config
 from kvmesh.settings import parse_size
 from kvmesh.transport.errors import SettingsError
 from tests.support.cluster import Cluster
@@ -33,21 +33,21 @@ def test_short_help_flag_equals_long_one(cli, command):
         (LLAMA_8B | {"quantization_config": {"quant_method": "fp8"}}, "auto", 128 << 10),
         (LLAMA_8B | {"quantization_config": {"kv_cache_scheme": {"num_bits": 8}}}, "auto", 64 << 10),
         ({"text_config": LLAMA_8B | {"head_dim": 256}}, "auto", 256 << 10),
-        (LLAMA_8B | {"layer_types": [*["linear_attention"] * 3, "full_attention"] * 8}, "auto", 32 << 10),
+        (LLAMA_8B | {"layer_types": [*["linear_attention"] * 3, "full_attention"] * 8}, "auto", 43_691),
         (DEEPSEEK_V3, "auto", 70_272),
-        (DEEPSEEK_V3 | {"index_head_dim": 128}, "fp8", 61 * (576 + 132)),
+        (DEEPSEEK_V3 | {"index_head_dim": 128}, "fp8", 61 * (656 + 132)),
     ],
 )
 def test_kv_size_is_read_from_model_config(tmp_path, config, dtype, expected):
     (tmp_path / "config.json").write_text(json.dumps(config), encoding="utf-8-sig")
-    assert kv_bytes_per_token(tmp_path, dtype) == expected
+    assert size_by_config(tmp_path, dtype).size_bytes == expected
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"num_hidden_layers": "many"}', '{"num_hidden_layers": 2}'])
 def test_invalid_model_config_is_refused(tmp_path, text):
     (tmp_path / "config.json").write_text(text)
     with pytest.raises(SettingsError, match="--model"):
-        kv_bytes_per_token(tmp_path / "config.json", "auto")
+        size_by_config(tmp_path / "config.json", "auto")
 
 
 def test_replay_derives_kv_size_from_model_config_json(cli, tmp_path):

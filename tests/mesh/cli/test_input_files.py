@@ -118,7 +118,7 @@ def trace(block=512, step=100.0, ids=lambda number: [0, 1, 100 + number], start=
 
 
 def replay(tmp_path, capsys, data, *flags):
-    code = main(["replay", str(save(tmp_path, "trace", data)), "--json", *flags])
+    code = main(["replay", str(save(tmp_path, "trace", data)), "--json", "--model=Llama-3.1-70B", *flags])
     out, err = capsys.readouterr()
     return json.loads(out) if not code else None, err
 
@@ -154,7 +154,7 @@ def test_replay_treats_same_block_id_after_different_prefixes_as_distinct(tmp_pa
 
 @pytest.mark.parametrize(
     ("text", "said"),
-    [("TIMESTAMP,ContextTokens\n1,2\n", "is CSV: a trace is"), (json.dumps(CHAT), "hash_ids"), ("[" * 5000, "nested")],
+    [("TIMESTAMP,ContextTokens\n1,2\n", "is CSV: a trace is"), ('{"text": "a"}', "hash_ids"), ("[" * 5000, "nested")],
 )
 def test_replay_describes_trace_format_on_error(tmp_path, capsys, text, said):
     assert said in replay(tmp_path, capsys, text)[1]

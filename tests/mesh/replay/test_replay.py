@@ -12,7 +12,7 @@ import pytest
 
 from kvmesh.cli.traces import read_trace
 from kvmesh.replay.baselines import POLICIES
-from kvmesh.replay.hints import followed, hints
+from kvmesh.replay.hints import hints, next_turns
 from kvmesh.replay.link import SimulatedLink
 from kvmesh.replay.model import Machine, TracedRequest
 from kvmesh.replay.replay import Replay, unbounded
@@ -137,9 +137,9 @@ def test_replay_combines_a_prefix_from_peer_memory_with_the_rest_from_local_disk
 
 def test_simulated_retention_hints_target_turns_that_a_later_request_extends() -> None:
     trace = requests((0, [1, 2, 3]), (1, [1, 2, 9]), (2, [1, 2, 3, 4]), (3, [1, 2, 3, 4, 5]), (4, [7, 8]), (5, [7, 8]))
-    assert followed(trace, 100) == {0, 2}
+    assert next_turns(trace, 100) == {0: 2, 2: 3}
     trace = made(300)
-    right = followed(trace, 100)
+    right = set(next_turns(trace, 100))
     said = hints(trace, 100, 0.6, Random(1))
     assert len(said & right) == pytest.approx(0.6 * len(right), rel=0.2)
     assert len(said - right) == pytest.approx(0.1 * len(said), abs=1)
@@ -217,7 +217,7 @@ def test_replay_command_reports_hit_rate_and_ttft(cli: Cli, tmp_path: Path) -> N
         ('{"timestamp": 1}', [], "line 1"),
         ("x", [], "line 1"),
         ("", ["--policy", "best"], "use one of kvmesh"),
-        ("", ["--model", "m"], "use one of"),
+        ('{"prompt": "x"}', ["--model", "m"], "use one of"),
         ("", ["--load", "nan"], "above 0"),
     ],
 )

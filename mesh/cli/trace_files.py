@@ -1,0 +1,175 @@
+"""Reads the files of ``kvmesh replay``: traces in Mooncake's format, routers' traces, and request logs.
+
+JSON lines are streamed, and only ids are kept of a log's texts.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import IO, Any, Final
+
+import msgspec
+
+from kvmesh.cli.files import STDIN
+from kvmesh.cli.request_files import ENVELOPES, copy_of_pipe, files_in, items_in, logged_in, why_no_request
+from kvmesh.prompts.gateway_logs import Logged
+from kvmesh.prompts.trace_format import VERSION_FIELD, TraceLine, is_trace_start
+from kvmesh.replay.model import TracedRequest
+from kvmesh.replay.recorded import line_of
+from kvmesh.transport.errors import SettingsError
+
+FORM: Final = (
+    "a trace is JSON lines with timestamp, input_length, output_length and hash_ids, as `kvmesh router --trace` "
+    "writes them, or a request log"
+)
+EPOCH_S: Final = (1e9, 1e10)
+"""The range in which a number looks like a Unix time."""
+UNTIMED_GAP_MS: Final = 1000.0
+
+CUT: Final = "incomplete lines skipped"
+NO_REQUESTS: Final = "files without requests skipped"
+NO_PROMPT: Final = "logged requests skipped, since their prompt is missing, redacted or stored by the engine"
+PARTIAL: Final = "logged requests that lack their tools or system prompt, and so count as too short"
+UNTIMED: Final = 'logged requests without a "timestamp", assumed to be one second apart (see --load)'
+
+
+class TraceFiles:
+    """The content of all files and folders in `paths`. Raises `SettingsError`, with the location of an invalid line.
+
+    `unit_ms`: the unit of those times in logs that are neither dates nor Unix times.
+    """
+
+    def __init__(self, paths: Iterable[Path], unit_ms: float = 1.0) -> None:
+        self.published: list[TracedRequest] = []
+        """The requests in Mooncake's format."""
+        self.recorded: list[TraceLine] = []
+        """The requests from routers and logs."""
+        self.remarks = Counter[str]()
+        self._unit_ms = unit_ms
+        self._ids: dict[int, int] = {}
+        """One object for each id: every turn repeats those of its history."""
+        self._read_paths: set[Path] = set()
+
+        paths = list(paths)
+        for path in paths:
+            if path != STDIN and path.is_dir():
+                self._read_folder(path)
+            else:
+                self._read_file(path)
+
+        if not self._requests:
+            raise SettingsError("; ".join([f"TRACE {' '.join(map(str, paths))} has no requests", *self.remarks]))
+        if self.published and self.recorded:
+            raise SettingsError(
+                "traces in Mooncake's format do not mix with routers' traces or logs: replay them apart"
+            )
+        self.published.sort(key=lambda request: request.timestamp)
+
+    @property
+    def _requests(self) -> int:
+        return len(self.published) + len(self.recorded)
+
+    def _read_folder(self, folder: Path) -> None:
+        for path in files_in(folder):
+            before = self._requests
+            try:
+                self._read_file(path)
+            except SettingsError:
+                if self._requests > before:
+                    raise
+                self.remarks[NO_REQUESTS] += 1
+
+    def _read_file(self, path: Path) -> None:
+        if path.resolve() in self._read_paths:  # each of its requests would hit
+            return
+        self._read_paths.add(path.resolve())
+
+        name = f"TRACE {path}"
+        try:
+            with ExitStack() as stack:
+                is_file = path != STDIN and path.is_file()
+                file = stack.enter_context(path.open("rb")) if is_file else copy_of_pipe(path, name, stack)
+                _check_not_csv(file, name)
+                for where, item in items_in(file, name, self._skips):
+                    self._add(where, item)
+        except SettingsError:
+            raise
+        except (OSError, EOFError, zlib.error, ValueError) as error:
+            raise SettingsError(f"cannot read {name}: {getattr(error, 'strerror', None) or error}") from None
+
+    def _skips(self, line: bytes) -> bool:
+        """Whether to skip an invalid line: a router's crash has cut it, or it was still being written."""
+        if b"\r" in line.strip():
+            raise ValueError("its lines end with CR alone: save it with LF or CRLF")
+
+        is_cut = is_trace_start(line) or line == b"{\n" or not line.endswith(b"\n")
+        if is_cut:
+            self.remarks[CUT] += 1
+        return is_cut
+
+    def _add(self, where: str, item: Any) -> None:
+        fields = item if isinstance(item, dict) else {}
+        logged = None if "hash_ids" in fields else logged_in(where, item)
+        try:
+            if VERSION_FIELD in fields:
+                self._add_line(msgspec.convert(item, TraceLine, strict=False))
+            elif logged is not None:
+                for request in logged:
+                    self._add_logged(request)
+            elif fields.keys() & {"messages", "input", "prompt", *ENVELOPES} and "hash_ids" not in fields:
+                raise SettingsError(f"{where} is not a request: {why_no_request(item)}")
+            else:  # not strict, since some exporters write integers as 27.0
+                self.published.append(msgspec.convert(item, TracedRequest, strict=False))
+        except msgspec.ValidationError as error:
+            raise SettingsError(f"{where}: {error}; {FORM}") from None
+
+    def _add_line(self, line: TraceLine) -> None:
+        line.hash_ids = list(map(self._ids.setdefault, line.hash_ids, line.hash_ids))
+        self.recorded.append(line)
+
+    def _add_logged(self, logged: Logged) -> None:
+        if logged.request is None or logged.request.get("previous_response_id"):
+            self.remarks[NO_PROMPT] += 1
+            return
+        if logged.gap in ("no_tools", "no_system"):
+            self.remarks[PARTIAL] += 1
+
+        if logged.time is None:
+            self.remarks[UNTIMED] += 1
+            timestamp = self.recorded[-1].timestamp + UNTIMED_GAP_MS if self.recorded else 0.0
+        else:
+            timestamp = _milliseconds(logged, self._unit_ms)
+        self._add_line(line_of(logged, timestamp))
+
+
+def _check_not_csv(file: IO[bytes], name: str) -> None:
+    file.seek(0)
+    first = file.readline(4096).decode("utf-8-sig", "replace").strip()
+    if first.lstrip('"')[:1].isalnum():
+        kind = "CSV" if any(mark in first for mark in ",;\t") else "not JSON"
+        raise SettingsError(f"{name}, line 1, is {kind}: {FORM}")
+
+
+def _milliseconds(logged: Logged, unit_ms: float) -> float:
+    """The time of a logged request: a Unix time from seconds to nanoseconds, another number, or an ISO 8601 date."""
+    text = str(logged.time).strip()
+    with suppress(ValueError):
+        number = float(text)
+        for per_s in (1, 1e3, 1e6, 1e9):
+            if EPOCH_S[0] < number / per_s < EPOCH_S[1]:
+                return number / per_s * 1000
+        if 0 <= number < 1e20:
+            return number * unit_ms
+
+    try:
+        date = datetime.fromisoformat(text)
+    except ValueError:
+        raise SettingsError(
+            f"{logged.where}: {text[:40]!r} is not a time: use Unix time, or ISO 8601 as in 2026-01-31T12:00:00Z"
+        ) from None
+    return date.replace(tzinfo=date.tzinfo or UTC).timestamp() * 1000

@@ -1,0 +1,16 @@
+"""What a replay assumes where neither a flag nor the trace says otherwise."""
+
+MODEL = "Llama-3.1-70B"
+PREFILL_TOKENS_PER_S = 12_300.0
+OUTPUT_TOKEN_MS = 38.75
+"""The default prefill rate and time per output token are those of Llama 3.3 70B, FP8, on two H100s: a prefill of 5,000
+tokens in 0.407 s, and the inter-token latency with 25 concurrent requests.
+Source: NVIDIA NIM for LLMs, "Performance" (docs.nvidia.com/nim/benchmarking/llm/1.0.0/performance)."""
+LINK_GBIT = 100.0
+"""The default link bandwidth: one port of a typical NIC in an H100 server."""
+DISK_GB_PER_S = 7.0
+"""The default disk read bandwidth: that of one PCIe 4 NVMe drive."""
+TRACE_CHUNK_TOKENS = 512
+"""The number of tokens per hash id in Mooncake's published traces."""
+CHECKPOINT_SHARE = 1 / 3
+"""What the checkpoints of a hybrid model add to its full-attention layers, at the vLLM connector's default interval."""
