@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+import stat
 from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
@@ -36,6 +37,10 @@ GOSSIP_PORT_DEFAULT = 7951
 HTTP_PORT_DEFAULT = 7952
 ROUTER_PORT_DEFAULT = 8000
 """vLLM's default port, so that clients of an engine can use the router without a change."""
+TRACE_BYTES_DEFAULT = 1 << 30
+"""About 160,000 requests of 100,000 tokens."""
+USER_RUNTIME_DIRS = Path("/run/user")
+TEMPORARY_DIR = Path("/tmp")  # noqa: S108 - the agent makes its directory 0700, and checks its owner
 NAME = r"[A-Za-z0-9][A-Za-z0-9._-]*"
 OWN_PORT = "the listening port"
 MEMBERSHIPS = ("gossip", "static")
@@ -64,7 +69,21 @@ def install_command(extra: str) -> str:
 
 
 def socket_default() -> Path:
-    """The default path of the local agent's socket, in a directory that only this user can enter."""
+    """Where a client finds the local agent's socket.
+
+    Login sessions have ``XDG_RUNTIME_DIR``; cron, sudo and system services do not. So an agent of the same user may
+    have another default than this process.
+    """
+    own = listening_socket_default()
+    if os.environ.get("KVMESH_SOCKET") or os.path.exists(own):
+        return own
+
+    in_session = USER_RUNTIME_DIRS / str(os.getuid()) / "kvmesh" / "agent.sock"
+    return next(filter(_is_own_socket, (in_session, _temporary_socket())), own)
+
+
+def listening_socket_default() -> Path:
+    """Where an agent listens by default: in a directory that only this user can enter."""
     given = os.environ.get("KVMESH_SOCKET")
     if given:
         return Path(given)
@@ -72,7 +91,23 @@ def socket_default() -> Path:
     runtime = os.environ.get("XDG_RUNTIME_DIR")
     if runtime:
         return Path(runtime) / "kvmesh" / "agent.sock"
-    return Path("/tmp") / f"kvmesh-{os.getuid()}" / "agent.sock"  # noqa: S108 - the agent makes it 0700 and checks its owner
+    return _temporary_socket()
+
+
+def _temporary_socket() -> Path:
+    return TEMPORARY_DIR / f"kvmesh-{os.getuid()}" / "agent.sock"
+
+
+def _is_own_socket(path: Path) -> bool:
+    """Whether `path` is this user's socket, in a directory in which no other user can replace it."""
+    try:
+        folder = path.parent.lstat()
+        file = path.lstat()
+    except OSError:
+        return False
+
+    is_protected = stat.S_ISDIR(folder.st_mode) and not folder.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    return is_protected and stat.S_ISSOCK(file.st_mode) and folder.st_uid == file.st_uid == os.getuid()
 
 
 def state_dir_default() -> Path:
@@ -229,7 +264,7 @@ class AgentSettings(NodeSettings):
     """The settings of an agent."""
 
     memory_bytes: int = ARENA_BYTES_DEFAULT
-    socket: Path = field(default_factory=socket_default)
+    socket: Path = field(default_factory=listening_socket_default)
     socket_group: str = ""
     """A group, by name or number, whose members may use the agent. Empty: only the agent's own user and root."""
     transports: tuple[str, ...] = field(default_factory=transports_default)
@@ -329,6 +364,11 @@ class RouterSettings(NodeSettings):
     sort_tools: bool = False
     stall_timeout_s: float = STALL_TIMEOUT_S_DEFAULT
     """After this long, the streams of an engine that has stalled are ended."""
+    trace: Path | None = None
+    """The file in which requests are recorded for ``kvmesh replay``."""
+    trace_size_bytes: int = TRACE_BYTES_DEFAULT
+    movable_ports: frozenset[str] = field(default=frozenset(), compare=False)
+    """The flags of the ports that nobody has chosen. If such a port is in use, the router takes a free one."""
 
     def __post_init__(self) -> None:
         NodeSettings.__post_init__(self)
@@ -337,6 +377,8 @@ class RouterSettings(NodeSettings):
             raise SettingsError(f"--stall-timeout {self.stall_timeout_s}: use a number of seconds above 0")
         if not self.max_wait_s > 0:
             raise SettingsError(f"--max-wait {self.max_wait_s}: use a number of seconds above 0")
+        if self.trace_size_bytes < 1 << 20:
+            raise SettingsError("--trace-size: use at least 1MiB")
         if self.prefill_tokens < 0:
             raise SettingsError(f"--prefill-tokens {self.prefill_tokens}: use a number of tokens, 0 or more")
         _check_shutdown(self.shutdown_s)

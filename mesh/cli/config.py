@@ -33,6 +33,7 @@ COMMANDS = ("agent", "controller", "router")
 SPECIAL_TYPES: Types = {
     "http_port": (int, str),
     "memory": (str, int),
+    "trace_size": (str, int),
     "socket_group": (str, int),
     "engine_events": (str, list),
     "keep_share": (float, int, str),

@@ -11,6 +11,7 @@ from typing import Annotated
 import typer
 
 from kvmesh.cli.node_flags import AgentNodeFlags, Config, NodeFlags, OutputFlags, flag, split_addresses
+from kvmesh.cli.options import is_given
 from kvmesh.limits import (
     ARENA_BYTES_DEFAULT,
     BODY_MEMORY_BYTES_DEFAULT,
@@ -19,14 +20,16 @@ from kvmesh.limits import (
 )
 from kvmesh.settings import (
     ROUTER_PORT_DEFAULT,
+    TRACE_BYTES_DEFAULT,
     TRANSPORTS,
     AgentSettings,
     ControllerSettings,
     RouterSettings,
+    listening_socket_default,
+    parse_advertise,
     parse_port,
     parse_size,
     parse_transports,
-    socket_default,
     transports_default,
 )
 from kvmesh.transport.limits import GIB
@@ -199,7 +202,7 @@ class AgentFlags:
             log_level=log_level,
             memory_bytes=parse_size(self.memory),
             huge_pages=self.huge_pages,
-            socket=self.socket or socket_default(),
+            socket=self.socket or listening_socket_default(),
             socket_group=self.socket_group,
             transports=parse_transports(self.transports) if self.transports else transports_default(),
             nixl=NixlSettings(self.nixl_plugin, self.nixl_devices, self.nixl_rails),
@@ -233,7 +236,19 @@ def controller(*, config: Config = None, node: NodeFlags, output: OutputFlags) -
     return output.run(run, settings)
 
 
+def _movable_ports(context: typer.Context, node: NodeFlags) -> frozenset[str]:
+    """The flags of the ports that nobody has chosen. An advertised port fixes the one that it leads to."""
+    has_advertised_port = bool(node.advertise) and parse_advertise(node.advertise)[1] is not None
+    is_chosen = {
+        "--mesh-port": is_given(context, "mesh_port") or is_given(context, "advertise_mesh_port"),
+        "--gossip-port": is_given(context, "gossip_port") or has_advertised_port,
+        "--http-port": is_given(context, "http_port"),
+    }
+    return frozenset(name for name in is_chosen if not is_chosen[name])
+
+
 def router(
+    context: typer.Context,
     *,
     config: Config = None,
     port: Annotated[
@@ -276,6 +291,18 @@ def router(
         flag("--control-all", help="Send /sleep, /wake_up, resets and the like to all engines. Any client can do so."),
     ] = False,
     access_log: Annotated[bool, flag("--access-log", help="Log each request, without prompts or keys.")] = False,
+    trace: Annotated[
+        Path | None,
+        flag(
+            "--trace",
+            metavar="FILE",
+            show_default="none",
+            help="Append each request's time, lengths and keyed hashes, but no text, for `kvmesh replay`.",
+        ),
+    ] = None,
+    trace_size: Annotated[
+        str, flag("--trace-size", metavar="SIZE", help="Stop recording when the --trace file has this size.")
+    ] = f"{TRACE_BYTES_DEFAULT // GIB}GiB",
     sort_tools: Annotated[
         bool, flag("--sort-tools", help="Forward tools in the order of their names. This changes the prompt.")
     ] = False,
@@ -314,6 +341,9 @@ def router(
         body_memory_bytes=parse_size(body_memory, flag="--body-memory"),
         control_all=control_all,
         access_log=access_log,
+        trace=trace,
+        trace_size_bytes=parse_size(trace_size, flag="--trace-size"),
+        movable_ports=_movable_ports(context, node),
         sort_tools=sort_tools,
         analyses_breaks=not no_breaks,
         second_copies=not no_second_copies,

@@ -10,20 +10,43 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from ipaddress import ip_address
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import psutil  # type: ignore[import-untyped]
 
-from kvmesh.settings import is_loopback, parse_address
+from kvmesh.settings import NodeSettings, RouterSettings, is_loopback, parse_address
 from kvmesh.transport.errors import SettingsError
 
 _OUTSIDE: Final = ((socket.AF_INET6, ("2001:db8::1", 9)), (socket.AF_INET, ("192.0.2.1", 9)))
 """Addresses reserved for documentation. No host has them, so they select the default route."""
 ADDRESS_CHECK_INTERVAL_S: Final = 1.0
 """How often a node checks whether its host still has the advertised address. A check takes about 0.1 ms."""
+
+T = TypeVar("T")
+
+log = logging.getLogger(__name__)
+
+
+def is_movable(settings: NodeSettings, flag: str) -> bool:
+    """Whether a free port may replace that of `flag`. Only routers do that: peers join the other nodes."""
+    return isinstance(settings, RouterSettings) and flag in settings.movable_ports
+
+
+async def open_port(settings: NodeSettings, flag: str, port: int, open_at: Callable[[int], Awaitable[T]]) -> T:
+    """Listen on `port`, or on a free one if that is in use and movable. Raises `SettingsError`."""
+    try:
+        return await open_at(port)
+    except SettingsError:
+        if not is_movable(settings, flag):
+            raise
+
+    opened = await open_at(0)  # any fault other than the port's is raised again here
+    log.warning("the default port %d is in use, so this router takes a free one: set %s to choose it", port, flag)
+    return opened
 
 
 def bind_address(text: str) -> str:

@@ -33,7 +33,15 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.limits import FEATURES, SETS_FEATURE, SLOW_POLL_FEATURE
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.quotas import parse_quotas
-from kvmesh.node.addresses import address_towards, advertised_address, bind_address, join_host_port, watch_address
+from kvmesh.node.addresses import (
+    address_towards,
+    advertised_address,
+    bind_address,
+    is_movable,
+    join_host_port,
+    open_port,
+    watch_address,
+)
 from kvmesh.node.former_peers import FormerPeersFile
 from kvmesh.node.host import host_facts
 from kvmesh.protocol.queries import (
@@ -41,6 +49,7 @@ from kvmesh.protocol.queries import (
     CALL_PREFIX,
     DISKS_META,
     DRAIN_FEATURE,
+    EXPLAIN_FEATURE,
     HANDOVER_FEATURE,
     LABELS_FEATURE,
     PROBE_FEATURE,
@@ -52,6 +61,7 @@ from kvmesh.protocol.queries import (
     ROOM_FEATURE,
     ROSTER_FEATURE,
     SIGNALS_FEATURE,
+    ExplainLoadQuery,
     ExplainQuery,
     LastGetsQuery,
     LoadQuery,
@@ -71,7 +81,15 @@ from kvmesh.provenance.known_agents import KnownAgents
 from kvmesh.purge.roster import Roster
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.query_handler import QueryHandler
-from kvmesh.settings import LOOPBACK_ONLY, AgentSettings, NodeSettings, is_loopback, parse_address, parse_disk
+from kvmesh.settings import (
+    HTTP_PORT_DEFAULT,
+    LOOPBACK_ONLY,
+    AgentSettings,
+    NodeSettings,
+    is_loopback,
+    parse_address,
+    parse_disk,
+)
 from kvmesh.transport import ChunkSource, Transport, open_zmq, supervisor
 from kvmesh.transport.access import ClusterKeys
 from kvmesh.transport.errors import ProtocolError, SettingsError
@@ -90,7 +108,7 @@ GC_THRESHOLDS: Final = (50_000, 20, 20)
 """The thresholds of the garbage collector's three generations: see `gc.set_threshold`."""
 READ_ONLY_QUERIES: Final = (
     NodesQuery, MapQuery, ModelsQuery, LocateQuery, ExplainQuery, LastGetsQuery, LoadQuery, TopQuery, StatsQuery,
-    ProblemsQuery,
+    ProblemsQuery, ExplainLoadQuery,
 )  # fmt: skip
 """The queries that a read-only key allows, besides `RouteQuery`."""
 
@@ -199,7 +217,9 @@ async def open_node(
         node.keyring = Keyring.load(settings.key_file)
 
     open_transport = _with_access_control(open_transport, node, settings, bind)
-    node.transport = await open_transport(bind, settings.mesh_port, source, node.handle)
+    node.transport = await open_port(
+        settings, "--mesh-port", settings.mesh_port, lambda port: open_transport(bind, port, source, node.handle)
+    )
     stack.push_async_callback(node.transport.close)
 
     host = _advertised_address(bind, settings)
@@ -263,6 +283,7 @@ def _member_meta(bind: str, settings: NodeSettings) -> dict[str, str]:
         ROOM_FEATURE,
         ROSTER_FEATURE,
         PROBLEMS_FEATURE,
+        EXPLAIN_FEATURE,
     )
     meta = host_facts().to_meta() | _security_meta(bind, settings)
     meta |= {"version": __version__, PURGE_FEATURE: "1", FEATURES: ",".join(features)}
@@ -310,11 +331,20 @@ def _open_roster(stack: AsyncExitStack, node: MeshProcess, local: LocalNode | No
     return roster
 
 
+async def _http_socket(settings: NodeSettings, bind: str) -> socket.socket | None:
+    async def open_at(port: int) -> socket.socket | None:
+        return listen(bind, port)
+
+    if settings.http_port == "off":
+        return None
+    if is_movable(settings, "--http-port"):
+        return await open_port(settings, "--http-port", HTTP_PORT_DEFAULT, open_at)
+    return listen(bind, settings.http_port)
+
+
 async def _open_http(stack: AsyncExitStack, node: MeshProcess, settings: NodeSettings, bind: str, host: str) -> None:
     """Serve HTTP at `bind`, and advertise it at the address `host`."""
-    if settings.http_port == "off":
-        return
-    listening = listen(bind, settings.http_port)
+    listening = await _http_socket(settings, bind)
     if listening is None:
         return
     stack.callback(listening.close)
@@ -407,15 +437,16 @@ async def _open_gossip(settings: NodeSettings, bind: str, advertise: str, keyrin
         if keyring is not None and settings.key_file is not None:
             keyring.save(settings.key_file)
 
-    network = await open_network(
+    open_at = functools.partial(
+        open_network,
         bind,
-        settings.gossip_port,
         name=settings.name,
         advertise=advertise or None,
         keyring=keyring,
         label=settings.label,
         members_file=settings.members_file,
     )
+    network = await open_port(settings, "--gossip-port", settings.gossip_port, open_at)
     return Gossip(
         network=network,
         profile=PROFILES[settings.profile],

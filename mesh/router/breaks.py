@@ -22,6 +22,8 @@ CLIENTS_SHOWN_MAX: Final = 3
 """How many clients are shown for each model and cause."""
 _PRODUCT: Final = re.compile(r"[\w.-]{1,32}", re.ASCII)
 """The first word of a ``User-Agent``, without its version."""
+_SDK: Final = re.compile(r"(?:Async)?(?:Azure)?(OpenAI|Anthropic)/([A-Za-z]{1,16}) ")
+"""The ``User-Agent`` of an official SDK. Programs such as aider send no name of their own."""
 
 
 class BreakCounts:
@@ -74,8 +76,7 @@ class Analysis:
         self._scope = scope
         self._path = path
         self._request: Body | None = request
-        product = _PRODUCT.match(user_agent)
-        self._client = product[0] if product else ""
+        self._client = client_name(user_agent)
         self._model = ""
         self._break: Break | None = None
 
@@ -109,6 +110,16 @@ class Analysis:
         self.cause = (self.cause or cause) if lost_tokens else ""
         if self.cause:
             self._counts.count(self._model, self.cause, lost_tokens, self._client)
+
+
+def client_name(user_agent: str) -> str:
+    """The name under which a client's breaks are shown."""
+    sdk = _SDK.match(user_agent)
+    if sdk:
+        return f"unnamed ({sdk[1]} {sdk[2]} SDK)"
+
+    product = _PRODUCT.match(user_agent)
+    return product[0] if product else ""
 
 
 class _Tool(msgspec.Struct):

@@ -18,20 +18,21 @@ from aiohttp import web
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT, METRICS_MODELS_MAX, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.router.candidates import Candidates, PromptFor, backlog_tokens
-from kvmesh.router.engine import Engine
+from kvmesh.router.engine import Attempt, Engine
 from kvmesh.router.learner import SentTurn
 from kvmesh.router.pool import MODELS_KEPT_MAX, EnginePool
 from kvmesh.router.prefill_choice import NoPrefill, Prefill, PrefillChooser
 from kvmesh.router.refusal import refusal
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Statistics
 from kvmesh.router.stored_responses import StoredResponses
+from kvmesh.router.trace_entry import TracedAttempt, TraceEntry
 from kvmesh.routing.account import SentRequest
 from kvmesh.routing.history import History, PromptHistories
 from kvmesh.routing.home import Home
-from kvmesh.routing.node_load import NodeLoad
+from kvmesh.routing.node_load import NO_LOAD, NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, space_for
 from kvmesh.routing.prompt_router import AssumedLoad, Choice, Option, PromptRouter
-from kvmesh.routing.route import prompt_maker, reason
+from kvmesh.routing.route import NO_NAMESPACE, prompt_maker, reason
 from kvmesh.routing.score import Cost
 from kvmesh.transport.throttle import ThrottledLog
 
@@ -64,11 +65,19 @@ class Decision(NamedTuple):
     """The record from which the router learns the prompt's chunk keys. None if the request's text was not hashed."""
     blind_cause: str = ""
     """Why the request is routed by load only, if it is: one of `FALLBACKS`."""
+    trace: TraceEntry | None = None
+    """Set if the router records a trace."""
 
     @property
     def tag(self) -> PromptTag | None:
         """The request's tag (content hash), for engines that report their chunk keys under such tags."""
         return None if self.turn is None else self.turn.tag
+
+    def attempt(self, model: str, *, is_stream: bool, is_inference: bool) -> Attempt:
+        """Begin to serve the request on the chosen engine."""
+        if self.trace is not None:
+            return TracedAttempt(self.trace, self.engine, model, self.work, is_stream=is_stream)
+        return Attempt(self.engine, model, self.work, is_stream=is_stream, is_inference=is_inference)
 
 
 class _Scored(NamedTuple):
@@ -111,6 +120,7 @@ class EngineSelector:
         self.histories = PromptHistories()
         self.copy_session: Callable[[str, str, bytes], None] | None = None
         """Called after a response to replicate its prompt, with (serving node, node to copy to, prompt's tag)."""
+        self.new_trace_entry: Callable[[InferenceRequest, Engine, NodeLoad], TraceEntry] | None = None
         self._engines = engines
         self._routes = routes
         self._prefetch = prefetch
@@ -172,7 +182,14 @@ class EngineSelector:
             self._statistics.decisions[kind] += 1
             if decision.blind_cause:
                 self._statistics.fallbacks[decision.blind_cause] += 1
-        return decision
+        return self._with_trace(request, decision)
+
+    def _with_trace(self, request: InferenceRequest, decision: Decision) -> Decision:
+        if self.new_trace_entry is None or not request.is_inference or request.fallback == "no_text":
+            return decision
+
+        load = self._engines.load_of(decision.engine) or NO_LOAD
+        return decision._replace(trace=self.new_trace_entry(request, decision.engine, load))
 
     def expected_waits_s(self) -> dict[str, float]:
         """By base model: how long a new request would wait for its prefill to begin, at the best engine that is up.
@@ -307,7 +324,9 @@ class EngineSelector:
             why = f"load only; {blind_cause.replace('_', ' ')}{note}"
             return Decision(engine, why, best.ttft_s, None, work, turn, blind_cause), "load_only"
 
-        if request.is_estimated:
+        if prompt.space is None:
+            why = NO_NAMESPACE
+        elif request.is_estimated:
             why = reason(best, prompt.tokens // prompt.chunk_tokens) + "; estimated"
         else:
             why = reason(best)

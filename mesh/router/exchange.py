@@ -92,9 +92,7 @@ class Exchange:
         self.record.reason = decision.reason
 
         is_stream = self.is_stream and self.sees_output
-        attempt = Attempt(
-            decision.engine, self.model, decision.work, is_stream=is_stream, is_inference=self.record.is_inference
-        )
+        attempt = decision.attempt(self.model, is_stream=is_stream, is_inference=self.record.is_inference)
         self.attempts.append(running.enter_context(attempt))
         prefill = decision.prefill
         if prefill is not None:

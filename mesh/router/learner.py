@@ -132,23 +132,27 @@ class KeyLearner:
 
     def served(
         self, turn: SentTurn, engine: Engine, work: SentRequest, analysis: Analysis | None, blind_cause: str
-    ) -> None:
+    ) -> asyncio.Task[None] | None:
         """Start fetching a request's chunk keys in the background, once `engine` has accepted the request.
 
         `blind_cause`: why the request was routed by load only; empty if routing was cache-aware.
+
+        Returns the task that fetches them; None if the engine reports none.
         """
         if blind_cause and not engine.is_backend:
             self._check.count("blind", blind_cause)
 
         if engine.tag_header and len(self._tasks) < LEARNING_MAX:
             learning = self._learn(turn, engine, work, analysis, is_blind=bool(blind_cause))
-            spawn(learning, self._tasks).add_done_callback(report_error)
-            return
+            task = spawn(learning, self._tasks)
+            task.add_done_callback(report_error)
+            return task
 
         if not blind_cause and not engine.is_backend:
             self._check.count("unreported", self._why_unreported(engine))
         if analysis is not None:
             analysis.finish()
+        return None
 
     def _why_unreported(self, engine: Engine) -> str:
         if engine.tag_header:

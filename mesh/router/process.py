@@ -35,6 +35,8 @@ from kvmesh.router.headers import LINE_BYTES_MAX
 from kvmesh.router.learner import KeyLearner
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
+from kvmesh.router.trace_entry import TraceEntry
+from kvmesh.router.trace_file import TraceFile
 from kvmesh.routing.loads import LOAD_FRESH_S, LOAD_TIMEOUT_S, MAP_DELAY_S
 from kvmesh.routing.node_load import common_slowdown
 from kvmesh.routing.prompt import ChunkedPrompt
@@ -194,6 +196,7 @@ async def open_router(
         return document
 
     async with AsyncExitStack() as stack:
+        trace = _open_trace(stack, settings)
         node = await open_node(stack, settings, "router", None, None, epoch, stats, open_transport)
         node.is_prepared = lambda: False
 
@@ -208,6 +211,8 @@ async def open_router(
         proxy = _new_proxy(settings, node, engines, tasks, new_connections)
         tasks.start(proxy.learner)
         proxy.selector.copy_session = tasks.copy_session if settings.second_copies else None
+        if trace is not None:
+            proxy.selector.new_trace_entry = partial(TraceEntry, partial(_tag_key, node.keyring), trace.append)
         stack.push_async_callback(proxy.close)
 
         addresses = {"proxy_address": await _listen(stack, settings, proxy.app())}
@@ -216,6 +221,19 @@ async def open_router(
         node.is_prepared = tasks.knows_engines
         stack.callback(node.begin_to_stop)
         yield node, addresses
+
+
+def _open_trace(stack: AsyncExitStack, settings: RouterSettings) -> TraceFile | None:
+    if settings.trace is None:
+        return None
+
+    trace = TraceFile(settings.trace, settings.trace_size_bytes)
+    stack.push_async_callback(asyncio.to_thread, trace.close)
+    if settings.key_file is None:
+        log.warning(
+            "--trace without --key-file: a reader of the trace can check whether it has a prompt that they guess"
+        )
+    return trace
 
 
 def _new_proxy(

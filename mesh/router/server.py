@@ -257,7 +257,7 @@ class Proxy:
         is_stream = prepared.prompt.is_stream
         is_inference = prepared.prompt.is_inference
 
-        attempt = Attempt(engine, model, decision.work, is_stream=is_stream, is_inference=is_inference)
+        attempt = decision.attempt(model, is_stream=is_stream, is_inference=is_inference)
         with attempt, ExitStack() as scope:
             try:
                 if is_websocket(request):
@@ -371,10 +371,22 @@ class Proxy:
             self.selector.stored.add(begun.data, decision.engine.url)
 
     def _accepted(self, decision: Decision, analysis: Analysis | None) -> None:
+        learning = None
         if decision.turn is not None and decision.work is not None:
-            self.learner.served(decision.turn, decision.engine, decision.work, analysis, decision.blind_cause)
+            learning = self.learner.served(
+                decision.turn, decision.engine, decision.work, analysis, decision.blind_cause
+            )
         elif analysis is not None:
             analysis.finish()
+
+        trace = decision.trace
+        tag = decision.tag
+        if trace is None:
+            return
+        if learning is None or tag is None:
+            trace.set_prompt(None)
+        else:
+            learning.add_done_callback(lambda _: trace.set_prompt(self.selector.histories.get(tag.prompt)))
 
     async def _begin(
         self,

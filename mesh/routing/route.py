@@ -27,6 +27,7 @@ from kvmesh.transport.bounded import BoundedDict
 
 ACCOUNTS_MAX: Final = 1024
 """The maximum number of per-node `EngineAccount` objects. The least recently used one is dropped first."""
+NO_NAMESPACE: Final = "no kvmesh connector on this node reports the model; lowest expected TTFT"
 NOBODY: Final[dict[str, Any]] = {"node": None, "reason": "no candidate agent responds", "candidates": []}
 
 
@@ -115,6 +116,10 @@ class RouteQueryHandler:
             for node in _decoding(reserved, loads)
         }
         chosen, best, document = self._choose(prompt_maker(request, length), booked, loads)
+        if request.tokens is None:
+            document["reason"] = "no token ids to look up; lowest expected TTFT"
+        elif not description_of(request.model, booked[best.node].serves):
+            document["reason"] = NO_NAMESPACE
 
         if will_send and loads.get(best.node, assumed).queue_tokens is None:
             chosen.account.add_cached(chosen.prompt.for_account())  # its load is already counted in `reserved`

@@ -1,5 +1,7 @@
 """Parsing and validation of settings: each invalid value gives a one-sentence error that names the flag."""
 
+import os
+import stat
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,7 @@ from kvmesh.settings import (
     ControllerSettings,
     NodeSettings,
     is_loopback,
+    listening_socket_default,
     name_default,
     name_of_host,
     parse_address,
@@ -242,3 +245,39 @@ def test_default_state_dir_follows_environment_variables(monkeypatch: pytest.Mon
 def test_parse_url_normalizes_engine_urls(copied: str, url: str) -> None:
     assert parse_url(copied, flag="--engine") == url
     assert parse_backend(f"n={copied}") == ("n", url)
+
+
+@pytest.mark.parametrize("agent_has_session", [True, False])
+def test_client_finds_own_agent_with_or_without_a_login_session(monkeypatch, tmp_path, agent_has_session):
+    def enter(has_session):
+        monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / str(os.getuid())) if has_session else "")
+
+    monkeypatch.delenv("KVMESH_SOCKET", raising=False)
+    monkeypatch.setattr("kvmesh.settings.USER_RUNTIME_DIRS", tmp_path)
+    monkeypatch.setattr("kvmesh.settings.TEMPORARY_DIR", tmp_path)
+    enter(agent_has_session)
+    path = listening_socket_default()
+    path.parent.mkdir(0o700, parents=True)
+    os.mknod(path, stat.S_IFSOCK)
+
+    enter(not agent_has_session)
+    assert socket_default() == path != listening_socket_default()
+
+    path.parent.chmod(0o777)
+    assert socket_default() == listening_socket_default(), "another user could have replaced it"
+
+    path.parent.chmod(0o700)
+    path.parent.symlink_to(path.parent.rename(tmp_path / "elsewhere"))
+    assert socket_default() == listening_socket_default()
+
+
+def test_client_ignores_a_socket_that_another_user_has_put_in_its_place(monkeypatch, tmp_path):
+    uid = os.getuid() + 1
+    (tmp_path / f"kvmesh-{uid}").mkdir(0o700)
+    os.mknod(tmp_path / f"kvmesh-{uid}" / "agent.sock", stat.S_IFSOCK)
+    monkeypatch.delenv("KVMESH_SOCKET", raising=False)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    monkeypatch.setattr("kvmesh.settings.TEMPORARY_DIR", tmp_path)
+    monkeypatch.setattr("os.getuid", lambda: uid)
+
+    assert socket_default() == tmp_path / "kvmesh" / "agent.sock"

@@ -14,7 +14,7 @@ import pytest
 from kvmesh.breaks import detector
 from kvmesh.breaks.parts import parts_of
 from kvmesh.prompts.body import Body
-from kvmesh.router.breaks import with_sorted_tools
+from kvmesh.router.breaks import client_name, with_sorted_tools
 from kvmesh.router.process import open_router
 from kvmesh.settings import RouterSettings
 from kvmesh.web.metrics import exposition_text
@@ -152,3 +152,15 @@ def test_prefix_break_report_shows_old_and_new_text_with_control_codes_escaped(b
 def test_invalid_log_line_is_reported_with_its_line_number(breaks, line):
     ran = breaks(b'{"prompt": "x"}\n\n' + line, "--json")
     assert (ran.code, ran.out, "line 3" in ran.err) == (2, "", True)
+
+
+@pytest.mark.parametrize(
+    ("user_agent", "name"),
+    [
+        ("OpenAI/Python 1.99.1", "unnamed (OpenAI Python SDK)"),
+        ("AsyncAnthropic/Python 0.64.0", "unnamed (Anthropic Python SDK)"),
+        ("opencode/1.19 OpenAI/JS 5", "opencode"),
+    ],
+)
+def test_client_is_not_named_after_the_vendor_of_its_sdk(user_agent, name):
+    assert client_name(user_agent) == name

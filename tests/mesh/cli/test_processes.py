@@ -226,7 +226,8 @@ def test_config_file_accepts_toml_numbers(cli: Cli, given: Given, tmp_path: Path
         ("[proxy]\nname = 'r'", "proxy is not a setting"),
         (
             "[proxy]\nname = 'r'",
-            "body-memory, control-all, access-log, sort-tools, no-breaks, no-second-copies, "
+            "body-memory, control-all, access-log, trace, trace-size, "
+            "sort-tools, no-breaks, no-second-copies, "
             "gateway-port, gateway-tls, and the tables [agent] and "
             "[controller] and [router]",
         ),
@@ -284,3 +285,14 @@ def test_logs_go_to_stderr_filtered_by_log_level(cli: Cli, given: Given, capsys:
     assert captured.out == ""
     assert captured.err.endswith(" WARNING kvmesh.x: loud\n")
     assert "quiet" not in captured.err
+
+
+def test_router_may_move_only_ports_that_no_flag_variable_or_file_sets(cli: Cli, given: Given, tmp_path: Path):
+    file = tmp_path / "kvmesh.toml"
+    file.write_text("gossip-port = 7951\n")
+    cli("router")
+    cli("router", "--advertise=10.0.0.1:80", "--advertise-mesh-port=81")
+    cli("router", "--mesh-port=7950", "--config", file, env={"KVMESH_HTTP_PORT": "7952"})
+
+    movable = [settings.movable_ports for settings in given]
+    assert movable == [{"--mesh-port", "--gossip-port", "--http-port"}, {"--http-port"}, set()]

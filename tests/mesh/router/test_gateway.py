@@ -306,3 +306,10 @@ def test_picker_adds_the_prompt_hash_to_the_session_id_in_header_or_body(mode, p
     sent = b"".join(one.body_mutation.body or one.body_mutation.streamed_response.body for one in changes) or request
     value, tag = split_tag(json.loads(sent).get("session_id") or given[VLLM_HEADER])
     assert (value, tag is not None, given["content-length"]) == ("own", True, str(len(sent)))
+
+
+def test_reason_names_the_missing_connector_of_the_chosen_engine() -> None:
+    world = World()
+    world.engines.loads["b"] = NodeLoad(0, 100.0)
+    said = world.talk(headers(), body(), {"response_headers": {}})
+    assert "no kvmesh connector" in str(said[-1])

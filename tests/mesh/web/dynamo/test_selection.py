@@ -267,3 +267,7 @@ def test_worker_reservation_expires_after_its_timeout() -> None:
     assert workers.waiting(BOOKED_S) == {1: 10}
     assert workers.book("x", Booking(Worker(2, ""), 0, 3, 3, True), BOOKED_S + 1)
     assert workers.waiting(BOOKED_S + 1) == {2: 3}
+
+
+def test_reason_names_the_missing_connector_for_a_long_prompt(router: Client) -> None:
+    assert "no kvmesh connector" in str(router("POST", "/select", PROMPT))
