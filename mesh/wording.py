@@ -1,7 +1,8 @@
-"""Sizes, counts and lists of names as text, for the CLI and for the sentences that nodes compose."""
+"""Sizes, counts, hashes and lists of names as text, for the CLI and for the sentences that nodes compose."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from typing import Final
 
@@ -32,3 +33,8 @@ def listed(names: Collection[str]) -> str:
     if len(names) > NAMES_LISTED_MAX:
         text += f" and {len(names) - NAMES_LISTED_MAX:,} more"
     return text
+
+
+def short_hashes(text: str) -> str:
+    """The text with each hexadecimal hash cut to its first eight digits, as in a model's revision."""
+    return re.sub(r"\b([0-9a-f]{8})[0-9a-f]{8,}\b", r"\1", text)

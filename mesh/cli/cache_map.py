@@ -106,7 +106,7 @@ def _print_models(document: MapResponse, by: By | None, tenant_names: Mapping[st
             print_line(f"and {total - len(rows):,} more{hint}")
 
     if any(name != _name_of(model) for name, model in models):
-        print_line("# tells revisions of one model apart, which share no cache: see kvmesh doctor")
+        print_line("each # is a revision (weights, dtype, settings) with a cache of its own")
     if document["sampled"] and by is not By.NODE:
         print_line("tokens, distinct and copies are estimated from a sample of the index")
 

@@ -33,7 +33,6 @@ from kvmesh.cli.output import (
     print_note,
     print_table,
     printable,
-    short_hashes,
 )
 from kvmesh.cli.prompts import PromptFlags, TokenizedPrompt
 from kvmesh.discovery.limits import FEATURES
@@ -48,6 +47,7 @@ from kvmesh.protocol.responses.explain import (
     RecentGet,
 )
 from kvmesh.transport.errors import SettingsError
+from kvmesh.wording import short_hashes
 
 if TYPE_CHECKING:
     from kvmesh.client.cluster import ClusterClient

@@ -249,11 +249,6 @@ def printable(text: str) -> str:
     return "".join(letter if letter.isprintable() else "\N{REPLACEMENT CHARACTER}" for letter in text)
 
 
-def short_hashes(text: str) -> str:
-    """The text with each hexadecimal hash cut to its first eight digits, as in a model's revision."""
-    return re.sub(r"\b([0-9a-f]{8})[0-9a-f]{8,}\b", r"\1", text)
-
-
 def human_bytes(count: int | None) -> str:
     """Format a size in binary units, such as ``4.0 GiB``."""
     return NOTHING if count is None else size_text(count)

@@ -1,6 +1,7 @@
-"""Lists a cluster's problems, for ``kvmesh doctor``, ``nodes``, ``top``, the web UI and ``kvmesh_problems``.
+"""Lists a cluster's problems, as a pure function of what its nodes report.
 
-`find.find_problems` is a pure function of what the nodes report. `kvmesh.queries.health_poll` collects that.
+`kvmesh.queries.health_poll` collects the reports. ``kvmesh doctor``, ``nodes``, ``top``, the web UI and the metric
+``kvmesh_problems`` show the list.
 
     state        what the rules read
     find         applies all rules, and merges their results

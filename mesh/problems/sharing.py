@@ -16,7 +16,7 @@ from kvmesh.problems.state import NO_STATS, ClusterState, problem
 from kvmesh.protocol.responses.problems import Problem
 from kvmesh.routing.node_load import NodeLoad, common_slowdown
 from kvmesh.transport.errors import NamespaceError
-from kvmesh.wording import counted, listed
+from kvmesh.wording import counted, listed, short_hashes
 
 MODEL_FIELDS: Final = ("model", "dtype", "lookahead_tokens")
 FORMAT_FIELDS: Final = ("layout", "chunk_tokens", "layers", "head_dim")
@@ -101,7 +101,7 @@ def _differences(replica: _Replica, usual: _Replica) -> list[str]:
 
 def _revision_difference(ours: str, theirs: str) -> str:
     """A connector's revision is ``WEIGHTS-CONFIGURATION``, followed by any weight updates."""
-    difference = re.sub(r"\b([0-9a-f]{8})[0-9a-f]{8,}\b", r"\1", f"revision is {ours!r}, not {theirs!r}")
+    difference = short_hashes(f"revision is {ours!r}, not {theirs!r}")
     our_parts, their_parts = (re.fullmatch(r"(.+)-[0-9a-f]{8,}( .*)?", revision) for revision in (ours, theirs))
     if our_parts is None or their_parts is None:
         return difference
@@ -161,4 +161,12 @@ def _unsaved(state: ClusterState) -> Iterator[Problem]:
             yield problem("nothing_saved", [node], evidence, "set kv_role to kv_both; if it is, see the engine's log")
 
 
-RULES: Final = (_differing_engines, _slow_links, _unsaved)
+def _only_producers(state: ClusterState) -> Iterator[Problem]:
+    for name, replicas in _replicas(state):
+        reported = (replica.load.newest_report.load_terms for replica in replicas)
+        if all(terms is not None and not terms.loads for terms in reported):
+            evidence = f"all engines of {name} only save, so none gets a hit from kvmesh"
+            yield problem("nothing_loaded", {replica.node for replica in replicas}, evidence, "set kv_role to kv_both")
+
+
+RULES: Final = (_differing_engines, _slow_links, _unsaved, _only_producers)

@@ -54,12 +54,18 @@ def test_idle_engine_shuts_down_without_leaving_routed_requests_hanging(tmp_path
             with suppress(openai.InternalServerError):  # any 5xx, but no timeout
                 return client.completions.create(model="m", prompt=[1, 2, 3], max_tokens=1, timeout=60)
 
+        def problems():
+            with open_cluster_client(str(agent.socket)) as mesh:
+                return [(problem["cause"], problem["severity"]) for problem in mesh.problems()]
+
         with client, ThreadPoolExecutor(1) as threads:
             wait_until(ask, 120, "it serves")
+            wait_until(lambda: problems() == [], 30, "the cluster is healthy")
             stopping = threads.submit(terminate, server)
             wait_until(lambda: "EngineCore: start mode=drain" in server.log, 30, "it has had the signal")
             wait_until(lambda: not ask() and stopping.done(), 150, "it has stopped", every_s=0.1)
             stopping.result()
+        assert problems() == [("engine_down", "warning")]
 
 
 def test_no_request_fails_in_a_rolling_update(tmp_path, model):

@@ -1,5 +1,6 @@
 """Real vLLM loads 100,000 tokens from a peer and from disk, through an agent whose memory holds a third of them."""
 
+import json
 import random
 
 import kvmesh
@@ -23,6 +24,11 @@ def test_long_prompt_output_is_unchanged_when_loaded_from_a_peer_or_from_disk(tm
         wait_until(server.idle, 60, "all is saved")
         return found.cached, found.tokens, found.logprobs
 
+    def predicted_chunks(agent):
+        (tmp_path / "tokens.json").write_text(json.dumps(prompt))
+        ran = cluster.command("explain", "--json", f"--tokens={tmp_path}/tokens.json", f"--agent={agent.socket}")
+        return json.loads(ran.stdout)["found"]
+
     with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
         a = cluster.agent("a", flags=disk)
         b = cluster.agent("b", memory="8MiB", join=[a.gossip_address], flags=["--transports", "zmq"])
@@ -38,6 +44,7 @@ def test_long_prompt_output_is_unchanged_when_loaded_from_a_peer_or_from_disk(tm
 
         with kvmesh.connect(b.socket) as mesh:
             wait_until(lambda: mesh.stats()["discovery"]["map_entries"] >= CHUNKS, 30, "b knows the chunks")
+            assert predicted_chunks(b) == CHUNKS
             assert answer(second) == expected
             assert mesh.stats()["fetch"]["landed"] == CHUNKS > 2 * mesh.stats()["store"]["chunks"]
 
@@ -52,5 +59,6 @@ def test_long_prompt_output_is_unchanged_when_loaded_from_a_peer_or_from_disk(tm
             wait_until(lambda: any(node["engines"] for node in mesh.nodes()["nodes"]), 60, "the engine is back")
             first.post("/reset_prefix_cache").close()
 
+            assert predicted_chunks(again) == CHUNKS
             assert answer(first) == expected
             assert mesh.stats()["disk"]["read"] >= CHUNKS

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import kvmesh
 from tests.mesh.engines.support import make_llama
 from tests.support.plane import Plane
 from tests.support.waiting import wait_until
@@ -48,3 +49,6 @@ def test_engines_with_tensor_parallel_sizes_1_and_2_load_each_others_kv_cache(
         # An engine looks for others of another size every ten seconds.
         wait_until(lambda: loads(one, two), 60, "two workers load what one has stored")
         wait_until(lambda: loads(two, one), 60, "one worker loads what two have stored")
+
+        with kvmesh.connect(a.process.socket) as mesh:
+            assert "engines_differ" not in [problem["cause"] for problem in mesh.problems()]

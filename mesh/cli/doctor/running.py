@@ -20,8 +20,9 @@ from kvmesh.wording import counted, listed
 if TYPE_CHECKING:
     from kvmesh.client.cluster import ClusterClient
     from kvmesh.protocol.responses.agent_stats import DiskRow, GpuStats, RdmaStats
-    from kvmesh.protocol.responses.nodes import NodesResponse
+    from kvmesh.protocol.responses.nodes import MemberRow, NodesResponse
     from kvmesh.protocol.responses.problems import Cause, Problem
+    from kvmesh.protocol.responses.stats import StatsResponse
 
 _CAUSES_BY_CHECK: Final[dict[str, tuple[Cause, ...]]] = {
     "join": ("join_refused", "not_joined", "no_seeds", "partial_view", "duplicate_name"),
@@ -34,7 +35,7 @@ _CAUSES_BY_CHECK: Final[dict[str, tuple[Cause, ...]]] = {
         "engine_unreachable",
     ),
     "routing": ("no_engines", "routing_degraded"),
-    "sharing": ("engines_differ", "nothing_saved"),
+    "sharing": ("engines_differ", "nothing_saved", "nothing_loaded"),
     "bandwidth": ("slow_link",),
     "cache size": ("memory_small", "evictions"),
     "disk": ("disk_idle", "disk_fault", "disk_wear"),
@@ -55,22 +56,9 @@ def check_running(client: ClusterClient, *, is_local: bool = True) -> list[Findi
         return [unchecked_cluster(error)]
 
     own = view["nodes"][0]
-    findings = [_finding(problem, own["name"] if is_local else "") for problem in problems]
-    findings += _summary(view, has_problems=bool(problems))
-    if not is_local:
-        return findings
-
-    for engine in own.get("engines", ()):
-        if engine["state"] in ("up", "leaving"):
-            name = " at ".join(filter(None, (engine["model"], engine["url"])))
-            findings.append(Finding("engine", "ok", f"{name} is {engine['state']}"))
-    if "disk" in stats:
-        findings += _working_disks(stats["disk"]["disks"])
-    if "gpu" in stats:
-        findings += _pinning(stats["gpu"])
-    if "rdma" in stats:
-        findings += _rdma(stats["rdma"])
-    return findings
+    findings = list(_working_parts(own, stats)) if is_local else []
+    findings += (_finding(problem, own["name"] if is_local else "") for problem in problems)
+    return [*findings, *_summary(view, has_problems=bool(problems))]
 
 
 def unchecked_cluster(error: KVMeshError) -> Finding:
@@ -99,6 +87,20 @@ def _summary(view: NodesResponse, *, has_problems: bool) -> Iterator[Finding]:
         nodes = [node for node in view["nodes"] if node["state"] == "alive"]
         engines = sum(len(node.get("engines", ())) for node in nodes)
         yield Finding("cluster", "ok", f"no problem in {counted(len(nodes), 'node')} with {counted(engines, 'engine')}")
+
+
+def _working_parts(own: MemberRow, stats: StatsResponse) -> Iterator[Finding]:
+    for engine in own.get("engines", ()):
+        if engine["state"] in ("up", "leaving"):
+            name = " at ".join(filter(None, (engine["model"], engine["url"])))
+            yield Finding("engine", "ok", f"{name} is {engine['state']}, and reports to the agent")
+
+    if "disk" in stats:
+        yield from _working_disks(stats["disk"]["disks"])
+    if "gpu" in stats:
+        yield from _pinning(stats["gpu"])
+    if "rdma" in stats:
+        yield from _rdma(stats["rdma"])
 
 
 def _working_disks(disks: list[DiskRow]) -> Iterator[Finding]:

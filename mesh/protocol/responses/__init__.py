@@ -1,4 +1,4 @@
-"""The types of the responses to queries. mypy checks their keys, and `kvmesh.web.openapi` describes them.
+"""The types of the queries' responses, from which OpenAPI is generated.
 
 Responses are plain dicts, which nothing validates: a newer node's extra fields pass. A field is marked
 

@@ -29,6 +29,7 @@ Cause = Literal[
     "routing_degraded",
     "engines_differ",
     "nothing_saved",
+    "nothing_loaded",
     "slow_link",
     "memory_small",
     "evictions",

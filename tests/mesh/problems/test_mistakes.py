@@ -11,7 +11,7 @@ from kvmesh.fetch.rates import PeerPath
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.problems import engines, state
-from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.protocol.engine_report import EngineReport, LoadTerms
 from kvmesh.protocol.prompt_tags import VLLM_HEADER
 from kvmesh.queries import health_poll
 from kvmesh.router.engine_state import FAILURES_MAX
@@ -305,6 +305,15 @@ def test_engine_that_never_saves(site):
 
     put(mesh, SPACE, chain)
     assert listed(site, []) == []
+
+
+def test_producers_are_a_problem_only_without_any_consumer(site):
+    connect(start_c(site, server(site)), load_terms=LoadTerms(loads=False))
+    assert listed(site, []) == []
+
+    for engine in site.engines["a"], site.engines["b"]:
+        connect(engine.mesh, engine.url, load_terms=LoadTerms(loads=False))
+    assert "only save" in evidence_of(site, "nothing_loaded", "abc")
 
 
 def test_full_memory_is_a_problem_only_if_evicted_prompts_come_back(site):

@@ -15,6 +15,7 @@ import pytest
 from kvmesh.discovery.gossip.wire.keyring import generate_key
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.prompts.body import CHAT
+from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.web import port, server
 from kvmesh.web.api import Api
 from kvmesh.web.guard import Guard, token
@@ -163,6 +164,29 @@ def test_page_shows_routing_accuracy(tmp_path, agents, monkeypatch):
             body["messages"][0] = {"role": "system", "content": f"It is 9:{turn:02}."}
             router.send(CHAT, body, **{"User-Agent": "codex_cli/1"})
         asyncio.run(scene(f"http://127.0.0.1:{agents.do(viewer.facts)['http_address'].rpartition(':')[2]}/"))
+
+
+@pytest.mark.long  # a browser
+@pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
+def test_page_shows_savings_and_problems_within_1280_pixels(tmp_path, agents):
+    name = "gpu-node-01.eu-west.example.com"
+    agent = agents.start(name, http_port=0, disks=(f"{tmp_path}:{4 * MIB}",))
+    mesh = agents.mesh(name)
+    serves = {"meta-llama/Llama-3.3-70B-Instruct": SPACE}
+    mesh.tell_load(1_000_000, serves=serves, url=MARKUP, report=EngineReport(since_step_s=100.0))
+    mesh.report_request(SPACE, [chain_of(SPACE, 100)], prompt_tokens=1600, engine_tokens=1296, loaded_tokens=80)
+
+    async def scene():
+        async with browser(tmp_path / "browser") as page:
+            await page.open(f"http://127.0.0.1:{agent.node.http_address.rpartition(':')[2]}/", width=1280)
+            await page.until("document.querySelector('td.used') !== null")
+            assert await page.run("savings.textContent") == mesh.top()["savings"]["summary"]
+            assert "86 %5 % from kvmesh" in await page.run("figures.textContent")
+            assert "engine 81 %memory 5 %" in await page.run("cached.textContent")
+            assert f"engine {MARKUP} makes no progress" in await page.run("warnings.textContent")
+            assert await page.run("members.offsetWidth <= members.parentElement.clientWidth")
+
+    asyncio.run(scene())
 
 
 def renamed(document: Any) -> Any:

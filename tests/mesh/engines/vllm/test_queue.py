@@ -223,7 +223,7 @@ def test_top_and_explain_show_the_hit_rate_that_clients_see(pair, capsys, monkey
             [line.split() for line in cli(*words, "--agent", socket, env={"COLUMNS": columns}).out.splitlines()]
             for words in (("top",), ("top", "--by", "source"), ("explain", "--last", "9"))
         )
-        assert [line[:2] for line in top[1:]] == [["a", "0.0%"], ["b", "96.0%"], ["total", "64.0%"]]
+        assert [line[:2] for line in top[1 : top.index([])]] == [["a", "0.0%"], ["b", "96.0%"], ["total", "64.0%"]]
         assert by_source[2] == ["b", "2", "96.0%", "48", "0", "0", "48", "4"]
         assert len(last) == 3
         assert "engine memory disk peer computed" in " ".join(last[0]).lower()
