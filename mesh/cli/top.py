@@ -97,7 +97,7 @@ def _print_once(by: By, document: TopResponse, *, is_one_tenant: bool, as_json: 
         print_note(NO_ROWS[by])
 
     for line in problem_lines(document["problems"]):
-        typer.echo(line, err=True)
+        typer.echo(line, err=as_json or not rows)
     return 0 if rows else 1
 
 

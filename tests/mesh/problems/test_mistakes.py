@@ -182,8 +182,9 @@ def test_all_views_show_one_list_and_only_the_faulty_host_exits_1(site, cli, mon
         flags = command, "--agent", site.agents.directory / "a.sock"
         assert json.loads(cli(*flags, "--json").out)["problems"] == problems
 
-        told = cli(*flags, env={"COLUMNS": "80"}).err
-        assert " ".join(told.split()) == f"problem: c: {problem['evidence']} to do: {problem['remedy']}"
+        ran = cli(*flags, env={"COLUMNS": "80"})
+        told = ran.out + ran.err
+        assert " ".join(told.split()).endswith(f"problem: c: {problem['evidence']} to do: {problem['remedy']}")
         assert max(map(len, told.splitlines())) <= 80
 
     node = site.routers["r"].node
