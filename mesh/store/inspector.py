@@ -83,6 +83,8 @@ class Inspector:
 
             view = self._arena.view(chunk.offset, chunk.size_bytes)
             actual_checksum = await asyncio.to_thread(checksum, view)
+            view.release()  # the thread may still refer to it, which would keep a closed arena mapped
+
             if actual_checksum == chunk.checksum:
                 self.counts["sound"] += 1
             elif self._store.quarantine(chunk):
