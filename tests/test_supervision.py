@@ -41,7 +41,7 @@ TASKS = (
     "web.overview:Overview.record_history", "router.process:RouterTasks._follow", "router.pool:EnginePool.watch",
     "router.pool:EnginePool.watch_sleep", "disk.threads:DiskThreads._work", "client.leases:LeaseRenewer._run",
     "client:watch._run", "engines.vllm.scheduler.reports:Reporter._run",
-    "engines.vllm.scheduler.lookups:LookupClient._run",
+    "engines.vllm.scheduler.lookups:LookupClient._run", "router.trace_file:TraceFile._run",
 )  # fmt: skip
 
 
@@ -88,7 +88,9 @@ def test_each_task_restarts_after_an_exception(agents, monkeypatch, caplog):
         monkeypatch.setattr(pkgutil.resolve_name(owner), name, fail_once)
     monkeypatch.setattr(supervisor, "errors", Counter())
     agents.start("a", http_port=0, disks=(f"{agents.directory}:1MiB",))
-    settings = RouterSettings("r", mesh_port=0, port=0, http_port="off", membership="static", join=("a:1",))
+    settings = RouterSettings(
+        "r", mesh_port=0, port=0, http_port="off", membership="static", join=("a:1",), trace=agents.directory / "trace"
+    )
     agents._enter("r", open_router(settings, agents._opens("r")))
     with closing(Engine(agents.mesh("a"), shares=False, deadline_s=10.0)) as engine:
         for _ in range(2):

@@ -10,6 +10,9 @@ from kvmesh.protocol.responses.nodes import NodesResponse
 if TYPE_CHECKING:
     from kvmesh.client.cluster import ClusterClient
 
+ISOLATION_CAUSES = ("join_refused", "not_joined", "partial_view")
+"""The problems that make an answer incomplete. Every command reports them on stderr."""
+
 
 def isolation(view: NodesResponse) -> str:
     """Why the node is cut off; empty if it is not. `view`: its response to the *nodes* query."""

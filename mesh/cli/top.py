@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvmesh.cli.files import STDIN, read_text
+from kvmesh.cli.isolation import ISOLATION_CAUSES
 from kvmesh.cli.live import follow
 from kvmesh.cli.options import ClusterFlags
 from kvmesh.cli.output import (
@@ -96,8 +97,9 @@ def _print_once(by: By, document: TopResponse, *, is_one_tenant: bool, as_json: 
     else:
         print_note(NO_ROWS[by])
 
-    for line in problem_lines(document["problems"]):
-        typer.echo(line, err=as_json or not rows)
+    for problem in document["problems"]:
+        is_result = rows and not as_json and problem["cause"] not in ISOLATION_CAUSES
+        typer.echo("\n".join(problem_lines([problem])), err=not is_result)
     return 0 if rows else 1
 
 

@@ -14,6 +14,7 @@ from typing import IO, Final
 
 from kvmesh.prompts.trace_format import is_trace_start
 from kvmesh.transport.errors import SettingsError
+from kvmesh.transport.supervisor import supervised_thread
 from kvmesh.transport.throttle import ThrottledLog
 
 WRITE_INTERVAL_S: Final = 0.25
@@ -38,7 +39,7 @@ class TraceFile:
         """The file's size when a line did not fit. Shorter lines are refused too, since they would skew the trace."""
         self._append_warnings = ThrottledLog(log)
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="kvmesh-trace", daemon=True)
+        self._thread = supervised_thread("kvmesh-trace", self._run)
         self._thread.start()
 
     def append(self, line: bytes) -> None:

@@ -355,7 +355,7 @@ def test_failed_self_test_falls_back_to_pageable_copies_and_is_reported(mesh, ag
     assert stats["store"]["chunks"] == stats["store"]["admitted"] == 6, "the self-test publishes nothing"
     assert stats["store"]["reserved_chunks"] == 0
     assert b"kvmesh_gpu_fallback_engines 1.0" in exposition_text(stats, {}, "")[0]
-    [finding] = check_running(agents.mesh("a"))
+    [finding] = check_running(mesh)
     assert (finding.name, finding.status) == ("gpu copies", "warning")
     if fault.startswith("registering"):
         assert finding.what.endswith("GPU 3: cudaHostRegister: out of memory (2)")

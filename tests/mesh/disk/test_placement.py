@@ -9,7 +9,7 @@ import time
 import pytest
 
 import kvmesh
-from kvmesh.cli.doctor import checks
+from kvmesh.cli.doctor.running import check_running
 from kvmesh.disk.record import RECORD_BYTES
 from kvmesh.disk.volume import BYTES_PER_RECORD, Volume
 from tests.mesh.tiers.support import SPACE, Node, chain
@@ -104,7 +104,7 @@ def test_removed_disk_files_disable_the_disk_and_are_reported_by_doctor(agents: 
     shutil.rmtree(node.folders[0] / "kvmesh") if not name else (node.folders[0] / "kvmesh" / name).unlink()
     agents.wait_for(lambda: node.agent.held.sweep(time.monotonic()) or node.agent.disk.disks[0].is_out)
     assert "its files were removed" in caplog.text
-    assert "its files were removed" in checks._check_disk(node.disk()).what
+    assert "its files were removed" in check_running(node.mesh)[-1].what
     assert all("disk" not in one["tiers"] or not one["tiers"]["disk"]["chunks"] for one in node.mesh.map()["nodes"])
     node.restart()
     assert (node.disk()["state"], node.disk()["chunks"], node.disk()["corrupt"]) == ("used", 0, 0)
@@ -114,4 +114,4 @@ def test_doctor_reports_missing_disk_directory(agents: LocalAgents) -> None:
     node = Node(agents)
     node.folders = [agents.directory / "missing"]
     node.restart()
-    assert "no such directory" in checks._check_disk(node.disk()).what
+    assert "no such directory" in check_running(node.mesh)[-1].what

@@ -64,7 +64,7 @@ def test_cpu_cost_of_requests_and_status_views_does_not_grow_with_salt_count(age
         mesh.report_request(new, [keys], prompt_tokens=9)
         mesh.inspect(store(mesh, new))
         mesh.peers_prefill_rate(new), mesh._model_spaces("m", "r"), mesh.map(), mesh.nodes(), mesh.top(), mesh.stats()
-        agents.run(Overview(agent.node.queries.views, agent.node.discovery).document())
+        agents.run(Overview(agent.node.queries.views, agent.node.queries.health, agent.node.discovery).document())
         agents.do(profile.disable)
         calls.append(sum(one.callcount for one in profile.getstats()))
     assert calls[1] < calls[0] + 3000, "one call for each new namespace would add 3,800"

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvmesh.cli.top import By, _table
+from kvmesh.cli.top_tables import By, view_table
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import salted
 from kvmesh.provenance.facts import Origin
@@ -45,7 +45,7 @@ def test_top_and_metrics_show_bytes_evictions_and_hit_rate_by_tenant(agents, quo
     node, name = Node(agents, disks=(), quotas=quotas), "flood" if quotas else tag_of("flood")
     flood(node, 6)
     node.mesh.report_request(FLOOD, [chain(5, 4, FLOOD)], prompt_tokens=20, engine_tokens=4, loaded_tokens=11)
-    columns, rows = _table(By.TENANT, node.mesh.top())
+    columns, rows = view_table(By.TENANT, node.mesh.top())
     cells = [[column.cell(row) for column in columns] for row in rows]
     assert cells == [[name, "25%" if quotas else "-", "128.0 KiB", "0 B", "8", "20", "75.0%"]]
     text = exposition_text(node.mesh.stats(), {}, "")[0].decode()
