@@ -4,7 +4,8 @@
 
 `workloads`, `traces` and `agents` say what is sent, and `testbed` on what. `systems`, `kvmesh_systems` and
 `rivals` start the servers on `hosts`, with `engine` in place of a GPU. `runner` orders the runs, `measurement` takes
-one through `proxy` and its `balancer`, and `results` saves it. `goals`, `report` and `chart` read only saved results.
+one through `proxy` and its `balancer`, and `results` saves it. `goals`, `capacity`, `report` and `chart` read only
+saved results. `real_bytes` has the costs that shrunk bytes hide, and `prediction` replays a run's trace.
 
 Systems run one after the other, since a start takes longer than a run. So compare times only on a quiet machine.
 """

@@ -16,6 +16,7 @@ import sys
 import time
 from pathlib import Path
 
+from benchmarks.figures import machine
 from benchmarks.serving import report
 from benchmarks.serving.agents import read_sessions
 from benchmarks.serving.chart import chart
@@ -95,6 +96,10 @@ def _run(parser: argparse.ArgumentParser, told: argparse.Namespace) -> tuple[Pat
     testbed = _testbed(parser, told)
     if told.out and any(run.testbed != testbed for run in load_runs(told.out)):
         parser.error(f"--out: {told.out} has runs with other engines, or another pace or model: use a new folder")
+    if told.out and any(
+        run.machine[name] != machine()[name] for run in load_runs(told.out) for name in ("cpu", "cores")
+    ):
+        parser.error(f"--out: {told.out} has runs of another machine: use a new folder")
     if not (runs := plan_runs(systems, workloads, seeds, told.scale, testbed)):
         parser.error("the workload kill needs kvmesh-router, drain kvmesh-pd, and disaggregated kvmesh-pd or nixl-pd")
     python = Path(os.environ.get("KVMESH_VLLM") or Path(sys.prefix, "vllm/bin/python")).absolute()

@@ -7,7 +7,7 @@ know the theme of the page around it.
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 from xml.sax.saxutils import escape
 
@@ -15,14 +15,15 @@ from benchmarks.serving.goals import RIVALS, ROUTER, Results
 
 MEASURES = {"ttft_p50_ms": "median", "ttft_mean_ms": "mean", "ttft_p90_ms": "p90"}
 TITLE = "TTFT of coding agents, in seconds; lower is better"
+LEGEND = "Bars are the mean of the seeds, and lines their range. Memory starts full."
 TEXT, OUR_BAR, OTHER_BAR = "#747d87", "#2f81f7", "#8b949e"
 LABELS_WIDTH, VALUE_WIDTH, BAR_WIDTH, PANEL_WIDTH = 220, 38, 140, 190
-TOP, ROW_HEIGHT, CAPTION_CHARS = 46, 23, 120
+TOP, ROW_HEIGHT, CAPTION_CHARS = 46, 29, 120
 
 
 def chart(report: Mapping[str, Any]) -> str:
     """The chart of a `report.document`: our router, and the rivals that have run with all seeds. A bar is their
-    mean."""
+    mean, and a line their range."""
     results = Results(report["runs"], "agents")
     systems = [system for system in (ROUTER, *RIVALS) if isinstance(results.value(system, "ttft_mean_ms"), float)]
 
@@ -32,11 +33,12 @@ def chart(report: Mapping[str, Any]) -> str:
     left = LABELS_WIDTH
     for field, heading in MEASURES.items():
         values = {system: float(results.value(system, field)) / 1000 for system in systems}
-        shapes += _panel(values, heading, left + VALUE_WIDTH)
+        ranges = {system: [ms / 1000 for ms in results.extremes(system, field)] for system in systems}
+        shapes += _panel(values, ranges, heading, left + VALUE_WIDTH)
         left += PANEL_WIDTH
 
     bottom = TOP + len(systems) * ROW_HEIGHT + 6
-    for line in textwrap.wrap(f"{report['testbed']}.", CAPTION_CHARS):
+    for line in textwrap.wrap(f"{LEGEND} {report['testbed']}.", CAPTION_CHARS):
         bottom += 16
         shapes.append(_text(0, bottom, escape(line), 'font-size="12"'))
 
@@ -45,14 +47,18 @@ def chart(report: Mapping[str, Any]) -> str:
     return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" role="img" {size} {style}>', *shapes, "</svg>\n"])
 
 
-def _panel(values: Mapping[str, float], heading: str, left: int) -> list[str]:
+def _panel(values: Mapping[str, float], ranges: Mapping[str, Sequence[float]], heading: str, left: int) -> list[str]:
     shapes = [_text(left, TOP - 8, heading)]
+    scale = BAR_WIDTH / max((highest for _, highest in ranges.values()), default=1.0)
     for index, system in enumerate(values):
         top = TOP + index * ROW_HEIGHT
-        length = values[system] / max(values.values()) * BAR_WIDTH
+        length = values[system] * scale
         colour = OUR_BAR if system == ROUTER else OTHER_BAR
         shapes.append(f'<rect x="{left}" y="{top + 2}" width="{length:.1f}" height="17" rx="2" fill="{colour}"/>')
         shapes.append(_text(left - 6, top + 15, f"{values[system]:.2f}", 'text-anchor="end"'))
+
+        start, end = (left + value * scale for value in ranges[system])
+        shapes.append(f'<path d="M{start:.1f} {top + 23}H{end:.1f}" stroke="{colour}" stroke-width="2"/>')
     return shapes
 
 

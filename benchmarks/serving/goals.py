@@ -8,11 +8,12 @@ from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.figures import Figure
+from benchmarks.serving.capacity import TARGET_MS, conversations_at_target
 from benchmarks.serving.results import DISAGGREGATING, SYSTEMS, Row
-from benchmarks.serving.workloads import DISAGGREGATED, DRAIN
+from benchmarks.serving.workloads import AGENT_LOADS, DISAGGREGATED, DRAIN
 
 ROUND_ROBIN, ROUTER, TWO_ROUTERS = "kvmesh", "kvmesh-router", "kvmesh-routers"
-RIVALS = tuple(name for name in SYSTEMS if name.startswith(("local", "lmcache", "mooncake")))
+RIVALS = tuple(name for name in SYSTEMS if name.startswith(("local", "lmcache", "mooncake")) and "disk" not in name)
 MEASURES = {
     "cached_percent": ("hit rate", "%"),
     "requests_per_s": ("throughput", "req/s"),
@@ -24,7 +25,10 @@ MEASURES = {
     "computed_tokens": ("computed prompt tokens", "tokens"),
     "later_computed_tokens": ("computed prompt tokens of later turns", "tokens"),
 }
-COUNTS = ("cached_percent", "computed_tokens", "later_computed_tokens", "failed", "killed_node_percent")
+COUNTS = (
+    "cached_percent", "computed_tokens", "ideal_computed_tokens", "later_computed_tokens", "failed",
+    "killed_node_percent",
+)  # fmt: skip
 """These hold also if the cores were saturated."""
 
 
@@ -41,14 +45,13 @@ class Goal(NamedTuple):
 
 
 GOALS = (
-    Goal("agents", "ttft_mean_ms", ROUTER, RIVALS, 0.65),
-    Goal("agents", "ttft_p90_ms", ROUTER, RIVALS, 0.45),
-    Goal("agents", "ttft_p50_ms", ROUTER, RIVALS, 0.8),
+    Goal("agents", "ttft_mean_ms", ROUTER, RIVALS, 0.8),
+    Goal("agents", "ttft_p90_ms", ROUTER, RIVALS, 0.8),
+    Goal("agents", "ttft_p50_ms", ROUTER, RIVALS, 0.95),
     Goal("agents", "ttft_mean_ms", TWO_ROUTERS, [ROUTER], 1.1, on_own_seeds=True),
-    Goal("agents-full", "computed_tokens", ROUTER, RIVALS, 1),
-    Goal("agents-full", "ttft_mean_ms", ROUTER, RIVALS, 1),
-    Goal("agents-replace", "ttft_p90_ms", ROUTER, RIVALS, 1),
-    Goal("agents-200", "ttft_mean_ms", ROUTER, RIVALS, 0.9),
+    Goal("agents-tight", "computed_tokens", ROUTER, RIVALS, 0.9),
+    Goal("agents-tight", "ttft_mean_ms", ROUTER, RIVALS, 0.8),
+    Goal("agents-replace", "ttft_p90_ms", ROUTER, RIVALS, 0.6),
     Goal("chat", "requests_per_s", ROUTER, RIVALS, 1),
     Goal("chat", "requests_per_s", ROUTER, ["oracle"], 0.95),
     Goal("chat", "ttft_mean_ms", ROUTER, RIVALS, 0.9),
@@ -78,6 +81,11 @@ class Results:
         if field not in COUNTS and any(row["is_saturated"] for row in rows):
             return f"the cores were saturated with {system}"
         return fmean(row[field] for row in rows)
+
+    def extremes(self, system: str, field: str) -> tuple[float, float]:
+        """The lowest and the highest value of a system that has a `value`."""
+        values = [row[field] for row in self._rows if row["system"] == system]
+        return min(values), max(values)
 
     def label(self, system: str) -> str:
         """A system's name for people. Failed requests have no TTFT, so a comparison must name them."""
@@ -133,6 +141,11 @@ def _goals(rows: Sequence[Row], workload: str) -> Iterator[Figure]:
         if goal.workload == workload:
             yield (results.on_seeds_of(goal.system) if goal.on_own_seeds else results).against(goal)
 
+    if workload == "agents":
+        yield _worst_seed(rows)
+        yield from _capacities(rows)
+    if workload == "agents-tight":
+        yield _disk_against_unbounded(results)
     if workload == "agents-replace":
         yield results.alone("failed requests", ROUTER, "failed", "lost", goal=0)
     if workload == "kill":
@@ -144,6 +157,39 @@ def _goals(rows: Sequence[Row], workload: str) -> Iterator[Figure]:
         if isinstance(usual := Results(rows, DISAGGREGATED).value(system, "ttft_p99_ms"), float):
             figure = replace(figure, baseline=f"{DISAGGREGATED}, times 3", baseline_value=usual, goal=round(3 * usual))
         yield figure
+
+
+def _worst_seed(rows: Sequence[Row]) -> Figure:
+    """Our mean TTFT on the seed where it compares worst with that seed's best rival."""
+    goal = Goal("agents", "ttft_mean_ms", ROUTER, RIVALS, 1)
+    seeds = sorted({row["seed"] for row in rows if row["workload"] == "agents"})
+    figures = {seed: Results([row for row in rows if row["seed"] == seed], "agents").against(goal) for seed in seeds}
+
+    worst = min(seeds, key=lambda seed: figures[seed].ratio or 0.0)  # a seed without a comparison may be the worst
+    return replace(figures[worst], name=f"{figures[worst].name}, on its worst seed, {worst}")
+
+
+def _capacities(rows: Sequence[Row]) -> Iterator[Figure]:
+    """One figure for each rival and seed that has run with more conversations."""
+    raised = {(row["system"], row["seed"]) for row in rows if row["workload"] in AGENT_LOADS[1:]}
+    for rival, seed in sorted(raised):
+        if rival not in RIVALS:
+            continue
+
+        name = f"load at a p90 TTFT of {TARGET_MS / 1000:g} s, seed {seed}"
+        own, theirs = (conversations_at_target(rows, system, seed) for system in (ROUTER, rival))
+        if isinstance(own, str) or isinstance(theirs, str):
+            yield Figure(name, None, "conversations", skipped=own if isinstance(own, str) else str(theirs))
+        else:
+            yield Figure(name, own, "conversations", SYSTEMS[rival], theirs, goal_ratio=1.2)
+
+
+def _disk_against_unbounded(results: Results) -> Figure:
+    figure = results.alone("computed prompt tokens, kvmesh-disk", "kvmesh-disk", "computed_tokens", "tokens")
+    ideal = results.value("kvmesh-disk", "ideal_computed_tokens")
+    if isinstance(ideal, str):
+        return figure
+    return replace(figure, baseline="an unbounded cache, times 1.2", baseline_value=ideal, goal=round(1.2 * ideal))
 
 
 def _top_error(rows: Sequence[Row]) -> Figure:

@@ -70,7 +70,7 @@ class Processes:
 
     def __init__(self, logs: Path) -> None:
         logs.mkdir(parents=True, exist_ok=True)
-        self._logs = logs
+        self.logs = logs
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self._killed_cpu_s: dict[str, float] = {}
         self.ending: set[str] = set()
@@ -79,11 +79,11 @@ class Processes:
     def start(self, name: str, command: Sequence[object], **environment: str) -> None:
         """Start a process, and do not wait for it."""
         words = [str(word) for word in command]
-        with (self._logs / f"{name}.log").open("a") as log:
+        with (self.logs / f"{name}.log").open("a") as log:
             print("$", *words, file=log, flush=True)
             self.running[name] = subprocess.Popen(
                 words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=child_environment() | environment,
-                cwd=self._logs, start_new_session=True,
+                cwd=self.logs, start_new_session=True,
             )  # fmt: skip
 
     def wait_until(self, condition: Callable[[], object], what: str, timeout_s: float = START_TIMEOUT_S) -> None:
@@ -92,12 +92,12 @@ class Processes:
         while time.monotonic() < deadline:
             for name, process in [*self.running.items()]:
                 if name not in self.ending and process.poll() is not None:
-                    raise RunError(f"{name} has exited: see {self._logs / name}.log")
+                    raise RunError(f"{name} has exited: see {self.logs / name}.log")
             with contextlib.suppress(OSError):
                 if condition():
                     return
             time.sleep(POLL_INTERVAL_S)
-        raise RunError(f"waited {timeout_s:g} s until {what}: see {self._logs}")
+        raise RunError(f"waited {timeout_s:g} s until {what}: see {self.logs}")
 
     def cpu_s(self) -> dict[str, float]:
         """The CPU time of each process so far, with its children."""

@@ -37,6 +37,11 @@ EXPECTED_HEADINGS = (
     "The router's expected TTFT against the observed one: means, in ms",
     EXPECTED_LAYOUT.format("system", "expected", "observed", "error"),
 )
+TOKENS_LAYOUT = "{:<17} {:>13} {:>10} {:>10} {:>10}"
+TOKENS_HEADINGS = (
+    "Computed prompt tokens: in the run, with an unbounded cache, in kvmesh replay",
+    TOKENS_LAYOUT.format("system", "conversations", "run", "unbounded", "replay"),
+)
 
 
 def document(runs: Sequence[Run]) -> dict[str, Any]:
@@ -58,6 +63,7 @@ def text(report: Mapping[str, Any]) -> str:
 
     lines = [_wrap(report["testbed"], 0)]
     lines += _table(HEADINGS, rows, _run_text)
+    lines += _table(TOKENS_HEADINGS, [row for row in measured if row["conversations"]], _tokens_text)
     lines += _table(COST_HEADINGS, measured, _cost_text)
     lines += _table(PART_HEADINGS, [row for row in measured if row["median_parts_ms"]], _parts_text)
     lines += _table(EXPECTED_HEADINGS, [row for row in measured if row["expected_ttft_ms"]], _expected_text)
@@ -70,6 +76,16 @@ def _table(headings: Sequence[str], rows: Sequence[Row], row_text: Callable[[Row
     for (workload, seed), group in itertools.groupby(rows, lambda row: (row["workload"], row["seed"])):
         lines += ["", f"{workload}, seed {seed}: {WORKLOADS[workload].summary}", *map(row_text, group)]
     return lines
+
+
+def _tokens_text(row: Row) -> str:
+    counts = (
+        row["conversations"],
+        row["computed_tokens"],
+        row["ideal_computed_tokens"],
+        row["predicted_computed_tokens"],
+    )
+    return TOKENS_LAYOUT.format(row["system"], *("-" if count is None else f"{count:,}" for count in counts))
 
 
 def _cost_text(row: Row) -> str:

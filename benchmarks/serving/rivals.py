@@ -22,6 +22,7 @@ from benchmarks.serving.systems import (
     fetch,
     new_prompt,
 )
+from benchmarks.serving.testbed import DISK_TOKENS, REFERENCE_DISK_BYTES_PER_S
 
 TRANSFERRED = "vllm:external_prefix_cache_hits_total"
 DRAIN_S = 20.0
@@ -30,6 +31,9 @@ DRAIN_CONCURRENCY = 4096
 """Mooncake's default moves four blocks at a time."""
 LEASE_MS = 60_000
 """A read fails if it outlasts its lease, and a long prompt takes longer than Mooncake's default."""
+LMCACHE_FLAGS = ("--eviction-trigger-watermark=0.85", "--eviction-ratio=0.05", "--l2-prefetch-policy=retain")
+"""By default, LMCache evicts a fifth of its cache when it is 80 % full, and drops what it has fetched from a peer. It
+evicts only once a second, and a fetch that finds no room is a miss. So it must keep room for a whole prompt."""
 
 
 class BehindVllmRouter(Deployment):
@@ -154,7 +158,7 @@ class LMCacheDeployment(RivalDeployment):
         command += ["--supported-transfer-mode", "engine_driven", "--shm-name", f"{self._scratch.name}_{port}"]
         command += ["--coordinator-url", coordinator, "--coordinator-advertise-ip", host]
         command += ["--p2p-advertise-url", f"{host}:{free_port()}", "--p2p-transfer-engine", "mooncake_te"]
-        self._start_on(node, "lmcache", command, **environment)
+        self._start_on(node, "lmcache", [*command, *self._cache_flags()], **environment)
 
         settings = {"host": f"tcp://{host}", "port": port, "mp_transfer_mode": "engine_driven"}
         connector = {
@@ -163,6 +167,25 @@ class LMCacheDeployment(RivalDeployment):
             "kv_connector_extra_config": {f"lmcache.mp.{name}": value for name, value in settings.items()},
         }
         return connector, environment
+
+    def _cache_flags(self) -> list[str]:
+        return [*LMCACHE_FLAGS]
+
+
+class LMCacheDiskDeployment(LMCacheDeployment):
+    """With LMCache's own simulated second tier, of the size and bandwidth of kvmesh's disk. It takes every chunk, and
+    concurrent reads each get the whole bandwidth."""
+
+    serves_one_run = True
+
+    def _cache_flags(self) -> list[str]:
+        testbed = self._installation.testbed
+        disk = {
+            "type": "mock",
+            "max_size_gb": DISK_TOKENS * testbed.token_bytes_of(self._profile) / (1 << 30),
+            "mock_bandwidth_gb": REFERENCE_DISK_BYTES_PER_S * testbed.bandwidth_share(self._profile) / (1 << 30),
+        }
+        return [*super()._cache_flags(), "--l2-adapter", json.dumps(disk)]
 
 
 class MooncakeDeployment(RivalDeployment):

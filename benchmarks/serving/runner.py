@@ -18,7 +18,7 @@ from benchmarks.serving.kvmesh_systems import DisaggregatedDeployment, KVMeshDep
 from benchmarks.serving.measurement import Client, Measurement
 from benchmarks.serving.processes import RunError
 from benchmarks.serving.results import DISAGGREGATING, Run
-from benchmarks.serving.rivals import LMCacheDeployment, MooncakeDeployment, NixlDeployment
+from benchmarks.serving.rivals import LMCacheDeployment, LMCacheDiskDeployment, MooncakeDeployment, NixlDeployment
 from benchmarks.serving.systems import Deployment, Installation, OracleDeployment
 from benchmarks.serving.testbed import Profile, Testbed
 from benchmarks.serving.workloads import DISAGGREGATED, DRAIN, WORKLOADS, ClientPlan, client_plan
@@ -29,6 +29,7 @@ DEPLOYMENTS: dict[str, type[Deployment]] = {
     "local": KVMeshDeployment,
     "kvmesh": KVMeshDeployment,
     "lmcache": LMCacheDeployment,
+    "lmcache-disk": LMCacheDiskDeployment,
     "mooncake": MooncakeDeployment,
     "oracle": OracleDeployment,
     "kvmesh-pd": DisaggregatedDeployment,
@@ -54,21 +55,22 @@ def plan_runs(
 
 def run_all(runs: Sequence[Run], installation: Installation, trace: Path | None, out: Path) -> bool:
     """Measure and save the runs. Returns whether no run broke; one that did ends no other deployment."""
-    groups: dict[tuple[type[Deployment], Profile], list[Run]] = {}
-    for run in runs:
+    groups: dict[tuple[type[Deployment], Profile, int | None], list[Run]] = {}
+    for index, run in enumerate(runs):
         workload = WORKLOADS[run.workload]
         lacks_trace = not (workload.concurrency or (trace and run.testbed.pace))
         run.skipped = "it needs --pace and --trace FILE" if lacks_trace else installation.missing(run.system)
         if run.skipped is None:
             profile = workload.profile if run.testbed.pace else Profile()
-            groups.setdefault((deployment_of(run.system), profile), []).append(run)
+            deployment = deployment_of(run.system)
+            groups.setdefault((deployment, profile, index if deployment.serves_one_run else None), []).append(run)
         elif not run.path(out).exists():
             run.save(out)
     if not groups:
         return True
     with contextlib.closing(Client(installation, out / "client.log")) as client:
         results = [
-            _run_group(group, profile, installation, client, trace, out) for (_, profile), group in groups.items()
+            _run_group(group, profile, installation, client, trace, out) for (_, profile, _), group in groups.items()
         ]
     return all(results)
 
@@ -111,7 +113,7 @@ def _plan(run: Run, model: Path, trace: Path | None, scratch: Path) -> ClientPla
         return client_plan(workload, run.seed, run.scale, scratch, engines=engines)
 
     requests = math.ceil(workload.requests * run.scale * engines / 2)
-    replay = AgentReplay(trace, model, run.seed, requests, workload.rate)
+    replay = AgentReplay(trace, model, run.seed, requests)
     if not replay.sessions:
         raise RunError(f"{trace} has no request in the window of seed {run.seed}: it must last an hour")
     return replay

@@ -6,6 +6,8 @@ import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from benchmarks.serving.real_bytes import encrypted_bytes_per_s, verified_bytes_per_s
+
 REFERENCE_TOKEN_BYTES: Final = 128 << 10
 REFERENCE_TOKENS_PER_S: Final = 5000.0
 REFERENCE_LINK_BITS_PER_S: Final = 25e9
@@ -14,6 +16,9 @@ TRANSFER_SHARE: Final = REFERENCE_TOKEN_BYTES * 8 / REFERENCE_LINK_BITS_PER_S * 
 """There, a token's transfer takes this share of its prefill time."""
 REFERENCE_BUS_BYTES_PER_S: Final = 25e9
 """From the host's memory to the GPU."""
+REFERENCE_DISK_BYTES_PER_S: Final = 3e9
+DISK_TOKENS: Final = 4 << 20
+"""The size of a host's disk, in the systems that have one: 512 GiB."""
 REFERENCE_PROMPT_TOKENS: Final = 100_000
 """Where prefill slows down with the position, `Pace.tokens_per_s` is the mean rate of a cold prompt of this length."""
 REFERENCE_SLOWDOWN: Final = 4 * 32 * 32 * 128 / (2 * 8e9)
@@ -74,29 +79,32 @@ class Testbed:
         """How many real bytes of KV cache a byte of the run stands for."""
         return 1.0 if self.pace is None else REFERENCE_TOKEN_BYTES / self.token_bytes_of(profile)
 
-    def timing(self, profile: Profile) -> dict[str, float]:
-        """The fields of `engine.gpu_timing.GpuTiming`."""
+    def timing(self, profile: Profile, *, is_verified: bool = False) -> dict[str, float]:
+        """The fields of `engine.gpu_timing.GpuTiming`. `is_verified`: loads pay for kvmesh's checksums."""
         assert self.pace is not None
         slowdown = REFERENCE_SLOWDOWN if profile.has_long_prompts else 0.0
         token_s = 1 / (self.pace.tokens_per_s * profile.speed)
+        bus_bytes_per_s = verified_bytes_per_s(REFERENCE_BUS_BYTES_PER_S) if is_verified else REFERENCE_BUS_BYTES_PER_S
 
         return {
             "step_s": self.pace.step_s / profile.speed,
             "decode_token_s": token_s,
             "first_token_s": token_s / (1 + slowdown * REFERENCE_PROMPT_TOKENS / 2),
             "slowdown": slowdown,
-            "copy_token_s": REFERENCE_TOKEN_BYTES / (REFERENCE_BUS_BYTES_PER_S * profile.speed),
+            "copy_token_s": REFERENCE_TOKEN_BYTES / (bus_bytes_per_s * profile.speed),
         }
 
     def bandwidth_share(self, profile: Profile) -> float:
         """A bandwidth of the run, divided by the real one that it stands for."""
         return profile.speed / self.shrink_factor(profile)
 
-    def link_bits_per_s(self, profile: Profile) -> float:
+    def link_bits_per_s(self, profile: Profile, *, is_encrypted: bool = False) -> float:
         """Each host's link in a paced run. The model's KV cache is small, so a slower link keeps `TRANSFER_SHARE`."""
         assert self.pace is not None
-        gpu_share = self.pace.tokens_per_s / REFERENCE_TOKENS_PER_S
-        return REFERENCE_LINK_BITS_PER_S * self.bandwidth_share(profile) * gpu_share
+        bits_per_s = REFERENCE_LINK_BITS_PER_S * self.pace.tokens_per_s / REFERENCE_TOKENS_PER_S
+        if is_encrypted:
+            bits_per_s = 8 * encrypted_bytes_per_s(bits_per_s / 8)
+        return bits_per_s * self.bandwidth_share(profile)
 
     def __str__(self) -> str:
         if self.pace is None:

@@ -7,6 +7,7 @@ import contextlib
 import gzip
 import itertools
 import json
+import re
 import signal
 import sys
 from collections import Counter
@@ -22,10 +23,11 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer as StubServer
 
 from benchmarks.figures import Figure, machine
-from benchmarks.serving import report, testbed
+from benchmarks.serving import prediction, report, testbed
 from benchmarks.serving.__main__ import main
 from benchmarks.serving.agents import AgentReplay
 from benchmarks.serving.balancer import Balancer
+from benchmarks.serving.capacity import conversations_at_target
 from benchmarks.serving.chart import BAR_WIDTH, chart
 from benchmarks.serving.engine import shrunk
 from benchmarks.serving.engine.gpu_timing import GpuTiming
@@ -38,7 +40,7 @@ from benchmarks.serving.runner import plan_runs, run_all
 from benchmarks.serving.systems import Installation
 from benchmarks.serving.traces import Trace, chat_trace
 from benchmarks.serving.ttft_parts import PARTS
-from benchmarks.serving.workloads import AMPLE_MEMORY, HALF_SPEED, SHORT_PROMPTS, WORKLOADS, client_plan
+from benchmarks.serving.workloads import AGENT_LOADS, AMPLE_MEMORY, HALF_SPEED, SHORT_PROMPTS, WORKLOADS, client_plan
 from kvmesh.fetch import shares
 from kvmesh.routing.parameters import RoutingParameters
 
@@ -384,7 +386,7 @@ def test_from_option_builds_report_from_saved_runs(tmp_path: Path, capsys: pytes
     assert set(document["figures"][0]) == set(Figure("", None, "").document())
 
 
-def test_chart_bar_is_mean_over_seeds() -> None:
+def test_chart_has_the_mean_and_the_range_of_the_seeds() -> None:
     runs = [
         replace(run(system, "agents", requests=[Request("n0", 0.0, [ttft_s], 1000)]), seed=seed)
         for system, times in {"mooncake": (3.0, 5.0), "kvmesh-router": (1.0, 2.0), "none": (9.0,)}.items()
@@ -392,7 +394,11 @@ def test_chart_bar_is_mean_over_seeds() -> None:
     ]
     root = ElementTree.fromstring(chart(report.document(runs)))
     widths = [float(bar.attrib["width"]) / BAR_WIDTH for bar in root.findall("{*}rect")]
-    assert widths == pytest.approx([3 / 8, 1] * 3, abs=0.001)
+    assert widths == pytest.approx([1.5 / 5, 4 / 5] * 3, abs=0.001)
+
+    left = float(root.find("{*}rect").attrib["x"])
+    start, _, end = map(float, re.findall(r"[\d.]+", root.find("{*}path").attrib["d"]))
+    assert [(x - left) / BAR_WIDTH for x in (start, end)] == pytest.approx([1 / 5, 2 / 5], abs=0.001)
 
 
 def test_host_shutdown_terminates_only_that_hosts_lmcache_server(tmp_path):
@@ -405,3 +411,71 @@ def test_host_shutdown_terminates_only_that_hosts_lmcache_server(tmp_path):
 
         assert deployment.processes.running["lmcache0"].wait(60) == -signal.SIGTERM
         assert deployment.processes.running["lmcache1"].poll() is None
+
+
+def timed(system, workload, ttft_s, seed=1, **more):
+    return replace(
+        run(system, workload, requests=[Request("n0", 0.0, [ttft_s], 1000)], testbed=PACED, **more), seed=seed
+    )
+
+
+def test_only_kvmesh_pays_for_checksums_and_for_encryption_on_a_fast_link():
+    plain, verified = (PACED.timing(AMPLE_MEMORY, is_verified=flag)["copy_token_s"] for flag in (False, True))
+    assert verified / plain == pytest.approx(1.04)
+    assert PACED.link_bits_per_s(AMPLE_MEMORY, is_encrypted=True) == 25e9 / 512
+
+    fast = testbed.Testbed(4, testbed.Pace.parse("20,40000"))
+    rates = [512 * fast.link_bits_per_s(AMPLE_MEMORY, is_encrypted=flag) for flag in (False, True)]
+    assert rates == pytest.approx([200e9, 42e9])
+
+
+def test_dead_conversations_become_minutes_old_in_their_order():
+    chunks = {used_s: Fields(used_s=used_s) for used_s in (9980.0, 9990.0, 10_000.0)}
+    shrunk.age_chunks(Fields(chunks=chunks), 10_000.0)
+    assert [10_000 - chunk.used_s for chunk in chunks.values()] == [480, 300, 120]
+
+
+@pytest.mark.parametrize(("second_s", "met"), [(1.9, True), (2.1, False)])
+def test_one_seed_behind_the_rival_is_reported_despite_a_good_mean(second_s, met):
+    ours = [timed("kvmesh-router", "agents", ttft_s, seed) for seed, ttft_s in enumerate((0.5, second_s))]
+    theirs = [timed("lmcache-bound125", "agents", 2.0, seed) for seed in range(2)]
+    assert verdicts(*ours, *theirs, of="mean TTFT, kvmesh-router")[0] is True
+    assert verdicts(*ours, *theirs, of="worst seed, 1") == [met]
+
+
+@pytest.mark.parametrize(
+    ("last_s", "busy_share", "expected"),
+    [(20, 0.5, 70), (20, 0.9, "has 60 conversations, at a p90 TTFT of 5.0 s"), (9, 0.5, "has 80 conversations")],
+)
+def test_load_at_the_target_is_interpolated_between_valid_steps_only(last_s, busy_share, expected):
+    steps = zip(AGENT_LOADS, (40, 60, 80), (3, 5, last_s), strict=False)
+    runs = [timed("kvmesh-router", name, ttft_s, conversations=count) for name, count, ttft_s in steps]
+    runs[-1].busy_share = busy_share
+
+    found = conversations_at_target([step.summary() for step in runs], "kvmesh-router", 1)
+    assert expected in found if isinstance(expected, str) else found == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("cached", "met"), [(512, True), (256, False)])
+def test_disk_is_compared_with_an_unbounded_cache(cached, met):
+    assert verdicts(run("kvmesh-disk", "agents-tight", cached), of="kvmesh-disk") == [met]
+
+
+@pytest.mark.slow  # two processes
+def test_prediction_counts_only_the_requests_after_the_warm_up(tmp_path):
+    common = {"kvmesh_trace": 1, "model": "m", "chunk_tokens": 256, "output_length": 0}
+    lines = [
+        common | {"timestamp": 1.8e12 + chunks, "input_length": 256 * chunks, "hash_ids": [*range(chunks)]}
+        for chunks in (100, 104)
+    ]
+    (trace := tmp_path / "trace").write_text("\n".join(map(json.dumps, lines)))
+
+    flags = prediction.cluster_flags(PACED, AMPLE_MEMORY, has_disks=True)
+    assert prediction.predicted_computed_tokens(trace, 1, flags) == 4 * 256
+
+
+def test_runs_of_two_machines_do_not_mix(tmp_path, capsys):
+    replace(run("kvmesh", "queue"), machine=HERE | {"cpu": "another"}, testbed=PACED).save(tmp_path)
+    with pytest.raises(SystemExit):
+        main(["--pace", "--long-prefill=0", "--out", str(tmp_path)])
+    assert "runs of another machine" in capsys.readouterr().err

@@ -31,11 +31,13 @@ from vllm.v1.worker.kv_connector_model_runner_mixin import KVConnectorModelRunne
 
 TOKEN = 1000
 """The one that is always sampled."""
-WARM_UP_SHARE = 0.02
+PREFILL_SHARES = {"fill": 0.01, "warm-up": 0.15}
+"""The share of its real time that prefill takes before the run. A faster warm-up would outrun LMCache's eviction, which
+runs once a second, and so lose live conversations."""
 MADV_POPULATE_READ, MADV_POPULATE_WRITE = 22, 23
 PACE = GpuTiming(**json.loads(os.environ["PACE"]))
 STREAMS_ALL_TOKENS = not os.environ.get("FIRST_AND_LAST_TOKENS")
-GPU = SimpleNamespace(busy_until=0.0, bus_until=0.0, lock=threading.Lock(), is_warming=False)
+GPU = SimpleNamespace(busy_until=0.0, bus_until=0.0, lock=threading.Lock(), is_warming=False, prefill_share=1.0)
 
 
 class Event:
@@ -99,7 +101,7 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
             for request_id, count in scheduled.items()
         )
         begins_at = max(time.monotonic(), GPU.busy_until)
-        GPU.busy_until = begins_at + PACE.step_s + tokens_s * (WARM_UP_SHARE if GPU.is_warming else 1)
+        GPU.busy_until = begins_at + PACE.step_s + tokens_s * GPU.prefill_share
 
         for request_id in scheduled:
             if self._timelines is not None and not requests[request_id].num_output_tokens:
@@ -112,14 +114,15 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
         return self._launched
 
     def pace(self, phase: str, long_prefill_tokens: str) -> None:
-        """Called through ``/collective_rpc`` while no request is open. Prefill is fast in the phase "warm-up"."""
+        """Called through ``/collective_rpc`` while no request is open. Prefill is fast before the run."""
         if self._core.batch_queue is None:
             _schedule_as_on_gpu(self._core)
             _pace_connectors(self.vllm_config.cache_config.block_size)
             _pace_lmcache(self._core.scheduler.connector)
             self._timelines = Timelines(self._core)
 
-        GPU.is_warming = phase == "warm-up"
+        GPU.is_warming = phase in PREFILL_SHARES
+        GPU.prefill_share = PREFILL_SHARES.get(phase, 1.0)
         self._core.scheduler.scheduler_config.long_prefill_token_threshold = int(long_prefill_tokens)
         if phase == "run":
             _map_shared_memory()
@@ -158,8 +161,12 @@ def _schedule_as_on_gpu(core: Any) -> None:
 def _pace_connectors(block_tokens: int) -> None:
     if "kvmesh.engines.vllm.worker.worker" in sys.modules:
         from kvmesh.engines.rate import PrefillRate
+        from kvmesh.engines.vllm.worker import load_stream
         from kvmesh.engines.vllm.worker.paged_cache import PagedCache
         from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
+
+        piece_bytes = round(load_stream.PIECE_BYTES_MAX / float(os.environ["SHRINK_FACTOR"]))
+        setattr(load_stream, "PIECE_BYTES_MAX", piece_bytes)  # noqa: B010 - so a piece has as many chunks as a real one
 
         def write(call: Any, cache: Any, *args: Any) -> Any:
             end = _reserve_bus(len(args[-1][0]) * block_tokens)
