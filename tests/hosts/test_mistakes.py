@@ -158,6 +158,18 @@ def test_closed_port_is_named_on_both_sides_of_the_firewall(site, rule, cause):
         assert [site.diagnosis(host, [cause], "node2") for host in (NODE2, NODE1)] == [0, 0]
 
 
+def test_bind_address_of_another_host_is_not_taken_for_a_local_router(site):
+    _, findings = site.doctor(NODE2, f"--key-file={site.key}", f"--bind={site.cables.address(ROUTER)}")
+    assert "mesh port" in [finding["name"] for finding in findings]
+
+
+def test_agent_at_another_socket_is_named_instead_of_advising_a_second_one(site):
+    flags = f"--key-file={site.key}", f"--bind={site.cables.address(NODE1)}", f"--socket={site.folder}/other.sock"
+    _, findings = site.doctor(NODE1, *flags)
+    [finding] = [finding for finding in findings if not finding["cause"]]
+    assert "with another socket" in finding["what"]
+
+
 def test_node_without_bind(site):
     with site.agent("node2", NODE2, {"--bind": None}):
         site.diagnosis(NODE2, ["loopback_address"], "add --bind")

@@ -16,7 +16,8 @@ from kvmesh.transport.errors import KVMeshError
 
 def with_local_router(findings: list[Finding], host: str, mesh_port: int, key_file: Path | None) -> list[Finding]:
     """The `findings` of a host without an agent, corrected for a node at its mesh port, and with that node's."""
-    if why_taken(host, mesh_port, socket.SOCK_STREAM) is None:
+    is_own_address = why_taken(host, 0, socket.SOCK_STREAM) is None
+    if not is_own_address or why_taken(host, mesh_port, socket.SOCK_STREAM) is None:
         return findings
 
     if ip_address(host).is_unspecified:
@@ -35,7 +36,8 @@ def with_local_router(findings: list[Finding], host: str, mesh_port: int, key_fi
 
     if node["role"] == "agent":
         what = f"{node['name']} runs at {address}, but with another socket"
-        return [*findings, Finding("agent", "note", what, "name that socket with --agent, and give it to the engines")]
+        advice = "name that socket with --agent, and give it to the engines"
+        return [*_without_agent(findings), Finding("agent", "warning", what, advice), *cluster]
 
     what = f"{node['name']} responds at {address}; an agent on this host would need other ports"
     return [*_without_agent(findings), Finding(node["role"], "ok", what), *cluster]
