@@ -35,7 +35,6 @@ from kvmesh.cli.output import (
     printable,
 )
 from kvmesh.cli.prompts import PromptFlags, TokenizedPrompt
-from kvmesh.discovery.limits import FEATURES
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol.reasons import SOURCES
 from kvmesh.protocol.responses.explain import (
@@ -127,13 +126,14 @@ def predict(
     client: ClusterClient, prompt: TokenizedPrompt, deadline_s: float | None = None, tokens_per_s: float | None = None
 ) -> ExplainResponse:
     """The node's prediction for its engine's load of `prompt`; with a deadline, for one get."""
+    from kvmesh.client.census import has_feature
     from kvmesh.keys.prompts import with_salt
     from kvmesh.protocol.queries import EXPLAIN_FEATURE, ExplainLoadQuery
 
     chain = prompt.chain()
     if deadline_s is None:
         node = client.nodes()["nodes"][0]
-        if EXPLAIN_FEATURE in node["meta"].get(FEATURES, "").split(","):
+        if has_feature(node, EXPLAIN_FEATURE):
             query = ExplainLoadQuery.of(prompt.space, prompt.token_ids, prompt.salt, tokens_per_s)
             return cast("ExplainResponse", client._ask(query))  # noqa: SLF001 - no public API
 

@@ -72,7 +72,9 @@ class HealthPoll:
         stats, loads = await asyncio.gather(
             self._ask(peers, StatsQuery(), NodeStats), self._ask(agents, LoadQuery(), NodeLoad)
         )
-        silent = {peer["name"] for peer in peers} - stats.keys() | {agent["name"] for agent in agents} - loads.keys()
+        silent = {peer["name"] for peer in peers} - stats.keys()
+        silent |= {agent["name"] for agent in agents} - loads.keys()
+
         stats[own["name"]] = msgspec.convert(self._own_stats(), NodeStats)
         if self._reports is not None:
             loads[own["name"]] = self._reports.load()
