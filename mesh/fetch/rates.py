@@ -19,7 +19,8 @@ process makes one sample far too slow. So the average is *unconfirmed* until a s
 still unconfirmed after `RATE_LAPSE_S`, the faster of the two disagreeing values is used; a lone sample is ignored.
 
 Routers need an estimate without trying. So the last *confirmed* rate is kept for them until a newer one replaces it,
-from a fetch or from a probe (`kvmesh.node.link_probe`). Fetches do not use it.
+from a fetch or from a probe (`kvmesh.node.link_probe`). Fetches do not use it. A sample that disagrees with the average
+does not replace it: chunks of parallel reads can arrive together, which looks like a far faster link.
 
 A lapse says little about the bandwidth. Most often the peer was stopped or away, and is soon back. So it does not
 change the average. The path counts as slow for `RATE_LAPSE_S`, and for twice as long if another lapse follows. As soon
@@ -268,9 +269,11 @@ class Rates:
         else:
             state.s_per_byte = old + RATE_NEW_SHARE * (s_per_byte - old)
             fast, slow = sorted((old, s_per_byte))
-            state.best_s_per_byte = state.s_per_byte if slow <= RATE_AGREES_FACTOR * fast else fast
-            state.confirmed_bytes_per_s = 1 / state.best_s_per_byte
-            state.confirmed_at = now
+            agrees = slow <= RATE_AGREES_FACTOR * fast
+            state.best_s_per_byte = state.s_per_byte if agrees else fast
+            if agrees or state.confirmed_bytes_per_s is None:
+                state.confirmed_bytes_per_s = 1 / state.best_s_per_byte
+                state.confirmed_at = now
 
         state.sampled_at = now
         state.window_at = now

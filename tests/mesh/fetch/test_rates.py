@@ -268,3 +268,21 @@ def test_reads_cancelled_together_count_as_one_timeout() -> None:
     rates.ended(A, 2.0, late_bytes=MIB)
     rates.ended(A, 2.000005, late_bytes=MIB)
     assert rates.bytes_per_s(A, 2.1) == pytest.approx(MIB)
+
+
+@pytest.mark.parametrize("last_bytes_per_s", [4e8, 1e7])
+def test_outlier_at_the_end_of_a_read_does_not_change_the_rate_that_routers_use(last_bytes_per_s: float) -> None:
+    rates = Rates()
+    rates.began(A, 1.0)  # a parallel read, whose chunk arrives last
+    end = read(rates, 1e8, start=1.0)
+    rates.answered(A, MIB, end + MIB / last_bytes_per_s)
+
+    assert rates.confirmed_bytes_per_s(A) == pytest.approx(1e8)
+
+
+@pytest.mark.parametrize("new_bytes_per_s", [4e8, 1e7])
+def test_lasting_change_of_bandwidth_reaches_the_rate_that_routers_use(new_bytes_per_s: float) -> None:
+    rates = Rates()
+    read(rates, new_bytes_per_s, start=read(rates, 1e8, start=1.0))
+
+    assert rates.confirmed_bytes_per_s(A) == pytest.approx(new_bytes_per_s, rel=0.1)
