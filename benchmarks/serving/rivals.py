@@ -191,6 +191,11 @@ class LMCacheDiskDeployment(LMCacheDeployment):
 class MooncakeDeployment(RivalDeployment):
     """Mooncake Store over TCP: a master, and the pools inside the engines. Paced engines save to their own pool."""
 
+    def fill(self) -> None:
+        """Also lets the dead conversations' leases end. Until then, Mooncake would evict live conversations instead."""
+        super().fill()
+        time.sleep(LEASE_MS / 1000)
+
     def _start_services(self) -> None:
         hub, port, http_port = self._hosts.hub, free_port(), free_port()
         self._master = f"http://{hub}:{http_port}"
