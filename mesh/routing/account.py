@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from kvmesh.routing.active_sessions import ActiveSessions, Turn
 from kvmesh.routing.gpu_cache import GpuCache
 from kvmesh.routing.interleaving import Interleaving, PrefillAhead, interleaving_of
 from kvmesh.routing.node_load import NodeLoad
@@ -51,6 +52,8 @@ class SentRequest:
     ended_at: float = inf
     on_served: Callable[[], object] = lambda: None
     """Called when the request ends, if it has had output."""
+    turn: Turn | None = None
+    """Set by the account if the request belongs to a long session."""
 
     def prefill_left_s(self, now: float) -> float:
         """The prefill time that the request still needs before its first token."""
@@ -72,6 +75,7 @@ class EngineAccount:
         """This router's open requests, the oldest first."""
         self._open_sequences = 0
         self.gpu = GpuCache()
+        self._sessions = ActiveSessions()
         self._has_cache = has_cache
         self._ended: deque[SentRequest] = deque()
 
@@ -96,6 +100,7 @@ class EngineAccount:
         self.open[request] = None
         self._open_sequences += request.sequences
         self._add_to_gpu(request.prompt)
+        self._track_session(request)
 
     def replace_prompt(self, request: SentRequest, prompt: ChunkedPrompt) -> None:
         """Replace a request's expected keys by those that the engine has reported. The request may have ended."""
@@ -106,6 +111,7 @@ class EngineAccount:
         self._add_to_gpu(prompt)
         self.gpu.end(request.prompt, is_cached=False)
         request.prompt = prompt
+        self._track_session(request)
 
     def add_cached(self, prompt: ChunkedPrompt) -> None:
         """Record that the engine has just served this prompt, perhaps for another router."""
@@ -120,6 +126,9 @@ class EngineAccount:
         self.gpu.end(request.prompt, is_cached=self._has_cache and request.begun_at <= now)
         if request.prompt.keys:  # requests that wait for KV blocks take these at once
             self.gpu.evict(self._own_cache_tokens, request.prompt.chunk_tokens)
+
+        if request.turn is not None:
+            request.turn.end(now, is_served=request.begun_at <= now)
 
         self._ended.append(request)
         while self._ended[0].ended_at < now - ENDED_KEPT_S:
@@ -185,6 +194,7 @@ class EngineAccount:
             gpu_chunks=cached_chunks if self._has_cache else None,
             slowdown=self._slowdown,
             interleaving=self._interleaving(prompt, now),
+            crowding=self._sessions.tokens_beside(prompt, now) / (self._cache_tokens or inf),
         )
 
     def _interleaving(self, prompt: ChunkedPrompt, now: float) -> Interleaving | None:
@@ -211,6 +221,11 @@ class EngineAccount:
             ahead.append(PrefillAhead(foreign_s, token_s(report.queue_position)))
 
         return interleaving_of(report, ahead, self.requests) if ahead else None
+
+    def _track_session(self, request: SentRequest) -> None:
+        if request.turn is not None:  # its prompt was a guess
+            request.turn.end(request.sent_at, is_served=False)
+        request.turn = self._sessions.begin(request.prompt, self._cache_tokens or inf, request.sent_at)
 
     def _add_to_gpu(self, prompt: ChunkedPrompt) -> None:
         self.gpu.add(prompt, self._own_cache_tokens)

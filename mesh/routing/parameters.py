@@ -32,6 +32,9 @@ class RoutingParameters:
     gpu_copy_weight: float = 3.0
     """The weight of the time to copy chunks from host memory to a GPU, which also evicts other prompts from that GPU
     (``test_session_stays_on_its_gpu_even_if_another_engine_could_load_it_from_ram``)."""
+    crowding_weight: float = 3.0
+    """The weight of the GPU copies of later turns: one of the whole prompt for each KV cache that the engine's other
+    sessions fill (``test_new_session_avoids_an_engine_whose_sessions_are_between_turns``)."""
     decode_tokens: float = 256
     """An open request counts as this many queued tokens, about one response: it slows all others, and will be followed
     by its next turn. Ablation: mean TTFT 1.17x, p90 1.25x (coding, 64 nodes, scarce memory)."""

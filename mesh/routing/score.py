@@ -45,6 +45,8 @@ class Candidate(msgspec.Struct, gc=False):
     """The estimated bandwidth from a peer that was not measured, based on other peers; 0 if there is no estimate."""
     interleaving: Interleaving | None = None
     """Set if the engine interleaves prefills, so that a new prompt need not wait for all of `queue_tokens`."""
+    crowding: float = 0.0
+    """The tokens of the engine's other `ActiveSessions`, divided by those that its KV cache holds."""
 
     def assumed_bytes_per_s(self, parameters: RoutingParameters) -> float:
         """The bandwidth to assume from a peer that was not measured.
@@ -139,7 +141,9 @@ def cost_of(
     hit_chunks = held_chunks + plan.fetch_chunks
     hit_tokens = min(hit_chunks * prompt.chunk_tokens, prompt.tokens - 1)
     computing_s = engine.prefill_s(hit_tokens, prompt.tokens)
-    gpu_copy_s = _gpu_copy_s(prompt, engine, hit_chunks, weights)
+    gpu_chunks = hit_chunks if engine.gpu_chunks is None else min(engine.gpu_chunks, hit_chunks)
+    gpu_copy_s = _gpu_copy_s(prompt, hit_chunks - gpu_chunks, weights)
+    later_copy_s = _gpu_copy_s(prompt, engine.crowding * prompt.tokens / prompt.chunk_tokens, weights)
 
     queue_s = engine.queue_tokens / engine.prefill_tokens_per_s
     if engine.interleaving is not None:
@@ -151,7 +155,7 @@ def cost_of(
         queue_s * queue_weight,
         plan.read_s + plan.fetch_s * fetch_weight,
         _prefill_term(prompt, engine, held_chunks, computing_s, situation, weights),
-        gpu_copy_s * weights.gpu_copy_weight,
+        gpu_copy_s * weights.gpu_copy_weight + later_copy_s * weights.crowding_weight,
         _decode_term(prompt, engine, held_chunks, situation, weights),
     )
     return Cost(
@@ -190,14 +194,10 @@ def _prefill_term(
     return copying_s + weights.prefill_weight * (computing_s - copying_s)
 
 
-def _gpu_copy_s(prompt: ChunkedPrompt, engine: Candidate, hit_chunks: int, weights: RoutingParameters) -> float:
-    """The time to copy the cached prefix from host memory to the GPUs. Shards copy in parallel."""
-    if engine.gpu_chunks is None or hit_chunks <= engine.gpu_chunks:
-        return 0.0
-
+def _gpu_copy_s(prompt: ChunkedPrompt, chunks: float, weights: RoutingParameters) -> float:
+    """The time to copy so many chunks from host memory to the GPUs. Shards copy in parallel."""
     shards = prompt.space.shard[1] if prompt.space else 1
-    copied_bytes = (hit_chunks - engine.gpu_chunks) * prompt.chunk_bytes
-    return copied_bytes / shards / weights.bus_bytes_per_s
+    return chunks * prompt.chunk_bytes / shards / weights.bus_bytes_per_s
 
 
 def _decode_term(
