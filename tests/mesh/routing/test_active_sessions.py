@@ -26,13 +26,13 @@ def engine(*served, blocks=CACHE_CHUNKS):
     account = EngineAccount()
     report = EngineReport(slots=64, blocks=blocks, free_blocks=blocks, block_tokens=256)
     account.correct(NodeLoad(0, paths={"a": 3e9}, report=report), 12_000.0)
-    for one in served:
-        account.end(send(account, one), 2.0)
+    for chunked in served:
+        account.end(send(account, chunked), 2.0)
     return account
 
 
-def send(account, one, begun_at=1.5):
-    request = SentRequest(one, 0.0, is_stream=True, begun_at=begun_at)
+def send(account, chunked, begun_at=1.5):
+    request = SentRequest(chunked, 0.0, is_stream=True, begun_at=begun_at)
     account.add(request, 1.0)
     return request
 
@@ -41,10 +41,10 @@ def crowding_chunks(account, name="new", now=3.0):
     return round(account.candidate("a", prompt(name), now).crowding * PROMPTS_SHARE * CACHE_CHUNKS)
 
 
-def best_nodes(one, runs=(), parameters=DEFAULT, **accounts):
+def best_nodes(chunked, runs=(), parameters=DEFAULT, **accounts):
     selector = NodeSelector(Random(0), parameters)
-    candidates = [account.candidate(node, one, 3.0) for node, account in accounts.items()]
-    return [cost.node for cost in selector.ties(selector.costs(one, candidates, runs))]
+    candidates = [account.candidate(node, chunked, 3.0) for node, account in accounts.items()]
+    return [cost.node for cost in selector.ties(selector.costs(chunked, candidates, runs))]
 
 
 @pytest.mark.parametrize(
