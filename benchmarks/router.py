@@ -39,6 +39,7 @@ from kvmesh.router.server import Proxy
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.settings import RouterSettings
 from kvmesh.transport.limits import MIB
 from tests.support.ports import free_port
 
@@ -286,7 +287,7 @@ def decisions(rounds: int) -> list[Figure]:
     for engine in engines.all():
         engine.models = {"m"}
         Attempt(engine, "m")
-    proxy = Proxy(engines, PromptRouter(cluster), lambda *_: None, no_session)
+    proxy = Proxy(engines, PromptRouter(cluster), lambda *_: None, no_session, RouterSettings())
     request = InferenceRequest("m", "", tokens)
     whole, chain = in_turns(lambda: proxy.select(request, ()), lambda: SPACE.chain(tokens), rounds=20 * rounds)
     return [Figure(f"routing decision, {NODES} nodes, {CHUNKS} chunks", 1e6 * (whole - chain), "µs", goal=GOAL_US)]

@@ -35,6 +35,7 @@ from kvmesh.routing.engine_loads import EngineLoads, ProcessId
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.settings import RouterSettings
 
 ENGINES: Final = 512
 SPACE: Final = SPACES[0]
@@ -135,7 +136,7 @@ class BusyFleet:
 
         no_session: Any = None  # a decision does no I/O
         self._pool = EnginePool(no_session, [])
-        self._proxy = Proxy(self._pool, PromptRouter(cluster), lambda *_: None, no_session)
+        self._proxy = Proxy(self._pool, PromptRouter(cluster), lambda *_: None, no_session, RouterSettings())
         self._report()
         for engine in self._pool.all():
             engine.models = engine.base_models = {"m"}

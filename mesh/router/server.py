@@ -17,14 +17,12 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from math import inf
 from typing import Any, Final
 
 import aiohttp
 import msgspec
 from aiohttp import hdrs, web
 
-from kvmesh.limits import BODY_MEMORY_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.prompts.body import PATHS
 from kvmesh.protocol.responses.stats import RouterStats
 from kvmesh.router import stored_responses
@@ -49,6 +47,7 @@ from kvmesh.router.usage import UsageCorrector
 from kvmesh.router.websocket import is_websocket, pass_websocket
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.settings import RouterSettings
 from kvmesh.transport.throttle import ThrottledLog
 
 NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
@@ -97,14 +96,8 @@ class Proxy:
         routes: PromptRouter,
         prefetch: Callable[[str, ChunkedPrompt], None],
         new_connections: aiohttp.ClientSession,
-        max_wait_s: float = inf,
-        prefill_tokens_min: int = PREFILL_TOKENS_MIN_DEFAULT,
+        settings: RouterSettings,
         *,
-        body_bytes_max: int = BODY_MEMORY_BYTES_DEFAULT,
-        controls_all: bool = False,
-        logs_access: bool = False,
-        analyses_breaks: bool = True,
-        sorts_tools: bool = False,
         signal_failure: SignalFailure = lambda _node, _handover_id: None,
         ask_agent: AskAgent = ask_nobody,
         tag_key: Callable[[], bytes] = lambda: b"",
@@ -113,13 +106,15 @@ class Proxy:
         `new_connections`: an HTTP client session that never reuses a connection.
         `tag_key`: returns the secret key for hashing prompts into tags (see `PromptReader`)."""
         self.engines = engines
-        self.statistics = Statistics(logs_access=logs_access, analyses_breaks=analyses_breaks)
-        self._sorts_tools = sorts_tools
+        self.statistics = Statistics(logs_access=settings.access_log, analyses_breaks=settings.analyses_breaks)
+        self._sorts_tools = settings.sort_tools
 
-        self.selector = EngineSelector(engines, routes, prefetch, self.statistics, max_wait_s, prefill_tokens_min)
+        self.selector = EngineSelector(
+            engines, routes, prefetch, self.statistics, settings.max_wait_s, settings.prefill_tokens
+        )
         self.select = self.selector.select
-        self.control = Control(engines, new_connections, reaches_all=controls_all)
-        self.bodies = BodyMemory(body_bytes_max)
+        self.control = Control(engines, new_connections, reaches_all=settings.control_all)
+        self.bodies = BodyMemory(settings.body_memory_bytes)
 
         self._new_connections = new_connections
         self.learner = KeyLearner(engines, self.selector.histories, self.statistics.self_check, ask_agent, routes.runs)

@@ -33,6 +33,7 @@ from kvmesh.router.server import Proxy
 from kvmesh.routing.engine_loads import EngineLoads, ProcessId
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.settings import RouterSettings
 from tests.support.engine import stop_sites
 from tests.support.ports import free_port
 from tests.support.virtual_time import run_in_virtual_time
@@ -257,7 +258,13 @@ class Fleet(AsyncExitStack):
     async def router(self, max_wait_s=1e9, stall_timeout_s=120):
         pooled, fresh = [await self.enter_async_context(open_session(keep=keep)) for keep in (True, False)]
         pool = EnginePool(pooled, [(stub.name, stub.url) for stub in self.stubs if not stub.reports], stall_timeout_s)
-        proxy = Proxy(pool, PromptRouter(ClusterMap(random=Random(1))), lambda *_: None, fresh, max_wait_s)
+        proxy = Proxy(
+            pool,
+            PromptRouter(ClusterMap(random=Random(1))),
+            lambda *_: None,
+            fresh,
+            RouterSettings(max_wait_s=max_wait_s),
+        )
         self.push_async_callback(proxy.close)
         self.push_async_callback((await listen(proxy.app(), port := free_port())).cleanup)
         proxy.url = f"http://127.0.0.1:{port}"

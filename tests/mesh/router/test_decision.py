@@ -24,6 +24,7 @@ from kvmesh.router.server import Proxy
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.settings import RouterSettings
 from tests.support.chunks import SPACE, range_of
 from tests.support.engine import occupy
 
@@ -51,7 +52,11 @@ class Decider:
         self.prefetched: list[tuple[str, ChunkedPrompt]] = []
         self._served = defaultdict(list)
         self._proxy = Proxy(
-            EnginePool(None, []), PromptRouter(cluster), lambda *call: self.prefetched.append(call), None, max_wait_s
+            EnginePool(None, []),
+            PromptRouter(cluster),
+            lambda *call: self.prefetched.append(call),
+            None,
+            RouterSettings(max_wait_s=max_wait_s),
         )
 
     def decide(self, request: InferenceRequest, running: dict[str, int], *, stays_open=False, is_served=False) -> Any:

@@ -23,6 +23,7 @@ from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.engine_loads import EngineLoads, ProcessId
 from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.settings import RouterSettings
 from tests.support.chunks import SPACE
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until_async
@@ -54,7 +55,12 @@ class Routed:
         self.pool.update_from_agents({"p": load(roles[0], self.p.url, space), "d": load(roles[1], self.d.url)})
         routes = PromptRouter(SimpleNamespace(runs=lambda keys, start=0, **_: [] if start else self.runs))
         self.proxy = Proxy(
-            self.pool, routes, lambda *_: None, self.session, signal_failure=lambda *one: self.signals.append(one)
+            self.pool,
+            routes,
+            lambda *_: None,
+            self.session,
+            RouterSettings(),
+            signal_failure=lambda *one: self.signals.append(one),
         )
         server = await stack.enter_async_context(TestServer(self.proxy.app(), handler_cancellation=True))
         self.url, self.client = str(server.make_url("")), await stack.enter_async_context(aiohttp.ClientSession())

@@ -27,6 +27,7 @@ from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.settings import RouterSettings
 from tests.support.chunks import SPACE
 from tests.support.engine import occupy
 
@@ -51,7 +52,9 @@ class World:
         self.routes = PromptRouter(ClusterMap(random=Random(1)))
         serves = {"m": descriptions.namespace_to_json(SPACE).decode()}
         self.engines.loads = {"a": NodeLoad(5000, 100.0, serves=serves), "b": NodeLoad(0, 100.0, serves=serves)}
-        self.picker = EndpointPicker(Proxy(self.engines, self.routes, lambda *_: None, None, max_wait_s))
+        self.picker = EndpointPicker(
+            Proxy(self.engines, self.routes, lambda *_: None, None, RouterSettings(max_wait_s=max_wait_s))
+        )
 
     def running(self) -> list[int]:
         return [engine.running_requests for engine in self.engines.all()]
@@ -187,7 +190,7 @@ def test_picker_refuses_requests_without_a_live_engine() -> None:
         engine.unreachable("gone")
     assert refused(world.talk(headers(), body()))[0] == 503
     world.engines = EnginePool(None, [])  # type: ignore[arg-type]
-    world.picker = EndpointPicker(Proxy(world.engines, world.routes, lambda *_: None, None))
+    world.picker = EndpointPicker(Proxy(world.engines, world.routes, lambda *_: None, None, RouterSettings()))
     assert "set --backend" in refused(world.talk(headers(), body()))[1]
 
 

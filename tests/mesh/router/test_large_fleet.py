@@ -19,6 +19,7 @@ from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.settings import RouterSettings
 from tests.mesh.router.fleet import virtual
 from tests.support.chunks import SPACE, range_of
 
@@ -31,7 +32,9 @@ class Router:
     def __init__(self, max_wait_s=1e9):
         self.cluster = ClusterMap(random=Random(1))
         self.pool = EnginePool(None, [(name, f"http://{name}") for name in NODES])
-        self._proxy = Proxy(self.pool, PromptRouter(self.cluster), lambda *_: None, None, max_wait_s)
+        self._proxy = Proxy(
+            self.pool, PromptRouter(self.cluster), lambda *_: None, None, RouterSettings(max_wait_s=max_wait_s)
+        )
 
     def report(self, queue_tokens=0, **loads):
         self.pool.update_from_agents({name: load(queue_tokens) for name in NODES} | loads)
