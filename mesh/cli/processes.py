@@ -21,7 +21,6 @@ from kvmesh.limits import (
 from kvmesh.settings import (
     ROUTER_PORT_DEFAULT,
     TRACE_BYTES_DEFAULT,
-    TRANSPORTS,
     AgentSettings,
     ControllerSettings,
     RouterSettings,
@@ -82,7 +81,7 @@ class AgentFlags:
             "--transports",
             metavar="NAMES",
             show_default="shm,zmq; with RDMA shm,nixl,zmq",
-            help=f"Data plane transports in order of preference; {TRANSPORTS[-1]} (TCP) is always the fallback.",
+            help="Data plane transports to allow. shm is preferred to nixl; zmq (TCP) is always the fallback.",
         ),
     ] = ""
     nixl_plugin: Annotated[
