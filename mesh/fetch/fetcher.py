@@ -97,22 +97,25 @@ class Fetcher:
         clock: Callable[[], float],
         referrals: Referrals | None = None,
         named: NamedHolders | None = None,
+        unfenced: Callable[[bytes, Sequence[bytes]], Sequence[bytes]] = lambda _space_id, keys: keys,
     ) -> None:
-        """`node`: the name of this node, which is never read from. Construct on the event loop that will run it."""
+        """Construct on the event loop that will run it.
+
+        `node`: the name of this node, which is never read from. `unfenced`: see `NodePurger.unfenced`.
+        """
         self.flights = FlightTable(store, clock)
         self.reads = ReadRegistry(store, arena, transport, holders, clock)
         self._store = store
         self._clock = clock
         self._referrals = referrals
         self._named = named
+        self._unfenced = unfenced
         self._surveyor = Surveyor(holders, self.reads.rates, transport.backend, reach, shuffle, node)
         self._fetches: dict[FetchDriver, float] = {}
         """The running fetches, each with its start time."""
         self._durations = Histogram(DURATION_BUCKETS_S)
         self.is_closed = False
         """If set, no new fetch is started."""
-        self.unfenced: Callable[[bytes, Sequence[bytes]], Sequence[bytes]] = lambda _space_id, keys: keys
-        """See `NodePurger.unfenced`."""
 
     def fetch(self, owner: Owner | None, keys: Sequence[bytes], request: FetchRequest) -> dict[bytes, Flight]:
         """Start to fetch the longest prefix of `keys` that peers have and that is worth fetching.
@@ -124,7 +127,7 @@ class Fetcher:
         Returns a `Flight` for each chunk being fetched, including those that were already in flight. If the last one
         is already done, it carries the miss reason that explains why no more is fetched.
         """
-        keys = self.unfenced(request.space_id, keys)
+        keys = self._unfenced(request.space_id, keys)
         stored = _stored(keys, request)
         fresh = [key for key, name in zip(keys, stored, strict=True) if name not in self.flights]
         now = self._clock()

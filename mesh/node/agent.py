@@ -31,6 +31,7 @@ from kvmesh.disk.disk import DISK_END_S, Disk
 from kvmesh.disk.tier import DiskTier
 from kvmesh.disk.volume import FOLDER
 from kvmesh.fetch.fetcher import Fetcher
+from kvmesh.fetch.flights import FlightTable
 from kvmesh.fetch.relay import RelayTable
 from kvmesh.keys.descriptions import TAIL_LAYOUT, namespace_from_json
 from kvmesh.keys.namespace import Namespace
@@ -52,7 +53,6 @@ from kvmesh.provenance.fact_log import FactLog
 from kvmesh.provenance.facts import DiskUser, Provenance
 from kvmesh.purge.purger import NodePurger
 from kvmesh.queries.local_node import LocalNode
-from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
 from kvmesh.routing.engine_loads import EngineLoads
@@ -95,6 +95,7 @@ class Agent:
     network: NetworkParts
     engine_events: EngineEvents
     listener: Listener
+    _local: LocalNode
 
     def __init__(self, settings: AgentSettings, arena: Arena) -> None:
         self.settings = settings
@@ -130,10 +131,13 @@ class Agent:
         self.leases = ClientLeaseTable(self.store)
         self.engines = EngineLoads(tuple(parse_url(url, flag="--engine") for url in settings.engines))
         self.prompts = ReportedPrompts(self.epoch)
-        self.usage = Usage()
-        self.usage.on_miss = self.disk.missed
+        self.usage = Usage(on_miss=self.disk.missed)
         self._gpu_copies = GpuCopies()
         self._refused_clients = Counter(version=0, user=0)
+
+        self._purger = NodePurger(self.held, self.prompts, () if quotas is None else quotas.names.values())
+        self._flights: FlightTable | None = None
+        """The chunks that are being fetched. None while the transport listens but `network` does not exist yet."""
 
     # --- shortcuts to the parts of `network` -------------------------------------------------------------------------
     @property
@@ -160,10 +164,6 @@ class Agent:
     def spiller(self) -> Spiller:
         """Offers chunks to cache nodes."""
         return self.network.spiller
-
-    @property
-    def _misses(self) -> MissReasons:
-        return self.network.misses
 
     # --- running ---------------------------------------------------------------------------------------------------
     def facts(self) -> dict[str, Any]:
@@ -264,16 +264,15 @@ class Agent:
         order = Eviction(time.monotonic, lambda key: self.network.node.discovery.map.memory_mask(key))
         order.set_quotas(self._shares, self.arena.size_bytes)
 
-        store = Store(
+        return Store(
             self.arena.size_bytes,
             on_admit=self._on_admit,
             on_evict=self._on_evict,
             keep_share=self.settings.keep_share,
             order=order,
             copy=self.arena.copy,
+            before_eviction=self._evicting,
         )
-        store.before_eviction = self._evicting
-        return store
 
     def _new_disk_tier(self) -> DiskTier:
         settings = self.settings
@@ -288,15 +287,12 @@ class Agent:
     def _attach(self, source: StoreSource, node: MeshProcess) -> LocalNode:
         """Build `network`, once the node has its transport and discovery. Returns the components that serve queries."""
         network = NetworkParts(
-            node, self.settings, self.arena, self.store, self.disk, self.held, self.catalog, self.engines
+            node, self.settings, self.arena, self.store, self.disk, self.held, self.catalog, self.engines, self._purger
         )
         self.network = network
+        self._flights = network.fetcher.flights
 
-        tenant_names = self._shares.quotas.names.values() if self._shares else ()
-        purger = NodePurger(self.held, self.prompts, tenant_names)
-        network.fetcher.unfenced = purger.unfenced
-
-        return LocalNode(
+        self._local = LocalNode(
             held=self.held,
             journal=self.journal,
             catalog=self.catalog,
@@ -313,10 +309,11 @@ class Agent:
             relays=RelayTable(self.held.get, lambda: self.store.lease_count(source) > 0),
             adopt=network.adopter.adopt,
             drain=network.leaving.drain,
-            purger=purger,
+            purger=self._purger,
             roster=network.roster,
             tenants=self.tenants,
         )
+        return self._local
 
     def _session_context(self) -> AgentContext:
         """The agent's components that client connections need."""
@@ -327,16 +324,8 @@ class Agent:
             store=self.store,
             leases=self.leases,
             inspector=self.inspector,
-            fetcher=self.fetcher,
-            directory=self.network.directory,
             queries=self.node.queries,
-            engines=self.engines,
-            prompts=self.prompts,
-            usage=self.usage,
-            misses=self._misses,
-            held=self.held,
-            tenants=self.tenants,
-            catalog=self.catalog,
+            local=self._local,
             gpu_copies=self._gpu_copies,
             refused_clients=self._refused_clients,
         )
@@ -362,8 +351,8 @@ class Agent:
     def _bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
         """A future for the chunks that a peer reads but that are on disk or still being fetched; None if none are."""
         pending: list[asyncio.Future[Any]] = []
-        if hasattr(self, "network"):  # the transport listens before `network` exists
-            pending += self.network.fetcher.flights.offers(keys)
+        if self._flights is not None:
+            pending += self._flights.offers(keys)
 
         from_disk = self.disk.bring(keys)
         if not pending:

@@ -30,6 +30,7 @@ from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery, PrefetchSetQuery
 from kvmesh.protocol.responses.agent_stats import PathRow
 from kvmesh.provenance.peer_labels import PeerLabels
+from kvmesh.purge.purger import NodePurger
 from kvmesh.purge.roster import Roster
 from kvmesh.queries.misses import MissReasons
 from kvmesh.routing.engine_loads import EngineLoads
@@ -53,6 +54,7 @@ class NetworkParts:
         held: HeldChunks,
         catalog: NamespaceCatalog,
         engines: EngineLoads,
+        purger: NodePurger,
     ) -> None:
         self.node = node
         self._catalog = catalog
@@ -72,6 +74,7 @@ class NetworkParts:
             clock=time.monotonic,
             referrals=Referrals(discovery, transport.call, transport.backend),
             named=self.directory,
+            unfenced=purger.unfenced,
         )
         self.misses = MissReasons(discovery, self.directory.named, catalog.base_of)
         held.on_delete = self.fetcher.cancel

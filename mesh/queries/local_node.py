@@ -1,4 +1,5 @@
-"""The parts of an agent that queries read. Controllers and routers have none. Runs on the event loop."""
+"""The parts of an agent that queries and client sessions share. Controllers and routers have none. Runs on the event
+loop."""
 
 from __future__ import annotations
 

@@ -143,8 +143,8 @@ class NodeUsage(msgspec.Struct):
 class Usage:
     """The counters of one node since its start."""
 
-    def __init__(self) -> None:
-        self.on_miss: Callable[[int, bool], None] = lambda _chunks, _is_evicted: None
+    def __init__(self, on_miss: Callable[[int, bool], None] = lambda _chunks, _is_evicted: None) -> None:
+        self._on_miss = on_miss
         self._counts: Counter[str] = Counter()
         self._missed: Counter[Reason] = Counter()
         self._saved_s = 0.0
@@ -258,7 +258,7 @@ class Usage:
     def _count_misses(self, misses: Sequence[Miss]) -> None:
         for miss in misses:
             self._missed[miss.reason] += miss.chunks
-            self.on_miss(miss.chunks, miss.reason is Reason.EVICTED)
+            self._on_miss(miss.chunks, miss.reason is Reason.EVICTED)
 
 
 def _saved_s(tokens: int, waited_s: float, rate: float | None) -> float:

@@ -7,21 +7,14 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from kvmesh.fetch.directory import Directory
-from kvmesh.fetch.fetcher import Fetcher
-from kvmesh.queries.misses import MissReasons
+from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.query_handler import QueryHandler
-from kvmesh.queries.tenants import Tenants
-from kvmesh.queries.usage import Usage
-from kvmesh.routing.engine_loads import EngineLoads, ProcessId
-from kvmesh.routing.reported_prompts import ReportedPrompts
+from kvmesh.routing.engine_loads import ProcessId
 from kvmesh.sessions.gpu_copies import GpuCopies
 from kvmesh.store.arena import Arena
 from kvmesh.store.client_leases import ClientLeaseTable
 from kvmesh.store.inspector import Inspector
 from kvmesh.store.store import Store
-from kvmesh.tiers.catalog import NamespaceCatalog
-from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.transport.throttle import Throttle
 
 
@@ -35,16 +28,9 @@ class AgentContext:
     store: Store
     leases: ClientLeaseTable
     inspector: Inspector
-    fetcher: Fetcher
-    directory: Directory
     queries: QueryHandler
-    engines: EngineLoads
-    prompts: ReportedPrompts
-    usage: Usage
-    misses: MissReasons
-    held: HeldChunks
-    tenants: Tenants
-    catalog: NamespaceCatalog
+    local: LocalNode
+    """The components that queries use too."""
     connections: Counter[ProcessId] = field(default_factory=Counter)
     """How many connections each client process has open."""
     gpu_copies: GpuCopies = field(default_factory=GpuCopies)

@@ -21,7 +21,7 @@ class SessionPuts:
 
     def __init__(self, context: AgentContext) -> None:
         self._store = context.store
-        self._held = context.held
+        self._held = context.local.held
 
     def open(self) -> None:
         """Register with the store, at the start of the session."""

@@ -36,7 +36,7 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
         raise CallerError(f"{cached} cached tokens exceed the prompt length of {report.prompt_tokens}")
 
     chains = reported_chains(report)
-    rate = context.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
+    rate = context.local.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
     keys = chains[0].keys if chains and space is not None else ()
     wanted = FetchRequest(b"", 1, 1, now)
     if space is not None:
@@ -47,14 +47,16 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
     repeated = repeated_chunks(report.prompt_tokens, wanted.chunk_tokens)
     hit_chunks = reused_tokens // wanted.chunk_tokens
     for chain in chains:
-        context.held.requested(chain, hit_chunks=hit_chunks, repeated_chunks=repeated, is_handover=report.is_handover)
-        context.held.label(chain.keys, report.label)
+        context.local.held.requested(
+            chain, hit_chunks=hit_chunks, repeated_chunks=repeated, is_handover=report.is_handover
+        )
+        context.local.held.label(chain.keys, report.label)
     if report.is_continued:
         return 0
 
     found = min(cached // wanted.chunk_tokens, len(keys))
     tokens = _tokens_by_source(context.store, report, keys, wanted)
-    misses = _misses(context.fetcher, context.misses, keys, found, wanted, report.reason)
+    misses = _misses(context.local.fetcher, context.local.misses, keys, found, wanted, report.reason)
     if report.is_handover:
         _blame_handover(misses)
 
@@ -75,13 +77,13 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
         prompt_tokens=tokens,
         last_key=keys[-1] if keys else b"",
     )
-    record.label = context.held.provenance.shown.of_prompt(keys)
+    record.label = context.local.held.provenance.shown.of_prompt(keys)
 
-    served_as = "" if space is None else context.held.provenance.name_of(space.model, space.revision)
-    context.usage.count_request(record, keys, wanted, rate or context.engines.rate(now), served_as)
+    served_as = "" if space is None else context.local.held.provenance.name_of(space.model, space.revision)
+    context.local.usage.count_request(record, keys, wanted, rate or context.local.engines.rate(now), served_as)
     if kind == "request":
-        context.tenants.count_request(wanted.space_id, tokens)
-        context.engines.pressure.add(len(keys) - found, _evicted_chunks(misses), now)
+        context.local.tenants.count_request(wanted.space_id, tokens)
+        context.local.engines.pressure.add(len(keys) - found, _evicted_chunks(misses), now)
     return found
 
 
@@ -89,19 +91,19 @@ def keep_recent(context: AgentContext, report: WaitingReport) -> int:
     """Count the wait of a queued request as a use of its chunks. Returns how many it has named."""
     chains = reported_chains(report)
     for chain in chains:
-        context.held.awaited(chain)
+        context.local.held.awaited(chain)
     return sum(len(chain.keys) for chain in chains)
 
 
 def record_load(context: AgentContext, engine: ProcessId, report: LoadReport) -> None:
     """Record the load of the process `engine`, and the models that it serves."""
-    context.engines.tell(
+    context.local.engines.tell(
         engine,
         time.monotonic(),
         queue_tokens=report.queue_tokens,
         open_requests=report.open_requests,
         rate=report.prefill_tokens_per_s,
-        serves={name: served_space(context.held, name, space) for name, space in report.serves.items()},
+        serves={name: served_space(context.local.held, name, space) for name, space in report.serves.items()},
         url=report.url,
         serves_all=report.serves_all,
         role=report.role,
@@ -116,7 +118,7 @@ def remember_prompt(context: AgentContext, engine: ProcessId, report: PromptRepo
         check_keys(keys)
 
     now = time.monotonic()
-    context.prompts.add(report, *context.engines.endpoint_of(engine, now), now)
+    context.local.prompts.add(report, *context.local.engines.endpoint_of(engine, now), now)
 
 
 def _blame_handover(misses: Sequence[Miss]) -> None:

@@ -138,7 +138,7 @@ class Session(asyncio.Protocol):
 
         del context.connections[engine]
         context.gpu_copies.forget(engine)
-        context.engines.ended(engine)
+        context.local.engines.ended(engine)
         if engine in context.engine_processes:
             context.engine_processes.remove(engine)
             log.info("the engine with pid %d has disconnected", engine.pid)
@@ -152,7 +152,7 @@ class Session(asyncio.Protocol):
             self._transport.abort()
 
     def _handle(self, request: protocol.Request) -> None:
-        directory = self._context.directory
+        directory = self._context.local.directory
         if isinstance(request, ChainRequest) and directory.is_short and not self._is_busy():
             held = self._context.store.get
             missing = [key for key in unpack_keys(request.keys) if not held(key)]
@@ -164,7 +164,7 @@ class Session(asyncio.Protocol):
 
     async def _handle_later(self, request: ChainRequest, missing: list[bytes], controllers: list[str]) -> None:
         """Ask a controller for the chunks that this node's index lacks. The wait counts against the deadline."""
-        directory = self._context.directory
+        directory = self._context.local.directory
         began_s = time.monotonic()
         locations = await directory.ask(missing, controllers, request.deadline_s)
 
@@ -219,9 +219,9 @@ class Session(asyncio.Protocol):
                 return protocol.CountReply(request.id, self._pin(request))
             case protocol.KeepRequest():
                 chain = request_chain(unpack_keys(request.keys), request.checkpoints)
-                return protocol.CountReply(request.id, context.held.keep(chain, request))
+                return protocol.CountReply(request.id, context.local.held.keep(chain, request))
             case protocol.DeleteRequest():
-                self._spawn_checked(self._confirm, request.id, context.held.delete(unpack_keys(request.keys)))
+                self._spawn_checked(self._confirm, request.id, context.local.held.delete(unpack_keys(request.keys)))
 
             case protocol.FallbackReport() | protocol.RegisteredReport():
                 context.gpu_copies.add(self._engine, request)
@@ -252,8 +252,8 @@ class Session(asyncio.Protocol):
     def _pin(self, request: protocol.PinRequest) -> int:
         keys = unpack_keys(request.keys)
         if request.pinned:
-            return self._context.held.retention.prolong(keys, pinned=True)
-        return self._context.held.unpin(keys)
+            return self._context.local.held.retention.prolong(keys, pinned=True)
+        return self._context.local.held.unpin(keys)
 
     def _count_request(self, report: protocol.RequestReport) -> int:
         self._note_engine()
@@ -284,7 +284,7 @@ class Session(asyncio.Protocol):
 
     async def _confirm(self, id_: int, deleted: int) -> None:
         """Reply to a delete once the disks have recorded it."""
-        disks_away = await self._context.held.confirm()
+        disks_away = await self._context.local.held.confirm()
         self._send(protocol.CountReply(id_, deleted, disks_away))
 
     async def _answer_later(self, id_: int, answer: Callable[[], Coroutine[Any, Any, bytes]]) -> None:

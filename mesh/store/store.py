@@ -67,6 +67,7 @@ class Store:
         retention: RetentionTable | None = None,
         order: Eviction | None = None,
         copy: Callable[[int, int, int], None] | None = None,
+        before_eviction: Callable[[Chunk], None] = lambda _chunk: None,
     ) -> None:
         """Create an empty store.
 
@@ -91,7 +92,7 @@ class Store:
         """A draining store refuses the puts of clients."""
         self.space_bytes: dict[bytes, int] = {}
         """The bytes of the held chunks, by namespace."""
-        self.before_eviction: Callable[[Chunk], None] = lambda _chunk: None
+        self.before_eviction = before_eviction
         """Called before a chunk is evicted, while it still has its retention."""
 
         self._copy = copy

@@ -336,11 +336,11 @@ def test_dtype_mismatch_with_peers_is_reported(agents: LocalAgents) -> None:
     other = kvmesh.Namespace(
         model="m", revision="r", dtype="bfloat16", layers=2, kv_heads=2, head_dim=16, chunk_tokens=16
     )
-    notes = agents.do(lambda: b._misses.notes(other))
+    notes = agents.do(lambda: b.network.misses.notes(other))
     assert notes == [
         "model 'm': dtype is 'bfloat16' here and 'float32' on a peer: these two share no chunks",
     ]
-    assert agents.do(lambda: b._misses.notes(SPACE)) == []
+    assert agents.do(lambda: b.network.misses.notes(SPACE)) == []
 
 
 @pytest.mark.parametrize("description", [b'{"a":' + b"[" * 2000, b'{"model": "\xff"}', b"[]"])
