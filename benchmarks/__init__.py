@@ -1,4 +1,4 @@
-"""Benchmarks. Each figure stands beside a baseline that was measured in the same run: see `benchmarks.figures`."""
+"""Benchmarks. Each figure stands beside a baseline that was measured in the same run: see `benchmarks.support.figures`."""
 
 import os
 

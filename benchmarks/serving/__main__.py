@@ -16,7 +16,6 @@ import sys
 import time
 from pathlib import Path
 
-from benchmarks.figures import machine
 from benchmarks.serving import report
 from benchmarks.serving.agents import read_sessions
 from benchmarks.serving.chart import chart
@@ -28,6 +27,7 @@ from benchmarks.serving.runner import plan_runs, run_all
 from benchmarks.serving.systems import Installation
 from benchmarks.serving.testbed import Pace, Testbed
 from benchmarks.serving.workloads import WORKLOADS
+from benchmarks.support.figures import machine
 from kvmesh.demo.model import cache_folder
 
 ENGINES_MAX = 64
@@ -73,7 +73,7 @@ def _parser() -> argparse.ArgumentParser:
     engines.add_argument("--model", type=Path, metavar="FOLDER", help="serve this model, on one GPU for each engine")
     add("--engines", type=int, metavar="N", help="default 4 with --pace, else 2")
     add("--long-prefill", type=int, default=2048, metavar="TOKENS", help="with --pace: long_prefill_token_threshold")
-    add("--trace", type=Path, metavar="FILE", help="for agents: what benchmarks.agent_trace writes")
+    add("--trace", type=Path, metavar="FILE", help="for agents: what benchmarks.support.agent_trace writes")
     folders = parser.add_mutually_exclusive_group()
     folders.add_argument("--out", type=Path, metavar="DIR", help="for results and logs (default: a new one)")
     folders.add_argument("--from", dest="saved", type=Path, metavar="DIR", help="run nothing: report saved results")

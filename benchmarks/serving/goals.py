@@ -7,10 +7,10 @@ from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple
 
-from benchmarks.figures import Figure
 from benchmarks.serving.capacity import TARGET_MS, conversations_at_target
 from benchmarks.serving.results import DISAGGREGATING, SYSTEMS, Row
 from benchmarks.serving.workloads import AGENT_LOADS, DISAGGREGATED, DRAIN
+from benchmarks.support.figures import Figure
 
 ROUND_ROBIN, ROUTER, TWO_ROUTERS = "kvmesh", "kvmesh-router", "kvmesh-routers"
 RIVALS = tuple(name for name in SYSTEMS if name.startswith(("local", "lmcache", "mooncake")) and "disk" not in name)

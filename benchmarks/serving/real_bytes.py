@@ -2,7 +2,7 @@
 
 Shrunk bytes take almost no CPU time, so a paced run slows kvmesh's bus and links instead, where these costs exceed
 theirs. The rivals neither verify nor encrypt. The constants are for Llama 8B's chunks of 32 MiB: they come from
-``benchmarks.wide`` and ``benchmarks.loads`` (see "CPU cores" in docs/deployment.md).
+``benchmarks.transfer.core_scaling`` and ``benchmarks.engines.loads`` (see "CPU cores" in docs/deployment.md).
 """
 
 from __future__ import annotations

@@ -7,11 +7,11 @@ import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from benchmarks.figures import goal_text, ratio_text, value_text, where_text
 from benchmarks.serving.goals import goal_figures
 from benchmarks.serving.results import CPU_GROUPS, Row, Run
 from benchmarks.serving.ttft_parts import PARTS
 from benchmarks.serving.workloads import WORKLOADS
+from benchmarks.support.figures import goal_text, ratio_text, value_text, where_text
 
 COLUMNS = 80
 NAME_COLUMNS = 17

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks.figures import machine
 from benchmarks.serving.agents import AgentReplay
 from benchmarks.serving.kvmesh_systems import DisaggregatedDeployment, KVMeshDeployment
 from benchmarks.serving.measurement import Client, Measurement
@@ -22,6 +21,7 @@ from benchmarks.serving.rivals import LMCacheDeployment, LMCacheDiskDeployment, 
 from benchmarks.serving.systems import Deployment, Installation, OracleDeployment
 from benchmarks.serving.testbed import Profile, Testbed
 from benchmarks.serving.workloads import DISAGGREGATED, DRAIN, WORKLOADS, ClientPlan, client_plan
+from benchmarks.support.figures import machine
 from kvmesh import KVMeshError
 
 DEPLOYMENTS: dict[str, type[Deployment]] = {

@@ -2,7 +2,8 @@
 
 The figures are ablation ratios: TTFT in `kvmesh replay` without the term, divided by TTFT with it. Each is from the
 scenario where the term matters most, given as (workload, nodes, memory). To reproduce them, run
-``python -m benchmarks.routing_terms``. Terms that a replay does not simulate name the test that fails without them.
+``python -m benchmarks.router.routing_terms``. Terms that a replay does not simulate name the test that fails without
+them.
 """
 
 from __future__ import annotations

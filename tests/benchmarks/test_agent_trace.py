@@ -2,7 +2,7 @@
 
 import json
 
-from benchmarks.agent_trace import interleave
+from benchmarks.support.agent_trace import interleave
 
 
 def test_converted_sessions_share_only_the_tool_definition_prefix(tmp_path):

@@ -1,16 +1,17 @@
-"""``python -m benchmarks``: benchmark discovery, JSON output, and the results table in benchmarks/README.md."""
+"""``python -m benchmarks``: the list of benchmarks, JSON output, and the table in benchmarks/README.md."""
 
 from __future__ import annotations
 
 import json
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from benchmarks import __main__ as all_of_them
-from benchmarks.__main__ import BEGIN, END, SECTIONS, main, markdown, subjects, write
-from benchmarks.figures import Figure, machine, skipped
+from benchmarks.__main__ import BEGIN, END, MODULES, SECTIONS, main, markdown, subjects, write
+from benchmarks.support.figures import Figure, machine, skipped
 
 ROWS = [
     Figure("bytes | moved", 2.0, "GB/s", "a socket", 1.0, goal_ratio=0.9),
@@ -23,7 +24,7 @@ ROWS = [
 DOCUMENT = {"machine": machine(), "rounds": 7, "figures": [{"benchmark": "wire", **row.document()} for row in ROWS]}
 
 
-def test_every_benchmark_subject_is_discovered() -> None:
+def test_every_benchmark_subject_is_listed_with_its_module() -> None:
     names = [
         "context",
         "conversations",
@@ -42,6 +43,7 @@ def test_every_benchmark_subject_is_discovered() -> None:
         "wire",
     ]
     assert subjects() == names == sorted(name for section in SECTIONS.values() for name in section)
+    assert [module for module in MODULES.values() if find_spec(module) is None] == []
 
 
 def test_markdown_table_lists_each_result_once_with_baseline_and_omits_goals() -> None:

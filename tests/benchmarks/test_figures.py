@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from benchmarks import figures
-from benchmarks.figures import Figure, Prepared, Skip, in_turns, main, percentile, rated, samples, skipped
+from benchmarks.support import figures
+from benchmarks.support.figures import Figure, Prepared, Skip, in_turns, main, percentile, rated, samples, skipped
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks import loads
+from benchmarks.engines import loads
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # each starts an agent
 

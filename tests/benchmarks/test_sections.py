@@ -10,26 +10,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks import (
-    cluster,
-    crossover,
-    disk,
-    encoder,
-    gpu,
-    keys,
-    local,
-    state_splice,
-    wide,
-    wide_costs,
+from benchmarks.cluster import pooling
+from benchmarks.engines import crossover, encoder, gpu, state_splice
+from benchmarks.storage import disk, keys, local
+from benchmarks.support.figures import Figure, Section, Skip
+from benchmarks.support.throttled_link import BURST_S, Link
+from benchmarks.transfer import (
+    core_scaling,
+    cpu_costs,
     wire,
     wire_baselines,
     wire_bulk,
     wire_cost,
+    wire_encrypted,
     wire_many,
-    wire_sealed,
 )
-from benchmarks.figures import Figure, Section, Skip
-from benchmarks.link import BURST_S, Link
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.transport.zmq import zmtp
 from tests.support import late_gpu
@@ -63,9 +58,9 @@ def test_key_benchmark_has_values_and_baselines() -> None:
         (lambda rounds: local.leases(rounds, count=4), 4),
         (lambda rounds: wire_cost.latency(rounds), 2),
         (lambda rounds: wire_cost.memory(rounds, totals=(8 * MIB,)), 1),
-        (lambda rounds: wire_sealed.beside_strangers(rounds, blocks=1), 3),
-        (lambda rounds: wide.lanes(rounds, total=32 * MIB), 2),
-        (lambda rounds: wide.ceiling(rounds, total=64 * MIB), 1),
+        (lambda rounds: wire_encrypted.beside_strangers(rounds, blocks=1), 3),
+        (lambda rounds: core_scaling.lanes(rounds, total=32 * MIB), 2),
+        (lambda rounds: core_scaling.ceiling(rounds, total=64 * MIB), 1),
         (lambda rounds: disk.memory(rounds, total=32 * MIB), 2 if shutil.which("fio") else 1),
         (lambda rounds: disk.start(rounds, count=300), 1),
         (lambda rounds: encoder.hooks(rounds, images=2), 3),
@@ -97,7 +92,7 @@ def test_section_yields_all_rows_at_tiny_size(section: Section, rows: int) -> No
 @pytest.mark.cluster
 def test_agents_with_simulated_copy_cost_accept_short_payloads() -> None:
     """The last piece of a chunk may be so short that a real holder joins it to its header."""
-    with wide.pair(1, MIB, COPY_NS=wide.COPY_NS) as (holder, reader):
+    with core_scaling.pair(1, MIB, COPY_NS=core_scaling.COPY_NS) as (holder, reader):
         get = wire_bulk.fetched(holder, reader, zmtp.JOINED_BYTES_MAX, 1)
         get.prepare()
         get.action()
@@ -232,23 +227,23 @@ def test_cluster_benchmarks_run_at_small_scale(monkeypatch: pytest.MonkeyPatch, 
     (tmp_path / "trace").write_text("\n".join(map(json.dumps, rows)))
     monkeypatch.setenv("KVMESH_TRACE", str(tmp_path / "trace"))
     monkeypatch.delenv("KVMESH_BASELINE", raising=False)
-    assert cluster.replayed(1)[1].ratio == 1
-    assert cluster.join(1, peers=5, stock=10_000)[1].value == 20
-    assert cluster.journals(1, peers=4, seconds=1)[1].value > 0
+    assert pooling.replayed(1)[1].ratio == 1
+    assert pooling.join(1, peers=5, stock=10_000)[1].value == 20
+    assert pooling.journals(1, peers=4, seconds=1)[1].value > 0
 
 
 @pytest.mark.cluster
 def test_the_tenant_benchmarks_run_at_small_scale(monkeypatch):
     for name, value in {"NAMESPACES": 160, "SALTS": 100, "POLL_S": 0.2, "NEW_SALTS": 3, "REQUESTS": 2000}.items():
-        monkeypatch.setattr(f"benchmarks.tenants.{name}", value)
-    cpu, stall, provenance = cluster.tenants(1)
+        monkeypatch.setattr(f"benchmarks.cluster.tenants.{name}", value)
+    cpu, stall, provenance = pooling.tenants(1)
     assert (cpu.value > 0, stall.value > 0, provenance.ratio) == (True, True, 1)
-    assert cluster.tenant_hits(1)[0].value > 10
+    assert pooling.tenant_hits(1)[0].value > 10
 
 
 @pytest.mark.long  # compiles and starts a release beside this tree
 @pytest.mark.cluster
-@pytest.mark.parametrize(("section", "rows"), [(wide_costs.encrypted, 24), (wide_costs.disk, 12)])
+@pytest.mark.parametrize(("section", "rows"), [(cpu_costs.encrypted, 24), (cpu_costs.disk, 12)])
 def test_gil_meter_measures_both_trees(section, rows) -> None:
     try:
         figures = section(1, total=32 * MIB)

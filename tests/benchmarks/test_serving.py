@@ -22,7 +22,6 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer as StubServer
 
-from benchmarks.figures import Figure, machine
 from benchmarks.serving import prediction, report, testbed
 from benchmarks.serving.__main__ import main
 from benchmarks.serving.agents import AgentReplay
@@ -41,6 +40,7 @@ from benchmarks.serving.systems import Installation
 from benchmarks.serving.traces import Trace, chat_trace
 from benchmarks.serving.ttft_parts import PARTS
 from benchmarks.serving.workloads import AGENT_LOADS, AMPLE_MEMORY, HALF_SPEED, SHORT_PROMPTS, WORKLOADS, client_plan
+from benchmarks.support.figures import Figure, machine
 from kvmesh.fetch import shares
 from kvmesh.routing.parameters import RoutingParameters
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.agents import agents, wait_until_known
-from benchmarks.link import throttled
+from benchmarks.support.agents import agents, wait_until_known
+from benchmarks.support.throttled_link import throttled
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.scheduler import lookup_wait
 from tests.support.long_engine import CHUNK, LLAMA_70B, TP, Layers, LongEngine, text

@@ -23,7 +23,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from benchmarks.links import LINKS
+from benchmarks.support.package_path import LINKS
 from kvmesh.demo.model import cache_folder
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until

@@ -1,6 +1,6 @@
 """An agent with many chunks does bounded work per event loop iteration, and linear work in total.
 
-These tests count operations; `benchmarks.large_disk` measures the cost with a million chunks."""
+These tests count operations; `benchmarks.storage.large_disk` measures the cost with a million chunks."""
 
 import asyncio
 import gc
@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.large_disk import LABEL, PAGE, write_disk
+from benchmarks.storage.large_disk import LABEL, PAGE, write_disk
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.disk.threads import DiskThreads
 from kvmesh.protocol.queries import PurgeQuery

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from benchmarks.eviction import SegmentedLruOrder
+from benchmarks.storage.eviction import SegmentedLruOrder
 from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.model import Machine, TracedRequest
 from kvmesh.replay.replay import Replay

@@ -1,0 +1,1 @@
+"""Benchmarks of many agents: pooled memory, the cluster index and its views."""

@@ -1,0 +1,222 @@
+"""The map of a large cluster: 10 million entries, each chunk on three of 64 nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import multiprocessing
+import os
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from random import Random
+from statistics import median
+from typing import NoReturn
+
+from benchmarks.support.cores import READING, SERVING, on
+from benchmarks.support.figures import Call, Figure, Prepared, in_turns, main, timed
+from kvmesh.discovery import Discovery, Journal
+from kvmesh.discovery.events import Action, CallAnswered, CallFollowedNode
+from kvmesh.discovery.journal.follower import Follower
+from kvmesh.discovery.journal.map import ClusterMap
+from kvmesh.discovery.journal.publisher import Publisher
+from kvmesh.discovery.limits import JOURNAL_BUCKETS
+from kvmesh.discovery.membership import HeadReceived
+from kvmesh.discovery.messages import Entries, EntriesRequest, Identity, decode_answer
+from kvmesh.protocol import queries
+from kvmesh.protocol.blobs import pack_keys
+from kvmesh.queries.query_handler import QueryHandler
+from kvmesh.transport import Transport, codec, open_zmq
+
+NODES, HOLDERS = 64, 3
+ENTRIES = 10_000_000
+CHAIN = 100
+"""Chunks in a lookup."""
+SAMPLE = 2_000
+"""Chains that are looked up."""
+AT_ONCE = 32
+JOURNAL_ENTRIES = 50_000
+SPACE, SIZE, RAM = b"s" * 16, 1 << 20, 2
+
+Chains = Sequence[Sequence[bytes]]
+
+
+@cache
+def filled(entries: int = ENTRIES) -> tuple[Discovery, Chains, float]:
+    """A process's discovery that has so many entries, some chains of them, and the bytes of memory that each took."""
+    node = Discovery(Identity("looker", "controller", 1, "127.0.0.1:1"), _no_call, None, [])
+    before, random = _memory(), Random(1)
+    names = [f"node-{number}" for number in range(NODES)]
+    tables = [node.map.open(name) for name in names]
+    sample = []
+    for number in range(entries // CHAIN // HOLDERS):
+        chain = [os.urandom(32) for _ in range(CHAIN)]
+        for table in random.sample(tables, HOLDERS):
+            table.admit(chain, SPACE, SIZE, RAM)
+        if number < SAMPLE:
+            sample.append(chain)
+    return node, sample, (_memory() - before) / node.map.entries
+
+
+def memory(rounds: int) -> list[Figure]:
+    """What the map takes of the process's memory."""
+    return [Figure("memory per cluster index entry, with 10 million", filled()[2], "bytes", goal=48)]
+
+
+def lookup(rounds: int) -> list[Figure]:
+    """Who holds the front of a chain."""
+    node, sample, _ = filled()
+    plain = {key: 7 for bucket in node.map.index.buckets for key in bucket}
+
+    def holders(chain: Sequence[bytes]) -> int:
+        left = -1
+        for key in chain:
+            left &= plain.get(key, 0)
+            if not left:
+                break
+        return left
+
+    return [
+        timed(
+            f"{SAMPLE:,} lookups of {CHAIN} chunks",
+            lambda: [node.map.runs(chain) for chain in sample],
+            "a dict from key to a bitmask of nodes",
+            lambda: [holders(chain) for chain in sample],
+            goal_ratio=0.5,
+            rounds=rounds,
+        )
+    ]
+
+
+def over_the_socket(rounds: int) -> list[Figure]:
+    """The same question from another process, as a router asks it."""
+    node, sample, _ = filled()
+    asked = [queries.CALL_PREFIX + queries.encode(queries.LocateQuery(pack_keys(chain))) for chain in sample]
+    with _served(node) as address, on(READING), asyncio.Runner() as runner:
+        client = runner.run(open_zmq("127.0.0.1", 0, None, _no_answer))
+
+        async def ask_all() -> None:
+            waiting = iter(asked)
+
+            async def ask_in_turn() -> None:
+                for question in waiting:
+                    await client.call(address, question, timeout_s=30)
+
+            await asyncio.gather(*(ask_in_turn() for _ in range(AT_ONCE)))
+
+        (seconds,) = in_turns(lambda: runner.run(ask_all()), rounds=rounds)
+        runner.run(client.close())
+    return [Figure(f"lookups of {CHAIN} chunks over the socket", SAMPLE / seconds, "lookups/s", goal=4000)]
+
+
+def lost_node(rounds: int) -> list[Figure]:
+    """A node dies: the longest time that the loop stands still, until nothing of it is left."""
+    node, sample, _ = filled()
+    cluster, longest = node.map, []
+    writer = cluster.open("writer")
+    for number in range(min(rounds, NODES // 2)):
+        steps = [_seconds(partial(cluster.drop, f"node-{number}"))]
+        steps += [_seconds(partial(writer.evict, sample[turn])) for turn in range(2 * JOURNAL_BUCKETS)]
+        longest.append(max(steps))
+    cluster.drop("writer")
+    return [Figure("longest stall when a node of 156,250 chunks dies", median(longest) * 1e3, "ms", goal=20)]
+
+
+def journals(rounds: int) -> list[Figure]:
+    """What a node admits, as its followers take it in."""
+    journal = Journal("a", 1)
+    for number in range(JOURNAL_ENTRIES):
+        journal.admit(number.to_bytes(4, "little") + bytes(28), SPACE, SIZE, "ram")
+    publisher, answers = Publisher(journal), []
+    seq = 0
+    while seq < journal.seq:
+        answer = publisher.answer(EntriesRequest("b", 1, seq, 8192), 0.0)
+        assert isinstance(answer, Entries)
+        answers.append(codec.encode(answer))
+        seq = min(seq + 8192, journal.seq)
+    made: list[tuple[Follower, list[Action]]] = []
+
+    def begin() -> None:
+        follower = Follower(
+            "a",
+            "b",
+            ClusterMap(random=Random(1)).open("a"),
+            numbers=itertools.count(),
+            random=lambda: 0.5,
+            batch_entries=JOURNAL_ENTRIES,
+        )
+        made[:] = [(follower, follower.handle(HeadReceived("a", journal.head), 0.0))]
+
+    def apply() -> None:
+        follower, actions = made[0]
+        for answer in answers:
+            asked = actions[0]
+            assert isinstance(asked, CallFollowedNode)
+            actions = follower.handle(CallAnswered(asked.tag, decode_answer(answer)), 0.0)
+        assert follower.counters.entries == JOURNAL_ENTRIES
+
+    (seconds,) = in_turns(Prepared(apply, begin), rounds=rounds)
+    return [Figure("journal entries applied by a follower", JOURNAL_ENTRIES / seconds, "entries/s", goal=200_000)]
+
+
+@contextmanager
+def _served(node: Discovery) -> Iterator[str]:
+    """The map, answered by a process of its own on one core."""
+    forked = multiprocessing.get_context("fork")
+    ours, theirs = forked.Pipe()
+    with on(SERVING):
+        process = forked.Process(target=_serve, args=(node, theirs), daemon=True)
+        process.start()
+    try:
+        yield ours.recv()
+    finally:
+        ours.send(None)
+        process.join()
+
+
+def _no_stats() -> NoReturn:
+    raise AssertionError("this benchmark asks for no statistics")
+
+
+def _serve(node: Discovery, pipe: Connection) -> None:
+    handler = QueryHandler(node, _no_stats, _no_call)
+
+    async def answer(request: bytes) -> bytes:
+        answer = handler.answer(request[1:])
+        assert isinstance(answer, bytes)
+        return answer
+
+    async def run() -> None:
+        transport: Transport = await open_zmq("127.0.0.1", 0, None, answer)
+        pipe.send(transport.address)
+        await asyncio.to_thread(pipe.recv)
+        await transport.close()
+
+    asyncio.run(run())
+
+
+def _seconds(action: Call) -> float:
+    start = time.perf_counter()
+    action()
+    return time.perf_counter() - start
+
+
+def _memory() -> int:
+    return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+async def _no_call(*_: object, **__: object) -> bytes:
+    raise AssertionError("nobody is called")
+
+
+async def _no_answer(_: bytes) -> bytes:
+    raise AssertionError("nobody calls")
+
+
+TITLE = "map: the cluster index of a large cluster"
+if __name__ == "__main__":
+    sections = {"memory": memory, "lookup": lookup, "socket": over_the_socket, "death": lost_node, "journals": journals}
+    main(sections, TITLE)

@@ -1,0 +1,248 @@
+"""A cluster as one cache: ``python -m benchmarks.cluster.pooling [--json] [--only SECTION]``. Each figure is one run.
+
+``KVMESH_TRACE`` names a trace with ids of 1,024 tokens, for the section ``replay``. ``KVMESH_BASELINE`` names the
+Python of another installation of kvmesh, whose agent is the baseline of ``join`` and ``journals``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple
+
+import psutil  # type: ignore[import-untyped]
+
+import kvmesh
+from benchmarks.cluster import light_peers
+from benchmarks.cluster.tenants import tenant_hits, tenants
+from benchmarks.support.agents import ZMQ_ONLY, Agent, agents, chunks, space, wait_until_known
+from benchmarks.support.figures import Figure, Skip, main
+from benchmarks.support.throttled_link import throttled
+from kvmesh.cli.bench import GBIT_BYTES, MODELS
+from kvmesh.cli.traces import read_trace
+from kvmesh.replay import defaults
+from kvmesh.replay.baselines import POLICIES
+from kvmesh.replay.model import Machine
+from kvmesh.replay.replay import Replay
+from tests.support.ports import free_port
+
+TITLE = "cluster: pooled memory, hot prefixes, drains and large meshes"
+BASELINE = "the agent of KVMESH_BASELINE"
+LINK_BYTES_PER_S = 25e6
+
+
+def replayed(_rounds: int) -> list[Figure]:
+    """8 nodes of 3,000 chunks beside one cache of 24,000, and beside themselves if duplicates were evicted by age."""
+    if not (trace := os.environ.get("KVMESH_TRACE")):
+        raise Skip("set KVMESH_TRACE")
+    requests, tokens = read_trace(Path(trace)), 1024
+
+    def run(policy: str, gbit: int, nodes: int = 8, *, evicts_duplicates: bool = True) -> tuple[float, float]:
+        machine = Machine(
+            defaults.PREFILL_TOKENS_PER_S * 8 / nodes, defaults.OUTPUT_TOKEN_MS / 1000, gbit * GBIT_BYTES,
+            tokens, tokens * MODELS[defaults.MODEL].kv_bytes_per_token, evicts_duplicates=evicts_duplicates,
+        )  # fmt: skip
+        replay = Replay(nodes, 24_000 // nodes, machine, POLICIES[policy], Random(1))
+        replay.run(requests)
+        document = replay.document()
+        return 100 * (1 - document["hit_rate"]), document["ttft_s"]["mean"]
+
+    rows, (pooled, _) = [], run("kvmesh", 100, nodes=1)
+    for policy, gbit, goal in (("round-robin", 400, 1 / 1.5), ("round-robin", 100, None), ("kvmesh", 100, 1 / 1.22)):
+        (missed, ttft_s), (_, by_age_s) = run(policy, gbit), run(policy, gbit, evicts_duplicates=False)
+        name = f"{policy}, {gbit} Gbit/s"
+        rows.append(Figure(f"{name}: recomputed", missed, "% missed", "one pooled cache", pooled, goal_ratio=goal))
+        rows.append(Figure(f"{name}: mean TTFT", ttft_s, "s", "plain LRU", by_age_s, goal_ratio=1 / 1.1))
+    return rows
+
+
+def hot(_rounds: int, readers: int = 8) -> list[Figure]:
+    """All readers ask at once for a new prefix of 64 chunks. Each node sends 25 MB/s."""
+    names, of = [f"n{number}" for number in range(readers + 1)], space(256 << 10)
+    with ExitStack() as stack:
+        ports = {name: (port := free_port(), stack.enter_context(throttled(port, LINK_BYTES_PER_S))) for name in names}
+        holder, *others = stack.enter_context(agents(names, memory="64MiB", transports=ZMQ_ONLY, mesh_ports=ports))
+        pool = stack.enter_context(ThreadPoolExecutor(readers))
+
+        def read(number: int, at: Sequence[Agent], *, kills: bool = False) -> tuple[float, float, int]:
+            """Copies that the holder has sent, the slowest reader's time, and chunks that did not come."""
+            holder.mesh.put(of, held := chunks(of, 64, first=number << 20))
+            for agent in at:
+                wait_until_known(agent.mesh, list(held))
+            before, began = _served(holder), time.monotonic()
+
+            def get(agent: Agent) -> tuple[float, int]:
+                with agent.mesh.get(of, list(held), deadline_s=60, verify=False) as hit:
+                    missed = len(held) - len(hit)
+                    return time.monotonic() - began, missed
+
+            sent = {agent.name: _served(agent) for agent in at} if kills else {}
+            gets = {agent.name: pool.submit(get, agent) for agent in at}
+            while kills and not all(one.done() for one in gets.values()):
+                if relays := [agent for agent in at if _served(agent) - sent[agent.name] > 16 * of.chunk_bytes]:
+                    os.kill(relays[0].pid, signal.SIGKILL)
+                    del gets[relays[0].name]
+                    break
+            if kills and len(gets) == len(at):
+                raise RuntimeError("no reader was a relay")
+            times, missed = zip(*(one.result() for one in gets.values()), strict=True)
+            return (_served(holder) - before) / of.chunk_bytes / len(held), max(times), sum(missed)
+
+        (_, alone_s, _), (copies, slowest_s, _) = read(1, others[:1]), read(2, others)
+        return [
+            Figure(f"{readers} readers: sent by the holder", copies, "copies", goal=2),
+            Figure(f"{readers} readers: the slowest", slowest_s, "s", "a lone reader", alone_s, goal_ratio=0.5),
+            Figure("chunks missed if a relay is killed midway", read(3, others, kills=True)[2], "lost", goal=0),
+        ]
+
+
+def rolling(_rounds: int, nodes: int = 4) -> list[Figure]:
+    """Agents without disks, half full, are restarted one after the other."""
+    of = space(256 << 10)
+    with ExitStack() as stack:
+        running: list[Process] = []
+
+        def start(name: str) -> None:
+            joins = [word for one in running[-1:] for word in ("--join", one.ready["gossip_address"])]
+            running.append(stack.enter_context(_agent(name, "--memory", "64MiB", *joins)))
+            for one in running:
+                with kvmesh.connect(one.ready["socket"]) as mesh:
+                    while sum(node["state"] == "alive" for node in mesh.nodes()["nodes"]) < len(running):
+                        time.sleep(0.05)
+
+        prompts = []
+        for node in range(nodes):
+            start(f"n{node}")
+            with kvmesh.connect(running[-1].ready["socket"]) as mesh:
+                for number in range(8):
+                    mesh.put(of, held := chunks(of, 16, first=(8 * node + number) << 20), pin=not number)
+                    prompts.append(list(held))
+        for node in range(nodes):
+            (old := running.pop(0)).process.terminate()
+            old.process.wait()
+            start(f"n{node}")
+        meshes = [stack.enter_context(kvmesh.connect(one.ready["socket"])) for one in running]
+        rows = [row for mesh in meshes for keys in prompts for row in mesh.inspect(keys)["chunks"] if row["tier"]]
+        held_keys, pins = {row["key"] for row in rows}, {row["key"] for row in rows if row["pinned"]}
+    whole = sum(all(key.hex() in held_keys for key in keys) for keys in prompts)
+    return [
+        Figure("prompts left after a rolling restart", 100 * whole / len(prompts), "%", goal=90),
+        Figure("pinned chunks left", 100 * len(pins) / (16 * nodes), "%", goal=100),
+    ]
+
+
+def join(_rounds: int, peers: int = 100, stock: int = 250_000) -> list[Figure]:
+    """An agent joins a warm mesh. Its map has room for 40 % of it."""
+
+    def run(python: str | None) -> tuple[float, float]:
+        """The most CPU time that the agent used before it answered a request, and the prompts that it finds."""
+        with light_peers.crowd(peers, stock, is_old=bool(python)) as tell, _agent("seed", "--map-entries", "1") as seed:
+            tell(seed.ready["gossip_address"])
+            flags = ("--join", seed.ready["gossip_address"], "--map-entries", str(int(0.4 * peers * stock)))
+            with _agent("agent", *flags, python=python) as agent:
+                longest_s, entries, changed_at = 0.0, 0, time.monotonic()
+                while time.monotonic() - changed_at < 5:
+                    before_s = agent.cpu_s()
+                    now = agent.ask("stats")["discovery"]["following"]["snapshot_chunks"]
+                    longest_s = max(longest_s, agent.cpu_s() - before_s)
+                    entries, changed_at = now, changed_at if now == entries else time.monotonic()
+                    time.sleep(0.02)
+                if python:
+                    return longest_s, 0.0
+                with kvmesh.connect(agent.ready["socket"]) as mesh:
+                    found = [
+                        mesh.lookup(light_peers.SPACE, light_peers.prompt_of(peer), deadline_s=5)
+                        for peer in range(peers)
+                    ]
+                return longest_s, 100 * sum(one.chunks == len(light_peers.prompt_of(0)) for one in found) / peers
+
+    (stall_s, found), python = run(None), os.environ.get("KVMESH_BASELINE")
+    name = f"longest stall, joining {peers} x {stock:,} chunks"
+    return [
+        Figure(name, stall_s, "s", BASELINE, run(python)[0] if python else None, goal_ratio=20),
+        Figure("prompts found with a map for 40 % of them", found, "%", goal=28),
+    ]
+
+
+def journals(_rounds: int, peers: int = 256, seconds: float = 30) -> list[Figure]:
+    """The CPU time of one agent among idle peers, and among peers that each change 160 chunks a second."""
+
+    def run(python: str | None) -> list[float]:
+        with light_peers.crowd(peers, 0, is_old=bool(python)) as tell, _agent("agent", python=python) as agent:
+            used = []
+            for line in (agent.ready["gossip_address"], "busy"):
+                tell(line)
+                time.sleep(seconds / 2)
+                before_s = agent.cpu_s()
+                time.sleep(seconds)
+                used.append(100 * (agent.cpu_s() - before_s) / seconds)
+                if (followers := agent.ask("stats")["discovery"]["followers"]) < 0.95 * peers:
+                    raise RuntimeError(f"the agent follows only {followers} peers: this machine is too slow")
+            return used
+
+    ours, python = run(None), os.environ.get("KVMESH_BASELINE")
+    base: Sequence[float | None] = run(python) if python else (None, None)
+    return [
+        Figure(f"CPU at {peers} nodes, {what}", value, "% time", BASELINE, theirs, goal_ratio=goal)
+        for what, value, theirs, goal in zip(("idle", "busy"), ours, base, (5, 2), strict=True)
+    ]
+
+
+class Process(NamedTuple):
+    """An agent of any release. `ready`: what it has printed."""
+
+    process: subprocess.Popen[str]
+    ready: dict[str, Any]
+
+    def cpu_s(self) -> float:
+        """Of all its threads."""
+        return float(sum(psutil.Process(self.process.pid).cpu_times()[:2]))
+
+    def ask(self, what: str) -> Any:
+        """Over HTTP, which does not depend on the release."""
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"http://{self.ready['http_address']}/api/v1/{what}", timeout=300) as answer:
+            return json.load(answer)
+
+
+@contextmanager
+def _agent(name: str, *flags: str, python: str | None = None) -> Iterator[Process]:
+    with tempfile.TemporaryDirectory(prefix="kvmesh-bench-") as folder:
+        command = [python or sys.executable, "-P", "-m", "kvmesh.cli", "agent", "--json", "--name", name]
+        command += ["--mesh-port", "0", "--gossip-port", "0", "--http-port", "0", "--log-level", "error"]
+        command += ["--state-dir", folder, "--socket", f"{folder}/a.sock", "--memory", "1MiB", *flags]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+            assert process.stdout is not None
+            try:
+                yield Process(process, json.loads(process.stdout.readline()))
+            finally:
+                process.kill()
+
+
+def _served(agent: Agent) -> int:
+    return int(agent.mesh.stats()["transport"]["bytes_served"])
+
+
+SECTIONS = {
+    "replay": replayed,
+    "hot": hot,
+    "rolling": rolling,
+    "join": join,
+    "journals": journals,
+    "tenants": tenants,
+    "tenant-hits": tenant_hits,
+}
+
+if __name__ == "__main__":
+    main(SECTIONS, title=TITLE)  # it takes too long for `python -m benchmarks`

@@ -1,0 +1,267 @@
+"""kvmesh beside an NVIDIA GPU: ``python -m benchmarks.engines.gpu [--json] [--rounds N] [--only SECTION]``.
+
+An agent, and the worker side of vLLM's connector with caches as large models have them, without a model. `bytes` saves
+and loads while the GPU is busy, and compares: it fails at the first wrong byte, and the exit status is then 1. `speed`
+and `harm` need torch alone; where vLLM is installed, its own way to copy is measured, too. `engine` starts vLLM servers
+with a small model: ``KVMESH_VLLM`` names the interpreter that has vLLM. `counts` needs no GPU: it counts a load's work
+on the simulated one.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import statistics
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import torch
+
+from benchmarks.engines.crossover import model_folder
+from benchmarks.support.agents import agents
+from benchmarks.support.figures import Call, Figure, Prepared, Skip, in_turns, main, rated, skipped, timed
+from kvmesh.client import cuda
+from kvmesh.client.mesh import Mesh
+from kvmesh.engines.vllm.worker.gpu_check import ORDERS, BareWorker, CopyPair, Shape, wrong_bytes
+from tests.support import gpu_counts, late_gpu
+from tests.vllm.servers import PYTHON, Server, Servers
+
+TITLE = "gpu: copies between the host memory cache and a GPU"
+DTYPES = (torch.uint8, torch.bfloat16, torch.float8_e4m3fn)
+KERNELS = 300
+"""A step of a small model launches about as many."""
+PROMPT_TOKENS = 3000
+OFFLOADING = ("--kv-offloading-size", "4")
+
+
+SHAPES = (
+    Shape("70B", 80, 8, 512),
+    Shape("70B, tensor-parallel 4", 80, 2, 512),
+    Shape("70B, tensor-parallel 8", 80, 1, 512),
+    Shape("8B", 32, 8, 512),
+    Shape("MLA", 61, 1, 1152),
+)
+
+
+@contextmanager
+def client(memory: str) -> Iterator[Mesh]:
+    """A client of a new agent. The last GPU is used, so that memory taken on the first one shows."""
+    if not torch.cuda.is_available():
+        raise Skip("torch sees no GPU here")
+    used_before()
+    torch.cuda.set_device(torch.cuda.device_count() - 1)
+    with agents(["gpu"], memory=memory) as (agent,):
+        yield agent.mesh
+
+
+def right_bytes(rounds: int) -> list[Figure]:
+    """Blocks that the GPU still has to write are saved, and blocks that it still has to clear are loaded."""
+    cases = list(itertools.product((1, 4), ORDERS, DTYPES))
+    with client("256MiB") as mesh:
+        for heads, order, dtype in cases:
+            if wrong := wrong_bytes(mesh, Shape("", 5, heads, 128), order, dtype):
+                raise AssertionError(f"{wrong} wrong bytes: {heads} heads, order {order}, {dtype}")
+    return [Figure("KV cache layouts copied correctly", len(cases), "forms", goal=len(cases))]
+
+
+def counts(rounds: int) -> list[Figure]:
+    """A local hit of 50,000 tokens in one worker."""
+    with pytest.MonkeyPatch.context() as patch:
+        late_gpu.install(patch)
+        with agents(["gpu"], memory="3200MiB") as (agent,):
+            found = {shape.name: gpu_counts.load_counts(agent.mesh, shape, 195) for shape in gpu_counts.MODELS}
+        del agent
+        late_gpu.wait_until_unregistered()
+    return [
+        Figure(f"{name}, {own['batches']} batches: {what}", own[what], "calls", goal=goal)
+        for name, own in found.items()
+        for what, goal in {"kernels": 2 * own["batches"], "waits": own["batches"], "Python calls": 6000}.items()
+    ]
+
+
+def speed(rounds: int) -> list[Figure]:
+    """Chunks of large models, from the GPU into the agent's memory and back, with their checksums."""
+    with client("4GiB") as mesh:
+        return [row for shape in SHAPES for row in copies(mesh, shape, rounds)]
+
+
+def copies(mesh: Mesh, shape: Shape, rounds: int, chunks: int = 8) -> list[Figure]:
+    """Down, up and both ways, beside a plain copy and vLLM's own way."""
+    pair = CopyPair(mesh, shape, chunks)
+    size, save, load = pair.size_bytes, Prepared(pair.save, pair.renew), pair.load
+
+    def both() -> None:
+        loading = threading.Thread(target=in_thread, args=(pair.load,))
+        loading.start()
+        pair.save()
+        loading.join()
+
+    base, goal = "one plain pinned copy", 0.8 if shape is SHAPES[0] else None
+    rows = [
+        rated(f"{shape.name}: load", load, base, pair.plain_up, bytes_moved=size, goal_ratio=goal, rounds=rounds),
+        rated(f"{shape.name}: save", save, base, pair.plain_down, bytes_moved=size, goal_ratio=goal, rounds=rounds),
+    ]
+    seconds = in_turns(Prepared(both, pair.renew), rounds=rounds)[0]
+    rows.append(Figure(f"{shape.name}: both at once", 2 * size / seconds / 1e9, "GB/s"))
+    goal = 1.0 if shape is SHAPES[2] else None
+    for name, ours, loads in ((f"{shape.name}: load", load, True), (f"{shape.name}: save", save, False)):
+        try:
+            theirs = swap_blocks(pair.saver.memory, pair.pinned, loads=loads)
+        except ImportError as error:
+            rows.append(skipped(name, "GB/s", "vLLM's swap_blocks_batch", error, goal_ratio=goal))
+        else:
+            base = "vLLM's swap_blocks_batch"
+            rows.append(rated(name, ours, base, theirs, bytes_moved=size, goal_ratio=goal, rounds=rounds))
+    pair.close()
+    return rows
+
+
+def swap_blocks(cache: torch.Tensor, memory: torch.Tensor, *, loads: bool) -> Call:
+    """What vLLM's own offloading does for as many blocks. Raises `ImportError` without vLLM."""
+    from vllm import _custom_ops as ops
+
+    page = cache[0, 0].nbytes
+    blocks = torch.arange(cache.shape[0] * cache.shape[1]).view(cache.shape[:2])[:, 1:].flatten()
+    on_gpu = cache.data_ptr() + blocks * page
+    in_memory = memory.data_ptr() + torch.arange(len(blocks)) * page
+    sizes = torch.full_like(blocks, page)
+    ends = (in_memory, on_gpu) if loads else (on_gpu, in_memory)
+
+    def copy() -> None:
+        ops.swap_blocks_batch(*ends, sizes)
+        torch.cuda.synchronize()
+
+    return copy
+
+
+def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
+    """What copies cost the model beside them."""
+    copying, ended, idle = threading.Event(), threading.Event(), threading.Lock()
+
+    def step() -> None:
+        for _ in range(KERNELS):
+            small.add_(1)
+        torch.cuda.synchronize()
+
+    with client("2GiB") as mesh:
+        small = torch.zeros(1 << 16, device="cuda")
+        with mesh._connection() as connection:  # noqa: SLF001 - to time the registration alone
+            cuda.wait_until_allocated(connection.arenas)
+        start = time.monotonic()
+        slowest = 0.0
+        registering = threading.Thread(target=in_thread, args=(lambda: mesh.start_pinning(wait=True),))
+        registering.start()
+        while registering.is_alive():
+            before = time.monotonic()
+            step()
+            slowest = max(slowest, time.monotonic() - before)
+        pinned_s = time.monotonic() - start
+        worker = BareWorker(mesh, shape, 4)
+        prompt = worker.prompt(0)
+        worker.save(prompt)
+
+        def copy() -> None:
+            while not ended.is_set():
+                if copying.wait(0.01):
+                    with idle:
+                        worker.load(prompt)
+
+        def rest() -> None:
+            copying.clear()
+            with idle:
+                pass
+
+        thread = threading.Thread(target=in_thread, args=(copy,))
+        thread.start()
+        try:
+            name = f"a step of {KERNELS} small kernels, while chunks are loaded"
+            beside = timed(
+                name, Prepared(step, copying.set), "alone", Prepared(step, rest), goal_ratio=0.97, rounds=rounds
+            )
+        finally:
+            ended.set()
+            thread.join()
+            worker.close()
+    taken_bytes = used_on_other_gpus() - used_before()
+    return [
+        beside,
+        Figure("registering a 2 GiB host memory cache", pinned_s, "s"),
+        Figure("the slowest such step meanwhile", slowest * 1000, "ms"),
+        Figure("memory used on other GPUs", taken_bytes / 2**20, "MiB", goal=64),
+    ]
+
+
+@functools.cache
+def used_before() -> int:
+    """`used_on_other_gpus` at the first call."""
+    return used_on_other_gpus()
+
+
+def used_on_other_gpus() -> int:
+    """The bytes in use on all GPUs but the last."""
+    import pynvml
+
+    pynvml.nvmlInit()
+    gpus = [pynvml.nvmlDeviceGetHandleByIndex(index) for index in range(pynvml.nvmlDeviceGetCount() - 1)]
+    return sum(pynvml.nvmlDeviceGetMemoryInfo(gpu).used for gpu in gpus)
+
+
+def in_thread(what: Callable[[], object]) -> None:
+    """Run `what` in a new thread, with the GPU that is used here."""
+    torch.cuda.set_device(torch.cuda.device_count() - 1)
+    what()
+
+
+def engine(rounds: int) -> list[Figure]:
+    """A small model in vLLM: equal answers, and the time to the first token of a prompt that its own cache has lost."""
+    if not PYTHON:
+        raise Skip("KVMESH_VLLM does not name an interpreter that has vLLM")
+    flags = ("--gpu-memory-utilization", "0.2", "--max-model-len", "4096")
+    with (
+        tempfile.TemporaryDirectory(prefix="kvmesh-bench-") as folder,
+        agents(["gpu"], memory="2GiB") as (agent,),
+        Servers(Path(folder), model_folder()) as servers,
+    ):
+        started = {"kvmesh": servers.start("kvmesh", Path(agent.mesh.socket), flags=flags)}
+        started["neither"] = servers.start("neither", None, flags=flags)
+        if torch.cuda.is_available():  # vLLM offloads from GPUs alone
+            started["offloading"] = servers.start("offloading", None, flags=(*flags, *OFFLOADING))
+        times = first_tokens(started, min(rounds, 5))
+    name = f"TTFT, {PROMPT_TOKENS}-token prompt, with kvmesh"
+    return [
+        Figure(name, times["kvmesh"], "s", {"neither": "full prefill"}.get(other, "vLLM's own offloading"), seconds)
+        for other, seconds in times.items()
+        if other != "kvmesh"
+    ]
+
+
+def first_tokens(servers: dict[str, Server], rounds: int) -> dict[str, float]:
+    """The median time of each server to the first token of a prompt that it has computed before."""
+    times: dict[str, list[float]] = {name: [] for name in servers}
+    for turn in range(rounds + 1):
+        prompt = [(turn * 7919 + index * 31) % 40_000 + 1000 for index in range(PROMPT_TOKENS)]
+        answers: list[Sequence[int]] = []
+        for name, server in servers.items():
+            answers.append(server.ask(prompt, max_tokens=16).tokens)
+            time.sleep(2.0)  # it is saved meanwhile
+            with server.post("/reset_prefix_cache") as response:
+                json.load(response)
+            again = server.ask(prompt, max_tokens=16)
+            answers.append(again.tokens)
+            if turn:
+                times[name].append(again.first_s)
+        if any(answer != answers[0] for answer in answers):
+            raise AssertionError(f"the outputs differ: {answers}")
+    return {name: statistics.median(taken) for name, taken in times.items()}
+
+
+SECTIONS = {"bytes": right_bytes, "speed": speed, "harm": harm, "engine": engine, "counts": counts}
+
+if __name__ == "__main__":
+    main(SECTIONS, TITLE, file=Path("gpu.json"))

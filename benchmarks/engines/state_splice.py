@@ -1,0 +1,188 @@
+"""The section *splice* of ``python -m benchmarks.engines.state``: what state that is taken over costs a model's answers.
+
+Each question has a prompt of four documents. It is computed as always, and compared with these ways:
+
+- *composed* of documents that were computed ahead of time;
+- *alike*: the same with documents of one form, which differ only in a name and two numbers;
+- *borrowed*: the same, but the base model has computed them, from which the model was tuned;
+- *a fact changed* and *a text cut out*: the new prompt is spliced from the old one;
+- *in reverse order*, all computed. Nothing is approximate here: it shows how firm the model's answers are;
+- *errata*: the old documents stay, and a correction follows behind them. Does the model follow it?
+
+The ways share the computed prompts, which take most of the time. A model that gives short answers is asked again, with
+the documents in another order, until each way has `POSITIONS_MIN` tokens to compare.
+
+The first token is timed as users get it: by `MeshModel.generate`, with documents that an agent holds.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from functools import partial
+from itertools import count
+from random import Random
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+import torch
+
+from benchmarks.engines.state_texts import DOCUMENTS, QUESTIONS
+from benchmarks.support.agents import agents
+from benchmarks.support.figures import Figure
+from kvmesh.engines.transformers import MeshModel
+from kvmesh.engines.transformers.splice.check import (
+    PROMPT_DOCUMENTS,
+    Comparison,
+    Prompts,
+    Question,
+    check,
+    has_fact,
+    prompt_documents,
+)
+from kvmesh.engines.transformers.splice.splicer import KnownText, Splicer
+from kvmesh.engines.transformers.splice.verdicts import Verdict, save_verdict
+
+MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
+TUNED = "-Instruct"
+"""The end of a model's name that its base model does not have."""
+POSITIONS_MIN = 200
+TIME_GOAL = 12
+TIMED_ROUNDS_MAX = 7
+REVERSED = "in reverse order, full prefill"
+GOALS: dict[str, dict[str, float]] = {
+    "composed": {"equal": 96, "kl": 0.035, "lost": 1},
+    REVERSED: {},
+    "borrowed": {},
+    "a fact changed": {"equal": 97, "lost": 0},
+    "a text cut out": {"equal": 97},
+}
+
+
+def splice(rounds: int, name: str = MODEL) -> list[Figure]:
+    """All ways. A model that is not tuned borrows nothing."""
+    from transformers import AutoTokenizer
+
+    tokenizer = AutoTokenizer.from_pretrained(name)
+    model = _load(name)
+    ways = {what: Comparison(model, tokenizer) for what in GOALS}
+    exact = ways["composed"]
+    prompts, splicer = Prompts(exact, DOCUMENTS), Splicer(model, exact.geometry)
+    short = name.split("/")[-1]
+    times = _first_tokens(model, prompts, min(rounds, TIMED_ROUNDS_MAX), short)
+    known = {"composed": prompts.known(exact.compute)}
+    if name.endswith(TUNED):
+        known["borrowed"] = prompts.known(Comparison(_load(name.removesuffix(TUNED)), tokenizer).compute)
+    else:
+        del ways["borrowed"]
+
+    def spliced(tokens: Sequence[int], known: Sequence[KnownText], prefix: torch.Tensor | None = None) -> torch.Tensor:
+        return splicer.splice(tokens, known, prefix)[0]
+
+    def computed(_: Sequence[int], prompt: Sequence[int]) -> torch.Tensor:
+        return exact.compute(prompt)
+
+    followed = 0
+    for number in count():
+        if number >= len(QUESTIONS) and all(way.positions >= POSITIONS_MIN for way in ways.values()):
+            break
+        document, question, fact, changed = QUESTIONS[number % len(QUESTIONS)]
+        names = prompt_documents(list(DOCUMENTS), document, number + number // len(QUESTIONS))
+        old = exact.reference(prompts.prompt(names, question), fact)
+        for what, texts in known.items():
+            prefix = prompts.prefix(names, old) if what == "composed" else None
+            ways[what].add(old, partial(spliced, known=texts, prefix=prefix))
+        ways[REVERSED].add(old, partial(computed, prompt=prompts.prompt(names[::-1], question)))
+        from_old = partial(spliced, known=[KnownText(old.prompt[:-1], old.state)])
+
+        cut = next(one for one in names if one != document)
+        shorter = exact.reference(prompts.prompt([one for one in names if one != cut], question), fact)
+        ways["a text cut out"].add(shorter, from_old)
+
+        prompts.documents["changed"] = exact.ids(_changed(DOCUMENTS[document], fact, changed) + "\n\n")
+        edited = ["changed" if one == document else one for one in names]
+        new = exact.reference(prompts.prompt(edited, question), changed)
+        ways["a fact changed"].add(new, from_old)
+
+        if new.fact:
+            prompts.documents["correction"] = exact.ids(_correction(DOCUMENTS[document], fact, changed))
+            corrected = prompts.prompt([*names, "correction"], question)
+            cached = len(prompts.front) + sum(len(prompts.documents[one]) for one in names)
+            state = spliced(corrected[:-1], [], old.state[..., :cached, :])  # exact: all the rest is computed
+            followed += has_fact(exact.answer(corrected, state), changed)
+    errata = f"changed facts in the output, with a correction after the documents, {short}"
+    return [
+        *times,
+        *_rows(alike(model, tokenizer), f"alike, {short}", {}),
+        *(row for what, way in ways.items() for row in _rows(way, f"{what}, {short}", GOALS[what])),
+        Figure(errata, followed, "facts", "with the changed document", ways["a fact changed"].answers),
+    ]
+
+
+def alike(model: Any, tokenizer: Any) -> Comparison:
+    """``kvmesh check`` on product sheets, of which only the first sentence names the product."""
+    random, documents, questions = Random(1), {}, []
+    for name in ("Alder", "Birch", "Cedar", "Hazel", "Larch", "Maple", "Rowan", "Willow"):
+        price, code = random.randrange(100, 1000), random.randrange(1000, 10_000)
+        documents[name] = (
+            f"The {name} desk. It has a steel frame and two drawers, and is delivered within a week. "
+            f"It costs {price} euros. Its order code is {code}."
+        )
+        questions.append(Question(f"What does the {name} desk cost?", str(price), name))
+        questions.append(Question(f"What is the order code of the {name} desk?", str(code), name))
+    return check(model, tokenizer, documents, questions)
+
+
+def _first_tokens(model: Any, prompts: Prompts, rounds: int, short: str) -> list[Figure]:
+    """The time to the first token of composed prompts. An engine without a `revision` also reads all weights, to see
+    whether they have changed."""
+    names = list(prompts.documents)[:PROMPT_DOCUMENTS]
+    documents = [prompts.documents[one] for one in names]
+    with (
+        agents(["a"], memory="2GiB") as (agent,),
+        TemporaryDirectory(prefix="kvmesh-bench-") as folder,
+        patch.dict(os.environ, XDG_STATE_HOME=folder),  # the user's verdicts stay as they are
+    ):
+        plain = MeshModel(model, agent.mesh)
+        engines = {"with a revision": MeshModel(model, agent.mesh, revision="1"), "without a revision": plain}
+        for engine in engines.values():
+            save_verdict(engine.space, Verdict(passed=True, equal=0, kl=0, positions=0, answers=1, lost=0))
+            engine.warm(documents, front=prompts.front)
+        shares: dict[str, list[float]] = {what: [] for what in engines}
+        for turn in range(rounds + 1):
+            document, question, _, _ = QUESTIONS[turn % len(names)]
+            ids = torch.tensor([prompts.prompt(prompt_documents(names, document, turn), question)])
+            asked: dict[str, Any] = {"attention_mask": torch.ones_like(ids), "max_new_tokens": 1}
+            computed_s = plain.generate(ids, use_mesh=False, **asked).ttft_s
+            for what, engine in engines.items():
+                shares[what].append(100 * engine.generate(ids, near=documents, **asked).ttft_s / computed_s)
+    name = "TTFT of MeshModel {}, relative to a full prefill, composed, " + short
+    return [Figure(name.format(what), median(found[1:]), "% time", goal=TIME_GOAL) for what, found in shares.items()]
+
+
+def _load(name: str) -> Any:
+    from transformers import AutoModelForCausalLM
+
+    return AutoModelForCausalLM.from_pretrained(name, dtype="float32").eval()  # type: ignore[no-untyped-call]
+
+
+def _changed(text: str, fact: str, changed: str) -> str:
+    return text.replace(f" {fact}", f" {changed}", 1)
+
+
+def _correction(text: str, fact: str, changed: str) -> str:
+    sentence = next(part for part in re.split(r"(?<=\.) ", text) if has_fact(part, fact))
+    return f"Correction: {_changed(sentence, fact, changed)} It was {fact} before.\n\n"
+
+
+def _rows(found: Comparison, about: str, goals: dict[str, float]) -> list[Figure]:
+    verdict, goal = found.verdict(), goals.get
+    return [
+        Figure(f"matching next tokens of {verdict.positions}, {about}", 100 * verdict.equal, "%", goal=goal("equal")),
+        Figure(f"KL, {about}", verdict.kl, "nats", goal=goal("kl")),
+        Figure(f"of {verdict.answers} correct answers, {about}", verdict.lost, "lost", goal=goal("lost")),
+        Figure(f"TTFT without loading, relative to a full prefill, {about}", 100 * found.time_share, "% time"),
+    ]

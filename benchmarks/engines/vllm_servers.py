@@ -1,0 +1,163 @@
+"""What the connector does for real vLLM servers, and what it costs them: ``python -m benchmarks.engines.vllm_servers``.
+
+Servers with SmolLM2-135M in float32 on one core of this machine, asked in turns. The agents have the other ones, as a
+machine with a GPU has cores to spare. ``make test-vllm`` installs vLLM; ``KVMESH_VLLM`` names its interpreter.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+from benchmarks.engines.crossover import model_folder
+from benchmarks.support.agents import Agent, agents
+from benchmarks.support.cores import READING
+from benchmarks.support.figures import Figure, Skip, main, samples
+from benchmarks.support.package_path import LINKS
+from tests.support.gemma import gemma
+from tests.support.waiting import wait_until
+from tests.vllm.servers import PYTHON, Server, Servers
+
+LOAD_US = "vllm:kvmesh_load_us_total"
+PROMPT_TOKENS = 1600
+SMALL_CACHE = ("--num-gpu-blocks-override", "60", "--max-model-len", "2048")
+LONG_TOKENS = 2600
+LONG_CACHE = ("--num-gpu-blocks-override", "200", "--max-model-len", "4096", "--skip-tokenizer-init")
+SAVED_S = 60.0
+FILLING = 6
+"""Rounds until all memory was used once."""
+PROMPTS, SHORT_TOKENS = 32, 300
+ROUNDS_MAX = 5
+"""A round takes half a minute."""
+DECODING, STEP_SHARE_MAX = 256, 0.08
+TITLE = "engines: vLLM with the connector"
+
+
+def sharing(rounds: int) -> list[Figure]:
+    """A prompt that another node has computed, and one that nobody has."""
+    computed, loaded, loading = _shared(rounds, PROMPT_TOKENS)
+    name = f"TTFT, {PROMPT_TOKENS}-token prompt, remote cache hit"
+    hidden = "of which loading: the most that layer-wise loading could hide"
+    return [
+        Figure(name, loaded, "s", "full prefill", computed, goal_ratio=3),
+        Figure(hidden, loading, "s", "the whole TTFT", loaded),
+    ]
+
+
+def windows(rounds: int) -> list[Figure]:
+    """The same for Gemma 3 270M, in which five layers of six see the last 512 tokens only."""
+    computed, loaded, _ = _shared(rounds, LONG_TOKENS, LONG_CACHE, lambda: gemma(PYTHON))
+    name = f"TTFT, {LONG_TOKENS}-token prompt, Gemma 3, remote cache hit"
+    return [Figure(name, loaded, "s", "full prefill", computed, goal_ratio=5)]
+
+
+def steps(_rounds: int) -> list[Figure]:
+    """What the connector adds to a decode step: see `benchmarks.engines.step_cost`."""
+    if not PYTHON:
+        raise Skip("vLLM is not installed: make test-vllm-classes")
+    environment = os.environ | {"PYTHONPATH": f"{LINKS}:{Path(__file__).parents[2]}"}
+    command = [PYTHON, "-m", "benchmarks.engines.step_cost", str(DECODING)]
+    spent_us = json.loads(subprocess.check_output(command, env=environment, text=True).splitlines()[-1])
+    return [
+        Figure(
+            f"CPU time of the connector's {side} side in a step of {DECODING} decoding requests", spent_us[side], "µs",
+            "vLLM's scheduler", spent_us["vllm"], goal_ratio=1 / STEP_SHARE_MAX,
+        )
+        for side in ("scheduler", "worker")
+    ]  # fmt: skip
+
+
+def _shared(
+    rounds: int, tokens: int, flags: Sequence[str] = SMALL_CACHE, model: Callable[[], Path] = model_folder
+) -> tuple[float, float, float]:
+    """The median time to the first token of new prompts, that of the same ones on another node, and how much of that
+    is loading.
+
+    Both caches are small, and were filled before: memory that is touched for the first time would cost more than all
+    else that a load does.
+    """
+    computed, loaded, loading = [], [], []
+    with _servers("ab", memory="512MiB", flags=flags, model=model) as (servers, _):
+        for turn in range(FILLING + min(rounds, ROUNDS_MAX)):
+            prompt = _prompt(tokens)
+            first = servers["a"].ask(prompt, max_tokens=1)
+            wait_until(servers["a"].idle, SAVED_S, "the first node has stored its engine's KV cache")
+            time.sleep(1.0)  # it tells others four times a second
+            before = servers["b"].metric(LOAD_US)
+            second = servers["b"].ask(prompt, max_tokens=1)
+            assert second.cached == tokens // 256 * 256, f"{second.cached} tokens came from the peer"
+            if turn >= FILLING:
+                computed.append(first.first_s)
+                loaded.append(second.first_s)
+                loading.append((_grown(servers["b"], LOAD_US, before) - before) / 1e6)
+    return statistics.median(computed), statistics.median(loaded), statistics.median(loading)
+
+
+def overhead(rounds: int) -> list[Figure]:
+    """Prompts that nobody has: all of them are computed, and stored."""
+    with _servers("a", memory="3GiB", plain=True) as (servers, _):
+
+        def ask_all(server: Server) -> None:
+            with ThreadPoolExecutor(PROMPTS) as pool:
+                list(pool.map(lambda _: server.ask(_prompt(SHORT_TOKENS), max_tokens=8), range(PROMPTS)))
+
+        connected, plain = servers["a"], servers["plain"]
+        times = samples(lambda: ask_all(connected), lambda: ask_all(plain), rounds=min(rounds, ROUNDS_MAX))
+    rates = [PROMPTS * SHORT_TOKENS / statistics.median(taken) for taken in times]
+    name = f"throughput of {PROMPTS} new prompts of {SHORT_TOKENS} tokens"
+    return [Figure(name, rates[0], "tokens/s", "without the connector", rates[1], goal_ratio=0.97)]
+
+
+@contextmanager
+def _servers(
+    names: str,
+    *,
+    memory: str,
+    flags: Sequence[str] = (),
+    plain: bool = False,
+    model: Callable[[], Path] = model_folder,
+) -> Iterator[tuple[dict[str, Server], list[Agent]]]:
+    """Servers with an agent each, and one without the connector if it is `plain`."""
+    if not PYTHON:
+        raise Skip("vLLM is not installed: run make test-vllm, and set KVMESH_VLLM to its interpreter")
+    cores = dict.fromkeys(names, READING)
+    with (
+        tempfile.TemporaryDirectory(prefix="kvmesh-bench-") as folder,
+        agents(list(names), memory=memory, cores=cores) as nodes,
+        Servers(Path(folder), model()) as servers,
+    ):
+        started = {
+            node.name: servers.start(node.name, Path(node.mesh.socket), flags=flags, wait=False) for node in nodes
+        }
+        if plain:
+            started["plain"] = servers.start("plain", None, wait=False)
+        for server in started.values():
+            server.wait_ready()
+        yield started, nodes
+
+
+def _grown(server: Server, name: str, before: float) -> float:
+    """A counter, once vLLM has published that it grew: it does so with a later step."""
+    for _ in range(300):
+        if (now := server.metric(name)) > before:
+            return now
+        time.sleep(0.1)
+        server.ask([1, 2, 3], max_tokens=1)
+    raise TimeoutError(f"{name} does not grow")
+
+
+def _prompt(tokens: int) -> list[int]:
+    return random.choices(range(1000, 40_000), k=tokens)
+
+
+if __name__ == "__main__":
+    main({"steps": steps, "sharing": sharing, "windows": windows, "overhead": overhead}, TITLE)

@@ -1,0 +1,1 @@
+"""Benchmarks of the router's overhead and of its routing rule."""

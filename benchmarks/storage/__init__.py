@@ -1,0 +1,1 @@
+"""Benchmarks of an agent's memory and disks, and of chunk keys."""

@@ -1,0 +1,119 @@
+"""A cache node beside two agents, over TCP: what it serves of a working set, and what its failure costs.
+
+python -m benchmarks.storage.cache_node
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import statistics
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import torch
+
+from benchmarks.support.agents import ZMQ_ONLY, Agent, agents, range_of, space
+from benchmarks.support.figures import Figure, main
+
+SPACE = space(4 << 20)
+MEMORY_CHUNKS, PROMPT_CHUNKS = 64, 4
+PROMPTS = 3 * 2 * MEMORY_CHUNKS // PROMPT_CHUNKS
+"""Three times the memory of both agents."""
+PUT_BYTES_PER_S = 400e6
+"""Of both together. An engine with Llama 3.1 8B writes as much at 3,000 tokens a second."""
+DEADLINE_S, DEADLINE_SLACK_S = 0.5, 0.1
+
+
+@contextmanager
+def _cluster(*, has_cache_node: bool) -> Iterator[list[Agent]]:
+    names = ("a", "b", "cache")[: 2 + has_cache_node]
+    own = {"cache": ("--cache-node", f"--memory={(PROMPTS + 1) * PROMPT_CHUNKS * SPACE.chunk_bytes}")}
+    with agents(names, memory=str(MEMORY_CHUNKS * SPACE.chunk_bytes), transports=ZMQ_ONLY, own_flags=own) as started:
+        time.sleep(3)  # the arenas are allocated, and the agents notice the cache node
+        yield started
+
+
+def _chain(number: int) -> list[bytes]:
+    return SPACE.chain(range_of(1000 * number, PROMPT_CHUNKS * SPACE.chunk_tokens))
+
+
+def _content(key: bytes) -> torch.Tensor:
+    return torch.full(next(iter(SPACE.tensors.values())).shape, float(int.from_bytes(key[:3])))
+
+
+def _put(started: Sequence[Agent], numbers: range, *, is_paced: bool = True) -> float:
+    """Returns the time that the puts took."""
+    began_s, putting_s = time.monotonic(), 0.0
+    for count, number in enumerate(numbers, 1):
+        tensors, now = {key: _content(key) for key in _chain(number)}, time.monotonic()
+        if started[number % 2].mesh.put(SPACE, tensors).stored != PROMPT_CHUNKS:
+            raise RuntimeError("a put was refused")
+        putting_s += time.monotonic() - now
+        due_s = began_s + is_paced * count * PROMPT_CHUNKS * SPACE.chunk_bytes / PUT_BYTES_PER_S
+        time.sleep(max(0.0, due_s - time.monotonic()))
+    return putting_s
+
+
+def _get(started: Sequence[Agent], numbers: range) -> tuple[float, int]:
+    """The percentage of the chunks that were served, and the gets that outlasted their deadline."""
+    found = late = 0
+    for number in numbers:
+        keys, began_s = _chain(number), time.monotonic()
+        with started[number % 2].mesh.get(SPACE, keys, deadline_s=DEADLINE_S) as hit:
+            found += hit.count
+            late += time.monotonic() - began_s > DEADLINE_S + DEADLINE_SLACK_S
+            for key, view in zip(keys, hit, strict=False):
+                if not (isinstance(view, torch.Tensor) and torch.equal(view, _content(key))):
+                    raise RuntimeError("a chunk has wrong bytes")
+    return 100 * found / (len(numbers) * PROMPT_CHUNKS), late
+
+
+def second_pass(_rounds: int) -> list[Figure]:
+    """A working set of three times the agents' memory is put, and then read in the same order."""
+
+    def served(*, has_cache_node: bool, is_paced: bool = True) -> float:
+        with _cluster(has_cache_node=has_cache_node) as started:
+            _put(started, range(PROMPTS), is_paced=is_paced)
+            return _get(started, range(PROMPTS))[0]
+
+    without, name = served(has_cache_node=False), "second pass served from the mesh"
+    return [
+        Figure(f"{name}, puts at 0.4 GB/s", served(has_cache_node=True), "%", "no cache node", without, goal=90),
+        Figure(f"{name}, unpaced puts", served(has_cache_node=True, is_paced=False), "%", "no cache node", without),
+    ]
+
+
+def failure(rounds: int) -> list[Figure]:
+    """The cache node gets a signal after half of the puts."""
+    rates: dict[signal.Signals | None, list[float]] = {None: [], signal.SIGKILL: [], signal.SIGSTOP: []}
+    late = 0
+    for turn in range(min(rounds, 3)):
+        for fault, found in rates.items():
+            with _cluster(has_cache_node=fault is not None) as started:
+                _put(started, range(PROMPTS // 2))
+                try:
+                    if fault is not None:
+                        os.kill(started[2].pid, fault)
+                    took_s = _put(started, range(PROMPTS // 2, 2 * PROMPTS))
+                    found.append(1.5 * PROMPTS * PROMPT_CHUNKS * SPACE.chunk_bytes / took_s / 1e9)
+                    late += _get(started, range(turn, 2 * PROMPTS, 7))[1]
+                finally:
+                    if fault is not None:
+                        os.kill(started[2].pid, signal.SIGKILL)
+    usual = statistics.median(rates[None])
+    return [
+        *(
+            Figure(
+                f"put after its {fault.name}", statistics.median(found), "GB/s", "no cache node", usual, goal_ratio=0.9
+            )
+            for fault, found in rates.items()
+            if fault is not None
+        ),
+        Figure("gets that failed or outlasted their deadline", late, "lost", goal=0),
+    ]
+
+
+if __name__ == "__main__":
+    main({"second-pass": second_pass, "failure": failure}, "A cache node")

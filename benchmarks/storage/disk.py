@@ -1,0 +1,305 @@
+"""An agent's disk beside what fio reads from the same device: ``python -m benchmarks.storage.disk [--json] [--rounds N]``.
+
+Memory has room for one of three prompts, which are got in turn. So each get reads all of its prompt from disk, through
+the same fetch as from a peer, and verifies it. The folder is that of temporary files: set ``TMPDIR`` to measure another
+device. The section ``writes`` compares with an agent of release 0.4.0, which does not sync.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil  # type: ignore[import-untyped]
+
+import kvmesh
+from benchmarks.support.agents import Agent, agents, chunks, range_of, space
+from benchmarks.support.figures import Figure, Prepared, Skip, in_turns, main
+from benchmarks.transfer.wire_bulk import MIB, size_words
+from kvmesh.disk.disk import DISK_READ_THREADS
+from kvmesh.disk.record import HEAD, Record, pack
+from tests.compat import old
+
+TITLE = "disk: KV cache offloading to disk"
+TOTAL = 256 * MIB
+PROMPTS = (0, 10_000_000, 20_000_000)
+"""The first tokens of those that are on disk."""
+GETS = 200
+CPU_S_A_GB = 0.35
+START_CPU_S = 2.0
+WAIT_S = 60.0
+UNSYNCED_RELEASE = "121deb4f"
+WRITTEN_CHUNK_BYTES = 10 * MIB
+WRITTEN_CHUNKS = 24
+
+
+@contextmanager
+def with_disk(memory: int, disk: int, folder: Path | None = None) -> Iterator[tuple[Agent, Path]]:
+    """An agent that writes all chunks to a disk in `folder`, by default a new one."""
+    made = Path(tempfile.mkdtemp(prefix="kvmesh-disk-")) if folder is None else folder
+    flags = ("--disk", f"{made}:{disk // MIB}MiB", "--disk-write", "all", "--shutdown-s", "0")
+    try:
+        with agents(["a"], memory=f"{memory // MIB}MiB", flags=flags) as (agent,):
+            yield agent, made
+    finally:
+        shutil.rmtree(made)
+
+
+def put(agent: Agent, of: kvmesh.Namespace, count: int, first: int) -> list[bytes]:
+    """Put a prompt, and wait until it is on disk."""
+    values = chunks(of, count, first)
+    assert agent.mesh.put(of, values).stored == count
+    _wait_until_written(agent)
+    return list(values)
+
+
+def _wait_until_written(agent: Agent) -> None:
+    ends = time.monotonic() + WAIT_S
+    while agent.mesh.stats()["disk"]["unwritten_chunks"]:
+        assert time.monotonic() < ends, "the disk does not keep up"
+        time.sleep(0.002)
+
+
+def writes(rounds: int) -> list[Figure]:
+    """Chunks from memory to an empty disk, and to a full one that evicts for each.
+
+    The release confirms a write while it is in the drive's volatile cache, which on a virtual disk can hold a whole
+    prompt. So a second row ends the time of both agents with a sync.
+    """
+    if subprocess.run(["git", "-C", old.ROOT, "cat-file", "-e", UNSYNCED_RELEASE], check=False).returncode:
+        raise Skip(f"this clone lacks the commit {UNSYNCED_RELEASE}")
+
+    with tempfile.TemporaryDirectory() as source:
+        released = old.environment(Path(source), UNSYNCED_RELEASE)
+        return [row for is_full in (False, True) for row in _writes(rounds, released, is_full=is_full)]
+
+
+def _writes(rounds: int, released: Mapping[str, str], *, is_full: bool) -> list[Figure]:
+    name = f"write to {'a full' if is_full else 'an empty'} disk, chunks of {size_words(WRITTEN_CHUNK_BYTES)}"
+    prompts = 5 if is_full else max(5, rounds + 1)  # below 1 GiB of disk or memory, the batches are smaller
+    prompt_bytes = WRITTEN_CHUNKS * WRITTEN_CHUNK_BYTES
+
+    with (
+        _writer(prompts * prompt_bytes, {}) as (ours, our_times),
+        _writer(prompts * prompt_bytes, released) as (theirs, their_times),
+    ):
+        if is_full:
+            in_turns(ours, theirs, rounds=prompts)
+        synced_s = in_turns(ours, theirs, rounds=rounds)
+        confirmed_s = [statistics.median(times[-rounds:]) for times in (our_times, their_times)]
+
+    prompt_gb = prompt_bytes / 1e9
+    return [
+        Figure(f"{name}, {end}", prompt_gb / our_s, "GB/s", UNSYNCED_RELEASE, prompt_gb / their_s, goal_ratio=0.9)
+        for end, (our_s, their_s) in (("until confirmed", confirmed_s), ("until synced", synced_s))
+    ]
+
+
+@contextmanager
+def _writer(disk_bytes: int, environment: Mapping[str, str]) -> Iterator[tuple[Prepared, list[float]]]:
+    """An agent's write of one new prompt followed by a sync, and the seconds of each write without that sync.
+
+    A pin starts the write, so that the put is not part of the time.
+    """
+    of = space(WRITTEN_CHUNK_BYTES)
+    values = list(chunks(of, WRITTEN_CHUNKS).values())
+    firsts = itertools.count()
+    keys: list[bytes] = []
+    times: list[float] = []
+
+    def prepare() -> None:
+        agent.mesh.unpin(keys)
+        keys[:] = of.chain(range_of(next(firsts), WRITTEN_CHUNKS * of.chunk_tokens))
+        assert agent.mesh.put(of, dict(zip(keys, values, strict=True))).stored == WRITTEN_CHUNKS
+        os.sync()  # so that the timed syncs cover only this prompt
+
+    def write() -> None:
+        began_s = time.perf_counter()
+        agent.mesh.pin(keys)
+        _wait_until_written(agent)
+        times.append(time.perf_counter() - began_s)
+
+        for name in ("data", "records"):
+            with Path(folder, "kvmesh", name).open("rb") as file:
+                os.fdatasync(file)
+
+    with (
+        tempfile.TemporaryDirectory(prefix="kvmesh-disk-") as folder,
+        agents(["a"], memory="1GiB", environment=environment, flags=("--disk", f"{folder}:{disk_bytes}")) as (agent,),
+    ):
+        yield Prepared(write, prepare), times
+        assert agent.mesh.stats()["disk"]["written"] == next(firsts) * WRITTEN_CHUNKS
+
+
+def reads(rounds: int, total: int = TOTAL) -> list[Figure]:
+    """Chunks from disk into memory, beside fio with a thread for each read in flight."""
+    return [
+        row for size, flying, goal in ((4, 16, 0.8), (32, 4, 1.0)) for row in _reads(rounds, total, size, flying, goal)
+    ]
+
+
+def _reads(rounds: int, total: int, chunk_mib: int, in_flight: int, goal: float) -> list[Figure]:
+    of, count = space(chunk_mib * MIB), total // (chunk_mib * MIB)
+    name = f"get from disk, chunks of {size_words(chunk_mib * MIB)}"
+    with with_disk(total * 5 // 4, 5 * total) as (agent, folder):
+        prompts = [put(agent, of, count, first) for first in PROMPTS]
+        ours, theirs = [], []
+        process = psutil.Process(agent.pid)
+        used_s, read_before = 0.0, agent.mesh.stats()["disk"]["read"]
+        for turn in range(2 * rounds + 1):
+            before, start = sum(process.cpu_times()[:2]), time.perf_counter()
+            with agent.mesh.get(of, prompts[turn % 3], deadline_s=WAIT_S) as hit:
+                assert hit.count == count, f"{hit.count} of {count} chunks were received: {hit.reason}"
+                took_s = time.perf_counter() - start
+            if turn:  # the first one warms up
+                ours.append(took_s)
+                used_s += sum(process.cpu_times()[:2]) - before
+                theirs.append(_fio(folder, total, chunk_mib * MIB, in_flight))
+        read = agent.mesh.stats()["disk"]["read"] - read_before
+        assert read >= 2 * rounds * count, f"only {read} chunks came from disk"
+    rate = total / statistics.median(ours) / 1e9
+    return [
+        Figure(
+            name, rate, "GB/s", f"fio, {in_flight} threads, random reads of the same size", statistics.median(theirs),
+            goal_ratio=goal,
+        ),
+        Figure(f"CPU time per GB, {name}", used_s / (2 * rounds * total / 1e9), "s", goal=CPU_S_A_GB),
+    ]  # fmt: skip
+
+
+def _fio(folder: Path, total: int, size: int, in_flight: int) -> float:
+    """GB a second."""
+    command = [*_fio_command(folder, total, size, in_flight), f"--io_size={total // in_flight}"]
+    ran = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    return float(json.loads(ran[ran.index("{") :])["jobs"][0]["read"]["bw_bytes"]) / 1e9
+
+
+def _fio_command(folder: Path, total: int, size: int, in_flight: int) -> list[str]:
+    if shutil.which("fio") is None:
+        raise Skip("fio is not installed")
+    return [
+        "fio", "--name=x", f"--filename={folder}/fio", f"--size={total}", "--rw=randread", f"--bs={size}", "--direct=1",
+        "--ioengine=psync", "--thread", f"--numjobs={in_flight}", "--group_reporting", "--output-format=json",
+    ]  # fmt: skip
+
+
+def memory(rounds: int, total: int = TOTAL) -> list[Figure]:
+    """Gets of chunks in memory, while the disk is read and written. On few cores any reader of the device slows them
+    down: a second row has fio read it, while the agent does nothing with it."""
+    of, hot_of = space(4 * MIB), space(4096)
+    count = total // (4 * MIB)
+    with with_disk(total * 5 // 4, 8 * total) as (agent, folder):
+        hot = chunks(hot_of, 64)
+        assert agent.mesh.put(hot_of, hot, pin=True).stored == 64
+        for first in PROMPTS:
+            put(agent, of, count, first)
+        keys = list(hot)
+
+        def get() -> None:
+            for _ in range(GETS):
+                with agent.mesh.get(hot_of, keys) as hit:
+                    assert hit.count == len(keys)
+
+        def beside(command: list[str], what: str, goal: float | None = None) -> Figure:
+            with _Busy(command) as busy:
+                times = in_turns(Prepared(get, busy.start), Prepared(get, busy.pause), rounds=rounds)
+            value, base = (seconds / GETS * 1e6 for seconds in times)
+            name = f"get of 64 chunks in memory while {what}"
+            return Figure(name, value, "µs", "the same while it is idle", base, goal_ratio=goal)
+
+        run = "import sys; from benchmarks.storage.disk import keep_busy; keep_busy(sys.argv[1], int(sys.argv[2]))"
+        rows = [beside([sys.executable, "-c", run, str(agent.mesh.socket), str(count)], "the disk is busy", 0.95)]
+        with suppress(Skip):
+            fio = [*_fio_command(folder, total, 4 * MIB, DISK_READ_THREADS), "--time_based", "--runtime=1h"]
+            rows.append(beside(fio, "fio reads the disk"))
+    return rows
+
+
+class _Busy:
+    """A process that uses the disk, and can be paused."""
+
+    def __init__(self, command: list[str]) -> None:
+        self._command = command
+        self._process: subprocess.Popen[bytes]
+
+    def start(self) -> None:
+        self._process.send_signal(signal.SIGCONT)
+        time.sleep(0.3)
+
+    def pause(self) -> None:
+        self._process.send_signal(signal.SIGSTOP)
+        time.sleep(0.5)
+
+    def __enter__(self) -> _Busy:
+        self._process = subprocess.Popen(self._command, stdout=subprocess.DEVNULL)
+        time.sleep(3)  # it imports torch, or writes its file
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+        self._process.wait()
+
+
+def keep_busy(socket: str, count: int) -> None:
+    """Run in a process of its own. `count`: the chunks of each of the `PROMPTS` that are on disk."""
+    of, new = space(4 * MIB), 0
+    prompts = [of.chain(range_of(first, count * of.chunk_tokens)) for first in PROMPTS]
+    values = list(chunks(of, 4).values())
+    with kvmesh.connect(socket) as mesh:
+        while True:
+            new += 1
+            chain = of.chain(range_of(1_000_000_000 + 1000 * new, len(values) * of.chunk_tokens))
+            mesh.put(of, dict(zip(chain, values, strict=True)))
+            mesh.prefetch(of, prompts[new % len(prompts)])
+            time.sleep(0.1)
+
+
+def start(rounds: int, count: int = 100_000) -> list[Figure]:
+    """What a start takes more where so many chunks are on disk."""
+    times: list[list[float]] = [[], []]
+    for _ in range(rounds):
+        for chunks_there, took in zip((count, 0), times, strict=True):
+            folder = Path(tempfile.mkdtemp(prefix="kvmesh-disk-"))
+            _write_records(folder / "kvmesh", chunks_there)
+            with with_disk(64 * MIB, (count * 4096 // MIB + 1) * MIB, folder) as (agent, _):
+                ends = time.monotonic() + WAIT_S
+                while _told(agent) < chunks_there:
+                    assert time.monotonic() < ends
+                    time.sleep(0.05)
+                took.append(sum(psutil.Process(agent.pid).cpu_times()[:2]))
+    value, base = map(statistics.median, times)
+    name = f"CPU time to index {count:,} chunks on disk"
+    return [Figure(name, max(0.0, value - base), "s", goal=START_CPU_S)]
+
+
+def _told(agent: Agent) -> int:
+    (node,) = agent.mesh.nodes()["nodes"]
+    return int(node["chunks"])
+
+
+def _write_records(folder: Path, count: int) -> None:
+    """What an agent would have left: chunks of 4 KiB."""
+    folder.mkdir(mode=0o700)
+    (folder / "head").write_bytes(HEAD)
+    with (folder / "data").open("wb") as file:
+        file.truncate(count * 4096)
+    with (folder / "records").open("wb") as file:
+        for number in range(count):
+            file.write(pack(Record(os.urandom(32), bytes(32), bytes(16), number * 4096, 4096, 1, time.time(), 0.0, 0)))
+
+
+SECTIONS = {"reads": reads, "writes": writes, "memory": memory, "start": start}
+
+if __name__ == "__main__":
+    main(SECTIONS, TITLE)

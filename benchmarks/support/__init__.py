@@ -1,0 +1,1 @@
+"""What the benchmarks share: the measuring harness, agent processes and probes."""

@@ -1,0 +1,65 @@
+"""How far an agent gets with more cores than this machine has: ``python -m benchmarks.transfer.core_scaling [--json] [--rounds N]``.
+
+With 8 cores or more, several threads move bulk, each with connections of its own (lanes). What that gains shows only
+there. What it costs shows on any machine: the time that Python's lock is held, and whether lanes slow each other down.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from benchmarks.support.agents import ZMQ_ONLY, Agent, agents
+from benchmarks.support.figures import Figure, Prepared, in_turns, main
+from benchmarks.transfer import cpu_costs
+from benchmarks.transfer.wire_bulk import MIB, fetched, size_words
+
+TITLE = "wide: the data plane on several threads"
+TOTAL = 256 * MIB
+CHUNKS = (32 * MIB, 4 * MIB)
+COPY_NS, COLD_NS = 0.3, 0.03
+"""What copying a byte takes at each end, and how much longer Python then takes. Measured on 2 cores."""
+
+
+@contextmanager
+def pair(
+    lanes: int, total: int = TOTAL, bulk: str | None = None, **environment: float
+) -> Iterator[tuple[Agent, Agent]]:
+    """Two agents with so many lanes."""
+    environment |= {"LANES": lanes}
+    with agents(
+        ["a", "b"], memory=f"{2 * total // MIB + 64}MiB", transports=ZMQ_ONLY, module="benchmarks.transfer.lane_agent",
+        environment={name: str(value) for name, value in environment.items()}, bulk=bulk,
+    ) as (holder, reader):  # fmt: skip
+        yield holder, reader
+
+
+def lanes(rounds: int, total: int = TOTAL) -> list[Figure]:
+    """Four lanes beside one, with real bytes: more threads than cores must cost nothing."""
+    rows = []
+    for chunk in CHUNKS:
+        with pair(4, total, "sealed") as four, pair(1, total, "sealed") as one:
+            gets = [fetched(*each, chunk, total // chunk) for each in (four, one)]
+            value, base = (total / seconds / 1e9 for seconds in in_turns(*gets, rounds=rounds))
+        rows.append(Figure(f"4 lanes, encrypted, {size_words(chunk)}", value, "GB/s", "1 lane", base, goal_ratio=0.95))
+    return rows
+
+
+def ceiling(rounds: int, total: int = 4 * TOTAL) -> list[Figure]:
+    """How far 8 lanes get when cores are no limit."""
+    with pair(8, total, COPY_NS=COPY_NS, COLD_NS=COLD_NS) as many, pair(1, total, COPY_NS=COPY_NS) as one:
+        gets: list[Prepared] = [fetched(*each, CHUNKS[0], total // CHUNKS[0]) for each in (many, one)]
+        value, base = (total / seconds / 1e9 for seconds in in_turns(*gets, rounds=rounds))
+    return [Figure("8 lanes, clear, copies replaced by waiting", value, "GB/s", "1 lane", base, goal=12)]
+
+
+SECTIONS = {
+    "encrypted": cpu_costs.encrypted,
+    "lanes": lanes,
+    "clear": cpu_costs.clear,
+    "disk": cpu_costs.disk,
+    "ceiling": ceiling,
+}
+
+if __name__ == "__main__":
+    main(SECTIONS, TITLE)

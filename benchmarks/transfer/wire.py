@@ -1,0 +1,27 @@
+"""How fast chunks come from other nodes: ``python -m benchmarks.transfer.wire [--json] [--rounds N] [--only SECTION]…``.
+
+Every figure of the data plane, each beside its baseline in the same run; benchmarks/README.md says what they mean. All
+of it is on one machine: agents are processes, and the network is loopback.
+"""
+
+from __future__ import annotations
+
+from benchmarks.support.figures import Section, main
+from benchmarks.transfer import wire_bulk, wire_cost, wire_encrypted, wire_many
+
+TITLE = "wire: fetching chunks from peers, on loopback"
+SECTIONS: dict[str, Section] = {
+    "sealed": wire_encrypted.bulk,
+    "tcp": wire_bulk.tcp,
+    "shm": wire_bulk.shm,
+    "sealed-calls": wire_encrypted.calls,
+    "strangers": wire_encrypted.beside_strangers,
+    "latency": wire_cost.latency,
+    "two-holders": wire_many.two_holders,
+    "readers": wire_many.readers,
+    "readers-together": wire_many.readers_together,
+    "memory": wire_cost.memory,
+}
+
+if __name__ == "__main__":
+    main(SECTIONS, TITLE)
