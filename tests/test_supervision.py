@@ -15,7 +15,7 @@ from kvmesh.settings import RouterSettings
 from kvmesh.transport import open_zmq, supervisor
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.conftest import agents
-from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.engines.vllm.simulated_vllm import Engine
 from tests.support.waiting import wait_until, wait_until_async
 
 __all__ = ["agents"]

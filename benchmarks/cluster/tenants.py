@@ -60,7 +60,7 @@ def tenant_hits(_rounds: int) -> list[Figure]:
 
 def _engine(agent: Agent, tp: int) -> Any:
     """A shard's chunk fills one page at TP 8, so all sizes take the same memory."""
-    world = importlib.import_module("tests.mesh.engines.vllm.world")  # it is not type-checked
+    world = importlib.import_module("tests.mesh.engines.vllm.simulated_vllm")  # it is not type-checked
     return world.Engine(
         kvmesh.connect(agent.mesh.socket), tp=tp, heads=TP, head_dim=32, shares=False, blocks=256, deadline_s=10.0
     )

@@ -1,6 +1,6 @@
 """What it costs to look at a mesh: ``python -m benchmarks.cluster.views [--json]``.
 
-An agent follows 50 others (`tests.support.crowd`). It is asked for its metrics, for the page's document and for an
+An agent follows 50 others (`tests.support.stub_agents`). It is asked for its metrics, for the page's document and for an
 explanation, and at last for all three in each second, while its engine gets chunks.
 """
 
@@ -108,7 +108,7 @@ def _ask_all(address: str, prompt: Any, asked: Any) -> None:
 def _agent() -> Iterator[tuple[kvmesh.Mesh, str]]:
     """A client of an agent that has read all journals, and the agent's address for HTTP."""
     folder = Path(tempfile.mkdtemp(prefix="kvmesh-bench-"))
-    command = [sys.executable, "-m", "tests.support.crowd", str(NODES), str(ENTRIES)]
+    command = [sys.executable, "-m", "tests.support.stub_agents", str(NODES), str(ENTRIES)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as crowd:
         assert crowd.stdout is not None
         joins = [word for address in crowd.stdout.readline().split() for word in ("--join", address)]

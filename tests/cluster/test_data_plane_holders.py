@@ -16,7 +16,7 @@ import pytest
 
 from kvmesh.fetch.rates import RATE_LAPSE_S
 from tests.support.content import MIB, chain_of, space_of
-from tests.support.plane import FAR_S, LATE_S, Node, Plane, beside
+from tests.support.proxied_agents import FAR_S, LATE_S, Node, Plane, beside
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes

@@ -14,7 +14,7 @@ import pytest
 
 from tests.soak.flips import flip_in_arena
 from tests.support.content import MIB, chain_of, space_of
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes

@@ -12,7 +12,7 @@ import pytest
 import kvmesh
 from tests.support import content
 from tests.support.content import MIB, chain_of, space_of
-from tests.support.plane import FAR_S, LATE_S, Plane, beside
+from tests.support.proxied_agents import FAR_S, LATE_S, Plane, beside
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes

@@ -16,7 +16,7 @@ import pytest
 import kvmesh
 from kvmesh.transport.limits import QUIET_HEARTBEAT_TIMEOUT_S
 from tests.support.content import KIB, MIB, chain_of, space_of
-from tests.support.plane import Node, Plane
+from tests.support.proxied_agents import Node, Plane
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes

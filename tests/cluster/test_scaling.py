@@ -8,7 +8,7 @@ import pytest
 
 from tests.support import content
 from tests.support.content import KIB, chain_of, space_of
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes

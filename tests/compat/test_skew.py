@@ -22,7 +22,7 @@ from kvmesh.prompts.body import CHAT
 from kvmesh.protocol.messages import PROMPTS_VERSION
 from kvmesh.protocol.queries import RosterQuery
 from tests.compat import old
-from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.engines.vllm.simulated_vllm import Engine
 from tests.mesh.node.test_many_salts import loaded
 from tests.mesh.router.site import CachingEngine
 from tests.mesh.tiers.support import SPACE, chain

@@ -31,7 +31,7 @@ from kvmesh.discovery.membership import (
     MemberState,
 )
 from kvmesh.discovery.messages import Leave, MeshPing
-from tests.discovery.gossip_side import (
+from tests.discovery.gossip_driver import (
     ELSEWHERE,
     IDENTITY,
     SERF_META,

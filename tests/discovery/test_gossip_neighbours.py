@@ -19,7 +19,7 @@ from kvmesh.discovery.gossip.swim.events import (
 from kvmesh.discovery.gossip.wire.keyring import key_fingerprint
 from kvmesh.discovery.gossip.wire.messages import Dead, Endpoint, UserMessage
 from kvmesh.discovery.limits import KEYS_ROUND_S
-from tests.discovery.gossip_side import (
+from tests.discovery.gossip_driver import (
     ELSEWHERE,
     HERE,
     KEY,

@@ -19,7 +19,7 @@ from kvmesh.discovery.messages import Leave, LeaveAck, MeshPing, MeshPong, Stale
 from kvmesh.discovery.static.membership import NAME_CONFLICT_S, PAUSE_S, SUSPICION_S
 from kvmesh.discovery.static.pings import FAILED_PING_INTERVAL_S, HEARSAY_PINGS_MAX, PINGS_AT_ONCE_MAX
 from kvmesh.transport.limits import PEERS_MAX
-from tests.discovery.static_table import ME, Table, head, peer
+from tests.discovery.static_driver import ME, Table, head, peer
 
 
 def joined(*names: str) -> Table:

@@ -14,7 +14,7 @@ import pytest
 
 from kvmesh.discovery.gossip.wire import compression
 from tests.discovery.support import key
-from tests.interop.crowd import Crowd
+from tests.interop.gossip_nodes import Crowd
 from tests.interop.support import KINDS, SLACK_S, key_of
 from tests.support.serf import LAN, LATE, STOPPED, SUSPECTED, SerfAgent, installed
 from tests.support.waiting import wait_until_async

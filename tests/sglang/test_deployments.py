@@ -12,8 +12,8 @@ from kvmesh.keys.prompts import prompt_chain
 from kvmesh.protocol.queries import LoadQuery
 from tests.sglang.servers import SGLang, save_model
 from tests.sglang.test_servers import text, words
-from tests.support.plane import Plane
 from tests.support.ports import free_port
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 
 pytestmark = [

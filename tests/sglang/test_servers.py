@@ -14,7 +14,7 @@ from kvmesh.keys.prompts import prompt_chain
 from kvmesh.prompts.body import CHAT, COMPLETIONS, PATHS, RESPONSES
 from kvmesh.routing.loads import LOAD_FRESH_S
 from tests.sglang.servers import PAGE, SGLang, save_model
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 from tests.vllm.routed import Recorder, found_share
 

@@ -15,7 +15,7 @@ from kvmesh.discovery.gossip.swim.machine import Swim
 from kvmesh.discovery.gossip.swim.profile import Profile
 from kvmesh.discovery.gossip.wire.messages import NodeState
 from kvmesh.discovery.membership import MemberFailed
-from tests.sim.clockwork import Clockwork
+from tests.sim.event_queue import Clockwork
 from tests.sim.kinds import gossip_kind
 from tests.sim.network import Network, Weather
 from tests.sim.process import GOSSIP_PORT, Node, Start, dotted, ip_of

@@ -8,11 +8,11 @@ from random import Random
 
 from kvmesh.discovery.gossip.swim.profile import Profile
 from kvmesh.discovery.membership import MemberState
-from tests.sim.clockwork import Clockwork
+from tests.sim.event_queue import Clockwork
+from tests.sim.invariants import differences
 from tests.sim.kinds import gossip_kind
 from tests.sim.network import Network, Weather
 from tests.sim.process import GOSSIP_PORT, Process, Start, dotted, ip_of
-from tests.sim.watch import differences
 
 NAMESPACE = bytes(range(16))
 CHUNKS = 20

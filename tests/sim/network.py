@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from kvmesh.discovery.gossip.swim.events import PacketReceived
 from kvmesh.discovery.gossip.wire.messages import Endpoint, Message
 from kvmesh.transport.errors import ProtocolError
-from tests.sim.clockwork import Clockwork
+from tests.sim.event_queue import Clockwork
 
 if TYPE_CHECKING:
     from tests.sim.process import Node

@@ -7,7 +7,7 @@ calm    nothing goes wrong any more. In the end all memberships agree with the t
         missing, no phantom holder
 
 With gossip, half of the seeds have every packet and stream pass through the product's codec, some of them encrypted.
-What must hold at any moment is watched by `tests.sim.watch`.
+What must hold at any moment is watched by `tests.sim.invariants`.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from random import Random
 
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 from kvmesh.discovery.membership import MemberFailed, MemberState
-from tests.sim.clockwork import Clockwork
+from tests.sim.event_queue import Clockwork
+from tests.sim.invariants import Watch, differences
 from tests.sim.kinds import gossip_kind, static_kind
 from tests.sim.network import Network, Weather
 from tests.sim.process import GOSSIP_PORT, MESH_PORT, Kind, Node, Process, Start, dotted, ip_of
 from tests.sim.slowness import be_slow
-from tests.sim.watch import Watch, differences
 from tests.sim.wire import Encoded
 
 TIERS = ("gpu", "ram", "disk")

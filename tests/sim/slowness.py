@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from random import Random
 
-from tests.sim.clockwork import Clockwork
+from tests.sim.event_queue import Clockwork
 from tests.sim.process import Node
 
 STALL_S = (0.1, 1.5)

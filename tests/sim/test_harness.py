@@ -22,7 +22,7 @@ from kvmesh.discovery.gossip.swim.events import (
 )
 from kvmesh.discovery.gossip.wire.messages import Endpoint, Nack, Ping, PushPull
 from kvmesh.discovery.membership import Conflict, Member, Membership
-from tests.sim.clockwork import Clockwork
+from tests.sim.event_queue import Clockwork
 from tests.sim.measures import Spread, quantile
 from tests.sim.network import Network, Weather
 from tests.sim.process import SOCKET_BUFFER_PACKETS, Node, Start, ip_of

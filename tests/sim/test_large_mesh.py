@@ -11,7 +11,7 @@ from kvmesh.discovery.journal.pacing import POLLS_PER_S, SMALL_SNAPSHOT_COPIES, 
 from kvmesh.discovery.limits import SLOW_POLL_S
 from kvmesh.discovery.messages import EntriesRequest, SnapshotRequest, decode_request
 from tests.discovery.support import SIZE, SPACE
-from tests.sim.clockwork import Clockwork
+from tests.sim.event_queue import Clockwork
 from tests.sim.kinds import gossip_kind
 from tests.sim.network import Network, Weather
 from tests.sim.process import GOSSIP_PORT, Process, Start, dotted, ip_of

@@ -11,7 +11,7 @@ import pytest
 from kvmesh.fetch import events
 from kvmesh.fetch.plan import ReadPlan
 from kvmesh.fetch.relay import READER_FRESH_S, RelayTable
-from tests.sim.clockwork import Clockwork
+from tests.sim.event_queue import Clockwork
 
 SIZE, CHUNKS, CHUNK_S, RTT_S = 256 << 10, 64, 0.01, 0.001
 KEYS = [bytes([number]) * 32 for number in range(CHUNKS)]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.support.cluster import Process
 from tests.support.content import MIB
-from tests.support.plane import Node
+from tests.support.proxied_agents import Node
 
 PRIVATE_BYTES_MAX = 256 * MIB
 """What an agent's process may have beside its arena, with Python, libzmq and what they keep."""

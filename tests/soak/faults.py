@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.soak.clients import Seat
-from tests.support.plane import Node, Plane
+from tests.support.proxied_agents import Node, Plane
 from tests.support.proxy import Faults
 
 LASTS_S = (0.2, 3.0)

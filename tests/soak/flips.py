@@ -26,7 +26,7 @@ from kvmesh.transport import open_zmq
 from kvmesh.transport.interface import Outcome
 from tests.support import content
 from tests.support.content import KIB, MIB, chain_of, space_of
-from tests.support.plane import Node, Plane
+from tests.support.proxied_agents import Node, Plane
 from tests.support.proxy import Proxy
 from tests.transport.ends import Chunks, collect, echo, wants
 from tests.transport.ends import key as key_of

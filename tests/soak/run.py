@@ -23,7 +23,7 @@ from tests.soak.clients import CHAINS, CHUNKS_MAX, SPACES, Client, Seat, Tally
 from tests.soak.deleter import Deleter
 from tests.soak.faults import Weather
 from tests.support.content import chain_of
-from tests.support.plane import Node, Plane
+from tests.support.proxied_agents import Node, Plane
 from tests.support.waiting import wait_until
 
 TRANSPORTS = ("zmq", "shm,zmq", "shm,nixl,zmq", "zmq", "nixl,zmq")

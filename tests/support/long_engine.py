@@ -1,7 +1,7 @@
 """An engine of eight workers for prompts of real length: the connector's real scheduler side and workers, no model.
 
 A chunk has 256 tokens, as for Llama 70B, but 4 KiB instead of 10 MiB. A "prefill" writes each token's id into its
-block, and every load is checked against that. Its calls to the connector are those of `tests.mesh.engines.vllm.world`,
+block, and every load is checked against that. Its calls to the connector are those of `tests.mesh.engines.vllm.simulated_vllm`,
 which models vLLM in more detail, but takes quadratic time. Also runs with the connector of 2fc4f29.
 
 A model may have sliding windows or recurrent states (`Layers`). A response is decoded up to a chunk at a time, as if

@@ -21,8 +21,8 @@ from kvmesh.transport.zmq.sender import Outbox
 from kvmesh.transport.zmq.zmtp import Buffer
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S
-from tests.transport.strangers import GREETING
-from tests.transport.strangers import READY as ROUTER_READY
+from tests.transport.scripted_peers import GREETING
+from tests.transport.scripted_peers import READY as ROUTER_READY
 
 READY = ROUTER_READY.replace(b"ROUTER", b"DEALER")
 HELLO = GREETING + READY

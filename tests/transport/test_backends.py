@@ -29,7 +29,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, outcomes, wants
-from tests.transport.movers import FakeEnd
+from tests.transport.fake_onesided import FakeEnd
 
 SHM = ("shm", "zmq")
 

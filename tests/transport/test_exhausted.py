@@ -25,7 +25,7 @@ from kvmesh.transport.zmq import connection_pool as zmq_links
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, collect, echo, wants
-from tests.transport.strangers import transport
+from tests.transport.scripted_peers import transport
 
 
 @contextlib.contextmanager

@@ -34,7 +34,7 @@ from tests.support.virtual_time import run_in_virtual_time
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import Chunks, collect, key, outcomes, wants
-from tests.transport.movers import Stage
+from tests.transport.fake_onesided import Stage
 from tests.transport.test_backends import nodes
 from tests.transport.test_nixl import ADDRESS, GOOD, LONG_S, freeze, reads, side, slow
 from tests.transport.test_nixl_settings import OTHER_HOST, host  # noqa: F401

@@ -30,7 +30,7 @@ from kvmesh.transport.slices import runs
 from kvmesh.transport.zmq.transport import ZmqTransport
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, key, outcomes, pattern, wants
-from tests.transport.movers import ADDRESS, FakeMove, Stage
+from tests.transport.fake_onesided import ADDRESS, FakeMove, Stage
 
 TAGS = {kind: kind.__struct_config__.tag for kind in (OfferRequest, LeaseRequest, RenewRequest, ReleaseRequest)}
 

@@ -22,7 +22,7 @@ from kvmesh.transport.zmq.transport import ZmqTransport, open_zmq
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, two, wants
-from tests.transport.strangers import bulk_links, transport
+from tests.transport.scripted_peers import bulk_links, transport
 
 
 # --- the port ----------------------------------------------------------------------------------------------------

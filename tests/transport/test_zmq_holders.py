@@ -25,7 +25,7 @@ from kvmesh.transport.interface import Outcome
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, collect, outcomes, wants
-from tests.transport.strangers import peer, transport
+from tests.transport.scripted_peers import peer, transport
 
 pytestmark = pytest.mark.usefixtures("receiver")
 V = MESH_PROTOCOL_VERSION

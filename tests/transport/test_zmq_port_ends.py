@@ -20,7 +20,7 @@ from kvmesh.transport.zmq.zmtp import Buffer
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, pattern, wants
 from tests.transport.mesh_ports import HELLO, Lent, Node, Plain
-from tests.transport.strangers import frames, transport
+from tests.transport.scripted_peers import frames, transport
 
 ends = pytest.mark.parametrize("resets", [False, True], ids=["FIN", "RST"])
 

@@ -34,7 +34,7 @@ from kvmesh.transport.zmq import reads as zmq_reads
 from kvmesh.transport.zmq.zmtp import PARTS_PER_MESSAGE_MAX, STAGE_BYTES
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, key, outcomes, pattern, two, wants
-from tests.transport.strangers import Stranger, bulk_links, frames, peer, plain_peer, transport
+from tests.transport.scripted_peers import Stranger, bulk_links, frames, peer, plain_peer, transport
 
 pytestmark = pytest.mark.usefixtures("receiver")
 V = MESH_PROTOCOL_VERSION

@@ -32,7 +32,7 @@ from kvmesh.transport.zmq.zmtp import STAGE_BYTES, message
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S
 from tests.transport.mesh_ports import HELLO, PING, PONG, Clock, Node, Plain, always, narrowed
-from tests.transport.strangers import GREETING, Stranger, frames
+from tests.transport.scripted_peers import GREETING, Stranger, frames
 
 
 # --- what comes, however it is cut -------------------------------------------------------------------------------

@@ -44,7 +44,7 @@ from kvmesh.transport.zmq.read_scheduler import ReadScheduler
 from kvmesh.transport.zmq.transport import open_zmq
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, Endless, collect, key, wants
-from tests.transport.strangers import GREETING, READY, Stranger, frames, transport
+from tests.transport.scripted_peers import GREETING, READY, Stranger, frames, transport
 
 V = MESH_PROTOCOL_VERSION
 

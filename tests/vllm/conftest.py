@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from kvmesh.demo.model import REPOSITORY
-from tests.support.plane import Plane
 from tests.support.ports import free_port
+from tests.support.proxied_agents import Plane
 from tests.vllm.servers import PYTHON, Answer, Server, Servers
 
 FLAGS = ("--max-num-batched-tokens", "256", "--max-num-seqs", "4")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 from tests.vllm.images import MODEL, ask, encoded, encoder_flags, wait_sharing
 from tests.vllm.servers import Server, Servers

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 from tests.vllm.servers import Servers
 

@@ -14,7 +14,7 @@ from kvmesh.keys import descriptions
 from kvmesh.keys.heads import PAGES
 from kvmesh.keys.namespace import TensorSpec
 from tests.support.gemma import gemma
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 from tests.vllm.servers import PYTHON, Servers
 

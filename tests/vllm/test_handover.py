@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from tests.support.plane import Plane
 from tests.support.ports import free_port
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
 from tests.vllm.reference import Reference

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.support.plane import Plane, beside
+from tests.support.proxied_agents import Plane, beside
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
 from tests.vllm.reference import Reference

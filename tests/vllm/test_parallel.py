@@ -9,7 +9,7 @@ import pytest
 
 import kvmesh
 from tests.mesh.engines.support import make_llama
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 from tests.vllm.servers import Server, Servers
 

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.serving.model import small_model
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 from tests.vllm.servers import Servers
 

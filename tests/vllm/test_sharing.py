@@ -10,7 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from tests.support.plane import beside
+from tests.support.proxied_agents import beside
 from tests.support.waiting import wait_until
 from tests.vllm.conftest import Engines, ask_all
 from tests.vllm.servers import Server

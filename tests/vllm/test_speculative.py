@@ -7,7 +7,7 @@ import random
 import pytest
 import torch
 
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.vllm import hybrid_models
 from tests.vllm.reference import Reference
 from tests.vllm.servers import Servers

@@ -6,7 +6,7 @@ import random
 import pytest
 import torch
 
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
 from tests.vllm.servers import Servers

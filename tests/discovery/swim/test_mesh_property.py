@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from kvmesh.discovery.gossip.swim.profile import KVMESH_LAN, LAN
-from tests.discovery.swim.world import World
+from tests.discovery.swim.simulated_cluster import World
 
 CALM_S = 400.0
 """Nobody needs longer: a suspicion lasts half a minute, a push/pull comes each half, seeds are tried each minute."""

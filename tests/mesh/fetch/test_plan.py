@@ -25,7 +25,7 @@ from kvmesh.fetch.events import (
 from kvmesh.fetch.plan import ReadPlan
 from kvmesh.fetch.shares import PLAN_LATE_S_MIN
 from kvmesh.protocol.reasons import Reason
-from tests.mesh.fetch.plan_world import MIB, SimHolder, World
+from tests.mesh.fetch.plan_simulation import MIB, SimHolder, World
 
 G = 1e9
 

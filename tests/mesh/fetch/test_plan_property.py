@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvmesh.fetch.plan import FETCH_FAILED_HOLDERS_MAX, PLAN_HEDGE_BYTES_MAX
-from tests.mesh.fetch.plan_world import SimHolder, World
+from tests.mesh.fetch.plan_simulation import SimHolder, World
 
 RATES = st.floats(1e6, 4e9)
 NEVER = float("inf")

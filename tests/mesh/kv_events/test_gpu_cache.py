@@ -12,7 +12,7 @@ from kvmesh.keys.namespace import Namespace, salted
 from kvmesh.kv_events import gpu_cache
 from kvmesh.kv_events.gpu_cache import EngineCache
 from tests.support.chunks import SPACE
-from tests.support.engineevents import CLEARED, batch, removed, stored
+from tests.support.engine_events import CLEARED, batch, removed, stored
 
 TOKENS = list(range(100, 164))
 CHAIN = SPACE.chain(TOKENS)

@@ -17,7 +17,7 @@ from kvmesh.routing import loads
 from kvmesh.transport.errors import SettingsError
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put, range_of
-from tests.support.engineevents import Publisher, removed, stored
+from tests.support.engine_events import Publisher, removed, stored
 
 CHAIN = chain_of(SPACE, 4)
 BLOCKS = range(8)

@@ -10,7 +10,7 @@ from kvmesh.protocol import queries
 from kvmesh.transport.errors import CallerError, KVMeshError, ProtocolError
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.support import content
-from tests.support.plane import beside
+from tests.support.proxied_agents import beside
 
 
 def nodes(agents, disks=(), **memories):

@@ -14,7 +14,7 @@ from tests.mesh.cli.fakes import Cli
 from tests.mesh.tiers.drains import drain_together, fill, keys_on, wait_for_indexes
 from tests.mesh.tiers.support import SPACE, Node, chain, held_up
 from tests.support.content import KIB, space_of
-from tests.support.plane import beside
+from tests.support.proxied_agents import beside
 
 SEEDS = itertools.count(1000)
 

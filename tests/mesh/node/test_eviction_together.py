@@ -10,7 +10,7 @@ import pytest
 from kvmesh.cli.doctor.running import check_running
 from kvmesh.engines.vllm.worker import worker
 from kvmesh.store.eviction import IDLE_S
-from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.engines.vllm.simulated_vllm import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain
 
 CHAT, BATCH = replace(SPACE, tenant="chat"), replace(SPACE, tenant="batch")

@@ -17,7 +17,7 @@ from kvmesh.queries.cluster_views import LARGEST_LISTED
 from kvmesh.transport.errors import CallerError
 from kvmesh.web.overview import Overview
 from tests.mesh.engines.vllm.fixtures import text
-from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.engines.vllm.simulated_vllm import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.support import content
 

@@ -7,7 +7,7 @@ import pytest
 from tests.mesh.node.test_drain import nodes, put
 from tests.mesh.tiers.support import SPACE, chain
 from tests.support import content
-from tests.support.plane import beside
+from tests.support.proxied_agents import beside
 
 
 def test_handover_chunks_are_reported_on_arrival_and_fetched_without_the_index(agents, monkeypatch):

@@ -7,7 +7,7 @@ import pytest
 from kvmesh.client.purge import Purge
 from kvmesh.protocol.queries import PurgeQuery
 from tests.mesh.cli.fakes import Cli
-from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.engines.vllm.simulated_vllm import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain, purge_through
 
 

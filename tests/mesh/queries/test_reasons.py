@@ -18,7 +18,7 @@ from tests.mesh.fetch.support import flip
 from tests.support import content
 from tests.support.agents import MIB, LocalAgents
 from tests.support.chunks import SPACE, chain_of, pair, put, tensor
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 
 
 def missed(

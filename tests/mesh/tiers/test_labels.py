@@ -13,7 +13,7 @@ from kvmesh.provenance import peer_labels
 from kvmesh.store import awaited
 from kvmesh.store.label_table import PENDING, UNKNOWN, label_set, pack_labels, unpack_labels
 from tests.mesh.engines.vllm.pair import patient
-from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.engines.vllm.simulated_vllm import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.mesh.tiers.test_purge import nodes, share
 from tests.support import content

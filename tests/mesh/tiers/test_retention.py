@@ -11,8 +11,8 @@ import pytest
 
 from kvmesh.disk.record import unpack_all
 from tests.mesh.cli.fakes import Cli
-from tests.mesh.engines.vllm.shelf import Shelf
-from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.engines.vllm.fake_mesh import Shelf
+from tests.mesh.engines.vllm.simulated_vllm import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.support import content
 from tests.support.agents import LocalAgents

@@ -25,9 +25,9 @@ from kvmesh.web.overview import RATE_PERIOD_MAX_S, bytes_per_s
 from kvmesh.web.prompt import Prompt, resolve_prompt
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put, range_of
-from tests.support.crowd import SPACES, Crowd, controller_of
 from tests.support.engine import StubEngine
 from tests.support.schemas import check_response
+from tests.support.stub_agents import SPACES, Crowd, controller_of
 
 ROOT = Path(__file__).parents[3]
 TOKENS = range_of(0, 5 * SPACE.chunk_tokens)

@@ -24,7 +24,7 @@ from tests.support import sessions
 from tests.support.agents import MIB, LocalAgents
 from tests.support.browser import CHROMIUM, Page, browser
 from tests.support.chunks import SPACE, chain_of, put, range_of
-from tests.support.crowd import SPACES, Crowd, controller_of
+from tests.support.stub_agents import SPACES, Crowd, controller_of
 from tests.support.waiting import wait_until
 
 MARKUP = "<img src=x onerror=alert(1)>"

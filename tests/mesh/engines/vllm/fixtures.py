@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvmesh.engines.vllm.scheduler import lookup_wait
-from tests.mesh.engines.vllm.shelf import Shelf
-from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.engines.vllm.fake_mesh import Shelf
+from tests.mesh.engines.vllm.simulated_vllm import Engine
 
 Start = Callable[..., Engine]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvmesh.engines.vllm.scheduler import lookup_wait
-from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.engines.vllm.simulated_vllm import Engine
 from tests.support.waiting import wait_until
 
 

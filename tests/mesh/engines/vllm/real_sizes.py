@@ -10,7 +10,7 @@ import time
 from types import SimpleNamespace
 from unittest import mock
 
-from tests.mesh.engines.vllm import real_world  # isort: skip  # it selects vLLM's platform
+from tests.mesh.engines.vllm import real_scheduler  # isort: skip  # it selects vLLM's platform
 
 import numpy as np
 import torch
@@ -20,8 +20,8 @@ from vllm.v1.worker import utils
 
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.keys.request_chain import RequestChain
+from tests.mesh.engines.vllm.fake_mesh import Shelf, _Hit
 from tests.mesh.engines.vllm.families import BF16, U8, Family, full, gqa, indexer, mla, window
-from tests.mesh.engines.vllm.shelf import Shelf, _Hit
 
 F32 = torch.float32
 TOKENS_MAX = 131_072
@@ -99,15 +99,15 @@ class _EmptyHit(_Hit):
         return iter([None] * len(self._keys))
 
 
-class Engine(real_world.Engine):
+class Engine(real_scheduler.Engine):
     """One engine with steps of 2,048 tokens. `model`: a name in `MODELS`, or a `Family`."""
 
     def __init__(self, folder, shelf, model, blocks, **settings):
-        arguments = real_world.EngineArgs
+        arguments = real_scheduler.EngineArgs
         with (
-            mock.patch.dict(real_world.CONFIG, max_position_embeddings=TOKENS_MAX),
+            mock.patch.dict(real_scheduler.CONFIG, max_position_embeddings=TOKENS_MAX),
             mock.patch.object(
-                real_world, "EngineArgs", lambda **given: arguments(**given | {"max_model_len": TOKENS_MAX})
+                real_scheduler, "EngineArgs", lambda **given: arguments(**given | {"max_model_len": TOKENS_MAX})
             ),
             mock.patch.object(utils, "_allocate_kv_cache_buffer", _untouched),
         ):
@@ -122,8 +122,8 @@ class Engine(real_world.Engine):
 
     def own_hit(self, prompt):
         """The tokens of a prompt that vLLM's own prefix cache has."""
-        parameters = real_world.SamplingParams(max_tokens=1)
-        request = real_world.Request("probe", prompt, parameters, None, block_hasher=self._hasher)
+        parameters = real_scheduler.SamplingParams(max_tokens=1)
+        request = real_scheduler.Request("probe", prompt, parameters, None, block_hasher=self._hasher)
         return self.scheduler.kv_cache_manager.get_computed_blocks(request)[1]
 
     def hit_bytes(self, tokens):

@@ -10,7 +10,7 @@ import pytest
 from kvmesh.engines.vllm.scheduler import saves
 from kvmesh.engines.vllm.worker import forms
 from kvmesh.protocol.handover import Handover
-from tests.mesh.engines.vllm.shelf import Shelf
+from tests.mesh.engines.vllm.fake_mesh import Shelf
 
 interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is not installed here")
 if not hasattr(interface, "KVCacheLayerConfig"):
@@ -18,7 +18,7 @@ if not hasattr(interface, "KVCacheLayerConfig"):
 
 if True:  # after the check
     from tests.mesh.engines.vllm import families
-    from tests.mesh.engines.vllm.real_world import CHUNK, Engine, WrongBytesError
+    from tests.mesh.engines.vllm.real_scheduler import CHUNK, Engine, WrongBytesError
 
 FAMILIES = families.FAMILIES
 PLAIN, INDEXED, STATES = (

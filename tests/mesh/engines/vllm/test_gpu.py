@@ -23,8 +23,8 @@ from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.keys.namespace import Namespace, TensorSpec
-from tests.mesh.engines.vllm import world
-from tests.mesh.engines.vllm.shelf import Shelf
+from tests.mesh.engines.vllm import simulated_vllm
+from tests.mesh.engines.vllm.fake_mesh import Shelf
 from tests.support import gpu_counts
 from tests.support import late_gpu as gpu
 from tests.support.agents import LocalAgents
@@ -298,7 +298,7 @@ def test_transformers_engine_copies_a_chunk_from_gpu_in_one_transfer() -> None:
 
 
 # --- engines that schedule as vLLM does ------------------------------------------------------------------------------
-class LateEngine(world.Engine):
+class LateEngine(simulated_vllm.Engine):
     """What it computes waits in a stream. A step's output is there when the model's part has run. With a drafter, the
     last layer is written after that, as in vLLM. Blocks are free when the output is there."""
 
@@ -310,7 +310,7 @@ class LateEngine(world.Engine):
         super().__init__(shelf, ahead=int(drafter), **how)
 
     def _launch(self, number: int, job: Callable[[], None], *, drafts: bool = True) -> None:
-        if drafts and self.drafter and number % world.LAYERS == world.LAYERS - 1:
+        if drafts and self.drafter and number % simulated_vllm.LAYERS == simulated_vllm.LAYERS - 1:
             self.later.append(job)
         else:
             self.stream.put(job)
@@ -396,7 +396,7 @@ def engines_on_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     def on_gpu(layers: Sequence[torch.Tensor], blocks: int, rows: Sequence[int]) -> PagedCache:
         return PagedCache([gpu.GpuTensor(layer) for layer in layers], blocks, rows, chunk_blocks=2)
 
-    monkeypatch.setattr(world, "PagedCache", on_gpu)
+    monkeypatch.setattr(simulated_vllm, "PagedCache", on_gpu)
 
 
 @pytest.mark.long  # many schedules on the fake GPU

@@ -13,14 +13,14 @@ from unittest import mock
 import pytest
 
 from kvmesh.engines.vllm import identity
-from tests.mesh.engines.vllm.shelf import Shelf
+from tests.mesh.engines.vllm.fake_mesh import Shelf
 
 pytest.importorskip("vllm.v1.core.kv_cache_planning", reason="it needs vLLM 0.36: make test-newest-vllm")
 if version("vllm").startswith("0.35."):
     pytest.skip("it needs vLLM 0.36: make test-newest-vllm", allow_module_level=True)
 
 if True:  # after the check
-    from tests.mesh.engines.vllm import real_sizes, real_world
+    from tests.mesh.engines.vllm import real_scheduler, real_sizes
     from tests.mesh.engines.vllm.families import Family, full, gqa, mla, state
     from tests.mesh.engines.vllm.real_sizes import SizeShelf, recurrent, text
     from tests.mesh.engines.vllm.test_families import traffic
@@ -91,7 +91,7 @@ def test_exported_states_load_the_right_bytes(tmp_path, closing, match_unit, ahe
     shelf = Shelf()
 
     def start(family, seed=0, **how):
-        return closing(real_world.Engine(tmp_path, shelf, family, random.Random(seed), **how))
+        return closing(real_scheduler.Engine(tmp_path, shelf, family, random.Random(seed), **how))
 
     engines = traffic(start, shelf, TINY, ahead, ahead=ahead, asynchronous=True, match_unit=match_unit)
 

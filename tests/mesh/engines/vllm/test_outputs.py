@@ -19,7 +19,7 @@ from kvmesh.engines.vllm.encoder.media import NAMED_BY_CLIENT
 from kvmesh.engines.vllm.encoder.outputs import EncoderOutputs, Medium, OutputLookups
 from kvmesh.fetch.rates import RATE_WINDOW_S_LONG
 from tests.support.agents import LocalAgents
-from tests.support.plane import Plane
+from tests.support.proxied_agents import Plane
 from tests.support.waiting import wait_until
 
 WIDTH = 8

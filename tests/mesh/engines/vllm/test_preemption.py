@@ -7,10 +7,10 @@ import dataclasses
 import pytest
 
 from tests.mesh.engines.vllm import fixtures
+from tests.mesh.engines.vllm.fake_mesh import Shelf
 from tests.mesh.engines.vllm.fixtures import Start, text
 from tests.mesh.engines.vllm.pool import HYBRID, PLAIN, WINDOWS, Kind
-from tests.mesh.engines.vllm.shelf import Shelf
-from tests.mesh.engines.vllm.world import CHUNK, Engine
+from tests.mesh.engines.vllm.simulated_vllm import CHUNK, Engine
 from tests.support.waiting import wait_until
 
 shelf, start = fixtures.shelf, fixtures.start

@@ -15,7 +15,7 @@ from tests.mesh.cli.fakes import Cli
 from tests.mesh.engines.vllm.fixtures import shelf, start, text
 from tests.mesh.engines.vllm.pair import pair, patient, sources
 from tests.mesh.engines.vllm.pool import HYBRID, MODELS, ONE_WINDOW
-from tests.mesh.engines.vllm.world import CHUNK
+from tests.mesh.engines.vllm.simulated_vllm import CHUNK
 from tests.support.waiting import wait_until
 
 __all__ = ["pair", "patient", "shelf", "start"]

@@ -21,10 +21,10 @@ from kvmesh.engines.vllm.scheduler.endpoint import endpoint_of
 from kvmesh.keys.namespace import salted
 from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.vllm import fixtures
+from tests.mesh.engines.vllm.fake_mesh import Shelf
 from tests.mesh.engines.vllm.fixtures import Start, text
 from tests.mesh.engines.vllm.pool import BLOCK, HYBRID, MODELS, ONE_WINDOW, PLAIN, WINDOWS, Kind
-from tests.mesh.engines.vllm.shelf import Shelf
-from tests.mesh.engines.vllm.world import CHUNK, Engine, OurError, Request
+from tests.mesh.engines.vllm.simulated_vllm import CHUNK, Engine, OurError, Request
 from tests.support.waiting import wait_until
 
 shelf, start = fixtures.shelf, fixtures.start

@@ -10,7 +10,7 @@ from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.saves import SavePlanner
 from tests.mesh.engines.vllm.fixtures import shelf, start, text
 from tests.mesh.engines.vllm.pool import MODELS
-from tests.mesh.engines.vllm.world import CHUNK
+from tests.mesh.engines.vllm.simulated_vllm import CHUNK
 
 __all__ = ["shelf", "start"]
 

@@ -9,9 +9,9 @@ import pytest
 
 from kvmesh.keys.descriptions import describe, mismatch_notes
 from kvmesh.limits import TAIL_TTL_S
+from tests.mesh.engines.vllm.fake_mesh import Shelf
 from tests.mesh.engines.vllm.pool import BLOCK
-from tests.mesh.engines.vllm.shelf import Shelf
-from tests.mesh.engines.vllm.world import CHUNK, Engine
+from tests.mesh.engines.vllm.simulated_vllm import CHUNK, Engine
 from tests.support.waiting import wait_until
 
 PROMPT = random.Random(0).choices(range(1000), k=3 * CHUNK + BLOCK + 1)

@@ -12,7 +12,7 @@ if not hasattr(planning, "plan_kv_cache"):
 
 if True:  # after the check
     from tests.mesh.engines.vllm.families import FAMILIES, Family, full, gqa, mla, window
-    from tests.mesh.engines.vllm.real_world import CHUNK, _hashes
+    from tests.mesh.engines.vllm.real_scheduler import CHUNK, _hashes
     from tests.mesh.engines.vllm.test_families import PLAIN, shelf, start, text, traffic
 
 __all__ = ["shelf", "start"]

@@ -1,7 +1,7 @@
 """Agents without stores: real journals, and answers about engines that they do not have. Whoever joins them sees a
 large mesh, and follows it as any other.
 
-``python -m tests.support.crowd NODES CHUNKS`` runs them until its stdin ends, and first prints their addresses.
+``python -m tests.support.stub_agents NODES CHUNKS`` runs them until its stdin ends, and first prints their addresses.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from kvmesh.discovery.gossip.meta import NodeMeta, decode_meta
 from kvmesh.discovery.gossip.swim.context import RUMOURS_MAX
 from kvmesh.discovery.gossip.wire.messages import Alive, Dead, Message, Suspect
 from kvmesh.discovery.membership import Conflict, MemberChanged, MemberJoined
-from tests.sim.clockwork import Clockwork
+from tests.sim.event_queue import Clockwork
 from tests.sim.network import Network
 from tests.sim.process import Node, Process
 

@@ -32,8 +32,8 @@ from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
+from tests.mesh.engines.vllm.fake_mesh import Shelf
 from tests.mesh.engines.vllm.pool import BLOCK, PLAIN, Kind, Pool
-from tests.mesh.engines.vllm.shelf import Shelf
 
 LAYERS, HEADS, HEAD_DIM = 2, 4, 2
 CHUNK = 2 * BLOCK
