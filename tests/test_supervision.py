@@ -15,7 +15,7 @@ from kvmesh.settings import RouterSettings
 from kvmesh.transport import open_zmq, supervisor
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.conftest import agents
-from tests.mesh.engines.vllm.simulated_vllm import Engine
+from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.support.waiting import wait_until, wait_until_async
 
 __all__ = ["agents"]
@@ -92,7 +92,7 @@ def test_each_task_restarts_after_an_exception(agents, monkeypatch, caplog):
         "r", mesh_port=0, port=0, http_port="off", membership="static", join=("a:1",), trace=agents.directory / "trace"
     )
     agents._enter("r", open_router(settings, agents._opens("r")))
-    with closing(Engine(agents.mesh("a"), shares=False, deadline_s=10.0)) as engine:
+    with closing(SimulatedVllm(agents.mesh("a"), shares=False, deadline_s=10.0)) as engine:
         for _ in range(2):
             request = engine.ask(range(65), 1)
             engine.wait_lookups()

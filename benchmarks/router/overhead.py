@@ -104,7 +104,7 @@ class Client:
 
 
 @dataclass(frozen=True)
-class World:
+class Deployment:
     """What runs: the ports to send requests to, the router's process, and the agents."""
 
     router: int
@@ -119,7 +119,7 @@ class World:
 
 
 @contextmanager
-def world(*router_flags: str, tokens: int = TOKENS) -> Iterator[World]:
+def world(*router_flags: str, tokens: int = TOKENS) -> Iterator[Deployment]:
     """An engine, two agents that it belongs to, the router and nginx."""
     nginx = shutil.which("nginx") or shutil.which("nginx", path=FOLDER / "debian" / "usr" / "sbin")
     if nginx is None:
@@ -149,7 +149,7 @@ def world(*router_flags: str, tokens: int = TOKENS) -> Iterator[World]:
             other = free_port()
             (folder / "nginx.conf").write_text(NGINX_CONF.format(folder=folder, engine=engine, port=other))
             start(nginx, "-c", str(folder / "nginx.conf"))
-            found = World(port, other, psutil.Process(router.pid), nodes)
+            found = Deployment(port, other, psutil.Process(router.pid), nodes)
             found.tell()
             asyncio.run(_settle(found))
             yield found
@@ -160,7 +160,7 @@ def world(*router_flags: str, tokens: int = TOKENS) -> Iterator[World]:
         shutil.rmtree(folder)
 
 
-async def _settle(run: World) -> None:
+async def _settle(run: Deployment) -> None:
     """Until nginx answers, and the router knows what its agents say."""
     client, other = Client(run.router), Client(run.nginx)
     until = time.monotonic() + START_TIMEOUT_S
@@ -186,7 +186,7 @@ def breaks(rounds: int) -> list[Figure]:
     tools = [{"type": "function", "function": {"name": f"tool{at}", "parameters": schema}} for at in range(20)]
     body = json.dumps({"model": "m", "messages": messages, "tools": tools})
 
-    async def cpu_ms(run: World) -> float:
+    async def cpu_ms(run: Deployment) -> float:
         run.tell()
         await (client := Client(run.router)).ask(body=body)
         before_s = sum(run.process.cpu_times()[:2])
@@ -204,7 +204,7 @@ def breaks(rounds: int) -> list[Figure]:
 def latency(rounds: int) -> list[Figure]:
     """A steady stream of requests, a second through one and a second through the other."""
 
-    async def measure(run: World) -> list[Client]:
+    async def measure(run: Deployment) -> list[Client]:
         clients = [Client(run.router), Client(run.nginx)]
         for turn in range(rounds + 1):
             for client in clients:
@@ -250,7 +250,7 @@ def streams(_rounds: int) -> list[Figure]:
 def memory(_rounds: int) -> list[Figure]:
     """What the router's process grows by, once."""
 
-    async def ask(run: World, count: int) -> None:
+    async def ask(run: Deployment, count: int) -> None:
         client = Client(run.router)
         left = iter(range(count))
 

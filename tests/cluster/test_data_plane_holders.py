@@ -16,7 +16,7 @@ import pytest
 
 from kvmesh.fetch.rates import RATE_LAPSE_S
 from tests.support.content import MIB, chain_of, space_of
-from tests.support.proxied_agents import FAR_S, LATE_S, Node, Plane, beside
+from tests.support.proxied_agents import FAR_S, LATE_S, Node, ProxiedAgents, beside
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
@@ -27,17 +27,17 @@ D = 4.0
 
 
 @pytest.fixture
-def plane(tmp_path: Path) -> Iterator[Plane]:
-    with Plane(tmp_path) as running:
+def proxied(tmp_path: Path) -> Iterator[ProxiedAgents]:
+    with ProxiedAgents(tmp_path) as running:
         yield running
 
 
-def share(plane: Plane, seed: int, holders: str, *, count: int = COUNT) -> list[bytes]:
+def share(proxied: ProxiedAgents, seed: int, holders: str, *, count: int = COUNT) -> list[bytes]:
     """A chain that these nodes hold, as all know."""
     chain = chain_of(SPACE, seed, count)
     for name in holders:
-        plane.nodes[name].put(SPACE, chain)
-    plane.wait_known(chain, dict.fromkeys(holders, count))
+        proxied.nodes[name].put(SPACE, chain)
+    proxied.wait_known(chain, dict.fromkeys(holders, count))
     return chain
 
 
@@ -45,11 +45,11 @@ def share(plane: Plane, seed: int, holders: str, *, count: int = COUNT) -> list[
 
 
 @pytest.mark.parametrize("passed_mib", [0.1, 7.5, 20.0])
-def test_fetch_fails_over_when_holder_is_killed(plane: Plane, passed_mib: float) -> None:
-    a, b, c = plane.agents("abc")
-    chain = share(plane, 1, "a")
+def test_fetch_fails_over_when_holder_is_killed(proxied: ProxiedAgents, passed_mib: float) -> None:
+    a, b, c = proxied.agents("abc")
+    chain = share(proxied, 1, "a")
     b.put(SPACE, chain[:-1])  # a has the longest run
-    plane.wait_known(chain, {"a": COUNT, "b": COUNT - 1}, to="c")
+    proxied.wait_known(chain, {"a": COUNT, "b": COUNT - 1}, to="c")
     a.proxy.down.bytes_per_s = 40 * MIB
     before = a.proxy.down.bytes
     with beside(c.get, SPACE, chain, D) as getting:
@@ -63,9 +63,9 @@ def test_fetch_fails_over_when_holder_is_killed(plane: Plane, passed_mib: float)
 
 
 @pytest.mark.parametrize("passed_mib", [0.1, 7.5])
-def test_killing_the_only_holder_causes_a_cache_miss_and_no_leak(plane: Plane, passed_mib: float) -> None:
-    a, c = plane.agents("ac")
-    chain = share(plane, 1, "a")
+def test_killing_the_only_holder_causes_a_cache_miss_and_no_leak(proxied: ProxiedAgents, passed_mib: float) -> None:
+    a, c = proxied.agents("ac")
+    chain = share(proxied, 1, "a")
     a.proxy.down.bytes_per_s = 40 * MIB
     before = a.proxy.down.bytes
     with beside(c.get, SPACE, chain, FAR_S) as getting:
@@ -76,8 +76,8 @@ def test_killing_the_only_holder_causes_a_cache_miss_and_no_leak(plane: Plane, p
     assert got.reason == "miss", f"the loss of the only holder was not seen: {got}"
     assert whole(c, chain) == got.count
     c.wait_quiet(2 * D)
-    a = plane.start("a")  # nor is the next holder at this address taken for the old one
-    chain = share(plane, 2, "a")
+    a = proxied.start("a")  # nor is the next holder at this address taken for the old one
+    chain = share(proxied, 2, "a")
     wait_until(lambda: c.get(SPACE, chain, D).count == COUNT, 3 * D, "c reads from the new a")
 
 
@@ -88,10 +88,10 @@ def whole(node: Node, chain: list[bytes]) -> int:
     return run
 
 
-def test_get_returns_by_its_deadline_when_holder_is_paused_mid_read(plane: Plane) -> None:
+def test_get_returns_by_its_deadline_when_holder_is_paused_mid_read(proxied: ProxiedAgents) -> None:
     """Its connections stand, and nothing comes: only time tells. (The kernel's buffers give some more chunks.)"""
-    a, c = plane.agents("ac")
-    chain = share(plane, 1, "a")
+    a, c = proxied.agents("ac")
+    chain = share(proxied, 1, "a")
     a.proxy.down.bytes_per_s = 20 * MIB
     before = a.proxy.down.bytes
     with beside(c.get, SPACE, chain, 1.0) as getting:
@@ -107,10 +107,10 @@ def test_get_returns_by_its_deadline_when_holder_is_paused_mid_read(plane: Plane
     wait_until(lambda: c.get(SPACE, chain, D).count == COUNT, 30, "c reads from a again")
 
 
-def test_short_deadline_gets_use_holder_again_soon_after_a_brief_pause(plane: Plane) -> None:
+def test_short_deadline_gets_use_holder_again_soon_after_a_brief_pause(proxied: ProxiedAgents) -> None:
     """For a get of half a second, a peer that just took a whole one for nothing is too slow; but not for long."""
-    a, c = plane.agents("ac")
-    chains = [share(plane, seed, "a", count=1) for seed in (1, 2)]
+    a, c = proxied.agents("ac")
+    chains = [share(proxied, seed, "a", count=1) for seed in (1, 2)]
     a.process.pause()
     try:
         assert c.get(SPACE, chains[0], 1.2).count == 0
@@ -123,14 +123,14 @@ def test_short_deadline_gets_use_holder_again_soon_after_a_brief_pause(plane: Pl
 # --- slow holder -----------------------------------------------------------------------------------------------------
 
 
-def test_a_slow_holder_is_avoided_within_ten_requests(plane: Plane) -> None:
-    slow, fast, c = plane.agents("abc", memory="256MiB")
+def test_a_slow_holder_is_avoided_within_ten_requests(proxied: ProxiedAgents) -> None:
+    slow, fast, c = proxied.agents("abc", memory="256MiB")
     requests, count = 16, 4
     chains = [chain_of(SPACE, seed, count) for seed in range(1, requests + 1)]
     for chain in chains:
         slow.put(SPACE, chain)
         fast.put(SPACE, chain)
-    plane.wait_known(chains[-1], {"a": count, "b": count})
+    proxied.wait_known(chains[-1], {"a": count, "b": count})
     slow.proxy.down.bytes_per_s = 1_000_000
     slow.proxy.down.jitter_s = 0.05
     deadline_s = 2.0
@@ -153,10 +153,10 @@ def test_a_slow_holder_is_avoided_within_ten_requests(plane: Plane) -> None:
 # --- stale index entries ---------------------------------------------------------------------------------------------
 
 
-def test_stale_index_entry_causes_a_miss_without_waiting_for_the_deadline(plane: Plane) -> None:
-    *stale, c = plane.agents("abcde")
+def test_stale_index_entry_causes_a_miss_without_waiting_for_the_deadline(proxied: ProxiedAgents) -> None:
+    *stale, c = proxied.agents("abcde")
     count = 4
-    chains = [share(plane, seed, "abcd", count=count) for seed in range(1, 6)]
+    chains = [share(proxied, seed, "abcd", count=count) for seed in range(1, 6)]
     for node in stale:
         node.proxy.pause(new=False)  # journals do not come any more; a new connection, for a read, passes
     for chain in chains:  # a late answer adds a hedge to a third holder: the counts are those of a fetch without one
@@ -185,15 +185,15 @@ def test_stale_index_entry_causes_a_miss_without_waiting_for_the_deadline(plane:
 # --- tensor-parallel shards ------------------------------------------------------------------------------------------
 
 
-def test_tensor_parallel_rank_finds_only_chunks_of_its_own_shard(plane: Plane) -> None:
-    a, b, c = plane.agents("abc")
+def test_tensor_parallel_rank_finds_only_chunks_of_its_own_shard(proxied: ProxiedAgents) -> None:
+    a, b, c = proxied.agents("abc")
     ranks = [space_of(MIB, shard=(rank, 2)) for rank in range(2)]
     chains = [chain_of(space, 1, 3) for space in ranks]
     a.put(ranks[0], chains[0])
-    plane.wait_known(chains[0], {"a": 3})
+    proxied.wait_known(chains[0], {"a": 3})
     assert c.get(ranks[1], chains[1], D).count == 0  # the same tokens, and the other half of the heads
     b.put(ranks[1], chains[1])
-    plane.wait_known(chains[1], {"b": 3})
+    proxied.wait_known(chains[1], {"b": 3})
     for space, chain, holder in ((ranks[1], chains[1], b), (ranks[0], chains[0], a)):
         assert c.get(space, chain, D).count == 3  # and each byte is that shard's
         assert holder.stats("transport")["chunks_served"] == 3
@@ -202,10 +202,10 @@ def test_tensor_parallel_rank_finds_only_chunks_of_its_own_shard(plane: Plane) -
 # --- head-of-line blocking -------------------------------------------------------------------------------------------
 
 
-def test_unresponsive_holder_does_not_delay_reads_from_other_peers(plane: Plane) -> None:
-    dead, _, c = plane.agents("abc", memory="128MiB")
-    of_dead = share(plane, 1, "a", count=8)
-    chains = [share(plane, seed, "b", count=2) for seed in range(2, 22)]
+def test_unresponsive_holder_does_not_delay_reads_from_other_peers(proxied: ProxiedAgents) -> None:
+    dead, _, c = proxied.agents("abc", memory="128MiB")
+    of_dead = share(proxied, 1, "a", count=8)
+    chains = [share(proxied, seed, "b", count=2) for seed in range(2, 22)]
     dead.process.pause()
     try:
         with beside(c.get, SPACE, of_dead, D) as blocked:
@@ -220,9 +220,9 @@ def test_unresponsive_holder_does_not_delay_reads_from_other_peers(plane: Plane)
 # --- cleanup after a timeout -----------------------------------------------------------------------------------------
 
 
-def test_timed_out_get_releases_its_leases_and_reserved_memory(plane: Plane) -> None:
-    a, c = plane.agents("ac", memory="32MiB")
-    chain = share(plane, 1, "a", count=16)
+def test_timed_out_get_releases_its_leases_and_reserved_memory(proxied: ProxiedAgents) -> None:
+    a, c = proxied.agents("ac", memory="32MiB")
+    chain = share(proxied, 1, "a", count=16)
     c.put(SPACE, chain[:4])
     a.process.pause()
     try:
@@ -241,10 +241,10 @@ def test_timed_out_get_releases_its_leases_and_reserved_memory(plane: Plane) -> 
 
 
 @pytest.mark.exclusive  # the first chunks must arrive within the short deadline
-def test_abandoned_read_never_writes_to_reused_buffers(plane: Plane) -> None:
+def test_abandoned_read_never_writes_to_reused_buffers(proxied: ProxiedAgents) -> None:
     """The bytes stop in mid frame, the reader gives up and fills its arena anew; then the rest of the frames comes."""
-    a, c = plane.agents("ac", memory="48MiB")
-    chain = share(plane, 1, "a", count=40)
+    a, c = proxied.agents("ac", memory="48MiB")
+    chain = share(proxied, 1, "a", count=40)
     for turn in range(3):
         before = a.proxy.down.bytes
         a.proxy.down.bytes_per_s = 30 * MIB
@@ -266,9 +266,9 @@ def test_abandoned_read_never_writes_to_reused_buffers(plane: Plane) -> None:
 
 
 @pytest.mark.exclusive  # the first chunks must arrive within the short deadline
-def test_abandoned_read_from_paused_holder_never_writes_to_reused_buffers(plane: Plane) -> None:
-    a, c = plane.agents("ac", memory="48MiB")
-    chain = share(plane, 1, "a", count=40)
+def test_abandoned_read_from_paused_holder_never_writes_to_reused_buffers(proxied: ProxiedAgents) -> None:
+    a, c = proxied.agents("ac", memory="48MiB")
+    chain = share(proxied, 1, "a", count=40)
     a.proxy.down.bytes_per_s = 30 * MIB
     before = a.proxy.down.bytes
     with beside(c.get, SPACE, chain, 0.5) as getting:

@@ -14,7 +14,7 @@ import pytest
 
 from tests.soak.flips import flip_in_arena
 from tests.support.content import MIB, chain_of, space_of
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
@@ -25,15 +25,17 @@ D = 4.0
 
 
 @pytest.fixture(params=["zmq", "shm"])
-def plane(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Plane]:
-    with Plane(tmp_path, transports=request.param) as running:
+def proxied(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ProxiedAgents]:
+    with ProxiedAgents(tmp_path, transports=request.param) as running:
         yield running
 
 
-def test_chunk_corrupted_in_peer_memory_is_dropped_and_not_delivered(plane: Plane, rng: random.Random) -> None:
-    a, c = plane.agents("ac")
+def test_chunk_corrupted_in_peer_memory_is_dropped_and_not_delivered(
+    proxied: ProxiedAgents, rng: random.Random
+) -> None:
+    a, c = proxied.agents("ac")
     chain = a.put(SPACE, chain_of(SPACE, 1, COUNT))
-    plane.wait_known(chain, {"a": COUNT})
+    proxied.wait_known(chain, {"a": COUNT})
     broken = chain[5]
     flip_in_arena(a, SPACE, broken, rng)
     assert c.get(SPACE, chain, D).count == 5  # every one of them right
@@ -49,11 +51,11 @@ def test_chunk_corrupted_in_peer_memory_is_dropped_and_not_delivered(plane: Plan
         node.wait_quiet(2 * D)
 
 
-def test_second_holder_serves_chunk_that_is_corrupt_on_the_first(plane: Plane, rng: random.Random) -> None:
-    a, b, c = plane.agents("abc")
+def test_second_holder_serves_chunk_that_is_corrupt_on_the_first(proxied: ProxiedAgents, rng: random.Random) -> None:
+    a, b, c = proxied.agents("abc")
     chain = a.put(SPACE, chain_of(SPACE, 1, COUNT))
     b.put(SPACE, chain)
-    plane.wait_known(chain, {"a": COUNT, "b": COUNT})
+    proxied.wait_known(chain, {"a": COUNT, "b": COUNT})
     flip_in_arena(a, SPACE, chain[2], rng)
     flip_in_arena(b, SPACE, chain[7], rng)
     got = c.get(SPACE, chain, D)
@@ -62,11 +64,11 @@ def test_second_holder_serves_chunk_that_is_corrupt_on_the_first(plane: Plane, r
         node.wait_quiet(2 * D)
 
 
-def test_peer_reads_detect_and_count_every_corrupt_chunk(plane: Plane, rng: random.Random) -> None:
+def test_peer_reads_detect_and_count_every_corrupt_chunk(proxied: ProxiedAgents, rng: random.Random) -> None:
     """Many bits in many chunks: none is delivered to a peer, and every one is counted."""
-    a, c = plane.agents("ac")
+    a, c = proxied.agents("ac")
     chain = a.put(SPACE, chain_of(SPACE, 1, COUNT))
-    plane.wait_known(chain, {"a": COUNT})
+    proxied.wait_known(chain, {"a": COUNT})
     for key in chain[1::2]:
         flip_in_arena(a, SPACE, key, rng, 1000)
     for key in chain:

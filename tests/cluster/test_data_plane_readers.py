@@ -12,7 +12,7 @@ import pytest
 import kvmesh
 from tests.support import content
 from tests.support.content import MIB, chain_of, space_of
-from tests.support.proxied_agents import FAR_S, LATE_S, Plane, beside
+from tests.support.proxied_agents import FAR_S, LATE_S, ProxiedAgents, beside
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
@@ -22,15 +22,15 @@ D = 4.0
 
 
 @pytest.fixture
-def plane(tmp_path: Path) -> Iterator[Plane]:
-    with Plane(tmp_path) as running:
+def proxied(tmp_path: Path) -> Iterator[ProxiedAgents]:
+    with ProxiedAgents(tmp_path) as running:
         yield running
 
 
-def test_64_readers_of_one_chunk_share_one_fetch(plane: Plane) -> None:
-    a, c = plane.agents("ac")
+def test_64_readers_of_one_chunk_share_one_fetch(proxied: ProxiedAgents) -> None:
+    a, c = proxied.agents("ac")
     chain = a.put(SPACE, chain_of(SPACE, 1, 1))
-    plane.wait_known(chain, {"a": 1})
+    proxied.wait_known(chain, {"a": 1})
     a.proxy.down.bytes_per_s = 4 * MIB  # long enough for all of them to come meanwhile
     readers = 64
     together = threading.Barrier(readers)
@@ -49,13 +49,13 @@ def test_64_readers_of_one_chunk_share_one_fetch(plane: Plane) -> None:
         node.wait_quiet(2 * D)
 
 
-def test_stalled_reader_is_dropped_without_delaying_others(plane: Plane) -> None:
-    a, stuck, c = plane.agents("abc", memory="192MiB")
+def test_stalled_reader_is_dropped_without_delaying_others(proxied: ProxiedAgents) -> None:
+    a, stuck, c = proxied.agents("abc", memory="192MiB")
     count = 64
     wanted = a.put(SPACE, chain_of(SPACE, 1, count))
     chains = [a.put(SPACE, chain_of(SPACE, seed, 4)) for seed in range(2, 22)]
-    plane.wait_known(wanted, {"a": count})
-    plane.wait_known(chains[-1], {"a": 4})
+    proxied.wait_known(wanted, {"a": count})
+    proxied.wait_known(chains[-1], {"a": 4})
     assert [c.get(SPACE, chain, D).count for chain in chains[:10]] == [4] * 10
     before, others = a.proxy.down.bytes, a.proxy.accepted
     a.proxy.down.bytes_per_s = 30 * MIB  # so slow that it is far from done when this thread goes on
@@ -79,12 +79,12 @@ def test_stalled_reader_is_dropped_without_delaying_others(plane: Plane) -> None
     wait_until(lambda: stuck.get(SPACE, wanted, D).count == count, 30, "it reads again")
 
 
-def test_reader_with_full_arena_gets_a_partial_hit_and_leaks_no_memory(plane: Plane) -> None:
-    (a,) = plane.agents("a", memory="64MiB")
-    c = plane.start("c", memory="16MiB")
-    plane.wait_alive()
+def test_reader_with_full_arena_gets_a_partial_hit_and_leaks_no_memory(proxied: ProxiedAgents) -> None:
+    (a,) = proxied.agents("a", memory="64MiB")
+    c = proxied.start("c", memory="16MiB")
+    proxied.wait_alive()
     chain = a.put(SPACE, chain_of(SPACE, 1, 32))
-    plane.wait_known(chain, {"a": 32})
+    proxied.wait_known(chain, {"a": 32})
     own = c.put(SPACE, chain_of(SPACE, 2, 10))
     with c.mesh.get(SPACE, own) as hit:  # leased: no room but for 6 more
         assert hit.count == 10

@@ -16,7 +16,7 @@ import pytest
 import kvmesh
 from kvmesh.transport.limits import QUIET_HEARTBEAT_TIMEOUT_S
 from tests.support.content import KIB, MIB, chain_of, space_of
-from tests.support.proxied_agents import Node, Plane
+from tests.support.proxied_agents import Node, ProxiedAgents
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
@@ -25,8 +25,8 @@ D = 4.0
 
 
 @pytest.fixture
-def plane(tmp_path: Path) -> Iterator[Plane]:
-    with Plane(tmp_path) as running:
+def proxied(tmp_path: Path) -> Iterator[ProxiedAgents]:
+    with ProxiedAgents(tmp_path) as running:
         yield running
 
 
@@ -44,12 +44,12 @@ def plane(tmp_path: Path) -> Iterator[Plane]:
     ids=["tiny", "small", "large"],
 )
 def test_data_corrupted_on_the_wire_never_reaches_a_client(
-    plane: Plane, chunk_bytes: int, count: int, flip_every_bytes: float
+    proxied: ProxiedAgents, chunk_bytes: int, count: int, flip_every_bytes: float
 ) -> None:
-    a, c = plane.agents("ac", memory="128MiB")
+    a, c = proxied.agents("ac", memory="128MiB")
     space = space_of(chunk_bytes)
     chain = a.put(space, chain_of(space, 1, count))
-    plane.wait_known(chain, {"a": count})
+    proxied.wait_known(chain, {"a": count})
     a.proxy.down.flip_every_bytes = flip_every_bytes
     a.proxy.up.flip_every_bytes = 10 * flip_every_bytes
     delivered = 0
@@ -82,12 +82,12 @@ def flipped_get(node: Node, space: kvmesh.Namespace, chain: list[bytes]) -> int:
 
 
 @pytest.mark.parametrize("direction", ["down", "up"])
-def test_connection_cut_at_any_byte_only_causes_a_miss(plane: Plane, direction: str) -> None:
+def test_connection_cut_at_any_byte_only_causes_a_miss(proxied: ProxiedAgents, direction: str) -> None:
     """In the greeting, in the handshake, in a header, in a body, between frames."""
-    a, c = plane.agents("ac")
+    a, c = proxied.agents("ac")
     space, count = space_of(256 * KIB), 8
     chain = a.put(space, chain_of(space, 1, count))
-    plane.wait_known(chain, {"a": count})
+    proxied.wait_known(chain, {"a": count})
     faults = a.proxy.down if direction == "down" else a.proxy.up
     at_bytes = [0, 1, 9, 10, 11, 63, 64, 65, 66, 80, 100, 130, 150, 151, 160, 180, 200, 300]
     if direction == "down":
@@ -119,14 +119,14 @@ def whole(node: Node, space: kvmesh.Namespace, chain: list[bytes]) -> int:
 
 
 @pytest.mark.parametrize("name", ["a", "c"])
-def test_agent_survives_file_descriptor_exhaustion(plane: Plane, name: str) -> None:
+def test_agent_survives_file_descriptor_exhaustion(proxied: ProxiedAgents, name: str) -> None:
     """`a` is read from, `c` reads: for either a new connection is impossible for a while."""
-    a, c = plane.agents("ac")
+    a, c = proxied.agents("ac")
     space, count = space_of(64 * KIB), 4
     chains = [a.put(space, chain_of(space, seed, count)) for seed in range(1, 4)]
     for chain in chains:
-        plane.wait_known(chain, {"a": count})
-    starved = plane.nodes[name]
+        proxied.wait_known(chain, {"a": count})
+    starved = proxied.nodes[name]
     limits = resource.prlimit(starved.process.pid, resource.RLIMIT_NOFILE)
     a.proxy.cut()  # so that new connections are needed
     resource.prlimit(starved.process.pid, resource.RLIMIT_NOFILE, (starved.descriptors(), limits[1]))
@@ -149,12 +149,12 @@ def test_agent_survives_file_descriptor_exhaustion(plane: Plane, name: str) -> N
 # --- connection liveness and reuse ------------------------------------------------------------------------------------
 
 
-def test_dead_idle_connection_is_detected_and_replaced(plane: Plane) -> None:
+def test_dead_idle_connection_is_detected_and_replaced(proxied: ProxiedAgents) -> None:
     """As a firewall does it: packets are dropped, and nobody is told."""
-    a, c = plane.agents("ac")
+    a, c = proxied.agents("ac")
     space, count = space_of(64 * KIB), 4
     chains = [a.put(space, chain_of(space, seed, count)) for seed in range(1, 40)]
-    plane.wait_known(chains[-1], {"a": count})
+    proxied.wait_known(chains[-1], {"a": count})
     assert c.get(space, chains[0], D).count == count
     a.proxy.swallow()
     rest = itertools.cycle(chains[1:])  # none of them can be had before it is replaced
@@ -166,11 +166,11 @@ def test_dead_idle_connection_is_detected_and_replaced(plane: Plane) -> None:
     wait_until(lambda: c.holders(chain) == {"a": count}, QUIET_HEARTBEAT_TIMEOUT_S + 15, "c follows the journal")
 
 
-def test_many_reads_from_several_peers_use_few_connections(plane: Plane) -> None:
-    *holders, c = plane.agents("abdefc", memory="32MiB")
+def test_many_reads_from_several_peers_use_few_connections(proxied: ProxiedAgents) -> None:
+    *holders, c = proxied.agents("abdefc", memory="32MiB")
     space = space_of(4 * KIB)
     chains = [holders[turn % 5].put(space, chain_of(space, turn, 2)) for turn in range(200)]
-    plane.wait_known(chains[-1], {holders[199 % 5].name: 2}, to="c")
+    proxied.wait_known(chains[-1], {holders[199 % 5].name: 2}, to="c")
     before = sockets(c)
     accepted = sum(holder.proxy.accepted for holder in holders)
     for chain in chains:

@@ -22,7 +22,7 @@ from kvmesh.prompts.body import CHAT
 from kvmesh.protocol.messages import PROMPTS_VERSION
 from kvmesh.protocol.queries import RosterQuery
 from tests.compat import old
-from tests.mesh.engines.vllm.simulated_vllm import Engine
+from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.mesh.node.test_many_salts import loaded
 from tests.mesh.router.site import CachingEngine
 from tests.mesh.tiers.support import SPACE, chain
@@ -99,8 +99,8 @@ def test_salted_kv_cache_is_shared_with_old_release_agent_across_tp_sizes(tmp_pa
     with Cluster(tmp_path, old.environment(tmp_path / "released", commit)) as earlier, Cluster(tmp_path) as today:
         nodes = [agent := earlier.agent("old"), today.agent("new", join=[agent.gossip_address])]
         with (
-            closing(Engine(kvmesh.connect(nodes[writer].socket), tp=4)) as first,
-            closing(Engine(reader := kvmesh.connect(nodes[1 - writer].socket), tp=2, deadline_s=10.0)) as second,
+            closing(SimulatedVllm(kvmesh.connect(nodes[writer].socket), tp=4)) as first,
+            closing(SimulatedVllm(reader := kvmesh.connect(nodes[1 - writer].socket), tp=2, deadline_s=10.0)) as second,
         ):
             assert loaded(first, "user") == 0
             wait_until(

@@ -74,7 +74,7 @@ def scraping(folder: Path, targets: list[str]) -> Iterator[str]:
         process.wait()
 
 
-class Engine(BaseHTTPRequestHandler):
+class EngineHandler(BaseHTTPRequestHandler):
     def do_POST(self):
         self.rfile.read(int(self.headers["Content-Length"]))
         self.send_response(200)
@@ -97,7 +97,7 @@ def test_every_dashboard_query_and_alert_series_returns_data(tmp_path: Path) -> 
         nodes = [cluster.controller("c", flags=flags)]
         for name, more in (("a", ()), ("b", ("--disk", f"{tmp_path}:1MiB"))):
             nodes.append(cluster.agent(name, join=[nodes[0].gossip_address], flags=flags + more))
-        engine = ThreadingHTTPServer(("127.0.0.1", 0), Engine)
+        engine = ThreadingHTTPServer(("127.0.0.1", 0), EngineHandler)
         threading.Thread(target=engine.serve_forever, kwargs={"poll_interval": 0.05}).start()
         cleanup.callback(engine.server_close)
         cleanup.callback(engine.shutdown)

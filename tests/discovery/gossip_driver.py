@@ -57,7 +57,7 @@ def told(one: Head) -> UserMessage:
     return UserMessage(HEAD_PREFIX + one.to_bytes())
 
 
-class Side:
+class GossipDriver:
     """The membership of ``a``, with a clock. The tests play the others."""
 
     def __init__(self, keys: list[bytes] | None = None, *, journal: bool = True, now: float = 100.0) -> None:

@@ -82,7 +82,7 @@ class Node:
         await self.until(lambda: self.states() == {self.identity.name: "alive", **states})
 
 
-class World:
+class GossipCluster:
     """All nodes of a test, in memory or on loopback; those that are left end with it."""
 
     def __init__(self, kind: str = "memory") -> None:
@@ -128,15 +128,15 @@ class World:
 
 
 @asynccontextmanager
-async def world(kind: str) -> AsyncIterator[World]:
-    here = World(kind)
+async def world(kind: str) -> AsyncIterator[GossipCluster]:
+    here = GossipCluster(kind)
     try:
         yield here
     finally:
         await here.end()
 
 
-def play(scene: Callable[[World], Awaitable[None]], kind: str = "memory") -> None:
+def play(scene: Callable[[GossipCluster], Awaitable[None]], kind: str = "memory") -> None:
     async def run() -> None:
         async with world(kind) as here:
             await scene(here)

@@ -22,7 +22,7 @@ WAIT_S = 10.0
 """A bound for what takes milliseconds on a quiet machine."""
 
 
-class Side:
+class RecordingNetwork:
     """One network, with all that it reported. A push/pull is answered with `state`, or as `on_pulled` says."""
 
     def __init__(self, network: GossipNetwork, state: PushPull) -> None:
@@ -58,12 +58,12 @@ class Side:
         return self.told(kind)
 
 
-class Place:
+class NetworkFactory:
     """Where networks are opened: on loopback, or in memory."""
 
     def __init__(self, kind: str) -> None:
         self.lan = Lan() if kind == "memory" else None
-        self.sides: list[Side] = []
+        self.sides: list[RecordingNetwork] = []
 
     async def open(
         self,
@@ -73,14 +73,14 @@ class Place:
         keyring: Keyring | None = None,
         label: str = "",
         members_file: Path | None = None,
-    ) -> Side:
+    ) -> RecordingNetwork:
         if self.lan is not None:
             network = self.lan.open(name, keyring=keyring, label=label, members_file=members_file)
         else:
             network = await open_network(
                 "127.0.0.1", 0, name=name, keyring=keyring, label=label, members_file=members_file
             )
-        side = Side(network, state_of(name))
+        side = RecordingNetwork(network, state_of(name))
         self.sides.append(side)
         if start:
             side.start()
@@ -103,8 +103,8 @@ def state_of(name: str, count: int = 1, meta: bytes = b"") -> PushPull:
 
 
 @asynccontextmanager
-async def place(kind: str) -> AsyncIterator[Place]:
-    here = Place(kind)
+async def place(kind: str) -> AsyncIterator[NetworkFactory]:
+    here = NetworkFactory(kind)
     try:
         yield here
     finally:
@@ -113,7 +113,7 @@ async def place(kind: str) -> AsyncIterator[Place]:
     assert {task for task in asyncio.all_tasks() if task is not asyncio.current_task()} == set()
 
 
-def play(kind: str, scene: Callable[[Place], Awaitable[None]]) -> None:
+def play(kind: str, scene: Callable[[NetworkFactory], Awaitable[None]]) -> None:
     """Run a scene at a place of that kind, and leave nothing behind."""
 
     async def run() -> None:

@@ -32,7 +32,7 @@ def head(identity: Identity, seq: int = 0) -> bytes:
     return Head(node_id(identity.name), identity.epoch, seq, 0, 0).to_bytes()
 
 
-class Table:
+class StaticDriver:
     """A membership, the processes that answer it (by address), and virtual time."""
 
     def __init__(self, *seeds: str) -> None:

@@ -17,7 +17,7 @@ from kvmesh.discovery.gossip.swim import machine
 from kvmesh.discovery.gossip.swim import push_pull as exchanging
 from kvmesh.discovery.gossip.swim.machine import TIMER_LATE_S
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
-from tests.discovery.gossip_support import FAST, WAIT_S, World, play
+from tests.discovery.gossip_support import FAST, WAIT_S, GossipCluster, play
 from tests.discovery.support import key
 from tests.support.waiting import wait_until_async
 
@@ -36,7 +36,7 @@ both = pytest.mark.parametrize("kind", ["memory", "sockets"])
 
 @both
 def test_nodes_discover_each_other_and_follow_journals(kind: str) -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a")
         a.admit(1)
         b, c = await here.start("b", a), await here.start("c", a, role="controller")
@@ -61,7 +61,7 @@ def test_nodes_discover_each_other_and_follow_journals(kind: str) -> None:
 
 @both
 def test_stopped_node_is_marked_left_and_ignores_saved_members_if_seeds_change(kind: str, tmp_path: Path) -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a")
         b = await here.start("b", a, members_file=tmp_path / "b.members")
         b.admit(1)
@@ -80,7 +80,7 @@ def test_stopped_node_is_marked_left_and_ignores_saved_members_if_seeds_change(k
 @both
 @pytest.mark.slow  # a failure takes as long as its suspicion
 def test_killed_node_is_marked_failed_and_rejoins_after_restart(kind: str) -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a", profile=FAST)
         b, _ = await here.start("b", a, profile=FAST), await here.start("c", a, profile=FAST)
         b.admit(1)
@@ -100,7 +100,7 @@ def test_killed_node_is_marked_failed_and_rejoins_after_restart(kind: str) -> No
 
 @pytest.mark.parametrize("epoch", [1001, 9000])  # in the same second, and thus with the same incarnation; or later
 def test_restart_before_failure_detection_drops_old_index_entries_at_once(epoch: int) -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a")
         b = await here.start("b", a)
         b.admit(1)
@@ -119,7 +119,7 @@ def test_restart_before_failure_detection_drops_old_index_entries_at_once(epoch:
 def test_failed_join_is_logged_each_round_until_seed_is_up(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         assert here.lan is not None
         b = await here.start("b", "a:7951", "seed.mesh:7951")
         here.lan.name_hosts("seed.mesh", ["nobody"])
@@ -141,7 +141,7 @@ def test_failed_join_is_logged_each_round_until_seed_is_up(
 
 
 def test_crashed_node_rejoins_through_saved_members(tmp_path: Path) -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         path = tmp_path / "b.members"
         a = await here.start("a")
         b = await here.start("b", a, members_file=path)
@@ -157,7 +157,7 @@ def test_crashed_node_rejoins_through_saved_members(tmp_path: Path) -> None:
 
 @both
 def test_gossip_keys_are_rotated_on_all_nodes(kind: str, tmp_path: Path) -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         old, new = generate_key(), generate_key()
         files = [tmp_path / f"{name}.keys" for name in "abc"]
         rings = [Keyring([old]) for _ in files]
@@ -196,7 +196,7 @@ def test_gossip_keys_are_rotated_on_all_nodes(kind: str, tmp_path: Path) -> None
 
 @both
 def test_wrong_cluster_key_is_refused_counted_and_logged(kind: str, caplog: pytest.LogCaptureFixture) -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a", keyring=Keyring([generate_key()]))
         b = await here.start("b", a, keyring=Keyring([generate_key()]))
         c = await here.start("c", a)
@@ -213,7 +213,7 @@ def test_wrong_cluster_key_is_refused_counted_and_logged(kind: str, caplog: pyte
 
 
 def test_paused_process_marks_no_peer_dead() -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a", profile=FAST)
         b, c = await here.start("b", a, profile=FAST), await here.start("c", a, profile=FAST)
         for node in (a, b, c):
@@ -231,7 +231,7 @@ def test_paused_process_marks_no_peer_dead() -> None:
 
 
 def test_stalled_or_partitioned_node_recovers() -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         assert here.lan is not None
         a = await here.start("a", profile=FAST)
         b = await here.start("b", a, profile=FAST)
@@ -252,7 +252,7 @@ def test_stalled_or_partitioned_node_recovers() -> None:
 
 
 def test_two_processes_with_one_name_are_reported_with_both_addresses(caplog: pytest.LogCaptureFixture) -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a")
         first = await here.start("b", a, host="b1")
         await a.until_sees(b="alive")
@@ -275,7 +275,7 @@ def test_two_processes_with_one_name_are_reported_with_both_addresses(caplog: py
 
 
 def test_gossip_tolerates_packet_loss() -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         assert here.lan is not None
         a = await here.start("a")
         b, c = await here.start("b", a), await here.start("c", a)
@@ -290,7 +290,7 @@ def test_gossip_tolerates_packet_loss() -> None:
 
 
 def test_gossip_stats_are_complete_and_json_serializable() -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a", keyring=Keyring([bytes(32)]))
         b = await here.start("b", a, keyring=Keyring([bytes(32)]))
         stranger = await here.start("c", a)
@@ -314,7 +314,7 @@ def test_gossip_stats_are_complete_and_json_serializable() -> None:
 
 
 def test_keys_list_reports_missing_cluster_key() -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a")
         assert (await a.discovery.keys("list")).error.startswith("a: it has no cluster key")
 

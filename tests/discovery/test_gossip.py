@@ -36,7 +36,7 @@ from tests.discovery.gossip_driver import (
     IDENTITY,
     SERF_META,
     THERE,
-    Side,
+    GossipDriver,
     alive,
     events,
     head,
@@ -50,7 +50,7 @@ from tests.discovery.swim.support import of, only, sent
 
 
 def test_member_fields_come_from_node_metadata():
-    side = Side()
+    side = GossipDriver()
     joined = only(
         [one for one in side.hear(alive(said=meta(facts={"host": "h", "gpus": "2"}))) if type(one) is MemberJoined]
     )
@@ -66,7 +66,7 @@ def test_member_fields_come_from_node_metadata():
 
 
 def test_membership_excludes_own_node():
-    side = Side()
+    side = GossipDriver()
     assert side.membership.members() == []
     for name in ("a", "nobody"):
         assert side.membership.member(name) is None
@@ -74,13 +74,13 @@ def test_membership_excludes_own_node():
 
 
 def test_own_meta_encodes_role_port_and_epoch():
-    side = Side()
+    side = GossipDriver()
     assert side.membership.swim.own.meta == NodeMeta("agent", 7000, 5_000_000).encode()
 
 
 def test_initial_incarnation_is_derived_from_the_process_start_time():
     """Epochs are milliseconds; what a name's earlier starts had to refute made their incarnations a little larger."""
-    assert Side().membership.swim.own.incarnation == 5000
+    assert GossipDriver().membership.swim.own.incarnation == 5000
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_initial_incarnation_is_derived_from_the_process_start_time():
     ],
 )
 def test_member_addresses_are_formatted_as_host_and_port(ip: bytes, address: str, gossip_address: str):
-    side = Side()
+    side = GossipDriver()
     side.hear(alive(place=Endpoint(ip, 7946)))
     member = side.membership.member("b")
     assert member is not None
@@ -100,7 +100,7 @@ def test_member_addresses_are_formatted_as_host_and_port(ip: bytes, address: str
 
 
 def test_member_state_changes_emit_membership_events():
-    side = Side()
+    side = GossipDriver()
     lives = [
         (alive(), [MemberJoined, HeadReceived], MemberState.ALIVE),
         (Suspect(1, "b", "c"), [MemberChanged], MemberState.SUSPECT),
@@ -125,7 +125,7 @@ def test_member_state_changes_emit_membership_events():
 
 
 def test_controller_member_has_no_journal_head():
-    side = Side()
+    side = GossipDriver()
     assert kinds(side.hear(alive(said=meta("controller")))) == [MemberJoined]
     assert kinds(side.hear(told(head()))) == [HeadReceived], "but what it tells is passed on"
     member = side.membership.member("b")
@@ -134,7 +134,7 @@ def test_controller_member_has_no_journal_head():
 
 
 def test_member_seen_event_updates_last_seen_for_matching_epoch():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     side.now += 10.0
     assert side.feed(MemberSeen("b", 4)) == side.feed(MemberSeen("nobody", 5)) == []
@@ -145,14 +145,14 @@ def test_member_seen_event_updates_last_seen_for_matching_epoch():
 
 @pytest.mark.parametrize("message", [MeshPing(IDENTITY, None), Leave("b", 5)], ids=lambda one: type(one).__name__)
 def test_gossip_node_rejects_static_membership_request_with_advice(message: MeshPing | Leave):
-    refusal = only(Side().feed(RequestReceived(7, message)))
+    refusal = only(GossipDriver().feed(RequestReceived(7, message)))
     assert isinstance(refusal, Refuse)
     assert refusal.token == 7
     assert "join with a gossip address" in refusal.reason
 
 
 def test_a_member_that_moved_is_reached_at_its_new_address():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     assert kinds(side.hear(alive(place=ELSEWHERE, said=meta(moves=1)))) == [MemberChanged, HeadReceived]
     assert side.membership.reach("b") == ("10.0.0.3:7000", None)
@@ -161,7 +161,7 @@ def test_a_member_that_moved_is_reached_at_its_new_address():
 
 
 def test_address_change_does_not_cancel_leave():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     side.feed(Stopping())
     done = side.feed(AddressChanged(ELSEWHERE.ip)) + side.run(1.0)
@@ -169,7 +169,7 @@ def test_address_change_does_not_cancel_leave():
 
 
 def test_address_change_is_broadcast_and_triggers_push_pull():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     side.run(1.0)
     before = side.membership.swim.own.alive()
@@ -183,7 +183,7 @@ def test_address_change_is_broadcast_and_triggers_push_pull():
 
 
 def test_name_conflict_is_reported_once_with_both_addresses():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     conflict = Conflict("b", "10.0.0.2:7946", "10.0.0.3:7946")
     assert side.hear(alive(incarnation=9, place=ELSEWHERE)) == [conflict]
@@ -197,7 +197,7 @@ def test_name_conflict_is_reported_once_with_both_addresses():
 
 
 def test_conflict_table_is_bounded_and_evicts_oldest():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     for port in range(1, CONFLICTS_MAX + 11):
         side.hear(alive(incarnation=9, place=Endpoint(ELSEWHERE.ip, port)))
@@ -221,7 +221,7 @@ def test_conflict_table_is_bounded_and_evicts_oldest():
     ],
 )
 def test_non_kvmesh_member_is_listed_but_has_no_journal_to_replicate(said: bytes, role: str, tags: dict[str, str]):
-    side = Side()
+    side = GossipDriver()
     assert kinds(side.hear(alive(said=said))) == [MemberJoined]
     member = only(side.membership.members())
     assert (member.role, member.epoch, member.protocol_version, member.head) == (role, 0, 0, None)
@@ -232,7 +232,7 @@ def test_non_kvmesh_member_is_listed_but_has_no_journal_to_replicate(said: bytes
 
 
 def test_member_with_invalid_kvmesh_metadata_is_counted_and_listed():
-    side = Side()
+    side = GossipDriver()
     broken = meta().replace(b"mesh_port\xa47000", b"mesh_port\xa470z0")
     assert kinds(side.hear(alive(said=broken))) == [MemberJoined]
     assert side.membership.counters.malformed == 1
@@ -247,13 +247,13 @@ def test_member_with_invalid_kvmesh_metadata_is_counted_and_listed():
 
 
 def test_member_join_emits_placeholder_head_to_start_journal_replication():
-    found = Side().hear(alive())
+    found = GossipDriver().hear(alive())
     assert kinds(found) == [MemberJoined, HeadReceived], "first the member, then its head"
     assert found[1] == HeadReceived("b", Head(node_id("b"), 5, 0, 0, 0))
 
 
 def test_newer_journal_head_is_reported_and_rebroadcast():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     side.heads_gossiped()
     assert side.hear(told(head(seq=3))) == [HeadReceived("b", head(seq=3))]
@@ -268,7 +268,7 @@ def test_newer_journal_head_is_reported_and_rebroadcast():
 
 
 def test_journal_head_of_unknown_node_is_ignored():
-    side = Side()
+    side = GossipDriver()
     side.heads_gossiped()
     assert side.hear(told(head("nobody"))) == []
     assert side.heads_gossiped() == set()
@@ -276,7 +276,7 @@ def test_journal_head_of_unknown_node_is_ignored():
 
 
 def test_gossip_cannot_override_a_nodes_own_journal_head():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     side.heads_gossiped()
     side.hear(told(head("a", seq=99, epoch=9_000_000)))
@@ -285,7 +285,7 @@ def test_gossip_cannot_override_a_nodes_own_journal_head():
 
 
 def test_journal_head_from_new_epoch_is_deferred_until_peer_restart_is_seen():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     assert side.hear(told(head(seq=3, epoch=6))) == []
     assert only(side.membership.members()).head == Head(node_id("b"), 5, 0, 0, 0)
@@ -295,7 +295,7 @@ def test_journal_head_from_new_epoch_is_deferred_until_peer_restart_is_seen():
 
 
 def test_journal_heads_are_accepted_after_peer_restarts_with_clock_set_back():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive(), told(head(seq=3)))
     assert kinds(side.hear(alive(incarnation=2, epoch=4))) == [MemberChanged, HeadReceived]
     assert side.hear(told(head(seq=1, epoch=4))) == [HeadReceived("b", head(seq=1, epoch=4))]
@@ -303,7 +303,7 @@ def test_journal_heads_are_accepted_after_peer_restarts_with_clock_set_back():
 
 
 def test_journal_heads_of_dead_member_are_ignored():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive(), told(head(seq=3)))
     side.hear(Dead(1, "b", "c"))
     assert side.hear(told(head(seq=4))) == []
@@ -312,7 +312,7 @@ def test_journal_heads_of_dead_member_are_ignored():
 
 
 def test_malformed_journal_heads_and_push_pull_states_are_counted():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive(), UserMessage(HEAD_PREFIX + bytes(47)), UserMessage(HEAD_PREFIX))
     assert side.membership.counters.malformed == 2
     side.pull(encode_state(1, bytes(47)))
@@ -322,7 +322,7 @@ def test_malformed_journal_heads_and_push_pull_states_are_counted():
 
 
 def test_own_head_is_broadcast_at_startup_and_on_journal_change():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     assert side.heads_gossiped() == {Head(node_id("a"), 5_000_000, 0, 0, 1)}
     side.seq = 1
@@ -333,7 +333,7 @@ def test_own_head_is_broadcast_at_startup_and_on_journal_change():
 
 
 def test_journal_head_broadcasts_are_throttled_and_the_final_head_is_sent():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     for _ in range(305):
         side.seq += 1
@@ -348,14 +348,14 @@ def test_journal_head_broadcasts_are_throttled_and_the_final_head_is_sent():
 def test_journal_head_broadcast_timer_fires_despite_float_rounding(now: float):
     """At these times, (now + interval) - now is a little less than the interval."""
     assert (now + HEAD_INTERVAL_S) - now < HEAD_INTERVAL_S
-    side = Side(now=now)
+    side = GossipDriver(now=now)
     side.feed(JournalChanged())
     side.run(HEAD_INTERVAL_S)
     assert side.membership.counters.heads_told == 2
 
 
 def test_first_journal_head_after_startup_is_broadcast_at_once():
-    side = Side(journal=False)
+    side = GossipDriver(journal=False)
     side.hear(alive())
     side.run(5.0)
     late = Head(node_id("a"), 5_000_000, 1, 1, 1)
@@ -367,7 +367,7 @@ def test_first_journal_head_after_startup_is_broadcast_at_once():
 
 
 def test_node_without_journal_gossips_no_head():
-    side = Side(journal=False)
+    side = GossipDriver(journal=False)
     side.hear(alive())
     side.feed(JournalChanged())
     assert side.heads_gossiped() == set()
@@ -375,7 +375,7 @@ def test_node_without_journal_gossips_no_head():
 
 
 def test_push_pull_carries_journal_heads_of_all_live_members():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive(), alive("c", place=ELSEWHERE), told(head("b", 3)), told(head("c", 4)))
     own = Head(node_id("a"), 5_000_000, 0, 0, 1)
     assert set(unpack_heads(decode_state(side.pull().user_state).own)) == {head("b", 3), head("c", 4), own}
@@ -384,7 +384,7 @@ def test_push_pull_carries_journal_heads_of_all_live_members():
 
 
 def test_journal_heads_from_push_pull_are_stored_but_not_rebroadcast():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive(), alive("c", place=ELSEWHERE), told(head("c", 4)))
     side.heads_gossiped()
     state = encode_state(1, pack_heads([head("b", 3), head("c", 2), head("nobody", 5)]))
@@ -394,8 +394,8 @@ def test_journal_heads_from_push_pull_are_stored_but_not_rebroadcast():
 
 
 def test_push_pull_merges_members_before_their_journal_heads():
-    side = Side()
-    peer = Side()
+    side = GossipDriver()
+    peer = GossipDriver()
     peer.hear(alive(), told(head(seq=8)))
     actions = side.feed(PushPullReceived(1, THERE, peer.pull()))
     found = events(actions)

@@ -23,12 +23,12 @@ from kvmesh.discovery.head import Head, node_id
 from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.limits import LONG_POLL_S
 from kvmesh.discovery.membership import HeadReceived, Member, MemberState
-from tests.discovery.gossip_support import World, play
+from tests.discovery.gossip_support import GossipCluster, play
 from tests.discovery.support import Pair, key
 
 
 def test_restart_with_clock_set_back_leaves_no_stale_index_entries() -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a")
         b = await here.start("b", a, epoch=50_000)
         b.admit(1)
@@ -122,7 +122,7 @@ def test_bogus_journal_head_causes_bounded_number_of_follower_requests() -> None
 def test_discovery_counts_and_survives_exceptions_on_tick_or_journal_change(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a")
         b = await here.start("b", a)
         await a.until_sees(b="alive")
@@ -146,7 +146,7 @@ def test_discovery_counts_and_survives_exceptions_on_tick_or_journal_change(
 
 
 def test_predicate_exception_propagates_to_waiter() -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a")
         asked = itertools.count()
         waiting = asyncio.create_task(a.discovery.wait_for(lambda: 1 // (next(asked) - 1) > 0, timeout_s=20.0))
@@ -161,7 +161,7 @@ def test_predicate_exception_propagates_to_waiter() -> None:
 
 
 def test_key_operation_on_stopped_node_reports_not_running() -> None:
-    async def scene(here: World) -> None:
+    async def scene(here: GossipCluster) -> None:
         a = await here.start("a", keyring=Keyring([b"k" * 32]))
         await a.discovery.stop()
         assert "not running" in (await a.discovery.keys("list")).error

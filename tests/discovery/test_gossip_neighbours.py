@@ -26,7 +26,7 @@ from tests.discovery.gossip_driver import (
     OTHER_KEY,
     SERF_META,
     THERE,
-    Side,
+    GossipDriver,
     alive,
     events,
     meta,
@@ -36,13 +36,13 @@ from tests.discovery.swim.support import of, only, sent
 # --- Serf ------------------------------------------------------------------------------------------------------------
 
 
-def words_gossiped(side: Side, seconds: float = 3.0) -> list[Intent | None]:
+def words_gossiped(side: GossipDriver, seconds: float = 3.0) -> list[Intent | None]:
     payloads = sorted({word.payload for _, word in sent(side.run(seconds), UserMessage)})
     return [decode_intent(one) for one in payloads if one[0] <= 1]
 
 
 def test_first_serf_member_triggers_a_single_join_intent():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     assert words_gossiped(side) == []
     side.hear(alive("s", place=ELSEWHERE, said=SERF_META))
@@ -52,7 +52,7 @@ def test_first_serf_member_triggers_a_single_join_intent():
 
 
 def test_serf_intent_is_rebroadcast_once():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive("s", said=SERF_META))
     words_gossiped(side)
     word = UserMessage(encode_intent(Intent(LEAVE, 7, "s")))
@@ -66,7 +66,7 @@ def test_serf_intent_is_rebroadcast_once():
 
 
 def test_false_leave_intent_about_self_is_refuted():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive("s", said=SERF_META))
     words_gossiped(side)
     side.hear(UserMessage(encode_intent(Intent(LEAVE, 7, "a"))))
@@ -74,7 +74,7 @@ def test_false_leave_intent_about_self_is_refuted():
 
 
 def test_push_pull_listing_self_as_left_triggers_join_intent():
-    side = Side()
+    side = GossipDriver()
     side.hear(alive())
     words_gossiped(side)
     left = b"\x02\x82\xa5LTime\x09\xabLeftMembers\x91\xa1a"
@@ -84,7 +84,7 @@ def test_push_pull_listing_self_as_left_triggers_join_intent():
 
 @pytest.mark.parametrize("is_foreign", [True, False])
 def test_shutdown_sends_leave_intent_only_if_cluster_has_serf_members(is_foreign: bool):
-    side = Side()
+    side = GossipDriver()
     side.hear(alive("s", said=SERF_META if is_foreign else meta()))
     side.run(3.0)
     packet = next(one for one in of(side.feed(Stopping()), SendPacket) if isinstance(one.messages[-1], Dead))
@@ -94,7 +94,7 @@ def test_shutdown_sends_leave_intent_only_if_cluster_has_serf_members(is_foreign
 
 
 def test_unknown_user_messages_are_counted_as_foreign():
-    side = Side()
+    side = GossipDriver()
     side.hear(UserMessage(b"unknown"), UserMessage(b""), UserMessage(PAYLOAD_PREFIX + b"\x01 in a packet"))
     assert side.membership.counters.foreign == 3
     assert side.membership.keys.counters.malformed == 0, "keys are changed over streams only"
@@ -103,14 +103,14 @@ def test_unknown_user_messages_are_counted_as_foreign():
 # --- keys ------------------------------------------------------------------------------------------------------------
 
 
-def with_members(keys: list[bytes] | None = None) -> Side:
-    side = Side([KEY] if keys is None else keys)
+def with_members(keys: list[bytes] | None = None) -> GossipDriver:
+    side = GossipDriver([KEY] if keys is None else keys)
     side.hear(alive(), alive("c", place=ELSEWHERE), alive("s", place=Endpoint(ELSEWHERE.ip, 9), said=SERF_META))
     side.hear(alive("d", place=Endpoint(ELSEWHERE.ip, 8)), Dead(1, "d", "d"))
     return side
 
 
-def asked(side: Side, operation: str = "list", key: bytes = b"") -> list[SendUserMessage]:
+def asked(side: GossipDriver, operation: str = "list", key: bytes = b"") -> list[SendUserMessage]:
     return of(side.feed(KeyOperationRequested(3, operation, key)), SendUserMessage)  # type: ignore[arg-type]
 
 
@@ -122,7 +122,7 @@ def test_key_request_goes_to_all_live_kvmesh_members():
 
 
 def test_key_request_is_answered_over_stream_and_result_is_reported():
-    side, peer = with_members(), Side([KEY, OTHER_KEY])
+    side, peer = with_members(), GossipDriver([KEY, OTHER_KEY])
     peer.membership.keys._name = "b"
     peer.hear(alive("a", place=HERE), source=HERE)
     to_b, to_c = sorted(asked(side), key=lambda one: one.target)
@@ -148,7 +148,7 @@ def test_key_operation_times_out_and_reports_unresponsive_members():
 
 
 def test_installed_key_is_saved():
-    side = Side([KEY])
+    side = GossipDriver([KEY])
     result = only(events(side.feed(KeyOperationRequested(3, "install", OTHER_KEY))))
     shown = (key_fingerprint(KEY), key_fingerprint(OTHER_KEY))
     assert result == KeyOperationFinished(
@@ -158,7 +158,7 @@ def test_installed_key_is_saved():
 
 
 def test_key_operation_without_keyring_suggests_key_file():
-    result = only(events(Side().feed(KeyOperationRequested(3, "list", b""))))
+    result = only(events(GossipDriver().feed(KeyOperationRequested(3, "list", b""))))
     assert isinstance(result, KeyOperationFinished)
     assert "--key-file" in result.result.error
 

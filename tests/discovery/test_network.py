@@ -34,11 +34,11 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, Ping, Suspect, UserMessage
 from kvmesh.discovery.gossip.wire.packet_codec import overhead_bytes
 from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX
-from tests.discovery.network_support import WAIT_S, Place, play, state_of
+from tests.discovery.network_support import WAIT_S, NetworkFactory, play, state_of
 from tests.support.waiting import wait_until_async
 
 KEY, OTHER_KEY = bytes(range(32)), bytes(range(1, 33))
-Scene = Callable[[Place], Awaitable[None]]
+Scene = Callable[[NetworkFactory], Awaitable[None]]
 
 
 @pytest.fixture(params=["memory", "sockets"])
@@ -47,7 +47,7 @@ def at(request: pytest.FixtureRequest) -> Callable[[Scene], None]:
 
 
 def test_single_and_compound_packets_are_delivered_both_ways(at: Callable[[Scene], None]) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b")
         one = (Ping(7, "b", a.endpoint.ip, a.endpoint.port, "a"),)
         many = (Ack(7), *(Suspect(number, f"node-{number}", "b") for number in range(254)))
@@ -67,7 +67,7 @@ def test_single_and_compound_packets_are_delivered_both_ways(at: Callable[[Scene
 def test_packets_are_buffered_before_start_and_dropped_after_close(
     at: Callable[[Scene], None],
 ) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b", start=False)
         a.do(SendPacket(b.endpoint, (Ack(1),)))
         a.do(SendStreamPing(5, b.endpoint, Ping(1, "b"), WAIT_S))
@@ -95,7 +95,7 @@ def test_packets_are_buffered_before_start_and_dropped_after_close(
 
 @pytest.mark.parametrize("closes", [PacketReceived, PushPullReceived])
 def test_network_can_be_closed_from_event_handler(at: Callable[[Scene], None], closes: type[GossipEvent]) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b", start=False)
         closing: list[asyncio.Task[None]] = []
 
@@ -120,7 +120,7 @@ def test_network_can_be_closed_from_event_handler(at: Callable[[Scene], None], c
 def test_push_pull_exchanges_state_and_counts_stream_bytes(
     at: Callable[[Scene], None], keyring: Keyring | None
 ) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a = await here.open("a", keyring=keyring, label="x")
         b = await here.open("b", keyring=keyring, label="x")
         assert a.network.packet_overhead_bytes == overhead_bytes(keyring is not None, "x")
@@ -142,7 +142,7 @@ def test_push_pull_exchanges_state_and_counts_stream_bytes(
 def test_push_pull_refusal_is_reported_with_sanitized_text(
     at: Callable[[Scene], None],
 ) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b")
         b.on_pulled = lambda pulled: RefusePushPull(pulled.token, "no\nWARNING " + "x" * 2000)
         a.do(StartPushPull(12, b.endpoint, a.state, WAIT_S))
@@ -156,7 +156,7 @@ def test_push_pull_refusal_is_reported_with_sanitized_text(
 
 
 def test_out_of_order_push_pull_responses_reach_their_own_streams(at: Callable[[Scene], None]) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b")
         b.on_pulled = lambda _: None
         for number in (1, 2, 3):
@@ -172,7 +172,7 @@ def test_out_of_order_push_pull_responses_reach_their_own_streams(at: Callable[[
 
 
 def test_stream_ping_is_acked_only_by_named_node(at: Callable[[Scene], None]) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b")
         a.do(SendStreamPing(1, b.endpoint, Ping(21, "b"), WAIT_S))
         a.do(SendStreamPing(2, b.endpoint, Ping(22, "c"), WAIT_S))
@@ -186,7 +186,7 @@ def test_stream_ping_is_acked_only_by_named_node(at: Callable[[Scene], None]) ->
 
 
 def test_user_message_is_delivered_over_stream_and_sender_sees_only_failures(at: Callable[[Scene], None]) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b")
         nobody = await here.nowhere()
         payload = os.urandom(100_000)
@@ -201,7 +201,7 @@ def test_user_message_is_delivered_over_stream_and_sender_sees_only_failures(at:
 
 
 def test_unreachable_target_yields_exactly_one_failure_event(at: Callable[[Scene], None]) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a = await here.open("a")
         nobody = await here.nowhere()
         strange = [Endpoint(b"\1\2\3", 7), Endpoint(b"", 7), Endpoint(bytes(16), 7), Endpoint(b"\x7f\0\0\1", 0)]
@@ -227,7 +227,7 @@ def test_unreachable_target_yields_exactly_one_failure_event(at: Callable[[Scene
 
 
 def test_stream_without_response_fails_at_timeout(at: Callable[[Scene], None]) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b")
         b.on_pulled = lambda _: None
         a.do(StartPushPull(1, b.endpoint, a.state, 0.05))
@@ -237,7 +237,7 @@ def test_stream_without_response_fails_at_timeout(at: Callable[[Scene], None]) -
 
 
 def test_unexpected_message_kind_on_stream_is_refused(at: Callable[[Scene], None]) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b")
         a.do(SendStreamPing(1, b.endpoint, Ack(1), WAIT_S))  # type: ignore[arg-type]
         (failed,) = await a.hears(StreamFailed)
@@ -251,7 +251,7 @@ def test_unexpected_message_kind_on_stream_is_refused(at: Callable[[Scene], None
 def test_wrong_key_or_label_is_refused_counted_and_logged_once(
     at: Callable[[Scene], None], caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a = await here.open("a", keyring=Keyring([KEY]))
         others = [
             await here.open("wrong", keyring=Keyring([OTHER_KEY])),
@@ -283,7 +283,7 @@ def test_wrong_key_or_label_is_refused_counted_and_logged_once(
 def test_network_survives_handler_exceptions_and_logs_once_per_event_type(
     at: Callable[[Scene], None], caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b", start=False)
         fails = True
 
@@ -313,7 +313,7 @@ def test_network_survives_handler_exceptions_and_logs_once_per_event_type(
 
 
 def test_seed_names_are_resolved(at: Callable[[Scene], None]) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a = await here.open("a")
         a.do(ResolveSeed("127.0.0.5:7000"))
         assert await a.hears(SeedResolved) == [SeedResolved("127.0.0.5:7000", (Endpoint(b"\x7f\0\0\5", 7000),))]
@@ -331,7 +331,7 @@ def test_seed_names_are_resolved(at: Callable[[Scene], None]) -> None:
 def test_forget_members_deletes_the_members_file_and_stops_later_saves(
     at: Callable[[Scene], None], tmp_path: Path
 ) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         path = tmp_path / "state" / "a.members"
         members = [Endpoint(b"\x0a\0\0" + bytes([number]), 7000 + number) for number in range(100)]
         a = await here.open("a", members_file=path)
@@ -351,7 +351,7 @@ def test_forget_members_deletes_the_members_file_and_stops_later_saves(
 def test_members_file_errors_are_counted_and_logged_once(
     at: Callable[[Scene], None], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         (tmp_path / "state").write_text("a file where the folder should be")
         a = await here.open("a", members_file=tmp_path / "state" / "a.members")
         for count in (1, 2):
@@ -366,7 +366,7 @@ def test_members_file_errors_are_counted_and_logged_once(
 
 
 def test_network_counters_are_a_json_serializable_copy(at: Callable[[Scene], None]) -> None:
-    async def scene(here: Place) -> None:
+    async def scene(here: NetworkFactory) -> None:
         a = await here.open("a", keyring=Keyring([KEY]))
         b = await here.open("b")
         b.do(SendPacket(a.endpoint, (Ack(1),)))

@@ -27,7 +27,7 @@ from kvmesh.discovery.gossip.swim.events import (
 )
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, Ping
 from kvmesh.discovery.limits import STREAM_BACKLOG
-from tests.discovery.network_support import WAIT_S, Side, state_of
+from tests.discovery.network_support import WAIT_S, RecordingNetwork, state_of
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 
@@ -55,7 +55,7 @@ class Moody(socket.socket):
         return super().accept()
 
 
-def moody_side() -> tuple[Side, Moody, Moody]:
+def moody_side() -> tuple[RecordingNetwork, Moody, Moody]:
     """A network on loopback whose sockets can be told to fail."""
     udp, tcp = Moody(socket.AF_INET, socket.SOCK_DGRAM), Moody(socket.AF_INET, socket.SOCK_STREAM)
     udp.errors, tcp.errors = [], []
@@ -63,7 +63,7 @@ def moody_side() -> tuple[Side, Moody, Moody]:
     tcp.bind(("127.0.0.1", 0))
     tcp.listen(STREAM_BACKLOG)
     network = GossipNetwork(SocketCarrier(udp, tcp), name="a", endpoint=endpoint_of(udp.getsockname()))
-    return Side(network, state_of("a")), udp, tcp
+    return RecordingNetwork(network, state_of("a")), udp, tcp
 
 
 def run(scene: Callable[[], Awaitable[None]]) -> None:
@@ -178,9 +178,9 @@ def test_dual_stack_socket_reports_ipv4_peers_with_four_byte_addresses() -> None
         pytest.skip("this machine has no IPv6")
 
     async def scene() -> None:
-        both = Side(await open_network("::", 0, name="both", advertise="127.0.0.1"), state_of("both"))
-        v4 = Side(await open_network("127.0.0.1", 0, name="v4"), state_of("v4"))
-        v6 = Side(await open_network("::1", 0, name="v6"), state_of("v6"))
+        both = RecordingNetwork(await open_network("::", 0, name="both", advertise="127.0.0.1"), state_of("both"))
+        v4 = RecordingNetwork(await open_network("127.0.0.1", 0, name="v4"), state_of("v4"))
+        v6 = RecordingNetwork(await open_network("::1", 0, name="v6"), state_of("v6"))
         for side in (both, v4, v6):
             side.start()
         assert both.endpoint.ip == b"\x7f\0\0\1"

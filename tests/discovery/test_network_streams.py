@@ -25,7 +25,7 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, ErrorReply, Ping, UserMessage
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
 from kvmesh.transport.limits import MIB
-from tests.discovery.network_support import WAIT_S, Side, state_of
+from tests.discovery.network_support import WAIT_S, RecordingNetwork, state_of
 from tests.support.waiting import wait_until_async
 
 CODEC = StreamCodec(None)
@@ -54,10 +54,10 @@ class Peer:
             return True
 
 
-class World:
+class NodeWithPeers:
     """One node, and peers of it. All are closed in the end."""
 
-    def __init__(self, side: Side) -> None:
+    def __init__(self, side: RecordingNetwork) -> None:
         self.a = side
         self._sockets: list[socket.socket] = []
 
@@ -82,11 +82,11 @@ class World:
             sock.close()
 
 
-def run(scene: Callable[[World], Awaitable[None]], keyring: Keyring | None = None) -> None:
+def run(scene: Callable[[NodeWithPeers], Awaitable[None]], keyring: Keyring | None = None) -> None:
     async def play() -> None:
-        side = Side(await open_network("127.0.0.1", 0, name="a", keyring=keyring), state_of("a"))
+        side = RecordingNetwork(await open_network("127.0.0.1", 0, name="a", keyring=keyring), state_of("a"))
         side.start()
-        world = World(side)
+        world = NodeWithPeers(side)
         try:
             await scene(world)
         finally:
@@ -97,7 +97,7 @@ def run(scene: Callable[[World], Awaitable[None]], keyring: Keyring | None = Non
     asyncio.run(play())
 
 
-async def counted(world: World, counter: str, count: int) -> None:
+async def counted(world: NodeWithPeers, counter: str, count: int) -> None:
     await wait_until_async(lambda: getattr(world.a.network.counters, counter) == count, WAIT_S, f"{counter} is {count}")
 
 
@@ -105,7 +105,7 @@ async def counted(world: World, counter: str, count: int) -> None:
 
 
 def test_truncated_stream_is_counted() -> None:
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         whole = CODEC.seal(state_of("b"), answer=False)
         for data in (b"", b"\x06", whole[:-1]):
             peer = await world.peer()
@@ -120,7 +120,7 @@ def test_truncated_stream_is_counted() -> None:
 
 
 def test_stream_message_may_arrive_byte_by_byte() -> None:
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         peer = await world.peer()
         for byte in CODEC.seal(Ping(5, "a"), answer=False):
             await peer.send(bytes([byte]))
@@ -134,7 +134,7 @@ def test_stream_message_may_arrive_byte_by_byte() -> None:
 def test_garbage_on_stream_gets_error_reply_and_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_LINGER_S", 0.02)
 
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         peer = await world.peer()
         await peer.send(b"\x63" + os.urandom(100))
         reply = CODEC.reader(answer=True).feed(await peer.receive())
@@ -148,7 +148,7 @@ def test_garbage_on_stream_gets_error_reply_and_connection_is_closed(monkeypatch
 
 
 def test_peer_rejected_while_still_sending_receives_the_error_reply() -> None:
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         peer = await world.peer()
         await peer.send(CODEC.seal(state_of("b", 2000, os.urandom(400)), answer=False))  # not encrypted
         data = await peer.receive()
@@ -163,7 +163,7 @@ def test_peer_rejected_while_still_sending_receives_the_error_reply() -> None:
 def test_stalled_inbound_stream_is_closed_at_timeout(monkeypatch: pytest.MonkeyPatch, says: bytes) -> None:
     monkeypatch.setattr(streams, "STREAM_SERVE_TIMEOUT_S", 0.03)
 
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         peer = await world.peer()
         await peer.send(says)
         assert await peer.is_closed()
@@ -175,7 +175,7 @@ def test_stalled_inbound_stream_is_closed_at_timeout(monkeypatch: pytest.MonkeyP
 def test_inbound_stream_is_closed_if_peer_never_reads_response(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_SERVE_TIMEOUT_S", 0.1)
 
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         world.a.state = state_of("a", 8000, os.urandom(500))  # more than the kernel takes from us
         peer = await world.peer()
         await peer.send(CODEC.seal(state_of("b"), answer=False))
@@ -191,7 +191,7 @@ def test_inbound_stream_is_closed_if_peer_never_reads_response(monkeypatch: pyte
 def test_inbound_push_pull_times_out_if_local_handler_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_SERVE_TIMEOUT_S", 0.03)
 
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         world.a.on_pulled = lambda _: None
         peer = await world.peer()
         await peer.send(CODEC.seal(state_of("b"), answer=False))
@@ -207,7 +207,7 @@ def test_inbound_streams_over_limit_are_closed_and_later_ones_served(
 ) -> None:
     monkeypatch.setattr(streams, bound, 3)
 
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         peers = [await world.peer() for _ in range(3)]
         await counted(world, "streams_served", 3)
         beyond = await world.peer()
@@ -225,7 +225,7 @@ def test_inbound_streams_over_limit_are_closed_and_later_ones_served(
 def test_inbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_BYTES_HELD_MAX", 2 * MIB)
 
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         held = world.a.network._streams._served_bytes
         peers = [await world.peer() for _ in range(3)]
         for number, peer in enumerate(peers[:2], 1):
@@ -251,7 +251,7 @@ KEYRING = Keyring([bytes(32)])
 def test_internal_error_in_stream_is_counted_and_survived(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         reader = type(CODEC.reader(answer=False))
         with monkeypatch.context() as patch:
             patch.setattr(reader, "feed", lambda *_: 1 / 0)
@@ -280,7 +280,7 @@ def test_internal_error_in_stream_is_counted_and_survived(
 def test_outbound_stream_over_the_concurrency_limit_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAMS_OPENED_MAX", 2)
 
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         _, endpoint = world.listen()
         for number in (1, 2, 3):
             world.a.do(StartPushPull(number, endpoint, state_of("a"), WAIT_S))
@@ -294,7 +294,7 @@ def test_outbound_stream_over_the_concurrency_limit_fails(monkeypatch: pytest.Mo
 def test_outbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_BYTES_HELD_MAX", 1 * MIB)
 
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         _, endpoint = world.listen()
         world.a.do(SendUserMessage(1, endpoint, bytes(MIB), WAIT_S))
         (failed,) = await world.a.hears(StreamFailed)
@@ -305,7 +305,7 @@ def test_outbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize("says", [b"", b"\x06\x83"])
 def test_outbound_stream_times_out_on_missing_or_partial_response(says: bytes) -> None:
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         listener, endpoint = world.listen()
         world.a.do(StartPushPull(1, endpoint, state_of("a"), 0.05))
         peer = await world.accept(listener)
@@ -321,7 +321,7 @@ def test_outbound_stream_times_out_on_missing_or_partial_response(says: bytes) -
 
 
 def test_outbound_stream_times_out_if_peer_never_reads() -> None:
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         listener, endpoint = world.listen()
         world.a.do(StartPushPull(1, endpoint, state_of("a", 8000, os.urandom(500)), 0.1))
         world.a.do(SendUserMessage(2, endpoint, bytes(7 * MIB), 0.1))
@@ -346,7 +346,7 @@ def test_outbound_stream_times_out_if_peer_never_reads() -> None:
     ],
 )
 def test_invalid_push_pull_response_fails_stream(answer: bytes, reason: str) -> None:
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         listener, endpoint = world.listen()
         world.a.do(StartPushPull(1, endpoint, state_of("a"), WAIT_S))
         peer = await world.accept(listener)
@@ -362,7 +362,7 @@ def test_invalid_push_pull_response_fails_stream(answer: bytes, reason: str) -> 
 
 
 def test_ack_with_wrong_sequence_number_fails_stream_ping() -> None:
-    async def scene(world: World) -> None:
+    async def scene(world: NodeWithPeers) -> None:
         listener, endpoint = world.listen()
         world.a.do(SendStreamPing(1, endpoint, Ping(7, "b"), WAIT_S))
         peer = await world.accept(listener)

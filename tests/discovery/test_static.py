@@ -19,12 +19,12 @@ from kvmesh.discovery.messages import Leave, LeaveAck, MeshPing, MeshPong, Stale
 from kvmesh.discovery.static.membership import NAME_CONFLICT_S, PAUSE_S, SUSPICION_S
 from kvmesh.discovery.static.pings import FAILED_PING_INTERVAL_S, HEARSAY_PINGS_MAX, PINGS_AT_ONCE_MAX
 from kvmesh.transport.limits import PEERS_MAX
-from tests.discovery.static_driver import ME, Table, head, peer
+from tests.discovery.static_driver import ME, StaticDriver, head, peer
 
 
-def joined(*names: str) -> Table:
+def joined(*names: str) -> StaticDriver:
     """A table in which these have joined."""
-    table = Table(*(f"{name}:1" for name in names))
+    table = StaticDriver(*(f"{name}:1" for name in names))
     table.answering = {f"{name}:1": peer(name) for name in names}
     table.run(2 * PING_INTERVAL_S)
     assert table.kinds() == ["MemberJoined"] * len(names)
@@ -32,7 +32,7 @@ def joined(*names: str) -> Table:
 
 
 def test_seed_becomes_a_member_when_it_responds() -> None:
-    table = Table("a:1")
+    table = StaticDriver("a:1")
     table.run(3.0)
     assert table.membership.members() == []
     table.answering["a:1"] = peer()
@@ -47,7 +47,7 @@ def test_seed_becomes_a_member_when_it_responds() -> None:
 
 
 def test_pinging_peer_becomes_member_and_is_pinged_back() -> None:
-    table = Table()
+    table = StaticDriver()
     table.hear_ping(peer("b"))
     (reply,) = table.replies
     assert isinstance(reply, MeshPong)
@@ -57,7 +57,7 @@ def test_pinging_peer_becomes_member_and_is_pinged_back() -> None:
 
 
 def test_controller_member_has_no_journal_head() -> None:
-    table = Table()
+    table = StaticDriver()
     controller = peer("c", role="controller")
     table.feed(RequestReceived(1, MeshPing(controller, b"")))
     assert [type(event) for event in table.events] == [MemberJoined]
@@ -67,13 +67,13 @@ def test_controller_member_has_no_journal_head() -> None:
 
 
 def test_journal_head_of_a_node_other_than_the_ping_sender_is_ignored() -> None:
-    table = Table()
+    table = StaticDriver()
     table.feed(RequestReceived(1, MeshPing(peer("c"), head(peer("d")))))
     assert [type(event) for event in table.events] == [MemberJoined]
 
 
 def test_one_seed_is_enough_to_discover_all_members() -> None:
-    table = Table("a:1")
+    table = StaticDriver("a:1")
     table.answering = {"a:1": peer(), "b:1": peer("b"), "c:1": peer("c"), "me:1": ME}
     table.known = ["b:1", "c:1", "me:1", "a:1"]
     table.run(2.0)
@@ -82,7 +82,7 @@ def test_one_seed_is_enough_to_discover_all_members() -> None:
 
 
 def test_successive_pongs_together_list_all_member_addresses() -> None:
-    table = Table()
+    table = StaticDriver()
     count = 2 * PEERS_TOLD_MAX + 10
     for number in range(count):
         table.hear_ping(peer(f"p{number}"))
@@ -107,7 +107,7 @@ def test_unresponsive_address_learned_from_a_peer_is_dropped() -> None:
 
 
 def test_own_address_is_dropped_from_the_ping_schedule() -> None:
-    table = Table("me:1", "localhost:1", "a:1")
+    table = StaticDriver("me:1", "localhost:1", "a:1")
     table.answering = {"localhost:1": ME, "a:1": peer()}
     table.run(10.0)
     assert table.pinged.count("localhost:1") == 1
@@ -117,7 +117,7 @@ def test_own_address_is_dropped_from_the_ping_schedule() -> None:
 
 def test_member_with_two_addresses_is_listed_once_and_pinged_at_only_one() -> None:
     """The seed list says localhost, but peers report the node by its host name. It must not be counted twice."""
-    table = Table("localhost:9")
+    table = StaticDriver("localhost:9")
     table.answering = {"localhost:9": peer(), "a:1": peer(), "b:1": peer("b")}
     table.known = ["a:1", "b:1"]
     table.run(10.0)
@@ -171,7 +171,7 @@ def test_ping_lost_soon_after_a_message_does_not_make_member_suspect() -> None:
 
 @pytest.mark.slow  # a whole day passes, second by second
 def test_failed_member_is_pinged_less_often_and_eventually_forgotten() -> None:
-    table = Table()
+    table = StaticDriver()
     table.hear_ping(peer())
     table.run(20.0)
     assert table.state() is MemberState.FAILED
@@ -238,7 +238,7 @@ def test_local_process_pause_restarts_the_suspicion_timer() -> None:
 
 def test_member_restarted_at_new_address_is_pinged_only_at_that_address() -> None:
     """Guards against still using a member's old address after it restarts at a new one."""
-    table = Table()
+    table = StaticDriver()
     table.hear_ping(peer())
     table.hear_ping(peer(epoch=11, address="elsewhere:1"))
     member = table.membership.member("a")
@@ -291,7 +291,7 @@ def test_same_epoch_at_two_addresses_is_a_name_conflict() -> None:
 
 
 def test_process_using_our_name_is_reported_as_conflict_and_not_added() -> None:
-    table = Table("twin:1")
+    table = StaticDriver("twin:1")
     table.hear_ping(Identity("me", "agent", 49, "me:1"))  # a late ping of our own earlier start
     assert table.membership.conflicts() == []
     table.answering["twin:1"] = Identity("me", "agent", 49, "twin:1")
@@ -319,7 +319,7 @@ def test_new_name_at_a_members_address_replaces_that_member() -> None:
 
 
 def test_member_behind_nat_is_contacted_at_the_address_that_responds() -> None:
-    table = Table("nat:1")
+    table = StaticDriver("nat:1")
     table.hear_ping(peer(address="inside:1"))
     table.answering["nat:1"] = peer(address="inside:1")
     table.run(8.0)
@@ -371,7 +371,7 @@ def test_non_pong_response_counts_as_a_lost_ping() -> None:
 
 
 def test_pings_in_flight_are_bounded_and_every_address_is_pinged() -> None:
-    table = Table(*(f"p{number}:1" for number in range(3 * PINGS_AT_ONCE_MAX)))
+    table = StaticDriver(*(f"p{number}:1" for number in range(3 * PINGS_AT_ONCE_MAX)))
     assert len(table.calls) == PINGS_AT_ONCE_MAX
     table.run(3.0)
     assert len(table.calls) <= PINGS_AT_ONCE_MAX
@@ -380,7 +380,7 @@ def test_pings_in_flight_are_bounded_and_every_address_is_pinged() -> None:
 
 @pytest.mark.slow  # 4,096 members are the bound that is tested
 def test_full_member_table_admits_a_node_only_by_evicting_one_that_left() -> None:
-    table = Table()
+    table = StaticDriver()
     for number in range(PEERS_MAX):
         table.hear_ping(peer(f"p{number}"))
     table.hear_ping(peer("more"))
@@ -410,7 +410,9 @@ def test_membership_events_carry_the_member() -> None:
 
 @pytest.mark.parametrize("end", ["leaves", "fails"])
 def test_older_of_two_same_named_nodes_rejoins_after_newer_leaves_or_fails(end: str) -> None:
-    table = Table()  # no list: the older one came by itself, and its address is not pinged any more once it has moved
+    table = (
+        StaticDriver()
+    )  # no list: the older one came by itself, and its address is not pinged any more once it has moved
     older, newer = peer(epoch=10), peer(epoch=20, address="a:2")
     table.answering = {"a:1": older}
     table.feed(RequestReceived(0, MeshPing(older, head(older))))
@@ -431,7 +433,7 @@ def test_older_of_two_same_named_nodes_rejoins_after_newer_leaves_or_fails(end: 
 
 
 def test_late_ping_from_an_older_epoch_does_not_revive_a_member() -> None:
-    table = Table("a:1")
+    table = StaticDriver("a:1")
     table.answering = {"a:1": peer(epoch=20, address="a:1")}
     table.run(2)
     table.answering.clear()

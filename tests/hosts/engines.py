@@ -28,7 +28,7 @@ ANSWER_TIMEOUT_S = 60.0
 _ENTER = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
 
 
-class Engine:
+class EngineProcess:
     """The demo's engine, as a process of its own. One thread at a time may ask it."""
 
     def __init__(self, children: Children, prefix: Sequence[str], name: str, model: Path, socket: Path) -> None:
@@ -68,7 +68,7 @@ class Requests:
     no more, and the other one still has.
     """
 
-    def __init__(self, engines: Sequence[Engine]) -> None:
+    def __init__(self, engines: Sequence[EngineProcess]) -> None:
         self.answers: list[Answer] = []
         self._engines = engines
         self._step = threading.Barrier(len(engines))
@@ -105,7 +105,7 @@ class Requests:
         wait_until(shared, timeout_s, "each engine has fetched from the other host")
         return time.monotonic() - since
 
-    def _ask(self, number: int, engine: Engine) -> None:
+    def _ask(self, number: int, engine: EngineProcess) -> None:
         ahead = number * len(TEXTS) // 2
         with contextlib.suppress(threading.BrokenBarrierError):  # the block was left, or the other one failed
             for text in itertools.cycle(TEXTS[ahead:] + TEXTS[:ahead]):

@@ -16,7 +16,7 @@ import kvmesh
 from kvmesh.demo.children import Children
 from tests.cluster.views import nodes, states, wait_alive
 from tests.hosts.cables import Cables
-from tests.hosts.engines import TEXTS, Engine, Requests
+from tests.hosts.engines import TEXTS, EngineProcess, Requests
 from tests.support.cluster import Process
 from tests.support.cluster import kvmesh as command_line
 from tests.support.hosts import MESH_PORT, HostCluster
@@ -31,7 +31,7 @@ A, B, C = 2, 3, 4
 """The hosts of the agents a, b and c."""
 
 
-class Mesh:
+class ThreeAgents:
     """The agents a and b, which have the key, and c, which has none."""
 
     def __init__(self, folder: Path, cables: Cables, cluster: HostCluster[Cables]) -> None:
@@ -67,8 +67,10 @@ def test_engines_keep_sharing_kv_cache_through_network_faults(tmp_path: Path) ->
     began = time.monotonic()
     with Children() as children, Cables([A, B, C]) as cables, HostCluster(tmp_path, cables) as cluster:
         places = (("a", A), ("b", B))
-        engines = [Engine(children, cables.prefix(host), name, model, cluster.socket(name)) for name, host in places]
-        mesh = Mesh(tmp_path, cables, cluster)
+        engines = [
+            EngineProcess(children, cables.prefix(host), name, model, cluster.socket(name)) for name, host in places
+        ]
+        mesh = ThreeAgents(tmp_path, cables, cluster)
         wait_alive([mesh.a, mesh.b])
         right = answers_without_the_mesh(engines)
         tell(f"two engines and three agents on three hosts are ready after {time.monotonic() - began:.0f} s")
@@ -91,10 +93,10 @@ def test_engines_keep_sharing_kv_cache_through_network_faults(tmp_path: Path) ->
     assert not errors
 
 
-def answers_without_the_mesh(engines: Sequence[Engine]) -> dict[str, list[int]]:
+def answers_without_the_mesh(engines: Sequence[EngineProcess]) -> dict[str, list[int]]:
     """By text. Each engine computes half of them."""
 
-    def ask(engine: Engine, texts: Sequence[str]) -> dict[str, list[int]]:
+    def ask(engine: EngineProcess, texts: Sequence[str]) -> dict[str, list[int]]:
         engine.wait_ready()
         return {text: engine.ask(text, mesh=False)["tokens"] for text in texts}
 
@@ -103,7 +105,7 @@ def answers_without_the_mesh(engines: Sequence[Engine]) -> dict[str, list[int]]:
         return {text: tokens for part in parts for text, tokens in part.items()}
 
 
-def a_host_without_the_key_sees_nothing(mesh: Mesh) -> None:
+def a_host_without_the_key_sees_nothing(mesh: ThreeAgents) -> None:
     for question in ("nodes", "map"):
         asked = mesh.ask_from_c(question)
         assert asked.returncode == 2, asked
@@ -115,7 +117,7 @@ def a_host_without_the_key_sees_nothing(mesh: Mesh) -> None:
     tell("host c has no key: it sees no node and no count, and nobody sees it")
 
 
-def a_cable_is_cut_and_mended(mesh: Mesh, requests: Requests) -> None:
+def a_cable_is_cut_and_mended(mesh: ThreeAgents, requests: Requests) -> None:
     cut = time.monotonic()
     mesh.cables.cut(B)
     wait_until(lambda: states(mesh.a)["b"] == states(mesh.b)["a"] == "failed", 30, "a and b miss each other")
@@ -126,7 +128,7 @@ def a_cable_is_cut_and_mended(mesh: Mesh, requests: Requests) -> None:
     tell(f"b's cable is cut: missed after {missed_s:.1f} s; mended: they share again after {shared_s:.1f} s")
 
 
-def a_host_gets_another_address(mesh: Mesh, requests: Requests) -> None:
+def a_host_gets_another_address(mesh: ThreeAgents, requests: Requests) -> None:
     moved = time.monotonic()
     mesh.cables.move(B, 30)
     address = f"{mesh.cables.address(B)}:{MESH_PORT}"
@@ -136,7 +138,7 @@ def a_host_gets_another_address(mesh: Mesh, requests: Requests) -> None:
     tell(f"b's host gets another address: a sees {address} after {found_s:.1f} s, they share after {shared_s:.1f} s")
 
 
-def the_key_is_changed(mesh: Mesh, requests: Requests) -> None:
+def the_key_is_changed(mesh: ThreeAgents, requests: Requests) -> None:
     old, new = (mesh.first_key.read_text().strip(), mesh.run("keygen").strip())
     look = ("nodes", "--key-file", str(mesh.first_key))
     assert mesh.ask_from_c(*look).returncode == 0, "host c with a copy of the key may look"

@@ -17,7 +17,7 @@ from tests.discovery.support import SIZE, SPACE, key
 from tests.support.waiting import wait_until_async
 
 
-class Crowd:
+class GossipNodes:
     """Nodes by name. Runs on one loop."""
 
     def __init__(self, keyring: bytes) -> None:

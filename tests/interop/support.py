@@ -19,7 +19,7 @@ SLACK_S = 3.0
 KINDS = ("clear", "encrypted")
 
 
-class Mesh:
+class MixedCluster:
     """Agents of both kinds, all with one key or with none."""
 
     def __init__(self, folder: Path, key: str, stack: ExitStack) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.views import declared_failed, nodes, states, wait_states
-from tests.interop.support import KINDS, SLACK_S, Mesh, key_of, wait_serf_states
+from tests.interop.support import KINDS, SLACK_S, MixedCluster, key_of, wait_serf_states
 from tests.support.serf import LOCAL, STOPPED, installed
 from tests.support.waiting import wait_until
 
@@ -25,12 +25,12 @@ REFUTING = r"\[WARN\] memberlist: Refuting a (suspect|dead) message \(from: [abs
 
 
 @pytest.fixture(params=KINDS)
-def mesh(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mesh]:
+def mesh(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MixedCluster]:
     with ExitStack() as stack:
-        yield Mesh(tmp_path, key_of(request.param), stack)
+        yield MixedCluster(tmp_path, key_of(request.param), stack)
 
 
-def test_kvmesh_and_serf_agents_see_joins_leaves_and_failures(mesh: Mesh) -> None:
+def test_kvmesh_and_serf_agents_see_joins_leaves_and_failures(mesh: MixedCluster) -> None:
     """Either kind of agent can join the other. Both kinds list members as alive, as left, or as failed if killed."""
     s = mesh.serf("s")
     a, b, c = (mesh.ours(name, join=[s.address] if name != "b" else []) for name in "abc")
@@ -71,7 +71,7 @@ def test_kvmesh_and_serf_agents_see_joins_leaves_and_failures(mesh: Mesh) -> Non
     mesh.assert_no_complaints()
 
 
-def test_paused_node_refutes_suspicion_to_kvmesh_and_serf_peers(mesh: Mesh) -> None:
+def test_paused_node_refutes_suspicion_to_kvmesh_and_serf_peers(mesh: MixedCluster) -> None:
     """Uses SIGSTOP and SIGCONT for three pauses: a kvmesh agent until it is suspected, the same agent until it is
     declared failed, and a Serf agent until it is declared failed."""
     s = mesh.serf("s")

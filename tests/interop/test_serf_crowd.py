@@ -14,7 +14,7 @@ import pytest
 
 from kvmesh.discovery.gossip.wire import compression
 from tests.discovery.support import key
-from tests.interop.gossip_nodes import Crowd
+from tests.interop.gossip_nodes import GossipNodes
 from tests.interop.support import KINDS, SLACK_S, key_of
 from tests.support.serf import LAN, LATE, STOPPED, SUSPECTED, SerfAgent, installed
 from tests.support.waiting import wait_until_async
@@ -62,7 +62,7 @@ def test_twenty_kvmesh_nodes_and_three_serf_agents_converge(
 
 
 async def scene(serfs: list[SerfAgent], secret: bytes) -> None:
-    crowd = Crowd(secret)
+    crowd = GossipNodes(secret)
     try:
         for number, name in enumerate(OURS):
             join = serfs[number % 3].address if number % 4 == 0 else crowd.networks[OURS[number // 2]].address
@@ -90,7 +90,7 @@ async def scene(serfs: list[SerfAgent], secret: bytes) -> None:
         await crowd.stop_all()
 
 
-def knows_all(crowd: Crowd, name: str) -> bool:
+def knows_all(crowd: GossipNodes, name: str) -> bool:
     seen = crowd.nodes[name].map
     return all(seen.has(other, key(number)) for number, other in enumerate(OURS) if other != name)
 

@@ -14,7 +14,7 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 from kvmesh.discovery.gossip.wire.messages import Ping
 from kvmesh.discovery.gossip.wire.packet_codec import PacketCodec
 from tests.cluster.views import states, wait_states
-from tests.interop.support import Mesh, counters, new_key, wait_serf_states
+from tests.interop.support import MixedCluster, counters, new_key, wait_serf_states
 from tests.support.cluster import Process
 from tests.support.serf import installed
 from tests.support.waiting import wait_until
@@ -31,9 +31,9 @@ PACKET_REFUSED = r"\[ERR\] memberlist: Decrypt packet failed: No installed keys 
 
 
 @pytest.fixture
-def mesh(tmp_path: Path) -> Iterator[Mesh]:
+def mesh(tmp_path: Path) -> Iterator[MixedCluster]:
     with ExitStack() as stack:
-        yield Mesh(tmp_path, new_key(), stack)
+        yield MixedCluster(tmp_path, new_key(), stack)
 
 
 def refused(process: Process) -> dict[str, Any]:
@@ -46,7 +46,7 @@ def send(address: str, packet: bytes) -> None:
         udp.sendto(packet, (host, int(port)))
 
 
-def test_wrong_or_missing_key_is_refused_by_kvmesh_and_serf(mesh: Mesh) -> None:
+def test_wrong_or_missing_key_is_refused_by_kvmesh_and_serf(mesh: MixedCluster) -> None:
     s = mesh.serf("s")
     a = mesh.ours("a", join=[s.address])
     wrong = mesh.ours("wrong", join=[s.address], key=new_key())
@@ -90,7 +90,7 @@ def test_wrong_or_missing_key_is_refused_by_kvmesh_and_serf(mesh: Mesh) -> None:
     mesh.assert_no_complaints(STREAM_REFUSED, PACKET_REFUSED, r"\[WARN\] agent: error joining: ")
 
 
-def test_wrong_label_is_refused_by_kvmesh_and_serf(mesh: Mesh) -> None:
+def test_wrong_label_is_refused_by_kvmesh_and_serf(mesh: MixedCluster) -> None:
     s = mesh.serf("s")
     a = mesh.ours("a", join=[s.address], flags=["--label", "mesh"])
     b = mesh.ours("b", join=[s.address])

@@ -12,12 +12,12 @@ from kvmesh.engines.vllm.scheduler import key_cache, lookups, saves
 from kvmesh.fetch import fetcher
 from kvmesh.sessions import listener
 from kvmesh.web.metrics import exposition_text
-from tests.mesh.engines.vllm.fixtures import shelf, start, text
+from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
 from tests.support import long_prompts
 from tests.support.chunks import SPACE, chain_of, pair, put
 from tests.support.waiting import wait_until
 
-__all__ = ["shelf", "start"]
+__all__ = ["fake_mesh", "start"]
 
 
 @pytest.fixture(autouse=True)
@@ -64,13 +64,13 @@ def test_prefetches_leave_fetch_slots_for_gets_and_hitting_the_limit_is_counted(
     assert mesh.stats()["limits_reached"]["fetches"]
 
 
-def test_overlong_prompt_is_cached_up_to_the_chunk_limit(start, shelf, monkeypatch):
+def test_overlong_prompt_is_cached_up_to_the_chunk_limit(start, fake_mesh, monkeypatch):
     for module in (key_cache, lookups, saves):
         monkeypatch.setattr(module, "CHAIN_CHUNKS_MAX", 32)
     engine = start(blocks=200)
     engine.answer(text(400))
 
-    assert len(shelf.chunks) == 32
+    assert len(fake_mesh.chunks) == 32
     assert engine.planner.take_counts()["limits_reached"] == 1
 
 

@@ -60,7 +60,7 @@ FLAG = (
 TIMEOUT_S = 20
 
 
-class Engine:
+class ControllerWithPools:
     """An engine's cache controller, with a pool for keys and values and one for the windows of other layers."""
 
     def __init__(self, extra: dict[str, Any], pools: Any = None) -> None:
@@ -124,7 +124,7 @@ class Engine:
         )
 
 
-Start = Callable[..., Engine]
+Start = Callable[..., ControllerWithPools]
 
 
 @pytest.fixture
@@ -132,12 +132,12 @@ def start(agents: LocalAgents, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     model = save_model(tmp_path / "model")
     monkeypatch.setattr(runtime_context, "get_server_args", functools.partial(server_args, model))
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=1)  # nobody to talk to
-    engines: list[Engine] = []
+    engines: list[ControllerWithPools] = []
 
-    def begin(agent: str | None = None, pools: Any = None, **extra: Any) -> Engine:
+    def begin(agent: str | None = None, pools: Any = None, **extra: Any) -> ControllerWithPools:
         if agent is not None:
             extra |= {"socket": str(agents.directory / f"{agent}.sock"), "deadline_s": 10}
-        engines.append(Engine(extra, pools))
+        engines.append(ControllerWithPools(extra, pools))
         weights_read()
         return engines[-1]
 
@@ -195,7 +195,7 @@ def test_hybrid_model_loads_sliding_windows_with_kv_cache(agents: LocalAgents, s
 def test_deepseek_v4_is_saved_by_one_rank_and_loaded_by_all(agents: LocalAgents, start: Start, monkeypatch) -> None:
     make_config = HybridCacheController._generate_storage_config
 
-    def rank(number: int) -> Engine:
+    def rank(number: int) -> ControllerWithPools:
         """SGLang calls a pool replicated by the class of its device pool, which needs compiled kernels."""
 
         def config(*args: Any, **kwargs: Any) -> Any:

@@ -13,7 +13,7 @@ from kvmesh.protocol.queries import LoadQuery
 from tests.sglang.servers import SGLang, save_model
 from tests.sglang.test_servers import text, words
 from tests.support.ports import free_port
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 
 pytestmark = [
@@ -93,9 +93,9 @@ def test_cache_loading_and_routing_work_in_each_deployment_mode(case, tmp_path, 
     flags = FLAGS[case] + ["--dist-init-addr", f"127.0.0.1:{free_port()}"] * has_ranks
     model = save_model(tmp_path / "model", 0, Qwen3ForCausalLM if has_ranks else LlamaForCausalLM)
 
-    with Plane(tmp_path) as plane:
-        [agent] = plane.agents("a", memory="256MiB")
-        router = plane.cluster.router("r", join=[agent.process.gossip_address], flags=["--port", "0"])
+    with ProxiedAgents(tmp_path) as proxied:
+        [agent] = proxied.agents("a", memory="256MiB")
+        router = proxied.cluster.router("r", join=[agent.process.gossip_address], flags=["--port", "0"])
         server = SGLang(case, tmp_path, model, agent.process.socket, flags)
         try:
             server.wait_ready()

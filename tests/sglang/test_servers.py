@@ -14,7 +14,7 @@ from kvmesh.keys.prompts import prompt_chain
 from kvmesh.prompts.body import CHAT, COMPLETIONS, PATHS, RESPONSES
 from kvmesh.routing.loads import LOAD_FRESH_S
 from tests.sglang.servers import PAGE, SGLang, save_model
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm.routed import Recorder, found_share
 
@@ -30,19 +30,21 @@ def _nothing_leaks():
 def lab(tmp_path_factory):
     folder = tmp_path_factory.mktemp("sglang")
     model, servers = save_model(folder / "model", 0), {}
-    with Plane(folder) as plane:
+    with ProxiedAgents(folder) as proxied:
 
         def start(name, flags=()):
-            socket = plane.nodes[name].process.socket if name in plane.nodes else None
+            socket = proxied.nodes[name].process.socket if name in proxied.nodes else None
             servers[name] = SGLang(name, folder, model, socket, flags)
             return servers[name]
 
         try:
-            plane.agents("ab", memory="256MiB")
+            proxied.agents("ab", memory="256MiB")
             for server in [start("a"), start("b"), start("plain")]:
                 server.wait_ready()
-            router = plane.cluster.router("r", join=[plane.nodes["b"].process.gossip_address], flags=["--port", "0"])
-            made = SimpleNamespace(plane=plane, folder=folder, start=start, servers=servers, **servers)
+            router = proxied.cluster.router(
+                "r", join=[proxied.nodes["b"].process.gossip_address], flags=["--port", "0"]
+            )
+            made = SimpleNamespace(proxied=proxied, folder=folder, start=start, servers=servers, **servers)
             made.router = f"http://{router.ready['proxy_address']}"
             made.router_address = router.address
             wait_until_sharing(made)
@@ -79,7 +81,7 @@ def words(tokens):
 
 def found(lab, node, prompt, salt=""):
     """The tokens of a prompt that a node can get, by the namespace that its engine reports."""
-    mesh = lab.plane.nodes[node].mesh
+    mesh = lab.proxied.nodes[node].mesh
     spaces = mesh.models()
     return mesh.lookup(*prompt_chain(spaces["m"], prompt, salt)).chunks * PAGE if spaces else 0
 
@@ -95,13 +97,13 @@ def check(lab, server, prompt, cached, **more):
 
 
 def kvmesh(lab, node, *arguments):
-    done = lab.plane.cluster.command(*arguments, "--agent", str(lab.plane.nodes[node].process.socket), "--json")
+    done = lab.proxied.cluster.command(*arguments, "--agent", str(lab.proxied.nodes[node].process.socket), "--json")
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
 
 def queue_s(lab, node):
-    mesh = lab.plane.nodes["b"].mesh
+    mesh = lab.proxied.nodes["b"].mesh
     costs = mesh.route(*prompt_chain(mesh.models()["m"], text(64)), tokens=64, will_send=False)["candidates"]
     return next(one["queue_s"] for one in costs if one["node"] == node)
 
@@ -149,9 +151,11 @@ def test_top_and_explain_count_each_request_once(lab, tmp_path):
     wait_saved(lab, "b", prompt)
     (tmp_path / "t.json").write_text(json.dumps(prompt))
     assert kvmesh(lab, "b", "explain", "--tokens", str(tmp_path / "t.json"))["found"] == 15
-    before = len(lab.plane.nodes["b"].mesh.last_gets(1000)["gets"])
+    before = len(lab.proxied.nodes["b"].mesh.last_gets(1000)["gets"])
     assert [lab.b.ask(prompt).cached for _ in range(2)] == [960, 960]
-    rows = wait_until(lambda: (got := lab.plane.nodes["b"].mesh.last_gets(1000)["gets"])[before + 1 :] and got, 10, "")
+    rows = wait_until(
+        lambda: (got := lab.proxied.nodes["b"].mesh.last_gets(1000)["gets"])[before + 1 :] and got, 10, ""
+    )
     assert len(rows) == before + 2
     sources = [row["prompt_tokens"] for row in rows if row["kind"] == "request"][:2]
     assert [(one["engine"], one["peer"], one["computed"]) for one in sources] == [(960, 0, 40), (0, 960, 40)]
@@ -225,7 +229,7 @@ def test_warm_command_skips_cached_documents_but_still_retains_them(lab, tmp_pat
 
 
 def test_agent_hang_or_crash_fails_no_request_and_prefixes_are_saved_again(lab):
-    agent, front, away = lab.plane.nodes["a"].process, text(512), text(600)
+    agent, front, away = lab.proxied.nodes["a"].process, text(512), text(600)
     lab.a.ask(front + text(10))
     wait_saved(lab, "b", front)
     logged = len(lab.a.log)
@@ -237,8 +241,8 @@ def test_agent_hang_or_crash_fails_no_request_and_prefixes_are_saved_again(lab):
     log = lab.a.log[logged:]
     assert (log.count("kvmesh shares nothing"), log.count("pages failed")) == (1, 0)
 
-    lab.plane.start("a", memory="256MiB")
-    wait_until(lambda: lab.plane.nodes["a"].mesh.models(), 20, "the engine has reconnected")
+    lab.proxied.start("a", memory="256MiB")
+    wait_until(lambda: lab.proxied.nodes["a"].mesh.models(), 20, "the engine has reconnected")
     wait_until(lambda: not found(lab, "b", front), 30, "b knows that the prefix is lost")
     for prompt, cached in ((front + text(400), 896), (away, 576)):
         lab.a.ask(prompt)

@@ -15,9 +15,9 @@ from kvmesh.discovery.gossip.swim.machine import Swim
 from kvmesh.discovery.gossip.swim.profile import Profile
 from kvmesh.discovery.gossip.wire.messages import NodeState
 from kvmesh.discovery.membership import MemberFailed
-from tests.sim.event_queue import Clockwork
+from tests.sim.event_queue import EventQueue
 from tests.sim.kinds import gossip_kind
-from tests.sim.network import Network, Weather
+from tests.sim.network import Network, NetworkFaults
 from tests.sim.process import GOSSIP_PORT, Node, Start, dotted, ip_of
 from tests.sim.wire import Wire
 
@@ -32,8 +32,8 @@ class Cluster:
     def __init__(self, size: int, profile: Profile, *, seed: int, wire: Wire | None = None) -> None:
         self.profile = profile
         self.random = Random(seed)
-        self.clockwork = Clockwork()
-        self.network = Network(self.clockwork, self.random, Weather(delay_s=DELAY_S), wire)
+        self.event_queue = EventQueue()
+        self.network = Network(self.event_queue, self.random, NetworkFaults(delay_s=DELAY_S), wire)
         self.nodes: list[Node] = []
         self.watchers: list[Callable[[Node, object], None]] = []
         """Called with each event that a membership tells."""
@@ -42,9 +42,11 @@ class Cluster:
         for first in range(0, size, JOIN_AT_ONCE):
             for _ in range(first, min(first + JOIN_AT_ONCE, size)):
                 self.join()
-            self.clockwork.run_for(1.0)
-        assert self.clockwork.run_until_true(self.all_know_all, within_s=300.0, step_s=1.0), "the cluster never formed"
-        assert self.clockwork.run_until_true(self.is_at_rest, within_s=300.0, step_s=1.0), "the cluster never rested"
+            self.event_queue.run_for(1.0)
+        assert self.event_queue.run_until_true(self.all_know_all, within_s=300.0, step_s=1.0), (
+            "the cluster never formed"
+        )
+        assert self.event_queue.run_until_true(self.is_at_rest, within_s=300.0, step_s=1.0), "the cluster never rested"
 
     def join(self, *, name: str | None = None, ip: bytes | None = None) -> Node:
         """Start a node, through one that is there."""
@@ -116,4 +118,4 @@ class FalseDeaths:
         if isinstance(event, MemberFailed):
             victim = self._by_name.get(event.member.name)
             if victim is not None and victim.running:
-                self.told.append((self._cluster.clockwork.now, viewer.name, victim.name))
+                self.told.append((self._cluster.event_queue.now, viewer.name, victim.name))

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-class Clockwork:
+class EventQueue:
     """Runs calls in the order of their times; equal times in the order in which they were set."""
 
     def __init__(self) -> None:

@@ -205,7 +205,7 @@ def _spread_rows(name: str, profile: str, spreads: list[Spread], goal: float | N
 
 def _egress_job(plan: Plan, profile: str, size: int, seed: int) -> list[Row]:
     cluster = Cluster(size, PROFILES[profile], seed=seed, wire=Counted(encrypted=True))
-    cluster.clockwork.run_for(5.0)
+    cluster.event_queue.run_for(5.0)
     chosen = PROFILES[profile]
     exchange_s = push_pull_interval_s(chosen.push_pull_interval_s, size, linear=chosen.push_pull_linear)
     # A whole interval of push/pull: in a shorter time few of the nodes of a large mesh would have made theirs.

@@ -8,10 +8,10 @@ from random import Random
 
 from kvmesh.discovery.gossip.swim.profile import Profile
 from kvmesh.discovery.membership import MemberState
-from tests.sim.event_queue import Clockwork
+from tests.sim.event_queue import EventQueue
 from tests.sim.invariants import differences
 from tests.sim.kinds import gossip_kind
-from tests.sim.network import Network, Weather
+from tests.sim.network import Network, NetworkFaults
 from tests.sim.process import GOSSIP_PORT, Process, Start, dotted, ip_of
 
 NAMESPACE = bytes(range(16))
@@ -35,8 +35,8 @@ class Healed:
 
 def split_and_heal(size: int, profile: Profile, *, seed: int, for_s: float, loss: float = 0.0) -> Healed:
     """Half and half, for so long, while journals go on changing."""
-    random, clockwork = Random(seed), Clockwork()
-    network = Network(clockwork, random, Weather())
+    random, event_queue = Random(seed), EventQueue()
+    network = Network(event_queue, random, NetworkFaults())
     kind = gossip_kind(profile)
     processes: list[Process] = []
     for number in range(1, size + 1):
@@ -45,17 +45,17 @@ def split_and_heal(size: int, profile: Profile, *, seed: int, for_s: float, loss
         process = Process(start, kind, network, random, _ignore, _ignore, ring_entries=1024)
         processes.append(process)
         process.begin()
-        clockwork.run_for(0.02)
+        event_queue.run_for(0.02)
         for _ in range(CHUNKS):
             process.journal.admit(random.randbytes(32), NAMESPACE, 4096, "ram")
-    assert clockwork.run_until_true(lambda: _all_alive(processes) and _all_equal(processes), within_s=120.0)
+    assert event_queue.run_until_true(lambda: _all_alive(processes) and _all_equal(processes), within_s=120.0)
     network.weather.loss = loss
     half = size // 2
     ones, others = processes[:half], processes[half:]
     network.split([process.ip for process in ones], [process.ip for process in others])
-    end = clockwork.now + for_s
-    while clockwork.now < end:
-        clockwork.run_for(random.expovariate(CHANGES_PER_S))
+    end = event_queue.now + for_s
+    while event_queue.now < end:
+        event_queue.run_for(random.expovariate(CHANGES_PER_S))
         random.choice(processes).journal.admit(random.randbytes(32), NAMESPACE, 4096, "ram")
     names = {process.name for process in ones}
     seen = all(
@@ -65,14 +65,14 @@ def split_and_heal(size: int, profile: Profile, *, seed: int, for_s: float, loss
         if (member.name in names) != (process.name in names)
     )
     network.cut.clear()
-    healed_at = clockwork.now
+    healed_at = event_queue.now
     alive_s = equal_s = NEVER_S
-    while clockwork.now < healed_at + WATCH_S and equal_s == NEVER_S:
-        clockwork.run_for(0.1)
+    while event_queue.now < healed_at + WATCH_S and equal_s == NEVER_S:
+        event_queue.run_for(0.1)
         if alive_s == NEVER_S and _all_alive(processes):
-            alive_s = clockwork.now - healed_at
+            alive_s = event_queue.now - healed_at
         if alive_s < NEVER_S and _all_equal(processes):
-            equal_s = clockwork.now - healed_at
+            equal_s = event_queue.now - healed_at
     return Healed(alive_s, equal_s, seen)
 
 

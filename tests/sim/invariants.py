@@ -16,7 +16,7 @@ from kvmesh.discovery.gossip.meta import NodeMeta, decode_meta
 from kvmesh.discovery.gossip.swim.context import RUMOURS_MAX
 from kvmesh.discovery.gossip.wire.messages import Alive, Dead, Message, Suspect
 from kvmesh.discovery.membership import Conflict, MemberChanged, MemberJoined
-from tests.sim.event_queue import Clockwork
+from tests.sim.event_queue import EventQueue
 from tests.sim.network import Network
 from tests.sim.process import Node, Process
 
@@ -25,11 +25,11 @@ PACKET_BYTES_MAX = 1400
 """What memberlist's profiles allow."""
 
 
-class Watch:
+class Invariants:
     """Reports through `expect(holds, problem)`."""
 
-    def __init__(self, clockwork: Clockwork, expect: Callable[[bool, str], None]) -> None:
-        self._clockwork = clockwork
+    def __init__(self, event_queue: EventQueue, expect: Callable[[bool, str], None]) -> None:
+        self._clockwork = event_queue
         self._expect = expect
         self._epochs: dict[Node, dict[str, int]] = {}
         self._told: dict[Node, dict[str, tuple[int, int]]] = {}

@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 
 from kvmesh.discovery.membership import HeadReceived, MemberChanged, MemberFailed, MemberJoined, MemberLeft, MemberState
 from tests.sim.cluster import Cluster, FalseDeaths, alive_at
-from tests.sim.network import Weather
+from tests.sim.network import NetworkFaults
 from tests.sim.process import Node
-from tests.sim.slowness import Bouts
+from tests.sim.slowness import Stalls
 
 WARM_UP_S = 30.0
 """In bad weather, before anything is measured: suspicions and their refutations fill the gossip by then."""
@@ -28,9 +28,9 @@ DUPLICATION, LATE, LATE_S = 0.05, 0.05, 0.5
 """Beside losses, in `bad_weather`: doubles, and packets that are overtaken."""
 
 
-def bad_weather(loss: float) -> Weather:
+def bad_weather(loss: float) -> NetworkFaults:
     """Losses, doubles and late packets."""
-    return Weather(loss=loss, duplication=DUPLICATION, late=LATE, late_s=LATE_S, delay_s=0.001)
+    return NetworkFaults(loss=loss, duplication=DUPLICATION, late=LATE, late_s=LATE_S, delay_s=0.001)
 
 
 def quantile(values: Sequence[float], share: float) -> float:
@@ -69,7 +69,7 @@ class Rumours:
 
     def start(self, node: Node) -> Spread:
         """The journal of `node` changes now."""
-        spread = Spread(self._cluster.clockwork.now, len(self._cluster.nodes) - 1)
+        spread = Spread(self._cluster.event_queue.now, len(self._cluster.nodes) - 1)
         self.spreads.append(spread)
         seq = 1 if node.head is None else node.head.seq + 1
         self._open[node.name] = (seq, spread, set())
@@ -81,29 +81,29 @@ class Rumours:
             seq, spread, knowing = timed
             if event.head.seq >= seq and viewer.name not in knowing:
                 knowing.add(viewer.name)
-                spread.delays_s.append(self._cluster.clockwork.now - spread.told_at)
+                spread.delays_s.append(self._cluster.event_queue.now - spread.told_at)
 
 
 def knowing(
     cluster: Cluster, loss: float, *, changes: int, every_s: float = 1.0, watch_s: float = 30.0
 ) -> list[Spread]:
     """Several journals change, one after the other."""
-    cluster.network.weather = bad_weather(loss) if loss else Weather()
+    cluster.network.weather = bad_weather(loss) if loss else NetworkFaults()
     if loss:
-        cluster.clockwork.run_for(WARM_UP_S)
+        cluster.event_queue.run_for(WARM_UP_S)
     rumours = Rumours(cluster)
     for node in cluster.random.sample(cluster.nodes, changes):
         rumours.start(node)
-        cluster.clockwork.run_for(every_s)
+        cluster.event_queue.run_for(every_s)
     _until_all_know(cluster, rumours.spreads, watch_s)
     return rumours.spreads
 
 
 def joins(cluster: Cluster, loss: float, *, count: int, every_s: float = 1.0, watch_s: float = 30.0) -> list[Spread]:
     """Several nodes join, one after the other."""
-    cluster.network.weather = bad_weather(loss) if loss else Weather()
+    cluster.network.weather = bad_weather(loss) if loss else NetworkFaults()
     if loss:
-        cluster.clockwork.run_for(WARM_UP_S)
+        cluster.event_queue.run_for(WARM_UP_S)
     others = {node.name for node in cluster.nodes}
     spreads: dict[str, Spread] = {}
     seen: dict[str, set[str]] = {}
@@ -114,20 +114,20 @@ def joins(cluster: Cluster, loss: float, *, count: int, every_s: float = 1.0, wa
         name = event.member.name
         if name in spreads and viewer.name not in seen[name]:
             seen[name].add(viewer.name)
-            spreads[name].delays_s.append(cluster.clockwork.now - spreads[name].told_at)
+            spreads[name].delays_s.append(cluster.event_queue.now - spreads[name].told_at)
 
     cluster.watchers.append(on_notice)
     for _ in range(count):
         name = f"new{len(spreads)}"
-        spreads[name], seen[name] = Spread(cluster.clockwork.now, len(others)), set()
+        spreads[name], seen[name] = Spread(cluster.event_queue.now, len(others)), set()
         cluster.join(name=name)
-        cluster.clockwork.run_for(every_s)
+        cluster.event_queue.run_for(every_s)
     _until_all_know(cluster, list(spreads.values()), watch_s)
     return list(spreads.values())
 
 
 def _until_all_know(cluster: Cluster, spreads: list[Spread], within_s: float) -> None:
-    cluster.clockwork.run_until_true(
+    cluster.event_queue.run_until_true(
         lambda: all(len(spread.delays_s) >= spread.wanted for spread in spreads), within_s=within_s
     )
 
@@ -137,24 +137,24 @@ def _until_all_know(cluster: Cluster, spreads: list[Spread], within_s: float) ->
 
 def crashes(cluster: Cluster, loss: float, *, count: int, every_s: float, watch_s: float = 60.0) -> list[float]:
     """Some nodes crash, one after the other: until each of the others says so. `NEVER_S`: it did not in `watch_s`."""
-    cluster.network.weather = bad_weather(loss) if loss else Weather()
+    cluster.network.weather = bad_weather(loss) if loss else NetworkFaults()
     if loss:
-        cluster.clockwork.run_for(WARM_UP_S)
+        cluster.event_queue.run_for(WARM_UP_S)
     crashed: dict[str, float] = {}
     delays: dict[tuple[str, str], float] = {}
 
     def on_notice(viewer: Node, event: object) -> None:
         if isinstance(event, MemberFailed) and (at := crashed.get(event.member.name)) is not None:
-            delays.setdefault((event.member.name, viewer.name), cluster.clockwork.now - at)
+            delays.setdefault((event.member.name, viewer.name), cluster.event_queue.now - at)
 
     cluster.watchers.append(on_notice)
     victims = cluster.random.sample(cluster.nodes, count)
     for victim in victims:
-        crashed[victim.name] = cluster.clockwork.now
+        crashed[victim.name] = cluster.event_queue.now
         cluster.crash(victim, host_up=cluster.random.random() < 0.5)
-        cluster.clockwork.run_for(every_s)
+        cluster.event_queue.run_for(every_s)
     pairs = [(victim.name, node.name) for victim in victims for node in cluster.nodes]
-    cluster.clockwork.run_until_true(lambda: all(pair in delays for pair in pairs), within_s=watch_s)
+    cluster.event_queue.run_until_true(lambda: all(pair in delays for pair in pairs), within_s=watch_s)
     return [delays.get(pair, NEVER_S) for pair in pairs]
 
 
@@ -163,7 +163,7 @@ def crashes(cluster: Cluster, loss: float, *, count: int, every_s: float, watch_
 
 def egress(cluster: Cluster, changes_per_s: float, *, for_s: float, warm_up_s: float = 5.0) -> float:
     """Bytes per node and second while `changes_per_s` journals change in the whole mesh. The cluster's wire counts."""
-    begin = cluster.clockwork.now
+    begin = cluster.event_queue.now
 
     def change() -> None:
         cluster.random.choice(cluster.nodes).change_head()
@@ -171,14 +171,14 @@ def egress(cluster: Cluster, changes_per_s: float, *, for_s: float, warm_up_s: f
     total = int(changes_per_s * (warm_up_s + for_s))
     if changes_per_s < len(cluster.nodes):
         for number in range(total):
-            cluster.clockwork.at(begin + (number + cluster.random.random()) / changes_per_s, change)
+            cluster.event_queue.at(begin + (number + cluster.random.random()) / changes_per_s, change)
     else:
         for node in cluster.nodes:
             for second in range(int(warm_up_s + for_s)):
-                cluster.clockwork.at(begin + second + cluster.random.random(), node.change_head)
-    cluster.clockwork.run_for(warm_up_s)
+                cluster.event_queue.at(begin + second + cluster.random.random(), node.change_head)
+    cluster.event_queue.run_for(warm_up_s)
     before = cluster.sent_bytes
-    cluster.clockwork.run_for(for_s)
+    cluster.event_queue.run_for(for_s)
     return (cluster.sent_bytes - before) / for_s / len(cluster.nodes)
 
 
@@ -199,9 +199,9 @@ class OneWay:
 
 def one_way(cluster: Cluster, loss: float, *, minutes: float) -> OneWay:
     """Nothing that A sends reaches B, for so long."""
-    cluster.network.weather = bad_weather(loss) if loss else Weather()
+    cluster.network.weather = bad_weather(loss) if loss else NetworkFaults()
     if loss:
-        cluster.clockwork.run_for(WARM_UP_S)
+        cluster.event_queue.run_for(WARM_UP_S)
     a, b = cluster.random.sample(cluster.nodes, 2)
     states: dict[tuple[str, str], MemberState] = {}
     changes: dict[tuple[str, str], int] = {}
@@ -221,7 +221,7 @@ def one_way(cluster: Cluster, loss: float, *, minutes: float) -> OneWay:
 
     cluster.watchers.append(on_notice)
     cluster.network.cut.add((a.ip, b.ip))
-    cluster.clockwork.run_for(minutes * 60)
+    cluster.event_queue.run_for(minutes * 60)
     pair = max(changes.get((a.name, b.name), 0), changes.get((b.name, a.name), 0))
     return OneWay(pair / minutes, max(changes.values(), default=0) / minutes, failures)
 
@@ -240,23 +240,23 @@ class Stopped:
 
 def stopped(cluster: Cluster, loss: float, *, for_s: float) -> Stopped:
     """SIGSTOP for so long, then SIGCONT."""
-    cluster.network.weather = bad_weather(loss) if loss else Weather()
+    cluster.network.weather = bad_weather(loss) if loss else NetworkFaults()
     if loss:
-        cluster.clockwork.run_for(WARM_UP_S)
+        cluster.event_queue.run_for(WARM_UP_S)
     victim = cluster.random.choice(cluster.nodes)
     deaths = FalseDeaths(cluster)
     victim.stop()
-    cluster.clockwork.run_for(for_s)
+    cluster.event_queue.run_for(for_s)
     victim.resume()
-    at = cluster.clockwork.now
+    at = cluster.event_queue.now
     names = {node.name for node in cluster.nodes}
 
     def all_is_well() -> bool:
         return alive_at(victim) == names and all(victim.name in alive_at(node) for node in cluster.nodes)
 
-    found = cluster.clockwork.run_until_true(all_is_well, within_s=120.0)
-    took_s = cluster.clockwork.now - at if found else NEVER_S
-    cluster.clockwork.run_for(60.0)  # what else it led to
+    found = cluster.event_queue.run_until_true(all_is_well, within_s=120.0)
+    took_s = cluster.event_queue.now - at if found else NEVER_S
+    cluster.event_queue.run_for(60.0)  # what else it led to
     told = [(viewer, name) for _, viewer, name in deaths.told]
     return Stopped(
         failures_by_it=sum(viewer == victim.name for viewer, _ in told),
@@ -309,17 +309,17 @@ SAME_DEATH_S = 30.0
 def long_run(cluster: Cluster, loss: float, *, hours: float) -> LongRun:
     """See `LongRun`."""
     cluster.network.weather = bad_weather(loss)
-    clockwork, random = cluster.clockwork, cluster.random
+    event_queue, random = cluster.event_queue, cluster.random
     slow = random.sample(cluster.nodes, round(SLOW_SHARE * len(cluster.nodes)))
-    bouts = {node.name: Bouts(node, clockwork, random, slow_s=SLOW_S, well_s=WELL_S) for node in slow}
-    clockwork.run_for(WARM_UP_S)
+    bouts = {node.name: Stalls(node, event_queue, random, slow_s=SLOW_S, well_s=WELL_S) for node in slow}
+    event_queue.run_for(WARM_UP_S)
     result, deaths, rumours = LongRun(hours), FalseDeaths(cluster), Rumours(cluster)
     reported: dict[str, float] = {}
-    before, end = cluster.network.sent, clockwork.now + hours * 3600
-    while clockwork.now < end:
+    before, end = cluster.network.sent, event_queue.now + hours * 3600
+    while event_queue.now < end:
         healthy = [node for node in cluster.nodes if node.name not in bouts]
         rumours.start(random.choice(healthy))
-        clockwork.run_until(min(clockwork.now + 60.0, end))
+        event_queue.run_until(min(event_queue.now + 60.0, end))
         for at, _, victim in deaths.told:
             # A node that is slow, or was a moment ago: what is said of it may have been under way since.
             was_slow = victim in bouts and at < bouts[victim].slow_until + SAME_DEATH_S

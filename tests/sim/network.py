@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from kvmesh.discovery.gossip.swim.events import PacketReceived
 from kvmesh.discovery.gossip.wire.messages import Endpoint, Message
 from kvmesh.transport.errors import ProtocolError
-from tests.sim.event_queue import Clockwork
+from tests.sim.event_queue import EventQueue
 
 if TYPE_CHECKING:
     from tests.sim.process import Node
@@ -30,7 +30,7 @@ UDP_IP_BYTES = 28
 
 
 @dataclass(slots=True)
-class Weather:
+class NetworkFaults:
     """What happens to a message."""
 
     loss: float = 0.0
@@ -47,7 +47,9 @@ class Weather:
 class Network:
     """Addresses, and the ways between them."""
 
-    def __init__(self, clockwork: Clockwork, random: Random, weather: Weather, wire: Wire | None = None) -> None:
+    def __init__(
+        self, event_queue: EventQueue, random: Random, weather: NetworkFaults, wire: Wire | None = None
+    ) -> None:
         self.weather = weather
         self.wire = wire
         self.cut: set[tuple[bytes, bytes]] = set()
@@ -63,7 +65,7 @@ class Network:
         self.largest_packet_bytes = 0
         self.tap: Callable[[Node, tuple[Message, ...]], None] | None = None
         """Sees all packets that are sent."""
-        self.clockwork = clockwork
+        self.event_queue = event_queue
         self.random = random
         self.draw = random.random
         self.sockets: dict[Endpoint, Node] = {}
@@ -100,7 +102,7 @@ class Network:
     def send(self, node: Node, target: Endpoint, messages: tuple[Message, ...], crc: bool) -> None:
         """`node` sends one packet."""
         self.sent += 1
-        weather, draw, clockwork = self.weather, self.draw, self.clockwork
+        weather, draw, event_queue = self.weather, self.draw, self.event_queue
         content: PacketReceived | bytes | None = None
         if self.tap is not None:
             self.tap(node, messages)
@@ -113,9 +115,9 @@ class Network:
             return
         if content is None:
             content = PacketReceived(node.endpoint, messages)
-        clockwork.at(clockwork.now + self.delay_s(), self._arrive, node, target, content)
+        event_queue.at(event_queue.now + self.delay_s(), self._arrive, node, target, content)
         if weather.duplication and draw() < weather.duplication:
-            clockwork.at(clockwork.now + self.delay_s(), self._arrive, node, target, content)
+            event_queue.at(event_queue.now + self.delay_s(), self._arrive, node, target, content)
 
     def _arrive(self, source: Node, target: Endpoint, content: PacketReceived | bytes) -> None:
         node = self.sockets.get(target)
@@ -146,7 +148,7 @@ class Network:
         copies = 2 if draw() < weather.duplication else 1
         for _ in range(copies):
             if draw() >= weather.loss:
-                self.clockwork.after(self.delay_s(), self._hand_over, source, target, method, arguments)
+                self.event_queue.after(self.delay_s(), self._hand_over, source, target, method, arguments)
 
     def _hand_over(self, source: Node, target: str, method: str, arguments: tuple[object, ...]) -> None:
         node = self._meshes.get(target)

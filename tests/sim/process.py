@@ -114,7 +114,7 @@ class Node:
         self.tokens: dict[int, streams.Stream] = {}
         self.notices = 0
         self._network = network
-        self._clockwork = network.clockwork
+        self._clockwork = network.event_queue
         self._on_notice = on_notice
         self._stops = 0
         self._waiting: list[tuple[Callable[..., None], tuple[Any, ...]]] = []

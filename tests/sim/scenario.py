@@ -18,10 +18,10 @@ from random import Random
 
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 from kvmesh.discovery.membership import MemberFailed, MemberState
-from tests.sim.event_queue import Clockwork
-from tests.sim.invariants import Watch, differences
+from tests.sim.event_queue import EventQueue
+from tests.sim.invariants import Invariants, differences
 from tests.sim.kinds import gossip_kind, static_kind
-from tests.sim.network import Network, Weather
+from tests.sim.network import Network, NetworkFaults
 from tests.sim.process import GOSSIP_PORT, MESH_PORT, Kind, Node, Process, Start, dotted, ip_of
 from tests.sim.slowness import be_slow
 from tests.sim.wire import Encoded
@@ -100,8 +100,8 @@ class Scenario:
         self._lengths = LENGTHS[membership]
         self._is_gossip = membership == "gossip"
         self._random = Random(seed)
-        self._clockwork = Clockwork()
-        self._weather = Weather(loss=loss, duplication=0.05, late=0.05)
+        self._clockwork = EventQueue()
+        self._weather = NetworkFaults(loss=loss, duplication=0.05, late=0.05)
         if self._is_gossip:
             self._weather.late_s = self._random.choice((0.5, 3.0))
             self._weather.forgotten = 0.01
@@ -110,7 +110,7 @@ class Scenario:
             wire = Encoded(key=self._random.choice((None, bytes(range(16)), bytes(range(32)))))
         self._kind = kind or (gossip_kind(encrypted=wire is not None) if self._is_gossip else static_kind)
         self._network = Network(self._clockwork, self._random, self._weather, wire)
-        self._watch = Watch(self._clockwork, self._expect)
+        self._watch = Invariants(self._clockwork, self._expect)
         if self._is_gossip:
             self._network.tap = self._watch.on_packet
         self.on_notice: list[Callable[[Node, object], None]] = [self._watch.on_notice, self._count_failures]
@@ -178,7 +178,7 @@ class Scenario:
     def _calm(self) -> None:
         self._clockwork.run_for(6.0)  # what went away for a while is back by now
         self._network.cut.clear()
-        self._network.weather = Weather()
+        self._network.weather = NetworkFaults()
         self._clockwork.run_for(self._lengths.calm_s)
         running = self._running()
         for viewer in running:

@@ -5,36 +5,36 @@ from __future__ import annotations
 
 from random import Random
 
-from tests.sim.event_queue import Clockwork
+from tests.sim.event_queue import EventQueue
 from tests.sim.process import Node
 
 STALL_S = (0.1, 1.5)
 RUN_S = (0.0, 0.3)
 
 
-def be_slow(node: Node, clockwork: Clockwork, random: Random, for_s: float) -> None:
+def be_slow(node: Node, event_queue: EventQueue, random: Random, for_s: float) -> None:
     """From now on, `for_s` long."""
-    until = clockwork.now + for_s
+    until = event_queue.now + for_s
 
     def stall() -> None:
-        if node.running and clockwork.now < until:
+        if node.running and event_queue.now < until:
             node.stop()
-            clockwork.after(random.uniform(*STALL_S), resume)
+            event_queue.after(random.uniform(*STALL_S), resume)
 
     def resume() -> None:
         node.resume()
-        clockwork.after(random.uniform(*RUN_S), stall)
+        event_queue.after(random.uniform(*RUN_S), stall)
 
     stall()
 
 
-class Bouts:
+class Stalls:
     """Makes a node slow again and again."""
 
     def __init__(
         self,
         node: Node,
-        clockwork: Clockwork,
+        event_queue: EventQueue,
         random: Random,
         *,
         slow_s: tuple[float, float],
@@ -42,9 +42,9 @@ class Bouts:
     ) -> None:
         self.node = node
         self.slow_until = float("-inf")
-        self._clockwork, self._random = clockwork, random
+        self._clockwork, self._random = event_queue, random
         self._slow_s, self._well_s = slow_s, well_s
-        clockwork.after(random.uniform(*well_s), self._begin)
+        event_queue.after(random.uniform(*well_s), self._begin)
 
     def _begin(self) -> None:
         for_s = self._random.uniform(*self._slow_s)

@@ -63,7 +63,7 @@ class Stream:
         """For the opener: it has got its answer, or has given up."""
         self.server: Node | None = None
         self.token = 0
-        network.clockwork.after(action.timeout_s, self._fail, "timed out")
+        network.event_queue.after(action.timeout_s, self._fail, "timed out")
         self._connect()
 
     # --- the opener's way out ------------------------------------------------------------------------------------
@@ -75,13 +75,13 @@ class Stream:
         if self._is_cut(ip) or ip in network.down or self._is_lost() or self._is_lost():
             wait_s = SYN_TIMEOUT_S * 2.0**self.attempts
             self.attempts += 1
-            network.clockwork.after(wait_s, self._connect)
+            network.event_queue.after(wait_s, self._connect)
             return
         round_trip_s = network.delay_s() + network.delay_s()
         if self.action.target not in network.sockets:
-            network.clockwork.after(round_trip_s, self._fail, "connection refused")
+            network.event_queue.after(round_trip_s, self._fail, "connection refused")
             return
-        network.clockwork.after(round_trip_s, self._say)
+        network.event_queue.after(round_trip_s, self._say)
 
     def _say(self) -> None:
         if self.is_over or not self.opener.running:
@@ -186,9 +186,9 @@ class Stream:
         if not self._is_cut(self.action.target.ip) and self.action.target.ip not in network.down:
             lost = sum(self._is_lost() for _ in range(segments)) if network.weather.loss else 0
         if not lost:
-            network.clockwork.after(network.delay_s(), arrive, content)
+            network.event_queue.after(network.delay_s(), arrive, content)
         elif timeout_s < self.action.timeout_s * 4:
-            network.clockwork.after(timeout_s, self._carry, lost, timeout_s * 2, arrive, content)
+            network.event_queue.after(timeout_s, self._carry, lost, timeout_s * 2, arrive, content)
 
 
 def answer(stream: Stream, action: AnswerPushPull | RefusePushPull) -> None:

@@ -22,9 +22,9 @@ from kvmesh.discovery.gossip.swim.events import (
 )
 from kvmesh.discovery.gossip.wire.messages import Endpoint, Nack, Ping, PushPull
 from kvmesh.discovery.membership import Conflict, Member, Membership
-from tests.sim.event_queue import Clockwork
+from tests.sim.event_queue import EventQueue
 from tests.sim.measures import Spread, quantile
-from tests.sim.network import Network, Weather
+from tests.sim.network import Network, NetworkFaults
 from tests.sim.process import SOCKET_BUFFER_PACKETS, Node, Start, ip_of
 from tests.sim.wire import Counted, Encoded, Wire
 
@@ -56,9 +56,9 @@ class _Recorder:
 class _World:
     """Two processes, `a` and `b`."""
 
-    def __init__(self, weather: Weather | None = None, wire: Wire | None = None) -> None:
-        self.clockwork = Clockwork()
-        self.network = Network(self.clockwork, Random(1), weather or Weather(), wire)
+    def __init__(self, weather: NetworkFaults | None = None, wire: Wire | None = None) -> None:
+        self.event_queue = EventQueue()
+        self.network = Network(self.event_queue, Random(1), weather or NetworkFaults(), wire)
         self.recorders = [_Recorder(), _Recorder()]
         self.a, self.b = (self._node(number) for number in range(2))
 
@@ -77,21 +77,21 @@ class _World:
         self.recorders[0].to_do += actions
         self.a.change_head()
         self.recorders[0].got.clear()
-        self.clockwork.run_for(60.0)
+        self.event_queue.run_for(60.0)
 
     def got(self, number: int) -> list[object]:
         return [event for _, event in self.recorders[number].got]
 
 
 def test_simulated_clock_runs_callbacks_in_time_order() -> None:
-    clockwork, seen = Clockwork(), list[str]()
-    clockwork.after(2.0, seen.append, "late")
-    clockwork.after(1.0, lambda: clockwork.at(0.0, seen.append, "now"))
-    clockwork.run_for(1.0)
+    event_queue, seen = EventQueue(), list[str]()
+    event_queue.after(2.0, seen.append, "late")
+    event_queue.after(1.0, lambda: event_queue.at(0.0, seen.append, "now"))
+    event_queue.run_for(1.0)
     assert seen == ["now"]
-    assert clockwork.run_until_true(lambda: len(seen) == 2, within_s=5.0)
+    assert event_queue.run_until_true(lambda: len(seen) == 2, within_s=5.0)
     assert seen == ["now", "late"]
-    assert not clockwork.run_until_true(lambda: False, within_s=5.0)
+    assert not event_queue.run_until_true(lambda: False, within_s=5.0)
 
 
 def test_quantile_picks_sample_and_is_nan_when_empty() -> None:
@@ -126,13 +126,13 @@ def test_counted_packet_size_approximates_encoded_size() -> None:
 
 def test_simulated_network_drops_duplicates_and_partitions_packets() -> None:
     packets = [SendPacket(Endpoint(ip_of(2), 7946), (Nack(number),)) for number in range(400)]
-    world = _World(Weather(loss=0.3))
+    world = _World(NetworkFaults(loss=0.3))
     world.do(*packets)
     assert 220 < len(world.got(1)) < 340
-    world = _World(Weather(duplication=0.5))
+    world = _World(NetworkFaults(duplication=0.5))
     world.do(*packets)
     assert 540 < len(world.got(1)) < 660
-    world = _World(Weather(late=0.5))
+    world = _World(NetworkFaults(late=0.5))
     world.do(*packets)
     numbers = [event.messages[0].seq for event in world.got(1)]  # type: ignore[attr-defined]
     assert sorted(numbers) == list(range(400)) != numbers
@@ -175,7 +175,7 @@ def test_simulated_stream_carries_request_and_response(wire: Wire | None) -> Non
 
 def _stream_fails(world: _World, reason: str, *, name: str = "b") -> float:
     """When, after the beginning, the stream ping failed for this reason."""
-    at = world.clockwork.now
+    at = world.event_queue.now
     world.do(SendStreamPing(2, world.b.endpoint, Ping(2, name), 5.0))
     (when, event), *more = world.recorders[0].got
     assert event == StreamFailed(2, reason)
@@ -200,10 +200,10 @@ def test_simulated_stream_fails_on_wrong_name_crash_partition_or_pause() -> None
 
 
 def test_lost_tcp_segments_delay_simulated_stream() -> None:
-    world = _World(Weather(loss=0.3))
+    world = _World(NetworkFaults(loss=0.3))
     took = []
     for number in range(200):
-        begin = world.clockwork.now
+        begin = world.event_queue.now
         world.do(StartPushPull(number, world.b.endpoint, PushPull(False, (), bytes(20_000)), 50.0))
         took += [when - begin for when, event in world.recorders[0].got if isinstance(event, PushPullAnswered)]
     assert 170 < len(took) < 200
@@ -220,4 +220,4 @@ def test_harness_detects_timer_busy_loop() -> None:
     node = Node(Start("c", 1, ip_of(9)), lambda node, random: Restless(), world.network, Random(1), lambda *_: None)
     node.begin()
     with pytest.raises(AssertionError, match="again and again"):
-        world.clockwork.run_for(1.0)
+        world.event_queue.run_for(1.0)

@@ -11,18 +11,18 @@ from kvmesh.discovery.journal.pacing import POLLS_PER_S, SMALL_SNAPSHOT_COPIES, 
 from kvmesh.discovery.limits import SLOW_POLL_S
 from kvmesh.discovery.messages import EntriesRequest, SnapshotRequest, decode_request
 from tests.discovery.support import SIZE, SPACE
-from tests.sim.event_queue import Clockwork
+from tests.sim.event_queue import EventQueue
 from tests.sim.kinds import gossip_kind
-from tests.sim.network import Network, Weather
+from tests.sim.network import Network, NetworkFaults
 from tests.sim.process import GOSSIP_PORT, Process, Start, dotted, ip_of
 
 
-class Mesh:
+class ViewedCluster:
     """Nodes that follow nothing, and the `viewer`, which follows them. `asked`: its requests, with time and target."""
 
     def __init__(self, nodes, stock=0, *, seed=0, loss=0.0, entries_max=1 << 30):
-        self.clock, self.random, self.asked = Clockwork(), Random(seed), []
-        self.network = Network(self.clock, self.random, Weather(delay_s=0.001, loss=loss))
+        self.clock, self.random, self.asked = EventQueue(), Random(seed), []
+        self.network = Network(self.clock, self.random, NetworkFaults(delay_s=0.001, loss=loss))
         self.nodes = [self.start(4 * number + 1, 0, stock) for number in range(nodes)]
         for node in self.nodes:
             node.core._follow = lambda *_: []
@@ -66,7 +66,7 @@ class Mesh:
 @pytest.mark.parametrize(("seed", "loss"), [(0, 0.0), (1, 0.05), (2, 0.1)])
 def test_cluster_index_at_capacity_indexes_each_node_completely_or_not_at_all(seed, loss):
     stock = SMALL_SNAPSHOT_COPIES + 1000
-    mesh = Mesh(10, stock, seed=seed, loss=loss, entries_max=int(4.5 * stock))
+    mesh = ViewedCluster(10, stock, seed=seed, loss=loss, entries_max=int(4.5 * stock))
     assert list(mesh.held().values()) == [stock] * 4
     assert mesh.viewer.core.missing_for_room() == 6 * stock
     if not loss:
@@ -85,7 +85,7 @@ def test_cluster_index_at_capacity_indexes_each_node_completely_or_not_at_all(se
 
 
 def test_idle_journals_are_polled_rarely_but_report_changes_at_once():
-    mesh = Mesh(6)
+    mesh = ViewedCluster(6)
     assert mesh.polls_in(3 * SLOW_POLL_S) <= 4 * 6
     [key] = mesh.put(mesh.nodes[3], 1)
     mesh.clock.run_for(0.02)
@@ -95,7 +95,7 @@ def test_idle_journals_are_polled_rarely_but_report_changes_at_once():
 @pytest.mark.long  # dozens of busy nodes
 @pytest.mark.parametrize(("nodes", "delay_s"), [(4, 0.3), (48, 1.0)])
 def test_busy_journals_share_a_poll_rate_limit(nodes, delay_s):
-    mesh = Mesh(nodes)
+    mesh = ViewedCluster(nodes)
     for tick in range(100):
         for node in mesh.nodes:
             mesh.clock.after(tick / 10, mesh.put, node, 1)

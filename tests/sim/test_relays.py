@@ -11,7 +11,7 @@ import pytest
 from kvmesh.fetch import events
 from kvmesh.fetch.plan import ReadPlan
 from kvmesh.fetch.relay import READER_FRESH_S, RelayTable
-from tests.sim.event_queue import Clockwork
+from tests.sim.event_queue import EventQueue
 
 SIZE, CHUNKS, CHUNK_S, RTT_S = 256 << 10, 64, 0.01, 0.001
 KEYS = [bytes([number]) * 32 for number in range(CHUNKS)]
@@ -83,9 +83,9 @@ class Host:
         self.send()
 
 
-class World:
+class RelaySimulation:
     def __init__(self, readers, *, apart_s=0.0, deadline_s=60.0, seed=0):
-        self.clock, self.sent, random = Clockwork(), Counter(), Random(seed)
+        self.clock, self.sent, random = EventQueue(), Counter(), Random(seed)
         self.holder = Host(self, "holder")
         self.holder.has = set(range(CHUNKS))
         self.table = RelayTable(lambda _: True, lambda: self.holder.is_sending)
@@ -99,14 +99,14 @@ class World:
 
 
 def test_single_reader_pays_no_extra_round_trip():
-    [reader] = World(1).run()
+    [reader] = RelaySimulation(1).run()
     assert reader.took_s <= ALONE_S + RTT_S / 2
 
 
 @pytest.mark.parametrize("apart_s", [0.0, ALONE_S / 10])
 @pytest.mark.parametrize(("readers", "most"), [(8, 1.5), (32, 3.2)])
 def test_source_node_sends_hot_prefix_about_once(readers, most, apart_s):
-    world = World(readers, apart_s=apart_s, deadline_s=5 * ALONE_S)
+    world = RelaySimulation(readers, apart_s=apart_s, deadline_s=5 * ALONE_S)
     hosts = world.run()
     assert all(len(host.has) == CHUNKS for host in hosts)
     assert world.sent["holder"] <= most * CHUNKS
@@ -116,7 +116,7 @@ def test_source_node_sends_hot_prefix_about_once(readers, most, apart_s):
 @pytest.mark.parametrize("seed", range(40))
 def test_readers_get_all_chunks_despite_faulty_relays(seed):
     random = Random(seed)
-    world = World(8, apart_s=random.choice((0, 0.05)), deadline_s=10, seed=seed)
+    world = RelaySimulation(8, apart_s=random.choice((0, 0.05)), deadline_s=10, seed=seed)
 
     def fail(host, how):
         host.is_dead, host.chunk_s = how == "dies", {"hangs": 1e6, "crawls": 0.2}.get(how, CHUNK_S)

@@ -16,20 +16,25 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.soak.clients import Seat
-from tests.support.proxied_agents import Node, Plane
+from tests.support.proxied_agents import Node, ProxiedAgents
 from tests.support.proxy import Faults
 
 LASTS_S = (0.2, 3.0)
 EVERY_S = (0.2, 1.5)
 
 
-class Weather:
+class FaultInjector:
     """All faults of one soak. `turn` is called often; `clear` ends what is under way."""
 
     def __init__(
-        self, plane: Plane, seats: dict[str, Seat], rng: random.Random, memory: dict[str, str], disks: dict[str, Path]
+        self,
+        proxied: ProxiedAgents,
+        seats: dict[str, Seat],
+        rng: random.Random,
+        memory: dict[str, str],
+        disks: dict[str, Path],
     ) -> None:
-        self._plane = plane
+        self._plane = proxied
         self._seats = seats
         self._rng = rng
         self._memory = memory
@@ -185,17 +190,17 @@ def _nothing() -> None:
     """There is nothing to take back."""
 
 
-FAULTS: dict[str, tuple[float, Callable[[Weather, Node], Callable[[], None]]]] = {
-    "kill": (1.0, Weather._kill),
-    "stop": (2.0, Weather._stop),
-    "cut": (3.0, Weather._cut),
-    "swallow": (1.0, Weather._swallow),
-    "black hole": (0.5, Weather._black_hole),
-    "pause": (2.0, Weather._pause),
-    "throttle": (3.0, Weather._throttle),
-    "delay": (2.0, Weather._delay),
-    "flip": (4.0, Weather._flip),
-    "tear": (2.0, Weather._tear),
-    "rot": (1.0, Weather._rot),
+FAULTS: dict[str, tuple[float, Callable[[FaultInjector, Node], Callable[[], None]]]] = {
+    "kill": (1.0, FaultInjector._kill),
+    "stop": (2.0, FaultInjector._stop),
+    "cut": (3.0, FaultInjector._cut),
+    "swallow": (1.0, FaultInjector._swallow),
+    "black hole": (0.5, FaultInjector._black_hole),
+    "pause": (2.0, FaultInjector._pause),
+    "throttle": (3.0, FaultInjector._throttle),
+    "delay": (2.0, FaultInjector._delay),
+    "flip": (4.0, FaultInjector._flip),
+    "tear": (2.0, FaultInjector._tear),
+    "rot": (1.0, FaultInjector._rot),
 }
 """By name: how often, beside the others, and what does it; that returns what takes it back."""

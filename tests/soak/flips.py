@@ -26,7 +26,7 @@ from kvmesh.transport import open_zmq
 from kvmesh.transport.interface import Outcome
 from tests.support import content
 from tests.support.content import KIB, MIB, chain_of, space_of
-from tests.support.proxied_agents import Node, Plane
+from tests.support.proxied_agents import Node, ProxiedAgents
 from tests.support.proxy import Proxy
 from tests.transport.ends import Chunks, collect, echo, wants
 from tests.transport.ends import key as key_of
@@ -45,11 +45,11 @@ def flip_bits(folder: Path, flips: int, seed: int, *, tell: Callable[[str], None
     rng = random.Random(f"{seed} flips")
     counts, findings = Counter[str](), list[str]()
     asyncio.run(_on_the_wire(flips // 2, rng, counts, findings, tell))
-    with Plane(folder) as plane:
-        holder = plane.start("a", memory="64MiB")
-        reader = plane.start("c", memory="64MiB")
-        plane.wait_alive()
-        _in_the_arena(plane, holder, reader, flips - flips // 2, rng, counts, findings, tell)
+    with ProxiedAgents(folder) as proxied:
+        holder = proxied.start("a", memory="64MiB")
+        reader = proxied.start("c", memory="64MiB")
+        proxied.wait_alive()
+        _in_the_arena(proxied, holder, reader, flips - flips // 2, rng, counts, findings, tell)
     return counts, findings
 
 
@@ -92,7 +92,7 @@ async def _on_the_wire(
 
 
 def _in_the_arena(
-    plane: Plane, holder: Node, reader: Node, flips: int, rng: random.Random, counts: Counter[str],
+    proxied: ProxiedAgents, holder: Node, reader: Node, flips: int, rng: random.Random, counts: Counter[str],
     findings: list[str], tell: Callable[[str], None],
 ) -> None:  # fmt: skip
     left, turn, told = flips, 1, time.monotonic()
@@ -100,7 +100,7 @@ def _in_the_arena(
         size, count = rng.choice(SIZES[1:])
         space, turn = space_of(size), turn + 1
         chain = holder.put(space, chain_of(space, turn, count))
-        plane.wait_known(chain, {"a": count}, to="c")
+        proxied.wait_known(chain, {"a": count}, to="c")
         before = holder.stats("store")["corrupt"]
         changed = {key for key in chain if rng.random() < 0.5}
         done = 0

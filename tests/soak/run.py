@@ -21,9 +21,9 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 from tests.soak import account
 from tests.soak.clients import CHAINS, CHUNKS_MAX, SPACES, Client, Seat, Tally
 from tests.soak.deleter import Deleter
-from tests.soak.faults import Weather
+from tests.soak.faults import FaultInjector
 from tests.support.content import chain_of
-from tests.support.proxied_agents import Node, Plane
+from tests.support.proxied_agents import Node, ProxiedAgents
 from tests.support.waiting import wait_until
 
 TRANSPORTS = ("zmq", "shm,zmq", "shm,nixl,zmq", "zmq", "nixl,zmq")
@@ -86,25 +86,25 @@ def soak(
         Keyring([generate_key()]).save(folder / "cluster.key")
         environment["KVMESH_KEY_FILE"] = str(folder / "cluster.key")
 
-    with Plane(folder, environment=environment) as plane:
+    with ProxiedAgents(folder, environment=environment) as proxied:
         names = [f"n{number}" for number in range(nodes)]
         memory = {name: MEMORIES[number % len(MEMORIES)] for number, name in enumerate(names)}
         disks = {name: folder / f"disk-{name}" for name in names[: -len(names) // 5]}
         for number, (name, disk) in enumerate(disks.items()):
             disk.mkdir()
-            plane.flags[name] = ["--disk", f"{disk}:{DISKS[number % len(DISKS)]}", "--disk-write", "all"]
+            proxied.flags[name] = ["--disk", f"{disk}:{DISKS[number % len(DISKS)]}", "--disk-write", "all"]
         for number, name in enumerate(names):
-            plane.start(name, memory=memory[name], transports=TRANSPORTS[number % len(TRANSPORTS)])
-        plane.wait_alive()
-        seats = {name: Seat(name, plane.nodes[name].process.socket) for name in names}
-        weather = Weather(plane, seats, rng, memory, disks)
+            proxied.start(name, memory=memory[name], transports=TRANSPORTS[number % len(TRANSPORTS)])
+        proxied.wait_alive()
+        seats = {name: Seat(name, proxied.nodes[name].process.socket) for name in names}
+        weather = FaultInjector(proxied, seats, rng, memory, disks)
         threads = [Client(number, list(seats.values()), tally, seed) for number in range(clients)]
         threads.append(Deleter(list(seats.values()), tally, seed))
         began = time.monotonic()
         try:
             for thread in threads:
                 thread.start()
-            _let_pass(seconds, weather, plane, tally, tell)
+            _let_pass(seconds, weather, proxied, tally, tell)
         finally:
             weather.clear()
             for thread in threads:
@@ -112,15 +112,15 @@ def soak(
             for thread in threads:
                 thread.join()
         tell("calm: faults are over, clients have gone")
-        outcome.findings += _account(plane)
+        outcome.findings += _account(proxied)
         outcome.seconds = time.monotonic() - began
-        outcome.flips = sum(side.flips for proxy in plane.proxies.values() for side in (proxy.up, proxy.down))
-        for node in plane.nodes.values():
+        outcome.flips = sum(side.flips for proxy in proxied.proxies.values() for side in (proxy.up, proxy.down))
+        for node in proxied.nodes.values():
             outcome.moved.update(node.stats("transport"))
             if node.name in disks:
                 disk = node.stats("disk")
                 outcome.moved.update({f"disk_{name}": disk[name] for name in ("read", "written", "corrupt", "errors")})
-        outcome.findings += account.logs(plane.cluster.processes)
+        outcome.findings += account.logs(proxied.cluster.processes)
     with contextlib.suppress(AssertionError):
         wait_until(lambda: not account.strays(f"{MARKER}={marker}"), CHILD_END_S, "all have ended")
     outcome.findings += account.strays(f"{MARKER}={marker}")
@@ -133,12 +133,14 @@ def soak(
     return outcome
 
 
-def _let_pass(seconds: float, weather: Weather, plane: Plane, tally: Tally, tell: Callable[[str], None]) -> None:
+def _let_pass(
+    seconds: float, weather: FaultInjector, proxied: ProxiedAgents, tally: Tally, tell: Callable[[str], None]
+) -> None:
     began = told = time.monotonic()
     while (now := time.monotonic()) < began + seconds:
         weather.turn()
-        for process in plane.cluster.processes:
-            if not process.alive and any(node.process is process for node in plane.nodes.values()):
+        for process in proxied.cluster.processes:
+            if not process.alive and any(node.process is process for node in proxied.nodes.values()):
                 _died(process.name, weather, tally, process.log)
         if now - told >= TOLD_EVERY_S:
             told = now
@@ -150,37 +152,37 @@ def _let_pass(seconds: float, weather: Weather, plane: Plane, tally: Tally, tell
         time.sleep(0.02)
 
 
-def _died(name: str, weather: Weather, tally: Tally, log: str) -> None:
+def _died(name: str, weather: FaultInjector, tally: Tally, log: str) -> None:
     if weather.is_down(name):
         return
     raise AssertionError(f"{name} ended by itself; its log:\n{log[-4000:]}")
 
 
-def _account(plane: Plane) -> list[str]:
+def _account(proxied: ProxiedAgents) -> list[str]:
     """What is not as it should be once all is calm."""
     findings: list[str] = []
     try:
-        plane.wait_alive(CALM_S)
+        proxied.wait_alive(CALM_S)
     except AssertionError as error:
         return [str(error)]
     ends = time.monotonic() + CALM_S
-    for node in plane.nodes.values():
+    for node in proxied.nodes.values():
         try:
             wait_until(
                 lambda node=node: not account.open_things(node), max(0.1, ends - time.monotonic()), "all is back"
             )
         except AssertionError:
             findings.append(f"{node.name} still has {account.open_things(node)}")
-    for node in plane.nodes.values():
+    for node in proxied.nodes.values():
         findings += [f"{node.name}: {what}" for what in account.arena(node)]
-        findings += [f"{node.name}: {what}" for what in account.process(node, len(plane.nodes) - 1)]
+        findings += [f"{node.name}: {what}" for what in account.process(node, len(proxied.nodes) - 1)]
         findings += _all_right(node)
-    for node in plane.nodes.values():
+    for node in proxied.nodes.values():
         for space in SPACES:
             for seed in range(CHAINS):
                 node.mesh.delete_checked(chain_of(space, seed, CHUNKS_MAX))
-    next(iter(plane.nodes.values())).mesh.purge(all=True)  # what the deleter and the users have left
-    for node in plane.nodes.values():
+    next(iter(proxied.nodes.values())).mesh.purge(all=True)  # what the deleter and the users have left
+    for node in proxied.nodes.values():
         store = node.stats("store")
         if store["chunks"] or store["used_bytes"] != store["quarantined_bytes"]:
             findings.append(f"{node.name} was emptied, and has {store}")

@@ -1,6 +1,6 @@
 """Agents whose mesh ports lie behind proxies, for faults of the data plane.
 
-    with Plane(tmp_path) as plane:
+    with ProxiedAgents(tmp_path) as proxied:
         a, b = plane.agents("ab")
         plane.proxies["a"].down.bytes_per_s = 1_000_000      # what others read from a is slow
         a.process.kill()
@@ -58,14 +58,14 @@ class Node:
         assert content.put(self.mesh, space, chain).refused == 0
         return list(chain)
 
-    def get(self, space: kvmesh.Namespace, chain: Sequence[bytes], deadline_s: float) -> Got:
+    def get(self, space: kvmesh.Namespace, chain: Sequence[bytes], deadline_s: float) -> GetResult:
         """What of a chain comes within the deadline; every chunk is checked, and so is the time."""
         began = time.monotonic()
         count, reason = content.get(self.mesh, space, chain, deadline_s)
         took_s = time.monotonic() - began
         hang_s = FAR_S / 6 if deadline_s == FAR_S else deadline_s + LATE_S
         assert took_s <= hang_s, f"{self.name} waited {took_s:.2f} s with a deadline of {deadline_s} s"
-        return Got(count, reason, took_s)
+        return GetResult(count, reason, took_s)
 
     def holders(self, chain: Sequence[bytes]) -> dict[str, int]:
         """By node, how much of the chain's front it has, as this node knows."""
@@ -86,7 +86,7 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
-class Got:
+class GetResult:
     """How a get went."""
 
     count: int
@@ -94,7 +94,7 @@ class Got:
     took_s: float
 
 
-class Plane:
+class ProxiedAgents:
     """The agents of one test, by name. Use it as a context manager."""
 
     def __init__(self, folder: Path, *, transports: str = "zmq", environment: Mapping[str, str] | None = None) -> None:
@@ -106,7 +106,7 @@ class Plane:
         """More flags of an agent, by its name."""
         self._seeds = itertools.count(1)
 
-    def __enter__(self) -> Plane:
+    def __enter__(self) -> ProxiedAgents:
         return self
 
     def __exit__(

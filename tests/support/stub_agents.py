@@ -45,7 +45,7 @@ LOAD: Final = msgspec.json.encode(
 ARENA_BYTES: Final = 512 << 30
 
 
-class Extra:
+class StubAgent:
     """One of them."""
 
     def __init__(self, name: str) -> None:
@@ -92,11 +92,11 @@ class Extra:
         )  # fmt: skip
 
 
-class Crowd:
+class StubAgents:
     """All of them. They hold `chunks` together."""
 
     def __init__(self, names: Iterable[str], chunks: int = 0) -> None:
-        self.nodes = {name: Extra(name) for name in names}
+        self.nodes = {name: StubAgent(name) for name in names}
         self._random = Random(1)
         while sum(node.journal.holdings.count for node in self.nodes.values()) < chunks:
             self._add_prompt()
@@ -140,7 +140,7 @@ class Crowd:
 
 
 @asynccontextmanager
-async def controller_of(crowd: Crowd) -> AsyncIterator[MeshProcess]:
+async def controller_of(crowd: StubAgents) -> AsyncIterator[MeshProcess]:
     """A real controller that knows all that they hold, over a network in memory."""
     network, hosts = MemoryNetwork(), itertools.count()
 
@@ -156,7 +156,7 @@ async def controller_of(crowd: Crowd) -> AsyncIterator[MeshProcess]:
 
 
 async def _run(nodes: int, chunks: int) -> None:
-    addresses = await Crowd([f"gpu-{number:02}" for number in range(nodes)], chunks).open(open_zmq)
+    addresses = await StubAgents([f"gpu-{number:02}" for number in range(nodes)], chunks).open(open_zmq)
     print(*addresses, flush=True)
     await asyncio.to_thread(sys.stdin.read)
 

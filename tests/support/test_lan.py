@@ -23,15 +23,15 @@ from kvmesh.discovery.gossip.swim.events import (
 )
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, Ping
 from kvmesh.transport.errors import SettingsError
-from tests.discovery.network_support import WAIT_S, Place, Side, play, state_of
+from tests.discovery.network_support import WAIT_S, NetworkFactory, RecordingNetwork, play, state_of
 from tests.support import lan as lan_module
 from tests.support.lan import Lan
 
-Scene = Callable[[Place, Lan, Side, Side], Awaitable[None]]
+Scene = Callable[[NetworkFactory, Lan, RecordingNetwork, RecordingNetwork], Awaitable[None]]
 
 
 def run(scene: Scene) -> None:
-    async def at(here: Place) -> None:
+    async def at(here: NetworkFactory) -> None:
         assert here.lan is not None
         await scene(here, here.lan, await here.open("a"), await here.open("b"))
 
@@ -44,12 +44,12 @@ async def turns(count: int = 20) -> None:
         await asyncio.sleep(0)
 
 
-def numbers(side: Side) -> list[int]:
+def numbers(side: RecordingNetwork) -> list[int]:
     return [message.seq for came in side.told(PacketReceived) for message in came.messages if isinstance(message, Ack)]
 
 
 def test_stalled_host_traffic_is_queued_in_order() -> None:
-    async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
+    async def scene(here: NetworkFactory, lan: Lan, a: RecordingNetwork, b: RecordingNetwork) -> None:
         lan.stall("b")
         for number in range(3):
             a.do(SendPacket(b.endpoint, (Ack(number),)))
@@ -69,7 +69,7 @@ def test_stalled_host_traffic_is_queued_in_order() -> None:
 def test_stalled_host_buffers_no_more_than_a_kernel_would(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lan_module, "PACKETS_HELD_MAX", 2)
 
-    async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
+    async def scene(here: NetworkFactory, lan: Lan, a: RecordingNetwork, b: RecordingNetwork) -> None:
         lan.stall("b")
         for number in range(5):
             a.do(SendPacket(b.endpoint, (Ack(number),)))
@@ -83,7 +83,7 @@ def test_stalled_host_buffers_no_more_than_a_kernel_would(monkeypatch: pytest.Mo
 
 
 def test_partition_drops_packets_and_stalls_streams() -> None:
-    async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
+    async def scene(here: NetworkFactory, lan: Lan, a: RecordingNetwork, b: RecordingNetwork) -> None:
         c = await here.open("c")
         b.on_pulled = lambda _: lan.cut("a", "b")  # in the middle of an exchange: then nobody answers
         a.do(StartPushPull(1, b.endpoint, state_of("a", 1000, bytes(300)), 0.05))
@@ -102,7 +102,7 @@ def test_partition_drops_packets_and_stalls_streams() -> None:
 
 
 def test_stopped_host_closes_streams_and_can_reopen() -> None:
-    async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
+    async def scene(here: NetworkFactory, lan: Lan, a: RecordingNetwork, b: RecordingNetwork) -> None:
         b.on_pulled = lambda _: None
         a.do(StartPushPull(1, b.endpoint, a.state, WAIT_S))
         lan.stall("c")
@@ -123,7 +123,7 @@ def test_stopped_host_closes_streams_and_can_reopen() -> None:
 
 
 def test_stopping_stalled_host_refuses_pending_connections() -> None:
-    async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
+    async def scene(here: NetworkFactory, lan: Lan, a: RecordingNetwork, b: RecordingNetwork) -> None:
         lan.stall("b")
         a.do(SendStreamPing(1, b.endpoint, Ping(1, "b"), WAIT_S))
         await turns()
@@ -135,7 +135,7 @@ def test_stopping_stalled_host_refuses_pending_connections() -> None:
 
 
 def test_stream_writer_notices_that_its_reader_closed() -> None:
-    async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
+    async def scene(here: NetworkFactory, lan: Lan, a: RecordingNetwork, b: RecordingNetwork) -> None:
         c = await here.open("c", start=False)
         a.do(SendUserMessage(1, c.endpoint, bytes(1 << 20), WAIT_S))  # more than c's buffer, and it reads nothing
         await turns()
@@ -153,7 +153,7 @@ def test_packet_loss_is_reproducible_with_the_same_seed(share: float, least: int
         async def play_once() -> list[int]:
             lan = Lan(Random(7))
             lan.lose(share)
-            a, b = (Side(lan.open(name), state_of(name)) for name in "ab")
+            a, b = (RecordingNetwork(lan.open(name), state_of(name)) for name in "ab")
             a.start()
             b.start()
             for number in range(1000):
@@ -171,7 +171,7 @@ def test_packet_loss_is_reproducible_with_the_same_seed(share: float, least: int
 
 
 def test_lan_resolves_names_and_refuses_a_port_in_use() -> None:
-    async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
+    async def scene(here: NetworkFactory, lan: Lan, a: RecordingNetwork, b: RecordingNetwork) -> None:
         lan.name_hosts("seed.mesh", ["b", "a", "b", "d"])
         a.do(ResolveSeed("seed.mesh:7951"))
         found = (b.endpoint, a.endpoint, Endpoint(b"\x0a\0\0\3", 7951))

@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from kvmesh.store.arena import Arena
 from kvmesh.transport.interface import Region
 from kvmesh.transport.limits import MIB
-from tests.transport.ends import Chunks, CountedLoan
+from tests.transport.ends import Chunks, CountedLease
 
 ARENA_BYTES = 512 * MIB
 """More than any test lends; pages cost memory once they are written."""
 
 
 @dataclass
-class ArenaLoan:
+class ArenaLease:
     """A loan of the chunks behind, whose bytes lie in the arena."""
 
-    behind: CountedLoan
+    behind: CountedLease
     buffer: memoryview
     offset: int
 
@@ -50,11 +50,11 @@ class MappedChunks:
             self._next += len(content)
         return self.arena.view(*self._placed[key])
 
-    def lend(self, key: bytes) -> ArenaLoan | None:
+    def lend(self, key: bytes) -> ArenaLease | None:
         loan = self.behind.lend(key)
         if loan is None:
             return None
-        return ArenaLoan(loan, self.view(key), self._placed[key][0])
+        return ArenaLease(loan, self.view(key), self._placed[key][0])
 
     def suspect(self, key: bytes) -> None:
         self.behind.suspect(key)

@@ -29,7 +29,7 @@ def key(number: int) -> bytes:
 
 
 @dataclass
-class CountedLoan:
+class CountedLease:
     """A loan that knows whether it is out."""
 
     source: Chunks
@@ -74,14 +74,14 @@ class Chunks:
     def suspect(self, key: bytes) -> None:
         self.suspected.append(key)
 
-    def lend(self, key: bytes) -> CountedLoan | None:
+    def lend(self, key: bytes) -> CountedLease | None:
         self.on_lend.set()
         if key not in self.held:
             return None
         self.out += 1
         self.lent += 1
         self.peak_out = max(self.peak_out, self.out)
-        return CountedLoan(self, memoryview(self.held[key]), self.sums[key], offset=self.offset(key))
+        return CountedLease(self, memoryview(self.held[key]), self.sums[key], offset=self.offset(key))
 
     def offset(self, key: bytes) -> int:
         return 0
@@ -131,7 +131,7 @@ def outcomes(landings: dict[int, Landing]) -> dict[int, Outcome]:
     return {index: landing.outcome for index, landing in landings.items()}
 
 
-class Endless:
+class HangingHandler:
     """A handler that never answers, and says when it began and when it was ended."""
 
     def __init__(self) -> None:

@@ -22,11 +22,11 @@ from tests.transport.ends import Chunks
 ADDRESS = "holder:1"
 
 
-class FakeMove:
+class FakeTransfer:
     """Copies when it is let; and when it is told to write late, after it was asked to stop as well."""
 
-    def __init__(self, mover: FakeMover, pieces: Sequence[CopyRun]) -> None:
-        self._mover = mover
+    def __init__(self, remote: FakeRemoteArena, pieces: Sequence[CopyRun]) -> None:
+        self._mover = remote
         self.pieces = list(pieces)
         self.stopping = asyncio.Event()
         self.stopped = False
@@ -50,33 +50,33 @@ class FakeMove:
             piece.into[:] = self._mover.arena.view(piece.remote_offset, size_bytes)
 
 
-class FakeMover:
+class FakeRemoteArena:
     """A `RemoteArena` of one process. `go`: moves may copy; `let_stop`: a stop may end."""
 
     hashes = False
 
-    def __init__(self, end: FakeEnd) -> None:
+    def __init__(self, end: FakeBackend) -> None:
         self.arena = end.source.arena
         self.go, self.let_stop = end.go, end.let_stop
         self._end = end
-        self.moves: list[FakeMove] = []
+        self.moves: list[FakeTransfer] = []
         self.closed = False
 
     @property
     def fails(self) -> bool:
         return self._end.fails
 
-    def start_transfer(self, pieces: Sequence[CopyRun]) -> FakeMove:
+    def start_transfer(self, pieces: Sequence[CopyRun]) -> FakeTransfer:
         if self._end.refuses:
             raise UnreachableError("the fake mover does not start")
-        self.moves.append(FakeMove(self, pieces))
+        self.moves.append(FakeTransfer(self, pieces))
         return self.moves[-1]
 
     async def close(self) -> None:
         self.closed = True
 
 
-class FakeEnd:
+class FakeBackend:
     """A `OneSidedBackend`."""
 
     def __init__(self, source: MappedChunks) -> None:
@@ -85,27 +85,27 @@ class FakeEnd:
         self.go.set()
         self.let_stop.set()
         self.fails = self.refuses = self.unreachable = False
-        self.movers: list[FakeMover] = []
+        self.remotes: list[FakeRemoteArena] = []
 
     @property
-    def moves(self) -> list[FakeMove]:
+    def moves(self) -> list[FakeTransfer]:
         """All that were ever started."""
-        return [move for mover in self.movers for move in mover.moves]
+        return [move for remote in self.remotes for move in remote.moves]
 
     def offer(self) -> bytes:
         return b"fake"
 
-    async def open_arena(self, peer_offer: bytes, peer_address: str, reader: bytes) -> FakeMover:
+    async def open_arena(self, peer_offer: bytes, peer_address: str, reader: bytes) -> FakeRemoteArena:
         if self.unreachable:
             raise UnreachableError("the fake end reaches nobody")
-        self.movers.append(FakeMover(self))
-        return self.movers[-1]
+        self.remotes.append(FakeRemoteArena(self))
+        return self.remotes[-1]
 
     async def close(self) -> None:
         pass
 
 
-class Stage:
+class ReaderAndHolder:
     """A holder with `source`, and a reader that has nothing but fake ends, named as the real ones."""
 
     def __init__(self, source: Chunks, *backends: str) -> None:
@@ -114,7 +114,7 @@ class Stage:
         self.counters, self.served = Counters(), Counters()
         threads = ThreadPoolExecutor(1)
         self.context = ReadContext(threads, self.counters, LeaseReleaser())
-        self.fakes = {backend: FakeEnd(self.mapped) for backend in backends or ("shm",)}
+        self.fakes = {backend: FakeBackend(self.mapped) for backend in backends or ("shm",)}
         self.ends: dict[str, OneSidedBackend] = {**self.fakes}
         self.calls: list[int] = []
         self.unreachable = self.silent = False
@@ -125,7 +125,7 @@ class Stage:
         self.reads: list[MeshRead] = []
 
     @property
-    def fake(self) -> FakeEnd:
+    def fake(self) -> FakeBackend:
         """The best end."""
         return next(iter(self.fakes.values()))
 
@@ -165,7 +165,7 @@ class Stage:
         self._readings.append(ReadIterator(len(wanted), deadline_s, start))
         return self._readings[-1]
 
-    async def __aenter__(self) -> Stage:
+    async def __aenter__(self) -> ReaderAndHolder:
         return self
 
     async def __aexit__(self, *_: object) -> None:

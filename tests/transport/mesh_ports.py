@@ -76,7 +76,7 @@ class Node:
         assert len(set(self.gone)) == len(self.gone)
 
 
-class Plain:
+class RawPeer:
     """A peer that says any bytes, and reads when it likes."""
 
     def __init__(self, address: str, *, receive_bytes: int | None = None) -> None:
@@ -137,7 +137,7 @@ class Plain:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.socket.close()
 
-    def __enter__(self) -> Plain:
+    def __enter__(self) -> RawPeer:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -156,7 +156,7 @@ class Clock:
         return self.now
 
 
-class Lent:
+class TrackedBuffer:
     """A buffer, and whether somebody still refers to it."""
 
     def __init__(self, size_bytes: int) -> None:
@@ -175,7 +175,7 @@ class Lent:
         return self._back.is_set()
 
 
-class Narrow(socket.socket):
+class ShortReadSocket(socket.socket):
     """A connection of which each system call brings only so many bytes."""
 
     sizes: Iterator[int]
@@ -184,21 +184,21 @@ class Narrow(socket.socket):
         return super().recv_into(buffer, min(next(self.sizes), len(buffer)))
 
 
-class NarrowPort(socket.socket):
+class ShortReadListener(socket.socket):
     """Accepts narrow connections."""
 
     sizes: Callable[[], Iterator[int]]
 
-    def accept(self) -> tuple[Narrow, object]:
+    def accept(self) -> tuple[ShortReadSocket, object]:
         accepted, address = super().accept()
-        narrow = Narrow(fileno=accepted.detach())
+        narrow = ShortReadSocket(fileno=accepted.detach())
         narrow.sizes = self.sizes()
         return narrow, address
 
 
 def narrowed(sizes: Callable[[], Iterator[int]]) -> Callable[[socket.socket], socket.socket]:
-    def made(listening: socket.socket) -> NarrowPort:
-        narrow = NarrowPort(fileno=listening.detach())
+    def made(listening: socket.socket) -> ShortReadListener:
+        narrow = ShortReadListener(fileno=listening.detach())
         narrow.setblocking(False)
         narrow.sizes = sizes
         return narrow

@@ -21,7 +21,7 @@ def in_thread() -> bool:
     return threading.current_thread().name == "kvmesh-send"
 
 
-class Ways:
+class SenderWithOutboxes:
     """A sender, and connections out of it."""
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class Ways:
             assert outbox.waiting == 0
         assert not self.sender._by_fd
 
-    async def __aenter__(self) -> Ways:
+    async def __aenter__(self) -> SenderWithOutboxes:
         return self
 
     async def __aexit__(self, *_: object) -> None:

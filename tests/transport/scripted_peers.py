@@ -38,7 +38,7 @@ def bulk_links(reader: ZmqTransport) -> list[PeerConnection[ActiveRead]]:
     return [*reader._bulk._pool, *reader._small._pool]
 
 
-class Stranger:
+class ScriptedPeer:
     """A socket that speaks ZeroMQ and says what a test wants."""
 
     def __init__(self, kind: int, address: str = "") -> None:
@@ -58,7 +58,7 @@ class Stranger:
             parts: list[bytes] = await self.socket.recv_multipart()
             return parts
 
-    def __enter__(self) -> Stranger:
+    def __enter__(self) -> ScriptedPeer:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -70,13 +70,13 @@ class Stranger:
 async def peer(reply: Reply) -> AsyncIterator[str]:
     """The address of a peer that answers each message with what `reply` makes of it."""
 
-    async def serve(stranger: Stranger) -> None:
+    async def serve(stranger: ScriptedPeer) -> None:
         while True:
             identity, *parts = await stranger.socket.recv_multipart()
             for answer in reply(parts):
                 await stranger.socket.send_multipart([identity, *answer])
 
-    with Stranger(zmq.ROUTER) as stranger:
+    with ScriptedPeer(zmq.ROUTER) as stranger:
         task = asyncio.create_task(serve(stranger))
         try:
             yield stranger.address

@@ -29,7 +29,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, outcomes, wants
-from tests.transport.fake_onesided import FakeEnd
+from tests.transport.fake_onesided import FakeBackend
 
 SHM = ("shm", "zmq")
 
@@ -378,9 +378,9 @@ def test_shared_memory_is_preferred_and_nixl_is_the_second_choice(monkeypatch: p
     async def main() -> None:
         source = Chunks.filled()
         mapped = MappedChunks(source)
-        fake = FakeEnd(mapped)
+        fake = FakeBackend(mapped)
 
-        async def open_nixl(region: Region, host: str, settings: object) -> FakeEnd:
+        async def open_nixl(region: Region, host: str, settings: object) -> FakeBackend:
             assert host == "127.0.0.1"
             return fake
 
@@ -396,7 +396,7 @@ def test_shared_memory_is_preferred_and_nixl_is_the_second_choice(monkeypatch: p
             assert (near.stats().bytes_read_shm, near.stats().bytes_read_nixl) == (100, 0)
             assert (far.stats().bytes_read_shm, far.stats().bytes_read_nixl) == (0, 200)
             await wait_until_async(lambda: source.out == 0, LONG_S, "every lease is back")
-        assert all(mover.closed for mover in fake.movers)
+        assert all(remote.closed for remote in fake.remotes)
         mapped.close()
 
     asyncio.run(main())

@@ -11,8 +11,8 @@ from kvmesh.transport.errors import KVMeshError, ProtocolError, UnreachableError
 from kvmesh.transport.limits import KIB, MESSAGE_BYTES_MAX
 from tests.transport.ends import (
     LONG_S,
-    Endless,
     Ends,
+    HangingHandler,
 )
 
 
@@ -117,7 +117,7 @@ def test_oversized_messages_are_refused(backend: str) -> None:
 
 def test_abandoned_call_cancels_the_peers_handler(backend: str) -> None:
     async def main() -> None:
-        handler = Endless()
+        handler = HangingHandler()
         async with Ends(backend) as ends:
             a, b = await ends.open(), await ends.open(handler=handler)
             call = asyncio.create_task(a.call(b.address, b"", timeout_s=LONG_S))

@@ -12,7 +12,7 @@ from kvmesh.transport.interface import Outcome
 from kvmesh.transport.limits import MIB
 from kvmesh.transport.memory import MemoryNetwork
 from tests.support.waiting import wait_until_async
-from tests.transport.ends import LONG_S, Chunks, CountedLoan, collect, echo, outcomes, wants
+from tests.transport.ends import LONG_S, Chunks, CountedLease, collect, echo, outcomes, wants
 
 
 def test_partition_blocks_traffic_only_between_its_two_nodes_until_healed() -> None:
@@ -40,7 +40,7 @@ def test_chunks_received_before_the_holder_stalls_are_reported() -> None:
         network = MemoryNetwork()
 
         class Stalling(Chunks):
-            def lend(self, key: bytes) -> CountedLoan | None:
+            def lend(self, key: bytes) -> CountedLease | None:
                 if self.lent:
                     network.stall("holder")
                 return super().lend(key)

@@ -87,9 +87,9 @@ async def side(*, pattern: int | None = None, served: bool = False) -> AsyncIter
         await made.close()
 
 
-async def reads(mover: nixl.NixlRemoteArena, pieces: list[CopyRun]) -> None:
+async def reads(remote: nixl.NixlRemoteArena, pieces: list[CopyRun]) -> None:
     """Read all of them."""
-    move = mover.start_transfer(pieces)
+    move = remote.start_transfer(pieces)
     async with asyncio.timeout(LONG_S):
         await move.wait()
         await move.stop()
@@ -174,7 +174,7 @@ def test_open_nixl_returns_none_without_the_package(monkeypatch: pytest.MonkeyPa
 def test_transfer_outside_the_local_or_remote_arena_is_rejected_immediately() -> None:
     async def main() -> None:
         async with side() as here:
-            mover = nixl.NixlRemoteArena(here.end, nixl.NixlPeer(1, GOOD), ADDRESS)
+            remote = nixl.NixlRemoteArena(here.end, nixl.NixlPeer(1, GOOD), ADDRESS)
             for pieces in (
                 [CopyRun(0, memoryview(bytearray(10)))],
                 here.pieces((0, 0, 10), (SIZE - 9, 0, 10)),
@@ -182,12 +182,12 @@ def test_transfer_outside_the_local_or_remote_arena_is_rejected_immediately() ->
                 here.pieces((1 << 63, 0, 10)),
             ):
                 with pytest.raises(UnreachableError) as refused:
-                    mover.start_transfer(pieces)
+                    remote.start_transfer(pieces)
                 assert "restarting" not in str(refused.value)
             with pytest.raises(UnreachableError, match="restarting"):  # it is inside, but no process runs
-                mover.start_transfer(here.pieces((SIZE - 10, SIZE - 10, 10)))
-            assert here.end.transfers_of(mover) == []
-            await mover.close()
+                remote.start_transfer(here.pieces((SIZE - 10, SIZE - 10, 10)))
+            assert here.end.transfers_of(remote) == []
+            await remote.close()
 
     asyncio.run(main())
 
@@ -207,19 +207,19 @@ def test_ucx_environment_uses_tcp_on_loopback_and_disables_ucx_signal_handlers(m
 def test_nixl_transfer_delivers_exact_bytes() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
-            mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
+            remote = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
             rng, runs, at = random.Random(2), [], 1
             for length in (1, 2, 63, 4096, 65_537, MIB, 9 * MIB + 3, *(rng.randrange(1, 20_000) for _ in range(600))):
                 runs.append((rng.randrange(SIZE - length), at, length))
                 at += length + rng.randrange(3)
-            await asyncio.gather(*(reads(mover, here.pieces(*runs[part::3])) for part in range(3)))
+            await asyncio.gather(*(reads(remote, here.pieces(*runs[part::3])) for part in range(3)))
             expected = bytearray(SIZE)
             for from_, to, length in runs:
                 expected[to : to + length] = there.bytes[from_ : from_ + length]
             assert here.bytes == expected
-            await mover.close()
+            await remote.close()
             with pytest.raises(UnreachableError, match="closed"):
-                mover.start_transfer(here.pieces((0, 0, 1)))
+                remote.start_transfer(here.pieces((0, 0, 1)))
 
     asyncio.run(main())
 
@@ -228,20 +228,20 @@ def test_nixl_transfer_delivers_exact_bytes() -> None:
 def test_stopped_transfer_no_longer_writes_to_the_arena() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
-            mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
+            remote = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
             process = here.end.reading.pid
-            move = mover.start_transfer(here.pieces((0, 0, SIZE)))
+            move = remote.start_transfer(here.pieces((0, 0, SIZE)))
             waiting = asyncio.create_task(move.wait())
             await wait_until_async(lambda: here.bytes[0] or here.bytes[1], LONG_S, "the first bytes are there")
             await move.stop()
             with pytest.raises(UnreachableError, match="cancelled"):
                 await waiting
             here.bytes[:] = bytes(SIZE)
-            await reads(mover, here.pieces((0, 0, 100)))  # what UCX still had would come before this
+            await reads(remote, here.pieces((0, 0, 100)))  # what UCX still had would come before this
             assert here.bytes[:100] == there.bytes[:100]
             assert here.bytes[100:] == bytes(SIZE - 100)
             assert here.end.reading.pid == process
-            await mover.close()
+            await remote.close()
 
     asyncio.run(main())
 
@@ -251,11 +251,11 @@ def test_stopped_transfer_no_longer_writes_to_the_arena() -> None:
 def test_stopping_a_transfer_from_a_hung_peer_kills_the_reader_process() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as hangs, side() as here:
-            mover = await here.end.open_arena(hangs.end.offer(), ADDRESS, b"r")
+            remote = await here.end.open_arena(hangs.end.offer(), ADDRESS, b"r")
             process, serving = here.end.reading.pid, hangs.end.serving.pid
             assert serving is not None
             freeze(serving)
-            move = mover.start_transfer(here.pieces((0, 0, SIZE)))
+            move = remote.start_transfer(here.pieces((0, 0, SIZE)))
             begun = asyncio.get_running_loop().time()
             await move.stop()
             assert asyncio.get_running_loop().time() - begun >= NIXL_STOP_GRACE_S
@@ -263,8 +263,8 @@ def test_stopping_a_transfer_from_a_hung_peer_kills_the_reader_process() -> None
             before = bytes(here.bytes)
             os.kill(serving, signal.SIGCONT)
             with pytest.raises(UnreachableError, match="stalled"):
-                mover.start_transfer(here.pieces((0, 0, 1)))
-            await mover.close()
+                remote.start_transfer(here.pieces((0, 0, 1)))
+            await remote.close()
             again = await here.end.open_arena(await offered(hangs), ADDRESS, b"r")
             assert here.bytes == before
             await again.close()
@@ -287,22 +287,22 @@ async def offered(node: Side) -> bytes:
 def test_transfers_fail_fast_while_the_reader_process_restarts() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
-            mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
+            remote = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
             process = here.end.reading.pid
             assert process is not None
             freeze(process)  # it has the move then, and does nothing of it
-            move = mover.start_transfer(here.pieces((0, 0, SIZE)))
+            move = remote.start_transfer(here.pieces((0, 0, SIZE)))
             here.end.reading.kill()
             async with asyncio.timeout(LONG_S):
                 for _ in ("before it is reaped", "after that"):
                     with pytest.raises(UnreachableError, match="restarting"):
-                        mover.start_transfer(here.pieces((0, 0, 1)))
+                        remote.start_transfer(here.pieces((0, 0, 1)))
                     with pytest.raises(UnreachableError, match="has exited"):
                         await move.wait()
                 await here.end._up.wait()
-                await mover.start_transfer(here.pieces((0, 0, SIZE))).wait()
+                await remote.start_transfer(here.pieces((0, 0, SIZE))).wait()
             assert here.bytes == there.bytes
-            await mover.close()
+            await remote.close()
 
     asyncio.run(main())
 
@@ -320,16 +320,16 @@ def test_reader_process_is_replaced_at_the_connection_limit(monkeypatch: pytest.
             side() as here,
         ):
             for node in (a, a, b, a):
-                mover = await here.end.open_arena(node.end.offer(), ADDRESS, b"r")
+                remote = await here.end.open_arena(node.end.offer(), ADDRESS, b"r")
             process = here.end.reading.pid
-            move = mover.start_transfer(here.pieces((0, 0, MIB)))
+            move = remote.start_transfer(here.pieces((0, 0, MIB)))
             with pytest.raises(UnreachableError, match="connections: the limit is 2"):
                 await here.end.open_arena(c.end.offer(), ADDRESS, b"r")
             await move.stop()
             other = await here.end.open_arena(c.end.offer(), ADDRESS, b"r")
             assert here.end.reading.pid != process
             await reads(other, here.pieces((0, 0, MIB)))
-            await reads(mover, here.pieces((MIB, MIB, MIB)))
+            await reads(remote, here.pieces((MIB, MIB, MIB)))
             assert here.bytes[:MIB] == c.bytes[:MIB]
             assert here.bytes[MIB : 2 * MIB] == a.bytes[MIB : 2 * MIB]
 
@@ -342,11 +342,11 @@ def test_peer_that_dies_during_a_transfer_is_readable_after_restart() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             offer = there.end.offer()
-            mover = await here.end.open_arena(offer, ADDRESS, b"r")
+            remote = await here.end.open_arena(offer, ADDRESS, b"r")
             dying = there.end.serving.pid
             assert dying is not None
             freeze(dying)
-            move = mover.start_transfer(here.pieces((0, 0, SIZE)))
+            move = remote.start_transfer(here.pieces((0, 0, SIZE)))
             await asyncio.sleep(0)
             os.kill(dying, signal.SIGKILL)
             async with asyncio.timeout(LONG_S):
@@ -361,7 +361,7 @@ def test_peer_that_dies_during_a_transfer_is_readable_after_restart() -> None:
             await reads(again, here.pieces((7, 9, MIB)))
             assert here.bytes[9 : 9 + MIB] == there.bytes[7 : 7 + MIB]
             assert here.bytes[9 + MIB :] == bytes(SIZE - MIB - 9)
-            await mover.close()
+            await remote.close()
             await again.close()
 
     asyncio.run(main())
@@ -373,7 +373,7 @@ def test_forged_nixl_metadata_does_not_break_reads_from_other_peers() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             good = parse_offer(there.end.offer())
-            mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
+            remote = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
             rng = random.Random(3)
             for number in range(6):
                 agent = rng.randbytes(16).hex()
@@ -387,9 +387,9 @@ def test_forged_nixl_metadata_does_not_break_reads_from_other_peers() -> None:
             same = msgspec.structs.replace(good, base=good.base + 1)
             with pytest.raises(UnreachableError, match="the same NIXL agent"):
                 await here.end.open_arena(msgspec.msgpack.encode(same), "bad:1", b"r")
-            await reads(mover, here.pieces((0, 0, MIB)))
+            await reads(remote, here.pieces((0, 0, MIB)))
             assert here.bytes[:MIB] == there.bytes[:MIB]
-            await mover.close()
+            await remote.close()
 
     asyncio.run(main())
 
@@ -401,9 +401,9 @@ def test_repeated_reads_do_not_leak_descriptors_or_threads() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             counts = []
             for _ in range(50):
-                mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
-                await reads(mover, here.pieces((0, 0, MIB)))
-                await mover.close()
+                remote = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
+                await reads(remote, here.pieces((0, 0, MIB)))
+                await remote.close()
                 gc.collect()
                 pids = (os.getpid(), here.end.reading.pid, there.end.serving.pid)
                 counts.append(held(pids))

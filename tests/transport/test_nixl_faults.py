@@ -34,7 +34,7 @@ from tests.support.virtual_time import run_in_virtual_time
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import Chunks, collect, key, outcomes, wants
-from tests.transport.fake_onesided import Stage
+from tests.transport.fake_onesided import ReaderAndHolder
 from tests.transport.test_backends import nodes
 from tests.transport.test_nixl import ADDRESS, GOOD, LONG_S, freeze, reads, side, slow
 from tests.transport.test_nixl_settings import OTHER_HOST, host  # noqa: F401
@@ -205,7 +205,7 @@ def test_an_agent_without_nixl_says_why(fake, monkeypatch):
 @pytest.mark.parametrize(("fault", "says"), [("unreachable", "reaches nobody"), ("fails", "the fake mover fails")])
 def test_a_peer_that_nixl_cannot_read_is_reported_until_it_can(fault, says, caplog):
     async def main():
-        async with Stage(Chunks.filled(), "nixl") as stage:
+        async with ReaderAndHolder(Chunks.filled(), "nixl") as stage:
             setattr(stage.fake, fault, True)
             await collect(stage.read(wants([0], [100]), 1))
             assert says in stage.routes.nixl_faults()[ADDRESS]

@@ -30,7 +30,7 @@ from kvmesh.transport.slices import runs
 from kvmesh.transport.zmq.transport import ZmqTransport
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, key, outcomes, pattern, wants
-from tests.transport.fake_onesided import ADDRESS, FakeMove, Stage
+from tests.transport.fake_onesided import ADDRESS, FakeTransfer, ReaderAndHolder
 
 TAGS = {kind: kind.__struct_config__.tag for kind in (OfferRequest, LeaseRequest, RenewRequest, ReleaseRequest)}
 
@@ -46,7 +46,7 @@ def test_chunks_and_slices_arrive_in_batches_prefix_first() -> None:
         size, count = MIB, 20
         source = Chunks.filled(count, size)
         part = Slice(100, 5000, 10_000, 7)
-        async with Stage(source) as stage:
+        async with ReaderAndHolder(source) as stage:
             wanted = [*wants(range(count), size), Want(key(0), memoryview(bytearray(35_000)), part, size)]
             reading = stage.read(wanted, LONG_S)
             order = [landing.index async for landings in reading for landing in landings]
@@ -100,7 +100,7 @@ def test_number_of_concurrently_leased_batches_is_limited(monkeypatch: pytest.Mo
 
     async def main() -> None:
         source = Chunks.filled(40, MIB)
-        async with Stage(source) as stage:
+        async with ReaderAndHolder(source) as stage:
             stage.fake.go.clear()
             reading = stage.read(wants(range(40), MIB), LONG_S)
             await wait_until_async(lambda: len(stage.fake.moves) == BATCHES_AT_ONCE, LONG_S, "moves are under way")
@@ -114,7 +114,7 @@ def test_number_of_concurrently_leased_batches_is_limited(monkeypatch: pytest.Mo
 def test_concurrent_shard_reads_stay_within_the_holders_lease_limit() -> None:
     async def main() -> None:
         count = LEASES_PER_READER_MAX + 1
-        async with Stage(Chunks.filled(count, 1000)) as stage:
+        async with ReaderAndHolder(Chunks.filled(count, 1000)) as stage:
             stage.fake.go.clear()
             readings = [stage.read(wants([number], 1000), LONG_S) for number in range(count)]
             await wait_until_async(lambda: len(stage.fake.moves) >= BATCHES_PER_LINK, LONG_S, "moves are under way")
@@ -130,7 +130,7 @@ def test_read_reports_missing_corrupt_and_wrong_size_chunks() -> None:
     async def main() -> None:
         source = Chunks.filled(5, 1000)
         source.sums[key(1)] ^= 1
-        async with Stage(source) as stage:
+        async with ReaderAndHolder(source) as stage:
             parts = [Want(key(number), memoryview(bytearray(10)), Slice(0, 10), 1000) for number in (1, 2)]
             wanted = [*wants([0, 1, 99, 3], [1000, 1000, 10, 5]), *parts]
             landings = await collect(stage.read(wanted, LONG_S))
@@ -156,7 +156,7 @@ def test_read_reports_missing_corrupt_and_wrong_size_chunks() -> None:
 def test_buffer_is_not_handed_back_until_its_transfer_has_stopped(ending: str) -> None:
     async def main() -> None:
         source = Chunks.filled(1, 100)
-        async with Stage(source) as stage:
+        async with ReaderAndHolder(source) as stage:
             fake = stage.fake
             fake.go.clear()
             fake.let_stop.clear()
@@ -188,7 +188,7 @@ def test_read_cancelled_repeatedly_still_waits_for_its_transfers_to_stop(monkeyp
     monkeypatch.setattr(taking, "BATCH_BYTES_MAX", BATCH_BYTES_MIN)
 
     async def main() -> None:
-        async with Stage(Chunks.filled(30, MIB)) as stage:
+        async with ReaderAndHolder(Chunks.filled(30, MIB)) as stage:
             fake = stage.fake
             fake.go.clear()
             fake.let_stop.clear()
@@ -209,7 +209,7 @@ def test_read_cancelled_repeatedly_still_waits_for_its_transfers_to_stop(monkeyp
 def test_read_falls_back_to_the_next_backend_and_later_reads_skip_the_failed_one() -> None:
     async def main() -> None:
         source = Chunks.filled(20, MIB)
-        async with Stage(source, "shm", "nixl") as stage:
+        async with ReaderAndHolder(source, "shm", "nixl") as stage:
             wanted = wants(range(20), MIB)
             stage.fakes["shm"].fails = True
             assert outcomes(await collect(stage.read(wanted, LONG_S))) == dict.fromkeys(range(20), Outcome.LANDED)
@@ -217,25 +217,25 @@ def test_read_falls_back_to_the_next_backend_and_later_reads_skip_the_failed_one
             assert stage.counters.fallbacks == 1
             assert (stage.counters.bytes_read_shm, stage.counters.bytes_read_nixl) == (0, 20 * MIB)
             assert stage.routes.backend(ADDRESS) == "nixl"
-            await wait_until_async(lambda: stage.fakes["shm"].movers[0].closed, LONG_S, "the failed mover is closed")
+            await wait_until_async(lambda: stage.fakes["shm"].remotes[0].closed, LONG_S, "the failed mover is closed")
             assert all(move.stopped for move in stage.fakes["shm"].moves)
             assert len(await collect(stage.read(wanted, LONG_S))) == 20
-            assert len(stage.fakes["shm"].movers) == 1, "it is not tried again so soon"
+            assert len(stage.fakes["shm"].remotes) == 1, "it is not tried again so soon"
 
     asyncio.run(main())
 
 
 def test_received_chunks_are_reported_even_if_the_rest_miss_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        async with Stage(Chunks.filled(2, BATCH_BYTES_MIN)) as stage:
-            wait = FakeMove.wait
+        async with ReaderAndHolder(Chunks.filled(2, BATCH_BYTES_MIN)) as stage:
+            wait = FakeTransfer.wait
 
-            async def wait_for_the_first(self: FakeMove) -> None:
+            async def wait_for_the_first(self: FakeTransfer) -> None:
                 if self is not stage.fake.moves[0]:
                     await asyncio.Event().wait()
                 await wait(self)
 
-            monkeypatch.setattr(FakeMove, "wait", wait_for_the_first)
+            monkeypatch.setattr(FakeTransfer, "wait", wait_for_the_first)
             landings = await collect(stage.read(wants(range(2), BATCH_BYTES_MIN), 0.2))
             assert outcomes(landings) == {0: Outcome.LANDED}
 
@@ -254,7 +254,7 @@ def test_tcp_fallback_gets_only_the_time_remaining_until_the_deadline() -> None:
     given: list[tuple[float, float]] = []
 
     async def main() -> None:
-        async with Stage(Chunks.filled(1, 100)) as stage:
+        async with ReaderAndHolder(Chunks.filled(1, 100)) as stage:
             stage.fake.fails = True
             ends_s = asyncio.get_running_loop().time() + LONG_S
             zmq = cast(ZmqTransport, Fallback())
@@ -268,7 +268,7 @@ def test_tcp_fallback_gets_only_the_time_remaining_until_the_deadline() -> None:
 @pytest.mark.parametrize("how", ["fails", "refuses", "unreachable"])
 def test_read_ends_when_no_backend_can_serve_it(how: str) -> None:
     async def main() -> None:
-        async with Stage(Chunks.filled(3, 100)) as stage:
+        async with ReaderAndHolder(Chunks.filled(3, 100)) as stage:
             setattr(stage.fake, how, True)
             assert await collect(stage.read(wants(range(3), 100), LONG_S)) == {}
             assert stage.counters.peers_lost == 1
@@ -279,7 +279,7 @@ def test_read_ends_when_no_backend_can_serve_it(how: str) -> None:
 
 def test_read_from_an_unreachable_or_unresponsive_holder_returns_no_chunks() -> None:
     async def main() -> None:
-        async with Stage(Chunks.filled(3, 100)) as stage:
+        async with ReaderAndHolder(Chunks.filled(3, 100)) as stage:
             stage.unreachable = True
             assert await collect(stage.read(wants(range(3), 100), LONG_S)) == {}
             stage.unreachable, stage.silent = False, True
@@ -293,12 +293,12 @@ def test_read_from_an_unreachable_or_unresponsive_holder_returns_no_chunks() -> 
 def test_read_continues_after_the_holder_restarts() -> None:
     async def main() -> None:
         source = Chunks.filled(3, 100)
-        async with Stage(source) as stage:
+        async with ReaderAndHolder(source) as stage:
             assert len(await collect(stage.read(wants(range(3), 100), LONG_S))) == 3
             stage.restart()
             assert len(await collect(stage.read(wants(range(3), 100), LONG_S))) == 3
             assert stage.calls.count(TAGS[OfferRequest]) == 2
-            assert [mover.closed for mover in stage.fake.movers] == [True, False]
+            assert [remote.closed for remote in stage.fake.remotes] == [True, False]
 
     asyncio.run(main())
 
@@ -311,19 +311,19 @@ def test_reconnects_per_read_are_limited_when_the_holder_keeps_disconnecting(
     is either the same process throughout or a new one each time."""
 
     async def main() -> None:
-        async with Stage(Chunks.filled(3, 100)) as stage:
+        async with ReaderAndHolder(Chunks.filled(3, 100)) as stage:
             numbers = itertools.cycle(range(instances))
 
-            async def hang_up(move: FakeMove) -> None:
+            async def hang_up(move: FakeTransfer) -> None:
                 if instances > 1:
                     stage.restart(b"%016d" % next(numbers))
                 stage.routes.lost(move._mover)
                 raise UnreachableError("it is gone")
 
-            monkeypatch.setattr(FakeMove, "wait", hang_up)
+            monkeypatch.setattr(FakeTransfer, "wait", hang_up)
             assert await collect(stage.read(wants(range(3), 100), 1.0)) == {}
             assert stage.counters.peers_lost == 1, "it ended before its deadline"
-            assert len(stage.fake.movers) == (1 if instances == 1 else LINKS_PER_READ_MAX)
+            assert len(stage.fake.remotes) == (1 if instances == 1 else LINKS_PER_READ_MAX)
 
     asyncio.run(main())
 
@@ -333,7 +333,7 @@ def test_lease_is_renewed_during_a_long_transfer(monkeypatch: pytest.MonkeyPatch
 
     async def main() -> None:
         source = Chunks.filled(1, 100)
-        async with Stage(source) as stage:
+        async with ReaderAndHolder(source) as stage:
             stage.fake.go.clear()
             reading = stage.read(wants([0], 100), LONG_S)
             await wait_until_async(lambda: stage.calls.count(TAGS[RenewRequest]) == 4, LONG_S, "four renewals")
@@ -349,7 +349,7 @@ def test_transfer_is_aborted_if_its_lease_cannot_be_renewed(monkeypatch: pytest.
 
     async def main() -> None:
         source = Chunks.filled(1, 100)
-        async with Stage(source) as stage:
+        async with ReaderAndHolder(source) as stage:
             stage.fake.go.clear()
             reading = stage.read(wants([0], 100), LONG_S)
             await wait_until_async(lambda: stage.fake.moves, LONG_S, "it moves")
@@ -366,7 +366,7 @@ def test_checksum_mismatch_after_lease_expiry_is_not_counted_as_corruption(monke
 
     async def main() -> None:
         source = Chunks.filled(2, 100)
-        async with Stage(source) as stage:
+        async with ReaderAndHolder(source) as stage:
             stage.mapped.view(key(1))[0] ^= 1
             landings = await collect(stage.read(wants(range(2), 100), LONG_S))
             assert outcomes(landings) == {0: Outcome.LANDED}, "the checksum says that these bytes are right"
@@ -378,7 +378,7 @@ def test_checksum_mismatch_after_lease_expiry_is_not_counted_as_corruption(monke
 def test_invalid_chunk_offset_from_the_holder_is_rejected() -> None:
     async def main() -> None:
         source = Chunks.filled(1, 100)
-        async with Stage(source) as stage:
+        async with ReaderAndHolder(source) as stage:
             real = stage.mapped.lend
 
             def outside(key: bytes) -> object:
@@ -399,7 +399,7 @@ def test_invalid_chunk_offset_from_the_holder_is_rejected() -> None:
 def test_read_succeeds_with_a_batch_too_large_to_hash_on_the_event_loop() -> None:
     async def main() -> None:
         source = Chunks.filled(2, 2 * MIB)
-        async with Stage(source) as stage:
+        async with ReaderAndHolder(source) as stage:
             assert len(await collect(stage.read(wants(range(2), 2 * MIB), LONG_S))) == 2
 
     asyncio.run(main())

@@ -55,7 +55,7 @@ class Pair:
     def end(self, region: Region | None) -> ShmBackend:
         return ShmBackend(region, INSTANCE, self.threads, self.counters, self.gone.append, self.lost.append)
 
-    async def mover(self, reader: bytes = READER, **changes: object) -> ShmRemoteArena:
+    async def remote(self, reader: bytes = READER, **changes: object) -> ShmRemoteArena:
         offer = msgspec.msgpack.decode(self.holder.offer(), type=ShmOffer)
         return await self.reader.open_arena(
             msgspec.msgpack.encode(msgspec.structs.replace(offer, **changes)), "holder:1", reader
@@ -95,7 +95,7 @@ async def closed(stranger: socket.socket) -> bool:
 def test_byte_ranges_are_copied_from_the_peers_arena_and_checksummed(size_bytes: int) -> None:
     async def main() -> None:
         async with pair() as made:
-            mover = await made.mover()
+            remote = await made.remote()
             whole = memoryview(pattern(1, ARENA_BYTES))
             one, other = memoryview(bytearray(size_bytes + 10)), memoryview(bytearray(size_bytes))
             fillings = [hashed_buffer(one), hashed_buffer(other)]
@@ -105,14 +105,14 @@ def test_byte_ranges_are_copied_from_the_peers_arena_and_checksummed(size_bytes:
                 CopyRun(MIB, other, fillings[1]),
                 piece(0, 3),
             ]
-            move = mover.start_transfer(pieces)
+            move = remote.start_transfer(pieces)
             await move.wait()
             await move.wait()
             await move.stop()
             for each in pieces:
                 assert each.into == whole[each.remote_offset : each.remote_offset + each.into.nbytes]
             assert [each.digest() for each in fillings] == [checksum(one), checksum(other)]
-            await mover.close()
+            await remote.close()
 
     asyncio.run(main())
 
@@ -171,8 +171,8 @@ def test_transfer_wait_can_be_cancelled_and_repeated() -> None:
 def test_peer_arena_is_mapped_read_only() -> None:
     async def main() -> None:
         async with pair() as made:
-            mover = await made.mover()
-            assert mover._arena.readonly
+            remote = await made.remote()
+            assert remote._arena.readonly
             with made.connect() as stranger:
                 stranger.send(msgspec.msgpack.encode(Hello(MESH_PROTOCOL_VERSION, INSTANCE, b"s" * 16)))
                 stranger.setblocking(False)
@@ -181,7 +181,7 @@ def test_peer_arena_is_mapped_read_only() -> None:
             with pytest.raises(PermissionError):
                 mmap.mmap(fds[0], ARENA_BYTES)
             os.close(fds[0])
-            await mover.close()
+            await remote.close()
             await wait_until_async(lambda: sorted(made.gone) == [READER, b"s" * 16], LONG_S, "both are gone")
             assert made.lost == [], "it was not the holder that ended"
 
@@ -200,18 +200,18 @@ def test_each_shm_connection_failure_has_its_own_error() -> None:
     async def main() -> None:
         async with pair() as made:
             with pytest.raises(UnreachableError, match="another host"):
-                await made.mover(boot_id="another")
+                await made.remote(boot_id="another")
             with pytest.raises(UnreachableError, match="refused"):
-                await made.mover(socket_name=b"kvmesh-nobody")
+                await made.remote(socket_name=b"kvmesh-nobody")
             with pytest.raises(UnreachableError, match="with this process"):
-                await made.mover(instance=b"j" * 16)
+                await made.remote(instance=b"j" * 16)
             with pytest.raises(ProtocolError, match="version 99"):
-                await made.mover(version=99)
+                await made.remote(version=99)
             with pytest.raises(ProtocolError):
                 await made.reader.open_arena(b"\xc1", "holder:1", READER)
-            first = await made.mover()
+            first = await made.remote()
             with pytest.raises(UnreachableError, match="with this process"):
-                await made.mover()  # the name of a reader that is there already
+                await made.remote()  # the name of a reader that is there already
             assert made.counters.malformed == 2
             await first.close()
 
@@ -223,7 +223,7 @@ def test_reader_and_holder_both_refuse_a_peer_with_a_different_uid(monkeypatch: 
         async with pair() as made:
             monkeypatch.setattr(os, "geteuid", lambda: 1_000_000)
             with pytest.raises(UnreachableError, match="another user"):
-                await made.mover()
+                await made.remote()
             with made.connect() as stranger:
                 assert await closed(stranger)
             assert made.counters.refused >= 1
@@ -261,14 +261,14 @@ def test_readers_over_the_peer_limit_are_refused(monkeypatch: pytest.MonkeyPatch
 
     async def main() -> None:
         async with pair() as made:
-            movers = [await made.mover(bytes([number]) * 16) for number in range(2)]
+            remotes = [await made.remote(bytes([number]) * 16) for number in range(2)]
             with pytest.raises(UnreachableError):
-                await made.mover(b"\x09" * 16)
-            await movers[0].close()
+                await made.remote(b"\x09" * 16)
+            await remotes[0].close()
             await wait_until_async(lambda: made.gone, LONG_S, "one is gone")
-            movers[0] = await made.mover(b"\x09" * 16)
-            for mover in movers:
-                await mover.close()
+            remotes[0] = await made.remote(b"\x09" * 16)
+            for remote in remotes:
+                await remote.close()
 
     asyncio.run(main())
 
@@ -296,16 +296,16 @@ def test_holder_disconnect_stops_copies_and_is_reported() -> None:
             gate = threading.Event()
             for _ in range(2):
                 made.threads.submit(gate.wait)
-            mover = await made.mover()
-            move = mover.start_transfer([piece(0, MIB)])
+            remote = await made.remote()
+            move = remote.start_transfer([piece(0, MIB)])
             await made.holder.close()
-            await wait_until_async(lambda: made.lost == [mover], LONG_S, "the reader hears of it")
+            await wait_until_async(lambda: made.lost == [remote], LONG_S, "the reader hears of it")
             gate.set()
             with pytest.raises(UnreachableError, match="gone"):
                 await move.wait()
             with pytest.raises(UnreachableError, match="gone"):
-                mover.start_transfer([piece(0, 1)])
-            await mover.close()
+                remote.start_transfer([piece(0, 1)])
+            await remote.close()
             assert made.gone == [READER]
 
     asyncio.run(main())
@@ -314,10 +314,10 @@ def test_holder_disconnect_stops_copies_and_is_reported() -> None:
 def test_transfer_outside_peer_arena_is_refused() -> None:
     async def main() -> None:
         async with pair() as made:
-            mover = await made.mover()
+            remote = await made.remote()
             with pytest.raises(UnreachableError, match="outside the peer's shared memory"):
-                mover.start_transfer([piece(0, 10), piece(ARENA_BYTES - 9, 10)])
-            await mover.close()
+                remote.start_transfer([piece(0, 10), piece(ARENA_BYTES - 9, 10)])
+            await remote.close()
 
     asyncio.run(main())
 

@@ -10,7 +10,7 @@ import pytest
 from kvmesh.transport.zmq import sender as zmq_sending
 from kvmesh.transport.zmq.sender import CATCH_UP_BYTES, OLDEST_FLOW_EVERY, FairQueue, Outbox
 from kvmesh.transport.zmq.zmtp import Buffer
-from tests.transport.outboxes import LARGE, Gate, Ways, hear, in_thread, really_send
+from tests.transport.outboxes import LARGE, Gate, SenderWithOutboxes, hear, in_thread, really_send
 
 
 def test_flows_on_one_connection_are_interleaved_and_each_stays_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,7 +23,7 @@ def test_flows_on_one_connection_are_interleaved_and_each_stays_in_order(monkeyp
                 really_send(outbox)
 
             monkeypatch.setattr(zmq_sending, "_send", send)
-            async with Ways() as made:
+            async with SenderWithOutboxes() as made:
                 outbox, reading = made.connect()
                 made.sender.send(outbox, [bytes(LARGE)], flow=1)
                 await gate.is_reached()  # from here on all waits

@@ -19,7 +19,7 @@ from kvmesh.transport.zmq.sender import DIRECT_SEND_BYTES_MAX, Outbox
 from kvmesh.transport.zmq.zmtp import Buffer
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, pattern, wants
-from tests.transport.mesh_ports import HELLO, Lent, Node, Plain
+from tests.transport.mesh_ports import HELLO, Node, RawPeer, TrackedBuffer
 from tests.transport.scripted_peers import frames, transport
 
 ends = pytest.mark.parametrize("resets", [False, True], ids=["FIN", "RST"])
@@ -29,7 +29,7 @@ ends = pytest.mark.parametrize("resets", [False, True], ids=["FIN", "RST"])
 def test_messages_to_a_slow_reader_keep_their_order() -> None:
     async def main() -> None:
         async with Node(echoes=False) as node:
-            with Plain(node.address, receive_bytes=4 * KIB) as plain:
+            with RawPeer(node.address, receive_bytes=4 * KIB) as plain:
                 await plain.say(HELLO)
                 (name,) = await node.has(1)
                 assert plain.socket.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) < 64 * KIB
@@ -56,10 +56,10 @@ def test_messages_to_a_slow_reader_keep_their_order() -> None:
 def test_queue_for_a_stalled_peer_is_bounded_and_freed_on_disconnect(resets: bool) -> None:
     async def main() -> None:
         async with Node(echoes=False) as node:
-            with Plain(node.address, receive_bytes=4 * KIB) as plain, Plain(node.address) as good:
+            with RawPeer(node.address, receive_bytes=4 * KIB) as plain, RawPeer(node.address) as good:
                 (name, other) = await node.has(2)
                 await good.say(HELLO)
-                lent = Lent(4 * MIB)
+                lent = TrackedBuffer(4 * MIB)
                 outbox = node.outbox(name)
                 with contextlib.suppress(FullError):
                     for _ in range(2 * SEND_QUEUE_BUFFERS):
@@ -84,11 +84,11 @@ def test_queue_for_a_stalled_peer_is_bounded_and_freed_on_disconnect(resets: boo
 
 
 @contextlib.asynccontextmanager
-async def stuck_reader() -> AsyncIterator[tuple[Chunks, Plain]]:
+async def stuck_reader() -> AsyncIterator[tuple[Chunks, RawPeer]]:
     """A reader that reads nothing of what it has asked for, as read 1, when its window is used up."""
     source = Chunks.filled(60, MIB)
     async with transport(source) as node:
-        with Plain(node.address, receive_bytes=4 * KIB) as plain:
+        with RawPeer(node.address, receive_bytes=4 * KIB) as plain:
             await plain.say(HELLO, frames(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB))))
             await wait_until_async(lambda: node.stats().bytes_served == 15 * MIB, LONG_S, "the window is used up")
             assert source.out > 5  # a part of them is in the kernel's buffers
@@ -130,10 +130,10 @@ def test_peer_that_disconnects_during_a_send_leaks_nothing(resets: bool) -> None
             with contextlib.ExitStack() as stack:
                 outboxes, lents = [], []
                 for round_ in range(10):
-                    with Plain(node.address, receive_bytes=4 * KIB << round_ % 5) as plain:
+                    with RawPeer(node.address, receive_bytes=4 * KIB << round_ % 5) as plain:
                         await plain.say(HELLO)
                         (name,) = await node.has(1)
-                        lent = Lent(MIB)
+                        lent = TrackedBuffer(MIB)
                         lents.append(lent)
                         outboxes.append(node.outbox(name))
                         stack.callback(outboxes[-1].socket.close)  # should the test fail
@@ -156,9 +156,9 @@ def test_close_does_not_wait_for_unsent_data() -> None:
     async def main() -> None:
         with contextlib.ExitStack() as stack:
             async with Node(echoes=False) as node:
-                plains = [stack.enter_context(Plain(node.address, receive_bytes=4 * KIB)) for _ in range(8)]
+                plains = [stack.enter_context(RawPeer(node.address, receive_bytes=4 * KIB)) for _ in range(8)]
                 names = await node.has(8)
-                lent = Lent(MIB)
+                lent = TrackedBuffer(MIB)
                 outboxes = [node.outbox(name) for name in names]
                 for name in names[:6]:
                     for _ in range(20):

@@ -46,7 +46,7 @@ from kvmesh.transport.zmq.read_scheduler import (
 from kvmesh.transport.zmq.router_socket import FullError, GoneError
 from kvmesh.transport.zmq.zmtp import PARTS_PER_MESSAGE_MAX, Buffer
 from tests.support.waiting import wait_until_async
-from tests.transport.ends import LONG_S, Chunks, CountedLoan, bytes_of, key, part_of, pattern, wants
+from tests.transport.ends import LONG_S, Chunks, CountedLease, bytes_of, key, part_of, pattern, wants
 
 
 @dataclass
@@ -439,7 +439,7 @@ def test_reads_over_the_serving_limits_are_refused(monkeypatch: pytest.MonkeyPat
 
 def test_internal_error_in_one_read_does_not_affect_other_reads(caplog: pytest.LogCaptureFixture) -> None:
     class Broken(Chunks):
-        def lend(self, wanted: bytes) -> CountedLoan | None:
+        def lend(self, wanted: bytes) -> CountedLease | None:
             loan = super().lend(wanted)
             if loan is not None and wanted == key(0):
                 loan.release()

@@ -34,7 +34,7 @@ from kvmesh.transport.zmq import reads as zmq_reads
 from kvmesh.transport.zmq.zmtp import PARTS_PER_MESSAGE_MAX, STAGE_BYTES
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, key, outcomes, pattern, two, wants
-from tests.transport.scripted_peers import Stranger, bulk_links, frames, peer, plain_peer, transport
+from tests.transport.scripted_peers import ScriptedPeer, bulk_links, frames, peer, plain_peer, transport
 
 pytestmark = pytest.mark.usefixtures("receiver")
 V = MESH_PROTOCOL_VERSION
@@ -318,7 +318,7 @@ def test_heartbeats_keep_an_idle_connection_alive(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(zmq_links, "TICK_S", 0.01)
 
     async def main() -> None:
-        with Stranger(zmq.ROUTER) as holder:
+        with ScriptedPeer(zmq.ROUTER) as holder:
             holder.socket.unbind(f"tcp://{holder.address}")
             holder.socket.heartbeat_ivl, holder.socket.heartbeat_timeout = 20, 1000
             address = f"127.0.0.1:{holder.socket.bind_to_random_port('tcp://127.0.0.1')}"

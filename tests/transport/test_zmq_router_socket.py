@@ -31,8 +31,8 @@ from kvmesh.transport.zmq.router_socket import EVENTS_PER_TURN
 from kvmesh.transport.zmq.zmtp import STAGE_BYTES, message
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S
-from tests.transport.mesh_ports import HELLO, PING, PONG, Clock, Node, Plain, always, narrowed
-from tests.transport.scripted_peers import GREETING, Stranger, frames
+from tests.transport.mesh_ports import HELLO, PING, PONG, Clock, Node, RawPeer, always, narrowed
+from tests.transport.scripted_peers import GREETING, ScriptedPeer, frames
 
 
 # --- what comes, however it is cut -------------------------------------------------------------------------------
@@ -52,7 +52,7 @@ def test_messages_sent_byte_by_byte_are_reassembled(at_once: int, rng: random.Ra
 
     async def main() -> None:
         async with Node(made=narrowed(lambda: always(at_once))) as node:
-            with Plain(node.address) as plain:
+            with RawPeer(node.address) as plain:
                 await plain.say(HELLO, *(frames(*parts) + PING for parts in said))
                 assert [await plain.hear() for _ in said] == said
                 await plain.say(frames(b"last"))
@@ -78,7 +78,7 @@ def test_randomly_fragmented_messages_are_delivered_intact_and_in_order(largest:
                 said: dict[bytes, list[list[bytes]]] = {}
                 saying = []
                 for _ in range(3):
-                    plain = stack.enter_context(Plain(node.address))
+                    plain = stack.enter_context(RawPeer(node.address))
                     (name,) = set(await node.has(len(said) + 1)) - said.keys()
                     said[name] = messages_of(rng, 12, min(20 * largest, 200 * KIB))
                     wires = [b"".join(rng.choice((frames(*parts), *_short(parts))) for parts in said[name])]
@@ -101,7 +101,7 @@ def test_message_sent_with_greeting_is_answered_after_handshake() -> None:
 
     async def main() -> None:
         async with Node() as node:
-            with Plain(node.address) as plain:
+            with RawPeer(node.address) as plain:
                 await plain.say(HELLO, frames(b"early", b"bird"))
                 assert await plain.hear() == [b"early", b"bird"]
                 assert [command[:6] for command in plain.commands] == [b"\x05READY"]
@@ -112,7 +112,7 @@ def test_message_sent_with_greeting_is_answered_after_handshake() -> None:
 def test_server_sends_its_zmtp_greeting_without_waiting_for_the_client() -> None:
     async def main() -> None:
         async with Node() as node:
-            with Plain(node.address) as plain:
+            with RawPeer(node.address) as plain:
                 async with asyncio.timeout(LONG_S):
                     assert (await plain.exactly(len(GREETING)))[:11] == GREETING[:11]
 
@@ -122,7 +122,7 @@ def test_server_sends_its_zmtp_greeting_without_waiting_for_the_client() -> None
 def test_garbage_after_a_burst_of_messages_closes_the_connection() -> None:
     async def main() -> None:
         async with Node() as node:
-            with Plain(node.address) as plain:
+            with RawPeer(node.address) as plain:
                 said = [[b"%d" % number] for number in range(3 * EVENTS_PER_TURN)]
                 await plain.say(HELLO, *(b"".join(message(*parts)) for parts in said), b"\x08\0")
                 await plain.ended()
@@ -136,7 +136,7 @@ def test_garbage_after_a_burst_of_messages_closes_the_connection() -> None:
 def test_complete_messages_before_disconnect_are_delivered() -> None:
     async def main() -> None:
         async with Node(echoes=False) as node:
-            with Plain(node.address) as plain:
+            with RawPeer(node.address) as plain:
                 await plain.say(
                     HELLO, frames(b"head", bytes(100 * KIB)), frames(b"last words"), frames(b"x", b"yz")[:-1]
                 )
@@ -151,7 +151,7 @@ def test_complete_messages_before_disconnect_are_delivered() -> None:
 def test_burst_from_one_peer_does_not_starve_others() -> None:
     async def main() -> None:
         async with Node(echoes=False) as node:
-            with Plain(node.address) as busy, Plain(node.address) as brief:
+            with RawPeer(node.address) as busy, RawPeer(node.address) as brief:
                 (first, second) = await node.has(2)
                 for plain in (busy, brief):
                     await plain.say(HELLO)
@@ -176,16 +176,16 @@ def test_connections_over_limit_are_closed_until_slot_frees(monkeypatch: pytest.
 
     async def main() -> None:
         async with Node() as node:
-            with Plain(node.address) as first, Plain(node.address) as second:
+            with RawPeer(node.address) as first, RawPeer(node.address) as second:
                 await node.has(2)
                 for _ in range(3):
-                    with Plain(node.address) as third:
+                    with RawPeer(node.address) as third:
                         await third.ended()
                 assert node.counters == Counters(refused=3)
                 assert node.gone == []  # it was never told of
                 first.end()
                 await node.has(1)
-                with Plain(node.address) as third:
+                with RawPeer(node.address) as third:
                     await third.say(HELLO, frames(b"there is room"))
                     assert await third.hear() == [b"there is room"]
                     await second.say(HELLO, frames(b"as before"))
@@ -224,7 +224,7 @@ def test_accept_is_retried_when_no_descriptor_is_free(closes: bool, monkeypatch:
 
     async def accept(at_end: contextlib.ExitStack) -> None:
         async with Node(made=made) as node:
-            with Plain(node.address) as plain:
+            with RawPeer(node.address) as plain:
                 await wait_until_async(lambda: ports[0].tries, LONG_S, "it was tried")
                 for _ in range(20):
                     await asyncio.sleep(0)
@@ -253,7 +253,7 @@ def test_ping_from_a_peer_with_a_long_send_queue_is_answered_without_disconnect(
 
     async def main() -> None:
         async with Node() as node:
-            with Plain(node.address) as peer:
+            with RawPeer(node.address) as peer:
                 await peer.say(HELLO)
                 [name] = await node.has(1)
                 monkeypatch.setattr(type(node.outbox(name)), "waiting", property(lambda _: 100))
@@ -274,7 +274,7 @@ def test_peer_that_pings_without_reading_is_closed(bound: str, monkeypatch: pyte
 
     async def main() -> None:
         async with Node() as node:
-            with Plain(node.address, receive_bytes=4 * KIB) as asking, Plain(node.address) as good:
+            with RawPeer(node.address, receive_bytes=4 * KIB) as asking, RawPeer(node.address) as good:
                 (name, _) = await node.has(2)
                 node.outbox(name).socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * KIB)
                 with contextlib.suppress(ConnectionError):
@@ -294,7 +294,7 @@ def test_handshake_timeout_closes_the_connection(said: bytes, monkeypatch: pytes
 
     async def main() -> None:
         async with Node() as node:
-            with Plain(node.address) as slow, Plain(node.address) as good:
+            with RawPeer(node.address) as slow, RawPeer(node.address) as good:
                 (name, _) = await node.has(2)
                 await good.say(HELLO, frames(b"in time"))
                 assert await good.hear() == [b"in time"]
@@ -326,7 +326,7 @@ def test_server_pings_a_silent_peer_and_then_disconnects_it(
 
     async def main() -> None:
         async with Node() as node:
-            with Plain(node.address) as silent, Plain(node.address) as good:
+            with RawPeer(node.address) as silent, RawPeer(node.address) as good:
                 (name, other) = await node.has(2)
                 for plain in (silent, good):
                     await plain.say(HELLO, frames(b"hello"))
@@ -356,13 +356,13 @@ def test_server_pings_a_silent_peer_and_then_disconnects_it(
 # --- libzmq ------------------------------------------------------------------------------------------------------
 def test_server_accepts_libzmq_dealer_and_raw_tcp_clients(rng: random.Random) -> None:
     async def zmq_dealer(address: str, said: list[list[bytes]]) -> None:
-        with Stranger(zmq.DEALER, address) as dealer:
+        with ScriptedPeer(zmq.DEALER, address) as dealer:
             for parts in said:
                 await dealer.say(*parts)
             assert [await dealer.hear() for _ in said] == said
 
     async def plain_dealer(address: str, said: list[list[bytes]]) -> None:
-        with Plain(address, receive_bytes=16 * KIB) as plain:
+        with RawPeer(address, receive_bytes=16 * KIB) as plain:
             saying = asyncio.create_task(plain.say(HELLO, *(frames(*parts) for parts in said)))
             assert [await plain.hear() for _ in said] == said
             await saying

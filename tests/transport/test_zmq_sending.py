@@ -27,13 +27,13 @@ from kvmesh.transport.zmq.sender import BUFFERS_PER_CALL, DIRECT_SEND_BYTES_MAX,
 from kvmesh.transport.zmq.zmtp import JOINED_BYTES_MAX, Buffer, message
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, pattern
-from tests.transport.outboxes import LARGE, Gate, Ways, end_of, hear, in_thread, really_send, until_closed
+from tests.transport.outboxes import LARGE, Gate, SenderWithOutboxes, end_of, hear, in_thread, really_send, until_closed
 
 
 # --- order -------------------------------------------------------------------------------------------------------
 def test_byte_order_is_kept_across_handoffs_between_event_loop_and_sender_thread() -> None:
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             outbox, reading = made.connect()
             large = pattern(1, 512 * KIB)
             made.sender.send(outbox, [b"first"])
@@ -56,7 +56,7 @@ def test_messages_of_mixed_sizes_are_sent_in_order(rng: random.Random) -> None:
     sizes = (1, 100, 4 * KIB, 20 * KIB, LARGE)
 
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             outbox, reading = made.connect(receive_bytes=64 * KIB)
             said = heard = b""
             for number in range(40):
@@ -88,7 +88,7 @@ def test_event_loop_sends_small_messages_and_sender_thread_sends_large_ones(monk
     monkeypatch.setattr(zmq_sending, "_send", send)
 
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             outbox, _ = made.connect()
 
             async def who_sends(size_bytes: int, *taken_bytes: int) -> list[bool]:
@@ -120,7 +120,7 @@ def test_blocked_send_waits_for_writable_socket(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(zmq_sending, "_send", send)
 
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             outbox, reading = made.connect(receive_bytes=MIB)
             outbox.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MIB)
             large = pattern(1, LARGE)
@@ -159,7 +159,7 @@ def test_sender_thread_never_sends_from_a_queue_that_the_event_loop_owns(monkeyp
         return really_push(sender, outbox)
 
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             outbox, reading = made.connect(receive_bytes=MIB)
             outbox.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MIB)
             lock = Letting(outbox)
@@ -196,7 +196,7 @@ def test_sender_serves_connections_round_robin(buffer_bytes: int, monkeypatch: p
                 outbox.sending.clear()
 
             monkeypatch.setattr(zmq_sending, "_send", send)
-            async with Ways() as made:
+            async with SenderWithOutboxes() as made:
                 one, another = made.connect()[0], made.connect()[0]
                 buffers = [bytes(buffer_bytes)] * 3 * BUFFERS_PER_CALL
                 for outbox in (one, another):
@@ -222,7 +222,7 @@ def test_sender_serves_connections_round_robin(buffer_bytes: int, monkeypatch: p
 
 def test_stalled_connection_blocks_no_other() -> None:
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             stuck, _ = made.connect()
             good, reading = made.connect(receive_bytes=MIB)
             made.sender.send(stuck, [bytes(4 * MIB)])
@@ -238,7 +238,7 @@ def test_stalled_connection_blocks_no_other() -> None:
 # --- connections that end ----------------------------------------------------------------------------------------
 def test_queued_buffers_are_held_by_reference_until_close() -> None:
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             outbox, _ = made.connect()
             lent = np.zeros(MIB, np.uint8)
             back = threading.Event()
@@ -264,7 +264,7 @@ def test_socket_close_is_deferred_until_the_sender_threads_send_returns(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             outbox, _ = made.connect()
             with Gate() as gate:
 
@@ -294,7 +294,7 @@ def test_socket_close_is_deferred_until_the_sender_threads_send_returns(
 @pytest.mark.parametrize("resets", [False, True], ids=["FIN", "RST"])
 def test_disconnected_peer_leaks_nothing(resets: bool) -> None:
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             for size_bytes in (100, 100 * KIB, 8 * MIB):
                 outbox, reading = made.connect()
                 made.sender.send(outbox, [bytes(size_bytes)])
@@ -327,7 +327,7 @@ def test_nothing_is_sent_after_an_error_in_mid_frame(who: str, monkeypatch: pyte
         really_send(outbox)
 
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             outbox, reading = made.connect()
             monkeypatch.setattr(zmq_sending, "_send", send)
             made.sender.send(outbox, [bytes(LARGE if who == "thread" else 10)])
@@ -341,7 +341,7 @@ def test_nothing_is_sent_after_an_error_in_mid_frame(who: str, monkeypatch: pyte
 
 def test_new_connection_that_reuses_a_file_descriptor_sends_correctly() -> None:
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             for round_ in range(4):
                 outbox, reading = made.connect()
                 large = pattern(round_, 256 * KIB)
@@ -359,7 +359,7 @@ def test_new_connection_that_reuses_a_file_descriptor_sends_correctly() -> None:
 
 def test_stop_does_not_wait_for_unsent_data() -> None:
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             made.connect()  # to which nothing was said
             readings = []
             for number in range(8):
@@ -379,7 +379,7 @@ def test_internal_error_closes_only_one_connection(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             outbox, reading = made.connect()
             other, hearing = made.connect(receive_bytes=MIB)
 
@@ -416,7 +416,7 @@ def test_event_loop_can_still_send_and_shut_down_after_sender_thread_crashes(
     monkeypatch.setattr(Sender, "_turn", turn)
 
     async def main() -> None:
-        async with Ways() as made:
+        async with SenderWithOutboxes() as made:
             outbox, _ = made.connect()
             other, reading = made.connect()
             unheard, _ = made.connect()

@@ -43,8 +43,8 @@ from kvmesh.transport.zmq import server as zmq_serve
 from kvmesh.transport.zmq.read_scheduler import ReadScheduler
 from kvmesh.transport.zmq.transport import open_zmq
 from tests.support.waiting import wait_until_async
-from tests.transport.ends import LONG_S, Chunks, Endless, collect, key, wants
-from tests.transport.scripted_peers import GREETING, READY, Stranger, frames, transport
+from tests.transport.ends import LONG_S, Chunks, HangingHandler, collect, key, wants
+from tests.transport.scripted_peers import GREETING, READY, ScriptedPeer, frames, transport
 
 V = MESH_PROTOCOL_VERSION
 
@@ -67,7 +67,7 @@ def test_malformed_messages_are_counted_and_node_survives() -> None:
             [Bulk(V, 1, [Item(0, HELD, 0, 0, 1)]), b"x"],
         ]
         async with transport(source) as node:
-            with Stranger(zmq.DEALER, node.address) as stranger:
+            with ScriptedPeer(zmq.DEALER, node.address) as stranger:
                 for parts in bad:
                     await stranger.say(*parts)
                 await stranger.say(CreditGrant(V, 77, 5))  # of a read that is over, for all we know: no harm, no count
@@ -108,7 +108,7 @@ def test_peer_cannot_cancel_another_peers_read() -> None:
     async def main() -> None:
         source = Chunks.filled(3, 64 * KIB)
         async with transport(source) as node:
-            with Stranger(zmq.DEALER, node.address) as reader, Stranger(zmq.DEALER, node.address) as thief:
+            with ScriptedPeer(zmq.DEALER, node.address) as reader, ScriptedPeer(zmq.DEALER, node.address) as thief:
                 await reader.say(*encode_read(1, READ_WINDOW_BYTES_MIN, LONG_S, wants(range(3), 64 * KIB)))
                 first = await reader.hear()
                 await thief.say(Cancel(V, 1))
@@ -142,7 +142,7 @@ def test_node_survives_random_messages(rng: random.Random) -> None:
     async def main() -> None:
         source = Chunks.filled(1, 1)
         async with transport(source) as node:
-            with Stranger(zmq.DEALER, node.address) as stranger:
+            with ScriptedPeer(zmq.DEALER, node.address) as stranger:
                 for _ in range(500):
                     await stranger.say(*(part() for _ in range(rng.randrange(1, 3))))
                 await stranger.say(Call(V, 2**40), b"all heard?")
@@ -161,7 +161,7 @@ def test_node_survives_random_messages(rng: random.Random) -> None:
 def test_caller_with_another_protocol_version_gets_a_refusal() -> None:
     async def main() -> None:
         async with transport() as node:
-            with Stranger(zmq.DEALER, node.address) as stranger:
+            with ScriptedPeer(zmq.DEALER, node.address) as stranger:
                 for tag in (1, 2):
                     await stranger.say(msgspec.msgpack.encode([tag, V + 1, 5, "what", "we", "know not"]), b"")
                     answer, _ = decode_at_caller(await stranger.hear())
@@ -219,7 +219,7 @@ def test_call_that_arrives_during_shutdown_does_not_reach_the_handler() -> None:
             return False
 
         node = await open_zmq("127.0.0.1", 0, None, handler)
-        with Stranger(zmq.DEALER, node.address) as stranger:
+        with ScriptedPeer(zmq.DEALER, node.address) as stranger:
             await stranger.say(Call(V, 1), b"first")
             await asyncio.wait_for(began.wait(), LONG_S)
             closing = asyncio.create_task(node.close())
@@ -241,7 +241,7 @@ def test_corruption_reports_reach_the_chunk_source_and_are_rate_limited_per_peer
     async def main() -> None:
         source = Chunks()
         async with transport(source) as node:
-            with Stranger(zmq.DEALER, node.address) as liar, Stranger(zmq.DEALER, node.address) as other:
+            with ScriptedPeer(zmq.DEALER, node.address) as liar, ScriptedPeer(zmq.DEALER, node.address) as other:
                 for number in range(5):
                     await liar.say(CorruptChunkReport(V, 0), key(number))
                 await liar.say(Call(V, 1), b"heard")
@@ -264,7 +264,7 @@ def test_chunk_source_error_is_logged_and_the_connection_survives(caplog: pytest
 
     async def main() -> None:
         async with transport(Broken()) as node:
-            with Stranger(zmq.DEALER, node.address) as stranger:
+            with ScriptedPeer(zmq.DEALER, node.address) as stranger:
                 await stranger.say(CorruptChunkReport(V, 0), key(1))
                 await stranger.say(Call(V, 1), b"alive?")
                 assert decode_at_caller(await stranger.hear()) == (Answer(V, 1), b"alive?")
@@ -278,7 +278,7 @@ def test_reader_that_grants_no_credit_receives_only_its_initial_window() -> None
     async def main() -> None:
         source = Chunks.filled(60, MIB)
         async with transport(source) as node:
-            with Stranger(zmq.DEALER, node.address) as greedy:
+            with ScriptedPeer(zmq.DEALER, node.address) as greedy:
                 await greedy.say(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB)))
                 for _ in range(15):
                     assert len((await greedy.hear())[1]) == MIB
@@ -298,7 +298,7 @@ def test_reader_that_grants_no_credit_is_dropped_with_a_refusal(monkeypatch: pyt
     async def main() -> None:
         source = Chunks.filled(3, MIB)
         async with transport(source) as node:
-            with Stranger(zmq.DEALER, node.address) as idle:
+            with ScriptedPeer(zmq.DEALER, node.address) as idle:
                 await idle.say(*encode_read(1, READ_WINDOW_BYTES_MIN, LONG_S, wants(range(3), MIB)))
                 while len(parts := await idle.hear()) == 2:
                     pass
@@ -315,7 +315,7 @@ def test_holder_aborts_a_read_when_its_lease_expires(monkeypatch: pytest.MonkeyP
     async def main() -> None:
         source = Chunks.filled(3, MIB)
         async with transport(source) as node:
-            with Stranger(zmq.DEALER, node.address) as late:
+            with ScriptedPeer(zmq.DEALER, node.address) as late:
                 await late.say(*encode_read(1, READ_WINDOW_BYTES_MIN, 0.05, wants(range(3), MIB)))
                 while len(parts := await late.hear()) == 2:
                     pass
@@ -329,9 +329,9 @@ def test_holder_aborts_a_read_when_its_lease_expires(monkeypatch: pytest.MonkeyP
 def test_disconnected_readers_state_and_leased_chunks_are_released() -> None:
     async def main() -> None:
         source = Chunks.filled(60, MIB)
-        handler = Endless()
+        handler = HangingHandler()
         node = await open_zmq("127.0.0.1", 0, source, handler)
-        with Stranger(zmq.DEALER, node.address) as reader:
+        with ScriptedPeer(zmq.DEALER, node.address) as reader:
             reader.socket.rcvhwm = 1
             await reader.say(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB)))
             await reader.say(Call(V, 2), b"")

@@ -15,7 +15,7 @@ import pytest
 
 from kvmesh.demo.model import REPOSITORY
 from tests.support.ports import free_port
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.vllm.servers import PYTHON, Answer, Server, Servers
 
 FLAGS = ("--max-num-batched-tokens", "256", "--max-num-seqs", "4")
@@ -44,7 +44,7 @@ def _nothing_leaks() -> None:
 class Engines:
     """Servers `a` and `b` with the agents `a` and `b` of the plane, and one without."""
 
-    plane: Plane
+    proxied: ProxiedAgents
     servers: Servers
     a: Server
     b: Server
@@ -65,10 +65,10 @@ def model() -> str:
 def engines(tmp_path_factory: pytest.TempPathFactory, model: str) -> Iterator[Engines]:
     """Started once."""
     folder = tmp_path_factory.mktemp("engines")
-    with Plane(folder) as plane, Servers(folder, model) as servers:
+    with ProxiedAgents(folder) as proxied, Servers(folder, model) as servers:
         events = {name: f"ipc://{folder}/{name}.events" for name in "ab"}
-        plane.flags = {name: ["--engine-events", url] for name, url in events.items()}
-        a, b = plane.agents("ab", memory="2GiB")
+        proxied.flags = {name: ["--engine-events", url] for name, url in events.items()}
+        a, b = proxied.agents("ab", memory="2GiB")
         replays = {name: f"tcp://127.0.0.1:{free_port()}" for name in events}
         told = {}
         for name, url in events.items():
@@ -81,7 +81,7 @@ def engines(tmp_path_factory: pytest.TempPathFactory, model: str) -> Iterator[En
         ]
         for server in started:
             server.wait_ready()
-        yield Engines(plane, servers, *started, events, replays)
+        yield Engines(proxied, servers, *started, events, replays)
 
 
 @pytest.fixture(scope="session")

@@ -10,29 +10,29 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm.images import MODEL, ask, encoded, encoder_flags, wait_sharing
 from tests.vllm.servers import Server, Servers
 
 
 @pytest.fixture(scope="module")
-def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Plane, Server, Server]]:
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ProxiedAgents, Server, Server]]:
     folder = tmp_path_factory.mktemp("encoder")
-    with Plane(folder) as plane, Servers(folder, MODEL) as servers:
-        a, b = plane.agents("ab", memory="512MiB")
+    with ProxiedAgents(folder) as proxied, Servers(folder, MODEL) as servers:
+        a, b = proxied.agents("ab", memory="512MiB")
         started = [
             servers.start(name, node.process.socket, core=core, flags=encoder_flags(node.process.socket), wait=False)
             for core, (name, node) in enumerate((("a", a), ("b", b)))
         ]
         for server in started:
             wait_sharing(server)
-        yield plane, *started
+        yield proxied, *started
 
 
-def ask_first(plane: Plane, server: Server, number: int) -> tuple[str, float]:
+def ask_first(proxied: ProxiedAgents, server: Server, number: int) -> tuple[str, float]:
     """Ask about an image that nobody has seen, and wait until the agents know of its output."""
-    store = plane.nodes[server.name]
+    store = proxied.nodes[server.name]
     before = store.stats("store", "admitted")
     answer = ask(server, number)
     wait_until(lambda: store.stats("store", "admitted") > before, 60, "the output is saved")
@@ -40,9 +40,11 @@ def ask_first(plane: Plane, server: Server, number: int) -> tuple[str, float]:
     return answer
 
 
-def test_second_server_loads_encoder_output_instead_of_encoding_the_image(pair: tuple[Plane, Server, Server]) -> None:
-    plane, a, b = pair
-    first, encoding_s = ask_first(plane, a, 1)
+def test_second_server_loads_encoder_output_instead_of_encoding_the_image(
+    pair: tuple[ProxiedAgents, Server, Server],
+) -> None:
+    proxied, a, b = pair
+    first, encoding_s = ask_first(proxied, a, 1)
     again, loading_s = ask(b, 1)
     assert (again, encoded(a), encoded(b)) == (first, 1, 0)
     print(f"first token: {encoding_s:.2f} s with encoding, {loading_s:.2f} s with the output of another engine")
@@ -59,35 +61,37 @@ def test_second_server_loads_encoder_output_instead_of_encoding_the_image(pair: 
 
 
 def test_ec_consumer_loads_encoder_output_without_kv_connector(
-    pair: tuple[Plane, Server, Server], tmp_path: Path
+    pair: tuple[ProxiedAgents, Server, Server], tmp_path: Path
 ) -> None:
-    plane, a, _ = pair
+    proxied, a, _ = pair
     with Servers(tmp_path, MODEL) as servers:
-        flags = encoder_flags(plane.nodes["b"].process.socket, "ec_consumer")
+        flags = encoder_flags(proxied.nodes["b"].process.socket, "ec_consumer")
         consumer = servers.start("c", None, core=1, flags=flags, wait=False)
-        first, _ = ask_first(plane, a, 4)
+        first, _ = ask_first(proxied, a, 4)
         wait_sharing(consumer)
         assert ask(consumer, 4)[0] == first
         assert (consumer.metric("vllm:kvmesh_encoder_loaded_total"), encoded(consumer)) == (1, 0)
 
 
-def test_encoder_output_is_recomputed_when_agent_dies(pair: tuple[Plane, Server, Server]) -> None:
-    plane, a, b = pair
-    first, _ = ask_first(plane, a, 5)
+def test_encoder_output_is_recomputed_when_agent_dies(pair: tuple[ProxiedAgents, Server, Server]) -> None:
+    proxied, a, b = pair
+    first, _ = ask_first(proxied, a, 5)
     answers: list[str] = []
     thread = threading.Thread(target=lambda: answers.append(ask(b, 5)[0]))
     thread.start()
-    plane.nodes["b"].process.kill()
+    proxied.nodes["b"].process.kill()
     thread.join()
     assert answers == [first]
     assert ask(b, 6)[0], "and the next one is answered, too"
-    plane.start("b", memory="512MiB")
-    plane.wait_alive()
+    proxied.start("b", memory="512MiB")
+    proxied.wait_alive()
 
 
-def test_request_aborted_during_encoding_does_not_break_later_requests(pair: tuple[Plane, Server, Server]) -> None:
-    plane, a, b = pair
-    first, _ = ask_first(plane, a, 9)
+def test_request_aborted_during_encoding_does_not_break_later_requests(
+    pair: tuple[ProxiedAgents, Server, Server],
+) -> None:
+    proxied, a, b = pair
+    first, _ = ask_first(proxied, a, 9)
     with pytest.raises(TimeoutError):
         ask(b, 10, timeout_s=2)  # it is being encoded
     assert ask(b, 9)[0] == first
@@ -95,14 +99,14 @@ def test_request_aborted_during_encoding_does_not_break_later_requests(pair: tup
 
 
 def test_image_is_encoded_again_after_its_cached_encoder_output_is_lost(
-    pair: tuple[Plane, Server, Server], tmp_path: Path
+    pair: tuple[ProxiedAgents, Server, Server], tmp_path: Path
 ) -> None:
-    plane, a, b = pair
-    first, _ = ask_first(plane, a, 7)
+    proxied, a, b = pair
+    first, _ = ask_first(proxied, a, 7)
     for name in "ab":
-        plane.nodes[name].process.kill()  # one that is stopped hands its cache to its peer
-        plane.start(name, memory="512MiB")
-    plane.wait_alive()
+        proxied.nodes[name].process.kill()  # one that is stopped hands its cache to its peer
+        proxied.start(name, memory="512MiB")
+    proxied.wait_alive()
     runs = encoded(b)
     assert ask(b, 7)[0] == first
     assert encoded(b) == runs + 1

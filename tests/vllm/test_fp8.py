@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm.servers import Servers
 
@@ -19,8 +19,8 @@ pytestmark = pytest.mark.skipif(
 def test_fp8_kv_cache_saved_by_one_engine_loads_on_another(
     tmp_path: Path, model: str, prompts: Callable[[int], list[int]]
 ) -> None:
-    with Plane(tmp_path) as plane, Servers(tmp_path, model) as servers:
-        nodes = plane.agents("ab")
+    with ProxiedAgents(tmp_path) as proxied, Servers(tmp_path, model) as servers:
+        nodes = proxied.agents("ab")
         flags = ("--kv-cache-dtype", "fp8")
         a, b = (
             servers.start(node.name, node.process.socket, core=core, flags=flags, wait=False)

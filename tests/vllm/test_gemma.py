@@ -14,7 +14,7 @@ from kvmesh.keys import descriptions
 from kvmesh.keys.heads import PAGES
 from kvmesh.keys.namespace import TensorSpec
 from tests.support.gemma import gemma
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm.servers import PYTHON, Servers
 
@@ -40,8 +40,8 @@ def window_space(mesh: kvmesh.Mesh) -> kvmesh.Namespace | None:
 def test_sliding_window_cache_loads_from_peer_and_affects_output(
     tmp_path: Path, prompts: Callable[[int], list[int]]
 ) -> None:
-    with Plane(tmp_path) as plane, Servers(tmp_path, gemma(PYTHON)) as servers:
-        nodes = plane.agents("ab", memory="1GiB")
+    with ProxiedAgents(tmp_path) as proxied, Servers(tmp_path, gemma(PYTHON)) as servers:
+        nodes = proxied.agents("ab", memory="1GiB")
         start = functools.partial(servers.start, flags=FLAGS, extra={"deadline_s": 60}, wait=False)
         a, b = (start(node.name, node.process.socket, core=core) for core, node in enumerate(nodes))
         for server in (a, b):

@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from tests.support.ports import free_port
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
 from tests.vllm.reference import Reference
@@ -39,8 +39,8 @@ def deployment(request, tmp_path_factory):
     torch.manual_seed(0)
     model = hybrid_models.save(case.make(), folder / "model", case.dtype)
     flags = (*FLAGS, "--dtype", str(case.dtype).removeprefix("torch."), "--served-model-name", "m", *case.flags)
-    with Plane(folder) as plane, Servers(folder, model) as servers:
-        a, b = (agent.process.socket for agent in plane.agents("ab", memory="512MiB"))
+    with ProxiedAgents(folder) as proxied, Servers(folder, model) as servers:
+        a, b = (agent.process.socket for agent in proxied.agents("ab", memory="512MiB"))
         extra = {"chunk_tokens": case.chunk_tokens, "tails": True}
         start = functools.partial(servers.start, flags=flags, extra=extra, wait=False)
 
@@ -55,10 +55,10 @@ def deployment(request, tmp_path_factory):
         started = [with_role("a", a, 0, "prefill"), with_role("b", b, 1, "decode"), plain]
         for server in started:
             server.wait_ready()
-        hybrids = Hybrids(case, plane, start, flags, *started)
+        hybrids = Hybrids(case, proxied, start, flags, *started)
         for server in started[:2]:
             wait_until(lambda server=server: prefill(server, probe()), 60, "it has read its weights")
-        process = plane.cluster.router("r", join=[plane.nodes["b"].process.gossip_address], flags=["--port", "0"])
+        process = proxied.cluster.router("r", join=[proxied.nodes["b"].process.gossip_address], flags=["--port", "0"])
         routed = copy.copy(hybrids.b)
         routed.url = f"http://{process.ready['proxy_address']}"
         wait_until(lambda: prefill_node(routed, probe()) == "a", 60, "it disaggregates")
@@ -128,7 +128,7 @@ def check(pair, prompt, answer, cached=None):
 
 def loaded_by_decoder(pair, requests):
     """Of its last requests: the tokens of the prompt, and those that it did not compute."""
-    rows = [row["prompt_tokens"] for row in pair.plane.nodes["b"].mesh.last_gets(requests)["gets"]]
+    rows = [row["prompt_tokens"] for row in pair.proxied.nodes["b"].mesh.last_gets(requests)["gets"]]
     return sorted((sum(row.values()), sum(row.values()) - row["computed"]) for row in rows)
 
 
@@ -153,7 +153,7 @@ def test_decoder_loads_the_kv_cache_of_sequential_and_concurrent_handovers(pair)
 
 def test_handover_works_behind_kvmesh_router(pair, router):
     def counted():
-        return [pair.plane.nodes[name].stats("gets", "requests") for name in "ab"]
+        return [pair.proxied.nodes[name].stats("gets", "requests") for name in "ab"]
 
     at_a, at_b = counted()
     prompts = [text() for _ in range(count(pair))]
@@ -176,7 +176,7 @@ def test_prefiller_loads_the_decoders_kv_cache_on_the_next_turn(pair, router):
         assert answer_of(pair.plain, prompt, 400).tokens == turn[len(prompt) :]
     pair.empty(pair.b)
     pair.empty(pair.a)
-    a, b = pair.plane.nodes["a"].mesh, pair.plane.nodes["b"].mesh
+    a, b = pair.proxied.nodes["a"].mesh, pair.proxied.nodes["b"].mesh
     wait_until(lambda: a.map()["entries"] == b.map()["entries"], 10, "the map has the decoder's chunks")
     assert pair.ask(pair.a, [*turn, 1, 2], 4).cached == loadable(pair, turn)
 
@@ -228,7 +228,7 @@ def test_handover_works_across_tensor_parallel_sizes(pair):
     if count(pair) < 100:
         pytest.skip("it runs once; recurrent states are not shared across sizes")
     flags = (*pair.flags, "--tensor-parallel-size", "2")
-    two = pair.start("two", pair.plane.nodes["b"].process.socket, core="0|1", flags=flags, wait=True)
+    two = pair.start("two", pair.proxied.nodes["b"].process.socket, core="0|1", flags=flags, wait=True)
     wait_until(lambda: prefill(two, probe()), 60, "it has read its weights")
     for prefiller, decoder in ((pair.a, two), (two, pair.a)):
         check(pair, prompt := text(), decode(decoder, prompt, prefill(prefiller, prompt)))
@@ -246,7 +246,7 @@ def test_decoder_falls_back_to_local_prefill_on_forged_handover_parameters(pair)
 
 @pytest.mark.parametrize("fault", ["pause", "kill"])
 def test_requests_succeed_when_the_prefillers_agent_fails(pair, fault):
-    agent, prompt = pair.plane.nodes["a"].process, text()
+    agent, prompt = pair.proxied.nodes["a"].process, text()
     params = wait_until(lambda: prefill(pair.a, prompt), 30, "it hands over")
     getattr(agent, fault)()
     try:
@@ -260,14 +260,14 @@ def test_requests_succeed_when_the_prefillers_agent_fails(pair, fault):
 
 @pytest.mark.parametrize("victim", ["agent", "engine"])
 def test_requests_succeed_when_the_prefiller_is_killed_under_load(pair, router, victim):
-    if not pair.plane.nodes["a"].process.alive:
-        pair.plane.start("a", memory="512MiB")
+    if not pair.proxied.nodes["a"].process.alive:
+        pair.proxied.start("a", memory="512MiB")
     wait_until(lambda: prefill_node(router, probe()) == "a", 60, "it disaggregates again")
     prompts = [text() for _ in range(6 if pair.case.states else 24)]
     with ThreadPoolExecutor(24) as pool:
         answers = [pool.submit(answer_of, router, prompt, 4) for prompt in prompts]
         wait_until(lambda: pair.a.metric("vllm:num_requests_running"), 60, "it prefills")
-        (pair.a if victim == "engine" else pair.plane.nodes["a"].process).kill()
+        (pair.a if victim == "engine" else pair.proxied.nodes["a"].process).kill()
     for prompt, answer in zip(prompts, answers, strict=True):
         check(pair, prompt, answer.result(), 0)
     assert any(loaded < loadable(pair, range(tokens)) for tokens, loaded in loaded_by_decoder(pair, len(prompts)))

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.support.proxied_agents import Plane, beside
+from tests.support.proxied_agents import ProxiedAgents, beside
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
 from tests.vllm.reference import Reference
@@ -53,7 +53,7 @@ class Hybrids:
     """Servers `a` and `b` with an agent each, and one without kvmesh, which says what is right."""
 
     case: Case
-    plane: Plane
+    proxied: ProxiedAgents
     start: Callable[..., Server]
     """Starts another one, with these flags by default."""
     flags: Sequence[str]
@@ -88,7 +88,7 @@ class Hybrids:
         """What comes after this is not in the server's own cache, and all agents know what it has saved."""
         wait_until(server.idle, 60, f"{server.name} has saved all")
         assert json.load(server.post("/reset_prefix_cache")) == {"success": True}
-        for node in self.plane.nodes.values():
+        for node in self.proxied.nodes.values():
             node.wait_quiet(30)
 
 
@@ -104,15 +104,15 @@ def hybrids(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     torch.manual_seed(0)
     model = hybrid_models.save(case.make(), folder / "model", case.dtype)
     flags = (*FLAGS, "--dtype", str(case.dtype).removeprefix("torch."), *case.flags)
-    with Plane(folder) as plane, Servers(folder, model) as servers:
-        a, b = (agent.process.socket for agent in plane.agents("ab", memory="512MiB"))
+    with ProxiedAgents(folder) as proxied, Servers(folder, model) as servers:
+        a, b = (agent.process.socket for agent in proxied.agents("ab", memory="512MiB"))
         extra = {"chunk_tokens": case.chunk_tokens, "checkpoint_tokens": 2 * case.chunk_tokens, "deadline_s": 30}
         start = functools.partial(servers.start, flags=flags, extra=extra, wait=False)
         plain = Reference(lambda: start("plain", None, core=1), folder, flags)
         started = [start("a", a, core=0), start("b", b, core=1), plain]
         for server in started:
             server.wait_ready()
-        yield Hybrids(case, plane, start, flags, *started)
+        yield Hybrids(case, proxied, start, flags, *started)
 
 
 @pytest.fixture
@@ -158,20 +158,20 @@ def test_each_recurrent_state_matches_its_chunk_boundary(hybrids: Hybrids, promp
 @pytest.mark.parametrize("dies", ["b", "a"])
 def test_hybrid_request_survives_agent_death_during_load(hybrids: Hybrids, prompt: list[int], dies: str) -> None:
     """Either the holder's agent or the engine's own dies. vLLM abandons the whole load, and the engine keeps going."""
-    plane = hybrids.plane
+    proxied = hybrids.proxied
     hybrids.ask(hybrids.a, prompt)
     hybrids.empty(hybrids.a)
-    link = plane.proxies["a"].down
+    link = proxied.proxies["a"].down
     before, link.bytes_per_s = link.bytes, 200_000
     try:
         with beside(hybrids.ask, hybrids.b, prompt) as answer:
             wait_until(lambda: link.bytes > before + 100_000, 60, "b has some of it")
-            plane.nodes[dies].process.kill()
+            proxied.nodes[dies].process.kill()
             answer.result()
     finally:
         link.bytes_per_s = None
-    plane.start(dies, memory="512MiB")
-    plane.wait_alive()
+    proxied.start(dies, memory="512MiB")
+    proxied.wait_alive()
     # An engine leaves an agent that failed alone for a while.
     wait_until(lambda: hybrids.uses_agent(getattr(hybrids, dies)), 60, f"{dies} uses its agent again")
 
@@ -194,7 +194,7 @@ def test_preempted_hybrid_request_resumes_correctly(hybrids: Hybrids, prompt: li
 
 def test_hybrid_model_loads_with_two_tensor_parallel_workers(hybrids: Hybrids, prompt: list[int]) -> None:
     """Two workers sum floats in a different order than one does, so the reference is the same server's own output."""
-    agent, chunk = hybrids.plane.nodes["b"].process.socket, hybrids.case.chunk_tokens
+    agent, chunk = hybrids.proxied.nodes["b"].process.socket, hybrids.case.chunk_tokens
     two = hybrids.start("two", agent, core="0|1", flags=(*hybrids.flags, "--tensor-parallel-size", "2"), wait=True)
     assert answer_of(two, prompt).cached == 0
     computed = answer_of(two, prompt)  # with vLLM's own cache

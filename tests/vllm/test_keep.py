@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm.servers import Servers
 
@@ -15,8 +15,8 @@ CHUNK = 256
 def test_retained_conversation_survives_eviction_pressure(
     tmp_path: Path, model: str, prompts: Callable[[int], list[int]]
 ) -> None:
-    with Plane(tmp_path) as plane, Servers(tmp_path, model) as servers:
-        a, b = plane.agents("ab", memory="150MiB")  # 13 chunks
+    with ProxiedAgents(tmp_path) as proxied, Servers(tmp_path, model) as servers:
+        a, b = proxied.agents("ab", memory="150MiB")  # 13 chunks
         first = servers.start("a", a.process.socket, core=0, wait=False)
         second = servers.start("b", b.process.socket, core=1, wait=False)
         for server in (first, second):

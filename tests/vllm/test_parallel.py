@@ -9,7 +9,7 @@ import pytest
 
 import kvmesh
 from tests.mesh.engines.support import make_llama
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm.servers import Server, Servers
 
@@ -29,8 +29,8 @@ def tiny(tmp_path: Path) -> Path:
 def test_engines_with_tensor_parallel_sizes_1_and_2_load_each_others_kv_cache(
     tmp_path: Path, tiny: Path, prompts: Callable[[int], list[int]]
 ) -> None:
-    with Plane(tmp_path) as plane, Servers(tmp_path, tiny) as servers:
-        a, b = plane.agents("ab", memory="256MiB")
+    with ProxiedAgents(tmp_path) as proxied, Servers(tmp_path, tiny) as servers:
+        a, b = proxied.agents("ab", memory="256MiB")
         one = servers.start("one", a.process.socket, flags=FLAGS, wait=False)
         flags = (*FLAGS, "--tensor-parallel-size", "2")
         two = servers.start("two", b.process.socket, core="0|1", flags=flags, wait=False)

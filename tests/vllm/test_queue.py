@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.serving.model import small_model
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm.servers import Servers
 
@@ -20,10 +20,10 @@ FLAGS = ("--max-num-seqs", "2", "--max-model-len", "2048", "--num-gpu-blocks-ove
 def test_queued_requests_load_prefixes_saved_after_their_arrival(
     tmp_path: Path, prompts: Callable[[int], list[int]]
 ) -> None:
-    with Plane(tmp_path) as plane, Servers(tmp_path, small_model()) as servers:
+    with ProxiedAgents(tmp_path) as proxied, Servers(tmp_path, small_model()) as servers:
         a, b = (
             servers.start(node.name, node.process.socket, core=core, flags=FLAGS, wait=False)
-            for core, node in enumerate(plane.agents("ab", memory="512MiB"))
+            for core, node in enumerate(proxied.agents("ab", memory="512MiB"))
         )
         for server in (a, b):
             server.wait_ready()

@@ -27,7 +27,7 @@ TEXT = "The lighthouse keeper wrote down the weather, the ships, and what the se
 
 
 @dataclass
-class Mesh:
+class RoutedEngines:
     """Two nodes with an engine each, and a client of the router."""
 
     agents: dict[str, Process]
@@ -62,7 +62,7 @@ class Said:
 
 
 @pytest.fixture
-def mesh(tmp_path: Path, model: str) -> Iterator[Mesh]:
+def mesh(tmp_path: Path, model: str) -> Iterator[RoutedEngines]:
     """Engines of this test's own, since it kills one."""
     ports = {"a": free_port(), "b": free_port()}
     with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
@@ -85,7 +85,7 @@ def mesh(tmp_path: Path, model: str) -> Iterator[Mesh]:
         url = f"http://{router.ready['proxy_address']}/v1"
         with openai.OpenAI(base_url=url, api_key="none", max_retries=0) as client:
             wait_until(lambda: "smol" in _models(client), 20, "the router has heard of the engines")
-            yield Mesh(agents, started, client)
+            yield RoutedEngines(agents, started, client)
 
 
 def _models(client: openai.OpenAI) -> list[str]:
@@ -100,7 +100,7 @@ def _queue_s(agent: kvmesh.Mesh, node: str) -> float:
     return float(costs[0]["queue_s"]) if costs else 0.0
 
 
-def test_conversation_is_routed_to_its_cache_unless_that_engine_is_busy_or_dead(mesh: Mesh) -> None:
+def test_conversation_is_routed_to_its_cache_unless_that_engine_is_busy_or_dead(mesh: RoutedEngines) -> None:
     messages: list[dict[str, str]] = [{"role": "system", "content": TEXT}]
     first = mesh.say(messages, "What did he write down?")
     assert first.pieces > 5

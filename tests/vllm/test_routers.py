@@ -115,7 +115,7 @@ def vllm_router(engines: Engines, block_tokens: str, model: str, tmp_path: Path)
 
 def chain_of(engines: Engines, node: str, prompt: list[int]) -> list[bytes]:
     """The keys of a prompt in the namespace that the engine of `node` tells."""
-    served: dict[str, str] = engines.plane.nodes[node].mesh._ask(queries.LoadQuery())["serves"]
+    served: dict[str, str] = engines.proxied.nodes[node].mesh._ask(queries.LoadQuery())["serves"]
     return descriptions.namespace_from_json(next(iter(served.values())).encode()).chain(prompt)
 
 
@@ -128,7 +128,7 @@ def test_router_routes_by_chunks_in_agent_cache(
     router: str, engines: Engines, prompts: Callable[[int], list[int]], request: pytest.FixtureRequest
 ) -> None:
     choose: Choose = request.getfixturevalue(router)
-    agent, kept, lost = engines.plane.nodes["a"].mesh, prompts(600), prompts(600)
+    agent, kept, lost = engines.proxied.nodes["a"].mesh, prompts(600), prompts(600)
 
     def goes_to(node: str, prompt: list[int], why: str) -> None:
         def is_chosen() -> bool:
@@ -154,7 +154,7 @@ def test_router_routes_by_chunks_in_agent_cache(
 
 def test_cluster_index_shows_chunks_held_only_on_gpu(engines: Engines, prompts: Callable[[int], list[int]]) -> None:
     prompt = prompts(600)
-    a, b = engines.plane.nodes["a"].mesh, engines.plane.nodes["b"].mesh
+    a, b = engines.proxied.nodes["a"].mesh, engines.proxied.nodes["b"].mesh
     engines.a.ask(prompt, max_tokens=1)
     chain = chain_of(engines, "a", prompt)
     wait_until(engines.a.idle, 60, "the agent has the prompt")

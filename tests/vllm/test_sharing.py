@@ -21,7 +21,7 @@ Prompts = Callable[[int], list[int]]
 def settle(engines: Engines, server: Server) -> None:
     """Wait until the server has saved what it wants to save, and the other agents know."""
     wait_until(server.idle, 60, f"{server.name} is idle")
-    for node in engines.plane.nodes.values():
+    for node in engines.proxied.nodes.values():
         node.wait_quiet(30)
 
 
@@ -29,7 +29,7 @@ def test_the_second_engine_loads_what_the_first_one_computed(engines: Engines, p
     prompt = prompts(1600)
     right = engines.plain.ask(prompt)
     first = engines.a.ask(prompt)
-    wait_until(lambda: engines.plane.nodes["a"].stats("store", "chunks") >= 6, 60, "a has saved it")
+    wait_until(lambda: engines.proxied.nodes["a"].stats("store", "chunks") >= 6, 60, "a has saved it")
     before = engines.b.metric("vllm:external_prefix_cache_hits_total")
     second, third = engines.b.ask(prompt), engines.b.ask(prompt)
 
@@ -42,17 +42,17 @@ def test_the_second_engine_loads_what_the_first_one_computed(engines: Engines, p
 
 
 def test_agent_death_during_load_only_delays_request(engines: Engines, prompts: Prompts) -> None:
-    prompt, plane = prompts(1600), engines.plane
+    prompt, proxied = prompts(1600), engines.proxied
     right = engines.plain.ask(prompt)
     engines.a.ask(prompt, max_tokens=1)
     settle(engines, engines.a)
-    link = plane.proxies["a"].down
+    link = proxied.proxies["a"].down
     before = link.bytes
     link.bytes_per_s = 10_000_000
     try:
         with beside(engines.b.ask, prompt) as answer:
             wait_until(lambda: link.bytes > before + 15_000_000, 60, "b has some of it")
-            plane.nodes["a"].process.kill()
+            proxied.nodes["a"].process.kill()
             assert answer.result().tokens == right.tokens
             assert answer.result().finish == "length"
     finally:
@@ -61,13 +61,13 @@ def test_agent_death_during_load_only_delays_request(engines: Engines, prompts: 
     other = prompts(600)
     expected = engines.plain.ask(other, max_tokens=8).tokens
     assert engines.a.ask(other, max_tokens=8).tokens == expected
-    plane.start("a", memory="2GiB")
-    plane.wait_alive()
+    proxied.start("a", memory="2GiB")
+    proxied.wait_alive()
 
     def shares_again() -> bool:
         again = prompts(300)
         engines.a.ask(again, max_tokens=1)
-        return bool(plane.nodes["a"].stats("store", "chunks"))
+        return bool(proxied.nodes["a"].stats("store", "chunks"))
 
     wait_until(shares_again, 60, "engine a saves to its new agent")
 
@@ -99,7 +99,7 @@ def test_controller_select_endpoint_returns_the_engine_that_cached_the_prompt(
     prompt = prompts(513)  # with more to prefill, an engine that happened to get more CPU time could win
     engines.b.ask(prompt, max_tokens=1, cache_salt="green")
     settle(engines, engines.b)
-    cluster, join = engines.plane.cluster, engines.plane.nodes["a"].process.gossip_address
+    cluster, join = engines.proxied.cluster, engines.proxied.nodes["a"].process.gossip_address
     controller = cluster.controller("router", join=[join], flags=["--http-port", "0"])
 
     def post(path: str, document: dict[str, Any]) -> Any:

@@ -7,7 +7,7 @@ import random
 import pytest
 import torch
 
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.vllm import hybrid_models
 from tests.vllm.reference import Reference
 from tests.vllm.servers import Servers
@@ -29,15 +29,15 @@ def hybrids(request, tmp_path_factory):
     drafts = ("--speculative-config", json.dumps({**draft, "num_speculative_tokens": 2}), *SHIM * bool(case.states))
     flags = (*FLAGS, "--dtype", str(case.dtype).removeprefix("torch."), *case.flags, *drafts)
     flags += ("--prefix-cache-retention-interval", str(case.chunk_tokens))  # so that `plain` keeps the same states
-    with Plane(folder) as plane, Servers(folder, model) as servers:
-        a, b = (agent.process.socket for agent in plane.agents("ab", memory="512MiB"))
+    with ProxiedAgents(folder) as proxied, Servers(folder, model) as servers:
+        a, b = (agent.process.socket for agent in proxied.agents("ab", memory="512MiB"))
         extra = {"chunk_tokens": case.chunk_tokens, "checkpoint_tokens": case.chunk_tokens, "deadline_s": 30}
         start = functools.partial(servers.start, flags=flags, extra=extra, wait=False)
         plain = Reference(lambda: start("plain", None, core=1), folder, flags)
         started = [start("a", a, core=0), start("b", b, core=1), plain]
         for server in started:
             server.wait_ready()
-        yield Hybrids(case, plane, start, flags, *started)
+        yield Hybrids(case, proxied, start, flags, *started)
 
 
 def text(tokens, seed):

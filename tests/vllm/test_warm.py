@@ -18,7 +18,7 @@ def test_warm_killed_and_rerun_prefills_each_document_only_once(
     engines: Engines, prompts: Callable[[int], list[int]], tmp_path: Path
 ) -> None:
     """Each document is one chunk long."""
-    engine, agent = engines.a, engines.plane.nodes["a"]
+    engine, agent = engines.a, engines.proxied.nodes["a"]
     wait_until(engine.idle, 60, "the engine is idle")
     file = tmp_path / "documents.jsonl"
     file.write_text("\n".join(json.dumps({"prompt": prompts(260)}) for _ in range(DOCUMENTS)))

@@ -6,7 +6,7 @@ import random
 import pytest
 import torch
 
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
 from tests.vllm.servers import Servers
@@ -28,18 +28,18 @@ def test_servers_share_kv_cache_only_within_the_same_weight_version(tmp_path):
     for seed in range(3):
         torch.manual_seed(seed)
         weights.append(hybrid_models.save(hybrid_models.llama(), tmp_path / f"step {seed}", torch.float32))
-    with Plane(tmp_path) as plane, Servers(tmp_path, weights[0]) as servers:
+    with ProxiedAgents(tmp_path) as proxied, Servers(tmp_path, weights[0]) as servers:
         extra = {"training_run": "run 7", "deadline_s": 30}
         a, b = (
             servers.start(f"engine {core}", agent.process.socket, core=core, flags=FLAGS, extra=extra, wait=False)
-            for core, agent in enumerate(plane.agents("ab", memory="256MiB"))
+            for core, agent in enumerate(proxied.agents("ab", memory="256MiB"))
         )
 
         def ask(server):
             answer = answer_of(server, PROMPT)
             wait_until(server.idle, 60, f"{server.name} has saved all")
             assert json.load(server.post("/reset_prefix_cache")) == {"success": True}
-            for node in plane.nodes.values():
+            for node in proxied.nodes.values():
                 node.wait_quiet(30)
             return answer
 

@@ -27,7 +27,7 @@ from kvmesh.discovery.gossip.swim.events import (
 from kvmesh.discovery.gossip.swim.machine import Swim
 from kvmesh.discovery.gossip.swim.profile import Profile
 from kvmesh.discovery.gossip.wire.messages import VERSIONS, Alive, Endpoint
-from tests.discovery.swim.support import App, at
+from tests.discovery.swim.support import RecordingApp, at
 
 DELAY_S = 0.002
 """Of everything that is sent, once the network is calm."""
@@ -51,7 +51,7 @@ class Process:
 
 
 @dataclass(eq=False)
-class Parcel:
+class InFlight:
     """Something on its way: what happens when it arrives, and when it does not."""
 
     arrive: Callable[[], None]
@@ -59,7 +59,7 @@ class Parcel:
     due_at: float = 0.0
 
 
-class World:
+class SimulatedCluster:
     """See above. Names are ``n1``, ``n2``, …; each may use two addresses, a start of its own at each time."""
 
     def __init__(self, size: int, profile: Profile, seed: int) -> None:
@@ -68,7 +68,7 @@ class World:
         self.now = 100.0
         self.names = [f"n{number}" for number in range(1, size + 1)]
         self.processes: dict[str, Process] = {}
-        self.flight: list[Parcel] = []
+        self.flight: list[InFlight] = []
         self.cut_off: set[str] = set()
         """Names that nobody reaches, and that reach nobody."""
         self._starts = 0
@@ -83,7 +83,7 @@ class World:
         number = int(name[1:]) + (100 if elsewhere else 0)
         own = Alive(incarnation, name, at(number).ip, at(number).port, b"%d" % self._starts, VERSIONS)
         random = Random(self.random.random())
-        swim = Swim(own, App(), profile=self.profile, random=random, seeds=self.names)
+        swim = Swim(own, RecordingApp(), profile=self.profile, random=random, seeds=self.names)
         self.processes[name] = Process(name, at(number), self._starts, swim)
         self.feed(self.processes[name], Started())
 
@@ -158,7 +158,7 @@ class World:
         between: tuple[Endpoint, ...] = (),
     ) -> None:
         is_cut = any(f"n{end.ip[3] % 100}" in self.cut_off for end in between)
-        self.flight.append(Parcel(lose if is_cut else arrive, lose, self.now + DELAY_S))
+        self.flight.append(InFlight(lose if is_cut else arrive, lose, self.now + DELAY_S))
 
     def _at(self, target: Endpoint) -> Process | None:
         return next((one for one in self.running() if one.endpoint == target), None)
@@ -192,7 +192,7 @@ class World:
 
     # --- time and the network -------------------------------------------------------------------------------------
 
-    def take(self, place: int, *, keep: bool = False) -> Parcel | None:
+    def take(self, place: int, *, keep: bool = False) -> InFlight | None:
         """One of those that are on their way; `keep`: it will come once more."""
         if not self.flight:
             return None

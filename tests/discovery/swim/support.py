@@ -73,7 +73,7 @@ def pushed(
     return PushedNode(name, place.ip, place.port, meta, incarnation, state, versions)
 
 
-class App:
+class RecordingApp:
     """An `Application` that writes down what it is told."""
 
     def __init__(self) -> None:
@@ -102,7 +102,7 @@ class App:
         self.states.append(state)
 
 
-class Lone:
+class SwimDriver:
     """The machine of ``n1``, a clock, and everything that it wanted done, with its time. Nobody is at the other end:
     tests play the others."""
 
@@ -117,7 +117,7 @@ class Lone:
         overhead_bytes: int = 0,
         meta: bytes = b"1",
     ) -> None:
-        self.app = App()
+        self.app = RecordingApp()
         self.swim = Swim(
             Alive(1, "n1", ME.ip, ME.port, meta, VERSIONS),
             self.app,
@@ -274,12 +274,12 @@ def departure(name: str, incarnation: int = 1) -> Dead:
 
 __all__ = [
     "AnswerPushPull",
-    "App",
-    "Lone",
+    "RecordingApp",
     "RefusePushPull",
     "SendPacket",
     "SendStreamPing",
     "StartPushPull",
+    "SwimDriver",
     "accusation",
     "alive",
     "at",

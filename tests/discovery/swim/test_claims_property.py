@@ -52,7 +52,7 @@ from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
 from kvmesh.discovery.head import Head
 from kvmesh.discovery.membership import CONFLICTS_MAX
 from kvmesh.discovery.messages import Identity
-from tests.discovery.swim.support import STRANGER, Lone, accusation, alive, at, death, departure, pushed
+from tests.discovery.swim.support import STRANGER, SwimDriver, accusation, alive, at, death, departure, pushed
 
 ALIVE, SUSPECT, DEAD, LEFT = NodeState
 NAMES = ["n2", "n3", "n4"]
@@ -68,24 +68,24 @@ def message_of(claim: tuple[str, NodeState, int]) -> Message:
     return (alive, accusation, lambda *told: death(*told, accuser="n9"), departure)[state](name, incarnation)
 
 
-def view_of(lone: Lone) -> dict[str, tuple[int, str] | None]:
-    return {name: lone.view(name) for name in NAMES}
+def view_of(driver: SwimDriver) -> dict[str, tuple[int, str] | None]:
+    return {name: driver.view(name) for name in NAMES}
 
 
-def knowing_all() -> Lone:
-    lone = Lone()
-    lone.hear(*(alive(name, 1) for name in NAMES))
-    return lone
+def knowing_all() -> SwimDriver:
+    driver = SwimDriver()
+    driver.hear(*(alive(name, 1) for name in NAMES))
+    return driver
 
 
 @given(st.lists(CLAIM, max_size=12).flatmap(lambda claims: st.tuples(st.just(claims), st.permutations(claims))))
 def test_membership_views_converge_regardless_of_message_order(orders: tuple[list[tuple[str, NodeState, int]], ...]):
     views = []
     for claims in orders:
-        lone = knowing_all()
+        driver = knowing_all()
         for claim in claims:
-            lone.hear(message_of(claim))
-        views.append(view_of(lone))
+            driver.hear(message_of(claim))
+        views.append(view_of(driver))
     for name in NAMES:
         told = [(1, ALIVE), *((incarnation, state) for who, state, incarnation in orders[0] if who == name)]
         incarnation, state = max(told)
@@ -103,17 +103,17 @@ def test_membership_views_converge_when_updates_arrive_by_push_pull(
     """A peer's dead are suspects here, until the suspicion is over: in that one point order matters for a while."""
     views = []
     for claims in orders:
-        lone = knowing_all()
+        driver = knowing_all()
         for claim, in_a_push_pull in claims:
             if in_a_push_pull:
-                lone.pull(pushed(claim[0], claim[2], claim[1]))
+                driver.pull(pushed(claim[0], claim[2], claim[1]))
             else:
-                lone.hear(message_of(claim))
-        assert lone.view("n1") == (1, "ALIVE")
+                driver.hear(message_of(claim))
+        assert driver.view("n1") == (1, "ALIVE")
         for name in NAMES:
-            if (suspicion := lone.node(name).suspicion) is not None:
-                lone.swim._merger.on_dead(Dead(lone.node(name).incarnation, name, "n1"), suspicion.deadline)
-        views.append(view_of(lone))
+            if (suspicion := driver.node(name).suspicion) is not None:
+                driver.swim._merger.on_dead(Dead(driver.node(name).incarnation, name, "n1"), suspicion.deadline)
+        views.append(view_of(driver))
     assert views[0] == views[1]
 
 
@@ -145,30 +145,30 @@ HAPPENING = st.one_of(
 )
 
 
-def happen(lone: Lone, what: tuple[Message, ...] | PushPull | float | str) -> None:
+def happen(driver: SwimDriver, what: tuple[Message, ...] | PushPull | float | str) -> None:
     match what:
         case tuple():
-            lone.hear(*what)
+            driver.hear(*what)
         case PushPull():
-            lone.pull(*what.nodes)
+            driver.pull(*what.nodes)
         case float():
-            lone.run(what)
+            driver.run(what)
         case _:
-            lone.sleep(60.0)
+            driver.sleep(60.0)
 
 
 @pytest.mark.slow  # long streams of messages, a hundred times
 @given(st.lists(HAPPENING, max_size=20))
 def test_incarnations_never_decrease(happenings: list[object]):
-    lone = knowing_all()
+    driver = knowing_all()
     for what in happenings:
-        before = {node.name: node.incarnation for node in lone.swim.table}
-        happen(lone, what)  # type: ignore[arg-type]
-        for node in lone.swim.table:
+        before = {node.name: node.incarnation for node in driver.swim.table}
+        happen(driver, what)  # type: ignore[arg-type]
+        for node in driver.swim.table:
             assert node.incarnation >= before[node.name]
             assert (node.state is SUSPECT) == (node.suspicion is not None)
-        assert lone.view("n1") == (lone.swim.own.incarnation, "ALIVE")
-        assert lone.swim.table.live_count == sum(not node.is_gone for node in lone.swim.table)
+        assert driver.view("n1") == (driver.swim.own.incarnation, "ALIVE")
+        assert driver.swim.table.live_count == sum(not node.is_gone for node in driver.swim.table)
 
 
 # --- (c): the departed -----------------------------------------------------------------------------------------------
@@ -195,15 +195,15 @@ def test_stale_messages_do_not_revive_departed_node(
     before: list[tuple[Message, ...] | PushPull | float | str],
     after: list[tuple[Message, ...] | PushPull | float | str],
 ):
-    lone = knowing_all()
-    lone.hear(alive("n3", 5, meta=b"2"))
+    driver = knowing_all()
+    driver.hear(alive("n3", 5, meta=b"2"))
     for what in before:
-        happen(lone, what)
-    lone.hear(departure("n3", 5))
-    assert lone.view("n3") == (5, "LEFT")
+        happen(driver, what)
+    driver.hear(departure("n3", 5))
+    assert driver.view("n3") == (5, "LEFT")
     for what in after:
-        happen(lone, what)
-        assert lone.view("n3") == (5, "LEFT")
+        happen(driver, what)
+        assert driver.view("n3") == (5, "LEFT")
 
 
 # --- (d) and (f): anything at all ------------------------------------------------------------------------------------

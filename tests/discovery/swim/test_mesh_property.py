@@ -12,21 +12,21 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from kvmesh.discovery.gossip.swim.profile import KVMESH_LAN, LAN
-from tests.discovery.swim.simulated_cluster import World
+from tests.discovery.swim.simulated_cluster import SimulatedCluster
 
 CALM_S = 400.0
 """Nobody needs longer: a suspicion lasts half a minute, a push/pull comes each half, seeds are tried each minute."""
 WHO = st.integers(0, 9)
 
 
-class Mesh(RuleBasedStateMachine):
+class SwimClusterModel(RuleBasedStateMachine):
     """Rules choose by numbers, so that failing runs shrink well."""
 
-    world: World
+    world: SimulatedCluster
 
     @initialize(size=st.integers(2, 4), ours=st.booleans(), seed=st.integers(0, 99), joined=st.booleans())
     def begin(self, size: int, ours: bool, seed: int, joined: bool) -> None:
-        self.world = World(size, KVMESH_LAN if ours else LAN, seed)
+        self.world = SimulatedCluster(size, KVMESH_LAN if ours else LAN, seed)
         if joined:
             self.world.calm(5.0)
 
@@ -126,6 +126,6 @@ class Mesh(RuleBasedStateMachine):
         assert world.disagreements() == []
 
 
-TestMesh = Mesh.TestCase
+TestMesh = SwimClusterModel.TestCase
 TestMesh.settings = settings(max_examples=settings.default.max_examples // 2, stateful_step_count=40)
 TestMesh = pytest.mark.slow(TestMesh)  # 50 meshes, and 300 each night: with fewer than that, some faults are not found

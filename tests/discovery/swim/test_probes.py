@@ -16,8 +16,8 @@ from kvmesh.discovery.reports import log_event
 from tests.discovery.swim.support import (
     ME,
     STRANGER,
-    Lone,
     StartPushPull,
+    SwimDriver,
     accusation,
     alive,
     at,
@@ -31,46 +31,46 @@ from tests.discovery.swim.support import (
 
 
 def test_probe_pings_one_node():
-    lone = Lone(others=3)
-    ping = lone.next_ping()
-    target, first = only(sent([action for _, action in lone.done], Ping)[-1:])
+    driver = SwimDriver(others=3)
+    ping = driver.next_ping()
+    target, first = only(sent([action for _, action in driver.done], Ping)[-1:])
     assert first is ping
     assert target == at(int(ping.node[1:]))
     assert (ping.source_ip, ping.source_port, ping.source_node) == (*ME, "n1")
 
 
 def test_each_node_is_probed_once_per_round_at_probe_interval():
-    lone = Lone(others=5)
-    lone.answer(only(of(lone.run(1.0), SendPacket)))
+    driver = SwimDriver(others=5)
+    driver.answer(only(of(driver.run(1.0), SendPacket)))
     pings = []
     for _ in range(10):
-        packet = only(of(lone.run(1.0), SendPacket))  # one interval, one packet: where all is well there is no more
+        packet = only(of(driver.run(1.0), SendPacket))  # one interval, one packet: where all is well there is no more
         pings.append(only(sent([packet], Ping))[1].node)
-        lone.answer(packet)
-    assert lone.swim.counters.probes_indirect == 0
+        driver.answer(packet)
+    assert driver.swim.counters.probes_indirect == 0
     assert sorted(set(pings)) == ["n2", "n3", "n4", "n5", "n6"]
     assert max(pings.count(name) for name in pings) <= 3
 
 
 def test_ack_ends_probe_and_records_rtt():
-    lone = Lone(others=3)
-    ping = lone.next_ping()
-    node, asked_at = lone.node(ping.node), lone.done[-1][0]
-    lone.now = asked_at + 0.125
-    lone.hear(Ack(ping.seq))
+    driver = SwimDriver(others=3)
+    ping = driver.next_ping()
+    node, asked_at = driver.node(ping.node), driver.done[-1][0]
+    driver.now = asked_at + 0.125
+    driver.hear(Ack(ping.seq))
     assert node.rtt_s == pytest.approx(0.125)
-    assert node.seen_at == lone.now
-    lone.run(0.8)
-    assert lone.swim.counters.probes_indirect == 0
+    assert node.seen_at == driver.now
+    driver.run(0.8)
+    assert driver.swim.counters.probes_indirect == 0
 
 
 def test_unanswered_probe_tries_indirect_and_tcp_then_marks_suspect_then_dead():
-    lone = Lone(others=5)
-    ping = lone.next_ping("n3")
-    began_at = lone.now
-    lone.run(0.49)
-    assert lone.swim.counters.probes_indirect == 0
-    actions = lone.run(0.02)  # the probe's timeout
+    driver = SwimDriver(others=5)
+    ping = driver.next_ping("n3")
+    began_at = driver.now
+    driver.run(0.49)
+    assert driver.swim.counters.probes_indirect == 0
+    actions = driver.run(0.02)  # the probe's timeout
     asked = sent(actions, IndirectPing)
     assert len(asked) == 3
     for target, question in asked:
@@ -80,29 +80,29 @@ def test_unanswered_probe_tries_indirect_and_tcp_then_marks_suspect_then_dead():
     stream = only(of(actions, SendStreamPing))
     assert (stream.target, stream.ping, stream.number) == (at(3), ping, ping.seq)
     assert stream.timeout_s == pytest.approx(0.5)
-    lone.feed(StreamFailed(stream.number, "refused"))
-    assert lone.view("n3") == (1, "ALIVE")
-    lone.run(0.5)  # the interval is over
-    assert lone.view("n3") == (1, "SUSPECT")
-    suspicion = lone.node("n3").suspicion
+    driver.feed(StreamFailed(stream.number, "refused"))
+    assert driver.view("n3") == (1, "ALIVE")
+    driver.run(0.5)  # the interval is over
+    assert driver.view("n3") == (1, "SUSPECT")
+    suspicion = driver.node("n3").suspicion
     assert suspicion is not None
     # 6 nodes: 4 intervals at least, six times that while nobody confirms it
-    assert suspicion.deadline - lone.now == pytest.approx(24.0, abs=0.1)
-    assert lone.app.changes[-1] == ("n3", NodeChange.SUSPECTED)
-    lone.run(suspicion.deadline - lone.now - 0.01)
-    assert lone.view("n3") == (1, "SUSPECT")
-    lone.run(0.02)
-    assert lone.view("n3") == (1, "DEAD")
-    assert ("n3", NodeChange.FAILED) in lone.app.changes
-    assert lone.swim.counters.deaths >= 1
-    assert lone.now - began_at < 26.0
+    assert suspicion.deadline - driver.now == pytest.approx(24.0, abs=0.1)
+    assert driver.app.changes[-1] == ("n3", NodeChange.SUSPECTED)
+    driver.run(suspicion.deadline - driver.now - 0.01)
+    assert driver.view("n3") == (1, "SUSPECT")
+    driver.run(0.02)
+    assert driver.view("n3") == (1, "DEAD")
+    assert ("n3", NodeChange.FAILED) in driver.app.changes
+    assert driver.swim.counters.deaths >= 1
+    assert driver.now - began_at < 26.0
 
 
 def test_failed_probe_gossips_suspicion():
-    lone = Lone(others=2)
-    lone.next_ping("n3")
-    lone.run(1.0)
-    told = sent(lone.run(0.5), Suspect)
+    driver = SwimDriver(others=2)
+    driver.next_ping("n3")
+    driver.run(1.0)
+    told = sent(driver.run(0.5), Suspect)
     assert (at(2), Suspect(1, "n3", "n1")) in told
     assert (at(3), Suspect(1, "n3", "n1")) in told, "the suspect hears it, too"
 
@@ -110,188 +110,188 @@ def test_failed_probe_gossips_suspicion():
 @pytest.mark.parametrize("late_s", [0.6, 0.9])
 def test_late_ack_completes_probe_without_rtt_sample(late_s: float):
     """Directly, or through one of those that were asked: the number is the same."""
-    lone = Lone(others=4)
-    ping = lone.next_ping()
-    lone.run(late_s)
-    assert lone.swim.counters.probes_indirect == 1
-    lone.hear(Ack(ping.seq))
-    lone.run(0.35)
-    assert lone.view(ping.node) == (1, "ALIVE")
-    assert lone.swim.counters.probes_failed == 0
-    assert lone.node(ping.node).rtt_s is None, "nobody knows which of the questions it answers"
+    driver = SwimDriver(others=4)
+    ping = driver.next_ping()
+    driver.run(late_s)
+    assert driver.swim.counters.probes_indirect == 1
+    driver.hear(Ack(ping.seq))
+    driver.run(0.35)
+    assert driver.view(ping.node) == (1, "ALIVE")
+    assert driver.swim.counters.probes_failed == 0
+    assert driver.node(ping.node).rtt_s is None, "nobody knows which of the questions it answers"
 
 
 def test_ack_with_wrong_sequence_number_is_ignored():
-    lone = Lone(others=2)
-    ping = lone.next_ping()
-    lone.hear(Ack(ping.seq + 1), Ack(ping.seq - 1))
-    lone.run(1.0)
-    assert lone.view(ping.node) == (1, "SUSPECT")
+    driver = SwimDriver(others=2)
+    ping = driver.next_ping()
+    driver.hear(Ack(ping.seq + 1), Ack(ping.seq - 1))
+    driver.run(1.0)
+    assert driver.view(ping.node) == (1, "SUSPECT")
 
 
 def test_tcp_fallback_ack_prevents_suspicion():
-    lone = Lone(others=4)
-    ping = lone.next_ping()
-    stream = only(of(lone.run(0.55), SendStreamPing))
-    lone.feed(StreamPingAnswered(stream.number))
-    assert lone.swim.counters.probes_saved_by_stream == 0
-    lone.run(0.45)
-    assert lone.swim.counters.probes_saved_by_stream == 1
-    assert lone.view(ping.node) == (1, "ALIVE")
+    driver = SwimDriver(others=4)
+    ping = driver.next_ping()
+    stream = only(of(driver.run(0.55), SendStreamPing))
+    driver.feed(StreamPingAnswered(stream.number))
+    assert driver.swim.counters.probes_saved_by_stream == 0
+    driver.run(0.45)
+    assert driver.swim.counters.probes_saved_by_stream == 1
+    assert driver.view(ping.node) == (1, "ALIVE")
 
 
 def test_tcp_fallback_ack_of_other_probe_is_ignored():
-    lone = Lone(others=4)
-    ping = lone.next_ping()
-    only(of(lone.run(0.55), SendStreamPing))
-    lone.feed(StreamPingAnswered(ping.seq + 1))
-    lone.run(0.45)
-    assert lone.view(ping.node) == (1, "SUSPECT")
+    driver = SwimDriver(others=4)
+    ping = driver.next_ping()
+    only(of(driver.run(0.55), SendStreamPing))
+    driver.feed(StreamPingAnswered(ping.seq + 1))
+    driver.run(0.45)
+    assert driver.view(ping.node) == (1, "SUSPECT")
 
 
 def test_indirect_probes_are_relayed_only_through_other_alive_nodes():
-    lone = Lone(others=5)
-    lone.hear(accusation("n5"), accusation("n6"))
-    lone.next_ping("n3")
-    assert {target for target, _ in sent(lone.run(0.55), IndirectPing)} == {at(2), at(4)}
+    driver = SwimDriver(others=5)
+    driver.hear(accusation("n5"), accusation("n6"))
+    driver.next_ping("n3")
+    assert {target for target, _ in sent(driver.run(0.55), IndirectPing)} == {at(2), at(4)}
 
 
 def test_probes_do_not_overlap():
-    lone = Lone(others=5)
-    pings = sent(lone.run(30.0), Ping)
+    driver = SwimDriver(others=5)
+    pings = sent(driver.run(30.0), Ping)
     numbers = [ping.seq for _, ping in pings]
     assert len(set(numbers)) == len(numbers)
-    assert lone.swim.counters.probes == lone.swim.counters.probes_failed + 1
+    assert driver.swim.counters.probes == driver.swim.counters.probes_failed + 1
 
 
 # --- pinging again and again (ours) ----------------------------------------------------------------------------------
 
 
 def test_kvmesh_profile_repeats_ping_until_ack():
-    lone = Lone(replace(KVMESH_LAN, suspect_ping_interval_s=0.0), others=3)
-    ping = lone.next_ping()
-    lone.run(0.2)
-    repeated = [one for _, one in sent([action for _, action in lone.done], Ping) if one.seq == ping.seq]
+    driver = SwimDriver(replace(KVMESH_LAN, suspect_ping_interval_s=0.0), others=3)
+    ping = driver.next_ping()
+    driver.run(0.2)
+    repeated = [one for _, one in sent([action for _, action in driver.done], Ping) if one.seq == ping.seq]
     assert 3 <= len(repeated) <= 4
     assert set(repeated) == {ping}
-    lone.hear(Ack(ping.seq))
-    assert lone.node(ping.node).rtt_s is None
-    assert not [one for _, one in sent(lone.run(0.2), Ping) if one.seq == ping.seq]
+    driver.hear(Ack(ping.seq))
+    assert driver.node(ping.node).rtt_s is None
+    assert not [one for _, one in sent(driver.run(0.2), Ping) if one.seq == ping.seq]
 
 
 def test_kvmesh_profile_stops_pinging_when_probe_ends():
-    lone = Lone(replace(KVMESH_LAN, suspect_ping_interval_s=0.0), others=3)
-    ping = lone.next_ping()
-    lone.run(0.5)
-    assert lone.view(ping.node) == (1, "SUSPECT")
-    assert not [one for _, one in sent(lone.run(3.0), Ping) if one.seq == ping.seq]
+    driver = SwimDriver(replace(KVMESH_LAN, suspect_ping_interval_s=0.0), others=3)
+    ping = driver.next_ping()
+    driver.run(0.5)
+    assert driver.view(ping.node) == (1, "SUSPECT")
+    assert not [one for _, one in sent(driver.run(3.0), Ping) if one.seq == ping.seq]
 
 
 # --- how well this node itself is ------------------------------------------------------------------------------------
 
 
-def failed_probe(lone: Lone, nacks: int) -> int:
+def failed_probe(driver: SwimDriver, nacks: int) -> int:
     """A probe that nobody answers but for some nacks; how the health changed."""
-    before, failed = lone.swim.health, lone.swim.counters.probes_failed
-    ping = lone.next_ping()
-    lone.run(0.55)
-    lone.hear(*(Nack(ping.seq) for _ in range(nacks)), Nack(ping.seq + 5))
-    lone.ring_until(lambda: lone.swim.counters.probes_failed > failed)
-    assert lone.node(ping.node).state.name == "SUSPECT"
-    return lone.swim.health - before
+    before, failed = driver.swim.health, driver.swim.counters.probes_failed
+    ping = driver.next_ping()
+    driver.run(0.55)
+    driver.hear(*(Nack(ping.seq) for _ in range(nacks)), Nack(ping.seq + 5))
+    driver.ring_until(lambda: driver.swim.counters.probes_failed > failed)
+    assert driver.node(ping.node).state.name == "SUSPECT"
+    return driver.swim.health - before
 
 
 @pytest.mark.parametrize(("nacks", "delta"), [(0, 3), (1, 2), (2, 1), (3, 0), (9, 0)])
 def test_each_missing_nack_worsens_local_health_score(nacks: int, delta: int):
-    assert failed_probe(Lone(others=6), nacks) == delta
+    assert failed_probe(SwimDriver(others=6), nacks) == delta
 
 
 def test_failed_probe_without_nack_support_costs_one_health_point():
-    lone = Lone()
-    lone.hear(*(alive(f"n{number}", versions=b"") for number in range(2, 8)))
-    ping = lone.next_ping()
-    asked = sent(lone.run(0.55), IndirectPing)
+    driver = SwimDriver()
+    driver.hear(*(alive(f"n{number}", versions=b"") for number in range(2, 8)))
+    ping = driver.next_ping()
+    asked = sent(driver.run(0.55), IndirectPing)
     assert [question.nack for _, question in asked] == [False, False, False]
-    lone.ring_until(lambda: lone.swim.counters.probes_failed == 1)
-    assert lone.node(ping.node).state.name == "SUSPECT"
-    assert lone.swim.health == 1
-    alone = Lone(others=1)
+    driver.ring_until(lambda: driver.swim.counters.probes_failed == 1)
+    assert driver.node(ping.node).state.name == "SUSPECT"
+    assert driver.swim.health == 1
+    alone = SwimDriver(others=1)
     assert failed_probe(alone, 0) == 1
 
 
 def test_successful_probe_improves_health():
-    lone = Lone(others=6)
-    assert failed_probe(lone, 1) == 2
+    driver = SwimDriver(others=6)
+    assert failed_probe(driver, 1) == 2
     for health in (1, 0, 0):
-        lone.hear(Ack(lone.next_ping().seq))
-        assert lone.swim.health == health
+        driver.hear(Ack(driver.next_ping().seq))
+        assert driver.swim.health == health
 
 
 def test_probe_acked_only_over_tcp_fallback_improves_local_health_score():
-    lone = Lone(others=6)
-    assert failed_probe(lone, 2) == 1
-    lone.next_ping()
-    lone.feed(StreamPingAnswered(only(of(lone.run(0.55), SendStreamPing)).number))
-    lone.ring_until(lambda: lone.swim.counters.probes_saved_by_stream == 1, within_s=1.5)
-    assert lone.swim.health == 0
+    driver = SwimDriver(others=6)
+    assert failed_probe(driver, 2) == 1
+    driver.next_ping()
+    driver.feed(StreamPingAnswered(only(of(driver.run(0.55), SendStreamPing)).number))
+    driver.ring_until(lambda: driver.swim.counters.probes_saved_by_stream == 1, within_s=1.5)
+    assert driver.swim.health == 0
 
 
 def test_bad_health_scales_probe_interval_but_not_probe_timeout():
-    lone = Lone(others=6)
-    assert failed_probe(lone, 0) == 3
-    ping = lone.next_ping()
-    stream = only(of(lone.run(0.55), SendStreamPing))
+    driver = SwimDriver(others=6)
+    assert failed_probe(driver, 0) == 3
+    ping = driver.next_ping()
+    stream = only(of(driver.run(0.55), SendStreamPing))
     assert stream.timeout_s == pytest.approx(3.5)
-    lone.run(3.4)
-    assert lone.view(ping.node) == (1, "ALIVE")
-    lone.run(0.1)
-    assert lone.view(ping.node) == (1, "SUSPECT")
+    driver.run(3.4)
+    assert driver.view(ping.node) == (1, "ALIVE")
+    driver.run(0.1)
+    assert driver.view(ping.node) == (1, "SUSPECT")
 
 
 def test_refuting_a_suspicion_worsens_local_health_score():
-    lone = Lone(others=3)
-    lone.hear(accusation("n1"))
-    assert lone.swim.health == 1
+    driver = SwimDriver(others=3)
+    driver.hear(accusation("n1"))
+    assert driver.swim.health == 1
 
 
 # --- suspects --------------------------------------------------------------------------------------------------------
 
 
 def test_probe_of_suspect_carries_suspect_message():
-    lone = Lone(others=2)
-    lone.hear(accusation("n3", 4))
-    lone.quiet()
-    ping = lone.next_ping("n3")
-    packet = only([one for one in of([action for _, action in lone.done], SendPacket) if ping in one.messages])
+    driver = SwimDriver(others=2)
+    driver.hear(accusation("n3", 4))
+    driver.quiet()
+    ping = driver.next_ping("n3")
+    packet = only([one for one in of([action for _, action in driver.done], SendPacket) if ping in one.messages])
     assert packet.messages[:2] == (ping, Suspect(4, "n3", "n1"))
 
 
 def test_kvmesh_profile_repings_suspect_after_half_the_minimum_suspicion_timeout():
-    lone = Lone(KVMESH_LAN, others=10)
-    lone.hear(accusation("n3"))
-    suspicion = lone.node("n3").suspicion
+    driver = SwimDriver(KVMESH_LAN, others=10)
+    driver.hear(accusation("n3"))
+    suspicion = driver.node("n3").suspicion
     assert suspicion is not None
-    lone.quiet()
+    driver.quiet()
     insisted = []
-    while lone.now < 106 and lone.node("n3").suspicion is suspicion:
-        packets = [packet for packet in of(lone.run(0.05), SendPacket) if packet.target == at(3)]
-        asked = lone.swim._prober._suspect_pings  # and not rounds of gossip, nor the probe whose turn it is
+    while driver.now < 106 and driver.node("n3").suspicion is suspicion:
+        packets = [packet for packet in of(driver.run(0.05), SendPacket) if packet.target == at(3)]
+        asked = driver.swim._prober._suspect_pings  # and not rounds of gossip, nor the probe whose turn it is
         for packet in packets:
             if isinstance(ping := packet.messages[0], Ping) and ping.seq in asked:
                 assert Suspect(1, "n3", "n1") in packet.messages
-                insisted.append(lone.now)
+                insisted.append(driver.now)
     assert insisted[0] >= suspicion.half_time
     assert len(insisted) >= 4
 
 
 def test_kvmesh_profile_sends_extra_indirect_pings_that_request_no_nack():
-    lone = Lone(KVMESH_LAN, others=10)
-    ping = lone.next_ping()
-    lone.done.clear()
-    lone.run(KVMESH_LAN.probe_interval_s)
+    driver = SwimDriver(KVMESH_LAN, others=10)
+    ping = driver.next_ping()
+    driver.done.clear()
+    driver.run(KVMESH_LAN.probe_interval_s)
     asked = [
         (when, message.nack)
-        for when, action in lone.done
+        for when, action in driver.done
         if isinstance(action, SendPacket)
         for message in action.messages
         if isinstance(message, IndirectPing) and message.seq == ping.seq
@@ -304,108 +304,108 @@ def test_kvmesh_profile_sends_extra_indirect_pings_that_request_no_nack():
 
 
 def test_one_name_active_at_two_addresses_is_a_conflict():
-    lone = Lone(others=2)
+    driver = SwimDriver(others=2)
     elsewhere = Ping(9, "n1", *at(50), "n3")
-    lone.hear(elsewhere, source=at(50))
-    lone.hear(elsewhere, source=at(50))
-    assert lone.app.conflicts == [], "a new start of n3, maybe, of which nothing was heard yet"
-    lone.run(5.0, silent=())  # the one that is known answers its probes
-    lone.hear(elsewhere, source=at(50))
-    assert lone.app.conflicts == [("n3", at(3), at(50))]
+    driver.hear(elsewhere, source=at(50))
+    driver.hear(elsewhere, source=at(50))
+    assert driver.app.conflicts == [], "a new start of n3, maybe, of which nothing was heard yet"
+    driver.run(5.0, silent=())  # the one that is known answers its probes
+    driver.hear(elsewhere, source=at(50))
+    assert driver.app.conflicts == [("n3", at(3), at(50))]
     forged = Ping(9, "n1", *at(60), "n2")
     for _ in range(3):
-        lone.hear(forged, source=at(61))
-        lone.run(5.0, silent=())
-    assert len(lone.app.conflicts) == 1
+        driver.hear(forged, source=at(61))
+        driver.run(5.0, silent=())
+    assert len(driver.app.conflicts) == 1
 
 
 def test_relayed_ack_from_node_at_new_address_is_not_a_name_conflict():
-    lone = Lone(others=3)
+    driver = SwimDriver(others=3)
     restarted = Ping(9, "n1", *at(50), "n3")
-    lone.hear(restarted, source=at(50))
-    began_at = lone.now
-    while lone.now <= began_at + NAMESAKE_S:
-        ping = lone.next_ping("n3")
-        assert sent(lone.run(0.6), IndirectPing)
-        lone.hear(Ack(ping.seq), source=at(2))
-    lone.hear(restarted, source=at(50))
-    assert (lone.view("n3"), lone.app.conflicts) == ((1, "ALIVE"), [])
+    driver.hear(restarted, source=at(50))
+    began_at = driver.now
+    while driver.now <= began_at + NAMESAKE_S:
+        ping = driver.next_ping("n3")
+        assert sent(driver.run(0.6), IndirectPing)
+        driver.hear(Ack(ping.seq), source=at(2))
+    driver.hear(restarted, source=at(50))
+    assert (driver.view("n3"), driver.app.conflicts) == ((1, "ALIVE"), [])
 
 
 def test_delayed_pings_from_before_a_peer_restart_are_not_a_name_conflict():
     """n3 has started again at another address, and packets of its earlier start are still on their way."""
-    lone = Lone(others=2)
+    driver = SwimDriver(others=2)
     late = Ping(9, "n1", *at(50), "n3")
-    lone.hear(late, source=at(50))
-    lone.run(NAMESAKE_S / 2, silent=())  # n3 answers where it is now
-    lone.hear(late, source=at(50))
-    assert lone.app.conflicts == []
-    lone.run(NAMESAKE_S, silent=())
-    lone.hear(late, source=at(50))
-    assert lone.app.conflicts == [("n3", at(3), at(50))], "nothing is that late"
+    driver.hear(late, source=at(50))
+    driver.run(NAMESAKE_S / 2, silent=())  # n3 answers where it is now
+    driver.hear(late, source=at(50))
+    assert driver.app.conflicts == []
+    driver.run(NAMESAKE_S, silent=())
+    driver.hear(late, source=at(50))
+    assert driver.app.conflicts == [("n3", at(3), at(50))], "nothing is that late"
 
 
-def insisting(lone: Lone) -> Ping:
+def insisting(driver: SwimDriver) -> Ping:
     """The question to a suspect beside the probes."""
     for _ in range(200):
-        for action in lone.run(0.05):
+        for action in driver.run(0.05):
             if isinstance(action, SendPacket) and any(type(one) is Suspect for one in action.messages):
                 ping = action.messages[0]
-                if isinstance(ping, Ping) and ping.seq in lone.swim._prober._suspect_pings:
+                if isinstance(ping, Ping) and ping.seq in driver.swim._prober._suspect_pings:
                     return ping
-            lone.answer(action)
+            driver.answer(action)
     raise AssertionError("nobody asked")
 
 
 def test_suspect_ack_without_refutation_triggers_push_pull():
     """It does not refute in its ack. So a push/pull tells it what is said of it, and brings its answer."""
-    lone = Lone(KVMESH_LAN, others=10)
-    lone.hear(accusation("n3"))
-    suspicion = lone.node("n3").suspicion
+    driver = SwimDriver(KVMESH_LAN, others=10)
+    driver.hear(accusation("n3"))
+    suspicion = driver.node("n3").suspicion
     assert suspicion is not None
-    ping = insisting(lone)
-    exchange = only(of(lone.hear(Ack(ping.seq)), StartPushPull))
+    ping = insisting(driver)
+    exchange = only(of(driver.hear(Ack(ping.seq)), StartPushPull))
     assert exchange.target == at(3)
-    assert suspicion.half_time > lone.now, "it begins again"
-    assert lone.view("n3") == (1, "SUSPECT")
-    lone.exchanged(exchange, pushed("n3", 2))
-    assert lone.view("n3") == (2, "ALIVE")
+    assert suspicion.half_time > driver.now, "it begins again"
+    assert driver.view("n3") == (1, "SUSPECT")
+    driver.exchanged(exchange, pushed("n3", 2))
+    assert driver.view("n3") == (2, "ALIVE")
 
 
 def test_suspect_refuting_in_ack_triggers_no_push_pull():
-    lone = Lone(KVMESH_LAN, others=10)
-    lone.hear(accusation("n3"))
-    ping = insisting(lone)
-    assert not of(lone.hear(alive("n3", 2), Ack(ping.seq)), StartPushPull)
-    assert lone.view("n3") == (2, "ALIVE")
+    driver = SwimDriver(KVMESH_LAN, others=10)
+    driver.hear(accusation("n3"))
+    ping = insisting(driver)
+    assert not of(driver.hear(alive("n3", 2), Ack(ping.seq)), StartPushPull)
+    assert driver.view("n3") == (2, "ALIVE")
 
 
 def test_memberlist_profile_does_not_reping_suspects():
-    lone = Lone(LAN, others=10)
-    lone.hear(accusation("n3"))
-    lone.run(10.0)
-    assert not lone.swim._prober._suspect_pings
+    driver = SwimDriver(LAN, others=10)
+    driver.hear(accusation("n3"))
+    driver.run(10.0)
+    assert not driver.swim._prober._suspect_pings
 
 
 # --- the probes of others --------------------------------------------------------------------------------------------
 
 
 def test_ping_is_acked():
-    lone = Lone(others=3)
-    assert sent(lone.hear(Ping(77, "n1", *at(2), "n2")), Ack) == [(at(2), Ack(77))]
-    assert lone.node("n2").seen_at == lone.now
+    driver = SwimDriver(others=3)
+    assert sent(driver.hear(Ping(77, "n1", *at(2), "n2")), Ack) == [(at(2), Ack(77))]
+    assert driver.node("n2").seen_at == driver.now
 
 
 def test_ping_without_node_name_is_acked():
-    lone = Lone(others=3)
-    assert sent(lone.hear(Ping(77, "")), Ack) == [(STRANGER, Ack(77))]
+    driver = SwimDriver(others=3)
+    assert sent(driver.hear(Ping(77, "")), Ack) == [(STRANGER, Ack(77))]
 
 
 def test_ping_for_other_node_name_is_not_acked():
     """Another node had this address before; its peers shall not take this one for it."""
-    lone = Lone(others=3)
-    assert lone.hear(Ping(77, "n9", *at(2), "n2")) == []
-    assert lone.swim.counters.pings_misdirected == 1
+    driver = SwimDriver(others=3)
+    assert driver.hear(Ping(77, "n9", *at(2), "n2")) == []
+    assert driver.swim.counters.pings_misdirected == 1
 
 
 @pytest.mark.parametrize(
@@ -421,92 +421,92 @@ def test_ping_for_other_node_name_is_not_acked():
 def test_ack_goes_to_pings_stated_source_only_if_that_is_a_known_member(
     source: tuple[bytes, int, str], answered_to: Endpoint
 ):
-    lone = Lone(others=3)
+    driver = SwimDriver(others=3)
     ip, port, name = source
-    assert sent(lone.hear(Ping(77, "n1", ip, port, name)), Ack) == [(answered_to, Ack(77))]
-    relayed = sent(lone.hear(IndirectPing(78, *at(3), "n3", True, ip, port, name)), Ping)
+    assert sent(driver.hear(Ping(77, "n1", ip, port, name)), Ack) == [(answered_to, Ack(77))]
+    relayed = sent(driver.hear(IndirectPing(78, *at(3), "n3", True, ip, port, name)), Ping)
     assert [target for target, _ in relayed] == [at(3)]
-    assert sent(lone.hear(Ack(relayed[0][1].seq)), Ack) == [(answered_to, Ack(78))]
+    assert sent(driver.hear(Ack(relayed[0][1].seq)), Ack) == [(answered_to, Ack(78))]
 
 
 def test_ack_to_accuser_carries_refutation():
-    lone = Lone(others=3)
-    actions = lone.hear(Ping(77, "n1", *at(2), "n2"), Suspect(1, "n1", "n2"))
+    driver = SwimDriver(others=3)
+    actions = driver.hear(Ping(77, "n1", *at(2), "n2"), Suspect(1, "n1", "n2"))
     packet = only([one for one in of(actions, SendPacket) if Ack(77) in one.messages])
     assert packet.target == at(2)
     assert packet.messages[:2] == (Ack(77), alive("n1", 2))
-    assert lone.swim.counters.refutations == 1
+    assert driver.swim.counters.refutations == 1
 
 
 def test_stale_suspect_message_is_refuted_without_raising_incarnation():
     """The refutation that it missed is told again, but not made louder."""
-    lone = Lone(others=3)
-    lone.hear(Suspect(1, "n1", "n2"))
-    lone.quiet()
-    actions = lone.hear(Ping(77, "n1", *at(2), "n2"), Suspect(1, "n1", "n2"))
+    driver = SwimDriver(others=3)
+    driver.hear(Suspect(1, "n1", "n2"))
+    driver.quiet()
+    actions = driver.hear(Ping(77, "n1", *at(2), "n2"), Suspect(1, "n1", "n2"))
     assert (at(2), alive("n1", 2)) in sent(actions, Alive)
-    assert lone.swim.counters.refutations == 1
+    assert driver.swim.counters.refutations == 1
 
 
 def test_ack_piggybacks_broadcasts():
-    lone = Lone(others=3)
-    lone.hear(alive("n9"))
-    packet = only(of(lone.hear(Ping(77, "n1", *at(2), "n2")), SendPacket))
+    driver = SwimDriver(others=3)
+    driver.hear(alive("n9"))
+    packet = only(of(driver.hear(Ping(77, "n1", *at(2), "n2")), SendPacket))
     assert packet.messages == (Ack(77), alive("n9"))
 
 
 def test_indirect_ping_is_relayed_and_ack_forwarded():
-    lone = Lone(others=3)
-    target, ping = only(sent(lone.hear(IndirectPing(78, *at(3), "n3", True, *at(2), "n2")), Ping))
+    driver = SwimDriver(others=3)
+    target, ping = only(sent(driver.hear(IndirectPing(78, *at(3), "n3", True, *at(2), "n2")), Ping))
     assert target == at(3)
     assert ping == Ping(ping.seq, "n3", *ME, "n1")
     assert ping.seq != 78
-    assert sent(lone.hear(Ack(ping.seq)), Ack) == [(at(2), Ack(78))]
-    assert sent(lone.hear(Ack(ping.seq)), Ack) == [], "once"
-    assert sent(lone.run(1.0), Nack) == []
-    assert lone.swim.counters.relayed == 1
+    assert sent(driver.hear(Ack(ping.seq)), Ack) == [(at(2), Ack(78))]
+    assert sent(driver.hear(Ack(ping.seq)), Ack) == [], "once"
+    assert sent(driver.run(1.0), Nack) == []
+    assert driver.swim.counters.relayed == 1
 
 
 @pytest.mark.parametrize("wanted", [True, False])
 def test_relay_sends_nack_on_timeout_only_if_requested(wanted: bool):
-    lone = Lone(others=3)
-    _target, ping = only(sent(lone.hear(IndirectPing(78, *at(3), "n3", wanted, *at(2), "n2")), Ping))
-    assert sent(lone.run(0.49), Nack) == []
-    assert sent(lone.run(0.02), Nack) == ([(at(2), Nack(78))] if wanted else [])
-    assert sent(lone.hear(Ack(ping.seq)), Ack) == [], "too late"
+    driver = SwimDriver(others=3)
+    _target, ping = only(sent(driver.hear(IndirectPing(78, *at(3), "n3", wanted, *at(2), "n2")), Ping))
+    assert sent(driver.run(0.49), Nack) == []
+    assert sent(driver.run(0.02), Nack) == ([(at(2), Nack(78))] if wanted else [])
+    assert sent(driver.hear(Ack(ping.seq)), Ack) == [], "too late"
 
 
 def test_indirect_ping_is_relayed_only_to_known_address():
-    lone = Lone(others=3)
-    assert lone.hear(IndirectPing(78, *at(9), "n9", True, *at(2), "n2")) == []
-    assert lone.swim.counters.refused == 1
-    target, _ = only(sent(lone.hear(IndirectPing(78, *STRANGER, "n3", True, *at(2), "n2")), Ping))
+    driver = SwimDriver(others=3)
+    assert driver.hear(IndirectPing(78, *at(9), "n9", True, *at(2), "n2")) == []
+    assert driver.swim.counters.refused == 1
+    target, _ = only(sent(driver.hear(IndirectPing(78, *STRANGER, "n3", True, *at(2), "n2")), Ping))
     assert target == at(3)
 
 
 def test_node_never_sends_packets_to_itself():
-    lone = Lone(others=3)
-    assert lone.hear(IndirectPing(78, *ME, "n1", True, *at(2), "n2")) == []
-    assert lone.swim.counters.refused == 1
-    assert [packet.target for packet in of(lone.hear(Ping(1, "n1", *ME, "n1")), SendPacket)] == [STRANGER]
+    driver = SwimDriver(others=3)
+    assert driver.hear(IndirectPing(78, *ME, "n1", True, *at(2), "n2")) == []
+    assert driver.swim.counters.refused == 1
+    assert [packet.target for packet in of(driver.hear(Ping(1, "n1", *ME, "n1")), SendPacket)] == [STRANGER]
 
 
 def test_concurrent_indirect_pings_are_bounded():
-    lone = Lone(others=3)
+    driver = SwimDriver(others=3)
     for number in range(RELAYS_MAX + 10):
-        lone.hear(IndirectPing(number, *at(3), "n3", True, *at(2), "n2"))
-    assert len(lone.swim._prober._relays) == RELAYS_MAX
-    assert lone.swim.counters.refused == 10
-    lone.run(0.6)
-    assert not lone.swim._prober._relays
+        driver.hear(IndirectPing(number, *at(3), "n3", True, *at(2), "n2"))
+    assert len(driver.swim._prober._relays) == RELAYS_MAX
+    assert driver.swim.counters.refused == 10
+    driver.run(0.6)
+    assert not driver.swim._prober._relays
 
 
 def test_blocked_udp_is_reported_once(caplog):
-    lone = Lone(others=1)
+    driver = SwimDriver(others=1)
     for _ in range(12):
-        lone.next_ping()
-        lone.feed(StreamPingAnswered(only(of(lone.run(0.55), SendStreamPing)).number))
-    for notice in of([action for _, action in lone.done], Notify):
+        driver.next_ping()
+        driver.feed(StreamPingAnswered(only(of(driver.run(0.55), SendStreamPing)).number))
+    for notice in of([action for _, action in driver.done], Notify):
         if isinstance(notice.event, UdpBlocked):
             log_event(notice.event)
     assert caplog.text.count("n2 answers gossip probes over TCP but not UDP") == 1

@@ -30,7 +30,7 @@ from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX, SEED_RETRY_S
 from tests.discovery.swim.support import (
     ME,
     WRONG_VERSIONS,
-    Lone,
+    SwimDriver,
     alive,
     at,
     death,
@@ -44,238 +44,240 @@ from tests.discovery.swim.support import (
 SUSPECT, DEAD = NodeState.SUSPECT, NodeState.DEAD
 
 
-def exchanges(lone: Lone) -> list[StartPushPull]:
-    return of([action for _, action in lone.done], StartPushPull)
+def exchanges(driver: SwimDriver) -> list[StartPushPull]:
+    return of([action for _, action in driver.done], StartPushPull)
 
 
 # --- joining ---------------------------------------------------------------------------------------------------------
 
 
 def test_join_resolves_every_seed_and_dials_its_addresses():
-    lone = Lone(seeds=["a:1", "b:2"])
-    assert of([action for _, action in lone.done], ResolveSeed) == [ResolveSeed("a:1"), ResolveSeed("b:2")]
-    found = of(lone.feed(SeedResolved("a:1", (at(2), ME))), StartPushPull)
+    driver = SwimDriver(seeds=["a:1", "b:2"])
+    assert of([action for _, action in driver.done], ResolveSeed) == [ResolveSeed("a:1"), ResolveSeed("b:2")]
+    found = of(driver.feed(SeedResolved("a:1", (at(2), ME))), StartPushPull)
     assert [exchange.target for exchange in found] == [at(2)], "and not this node itself"
     exchange = only(found)
     assert exchange.state.join
     assert [node.name for node in exchange.state.nodes] == ["n1"]
     assert exchange.timeout_s == LAN.stream_timeout_s
-    lone.exchanged(exchange, pushed("n2"), pushed("n3"), state=b"heads")
-    assert (lone.view("n2"), lone.view("n3")) == ((1, "ALIVE"), (1, "ALIVE"))
-    assert lone.app.states == [b"heads"]
-    assert lone.swim.counters.exchanges == 1
+    driver.exchanged(exchange, pushed("n2"), pushed("n3"), state=b"heads")
+    assert (driver.view("n2"), driver.view("n3")) == ((1, "ALIVE"), (1, "ALIVE"))
+    assert driver.app.states == [b"heads"]
+    assert driver.swim.counters.exchanges == 1
 
 
 def test_join_dials_bounded_number_of_seed_addresses():
-    lone = Lone(seeds=["service:1"])
-    lone.feed(SeedResolved("service:1", tuple(at(number) for number in range(2, 300))))
-    targets = [exchange.target for exchange in exchanges(lone)]
+    driver = SwimDriver(seeds=["service:1"])
+    driver.feed(SeedResolved("service:1", tuple(at(number) for number in range(2, 300))))
+    targets = [exchange.target for exchange in exchanges(driver)]
     assert len(set(targets)) == len(targets) == JOIN_DIALS_MAX
 
 
 def test_join_skips_seed_that_resolves_to_live_member():
-    lone = Lone(seeds=["service:1"], others=2)
-    lone.done.clear()
-    lone.feed(SeedResolved("service:1", (at(3), at(50))))
-    assert exchanges(lone) == []
-    lone.hear(death("n3"))
-    lone.feed(SeedResolved("service:1", (at(3), at(50))))
-    assert {exchange.target for exchange in exchanges(lone)} == {at(3), at(50)}
+    driver = SwimDriver(seeds=["service:1"], others=2)
+    driver.done.clear()
+    driver.feed(SeedResolved("service:1", (at(3), at(50))))
+    assert exchanges(driver) == []
+    driver.hear(death("n3"))
+    driver.feed(SeedResolved("service:1", (at(3), at(50))))
+    assert {exchange.target for exchange in exchanges(driver)} == {at(3), at(50)}
 
 
 def test_failed_join_resolves_seeds_again_with_backoff():
-    lone = Lone(seeds=["a:1"])
+    driver = SwimDriver(seeds=["a:1"])
     times = []
     for _ in range(12):
-        lone.feed(SeedResolved("a:1", (), "no such name"))
-        lone.ring_until(lambda: bool(of([action for _, action in lone.done if action], ResolveSeed)[len(times) + 1 :]))
-        times.append(lone.now)
+        driver.feed(SeedResolved("a:1", (), "no such name"))
+        driver.ring_until(
+            lambda: bool(of([action for _, action in driver.done if action], ResolveSeed)[len(times) + 1 :])
+        )
+        times.append(driver.now)
     waits = [later - earlier for earlier, later in zip([100.0, *times], times, strict=False)]
     for number, wait_s in enumerate(waits):
         expected_s = min(2.0**number, JOIN_RETRY_S_MAX)
         assert 0.75 * expected_s <= wait_s <= 1.25 * expected_s
-    told = [event for event in notices([action for _, action in lone.done]) if isinstance(event, JoinFailed)]
-    assert len(told) == lone.swim.counters.joins_failed == 12
+    told = [event for event in notices([action for _, action in driver.done]) if isinstance(event, JoinFailed)]
+    assert len(told) == driver.swim.counters.joins_failed == 12
     assert told[0] == JoinFailed(("a:1: no such name",), 2.0)
     assert told[-1] == JoinFailed(("a:1: no such name",), JOIN_RETRY_S_MAX)
 
 
 def test_join_failure_lists_every_attempt():
-    lone = Lone(seeds=["a:1", "b:2", "c:3"], known=[at(9)])
-    lone.feed(StreamFailed(only(exchanges(lone)).number, "10.0.0.9:7946: no route"))
-    lone.feed(SeedResolved("a:1", (), "no such name"))
-    lone.feed(SeedResolved("b:2", (at(2),)))
-    lone.feed(StreamFailed(exchanges(lone)[-1].number, "10.0.0.2:7946: refused"))
-    lone.feed(SeedResolved("c:3", (at(3),)))
-    lone.exchanged(exchanges(lone)[-1], pushed("n3", versions=WRONG_VERSIONS))
-    failed = only(notices(lone.run(1.3)))
+    driver = SwimDriver(seeds=["a:1", "b:2", "c:3"], known=[at(9)])
+    driver.feed(StreamFailed(only(exchanges(driver)).number, "10.0.0.9:7946: no route"))
+    driver.feed(SeedResolved("a:1", (), "no such name"))
+    driver.feed(SeedResolved("b:2", (at(2),)))
+    driver.feed(StreamFailed(exchanges(driver)[-1].number, "10.0.0.2:7946: refused"))
+    driver.feed(SeedResolved("c:3", (at(3),)))
+    driver.exchanged(exchanges(driver)[-1], pushed("n3", versions=WRONG_VERSIONS))
+    failed = only(notices(driver.run(1.3)))
     assert isinstance(failed, JoinFailed)
     assert failed.reasons[:3] == ("10.0.0.9:7946: no route", "a:1: no such name", "b:2: 10.0.0.2:7946: refused")
     assert "n3 speaks the protocol versions 01 05 05 02 04 04" in failed.reasons[3]
-    assert lone.swim.counters.exchanges_failed == 2
-    assert lone.swim.counters.incompatible == 1
+    assert driver.swim.counters.exchanges_failed == 2
+    assert driver.swim.counters.incompatible == 1
 
 
 def test_join_failure_reports_only_errors_of_the_latest_attempt():
-    lone = Lone(seeds=["a:1"])
+    driver = SwimDriver(seeds=["a:1"])
     for reason in ("no such name", "the name service is away"):
-        lone.feed(SeedResolved("a:1", (), reason))
-        failed = [event for event in notices(lone.run(1.3)) if isinstance(event, JoinFailed)]
-        lone.run(1.3)
-        lone.feed(StreamFailed(1, "of something else"))
+        driver.feed(SeedResolved("a:1", (), reason))
+        failed = [event for event in notices(driver.run(1.3)) if isinstance(event, JoinFailed)]
+        driver.run(1.3)
+        driver.feed(StreamFailed(1, "of something else"))
         if failed:
             assert only(failed).reasons == (f"a:1: {reason}",)
 
 
 def test_join_failure_reasons_are_bounded():
-    lone = Lone(seeds=[f"seed{number}:1" for number in range(200)])
+    driver = SwimDriver(seeds=[f"seed{number}:1" for number in range(200)])
     for number in range(200):
-        lone.feed(SeedResolved(f"seed{number}:1", (), "no such name"))
-    failed = only(notices(lone.run(1.3)))
+        driver.feed(SeedResolved(f"seed{number}:1", (), "no such name"))
+    failed = only(notices(driver.run(1.3)))
     assert isinstance(failed, JoinFailed)
     assert len(failed.reasons) == 4 * JOIN_DIALS_MAX
 
 
 def test_seed_with_pending_lookup_is_not_resolved_again():
-    lone = Lone(seeds=["a:1"])
-    lone.run(20.0)
-    assert len(of([action for _, action in lone.done], ResolveSeed)) == 1
+    driver = SwimDriver(seeds=["a:1"])
+    driver.run(20.0)
+    assert len(of([action for _, action in driver.done], ResolveSeed)) == 1
 
 
 def test_saved_members_are_dialled_while_node_is_alone():
-    lone = Lone(known=[at(2), ME, at(3)])
-    first = exchanges(lone)
+    driver = SwimDriver(known=[at(2), ME, at(3)])
+    first = exchanges(driver)
     assert {exchange.target for exchange in first} == {at(2), at(3)}
     for exchange in first:
-        lone.feed(StreamFailed(exchange.number, "refused"))
-    lone.run(2.0)
-    again = exchanges(lone)[2:]
+        driver.feed(StreamFailed(exchange.number, "refused"))
+    driver.run(2.0)
+    again = exchanges(driver)[2:]
     assert {exchange.target for exchange in again} == {at(2), at(3)}
-    lone.exchanged(again[0], pushed("n2"), pushed("n3"))
-    lone.feed(StreamFailed(again[1].number, "refused"))
-    lone.done.clear()
-    lone.run(3 * SEED_RETRY_S, silent=())
-    assert not any(exchange.state.join for exchange in exchanges(lone))
+    driver.exchanged(again[0], pushed("n2"), pushed("n3"))
+    driver.feed(StreamFailed(again[1].number, "refused"))
+    driver.done.clear()
+    driver.run(3 * SEED_RETRY_S, silent=())
+    assert not any(exchange.state.join for exchange in exchanges(driver))
 
 
 def test_node_without_seeds_dials_nobody():
-    lone = Lone()
-    lone.run(100.0)
-    assert (exchanges(lone), notices([action for _, action in lone.done])) == ([], [])
+    driver = SwimDriver()
+    driver.run(100.0)
+    assert (exchanges(driver), notices([action for _, action in driver.done])) == ([], [])
 
 
 def test_non_member_seeds_are_retried_periodically():
     """Two meshes that were begun apart become one."""
-    lone = Lone(seeds=["a:1", "b:2"])
-    lone.feed(SeedResolved("a:1", (at(2),)))
-    lone.exchanged(exchanges(lone)[-1], pushed("n2"))
-    lone.feed(SeedResolved("b:2", (), "no such name"))
-    lone.run(2.0, silent=())  # the round that finds that this node is not alone
+    driver = SwimDriver(seeds=["a:1", "b:2"])
+    driver.feed(SeedResolved("a:1", (at(2),)))
+    driver.exchanged(exchanges(driver)[-1], pushed("n2"))
+    driver.feed(SeedResolved("b:2", (), "no such name"))
+    driver.run(2.0, silent=())  # the round that finds that this node is not alone
     for seed, endpoints in (("a:1", (at(2),)), ("b:2", ())):
-        lone.feed(SeedResolved(seed, endpoints))
-    lone.done.clear()
-    lone.run(SEED_RETRY_S - 2, silent=())
-    assert not of([action for _, action in lone.done], ResolveSeed)
-    lone.run(3.0, silent=())
-    assert of([action for _, action in lone.done], ResolveSeed) == [ResolveSeed("a:1"), ResolveSeed("b:2")]
-    lone.feed(SeedResolved("a:1", (at(2),)))
-    lone.feed(SeedResolved("b:2", (at(50),)))
-    assert [exchange.target for exchange in exchanges(lone) if exchange.state.join] == [at(50)]
-    assert not any(isinstance(event, JoinFailed) for event in notices([action for _, action in lone.done]))
+        driver.feed(SeedResolved(seed, endpoints))
+    driver.done.clear()
+    driver.run(SEED_RETRY_S - 2, silent=())
+    assert not of([action for _, action in driver.done], ResolveSeed)
+    driver.run(3.0, silent=())
+    assert of([action for _, action in driver.done], ResolveSeed) == [ResolveSeed("a:1"), ResolveSeed("b:2")]
+    driver.feed(SeedResolved("a:1", (at(2),)))
+    driver.feed(SeedResolved("b:2", (at(50),)))
+    assert [exchange.target for exchange in exchanges(driver) if exchange.state.join] == [at(50)]
+    assert not any(isinstance(event, JoinFailed) for event in notices([action for _, action in driver.done]))
 
 
 def test_join_backoff_resets_when_node_is_alone_again():
-    lone = Lone(seeds=["a:1"])
+    driver = SwimDriver(seeds=["a:1"])
     for _ in range(5):
-        lone.feed(SeedResolved("a:1", (), "no such name"))
-        lone.run(40.0)
-    lone.feed(SeedResolved("a:1", (at(2),)))
-    lone.exchanged(exchanges(lone)[-1], pushed("n2"))
-    lone.run(41.0, silent=())  # the round that finds that it is not alone
-    lone.feed(SeedResolved("a:1", (at(2),)))
-    lone.hear(departure("n2"))
-    lone.run(SEED_RETRY_S + 1)
-    lone.done.clear()
-    lone.feed(SeedResolved("a:1", (), "no such name"))
-    lone.run(1.3)
-    assert only(notices([action for _, action in lone.done])) == JoinFailed(("a:1: no such name",), 2.0)
+        driver.feed(SeedResolved("a:1", (), "no such name"))
+        driver.run(40.0)
+    driver.feed(SeedResolved("a:1", (at(2),)))
+    driver.exchanged(exchanges(driver)[-1], pushed("n2"))
+    driver.run(41.0, silent=())  # the round that finds that it is not alone
+    driver.feed(SeedResolved("a:1", (at(2),)))
+    driver.hear(departure("n2"))
+    driver.run(SEED_RETRY_S + 1)
+    driver.done.clear()
+    driver.feed(SeedResolved("a:1", (), "no such name"))
+    driver.run(1.3)
+    assert only(notices([action for _, action in driver.done])) == JoinFailed(("a:1: no such name",), 2.0)
 
 
 def test_a_leaving_node_does_not_join():
-    lone = Lone(seeds=["a:1"])
-    lone.feed(SeedResolved("a:1", (), "no such name"))
-    lone.stop()
-    lone.done.clear()
-    assert [action for action in lone.run(100.0) if not isinstance(action, SaveMembers)] == []
-    lone.feed(SeedResolved("a:1", (at(2),)))
-    assert exchanges(lone) == []
+    driver = SwimDriver(seeds=["a:1"])
+    driver.feed(SeedResolved("a:1", (), "no such name"))
+    driver.stop()
+    driver.done.clear()
+    assert [action for action in driver.run(100.0) if not isinstance(action, SaveMembers)] == []
+    driver.feed(SeedResolved("a:1", (at(2),)))
+    assert exchanges(driver) == []
 
 
 # --- the exchange itself ---------------------------------------------------------------------------------------------
 
 
 def test_node_accused_in_push_pull_refutes_to_peer_directly():
-    lone = Lone(known=[at(2)])
-    exchange = only(exchanges(lone))
-    packet = only(of(lone.exchanged(exchange, pushed("n2"), pushed("n1", 4, DEAD)), SendPacket))
+    driver = SwimDriver(known=[at(2)])
+    exchange = only(exchanges(driver))
+    packet = only(of(driver.exchanged(exchange, pushed("n2"), pushed("n1", 4, DEAD)), SendPacket))
     assert packet == SendPacket(at(2), (alive("n1", 5),))
-    quiet = Lone(known=[at(2)])
+    quiet = SwimDriver(known=[at(2)])
     assert not of(quiet.exchanged(only(exchanges(quiet)), pushed("n2"), pushed("n1")), SendPacket)
 
 
 def test_unsolicited_push_pull_response_is_ignored():
-    lone = Lone(known=[at(2)])
-    exchange = only(exchanges(lone))
-    lone.exchanged(msgspec.structs.replace(exchange, number=exchange.number + 1), pushed("n5"))
-    assert len(lone.swim.table) == 1
-    lone.exchanged(exchange, pushed("n2"))
-    lone.exchanged(exchange, pushed("n3"))
-    assert lone.view("n3") is None, "once"
-    lone.feed(StreamFailed(exchange.number, "late"))
-    assert lone.swim.counters.exchanges_failed == 0
+    driver = SwimDriver(known=[at(2)])
+    exchange = only(exchanges(driver))
+    driver.exchanged(msgspec.structs.replace(exchange, number=exchange.number + 1), pushed("n5"))
+    assert len(driver.swim.table) == 1
+    driver.exchanged(exchange, pushed("n2"))
+    driver.exchanged(exchange, pushed("n3"))
+    assert driver.view("n3") is None, "once"
+    driver.feed(StreamFailed(exchange.number, "late"))
+    assert driver.swim.counters.exchanges_failed == 0
 
 
 def test_at_most_one_push_pull_is_in_flight_per_peer():
-    lone = Lone(known=[at(2)], seeds=["a:1"])
-    lone.feed(SeedResolved("a:1", (at(2),)))
-    assert len(exchanges(lone)) == 1
-    lone.feed(StreamFailed(exchanges(lone)[0].number, "refused"))
-    lone.feed(SeedResolved("a:1", (at(2),)))
-    assert len(exchanges(lone)) == 2
+    driver = SwimDriver(known=[at(2)], seeds=["a:1"])
+    driver.feed(SeedResolved("a:1", (at(2),)))
+    assert len(exchanges(driver)) == 1
+    driver.feed(StreamFailed(exchanges(driver)[0].number, "refused"))
+    driver.feed(SeedResolved("a:1", (at(2),)))
+    assert len(exchanges(driver)) == 2
 
 
 def test_unanswered_push_pull_is_retried_after_timeout():
-    lone = Lone(known=[at(2)])
-    lone.run(2 * LAN.stream_timeout_s - 0.1)
-    assert len(exchanges(lone)) == 1
-    lone.run(2 * JOIN_RETRY_S_MAX)
-    assert len(exchanges(lone)) >= 2
+    driver = SwimDriver(known=[at(2)])
+    driver.run(2 * LAN.stream_timeout_s - 0.1)
+    assert len(exchanges(driver)) == 1
+    driver.run(2 * JOIN_RETRY_S_MAX)
+    assert len(exchanges(driver)) >= 2
 
 
 def test_push_pull_with_incompatible_versions_is_rejected_in_both_directions():
-    lone = Lone(known=[at(2)])
-    lone.exchanged(only(exchanges(lone)), pushed("n2"), pushed("n3", versions=WRONG_VERSIONS), state=b"heads")
-    refusal = only(of(lone.pull(pushed("n2"), pushed("n3", versions=WRONG_VERSIONS), token=9), RefusePushPull))
+    driver = SwimDriver(known=[at(2)])
+    driver.exchanged(only(exchanges(driver)), pushed("n2"), pushed("n3", versions=WRONG_VERSIONS), state=b"heads")
+    refusal = only(of(driver.pull(pushed("n2"), pushed("n3", versions=WRONG_VERSIONS), token=9), RefusePushPull))
     assert refusal.token == 9
     assert refusal.reason == "node n3 speaks the protocol versions 01 05 05 02 04 04, which this one does not"
-    assert (len(lone.swim.table), lone.app.states, lone.swim.counters.incompatible) == (1, [], 2)
-    assert lone.swim.counters.exchanges == 0
+    assert (len(driver.swim.table), driver.app.states, driver.swim.counters.incompatible) == (1, [], 2)
+    assert driver.swim.counters.exchanges == 0
 
 
 # --- repair and reconnect --------------------------------------------------------------------------------------------
 
 
-def repairs(lone: Lone, seconds: float) -> list[tuple[float, StartPushPull]]:
+def repairs(driver: SwimDriver, seconds: float) -> list[tuple[float, StartPushPull]]:
     """The exchanges that are begun in this time. They never end; everybody answers pings."""
-    lone.done.clear()
-    lone.run(seconds, silent=())
-    return [(when, action) for when, action in lone.done if isinstance(action, StartPushPull)]
+    driver.done.clear()
+    driver.run(seconds, silent=())
+    return [(when, action) for when, action in driver.done if isinstance(action, StartPushPull)]
 
 
 def test_periodic_push_pull_targets_live_members():
-    lone = Lone(others=6)
-    lone.hear(death("n3"), departure("n4"))
-    found = repairs(lone, 600.0)
+    driver = SwimDriver(others=6)
+    driver.hear(death("n3"), departure("n4"))
+    found = repairs(driver, 600.0)
     assert 18 <= len(found) <= 40
     assert {exchange.target for _, exchange in found if exchange.target != at(3)} == {at(2), at(5), at(6), at(7)}
     assert not any(exchange.state.join for _, exchange in found)
@@ -285,163 +287,163 @@ def test_periodic_push_pull_targets_live_members():
 
 
 def test_push_pull_interval_grows_with_cluster_size():
-    lone = Lone(others=70)
-    times = [when for when, _ in repairs(lone, 400.0)]
+    driver = SwimDriver(others=70)
+    times = [when for when, _ in repairs(driver, 400.0)]
     assert all(later - earlier == pytest.approx(90.0) for earlier, later in itertools.pairwise(times))
-    lone = Lone(KVMESH_LAN, others=127)
-    times = [when for when, _ in repairs(lone, 200.0)]
+    driver = SwimDriver(KVMESH_LAN, others=127)
+    times = [when for when, _ in repairs(driver, 200.0)]
     assert all(later - earlier == pytest.approx(60.0) for earlier, later in itertools.pairwise(times))
     assert len(times) >= 2
 
 
 def test_periodic_push_pull_skips_suspects():
-    lone = Lone(others=2)
-    lone.pull(pushed("n2", 1, SUSPECT), pushed("n3", 1, SUSPECT))
-    assert repairs(lone, 20.0) == []
+    driver = SwimDriver(others=2)
+    driver.pull(pushed("n2", 1, SUSPECT), pushed("n3", 1, SUSPECT))
+    assert repairs(driver, 20.0) == []
 
 
-def name_checks(lone):
-    return of([action for _, action in lone.done], SendStreamPing)
+def name_checks(driver):
+    return of([action for _, action in driver.done], SendStreamPing)
 
 
 def test_saved_member_identity_is_verified_by_ping_before_joining_it(tmp_path):
     write_members_file(tmp_path / "file", [NamedEndpoint.of(at(2), "n 2\n"), at(3)])
-    lone = Lone(known=read_members_file(tmp_path / "file"))
-    assert [(one.target, one.ping.node) for one in name_checks(lone)] == [(at(2), "n 2\n")]
-    assert [one.target for one in exchanges(lone)] == [at(3)], "older releases saved no names"
+    driver = SwimDriver(known=read_members_file(tmp_path / "file"))
+    assert [(one.target, one.ping.node) for one in name_checks(driver)] == [(at(2), "n 2\n")]
+    assert [one.target for one in exchanges(driver)] == [at(3)], "older releases saved no names"
 
 
 def test_reconnect_to_failed_member_verifies_its_name_before_push_pull():
-    lone = Lone(replace(LAN, push_pull_interval_s=1e9), others=1)
-    lone.hear(death("n2", 1, "n3"))
-    assert repairs(lone, 200.0) == [], "whoever has its address now gets no state"
-    assert {(one.target, one.ping.node) for one in name_checks(lone)} == {(at(2), "n2")}
-    before = len(name_checks(lone))
+    driver = SwimDriver(replace(LAN, push_pull_interval_s=1e9), others=1)
+    driver.hear(death("n2", 1, "n3"))
+    assert repairs(driver, 200.0) == [], "whoever has its address now gets no state"
+    assert {(one.target, one.ping.node) for one in name_checks(driver)} == {(at(2), "n2")}
+    before = len(name_checks(driver))
     assert before >= 5
-    lone.ring_until(lambda: len(name_checks(lone)) > before, within_s=300.0)
-    lone.feed(StreamPingAnswered(name_checks(lone)[-1].number))
-    lone.exchanged(exchanges(lone)[-1], pushed("n2", 2))
-    assert lone.view("n2") == (2, "ALIVE")
+    driver.ring_until(lambda: len(name_checks(driver)) > before, within_s=300.0)
+    driver.feed(StreamPingAnswered(name_checks(driver)[-1].number))
+    driver.exchanged(exchanges(driver)[-1], pushed("n2", 2))
+    assert driver.view("n2") == (2, "ALIVE")
 
 
 def test_reconnect_rate_per_node_is_low_in_large_cluster():
     """All of them together make one attempt an interval."""
-    lone = Lone(replace(LAN, push_pull_interval_s=1e9), others=40)
-    lone.hear(death("n3"))
-    lone.done.clear()
-    repairs(lone, 30.0 * 100)
-    assert 1 <= len(name_checks(lone)) <= 8
+    driver = SwimDriver(replace(LAN, push_pull_interval_s=1e9), others=40)
+    driver.hear(death("n3"))
+    driver.done.clear()
+    repairs(driver, 30.0 * 100)
+    assert 1 <= len(name_checks(driver)) <= 8
 
 
 def test_departed_member_is_not_redialled():
-    lone = Lone(replace(LAN, push_pull_interval_s=1e9), others=1)
-    lone.hear(departure("n2"))
-    assert repairs(lone, 300.0) == []
+    driver = SwimDriver(replace(LAN, push_pull_interval_s=1e9), others=1)
+    driver.hear(departure("n2"))
+    assert repairs(driver, 300.0) == []
 
 
 def test_leaving_node_starts_no_push_pull():
-    lone = Lone(others=3)
-    lone.hear(death("n3"))
-    lone.stop()
-    assert repairs(lone, 300.0) == []
-    assert of(lone.pull(pushed("n2")), AnswerPushPull), "but it answers"
+    driver = SwimDriver(others=3)
+    driver.hear(death("n3"))
+    driver.stop()
+    assert repairs(driver, 300.0) == []
+    assert of(driver.pull(pushed("n2")), AnswerPushPull), "but it answers"
 
 
 # --- the next start --------------------------------------------------------------------------------------------------
 
 
 def test_member_endpoints_are_saved_soon_after_change():
-    lone = Lone()
-    lone.hear(alive("n2"), alive("n3"))
-    assert not of([action for _, action in lone.done], SaveMembers), "members seldom change alone"
-    assert [set(one.endpoints) for one in of(lone.run(5.0, silent=()), SaveMembers)] == [{at(2), at(3)}]
-    assert not of(lone.run(50.0, silent=()), SaveMembers)
-    lone.hear(departure("n2"), death("n3"))
-    assert [set(one.endpoints) for one in of(lone.run(5.0, silent=()), SaveMembers)] == [{at(3)}], "the failed, too"
+    driver = SwimDriver()
+    driver.hear(alive("n2"), alive("n3"))
+    assert not of([action for _, action in driver.done], SaveMembers), "members seldom change alone"
+    assert [set(one.endpoints) for one in of(driver.run(5.0, silent=()), SaveMembers)] == [{at(2), at(3)}]
+    assert not of(driver.run(50.0, silent=()), SaveMembers)
+    driver.hear(departure("n2"), death("n3"))
+    assert [set(one.endpoints) for one in of(driver.run(5.0, silent=()), SaveMembers)] == [{at(3)}], "the failed, too"
 
 
 def test_saved_members_are_bounded():
-    lone = Lone()
-    lone.hear(*(alive(f"n{number}") for number in range(2, 202)))
-    endpoints = only(of(lone.run(5.0), SaveMembers)).endpoints
+    driver = SwimDriver()
+    driver.hear(*(alive(f"n{number}") for number in range(2, 202)))
+    endpoints = only(of(driver.run(5.0), SaveMembers)).endpoints
     assert len(set(endpoints)) == len(endpoints) == MEMBERS_REMEMBERED_MAX
 
 
 def test_node_that_is_its_only_seed_backs_off_without_reporting_failure():
-    lone = Lone(seeds=["a:1"])
+    driver = SwimDriver(seeds=["a:1"])
     times = []
     for _ in range(6):
-        lone.feed(SeedResolved("a:1", (ME,)))
-        before = len(of([action for _, action in lone.done], ResolveSeed))
-        lone.ring_until(lambda before=before: len(of([action for _, action in lone.done], ResolveSeed)) > before)
-        times.append(lone.now)
+        driver.feed(SeedResolved("a:1", (ME,)))
+        before = len(of([action for _, action in driver.done], ResolveSeed))
+        driver.ring_until(lambda before=before: len(of([action for _, action in driver.done], ResolveSeed)) > before)
+        times.append(driver.now)
     waits = [later - earlier for earlier, later in itertools.pairwise(times)]
     assert all(later > earlier for earlier, later in itertools.pairwise(waits[:4]))
-    assert not [event for event in notices([action for _, action in lone.done]) if isinstance(event, JoinFailed)]
+    assert not [event for event in notices([action for _, action in driver.done]) if isinstance(event, JoinFailed)]
 
 
 # --- a stranger's ping ------------------------------------------------------------------------------------------------
 
 
 def test_node_without_peers_joins_an_unknown_node_that_pings_it():
-    lone = Lone()
-    lone.hear(Ping(1, "n1", *at(5), "n5"), source=at(5))
-    exchange = only(exchanges(lone))
+    driver = SwimDriver()
+    driver.hear(Ping(1, "n1", *at(5), "n5"), source=at(5))
+    exchange = only(exchanges(driver))
     assert (exchange.target, exchange.state.join) == (at(5), True)
-    lone.hear(Ping(2, "n1", *at(5), "n5"), source=at(5))
-    assert len(exchanges(lone)) == 1, "one exchange at a time"
+    driver.hear(Ping(2, "n1", *at(5), "n5"), source=at(5))
+    assert len(exchanges(driver)) == 1, "one exchange at a time"
 
 
 def test_node_with_peers_acks_ping_from_unknown_node_without_joining_it():
-    lone = Lone(others=2)
-    before = len(exchanges(lone))
-    actions = lone.hear(Ping(1, "n1", *at(5), "n5"), source=at(5))
+    driver = SwimDriver(others=2)
+    before = len(exchanges(driver))
+    actions = driver.hear(Ping(1, "n1", *at(5), "n5"), source=at(5))
     assert len(of(actions, SendPacket)) == 1
-    assert len(exchanges(lone)) == before
+    assert len(exchanges(driver)) == before
 
 
 def test_node_without_peers_does_not_join_on_misaddressed_or_anonymous_ping():
-    lone = Lone()
+    driver = SwimDriver()
     for ping in (Ping(1, "n7", *at(2), "n2"), Ping(1, "n1"), Ping(1, "n1", *ME, "n1")):
-        assert not of(lone.hear(ping, source=at(2)), StartPushPull)
-    assert not of(lone.hear(Ping(1, "n1", *at(2), "n2"), source=ME), StartPushPull), "nor itself"
-    lone.stop()
-    assert not of(lone.hear(Ping(1, "n1", *at(2), "n2"), source=at(2)), StartPushPull)
+        assert not of(driver.hear(ping, source=at(2)), StartPushPull)
+    assert not of(driver.hear(Ping(1, "n1", *at(2), "n2"), source=ME), StartPushPull), "nor itself"
+    driver.stop()
+    assert not of(driver.hear(Ping(1, "n1", *at(2), "n2"), source=at(2)), StartPushPull)
 
 
 def test_forged_pings_cause_bounded_number_of_dials():
-    lone = Lone()
+    driver = SwimDriver()
     for number in range(2, 1000):
-        lone.hear(Ping(1, "n1", *at(number), f"n{number}"), source=at(number))
-    assert len(exchanges(lone)) == 2 * JOIN_DIALS_MAX
+        driver.hear(Ping(1, "n1", *at(number), f"n{number}"), source=at(number))
+    assert len(exchanges(driver)) == 2 * JOIN_DIALS_MAX
 
 
 def test_conflict_over_own_name_triggers_early_push_pull():
-    lone = Lone(KVMESH_LAN, others=2)
-    lone.run(1.0, silent=())
-    lone.done.clear()
-    lone.hear(alive("n1", 9, at(50), b"2"))  # its name elsewhere, of a start that seems later
-    lone.hear(alive("n1", 9, at(50), b"2"))
-    lone.run(KVMESH_LAN.reconnect_interval_s + 0.1, silent=())
-    exchange = exchanges(lone)[-1]
+    driver = SwimDriver(KVMESH_LAN, others=2)
+    driver.run(1.0, silent=())
+    driver.done.clear()
+    driver.hear(alive("n1", 9, at(50), b"2"))  # its name elsewhere, of a start that seems later
+    driver.hear(alive("n1", 9, at(50), b"2"))
+    driver.run(KVMESH_LAN.reconnect_interval_s + 0.1, silent=())
+    exchange = exchanges(driver)[-1]
     assert exchange.target in (at(2), at(3))
-    lone.exchanged(exchange, pushed("n1", 9, DEAD, at(50), b"2"))
-    assert lone.swim.own.incarnation == 10
+    driver.exchanged(exchange, pushed("n1", 9, DEAD, at(50), b"2"))
+    assert driver.swim.own.incarnation == 10
     assert alive("n1", 10, ME) in [
-        one for packet in of([a for _, a in lone.done], SendPacket) for one in packet.messages
+        one for packet in of([a for _, a in driver.done], SendPacket) for one in packet.messages
     ]
 
 
 @pytest.mark.parametrize("has_company", [False, True])
 def test_node_rejoins_soon_after_seed_hosts_are_replaced(has_company):
-    lone = Lone(seeds=["a:1"])
-    lone.feed(SeedResolved("a:1", (at(2),)))
-    lone.exchanged(exchanges(lone)[-1], pushed("n2"), *[pushed("n3")] * has_company)
-    lone.run(2.0, silent=())
-    lone.feed(SeedResolved("a:1", (at(2),)))
-    lone.done.clear()
-    lone.hear(departure("n2"))
-    lone.run(2.0, silent=())
-    assert of([action for _, action in lone.done], ResolveSeed) == [ResolveSeed("a:1")]
-    lone.feed(SeedResolved("a:1", (at(50),)))
-    assert at(50) in [exchange.target for exchange in exchanges(lone) if exchange.state.join]
+    driver = SwimDriver(seeds=["a:1"])
+    driver.feed(SeedResolved("a:1", (at(2),)))
+    driver.exchanged(exchanges(driver)[-1], pushed("n2"), *[pushed("n3")] * has_company)
+    driver.run(2.0, silent=())
+    driver.feed(SeedResolved("a:1", (at(2),)))
+    driver.done.clear()
+    driver.hear(departure("n2"))
+    driver.run(2.0, silent=())
+    assert of([action for _, action in driver.done], ResolveSeed) == [ResolveSeed("a:1")]
+    driver.feed(SeedResolved("a:1", (at(50),)))
+    assert at(50) in [exchange.target for exchange in exchanges(driver) if exchange.state.join]

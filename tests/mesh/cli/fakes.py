@@ -25,7 +25,7 @@ command_tree = functools.cache(typer.main.get_command)
 
 
 @dataclass(frozen=True)
-class Ran:
+class CommandResult:
     """The exit code and the output of one command."""
 
     code: int
@@ -46,18 +46,18 @@ class Cli:
         ]:
             monkeypatch.delenv(name, raising=False)
 
-    def __call__(self, *arguments: object, env: Mapping[str, str] | None = None) -> Ran:
+    def __call__(self, *arguments: object, env: Mapping[str, str] | None = None) -> CommandResult:
         for name, value in (env or {}).items():
             self._monkeypatch.setenv(name, value)
         code = main([str(argument) for argument in arguments])
         captured = self._capsys.readouterr()
-        return Ran(code, captured.out, captured.err)
+        return CommandResult(code, captured.out, captured.err)
 
     def answer(self, client: FakeClusterClient) -> None:
         """Let `client` answer questions about the cluster."""
         self._monkeypatch.setattr(options, "open_cluster_client", client.open)
 
-    def connect(self, mesh: FakeMesh) -> None:
+    def connect(self, mesh: FakeAgentClient) -> None:
         """Let `mesh` serve the commands that move or mark chunks."""
         self._monkeypatch.setattr(options, "open_mesh", mesh.open)
 
@@ -123,7 +123,7 @@ class PutResult:
     bytes_stored: int
 
 
-class FakeMesh:
+class FakeAgentClient:
     """An agent in this process, with room for `room` chunks."""
 
     node = "n1"
@@ -135,11 +135,11 @@ class FakeMesh:
         self.told: dict[str, Any] = {}
         self.open_count = 0
 
-    def open(self, agent: Any) -> FakeMesh:
+    def open(self, agent: Any) -> FakeAgentClient:
         self.told["agent"] = agent
         return self
 
-    def __enter__(self) -> FakeMesh:
+    def __enter__(self) -> FakeAgentClient:
         self.open_count += 1
         return self
 

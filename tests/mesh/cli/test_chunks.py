@@ -13,7 +13,7 @@ from safetensors.torch import save_file
 from kvmesh.cli.chunkfile import open_chunks, save_chunks
 from kvmesh.keys.namespace import DTYPE_BYTES, Namespace
 from kvmesh.transport.errors import SettingsError
-from tests.mesh.cli.fakes import SPACE, Cli, FakeMesh
+from tests.mesh.cli.fakes import SPACE, Cli, FakeAgentClient
 
 TENSORS = {"kv": {"dtype": "bfloat16", "shape": [2, 3]}, "mask": {"dtype": "bool", "shape": [5]}}
 SPACE_OF_TWO = {**SPACE, "layout": "x", "tensors": TENSORS}
@@ -36,7 +36,7 @@ def some_chunks(chunks: int = 3) -> dict[str, torch.Tensor]:
 
 
 def test_put_get_round_trip(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
-    mesh = FakeMesh()
+    mesh = FakeAgentClient()
     cli.connect(mesh)
     save_file(some_chunks(), tmp_path / "in.safetensors")
     more = ("--pin", "--ttl", "60", "--label", "handbook", "--agent", "/a.sock")
@@ -67,7 +67,7 @@ def test_put_get_round_trip(cli: Cli, prompt: Callable[..., list[str]], tmp_path
 
 
 def test_get_reports_partial_hit(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
-    cli.connect(FakeMesh(room=2))
+    cli.connect(FakeAgentClient(room=2))
     save_file(some_chunks(), tmp_path / "in.safetensors")
     ran = cli("put", tmp_path / "in.safetensors", *prompt())
     assert (ran.code, ran.out) == (1, "2 chunks stored on n1 (512 B), 0 existed, 1 refused\n")
@@ -81,7 +81,7 @@ def test_get_reports_partial_hit(cli: Cli, prompt: Callable[..., list[str]], tmp
 
 
 def test_get_miss_writes_no_file(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
-    cli.connect(FakeMesh())
+    cli.connect(FakeAgentClient())
     out = tmp_path / "out.safetensors"
     ran = cli("get", *prompt(), "--out", out)
     assert (ran.code, ran.out) == (1, "")
@@ -92,7 +92,7 @@ def test_get_miss_writes_no_file(cli: Cli, prompt: Callable[..., list[str]], tmp
 
 
 def test_put_and_get_support_multi_tensor_namespace(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
-    cli.connect(FakeMesh())
+    cli.connect(FakeAgentClient())
     given = {}
     for index in range(2):
         given[f"chunk.{index}.kv"] = torch.randn(2, 3).to(torch.bfloat16)
@@ -137,7 +137,7 @@ def test_every_dtype_round_trips_through_chunk_file(tmp_path: Path, dtype: str):
 def test_put_rejects_tensors_that_mismatch_namespace(
     cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path, change: dict[str, Any], sentence: str
 ):
-    mesh = FakeMesh()
+    mesh = FakeAgentClient()
     cli.connect(mesh)
     tensors = {name: tensor for name, tensor in {**some_chunks(), **change}.items() if tensor is not None}
     save_file(tensors, tmp_path / "in.safetensors")
@@ -150,7 +150,7 @@ def test_put_rejects_tensors_that_mismatch_namespace(
 def test_put_rejects_file_saved_for_another_namespace_or_prompt(
     cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path
 ):
-    cli.connect(FakeMesh())
+    cli.connect(FakeAgentClient())
     path = tmp_path / "in.safetensors"
     save_file(some_chunks(), path, {"namespace": "f" * 32})
     assert f"belongs to namespace {'f' * 32}" in cli("put", path, *prompt()).err
@@ -161,7 +161,7 @@ def test_put_rejects_file_saved_for_another_namespace_or_prompt(
 def test_put_and_get_report_unusable_files_and_invalid_ttl_or_deadline(
     cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path
 ):
-    mesh = FakeMesh()
+    mesh = FakeAgentClient()
     cli.connect(mesh)
     arguments = prompt()
     ran = cli("put", tmp_path / "none.safetensors", *arguments)
@@ -194,7 +194,7 @@ def test_failed_chunk_file_write_preserves_the_existing_file(tmp_path: Path):
 def test_pin_unpin_and_evict_report_how_many_chunks_they_changed(
     cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path
 ):
-    mesh = FakeMesh()
+    mesh = FakeAgentClient()
     cli.connect(mesh)
     save_file(some_chunks(2), tmp_path / "in.safetensors")
     arguments = prompt(3)

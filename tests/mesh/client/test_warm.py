@@ -29,7 +29,7 @@ from tests.support.engine import StubEngine, tokens_of
 from tests.support.waiting import wait_until
 
 
-class Engine(StubEngine):
+class TokenCountingEngine(StubEngine):
     """Answers with the number of tokens, and can be busy."""
 
     def __init__(self) -> None:
@@ -63,8 +63,8 @@ def no_settling(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def engine(agents: LocalAgents) -> Iterator[Engine]:
-    engine = Engine()
+def engine(agents: LocalAgents) -> Iterator[TokenCountingEngine]:
+    engine = TokenCountingEngine()
     agents.run(engine.__aenter__())
     yield engine
     agents.run(engine.stop())
@@ -78,7 +78,7 @@ def mesh(agents: LocalAgents) -> Mesh:
     return mesh
 
 
-def stored(mesh: Mesh, engine: Engine, first: int = 0, space: kvmesh.Namespace = SPACE) -> None:
+def stored(mesh: Mesh, engine: TokenCountingEngine, first: int = 0, space: kvmesh.Namespace = SPACE) -> None:
     """What an engine with the connector would have stored."""
     for document in engine.requests()[first:]:
         mesh.put(space, dict.fromkeys(space.chain(tokens_of(document)), lambda view: view.zero_()))
@@ -110,7 +110,7 @@ def texts(count: int) -> dict[str, str]:
     return {f"{number}.txt": f"document {number} " + "x" * 40 for number in range(count)}
 
 
-def test_warm_skips_already_computed_documents(mesh: Mesh, engine: Engine) -> None:
+def test_warm_skips_already_computed_documents(mesh: Mesh, engine: TokenCountingEngine) -> None:
     done = mesh.warm(engine.url, texts(3), system="You help.", keep_s=60)
     sizes = [len(tokens_of(document)) for document in engine.requests()]
     assert (done.computed, done.skipped, done.failed, done.tokens) == (3, 0, {}, sum(sizes))
@@ -127,7 +127,7 @@ def test_warm_skips_already_computed_documents(mesh: Mesh, engine: Engine) -> No
     assert (again.computed, again.skipped) == (2, 3)
 
 
-def test_warm_retains_and_labels_cached_documents(mesh: Mesh, engine: Engine) -> None:
+def test_warm_retains_and_labels_cached_documents(mesh: Mesh, engine: TokenCountingEngine) -> None:
     mesh.warm(engine.url, texts(1))
     stored(mesh, engine)
     assert mesh.stats()["store"]["kept_chunks"] == 0
@@ -141,7 +141,7 @@ def test_warm_retains_and_labels_cached_documents(mesh: Mesh, engine: Engine) ->
 
 
 def test_warm_with_retention_resends_document_cached_only_on_a_peer(
-    mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch
+    mesh: Mesh, engine: TokenCountingEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mesh, "locate", lambda chain: {"holders": [{"node": "b", "run_chunks": len(chain)}]})
     assert mesh.warm(engine.url, texts(1)).skipped == 1
@@ -152,7 +152,7 @@ def test_warm_with_retention_resends_document_cached_only_on_a_peer(
 
 @pytest.mark.parametrize("tells_url", [False, True])
 def test_warm_recomputes_documents_for_new_model_revision_while_old_one_runs(
-    mesh: Mesh, engine: Engine, agents: LocalAgents, tells_url: bool
+    mesh: Mesh, engine: TokenCountingEngine, agents: LocalAgents, tells_url: bool
 ) -> None:
     mesh.warm(engine.url, texts(2))
     stored(mesh, engine)
@@ -173,7 +173,7 @@ def test_warm_recomputes_documents_for_new_model_revision_while_old_one_runs(
     assert mesh.warm(engine.url, texts(2)).skipped == (2 if tells_url else 0)
 
 
-def test_warm_skips_no_document_for_hybrid_model(mesh: Mesh, engine: Engine) -> None:
+def test_warm_skips_no_document_for_hybrid_model(mesh: Mesh, engine: TokenCountingEngine) -> None:
     """Its attention layers may have all chunks of a document, while no recurrent state is stored at its end."""
     mesh.tell_load(0, serves={"m": SPACE}, serves_all=False)
     mesh.warm(engine.url, texts(1))
@@ -181,7 +181,7 @@ def test_warm_skips_no_document_for_hybrid_model(mesh: Mesh, engine: Engine) -> 
     assert mesh.warm(engine.url, texts(1)).computed == 1
 
 
-def test_a_document_is_skipped_only_if_all_shards_are_cached(mesh: Mesh, engine: Engine) -> None:
+def test_a_document_is_skipped_only_if_all_shards_are_cached(mesh: Mesh, engine: TokenCountingEngine) -> None:
     shards = [replace(SPACE, shard=(rank, 2), tensors={}) for rank in range(2)]
     mesh.tell_load(0, serves={"m": shards[0]})
     for space in shards:
@@ -191,7 +191,11 @@ def test_a_document_is_skipped_only_if_all_shards_are_cached(mesh: Mesh, engine:
 
 
 def test_system_prompt_file_is_sent_verbatim(
-    mesh: Mesh, engine: Engine, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    mesh: Mesh,
+    engine: TokenCountingEngine,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     (file := tmp_path / "a.txt").write_bytes(b" You help.\r\n\n")
     assert (
@@ -203,7 +207,7 @@ def test_system_prompt_file_is_sent_verbatim(
 
 def test_warm_command_reports_actually_retained_chunks(
     agents: LocalAgents,
-    engine: Engine,
+    engine: TokenCountingEngine,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -226,7 +230,7 @@ def test_warm_command_reports_actually_retained_chunks(
 
 
 def test_warm_counts_chunks_that_are_retained_after_the_engine_responds(
-    mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch
+    mesh: Mesh, engine: TokenCountingEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     count = mesh.count_retained
 
@@ -243,7 +247,7 @@ def test_warm_counts_chunks_that_are_retained_after_the_engine_responds(
     assert done.kept_chunks == done.asked_chunks > 0
 
 
-def test_warm_handles_edge_case_requests_from_a_request_log(mesh: Mesh, engine: Engine) -> None:
+def test_warm_handles_edge_case_requests_from_a_request_log(mesh: Mesh, engine: TokenCountingEngine) -> None:
     own = [{"role": "system", "content": "Mine."}, {"role": "user", "content": "x" * 50}]
     requests = {
         "cut": {"messages": [{"role": "user", "content": "half an emoji \ud800"}]},
@@ -260,7 +264,7 @@ def test_warm_handles_edge_case_requests_from_a_request_log(mesh: Mesh, engine: 
     assert mesh.warm(engine.url, {"two": requests["two"]}).computed == 1, "the second of them is not there"
 
 
-def test_warm_accepts_non_utf8_file_names(mesh: Mesh, engine: Engine) -> None:
+def test_warm_accepts_non_utf8_file_names(mesh: Mesh, engine: TokenCountingEngine) -> None:
     documents = {os.fsdecode(b"M\xfcnchen.txt"): "document " + "x" * 40}
     done = mesh.warm(engine.url, documents)
     assert (done.computed, done.failed) == (1, {})
@@ -269,7 +273,9 @@ def test_warm_accepts_non_utf8_file_names(mesh: Mesh, engine: Engine) -> None:
     assert mesh.inspect(label="M?nchen.txt")["chunks"]
 
 
-def test_interrupted_warm_does_not_wait_for_engine(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_warm_does_not_wait_for_engine(
+    mesh: Mesh, engine: TokenCountingEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     answers, ask = threading.Event(), warming.Engine.ask
 
     def slow(self: warming.Engine, path: str, *arguments: Any, **more: Any) -> bytes:
@@ -290,7 +296,7 @@ def test_interrupted_warm_does_not_wait_for_engine(mesh: Mesh, engine: Engine, m
 
 @pytest.mark.parametrize("engine_is", ["busy", "slow"])
 def test_closing_asyncio_client_does_not_wait_for_cancelled_warm(
-    mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch, engine_is: str
+    mesh: Mesh, engine: TokenCountingEngine, monkeypatch: pytest.MonkeyPatch, engine_is: str
 ) -> None:
     engine.waiting, go_on, ask = int(engine_is == "busy"), threading.Event(), warming.Engine.ask
 
@@ -316,7 +322,9 @@ def test_closing_asyncio_client_does_not_wait_for_cancelled_warm(
         join_requests()
 
 
-def test_warm_recomputes_chunks_held_only_on_gpu(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_recomputes_chunks_held_only_on_gpu(
+    mesh: Mesh, engine: TokenCountingEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """No other node can read it there, and the engine drops it when it likes."""
 
     def locate(chain: Sequence[bytes]) -> dict[str, Any]:
@@ -328,7 +336,7 @@ def test_warm_recomputes_chunks_held_only_on_gpu(mesh: Mesh, engine: Engine, mon
     assert (done.computed, done.skipped) == (2, 0)
 
 
-def test_failed_document_does_not_stop_warming(mesh: Mesh, engine: Engine) -> None:
+def test_failed_document_does_not_stop_warming(mesh: Mesh, engine: TokenCountingEngine) -> None:
     engine.refuses = "document 1 "
     done = mesh.warm(engine.url, {**texts(3), "odd": {"input_ids": [1]}})
     assert done.computed == 2
@@ -338,7 +346,9 @@ def test_failed_document_does_not_stop_warming(mesh: Mesh, engine: Engine) -> No
     }
 
 
-def test_warm_waits_for_engine_queue_to_empty(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_waits_for_engine_queue_to_empty(
+    mesh: Mesh, engine: TokenCountingEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(warming, "WARM_POLL_S", 0.01)
     engine.waiting = 2
     thread = threading.Thread(target=mesh.warm, args=(engine.url, texts(2)))
@@ -350,7 +360,9 @@ def test_warm_waits_for_engine_queue_to_empty(mesh: Mesh, engine: Engine, monkey
     assert len(engine.requests()) == 2
 
 
-def test_long_documents_are_sent_one_by_one(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_documents_are_sent_one_by_one(
+    mesh: Mesh, engine: TokenCountingEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(warming, "WARM_TOKENS_AT_ONCE", 100)
     running, most, lock, ask = 0, 0, threading.Lock(), warming.Engine.ask
 
@@ -370,14 +382,18 @@ def test_long_documents_are_sent_one_by_one(mesh: Mesh, engine: Engine, monkeypa
     assert most == 1
 
 
-def test_warm_reports_unreachable_engine(mesh: Mesh, engine: Engine, agents: LocalAgents) -> None:
+def test_warm_reports_unreachable_engine(mesh: Mesh, engine: TokenCountingEngine, agents: LocalAgents) -> None:
     agents.run(engine.stop())
     with pytest.raises(kvmesh.UnreachableError, match=r"the engine at http://.* does not respond"):
         mesh.warm(engine.url, texts(1))
 
 
 def test_warm_command_prefills_files_and_reports_bad_input(
-    mesh: Mesh, engine: Engine, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    mesh: Mesh,
+    engine: TokenCountingEngine,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     engine.key, key = "secret", {"KVMESH_ENGINE_API_KEY": "secret"}
     (tmp_path / "a.txt").write_text("x" * 50, encoding="utf-16")
@@ -414,21 +430,23 @@ def test_warm_command_prefills_files_and_reports_bad_input(
     [("<html>", "is not an engine"), ('{"data": []}', "serves no model"), ("[]", "is not an engine")],
 )
 def test_warm_rejects_url_without_usable_engine(
-    mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch, answer: str, says: str
+    mesh: Mesh, engine: TokenCountingEngine, monkeypatch: pytest.MonkeyPatch, answer: str, says: str
 ) -> None:
     monkeypatch.setattr(warming.Engine, "ask", lambda *_given, **_more: answer.encode())
     with pytest.raises(kvmesh.CallerError, match=says):
         mesh.warm(engine.url, texts(1))
 
 
-def test_warm_sends_nothing_to_sleeping_engine(mesh: Mesh, engine: Engine) -> None:
+def test_warm_sends_nothing_to_sleeping_engine(mesh: Mesh, engine: TokenCountingEngine) -> None:
     engine.sleeps = "/is_paused"
     with pytest.raises(kvmesh.KVMeshError, match="sleeps or is paused"):
         mesh.warm(engine.url, {"a": "text"})
     assert not engine.requests()
 
 
-def test_model_argument_overrides_only_models_the_engine_does_not_serve(mesh: Mesh, engine: Engine) -> None:
+def test_model_argument_overrides_only_models_the_engine_does_not_serve(
+    mesh: Mesh, engine: TokenCountingEngine
+) -> None:
     engine.models = ["m", "adapter"]
     mesh.warm(engine.url, {name: {"model": name, "prompt": name} for name in ("hosted", "adapter")}, model="m")
     assert {one["prompt"]: one["model"] for one in engine.requests()} == {"hosted": "m", "adapter": "adapter"}

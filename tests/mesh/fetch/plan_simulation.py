@@ -56,7 +56,7 @@ class SimHolder:
     served: int = 0
 
 
-class World:
+class PlanSimulation:
     """One plan and its holders. `run` plays it to its end."""
 
     def __init__(
@@ -101,7 +101,7 @@ class World:
         """When each chunk and all before it had landed."""
         return list(itertools.accumulate((self.commits[c] for c in range(self.chunks)), max))
 
-    def run(self) -> World:
+    def run(self) -> PlanSimulation:
         self.tell(FetchStarted())
         while self.finished_at < 0:
             assert self._queue, "the plan waits for something that will never come"

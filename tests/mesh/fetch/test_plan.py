@@ -25,19 +25,19 @@ from kvmesh.fetch.events import (
 from kvmesh.fetch.plan import ReadPlan
 from kvmesh.fetch.shares import PLAN_LATE_S_MIN
 from kvmesh.protocol.reasons import Reason
-from tests.mesh.fetch.plan_simulation import MIB, SimHolder, World
+from tests.mesh.fetch.plan_simulation import MIB, PlanSimulation, SimHolder
 
 G = 1e9
 
 
-def started(world: World, holder: int) -> list[int]:
+def started(world: PlanSimulation, holder: int) -> list[int]:
     """The chunks that a holder was asked for."""
     return [chunk for _, start in world.starts if start.holder == holder for chunk in start.chunks]
 
 
 def test_single_holder_gets_few_pipelined_reads() -> None:
     for told in (None, 2e9, 5e8):
-        world = World(1500, [SimHolder(G, told=told)]).run()
+        world = PlanSimulation(1500, [SimHolder(G, told=told)]).run()
         sizes = [len(start.chunks) for _, start in world.starts]
         assert sizes == [256, 512, 512, 220]
         assert started(world, 0) == list(range(1500))
@@ -52,7 +52,7 @@ def test_single_holder_gets_few_pipelined_reads() -> None:
 @pytest.mark.parametrize("holders", [1, 3])
 def test_unmeasured_holders_are_tried_though_the_assumed_rate_would_miss_the_deadline(holders: int) -> None:
     """At 1 Gbit/s one chunk takes 0.27 s. At their real rate all four take 13 ms."""
-    world = World(4, [SimHolder(10 * G, told=None) for _ in range(holders)], size=32 * MIB, deadline=0.1).run()
+    world = PlanSimulation(4, [SimHolder(10 * G, told=None) for _ in range(holders)], size=32 * MIB, deadline=0.1).run()
     assert sorted(world.commits) == [0, 1, 2, 3]
 
 
@@ -86,7 +86,7 @@ def test_already_stored_chunk_needs_no_commit() -> None:
 
 
 def test_leading_chunks_are_striped_across_two_equally_fast_holders() -> None:
-    world = World(64, [SimHolder(G, told=G), SimHolder(G, told=G)]).run()
+    world = PlanSimulation(64, [SimHolder(G, told=G), SimHolder(G, told=G)]).run()
     assert world.finished_at < 64 * MIB / G / 2 / 0.9
     first, second = (start.chunks for _, start in world.starts[:2])
     assert sorted(first[:4] + second[:4]) == list(range(8))
@@ -95,72 +95,72 @@ def test_leading_chunks_are_striped_across_two_equally_fast_holders() -> None:
 
 
 def test_chunks_are_split_between_holders_in_proportion_to_bandwidth() -> None:
-    world = World(200, [SimHolder(G, told=G), SimHolder(G / 4, told=G / 4)]).run()
+    world = PlanSimulation(200, [SimHolder(G, told=G), SimHolder(G / 4, told=G / 4)]).run()
     assert len(started(world, 0)) == pytest.approx(160, abs=5)
     assert world.finished_at < 1.05 * 200 * MIB / (1.25 * G) + 0.001
 
 
 def test_plan_adapts_to_wrong_initial_bandwidth_estimates() -> None:
-    world = World(200, [SimHolder(G, told=G / 4), SimHolder(G / 4, told=G)]).run()
+    world = PlanSimulation(200, [SimHolder(G, told=G / 4), SimHolder(G / 4, told=G)]).run()
     assert world.finished_at < 1.3 * 200 * MIB / (1.25 * G)
 
 
 def test_holders_with_unknown_bandwidth_start_with_small_reads() -> None:
-    world = World(200, [SimHolder(G), SimHolder(G / 4)]).run()
+    world = PlanSimulation(200, [SimHolder(G), SimHolder(G / 4)]).run()
     assert [len(start.chunks) for _, start in world.starts[:2]] == [4, 4]
     assert world.finished_at < 1.2 * 200 * MIB / (1.25 * G)
 
 
 def test_very_slow_holder_is_assigned_no_chunks() -> None:
-    world = World(50, [SimHolder(1e6, told=1e6), SimHolder(G, told=G)]).run()
+    world = PlanSimulation(50, [SimHolder(1e6, told=1e6), SimHolder(G, told=G)]).run()
     assert started(world, 0) == []
 
 
 def test_unmeasured_holder_is_probed_with_the_last_chunks() -> None:
-    world = World(50, [SimHolder(G, told=G), SimHolder(1e6)]).run()
+    world = PlanSimulation(50, [SimHolder(G, told=G), SimHolder(1e6)]).run()
     assert started(world, 1) == [46, 47, 48, 49]
     assert world.finished_at < 0.1, "whoever does not deliver there is hedged or left"
 
 
 @pytest.mark.parametrize("chunks", [1, 2, 3, 8])
 def test_unmeasured_holder_is_used_when_the_measured_one_is_too_slow(chunks: int) -> None:
-    world = World(chunks, [SimHolder(1e6, told=1e6), SimHolder(G)], deadline=0.2).run()
+    world = PlanSimulation(chunks, [SimHolder(1e6, told=1e6), SimHolder(G)], deadline=0.2).run()
     assert sorted(world.commits) == list(range(chunks))
     assert started(world, 0) == []
 
 
 def test_single_chunk_is_read_from_the_first_holder_unless_another_is_much_faster() -> None:
     for told in (None, G):
-        assert {s.holder for _, s in World(1, [SimHolder(G, told=told)] * 2).run().starts} == {0}
-    world = World(1, [SimHolder(G, told=G), SimHolder(1.1 * G, told=1.1 * G)]).run()
+        assert {s.holder for _, s in PlanSimulation(1, [SimHolder(G, told=told)] * 2).run().starts} == {0}
+    world = PlanSimulation(1, [SimHolder(G, told=G), SimHolder(1.1 * G, told=1.1 * G)]).run()
     assert {s.holder for _, s in world.starts} == {0}
-    world = World(1, [SimHolder(G, told=G), SimHolder(4 * G, told=4 * G)]).run()
+    world = PlanSimulation(1, [SimHolder(G, told=G), SimHolder(4 * G, told=4 * G)]).run()
     assert {s.holder for _, s in world.starts} == {1}
 
 
 def test_each_holder_is_asked_only_for_the_chunk_range_it_holds() -> None:
     spans = ((range(4),), (range(3, 10),))
-    world = World(10, [SimHolder(G, spans=spans[0]), SimHolder(G, spans=spans[1])]).run()
+    world = PlanSimulation(10, [SimHolder(G, spans=spans[0]), SimHolder(G, spans=spans[1])]).run()
     assert set(started(world, 0)) <= set(range(4))
     assert set(started(world, 1)) <= set(range(3, 10))
     assert len(world.commits) == 10
 
 
 def test_chunk_without_a_holder_fails_all_later_chunks() -> None:
-    world = World(10, [SimHolder(G, spans=(range(4), range(5, 10)))]).run()
+    world = PlanSimulation(10, [SimHolder(G, spans=(range(4), range(5, 10)))]).run()
     assert set(world.commits) == set(range(4))
     assert world.lost == dict.fromkeys(range(4, 10), Reason.ABSENT)
 
 
 def test_chunks_of_a_dead_holder_are_reassigned_to_the_surviving_holder() -> None:
-    world = World(64, [SimHolder(G, told=G, dies_at=0.01), SimHolder(G, told=G)]).run()
+    world = PlanSimulation(64, [SimHolder(G, told=G, dies_at=0.01), SimHolder(G, told=G)]).run()
     assert len(world.commits) == 64
     assert world.plan.reassigned > 0
     assert all(start.holder == 1 for at, start in world.starts if at > 0.02)
 
 
 def test_remaining_chunks_miss_when_all_holders_die() -> None:
-    world = World(64, [SimHolder(G, dies_at=0.01), SimHolder(G, dies_at=0.012)]).run()
+    world = PlanSimulation(64, [SimHolder(G, dies_at=0.01), SimHolder(G, dies_at=0.012)]).run()
     assert 0 < len(world.commits) < 64
     assert set(world.lost.values()) == {Reason.HOLDER_GONE}
     assert world.finished_at < 0.02
@@ -168,14 +168,14 @@ def test_remaining_chunks_miss_when_all_holders_die() -> None:
 
 def test_chunk_is_given_up_after_failing_on_two_holders() -> None:
     liars = [SimHolder(G, not_held=frozenset([1])) for _ in range(5)]
-    world = World(3, liars).run()
+    world = PlanSimulation(3, liars).run()
     assert world.lost[1] is Reason.EVICTED
     assert world.failures[1] == 2
     assert 0 in world.commits
 
 
 def test_not_held_reply_costs_one_round_trip() -> None:
-    world = World(1, [SimHolder(G, 0.01, not_held=frozenset([0])), SimHolder(G, 0.01)]).run()
+    world = PlanSimulation(1, [SimHolder(G, 0.01, not_held=frozenset([0])), SimHolder(G, 0.01)]).run()
     assert world.commits[0] == pytest.approx(0.02 + MIB / G)
 
 
@@ -183,12 +183,12 @@ def test_not_held_reply_costs_one_round_trip() -> None:
 def test_two_holders_that_lack_different_chunks_deliver_the_whole_chain(rate: float) -> None:
     for first, second in itertools.permutations(range(12), 2):
         holders = [SimHolder(G, not_held=frozenset([first])), SimHolder(rate, not_held=frozenset([second]))]
-        assert not World(12, holders).run().lost, (first, second)
+        assert not PlanSimulation(12, holders).run().lost, (first, second)
 
 
 def test_holder_missing_one_chunk_still_serves_the_rest_when_the_other_holder_dies() -> None:
     holders = [SimHolder(G, not_held=frozenset([0])), SimHolder(G, dies_at=0.02)]
-    assert sorted(World(200, holders).run().commits) == list(range(200))
+    assert sorted(PlanSimulation(200, holders).run().commits) == list(range(200))
 
 
 @pytest.mark.parametrize("stale", [1, 2, 3])
@@ -197,14 +197,14 @@ def test_chain_is_fetched_from_its_real_holder_despite_stale_index_entries(stale
     """The map is late about several nodes that evicted the chain; one node, no faster than they, still has it."""
     count = 64
     gone = [SimHolder(G, told=told, not_held=frozenset(range(count))) for _ in range(stale)]
-    world = World(count, [*gone[:1], SimHolder(G, told=told), *gone[1:]]).run()
+    world = PlanSimulation(count, [*gone[:1], SimHolder(G, told=told), *gone[1:]]).run()
     assert list(world.lost) == []
     assert sorted(world.commits) == list(range(count))
     assert max(world.failures.values(), default=0) <= 1, "no chunk is asked of a second one that lacks it"
 
 
 def test_stalled_first_chunk_is_hedged_once() -> None:
-    world = World(40, [SimHolder(G, told=G, stalls_at=0.005), SimHolder(G, told=G)]).run()
+    world = PlanSimulation(40, [SimHolder(G, told=G, stalls_at=0.005), SimHolder(G, told=G)]).run()
     hedges = [(at, start) for at, start in world.starts if start.hedge]
     assert len(hedges) == 1
     at, hedge = hedges[0]
@@ -218,7 +218,7 @@ def test_stalled_first_chunk_is_hedged_once() -> None:
 
 def test_losing_hedge_is_cancelled_and_duplicate_chunks_count_once() -> None:
     """A holder that makes a pause: its chunks and those of the hedge both land."""
-    world = World(8, [SimHolder(1e8, told=1e8, jitter=(1, 12, 1, 1, 1, 1)), SimHolder(1e8, told=1e8)])
+    world = PlanSimulation(8, [SimHolder(1e8, told=1e8, jitter=(1, 12, 1, 1, 1, 1)), SimHolder(1e8, told=1e8)])
     world.run()
     assert len(world.commits) == 8
     assert world.plan.hedges <= 1
@@ -226,20 +226,20 @@ def test_losing_hedge_is_cancelled_and_duplicate_chunks_count_once() -> None:
 
 
 def test_holder_far_below_expected_rate_is_abandoned() -> None:
-    world = World(64, [SimHolder(1e7, told=G), SimHolder(G, told=G)]).run()
+    world = PlanSimulation(64, [SimHolder(1e7, told=G), SimHolder(G, told=G)]).run()
     assert len(world.commits) == 64
     assert world.finished_at < 0.2, "it would take 3.3 s for its half"
     assert any(cancel.late for _, cancel in world.cancels)
 
 
 def test_single_slow_holder_is_neither_hedged_nor_dropped() -> None:
-    world = World(20, [SimHolder(1e7, told=G)]).run()
+    world = PlanSimulation(20, [SimHolder(1e7, told=G)]).run()
     assert len(world.commits) == 20
     assert len(world.starts) == 1
 
 
 def test_deadline_ends_all_reads_and_the_plan() -> None:
-    world = World(100, [SimHolder(1e8)], deadline=0.5).run()
+    world = PlanSimulation(100, [SimHolder(1e8)], deadline=0.5).run()
     assert world.finished_at == 0.5
     assert 40 < len(world.commits) < 50
     assert set(world.lost.values()) == {Reason.DEADLINE}
@@ -248,7 +248,7 @@ def test_deadline_ends_all_reads_and_the_plan() -> None:
 
 def test_plan_ends_early_if_the_next_chunk_cannot_arrive_before_the_deadline() -> None:
     """105 ms a chunk, 420 ms for four; half a chunk's time would be the least for the fifth."""
-    world = World(100, [SimHolder(1e7, told=1e7)], deadline=0.46).run()
+    world = PlanSimulation(100, [SimHolder(1e7, told=1e7)], deadline=0.46).run()
     assert len(world.commits) == 4
     assert world.finished_at == pytest.approx(0.4204, abs=0.001)
     assert set(world.lost.values()) == {Reason.SLOWER_THAN_COMPUTING}
@@ -256,7 +256,7 @@ def test_plan_ends_early_if_the_next_chunk_cannot_arrive_before_the_deadline() -
 
 def test_plan_starts_no_read_that_cannot_finish_before_the_deadline() -> None:
     for chunks, holders in ((1, 1), (1, 2), (10, 1), (10, 2)):
-        world = World(chunks, [SimHolder(1e6, told=1e6) for _ in range(holders)], deadline=0.4).run()
+        world = PlanSimulation(chunks, [SimHolder(1e6, told=1e6) for _ in range(holders)], deadline=0.4).run()
         assert world.finished_at < 0.01
         assert set(world.lost.values()) == {Reason.SLOWER_THAN_COMPUTING}
         assert world.starts == []
@@ -290,7 +290,7 @@ def test_plan_ends_if_no_chunk_fits_into_memory() -> None:
 
 
 def test_failed_memory_reservation_for_a_hedge_leaves_the_original_read_running() -> None:
-    world = World(1, [SimHolder(G, told=G), SimHolder(G, told=G)])
+    world = PlanSimulation(1, [SimHolder(G, told=G), SimHolder(G, told=G)])
     plan = world.plan
     plan.handle(FetchStarted(), 0.0)
     actions = plan.handle(TimerFired(), 0.1)
@@ -301,7 +301,7 @@ def test_failed_memory_reservation_for_a_hedge_leaves_the_original_read_running(
 
 
 def test_hedged_chunk_fails_only_after_both_reads_fail() -> None:
-    plan = World(1, [SimHolder(G, told=G), SimHolder(G, told=G)]).plan
+    plan = PlanSimulation(1, [SimHolder(G, told=G), SimHolder(G, told=G)]).plan
     plan.handle(FetchStarted(), 0.0)
     plan.handle(TimerFired(), 0.1)
     assert not any(isinstance(a, FailChunks) for a in plan.handle(ChunkFailed(1, 0), 0.11))
@@ -309,7 +309,7 @@ def test_hedged_chunk_fails_only_after_both_reads_fail() -> None:
 
 
 def test_winning_hedged_read_cancels_the_original_read() -> None:
-    plan = World(1, [SimHolder(G, told=G), SimHolder(G, told=G)]).plan
+    plan = PlanSimulation(1, [SimHolder(G, told=G), SimHolder(G, told=G)]).plan
     plan.handle(FetchStarted(), 0.0)
     plan.handle(TimerFired(), 0.1)
     assert plan.handle(ChunksReceived(1, [0]), 0.11) == [CommitChunks(1, [0]), StopRead(0, late=True), FinishFetch()]
@@ -317,7 +317,7 @@ def test_winning_hedged_read_cancels_the_original_read() -> None:
 
 def test_bandwidth_jitter_alone_does_not_trigger_hedging() -> None:
     holders = [SimHolder(G, told=G, jitter=(0.5, 2.0, 0.8, 1.1)), SimHolder(G, told=G, jitter=(1.5, 0.6))]
-    world = World(300, holders).run()
+    world = PlanSimulation(300, holders).run()
     assert world.plan.hedges == 0
     assert world.cancels == []
     assert world.finished_at < 1.3 * 300 * MIB / (2 * G)
@@ -325,7 +325,7 @@ def test_bandwidth_jitter_alone_does_not_trigger_hedging() -> None:
 
 def test_eight_unequal_holders_reach_nearly_their_combined_bandwidth() -> None:
     holders = [SimHolder(G * k / 8, 0.001 * k, told=G * k / 8) for k in range(1, 9)]
-    world = World(1024, holders).run()
+    world = PlanSimulation(1024, holders).run()
     assert world.finished_at < 1.15 * 1024 * MIB / sum(h.bytes_per_s for h in holders)
     assert len(world.starts) < 100
 
@@ -333,7 +333,7 @@ def test_eight_unequal_holders_reach_nearly_their_combined_bandwidth() -> None:
 @pytest.mark.parametrize("other_dies_at", [0.1, 0.3, 0.35, 0.4, 99])
 def test_slow_holder_still_sends_chunks_that_no_other_has(other_dies_at: float) -> None:
     slow, front = SimHolder(5e6, told=1e8), SimHolder(1e8, told=1e8, spans=(range(40),), dies_at=other_dies_at)
-    world = World(44, [slow, front]).run()
+    world = PlanSimulation(44, [slow, front]).run()
     assert sorted(world.commits) == list(range(44))
     assert other_dies_at <= 0.3 or any(stop.late for _, stop in world.cancels)
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvmesh.fetch.plan import FETCH_FAILED_HOLDERS_MAX, PLAN_HEDGE_BYTES_MAX
-from tests.mesh.fetch.plan_simulation import SimHolder, World
+from tests.mesh.fetch.plan_simulation import PlanSimulation, SimHolder
 
 RATES = st.floats(1e6, 4e9)
 NEVER = float("inf")
@@ -44,7 +44,7 @@ def clipped(holder: SimHolder, chunks: int) -> SimHolder:
 @settings(max_examples=150, deadline=None)
 @given(st.integers(1, 80), st.lists(unreliable(), min_size=1, max_size=5), st.floats(0.01, 2.0), SIZES)
 def test_plan_meets_deadline_despite_faults(chunks: int, holders: list[SimHolder], deadline: float, size: int) -> None:
-    world = World(chunks, [clipped(h, chunks) for h in holders], deadline=deadline, size=size).run()
+    world = PlanSimulation(chunks, [clipped(h, chunks) for h in holders], deadline=deadline, size=size).run()
     assert world.finished_at <= deadline
     assert world.commits.keys() | world.lost.keys() == set(range(chunks))
     assert not world.commits.keys() & world.lost.keys()
@@ -81,7 +81,7 @@ def test_plan_meets_deadline_despite_faults(chunks: int, holders: list[SimHolder
 def test_plan_is_near_optimal_with_accurate_constant_rates(
     chunks: int, honest: list[tuple[float, float]], size: int
 ) -> None:
-    world = World(chunks, [SimHolder(rate, rtt, told=rate) for rate, rtt in honest], size=size).run()
+    world = PlanSimulation(chunks, [SimHolder(rate, rtt, told=rate) for rate, rtt in honest], size=size).run()
     assert len(world.commits) == chunks
     assert not world.cancels
     optimum = chunks * size / sum(rate for rate, _ in honest)
@@ -96,8 +96,8 @@ def test_plan_is_near_optimal_with_accurate_constant_rates(
 def test_two_equal_holders_give_nearly_twice_the_rate(chunks: int, rate: float, rtt_s: float, known: bool) -> None:
     told = rate if known else None
     size = 1 << 20
-    one = World(chunks, [SimHolder(rate, rtt_s, told=told)], size=size).run().finished_at
-    two = World(chunks, [SimHolder(rate, rtt_s, told=told) for _ in range(2)], size=size).run().finished_at
+    one = PlanSimulation(chunks, [SimHolder(rate, rtt_s, told=told)], size=size).run().finished_at
+    two = PlanSimulation(chunks, [SimHolder(rate, rtt_s, told=told) for _ in range(2)], size=size).run().finished_at
     if chunks * size / rate > 60 * max(rtt_s, 0.002):  # else the round trips are a part of it that no holder shares
         assert one / two >= 0.9 * 2
 
@@ -111,7 +111,7 @@ def test_with_a_healthy_holder_a_chunk_is_lost_only_after_two_failures(
     sound = SimHolder(1e9, 0.001, told=1e9)
     holders = [clipped(h, chunks) for h in others]
     holders.insert(min(place, len(holders)), sound)
-    world = World(chunks, holders, deadline=30.0).run()
+    world = PlanSimulation(chunks, holders, deadline=30.0).run()
     spoilt = [chunk for chunk in range(chunks) if world.failures[chunk] >= FETCH_FAILED_HOLDERS_MAX]
     assert len(world.commits) == chunks or spoilt
     if not spoilt:

@@ -20,7 +20,7 @@ CHAIN = SPACE.chain(TOKENS)
 BLOCK = 4
 
 
-class Engine:
+class TrackedGpuCache:
     """Its cache, and what a map has by the changes."""
 
     def __init__(self, spaces: dict[str, Namespace] | None = None) -> None:
@@ -54,7 +54,7 @@ def prompt(first: int, end: int, **more: Any) -> dict[str, Any]:
 
 
 def test_chunk_is_in_the_gpu_while_all_its_blocks_are() -> None:
-    engine = Engine()
+    engine = TrackedGpuCache()
     assert engine.tell(prompt(0, 3)) == set()
     assert engine.tell(prompt(3, 9)) == set(CHAIN[:2])
     assert engine.tell(prompt(9, 11), prompt(11, 12)) == set(CHAIN[:3])
@@ -69,7 +69,7 @@ def test_chunk_is_in_the_gpu_while_all_its_blocks_are() -> None:
 
 def test_chunks_are_found_for_any_block_size() -> None:
     for size in (1, 3, 16, 24, 64):
-        engine = Engine()
+        engine = TrackedGpuCache()
         whole = 64 // size
         engine.tell(stored([bytes([i]) * 32 for i in range(whole)], TOKENS[: whole * size]))
         assert set(engine.held) == set(CHAIN[: whole * size // 16]), size
@@ -77,7 +77,7 @@ def test_chunks_are_found_for_any_block_size() -> None:
 
 def test_gpu_cache_tracks_random_prompts_with_shared_prefixes(rng: Random) -> None:
     """Against the plain truth: any order of prompts and removals."""
-    engine = Engine()
+    engine = TrackedGpuCache()
     chunks: dict[bytes, set[int]] = {}
     here: set[int] = set()
     prompts = []
@@ -101,7 +101,7 @@ def test_gpu_cache_tracks_random_prompts_with_shared_prefixes(rng: Random) -> No
 
 
 def test_engine_restart_or_event_gap_clears_gpu_cache() -> None:
-    engine = Engine()
+    engine = TrackedGpuCache()
     engine.tell(prompt(0, 8))
     engine.number = 0
     assert engine.tell() == set(), "the engine was started again"
@@ -112,7 +112,7 @@ def test_engine_restart_or_event_gap_clears_gpu_cache() -> None:
 
 
 def test_malformed_events_are_counted_and_skipped() -> None:
-    engine = Engine()
+    engine = TrackedGpuCache()
     engine.tell(prompt(0, 4))
     payloads = [b"", b"\xc1", batch()[:-3], b"\x93\x01\x02\x03", b"\x91" * 5000]
     for number in (engine.number, 1 << 60, 0):
@@ -125,7 +125,7 @@ def test_malformed_events_are_counted_and_skipped() -> None:
 
 
 def test_kv_events_for_non_gpu_storage_are_ignored() -> None:
-    engine = Engine()
+    engine = TrackedGpuCache()
     assert engine.tell(prompt(0, 4, medium="CPU"), prompt(0, 4, medium="CPU_PINNED")) == set()
     assert engine.tell(prompt(0, 4, medium=None)) == {CHAIN[0]}
     assert engine.tell(removed(1000, medium="CPU")) == {CHAIN[0]}
@@ -141,16 +141,16 @@ def test_salted_and_lora_blocks_get_distinct_keys_and_image_blocks_are_not_index
         ({"lora_name": "a", "extra_keys": [["a"]] * 4}, lora),
         ({"lora_name": "a", "extra_keys": [["a", "mine"], ["a"], ["a"], ["a"]]}, both),
     ]:
-        engine = Engine({"": SPACE, "a": lora})
+        engine = TrackedGpuCache({"": SPACE, "a": lora})
         assert engine.tell(prompt(0, 4, **more)) == set(space.chain(TOKENS[:16]))
         assert set(engine.held.values()) == {space.id}
     for extra in ([[["image", 0]], None, None, None], [[b"digest"], None, None, None], [None, None, ["odd"], None]):
-        engine = Engine()
+        engine = TrackedGpuCache()
         assert engine.tell(prompt(0, 4, extra_keys=extra), prompt(4, 8)) == set()
 
 
 def test_blocks_get_keys_once_their_namespace_is_known() -> None:
-    engine = Engine({})
+    engine = TrackedGpuCache({})
     assert engine.tell(prompt(0, 6), removed(1005), prompt(5, 6), prompt(6, 12), removed(1008)) == set()
     assert engine.take(engine.cache.name_blocks()) == set()
     engine.spaces[""] = SPACE
@@ -161,7 +161,7 @@ def test_blocks_get_keys_once_their_namespace_is_known() -> None:
 
 def test_gpu_cache_refuses_blocks_over_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_cache, "ENGINE_BLOCKS_MAX", 6)
-    engine = Engine()
+    engine = TrackedGpuCache()
     assert engine.tell(prompt(0, 8)) == {CHAIN[0]}
     assert (len(engine.cache), engine.cache.refused) == (6, 2)
     engine.tell(removed(*range(1000, 1008)))
@@ -169,7 +169,7 @@ def test_gpu_cache_refuses_blocks_over_limit(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_gpu_cache_handles_several_groups_of_layers() -> None:
-    engine = Engine()
+    engine = TrackedGpuCache()
     engine.tell(prompt(0, 4, group_idx=0))
     changes = engine.cache.handle(1, batch(prompt(0, 4, group_idx=1)))
     assert [change.is_here for change in changes] == [True], "whoever counts copies knows that there are two"

@@ -23,7 +23,7 @@ def notices_cache_nodes_at_once(monkeypatch):
     monkeypatch.setattr("kvmesh.node.spill.MEMBERS_FRESH_S", 0.02)
 
 
-class Mesh:
+class AgentWithCacheNode:
     """The agent `a` with 16 chunks of memory, and the cache node `cache`."""
 
     def __init__(self, agents, name="cache", **cache):
@@ -50,7 +50,7 @@ class Mesh:
 
 
 def test_cache_node_lets_an_agent_serve_a_working_set_three_times_its_memory(agents):
-    mesh = Mesh(agents)
+    mesh = AgentWithCacheNode(agents)
     prompts = mesh.put(range(12))
     assert mesh.a.mesh.stats()["store"]["unspilled"] == 0
     assert [mesh.a.get(keys) for keys in prompts] == [4] * 12
@@ -58,14 +58,14 @@ def test_cache_node_lets_an_agent_serve_a_working_set_three_times_its_memory(age
 
 
 def test_cache_node_writes_all_spilled_chunks_to_disk(agents):
-    mesh = Mesh(agents, memory=16, disks=(64,), disk_write="asked")
+    mesh = AgentWithCacheNode(agents, memory=16, disks=(64,), disk_write="asked")
     prompts = mesh.put(range(12))
     assert mesh.cache.count([key for keys in prompts[:8] for key in keys]) == 32
     assert mesh.a.get(prompts[0]) == 4
 
 
 def test_cache_node_is_marked_in_status_and_metrics_and_excluded_from_routing(agents):
-    mesh = Mesh(agents)
+    mesh = AgentWithCacheNode(agents)
     keys = mesh.put(range(8))[0]
     client = mesh.a.mesh
     for nodes in (client.nodes()["nodes"], client.top()["nodes"]):
@@ -83,7 +83,7 @@ def test_a_cache_node_with_an_engine_is_refused():
 
 
 def test_hung_cache_node_blocks_no_put_and_lost_chunks_are_counted(agents):
-    mesh, has_begun = Mesh(agents), []
+    mesh, has_begun = AgentWithCacheNode(agents), []
 
     async def hangs(*_):
         has_begun.append(True)
@@ -101,7 +101,7 @@ def test_hung_cache_node_blocks_no_put_and_lost_chunks_are_counted(agents):
 @pytest.mark.parametrize("name", ["0-asked-first", "z-asked-last"])
 @pytest.mark.parametrize("moment", ["before the pull", "after the pull"])
 def test_purge_during_a_spill_removes_the_chunks_from_both_nodes(agents, monkeypatch, selection, name, moment):
-    mesh, paused, resumed = Mesh(agents, name), [], asyncio.Event()
+    mesh, paused, resumed = AgentWithCacheNode(agents, name), [], asyncio.Event()
     real = adoption.pull
 
     async def pull(*arguments, **named):
@@ -124,7 +124,7 @@ def test_purge_during_a_spill_removes_the_chunks_from_both_nodes(agents, monkeyp
 
 
 def test_purge_finds_a_labelled_prompt_that_is_spilled_between_its_queries(agents):
-    mesh = Mesh(agents, "0-asked-first")
+    mesh = AgentWithCacheNode(agents, "0-asked-first")
     mesh.a.agent.spiller._skipped_until[mesh.cache.name] = float("inf")
     mesh.a.put(keys := chain(99), label="x")
     client, moved = agents.mesh("a"), []
@@ -142,7 +142,7 @@ def test_purge_finds_a_labelled_prompt_that_is_spilled_between_its_queries(agent
 
 
 def test_cache_node_can_purge_by_served_model_name_after_the_engines_have_left(agents):
-    mesh = Mesh(agents)
+    mesh = AgentWithCacheNode(agents)
     mesh.a.mesh.tell_load(0, serves={"chat": SPACE})
     keys = mesh.put(range(8))[0]
     mesh.a.stop()
@@ -153,7 +153,7 @@ def test_cache_node_can_purge_by_served_model_name_after_the_engines_have_left(a
 
 
 def test_a_drain_moves_pins_to_a_cache_node(agents):
-    mesh = Mesh(agents)
+    mesh = AgentWithCacheNode(agents)
     mesh.a.put(chain(99), pin=True)
     mesh.put(range(8))
     assert not mesh.cache.agent.store.retention.pinned

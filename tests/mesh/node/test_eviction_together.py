@@ -10,7 +10,7 @@ import pytest
 from kvmesh.cli.doctor.running import check_running
 from kvmesh.engines.vllm.worker import worker
 from kvmesh.store.eviction import IDLE_S
-from tests.mesh.engines.vllm.simulated_vllm import Engine
+from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.mesh.tiers.support import SPACE, Node, chain
 
 CHAT, BATCH = replace(SPACE, tenant="chat"), replace(SPACE, tenant="batch")
@@ -48,7 +48,7 @@ def test_all_shards_keep_a_common_prefix_when_a_prompt_does_not_fit_in_memory(
     monkeypatch.setattr(worker, "_threads", cache(lambda _count, *args, real=worker._threads: real(1, *args)))
     node = Node(agents, "a", (), memory=memory, quotas=quotas)
     node.put(chain(0, memory, CHAT), CHAT)
-    with closing(Engine(agents.mesh("a"), tp=4, shares=False, budget=64, deadline_s=10.0)) as engine:
+    with closing(SimulatedVllm(agents.mesh("a"), tp=4, shares=False, budget=64, deadline_s=10.0)) as engine:
         for _ in range(2):
             request = engine.ask(range(321), 1, "batch")
             engine.wait_lookups()

@@ -17,7 +17,7 @@ from kvmesh.queries.cluster_views import LARGEST_LISTED
 from kvmesh.transport.errors import CallerError
 from kvmesh.web.overview import Overview
 from tests.mesh.engines.vllm.fixtures import text
-from tests.mesh.engines.vllm.simulated_vllm import Engine
+from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.support import content
 
@@ -48,7 +48,7 @@ def sweep(agents, agent):
 def engine(agents):
     with ExitStack() as stack:
         how = {"heads": 8, "shares": False, "deadline_s": 10.0}
-        yield lambda name, tp: stack.enter_context(closing(Engine(agents.mesh(name), tp=tp, **how)))
+        yield lambda name, tp: stack.enter_context(closing(SimulatedVllm(agents.mesh(name), tp=tp, **how)))
 
 
 def test_cpu_cost_of_requests_and_status_views_does_not_grow_with_salt_count(agents, monkeypatch):

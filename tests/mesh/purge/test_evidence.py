@@ -7,7 +7,7 @@ import pytest
 from kvmesh.client.purge import Purge
 from kvmesh.protocol.queries import PurgeQuery
 from tests.mesh.cli.fakes import Cli
-from tests.mesh.engines.vllm.simulated_vllm import Engine
+from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.mesh.tiers.support import SPACE, Node, chain, purge_through
 
 
@@ -36,7 +36,7 @@ def test_missing_response_never_counts_as_a_successful_purge(agents, lost):
 )
 def test_purge_by_label_after_an_invalid_hint_finds_the_chunks_or_is_incomplete(agents, hint, outcome):
     node = Node(agents, disks=())
-    with closing(Engine(agents.mesh("a"))) as engine:
+    with closing(SimulatedVllm(agents.mesh("a"))) as engine:
         engine.ask(range(65), 1, kv_transfer_params={"kvmesh": hint})
         engine.wait_lookups()
         engine.run()

@@ -18,7 +18,7 @@ from tests.mesh.fetch.support import flip
 from tests.support import content
 from tests.support.agents import MIB, LocalAgents
 from tests.support.chunks import SPACE, chain_of, pair, put, tensor
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 
 
 def missed(
@@ -109,11 +109,11 @@ def test_slow_link_gives_reason_slower_than_computing(tmp_path: Path) -> None:
     """Over TCP, through a link that a get before has measured."""
     space = content.space_of(MIB)
     chain, before = (content.chain_of(space, seed, 4) for seed in (1, 2))
-    with Plane(tmp_path) as plane:
-        a, b = plane.agents("ab")
+    with ProxiedAgents(tmp_path) as proxied:
+        a, b = proxied.agents("ab")
         a.put(space, before)
         a.put(space, chain[:2])
-        plane.wait_known(chain, {"a": 2})
+        proxied.wait_known(chain, {"a": 2})
         a.proxy.down.bytes_per_s = 8 * MIB
         assert b.get(space, before, 10).count == 4
         reasons = ["slower_than_computing"] * 2 + ["absent"] * 2

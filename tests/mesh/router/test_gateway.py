@@ -42,7 +42,7 @@ class Context:
         raise LookupError(code)
 
 
-class World:
+class PickerWithEngines:
     """A picker for two engines. b is idle."""
 
     def __init__(self, max_wait_s: float = 1000) -> None:
@@ -113,7 +113,7 @@ def refused(said: list[Any]) -> tuple[int, str]:
 
 
 def test_a_streamed_body_is_held_until_an_engine_is_chosen() -> None:
-    world = World()
+    world = PickerWithEngines()
     *heard, first, second, third = world.talk(headers(), body(BODY[:9], end=False), body(BODY[9:]))
     assert heard == ["request_headers", "request_body", "request_body"]
     assert named(first) == B
@@ -123,7 +123,7 @@ def test_a_streamed_body_is_held_until_an_engine_is_chosen() -> None:
 
 
 def test_trailers_end_a_streamed_body() -> None:
-    *_, first, second, third = World().talk(headers(), body(end=False), {"request_trailers": {}})
+    *_, first, second, third = PickerWithEngines().talk(headers(), body(end=False), {"request_trailers": {}})
     assert (named(first), second.WhichOneof("response"), third.WhichOneof("response")) == (
         B,
         "request_body",
@@ -132,7 +132,7 @@ def test_trailers_end_a_streamed_body() -> None:
 
 
 def test_picker_replies_to_headers_before_a_buffered_body_arrives() -> None:
-    said = World().talk(headers(), body(end=False), {"request_trailers": {}}, mode="BUFFERED")
+    said = PickerWithEngines().talk(headers(), body(end=False), {"request_trailers": {}}, mode="BUFFERED")
     assert (
         [one for one in said if isinstance(one, str)]
         == said[::2]
@@ -149,18 +149,18 @@ def test_picker_replies_to_headers_before_a_buffered_body_arrives() -> None:
 
 @pytest.mark.parametrize("mode", ["NONE", "STREAMED"])
 def test_gateway_routes_by_load_if_body_comes_too_late(mode: str) -> None:
-    world = World()
+    world = PickerWithEngines()
     occupy(world.engines.all()[1], 1)
     said = world.talk(headers(), *[body()] * (mode == "STREAMED"), mode=mode)
     assert named(said[1]) == B, "a has a long queue"
 
 
 def test_picker_routes_a_request_without_a_body() -> None:
-    assert named(World().talk(headers(end=True))[1]) in (A, B)
+    assert named(PickerWithEngines().talk(headers(end=True))[1]) in (A, B)
 
 
 def test_picker_names_the_node_and_counts_the_request_until_its_response_ends() -> None:
-    world, seen = World(), []
+    world, seen = PickerWithEngines(), []
     world.engines.check_soon = lambda: seen.append(world.running())  # type: ignore[method-assign]
     status = [{"key": ":status", "raw_value": b"503"}]
     parts = {"response_headers": {"headers": {"headers": status}}}, {"response_body": {"body": b"x"}}
@@ -176,16 +176,16 @@ def test_picker_names_the_node_and_counts_the_request_until_its_response_ends() 
 
 def test_picker_chooses_only_from_the_gateways_endpoint_subset() -> None:
     for mode in (None, "BUFFERED"):
-        said = World().talk(headers(), body(), mode=mode, **subset(A, "10.0.0.9:1"))
+        said = PickerWithEngines().talk(headers(), body(), mode=mode, **subset(A, "10.0.0.9:1"))
         assert named(said[2] if mode is None else said[3]) == A
-    assert named(World().talk(headers(), body(), **hint(f"10.0.0.9:1,{A}"))[2]) == A
+    assert named(PickerWithEngines().talk(headers(), body(), **hint(f"10.0.0.9:1,{A}"))[2]) == A
     for addresses in ((), ("10.0.0.9:1",)):
-        status, why = refused(World().talk(headers(), body(), **subset(*addresses)))
+        status, why = refused(PickerWithEngines().talk(headers(), body(), **subset(*addresses)))
         assert (status, why) == (503, "no engine that is eligible for this request is up")
 
 
 def test_picker_refuses_requests_without_a_live_engine() -> None:
-    world = World()
+    world = PickerWithEngines()
     for engine in world.engines.all():
         engine.unreachable("gone")
     assert refused(world.talk(headers(), body()))[0] == 503
@@ -195,13 +195,13 @@ def test_picker_refuses_requests_without_a_live_engine() -> None:
 
 
 def test_picker_sheds_load_when_every_engine_is_overloaded() -> None:
-    assert refused(World(max_wait_s=1).talk(headers(), body(), **subset(A)))[0] == 429
-    assert named(World(max_wait_s=1).talk(headers(), body())[2]) == B
+    assert refused(PickerWithEngines(max_wait_s=1).talk(headers(), body(), **subset(A)))[0] == 429
+    assert named(PickerWithEngines(max_wait_s=1).talk(headers(), body())[2]) == B
 
 
 def test_picker_refuses_an_oversized_body(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bodies, "BODY_BYTES_MAX", len(BODY) - 1)
-    world = World()
+    world = PickerWithEngines()
     assert refused(world.talk(headers(), body(BODY[:9], end=False), body(BODY[9:])))[0] == 413
     assert (world.picker._proxy.stats()["statuses"]["413"], world.picker._proxy.bodies.used_bytes) == (1, 0)
 
@@ -214,7 +214,7 @@ def test_gateway_handles_sleep_and_stored_responses_like_proxy() -> None:
     def chosen(said: list[Any]) -> str:
         return named(next(one for one in said if not isinstance(one, str)))
 
-    world = World()
+    world = PickerWithEngines()
     world.engines.all()[1].state.slept(0, is_asleep=True)
     answer = [{"response_headers": {}}, {"response_body": {"body": b'{"id": "resp_1"}'}}]
     assert chosen(world.talk(*request("/v1/responses", b"{}"), *answer)) == A
@@ -227,16 +227,16 @@ def test_gateway_handles_sleep_and_stored_responses_like_proxy() -> None:
 @pytest.mark.parametrize("parts", [[{"observability_mode": True}], [body()], [headers(), {"observability_mode": True}]])
 def test_invalid_ext_proc_stream_is_refused(parts: list[dict[str, Any]]) -> None:
     with pytest.raises(LookupError, match="INVALID_ARGUMENT"):
-        World().talk(*parts)
+        PickerWithEngines().talk(*parts)
 
 
 def test_picker_passes_through_a_gateway_response_sent_before_the_request_body() -> None:
-    *_, answer = World().talk(headers(), {"response_headers": {}}, mode="FULL_DUPLEX_STREAMED")
+    *_, answer = PickerWithEngines().talk(headers(), {"response_headers": {}}, mode="FULL_DUPLEX_STREAMED")
     assert answer.HasField("response_headers")
 
 
 def test_grpc_readiness_follows_engine_health() -> None:
-    world = World()
+    world = PickerWithEngines()
 
     def status(service: str) -> str:
         answer = asyncio.run(world.picker.check(health_pb2.HealthCheckRequest(service=service), Context()))
@@ -253,7 +253,7 @@ def test_grpc_readiness_follows_engine_health() -> None:
 
 def test_picker_tracks_engine_health_like_the_proxy() -> None:
     """By their models, wherever a request names one, and by their answers."""
-    world = World()
+    world = PickerWithEngines()
     a, b = world.engines.all()
     a.models, b.models = {"m", "only-a"}, {"m"}
     asked = {"request_headers": {"headers": {"headers": [{"key": ":path", "raw_value": b"/v1/models/only-a"}]}}}
@@ -269,7 +269,7 @@ def test_picker_tracks_engine_health_like_the_proxy() -> None:
 @pytest.mark.parametrize("mode", ["FULL_DUPLEX_STREAMED", "BUFFERED"])
 @pytest.mark.parametrize(("tokens", "allowed", "prefiller"), [(600, (A, B), A), (64, (A, B), None), (600, (B,), None)])
 def test_prefill_engine_header_is_set_by_the_picker_and_never_by_the_client(mode, tokens, allowed, prefiller) -> None:
-    world = World()
+    world = PickerWithEngines()
     world.engines.has_roles, world.engines.loads["a"].queue_tokens = True, 0
     for engine, role in zip(world.engines.all(), ("prefill", "decode"), strict=True):
         engine.role = role
@@ -287,7 +287,7 @@ def test_prefill_engine_header_is_set_by_the_picker_and_never_by_the_client(mode
 @pytest.mark.parametrize("mode", [None, "BUFFERED"])
 @pytest.mark.parametrize("place", ["header", "body"])
 def test_picker_adds_the_prompt_hash_to_the_session_id_in_header_or_body(mode, place):
-    world = World()
+    world = PickerWithEngines()
     for engine in world.engines.all():
         engine.tag_header = VLLM_HEADER
 
@@ -312,7 +312,7 @@ def test_picker_adds_the_prompt_hash_to_the_session_id_in_header_or_body(mode, p
 
 
 def test_reason_names_the_missing_connector_of_the_chosen_engine() -> None:
-    world = World()
+    world = PickerWithEngines()
     world.engines.loads["b"] = NodeLoad(0, 100.0)
     said = world.talk(headers(), body(), {"response_headers": {}})
     assert "no kvmesh connector" in str(said[-1])

@@ -17,7 +17,7 @@ from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.order import best_order
 from kvmesh.routing.prompt import InferenceRequest, prompt_of
 from kvmesh.transport.errors import NamespaceError
-from tests.mesh.kv_events.test_gpu_cache import TOKENS, Engine, prompt
+from tests.mesh.kv_events.test_gpu_cache import TOKENS, TrackedGpuCache, prompt
 from tests.support.chunks import SPACE, pair, put
 
 DRAFTED = replace(SPACE, lookahead_tokens=1)
@@ -55,7 +55,7 @@ def test_load_report_carries_lookahead_in_a_field_that_older_nodes_ignore():
 
 
 def test_chunks_reported_as_gpu_cached_use_lookahead_keys():
-    engine = Engine({"": DRAFTED})
+    engine = TrackedGpuCache({"": DRAFTED})
     assert engine.tell(prompt(0, 4)) == set()
     assert engine.tell(prompt(4, 9)) == set(CHAIN[:2])
     assert engine.tell(prompt(9, 16)) == set(CHAIN)

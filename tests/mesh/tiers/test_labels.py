@@ -13,7 +13,7 @@ from kvmesh.provenance import peer_labels
 from kvmesh.store import awaited
 from kvmesh.store.label_table import PENDING, UNKNOWN, label_set, pack_labels, unpack_labels
 from tests.mesh.engines.vllm.pair import patient
-from tests.mesh.engines.vllm.simulated_vllm import Engine
+from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.mesh.tiers.test_purge import nodes, share
 from tests.support import content
@@ -73,7 +73,7 @@ def test_a_put_labels_its_chunks_before_it_copies_them(agents, then):
 
 def test_a_purge_finds_what_a_running_request_has_saved_or_loaded(agents):
     node = Node(agents, disks=(), memory=64)
-    engine = Engine(node.mesh)
+    engine = SimulatedVllm(node.mesh)
     engine.answer(range(1, 34), 1)
     request = engine.ask(range(1, 66), 400, kv_transfer_params={"kvmesh": {"label": "x"}})
     labelled = node.agent.held.retention.labels.sets

@@ -11,8 +11,8 @@ import pytest
 
 from kvmesh.disk.record import unpack_all
 from tests.mesh.cli.fakes import Cli
-from tests.mesh.engines.vllm.fake_mesh import Shelf
-from tests.mesh.engines.vllm.simulated_vllm import Engine
+from tests.mesh.engines.vllm.fake_mesh import FakeMesh
+from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.support import content
 from tests.support.agents import LocalAgents
@@ -150,7 +150,7 @@ def test_chunk_expires_at_the_later_of_its_ttl_and_its_retention_hint(agents: Lo
 @pytest.mark.parametrize("tails", [False, True])
 def test_batch_job_with_zero_retention_does_not_evict_a_chat(agents: LocalAgents, tails: bool) -> None:
     node = Node(agents, disks=(), memory=32)
-    engine, table = Engine(node.mesh, tails=tails), node.agent.store.retention
+    engine, table = SimulatedVllm(node.mesh, tails=tails), node.agent.store.retention
     engine.answer(range(1, 66), 1)
     chat = set(node.agent.store.order.chunks)
     for number in range(16):
@@ -164,10 +164,10 @@ def test_batch_job_with_zero_retention_does_not_evict_a_chat(agents: LocalAgents
 
 @pytest.mark.parametrize("hands_over", [False, True])
 def test_zero_retention_hint_is_not_applied_to_a_prefill_to_decode_handover(hands_over):
-    with closing(Engine(shelf := Shelf())) as engine:
+    with closing(SimulatedVllm(fake_mesh := FakeMesh())) as engine:
         hint = {"keep_s": 0, "label": "x"}
         engine.ask(range(65), 1, kv_transfer_params={"kvmesh": hint, "do_remote_decode": hands_over})
         engine.wait_lookups()
         engine.run()
-        wait_until(lambda: any(label for _, _, label in shelf.kept), 10, "the hint is reported")
-    assert any(keep_s == 0 for _, keep_s, _ in shelf.kept) != hands_over
+        wait_until(lambda: any(label for _, _, label in fake_mesh.kept), 10, "the hint is reported")
+    assert any(keep_s == 0 for _, keep_s, _ in fake_mesh.kept) != hands_over

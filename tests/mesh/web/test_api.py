@@ -27,7 +27,7 @@ from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put, range_of
 from tests.support.engine import StubEngine
 from tests.support.schemas import check_response
-from tests.support.stub_agents import SPACES, Crowd, controller_of
+from tests.support.stub_agents import SPACES, StubAgents, controller_of
 
 ROOT = Path(__file__).parents[3]
 TOKENS = range_of(0, 5 * SPACE.chunk_tokens)
@@ -176,7 +176,7 @@ def test_docs_list_all_metrics() -> None:
     assert len(metrics.NAMES) <= 41
 
 
-def look(crowd: Crowd, *, before: Callable[[], None] | None = None) -> Any:
+def look(crowd: StubAgents, *, before: Callable[[], None] | None = None) -> Any:
     """The page's document from a controller. `before`: runs between a first request and this one."""
 
     async def scene() -> Any:
@@ -192,7 +192,7 @@ def look(crowd: Crowd, *, before: Callable[[], None] | None = None) -> Any:
 
 
 def test_overview_shows_prefix_length_held_by_each_node() -> None:
-    crowd = Crowd(["n10", "n2", "n1"])
+    crowd = StubAgents(["n10", "n2", "n1"])
     keys = [bytes([number]) * 32 for number in range(10)]
     crowd.hold(SPACES[0], keys, {"n1": 10, "n2": 5})
     document = look(crowd)
@@ -207,7 +207,7 @@ def test_overview_shows_prefix_length_held_by_each_node() -> None:
 def test_transfer_rates_are_computed_from_two_samples_of_the_byte_counters(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.overview.FRESH_S", 0.0)
     monkeypatch.setattr("kvmesh.queries.top.TOP_FRESH_S", 0.0)
-    crowd = Crowd(["n1", "n2"])
+    crowd = StubAgents(["n1", "n2"])
     (move,) = look(crowd, before=lambda: crowd.move(1, 1 << 30))["moves"]
     source, target = (list(crowd.nodes)[move[end]] for end in ("source", "target"))
     assert crowd.nodes[target].received[source] > 0
@@ -220,7 +220,7 @@ def test_transfer_rates_are_computed_from_two_samples_of_the_byte_counters(monke
 
 @pytest.mark.slow  # fifty journals
 def test_overview_json_of_a_50_node_cluster_stays_under_200_kb() -> None:
-    document = look(Crowd([f"gpu-{number}" for number in range(50)], 5_000))
+    document = look(StubAgents([f"gpu-{number}" for number in range(50)], 5_000))
     assert len(json.dumps(document)) < 200_000
     assert sum(len(space["prefixes"]) for space in document["namespaces"]) == 50
 

@@ -24,7 +24,7 @@ from tests.support import sessions
 from tests.support.agents import MIB, LocalAgents
 from tests.support.browser import CHROMIUM, Page, browser
 from tests.support.chunks import SPACE, chain_of, put, range_of
-from tests.support.stub_agents import SPACES, Crowd, controller_of
+from tests.support.stub_agents import SPACES, StubAgents, controller_of
 from tests.support.waiting import wait_until
 
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -35,7 +35,7 @@ KEY = generate_key()
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.overview.FRESH_S", 0.0)
-    crowd = Crowd(["n1", "n2", "n3"], 500)
+    crowd = StubAgents(["n1", "n2", "n3"], 500)
     space = SPACES[0]
     tokens = list(range(8 * space.chunk_tokens))
     crowd.hold(space, space.chain(tokens), {"n1": 8, "n2": 3})

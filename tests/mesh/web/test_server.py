@@ -76,7 +76,7 @@ def test_keyless_non_loopback_server_refuses_only_cross_origin_requests() -> Non
     assert guard.refusal("/readyz", {"Host": "node1:7952", "Origin": "http://kvmesh.example"}) is not None
 
 
-class Mesh:
+class FakeDiscovery:
     """The part of discovery that `Health` uses."""
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class Mesh:
 
 
 def test_process_becomes_ready_once_synced_and_stays_ready_barring_a_fault() -> None:
-    mesh, faults = Mesh(), [""]
+    mesh, faults = FakeDiscovery(), [""]
     health = Health(mesh, lambda: faults[0], joins=True)  # type: ignore[arg-type]
     assert health.unready()
     mesh.others, mesh.unread = 1, 1
@@ -101,12 +101,12 @@ def test_process_becomes_ready_once_synced_and_stays_ready_barring_a_fault() -> 
     assert not health.unready()
     faults[0] = "no socket"
     assert health.unready() == "no socket"
-    assert not Health(Mesh(), str, joins=False).unready()  # type: ignore[arg-type]
+    assert not Health(FakeDiscovery(), str, joins=False).unready()  # type: ignore[arg-type]
 
 
 def test_rejected_join_blocks_readiness_only_until_the_process_is_first_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.health.LEARNING_S", 0.0)
-    health = Health(mesh := Mesh(), str, joins=True)  # type: ignore[arg-type]
+    health = Health(mesh := FakeDiscovery(), str, joins=True)  # type: ignore[arg-type]
     for refusal, expected in (("another key", "another key"), ("", ""), ("another key", "")):
         mesh.join_refusal = refusal
         assert health.unready() == expected
@@ -114,7 +114,7 @@ def test_rejected_join_blocks_readiness_only_until_the_process_is_first_ready(mo
 
 def test_process_without_peers_becomes_ready_after_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.health.LEARNING_S", 0.0)
-    assert not Health(Mesh(), str, joins=True).unready()  # type: ignore[arg-type]
+    assert not Health(FakeDiscovery(), str, joins=True).unready()  # type: ignore[arg-type]
 
 
 @contextlib.asynccontextmanager

@@ -35,7 +35,7 @@ class Hit:
             yield index
 
 
-class Mesh:
+class FailingMesh:
     """A connection whose gets give `good` chunks of ones, and then `error`, at once or as the hit is released."""
 
     def __init__(self, good: int, error: Exception, *, at_the_end: bool = False) -> None:
@@ -68,7 +68,7 @@ def cache(mesh: Any, pool: Any, stats: TransferStats | None = None, **settings: 
 def test_load_keeps_pages_before_a_failed_page() -> None:
     stats, pool = TransferStats(), host_pool("page_first")
     before = contents(pool, 2, 3)
-    loading = cache(Mesh(2, CorruptChunkError("it has changed")), pool, stats)
+    loading = cache(FailingMesh(2, CorruptChunkError("it has changed")), pool, stats)
     assert loading.load(page_names(4), places(0, 1, 2, 3)) == [True, True, False, False]
     assert equal(contents(pool, 2, 3), before)
     assert [pages for pages, _, _ in stats.take()[0]] == [2]
@@ -76,14 +76,14 @@ def test_load_keeps_pages_before_a_failed_page() -> None:
 
 def test_hit_with_expired_leases_loads_no_pages() -> None:
     stats = TransferStats()
-    loading = cache(Mesh(2, LeaseError("they ran out"), at_the_end=True), host_pool("page_first"), stats)
+    loading = cache(FailingMesh(2, LeaseError("they ran out"), at_the_end=True), host_pool("page_first"), stats)
     assert loading.load(page_names(2), places(0, 1)) == [False, False]
     assert loading.load_flat(page_names(2), [None, None]) == [None, None]
     assert stats.take() == ([], [])
 
 
 def test_internal_error_is_a_miss_and_logs_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
-    broken = cache(Mesh(0, ZeroDivisionError("ours")), host_pool("page_first"))
+    broken = cache(FailingMesh(0, ZeroDivisionError("ours")), host_pool("page_first"))
     assert broken.load(page_names(1), places(0)) == [False]
     assert broken.count_available(page_names(1)) == 0
     assert broken.save(page_names(1), places(0)) == [False], "it has no put"
@@ -93,7 +93,7 @@ def test_internal_error_is_a_miss_and_logs_a_traceback(caplog: pytest.LogCapture
 
 @pytest.mark.parametrize(("given", "expected"), [(None, 1 + 2 * 4 / 4096), (0.25, 0.25)])
 def test_load_deadline_matches_sglang_prefetch_timeout(given: float | None, expected: float) -> None:
-    mesh = Mesh(0, CorruptChunkError("late"))
+    mesh = FailingMesh(0, CorruptChunkError("late"))
     cache(mesh, host_pool("page_first"), deadline_s=given).load(page_names(2), places(0, 1))
     assert mesh.deadlines == [expected]
 

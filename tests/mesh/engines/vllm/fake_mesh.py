@@ -21,12 +21,12 @@ from kvmesh.protocol.queries import Signals
 from kvmesh.transport.errors import AgentUnavailableError, LeaseError
 
 
-class Shelf:
+class FakeMesh:
     """As much of `kvmesh.Mesh` as the connector uses, over a dict that all engines share."""
 
     def __init__(self, rng: random.Random | None = None) -> None:
         self.socket = "nowhere"
-        self.node = "shelf"
+        self.node = "fake_mesh"
         self.arena_bytes = 1 << 32
         self._agent_epoch = 1
         self.chunks: dict[bytes, torch.Tensor] = {}
@@ -137,8 +137,10 @@ class _Hit:
     fetched = bytes_moved = 0
     reason, missing = "deadline", ("deadline",)
 
-    def __init__(self, shelf: Shelf, space: Namespace, keys: list[bytes], part: Part | None, trouble: str) -> None:
-        self._shelf, self._space, self._part, self._trouble = shelf, space, part, trouble
+    def __init__(
+        self, fake_mesh: FakeMesh, space: Namespace, keys: list[bytes], part: Part | None, trouble: str
+    ) -> None:
+        self._shelf, self._space, self._part, self._trouble = fake_mesh, space, part, trouble
         self._keys = keys[: len(keys) // 2] if trouble == "short" else keys
 
     def __enter__(self) -> _Hit:

@@ -9,25 +9,25 @@ from typing import Any
 import pytest
 
 from kvmesh.engines.vllm.scheduler import lookup_wait
-from tests.mesh.engines.vllm.fake_mesh import Shelf
-from tests.mesh.engines.vllm.simulated_vllm import Engine
+from tests.mesh.engines.vllm.fake_mesh import FakeMesh
+from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 
-Start = Callable[..., Engine]
-
-
-@pytest.fixture
-def shelf(rng: random.Random) -> Shelf:
-    return Shelf(rng)
+Start = Callable[..., SimulatedVllm]
 
 
 @pytest.fixture
-def start(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+def fake_mesh(rng: random.Random) -> FakeMesh:
+    return FakeMesh(rng)
+
+
+@pytest.fixture
+def start(fake_mesh: FakeMesh, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Starts engines that share the shelf, and are patient with a slow machine."""
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
-    engines: list[Engine] = []
+    engines: list[SimulatedVllm] = []
 
-    def new(**how: Any) -> Engine:
-        engines.append(Engine(shelf, name="abcdefgh"[len(engines)], **how))
+    def new(**how: Any) -> SimulatedVllm:
+        engines.append(SimulatedVllm(fake_mesh, name="abcdefgh"[len(engines)], **how))
         return engines[-1]
 
     yield new

@@ -3,7 +3,7 @@
 import pytest
 
 from kvmesh.engines.vllm.scheduler import lookup_wait
-from tests.mesh.engines.vllm.simulated_vllm import Engine
+from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.support.waiting import wait_until
 
 
@@ -22,7 +22,7 @@ class Pair:
         self.agents = agents
         agents.start("a", **a or {})
         agents.wait_alive(agents.start("b", join=("a",), **b or {}), "a")
-        self.a, self.b = (Engine(agents.mesh(name), name=name, **how) for name in "ab")
+        self.a, self.b = (SimulatedVllm(agents.mesh(name), name=name, **how) for name in "ab")
         self.asked = {"a": 0, "b": 0}
 
     def answer(self, engine, tokens, **more):

@@ -71,11 +71,11 @@ class Sequence:
     """By layer, the block that has the accepted recurrent state."""
 
 
-class Engine:
+class RealSchedulerVllm:
     """One engine at a `Shelf`."""
 
     def __init__(
-        self, folder, shelf, family, rng, *, ahead=0, asynchronous=False, budget=64, blocks=400, partition=(), dcp=1,
+        self, folder, fake_mesh, family, rng, *, ahead=0, asynchronous=False, budget=64, blocks=400, partition=(), dcp=1,
         interleave=1, match_unit=None, **settings,
     ):  # fmt: skip
         """`ahead`: there is a draft model, which reads so many tokens ahead. `partition`: the layers of each pipeline
@@ -92,7 +92,7 @@ class Engine:
         clock = itertools.count(0.0, 60.0)  # a lost agent is tried again at once
 
         def link(_, **_log):
-            return AgentLink(lambda: shelf, clock=lambda: next(clock))
+            return AgentLink(lambda: fake_mesh, clock=lambda: next(clock))
 
         with (
             mock.patch.object(VllmConfig, "num_prefill_lookahead_tokens", ahead),

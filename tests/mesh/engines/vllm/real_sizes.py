@@ -20,7 +20,7 @@ from vllm.v1.worker import utils
 
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.keys.request_chain import RequestChain
-from tests.mesh.engines.vllm.fake_mesh import Shelf, _Hit
+from tests.mesh.engines.vllm.fake_mesh import FakeMesh, _Hit
 from tests.mesh.engines.vllm.families import BF16, U8, Family, full, gqa, indexer, mla, window
 
 F32 = torch.float32
@@ -67,7 +67,7 @@ def _untouched(size_bytes, _device):
     return torch.frombuffer(mmap.mmap(-1, size_bytes, flags), dtype=torch.int8)
 
 
-class SizeShelf(Shelf):
+class SizeOnlyMesh(FakeMesh):
     """Keeps only the size of each chunk."""
 
     def __init__(self):
@@ -99,10 +99,10 @@ class _EmptyHit(_Hit):
         return iter([None] * len(self._keys))
 
 
-class Engine(real_scheduler.Engine):
+class RealSizeVllm(real_scheduler.RealSchedulerVllm):
     """One engine with steps of 2,048 tokens. `model`: a name in `MODELS`, or a `Family`."""
 
-    def __init__(self, folder, shelf, model, blocks, **settings):
+    def __init__(self, folder, fake_mesh, model, blocks, **settings):
         arguments = real_scheduler.EngineArgs
         with (
             mock.patch.dict(real_scheduler.CONFIG, max_position_embeddings=TOKENS_MAX),
@@ -113,7 +113,7 @@ class Engine(real_scheduler.Engine):
         ):
             settings = {"chunk_tokens": 256, "budget": 2048, "blocks": blocks} | settings
             super().__init__(
-                folder, shelf, MODELS[model] if isinstance(model, str) else model, random.Random(0), **settings
+                folder, fake_mesh, MODELS[model] if isinstance(model, str) else model, random.Random(0), **settings
             )
 
         worker = self.workers[0]._worker_side.worker

@@ -2,7 +2,7 @@
 checked.
 
 What the model writes for a token depends on all tokens up to it, on the layer and on the head. So before a step
-computes anything it can look whether the cache holds what the same tokens give anywhere: `Engine.step` fails at the
+computes anything it can look whether the cache holds what the same tokens give anywhere: `SimulatedVllm.step` fails at the
 first wrong byte that a request would read. Blocks are counted, shared, evicted and reused; requests are computed in
 pieces, preempted, given up, and their outputs are processed a step late if the engine is `asynchronous`.
 
@@ -32,7 +32,7 @@ from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
-from tests.mesh.engines.vllm.fake_mesh import Shelf
+from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 from tests.mesh.engines.vllm.pool import BLOCK, PLAIN, Kind, Pool
 
 LAYERS, HEADS, HEAD_DIM = 2, 4, 2
@@ -84,12 +84,12 @@ class Request:
         return [block for row in self.rows for block in row if block != NULL_BLOCK_ID]
 
 
-class Engine:
+class SimulatedVllm:
     """One engine of `tp` workers for each of its pipeline's `stages`."""
 
     def __init__(
         self,
-        shelf: Shelf,
+        fake_mesh: FakeMesh,
         *,
         tp: int = 1,
         stages: int = 1,
@@ -109,7 +109,7 @@ class Engine:
     ) -> None:
         """`replicas`: so many workers hold the same heads. `budget`: tokens a step. `ahead`: a draft model reads so
         many tokens more than the model has computed."""
-        self.shelf, self.budget, self.asynchronous, self.name = shelf, budget, asynchronous, name
+        self.fake_mesh, self.budget, self.asynchronous, self.name = fake_mesh, budget, asynchronous, name
         self.ahead = ahead
         blocks += 1  # the one that is none
         self.pool = Pool(blocks, shares, kinds)
@@ -146,7 +146,7 @@ class Engine:
             for rank in range(tp * stages)
         }
         clock = itertools.count(0.0, 60.0)  # a lost agent is tried again at once
-        self.link = AgentLink(lambda: shelf, clock=lambda: next(clock))  # type: ignore[arg-type, return-value]
+        self.link = AgentLink(lambda: fake_mesh, clock=lambda: next(clock))  # type: ignore[arg-type, return-value]
         self.movers = [MeshConnectorWorker(self.link, pages[rank], rank) for rank in range(tp * stages)]
         self.lookups = LookupClient(self.link, self.ranks)
         self.planner = MeshConnectorScheduler(

@@ -11,7 +11,7 @@ from kvmesh.engines.vllm.sharding import space_of
 from tests.mesh.engines.vllm.fixtures import text
 from tests.mesh.engines.vllm.pair import Pair, patient, sources
 from tests.mesh.engines.vllm.pool import HYBRID, WINDOWS
-from tests.mesh.engines.vllm.simulated_vllm import CHUNK, Engine
+from tests.mesh.engines.vllm.simulated_vllm import CHUNK, SimulatedVllm
 from tests.mesh.engines.vllm.test_handover_agents import PAGE, hand_over
 from tests.support.waiting import wait_until
 
@@ -124,7 +124,7 @@ def test_checkpoint_of_retained_prompt_survives_memory_pressure(begin):
 def test_windows_saved_at_every_chunk_by_older_releases_are_loaded(begin, agents):
     pair = begin()
     kinds = sorted(set(pair.a.pool.kinds.values()), key=lambda kind: (kind.reach is not None, kind.is_state))
-    with contextlib.closing(Engine(agents.mesh("a"), kinds=kinds, blocks=400, budget=CHUNK)) as dense:
+    with contextlib.closing(SimulatedVllm(agents.mesh("a"), kinds=kinds, blocks=400, budget=CHUNK)) as dense:
         dense.answer(PROMPT)
 
     assert pair.a.answer(PROMPT[: 17 * CHUNK + 1]).loaded_tokens == 17 * CHUNK

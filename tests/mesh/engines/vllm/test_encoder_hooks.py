@@ -39,7 +39,7 @@ def request(identifier, color, salt=None):
     return SimpleNamespace(mm_features=[feature], cache_salt=salt, color=color)
 
 
-class Engine:
+class EncoderConnectors:
     """A connector for the scheduler, and one for the worker."""
 
     def __init__(self, socket, role="ec_both", *, prefix_caching=True, **media):
@@ -92,7 +92,7 @@ def start(agents, monkeypatch):
     started = []
 
     def start(*role, **settings):
-        started.append(Engine(agents.directory / "a.sock", *role, **settings))
+        started.append(EncoderConnectors(agents.directory / "a.sock", *role, **settings))
         return started[-1]
 
     yield start
@@ -170,7 +170,7 @@ def test_encoder_output_reported_as_hit_still_loads_if_agent_then_exits(start, a
 def test_save_thread_selects_the_cuda_device_of_the_encoder_output(agents, monkeypatch):
     runtime = late_gpu.install(monkeypatch, gpus=2)
     agents.start("a")
-    engine = Engine(agents.directory / "a.sock")
+    engine = EncoderConnectors(agents.directory / "a.sock")
     try:
         output = late_gpu.GpuTensor(torch.ones(ROWS, WIDTH), 1)
         assert engine.worker._savers.submit(

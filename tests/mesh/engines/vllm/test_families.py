@@ -10,7 +10,7 @@ import pytest
 from kvmesh.engines.vllm.scheduler import saves
 from kvmesh.engines.vllm.worker import forms
 from kvmesh.protocol.handover import Handover
-from tests.mesh.engines.vllm.fake_mesh import Shelf
+from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 
 interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is not installed here")
 if not hasattr(interface, "KVCacheLayerConfig"):
@@ -18,7 +18,7 @@ if not hasattr(interface, "KVCacheLayerConfig"):
 
 if True:  # after the check
     from tests.mesh.engines.vllm import families
-    from tests.mesh.engines.vllm.real_scheduler import CHUNK, Engine, WrongBytesError
+    from tests.mesh.engines.vllm.real_scheduler import CHUNK, RealSchedulerVllm, WrongBytesError
 
 FAMILIES = families.FAMILIES
 PLAIN, INDEXED, STATES = (
@@ -29,16 +29,16 @@ every_draft = pytest.mark.parametrize("ahead", [0, 1, 3], ids=["no draft", "EAGL
 
 
 @pytest.fixture
-def shelf():
-    return Shelf(random.Random(1))
+def fake_mesh():
+    return FakeMesh(random.Random(1))
 
 
 @pytest.fixture
-def start(tmp_path, shelf, caplog):
+def start(tmp_path, fake_mesh, caplog):
     engines = []
 
     def begin(family, seed=0, **how):
-        engines.append(Engine(tmp_path, shelf, family, random.Random(seed), **how))
+        engines.append(RealSchedulerVllm(tmp_path, fake_mesh, family, random.Random(seed), **how))
         return engines[-1]
 
     yield begin
@@ -79,13 +79,13 @@ def test_next_turn_loads_the_previous_response(start, family, ahead, asynchronou
         assert loaded == 5 * CHUNK
 
 
-def traffic(start, shelf, family, seed, **how):
+def traffic(start, fake_mesh, family, seed, **how):
     """Chats that move between two small engines, while loads fail. Returns the engines."""
     rng = random.Random(seed)
     probe = start(family, **how)
     blocks = sum(-(-400 // group.block_size) for group in probe.scheduler.kv_cache_config.kv_cache_groups[:2]) + 24
     engines = [start(family, seed, blocks=blocks, budget=rng.choice((40, 64, 200)), **how) for _ in range(2)]
-    shelf.loses = 0.2
+    fake_mesh.loses = 0.2
     chats, requests = [text(rng.randrange(20, 120), seed + number) for number in range(3)], []
     for _ in range(1000):
         engine = rng.choice(engines)
@@ -108,24 +108,24 @@ def traffic(start, shelf, family, seed, **how):
 @every_draft
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
 def test_kv_cache_is_correct_under_preemption_rejected_drafts_and_partial_loads(
-    start, shelf, family, ahead, asynchronous
+    start, fake_mesh, family, ahead, asynchronous
 ):
     seed = ahead
     if any(layer.manager_cls.__name__ == "MambaManager" for layer in family.layers):
         # vLLM 0.36 stalls if a prefill must stop at a state's block boundary and several MTP
         # modules forbid that so close to its end (``_mamba_block_aligned_split``, ``_clip_prefill_chunk_end``).
         ahead = min(ahead, 1)
-    engines = traffic(start, shelf, family, seed, ahead=ahead, asynchronous=asynchronous)
+    engines = traffic(start, fake_mesh, family, seed, ahead=ahead, asynchronous=asynchronous)
     assert sum(engine.loaded_tokens for engine in engines) > 10 * CHUNK
     assert sum(engine.short_loads for engine in engines)
     assert any(engine.rejected for engine in engines) == bool(ahead)
 
 
 @pytest.mark.parametrize("short", [0, 1], ids=["indexer", "MLA"])
-def test_partial_load_keeps_the_prefix_loaded_for_all_layer_formats(start, shelf, short):
+def test_partial_load_keeps_the_prefix_loaded_for_all_layer_formats(start, fake_mesh, short):
     a, b = start(INDEXED), start(INDEXED)
     a.answer(text(6 * CHUNK + 1))
-    shelf.troubles = [""] * short + ["short"]
+    fake_mesh.troubles = [""] * short + ["short"]
     request = b.ask(text(6 * CHUNK + 1))
     while not b.sequences[request.request_id].computed:
         b.step()
@@ -133,19 +133,19 @@ def test_partial_load_keeps_the_prefix_loaded_for_all_layer_formats(start, shelf
     b.run()
 
 
-def test_hit_ends_at_first_chunk_missing_for_any_layer_format(start, shelf):
+def test_hit_ends_at_first_chunk_missing_for_any_layer_format(start, fake_mesh):
     a, b = start(INDEXED), start(INDEXED)
     a.answer(text(6 * CHUNK + 1))
-    smallest = min(shelf.spaces.values(), key=lambda space: space.chunk_bytes)
-    del shelf.chunks[smallest.chain(text(6 * CHUNK))[4]]
+    smallest = min(fake_mesh.spaces.values(), key=lambda space: space.chunk_bytes)
+    del fake_mesh.chunks[smallest.chain(text(6 * CHUNK))[4]]
     assert b.answer(text(6 * CHUNK + 1)) == 4 * CHUNK
 
 
-def test_request_completes_when_vllm_lacks_blocks_to_retry_a_failed_load(start, shelf):
+def test_request_completes_when_vllm_lacks_blocks_to_retry_a_failed_load(start, fake_mesh):
     """After a failed load vLLM still reserves blocks for the request, and asks for as many again for a second one."""
     family, prompt = FAMILIES["Gemma 4"], text(20 * CHUNK + 1)
     start(family).answer(prompt)
-    shelf.troubles = ["short"]
+    fake_mesh.troubles = ["short"]
     b = start(family, blocks=44)
     assert b.answer(prompt) == 20 * CHUNK
     assert b.short_loads == 1
@@ -256,7 +256,7 @@ def test_different_training_runs_or_weight_versions_do_not_share_cache(start, ru
     assert a.answer(PROMPT) == b.answer(PROMPT) == 0
 
 
-def test_request_that_spans_a_weight_update_is_never_saved(start, shelf):
+def test_request_that_spans_a_weight_update_is_never_saved(start, fake_mesh):
     a = start(PLAIN, training_run="run", budget=16)
     request = a.ask(PROMPT, 2 * CHUNK)
     while not request.num_computed_tokens:
@@ -265,7 +265,7 @@ def test_request_that_spans_a_weight_update_is_never_saved(start, shelf):
     update(a, 1, "weights", "v1")
     a.run()
     assert request.is_finished()
-    assert not shelf.puts
+    assert not fake_mesh.puts
 
 
 def test_failed_cache_reset_prevents_sharing_under_the_new_weight_version(start, caplog):
@@ -283,11 +283,11 @@ def test_failed_cache_reset_prevents_sharing_under_the_new_weight_version(start,
 
 @every_family
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
-def test_prefill_engine_holds_blocks_and_decode_engine_waits_until_saves_finish(start, shelf, family, asynchronous):
+def test_prefill_engine_holds_blocks_and_decode_engine_waits_until_saves_finish(start, fake_mesh, family, asynchronous):
     p, d = (start(family, asynchronous=asynchronous, budget=7 * CHUNK + 9) for _ in range(2))
-    pool, may_save, put = p.scheduler.kv_cache_manager.block_pool, threading.Event(), shelf.put
+    pool, may_save, put = p.scheduler.kv_cache_manager.block_pool, threading.Event(), fake_mesh.put
     free, prompt = pool.get_num_free_blocks(), text(7 * CHUNK + 9)
-    shelf.put = lambda *given, **more: may_save.wait(20) and put(*given, **more)
+    fake_mesh.put = lambda *given, **more: may_save.wait(20) and put(*given, **more)
     request = p.ask(prompt, 1, {"do_remote_decode": True})
     while request.request_id not in p.responses:
         p.step()
@@ -313,11 +313,13 @@ def block_of(engine):
 
 @every_family
 @pytest.mark.parametrize(("ahead", "asynchronous"), [(0, False), (1, True), (3, False)])
-def test_loads_that_include_partial_tail_chunks_return_correct_bytes(start, shelf, family, ahead, asynchronous):
-    engines = traffic(start, shelf, family, ahead, ahead=ahead, asynchronous=asynchronous, tails=True, chunk_tokens=64)
+def test_loads_that_include_partial_tail_chunks_return_correct_bytes(start, fake_mesh, family, ahead, asynchronous):
+    engines = traffic(
+        start, fake_mesh, family, ahead, ahead=ahead, asynchronous=asynchronous, tails=True, chunk_tokens=64
+    )
     if family is not FAMILIES["DeepSeek V4"]:  # its windows are shorter than a block, and gone when a request ends
         has_tails = bool(engines[0].scheduler.connector._connector_scheduler._request_lookups._tail_tokens)
-        assert any(shelf.ttls.get(keys[0]) for keys in shelf.gets if keys) == has_tails
+        assert any(fake_mesh.ttls.get(keys[0]) for keys in fake_mesh.gets if keys) == has_tails
 
 
 def test_byte_check_detects_a_tail_with_an_unfinished_block(start, monkeypatch):
@@ -338,7 +340,7 @@ def test_decode_engine_prefills_at_most_one_block_after_handover(start, family, 
     for length, at_once in itertools.product((CHUNK + 5, 6 * CHUNK, 6 * CHUNK + 1, 8 * CHUNK + 9), (False, True)):
         prompt, before = text(length, random.random()), d.loaded_tokens
         if at_once:
-            d.ask(prompt, 4, Handover(1, node="shelf", wait_s=20).params())
+            d.ask(prompt, 4, Handover(1, node="fake_mesh", wait_s=20).params())
             d.step()
         request = p.ask(prompt, 1, {"do_remote_decode": True})
         p.run()
@@ -362,14 +364,14 @@ def test_prefill_engine_saves_recurrent_state_at_shared_prefix_and_for_handover(
 def test_decode_engine_prefills_locally_after_handover_timeout(start, monkeypatch, caplog):
     monkeypatch.setattr("kvmesh.engines.vllm.scheduler.handover.wait.HANDOVER_WAIT_S", 0.0)
     d = start(PLAIN)
-    request = d.ask(text(100), 4, Handover(1, node="shelf", wait_s=0.05).params())
+    request = d.ask(text(100), 4, Handover(1, node="fake_mesh", wait_s=0.05).params())
     d.run()
     assert (request.is_finished(), d.loaded_tokens) == (True, 0)
 
 
 def test_aborting_a_request_ends_its_handover_wait(start):
     d = start(PLAIN)
-    request = d.ask(text(100), 4, Handover(1, node="shelf", wait_s=60).params())
+    request = d.ask(text(100), 4, Handover(1, node="fake_mesh", wait_s=60).params())
     lookup = d.scheduler.connector._connector_scheduler._requests[request.request_id].lookup
     d.step()
     d.scheduler.finish_requests(request.request_id, type(request.status).FINISHED_ABORTED)

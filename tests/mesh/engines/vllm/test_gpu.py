@@ -24,7 +24,7 @@ from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.keys.namespace import Namespace, TensorSpec
 from tests.mesh.engines.vllm import simulated_vllm
-from tests.mesh.engines.vllm.fake_mesh import Shelf
+from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 from tests.support import gpu_counts
 from tests.support import late_gpu as gpu
 from tests.support.agents import LocalAgents
@@ -47,7 +47,7 @@ def late_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 class Worker:
     """A worker, and the cache that its model writes to."""
 
-    def __init__(self, shelf: Shelf) -> None:
+    def __init__(self, fake_mesh: FakeMesh) -> None:
         self.layers = list(gpu.GpuTensor(torch.zeros(LAYERS, BLOCKS, HEADS, TOKENS, SIZE, dtype=torch.uint8)))
         cache = PagedCache(self.layers, BLOCKS, chunk_blocks=2)
         pages = TensorSpec("uint8", (HEADS, LAYERS, 2, cache.head_bytes))
@@ -55,7 +55,7 @@ class Worker:
             model="m", revision="r", dtype="uint8", layers=LAYERS, kv_heads=HEADS, head_dim=4, layout="x",
             chunk_tokens=8, tensors={"pages": pages},
         )  # fmt: skip
-        self.worker = MeshConnectorWorker(AgentLink(lambda: shelf), {0: cache}, 0)
+        self.worker = MeshConnectorWorker(AgentLink(lambda: fake_mesh), {0: cache}, 0)
         _open_workers.append(self.worker)
         self.slice = HeadSlice(self.space, self.space.chain(range(8)), None, (0, HEADS))
 
@@ -92,7 +92,7 @@ def wait_until(done: Callable[[], Any]) -> None:
         time.sleep(0.001)
 
 
-class Arena(Shelf):
+class Arena(FakeMesh):
     """A chunk's memory is used for something else as soon as its lease is returned."""
 
     def get(self, *_: Any, **__: Any) -> Any:
@@ -113,32 +113,32 @@ class Arena(Shelf):
     reason = missing = ""
 
 
-def saved(shelf: Shelf) -> set[int]:
-    return {int(one) for chunk in shelf.chunks.values() for one in chunk.unique()}
+def saved(fake_mesh: FakeMesh) -> set[int]:
+    return {int(one) for chunk in fake_mesh.chunks.values() for one in chunk.unique()}
 
 
-def save_and_load(shelf: Shelf) -> None:
-    one, other = Worker(shelf), Worker(shelf)
+def save_and_load(fake_mesh: FakeMesh) -> None:
+    one, other = Worker(fake_mesh), Worker(fake_mesh)
     one.write([3, 5], 7)
     one.save([3, 5])
-    assert saved(shelf) == {7}
+    assert saved(fake_mesh) == {7}
     other.load([8, 9])
     assert other.values([8, 9]) == {7}
 
 
-def save_while_a_drafter_still_writes(shelf: Shelf) -> None:
+def save_while_a_drafter_still_writes(fake_mesh: FakeMesh) -> None:
     """vLLM copies a step's output before the drafter runs."""
-    one = Worker(shelf)
+    one = Worker(fake_mesh)
     one.write([3, 5], 7, slice(0, 3))
     output = gpu.default.record_event()
     one.write([3, 5], 7, slice(3, 4))
     output.synchronize()
     one.save([3, 5])
-    assert saved(shelf) == {7}
+    assert saved(fake_mesh) == {7}
 
 
-def load_into_blocks_that_older_work_still_writes(shelf: Shelf) -> None:
-    one, other = Worker(shelf), Worker(shelf)
+def load_into_blocks_that_older_work_still_writes(fake_mesh: FakeMesh) -> None:
+    one, other = Worker(fake_mesh), Worker(fake_mesh)
     one.write([3, 5], 7)
     gpu.default.synchronize()
     one.save([3, 5])
@@ -150,22 +150,22 @@ def load_into_blocks_that_older_work_still_writes(shelf: Shelf) -> None:
 CASES = [save_and_load, save_while_a_drafter_still_writes, load_into_blocks_that_older_work_still_writes]
 
 
-@pytest.mark.parametrize("shelf", [Shelf, Arena])
+@pytest.mark.parametrize("fake_mesh", [FakeMesh, Arena])
 @pytest.mark.parametrize("case", CASES)
 def test_gpu_copies_and_forward_pass_synchronize_with_each_other(
-    case: Callable[[Shelf], None], shelf: type[Shelf]
+    case: Callable[[FakeMesh], None], fake_mesh: type[FakeMesh]
 ) -> None:
-    case(shelf())
+    case(fake_mesh())
     assert gpu.runtime.threads_on_gpu_0 == {"MainThread"}, "vLLM chooses the device of its own thread"
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_copies_give_wrong_data_if_sync_with_forward_pass_is_removed(
-    case: Callable[[Shelf], None], monkeypatch: pytest.MonkeyPatch
+    case: Callable[[FakeMesh], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
     with pytest.raises(AssertionError, match=r"== \{7\}"):
-        case(Shelf())
+        case(FakeMesh())
 
 
 def test_load_leaves_blocks_unwritten_if_staging_buffer_sync_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -298,16 +298,16 @@ def test_transformers_engine_copies_a_chunk_from_gpu_in_one_transfer() -> None:
 
 
 # --- engines that schedule as vLLM does ------------------------------------------------------------------------------
-class LateEngine(simulated_vllm.Engine):
+class LateEngine(simulated_vllm.SimulatedVllm):
     """What it computes waits in a stream. A step's output is there when the model's part has run. With a drafter, the
     last layer is written after that, as in vLLM. Blocks are free when the output is there."""
 
-    def __init__(self, shelf: Shelf, *, drafter: bool, **how: Any) -> None:
+    def __init__(self, fake_mesh: FakeMesh, *, drafter: bool, **how: Any) -> None:
         self.drafter, self.computing, self.stream = drafter, False, gpu.Stream()
         self.later: list[Callable[[], None]] = []
         self.wrong: list[str] = []
         self.output = self.stream.record_event()
-        super().__init__(shelf, ahead=int(drafter), **how)
+        super().__init__(fake_mesh, ahead=int(drafter), **how)
 
     def _launch(self, number: int, job: Callable[[], None], *, drafts: bool = True) -> None:
         if drafts and self.drafter and number % simulated_vllm.LAYERS == simulated_vllm.LAYERS - 1:
@@ -367,13 +367,13 @@ def run_engines(
 ) -> tuple[list[str], int]:
     """Two engines with few blocks, so that requests are preempted. Returns the requests that read a wrong byte, and how
     many tokens were loaded. `connect` gives each engine a real mesh in place of a shelf."""
-    rng, shelf = random.Random(seed), Shelf()
+    rng, fake_mesh = random.Random(seed), FakeMesh()
     how = {"blocks": 30, "budget": 40, "asynchronous": asynchronous, "drafter": drafter}
-    engines = [LateEngine(connect() if connect else shelf, name=name, **how) for name in "ab"]
+    engines = [LateEngine(connect() if connect else fake_mesh, name=name, **how) for name in "ab"]
     for engine in engines if connect else ():
         engine.step()
         for mover in engine.movers:
-            engine.shelf.start_pinning(*(cache.gpu for cache in mover._caches.values()), wait=True)
+            engine.fake_mesh.start_pinning(*(cache.gpu for cache in mover._caches.values()), wait=True)
     prompts = [[rng.randrange(50) for _ in range(40)] for _ in range(4)]
     loaded = 0
     try:

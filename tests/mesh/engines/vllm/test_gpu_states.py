@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from kvmesh.engines.vllm import identity
-from tests.mesh.engines.vllm.fake_mesh import Shelf
+from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 
 pytest.importorskip("vllm.v1.core.kv_cache_planning", reason="it needs vLLM 0.36: make test-newest-vllm")
 if version("vllm").startswith("0.35."):
@@ -22,7 +22,7 @@ if version("vllm").startswith("0.35."):
 if True:  # after the check
     from tests.mesh.engines.vllm import real_scheduler, real_sizes
     from tests.mesh.engines.vllm.families import Family, full, gqa, mla, state
-    from tests.mesh.engines.vllm.real_sizes import SizeShelf, recurrent, text
+    from tests.mesh.engines.vllm.real_sizes import SizeOnlyMesh, recurrent, text
     from tests.mesh.engines.vllm.test_families import traffic
 
 
@@ -45,7 +45,7 @@ def closing():
 
 @pytest.fixture
 def start(tmp_path, closing):
-    return lambda *what, **how: closing(real_sizes.Engine(tmp_path, *what, budget=8192, asynchronous=True, **how))
+    return lambda *what, **how: closing(real_sizes.RealSizeVllm(tmp_path, *what, budget=8192, asynchronous=True, **how))
 
 
 def turns_survived(engine):
@@ -62,8 +62,8 @@ def turns_survived(engine):
 
 def test_paused_conversation_stays_in_vllms_cache_about_as_long_as_without_kvmesh(start):
     with mock.patch.object(identity, "unsupported_reason", return_value="off"):
-        alone = turns_survived(start(SizeShelf(), QWEN, 150))
-    with_kvmesh = turns_survived(start(SizeShelf(), QWEN, 150))
+        alone = turns_survived(start(SizeOnlyMesh(), QWEN, 150))
+    with_kvmesh = turns_survived(start(SizeOnlyMesh(), QWEN, 150))
 
     print(f"{with_kvmesh} turns, and {alone} without kvmesh")
     assert 30 < alone < 100
@@ -72,8 +72,8 @@ def test_paused_conversation_stays_in_vllms_cache_about_as_long_as_without_kvmes
 
 @pytest.mark.parametrize("match_unit", [None, 128])
 def test_state_at_the_end_of_a_prompt_is_saved_with_any_hash_unit(start, match_unit):
-    shelf, size = SizeShelf(), KIMI_BLOCK.block_size
-    home, other = (start(shelf, KIMI, 100, match_unit=match_unit) for _ in range(2))
+    fake_mesh, size = SizeOnlyMesh(), KIMI_BLOCK.block_size
+    home, other = (start(fake_mesh, KIMI, 100, match_unit=match_unit) for _ in range(2))
 
     prompt = text(10_000, 0)
     for turn in range(1, 7):
@@ -81,19 +81,19 @@ def test_state_at_the_end_of_a_prompt_is_saved_with_any_hash_unit(start, match_u
         prompt = history + text(1000, turn)
 
         assert other.scheduler.reset_prefix_cache()
-        with mock.patch.object(shelf, "chunks", dict(shelf.chunks)):  # only the first engine's saves count
+        with mock.patch.object(fake_mesh, "chunks", dict(fake_mesh.chunks)):  # only the first engine's saves count
             assert other.chat(prompt)[0] == (len(history) - 1) // size * size
 
 
 @pytest.mark.parametrize("match_unit", [None, 8])
 @pytest.mark.parametrize("ahead", [0, 1], ids=["no draft", "EAGLE"])
 def test_exported_states_load_the_right_bytes(tmp_path, closing, match_unit, ahead):
-    shelf = Shelf()
+    fake_mesh = FakeMesh()
 
     def start(family, seed=0, **how):
-        return closing(real_scheduler.Engine(tmp_path, shelf, family, random.Random(seed), **how))
+        return closing(real_scheduler.RealSchedulerVllm(tmp_path, fake_mesh, family, random.Random(seed), **how))
 
-    engines = traffic(start, shelf, TINY, ahead, ahead=ahead, asynchronous=True, match_unit=match_unit)
+    engines = traffic(start, fake_mesh, TINY, ahead, ahead=ahead, asynchronous=True, match_unit=match_unit)
 
     assert sum(engine.loaded_tokens for engine in engines)
     assert match_unit is None or sum(engine.exported_states for engine in engines)
@@ -103,7 +103,7 @@ def test_exported_states_load_the_right_bytes(tmp_path, closing, match_unit, ahe
 def test_engine_that_is_paused_during_a_response_becomes_idle(start, model):
     from vllm.v1.core.sched.interface import PauseState
 
-    engine = start(SizeShelf(), model, 2000)
+    engine = start(SizeOnlyMesh(), model, 2000)
     request = engine.ask(text(3300, 0), 200)
     while request.num_output_tokens < 100:
         engine.step()

@@ -19,7 +19,7 @@ from kvmesh.engines.vllm.encoder.media import NAMED_BY_CLIENT
 from kvmesh.engines.vllm.encoder.outputs import EncoderOutputs, Medium, OutputLookups
 from kvmesh.fetch.rates import RATE_WINDOW_S_LONG
 from tests.support.agents import LocalAgents
-from tests.support.proxied_agents import Plane
+from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 
 WIDTH = 8
@@ -73,8 +73,8 @@ def test_encoder_output_hit_requires_same_image_tenant_weights_and_row_count(sha
 @pytest.mark.slow  # two agents, and a link with a delay
 def test_encoder_output_is_loaded_from_a_high_latency_peer(tmp_path: Path) -> None:
     """As on a busy machine. A first read of only the width would make the peer count as too slow for the pieces."""
-    with Plane(tmp_path) as plane:
-        a, b = plane.agents("ab")
+    with ProxiedAgents(tmp_path) as proxied:
+        a, b = proxied.agents("ab")
         producer, consumer = (
             EncoderOutputs(
                 AgentLink(lambda node=node: node.mesh),
@@ -87,7 +87,7 @@ def test_encoder_output_is_loaded_from_a_high_latency_peer(tmp_path: Path) -> No
             for node in (a, b)
         )
         assert producer.save("r", "image", output := torch.rand(64, 576), "")
-        plane.wait_known(producer._width_chain("r", "image", "")[1], {"a": 1})
+        proxied.wait_known(producer._width_chain("r", "image", "")[1], {"a": 1})
         a.proxy.down.delay_s = 1.5 * RATE_WINDOW_S_LONG
         found = consumer.load("r", "image", 64, "")
         assert found is not None
@@ -95,7 +95,7 @@ def test_encoder_output_is_loaded_from_a_high_latency_peer(tmp_path: Path) -> No
 
 
 # --- the scheduler's side --------------------------------------------------------------------------------------------
-class Mesh:
+class FakeOutputStore:
     """Has outputs by name, and may hang."""
 
     def __init__(self) -> None:
@@ -114,14 +114,14 @@ class Mesh:
 
 
 @pytest.fixture
-def mesh() -> Iterator[Mesh]:
-    mesh = Mesh()
+def mesh() -> Iterator[FakeOutputStore]:
+    mesh = FakeOutputStore()
     yield mesh
     mesh.answers.set()
 
 
 @pytest.fixture
-def lookups(mesh: Mesh) -> Iterator[OutputLookups]:
+def lookups(mesh: FakeOutputStore) -> Iterator[OutputLookups]:
     lookups = OutputLookups(mesh.load, deadline_s=0.1)
     yield lookups
     mesh.answers.set()
@@ -132,7 +132,7 @@ def wait_known(lookups: OutputLookups, media: list[Medium]) -> None:
     wait_until(lambda: lookups.are_known(media, 0, ""), 10, "the media were looked for")
 
 
-def test_promised_encoder_output_is_delivered(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_promised_encoder_output_is_delivered(mesh: FakeOutputStore, lookups: OutputLookups) -> None:
     mesh.outputs["a"] = torch.ones(100, WIDTH)
     media = [medium("a"), medium("b")]
     assert not lookups.promise("a")
@@ -148,7 +148,9 @@ def test_promised_encoder_output_is_delivered(mesh: Mesh, lookups: OutputLookups
     assert sorted(mesh.asked) == ["a", "a", "b"]
 
 
-def test_encoder_output_that_arrives_after_scheduling_is_not_used(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_encoder_output_that_arrives_after_scheduling_is_not_used(
+    mesh: FakeOutputStore, lookups: OutputLookups
+) -> None:
     """vLLM encodes it then."""
     mesh.outputs["a"] = torch.ones(100, WIDTH)
     mesh.answers.clear()
@@ -159,7 +161,9 @@ def test_encoder_output_that_arrives_after_scheduling_is_not_used(mesh: Mesh, lo
     assert lookups.take("a") is None
 
 
-def test_encoder_cache_miss_is_retried_while_the_request_is_queued(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_encoder_cache_miss_is_retried_while_the_request_is_queued(
+    mesh: FakeOutputStore, lookups: OutputLookups
+) -> None:
     lookups._clock, media = lambda: 0.0, [medium("a")]
     wait_known(lookups, media)
     mesh.outputs["a"] = torch.ones(100, WIDTH)
@@ -174,7 +178,7 @@ def test_encoder_cache_miss_is_retried_while_the_request_is_queued(mesh: Mesh, l
 
 
 def test_lookup_retries_are_bounded_and_only_the_first_retry_delays_the_request(
-    mesh: Mesh, lookups: OutputLookups
+    mesh: FakeOutputStore, lookups: OutputLookups
 ) -> None:
     waits, media = [], [medium("a")]
     for step in range(20):
@@ -188,7 +192,7 @@ def test_lookup_retries_are_bounded_and_only_the_first_retry_delays_the_request(
 
 
 def test_lookup_skips_media_covered_by_the_kv_cache_or_with_a_client_supplied_id(
-    mesh: Mesh, lookups: OutputLookups
+    mesh: FakeOutputStore, lookups: OutputLookups
 ) -> None:
     assert lookups.are_known([medium("a", end=120)], 120, "")
     assert lookups.are_known([medium(f"{NAMED_BY_CLIENT}logo")], 0, ""), "anybody may choose this name"
@@ -196,7 +200,7 @@ def test_lookup_skips_media_covered_by_the_kv_cache_or_with_a_client_supplied_id
 
 
 def test_hung_agent_delays_only_the_first_request_until_its_lookup_times_out(
-    mesh: Mesh, lookups: OutputLookups, monkeypatch: pytest.MonkeyPatch
+    mesh: FakeOutputStore, lookups: OutputLookups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outputs, "OUTPUT_GRACE_S", 0.05)
     mesh.answers.clear()
@@ -208,7 +212,7 @@ def test_hung_agent_delays_only_the_first_request_until_its_lookup_times_out(
     wait_until(lambda: not lookups.are_known([medium("c")], 0, "") or "c" in mesh.asked, 10, "the agent is asked again")
 
 
-def test_aborted_request_releases_its_fetched_encoder_outputs(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_aborted_request_releases_its_fetched_encoder_outputs(mesh: FakeOutputStore, lookups: OutputLookups) -> None:
     mesh.outputs["a"] = torch.ones(100, WIDTH)
     wait_known(lookups, [medium("a")])
     lookups.forget(["a", "b"])
@@ -216,7 +220,7 @@ def test_aborted_request_releases_its_fetched_encoder_outputs(mesh: Mesh, lookup
     assert lookups._held_bytes() == 0
 
 
-def test_encoder_outputs_are_looked_up_again_after_a_reset(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_encoder_outputs_are_looked_up_again_after_a_reset(mesh: FakeOutputStore, lookups: OutputLookups) -> None:
     mesh.outputs["a"] = torch.ones(100, WIDTH)
     wait_known(lookups, [medium("a")])
     lookups.reset()
@@ -230,7 +234,7 @@ def test_encoder_outputs_are_looked_up_again_after_a_reset(mesh: Mesh, lookups: 
 
 
 def test_memory_of_held_encoder_outputs_is_bounded(
-    mesh: Mesh, lookups: OutputLookups, monkeypatch: pytest.MonkeyPatch
+    mesh: FakeOutputStore, lookups: OutputLookups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outputs, "HELD_BYTES_MAX", 100)
     mesh.outputs = dict.fromkeys("abc", torch.ones(100, WIDTH))
@@ -238,7 +242,9 @@ def test_memory_of_held_encoder_outputs_is_bounded(
     assert 1 <= sum(map(lookups.promise, "abc")) <= outputs.OUTPUT_THREADS, "the others are encoded"
 
 
-def test_queued_encoder_lookup_is_skipped_once_no_request_needs_it(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_queued_encoder_lookup_is_skipped_once_no_request_needs_it(
+    mesh: FakeOutputStore, lookups: OutputLookups
+) -> None:
     mesh.answers.clear()
     lookups.are_known([medium(name) for name in "abc"], 0, "")
     lookups.forget(["c"])

@@ -7,13 +7,13 @@ import dataclasses
 import pytest
 
 from tests.mesh.engines.vllm import fixtures
-from tests.mesh.engines.vllm.fake_mesh import Shelf
+from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 from tests.mesh.engines.vllm.fixtures import Start, text
 from tests.mesh.engines.vllm.pool import HYBRID, PLAIN, WINDOWS, Kind
-from tests.mesh.engines.vllm.simulated_vllm import CHUNK, Engine
+from tests.mesh.engines.vllm.simulated_vllm import CHUNK, SimulatedVllm
 from tests.support.waiting import wait_until
 
-shelf, start = fixtures.shelf, fixtures.start
+fake_mesh, start = fixtures.fake_mesh, fixtures.start
 
 CHUNKS = 7
 """So many a request has saved when it is preempted."""
@@ -29,9 +29,9 @@ def test_preempted_requests_resume_with_correct_output(start: Start) -> None:
     assert [request.all_token_ids for request in requests] == right
 
 
-def test_preempted_request_retries_saves_whose_blocks_were_overwritten(start: Start, shelf: Shelf) -> None:
+def test_preempted_request_retries_saves_whose_blocks_were_overwritten(start: Start, fake_mesh: FakeMesh) -> None:
     a = start(blocks=36)
-    shelf.takes.clear()
+    fake_mesh.takes.clear()
     requests = [a.ask(text(30, seed), 40) for seed in range(6)]
     try:
         while not any(request.num_preemptions for request in requests):
@@ -39,20 +39,20 @@ def test_preempted_request_retries_saves_whose_blocks_were_overwritten(start: St
         for _ in range(5):
             a.step()
     finally:
-        shelf.takes.set()
+        fake_mesh.takes.set()
     a.run()
     # Whatever the first attempts came to, most of it is there in the end.
-    assert len(shelf.puts) == len(set(shelf.puts)) > 6 * 4
+    assert len(fake_mesh.puts) == len(set(fake_mesh.puts)) > 6 * 4
 
 
-def preempt_when_saved(engine: Engine, shelf: Shelf) -> list[bytes]:
+def preempt_when_saved(engine: SimulatedVllm, fake_mesh: FakeMesh) -> list[bytes]:
     """Run a request until the shelf has `CHUNKS` chunks of it, and preempt it. Their keys, of full attention."""
     request = engine.ask(text(50), answer_tokens=30)
     engine.wait_lookups()  # an engine that loads nothing would not wait, and save later
     while request.num_tokens < CHUNKS * CHUNK + 4:
         engine.step()
     # No step is taken meanwhile: on a slow machine the request would get more chunks.
-    wait_until(lambda: len(shelf.chunks) == CHUNKS * len(engine.ranks), 10, "all is saved")
+    wait_until(lambda: len(fake_mesh.chunks) == CHUNKS * len(engine.ranks), 10, "all is saved")
     engine._preempt(request, {})
     return engine.planner._requests[request.request_id].keys[0, 0][:CHUNKS]
 
@@ -61,64 +61,66 @@ def preempt_when_saved(engine: Engine, shelf: Shelf) -> list[bytes]:
 @pytest.mark.parametrize("shares", [False, True], ids=["computed again", "from the prefix cache"])
 @pytest.mark.parametrize("left", [0, 3, CHUNKS - 1])
 def test_chunks_lost_during_preemption_are_saved_again(
-    start: Start, shelf: Shelf, kinds: tuple[Kind, ...], left: int, *, shares: bool
+    start: Start, fake_mesh: FakeMesh, kinds: tuple[Kind, ...], left: int, *, shares: bool
 ) -> None:
     """Without them, nobody can use the chunks that the request saves next."""
     a = start(kinds=kinds, blocks=200, shares=shares)
-    keys = preempt_when_saved(a, shelf)
+    keys = preempt_when_saved(a, fake_mesh)
     for key in keys[left:]:
-        del shelf.chunks[key]
+        del fake_mesh.chunks[key]
     a.run()
-    assert shelf.chunks.keys() >= set(keys)
+    assert fake_mesh.chunks.keys() >= set(keys)
 
 
 @pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
 @pytest.mark.parametrize("left", [0, 2, 3])
 def test_chunks_lost_during_load_are_saved_again(
-    start: Start, shelf: Shelf, kinds: tuple[Kind, ...], left: int
+    start: Start, fake_mesh: FakeMesh, kinds: tuple[Kind, ...], left: int
 ) -> None:
     """The load brings 3 chunks. With windows they are looked up and loaded once more, and may be gone by then."""
     a = start(kinds=kinds, blocks=200, shares=False)
-    keys = preempt_when_saved(a, shelf)
-    shelf.troubles = ["short"]
-    while not shelf.gets:
+    keys = preempt_when_saved(a, fake_mesh)
+    fake_mesh.troubles = ["short"]
+    while not fake_mesh.gets:
         a.step()
-    shelf.answers.clear()
+    fake_mesh.answers.clear()
     try:
         while not a.planner.counts["short_loads"]:
             a.step()
         for key in keys[left:]:
-            del shelf.chunks[key]
+            del fake_mesh.chunks[key]
     finally:
-        shelf.answers.set()
+        fake_mesh.answers.set()
     a.run()
-    assert shelf.chunks.keys() >= set(keys)
+    assert fake_mesh.chunks.keys() >= set(keys)
 
 
 @pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
 def test_save_only_engine_saves_chunks_lost_during_preemption_again(
-    start: Start, shelf: Shelf, kinds: tuple[Kind, ...]
+    start: Start, fake_mesh: FakeMesh, kinds: tuple[Kind, ...]
 ) -> None:
     """It does not ask the mesh after a preemption."""
     a = start(kinds=kinds, blocks=200, shares=False)
     a.set_in_planner("_settings", dataclasses.replace(a.planner._settings, loads=False))
-    keys = preempt_when_saved(a, shelf)
-    del shelf.chunks[keys[2]]
+    keys = preempt_when_saved(a, fake_mesh)
+    del fake_mesh.chunks[keys[2]]
     a.run()
-    assert shelf.chunks.keys() >= set(keys)
+    assert fake_mesh.chunks.keys() >= set(keys)
 
 
 @pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
-def test_chunks_still_in_mesh_are_not_saved_again(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
+def test_chunks_still_in_mesh_are_not_saved_again(start: Start, fake_mesh: FakeMesh, kinds: tuple[Kind, ...]) -> None:
     a = start(kinds=kinds, blocks=200, shares=False)
     a.set_in_planner("_clock", lambda: 0.0)  # no lookup gets stale, however slow the machine is
     a.planner._request_lookups._wait_for = lambda lookup: lookup.done.wait(10)  # and none is given up as late
-    preempt_when_saved(a, shelf)
+    preempt_when_saved(a, fake_mesh)
     a.run()
-    assert a.planner.take_counts()["computed_chunks"] == len(shelf.puts) == 79 // CHUNK * len(kinds)
+    assert a.planner.take_counts()["computed_chunks"] == len(fake_mesh.puts) == 79 // CHUNK * len(kinds)
 
 
-def test_recurrent_state_is_not_saved_if_vllm_reports_it_after_freeing_its_block(start: Start, shelf: Shelf) -> None:
+def test_recurrent_state_is_not_saved_if_vllm_reports_it_after_freeing_its_block(
+    start: Start, fake_mesh: FakeMesh
+) -> None:
     """With drafts, vLLM 0.32 names a state after its step's output. The next step may give the block to another."""
     a = start(kinds=HYBRID, blocks=200, budget=8)
     left, foreign = a._left, a.pool.take(1)
@@ -127,6 +129,6 @@ def test_recurrent_state_is_not_saved_if_vllm_reports_it_after_freeing_its_block
     while a.requests or a.planner.has_active_saves:
         a.step()
     states = {f"test {number}" for number, kind in enumerate(HYBRID) if kind.is_state}
-    layouts = {space.layout for space in shelf.spaces.values()}
+    layouts = {space.layout for space in fake_mesh.spaces.values()}
     assert layouts
     assert not layouts & states

@@ -38,9 +38,9 @@ from kvmesh.routing.node_selector import NodeSelector
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.route import prompt_maker
 from kvmesh.routing.score import Candidate
-from tests.mesh.engines.vllm.fixtures import shelf, start, text
+from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
 
-__all__ = ["shelf", "start"]
+__all__ = ["fake_mesh", "start"]
 
 TP, CHUNKS, SCALE = 8, 8, 2560
 TOKENS = list(range(256 * CHUNKS))
@@ -209,7 +209,7 @@ def test_worker_skips_saving_peer_held_chunks_only_if_fetching_beats_prefill(hos
 def test_each_worker_reports_its_agents_node_name_to_the_scheduler(start):
     engine = start(tp=2)
     engine.answer(text(20))
-    assert engine.lookups.nodes == {0: "shelf", 1: "shelf"}
+    assert engine.lookups.nodes == {0: "fake_mesh", 1: "fake_mesh"}
 
 
 # --- the prefill rate ------------------------------------------------------------------------------------------------

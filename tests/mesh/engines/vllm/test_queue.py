@@ -12,13 +12,13 @@ from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.cli.fakes import Cli
-from tests.mesh.engines.vllm.fixtures import shelf, start, text
+from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
 from tests.mesh.engines.vllm.pair import pair, patient, sources
 from tests.mesh.engines.vllm.pool import HYBRID, MODELS, ONE_WINDOW
 from tests.mesh.engines.vllm.simulated_vllm import CHUNK
 from tests.support.waiting import wait_until
 
-__all__ = ["pair", "patient", "shelf", "start"]
+__all__ = ["fake_mesh", "pair", "patient", "start"]
 
 
 def later(engine, seconds=1.0):
@@ -45,38 +45,38 @@ def test_queued_request_loads_chunks_stored_after_its_first_lookup(start, kinds,
     assert (request.loaded_tokens, request.all_token_ids) == (48, right)
 
 
-def test_hung_repeated_lookup_does_not_delay_scheduling(start, shelf, monkeypatch):
+def test_hung_repeated_lookup_does_not_delay_scheduling(start, fake_mesh, monkeypatch):
     a, b = start(), start()
     a.answer(text(50))
     request = b.ask(text(50))
     b.wait_lookups()
     later(b)
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_WAIT_S", 0.001)
-    shelf.answers.clear()
+    fake_mesh.answers.clear()
     try:
         assert b.planner.get_num_new_matched_tokens(request, 0) == 48
     finally:
-        shelf.answers.set()
+        fake_mesh.answers.set()
     b.run()
 
 
 @pytest.mark.parametrize("tp", [1, 4])
-def test_repeated_lookups_are_rate_limited(start, shelf, tp):
+def test_repeated_lookups_are_rate_limited(start, fake_mesh, tp):
     engine = start(tp=tp)
     now = 1000.0
     engine.set_in_planner("_clock", lambda: now)
     requests = [engine.ask(text(20, seed)) for seed in range(100)]
     engine.wait_lookups()
-    shelf.lookups = 0
+    fake_mesh.lookups = 0
     for _ in range(40):
         now += 0.05
         for request in requests:
             engine.planner.get_num_new_matched_tokens(request, 0)
         engine.planner.build_connector_meta({}, list)
-    assert 100 < shelf.lookups <= refresher.REFRESH_BURST + 2 * refresher.REFRESH_CALLS_PER_S / tp
+    assert 100 < fake_mesh.lookups <= refresher.REFRESH_BURST + 2 * refresher.REFRESH_CALLS_PER_S / tp
 
 
-def test_the_head_of_the_queue_is_prefetched(start, shelf):
+def test_the_head_of_the_queue_is_prefetched(start, fake_mesh):
     a, b = start(kinds=HYBRID, blocks=300, budget=16), start(kinds=HYBRID, budget=0)
     for seed in range(10):
         a.answer(text(50, seed))
@@ -84,18 +84,22 @@ def test_the_head_of_the_queue_is_prefetched(start, shelf):
     b.wait_lookups()
     b.step()
     refreshed(b)
-    assert sorted(map(len, shelf.prefetches)) == sorted([6, 2, 1] * refresher.QUEUE_HEAD_REQUESTS), "what a load needs"
-    assert not shelf.gets
+    assert sorted(map(len, fake_mesh.prefetches)) == sorted([6, 2, 1] * refresher.QUEUE_HEAD_REQUESTS), (
+        "what a load needs"
+    )
+    assert not fake_mesh.gets
 
 
 # --- saves -----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("is_asked_again", [True, False])
-def test_prefix_lost_from_the_mesh_is_saved_again_from_vllms_prefix_cache(start, shelf, monkeypatch, is_asked_again):
+def test_prefix_lost_from_the_mesh_is_saved_again_from_vllms_prefix_cache(
+    start, fake_mesh, monkeypatch, is_asked_again
+):
     a, b = start(), start()
     a.answer(text(33), answer_tokens=1)
     a.ask([*text(32), *text(33, seed=2)], answer_tokens=1)
     a.wait_lookups()
-    shelf.chunks.clear()
+    fake_mesh.chunks.clear()
     later(a)
     if not is_asked_again:
         monkeypatch.setattr(refresher.LookupRefresher, "refresh", lambda *_: None)
@@ -133,23 +137,23 @@ def test_prefetched_tokens_count_as_peer_hits_even_if_the_load_starts_mid_chunk(
     assert sources(pair.last_row(pair.b)) == {"engine": 4, "peer": 44, "computed": 2}
 
 
-def test_a_preempted_request_is_counted_once(start, shelf):
+def test_a_preempted_request_is_counted_once(start, fake_mesh):
     engine = start(blocks=24)
     requests = [engine.ask(text(40, seed), 30) for seed in range(2)]
     engine.run()
     assert any(request.num_preemptions for request in requests)
-    wait_until(lambda: len(shelf.requests) > 1 and shelf.loads[-1] == 0, 10, "all is reported")
-    assert [report["prompt_tokens"] for report in shelf.requests] == [40, 40]
+    wait_until(lambda: len(fake_mesh.requests) > 1 and fake_mesh.loads[-1] == 0, 10, "all is reported")
+    assert [report["prompt_tokens"] for report in fake_mesh.requests] == [40, 40]
 
 
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
-def test_partial_load_reports_only_loaded_tokens(start, shelf, kinds):
+def test_partial_load_reports_only_loaded_tokens(start, fake_mesh, kinds):
     a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
     a.answer(text(50))
-    shelf.troubles = ["short"]
+    fake_mesh.troubles = ["short"]
     b.answer(text(50))
-    wait_until(lambda: len(shelf.requests) == 2, 10, "both are reported")
-    report = max(shelf.requests, key=lambda report: report["loaded_tokens"])
+    wait_until(lambda: len(fake_mesh.requests) == 2, 10, "both are reported")
+    report = max(fake_mesh.requests, key=lambda report: report["loaded_tokens"])
     assert report["loaded_tokens"] == (0 if kinds is ONE_WINDOW else 24)
 
 

@@ -19,7 +19,7 @@ if not hasattr(interface, "KVCacheLayerConfig"):
     pytest.skip("it needs vLLM 0.35: make test-newest-vllm", allow_module_level=True)
 
 if True:  # after the check
-    from tests.mesh.engines.vllm.real_sizes import MODELS, Engine, SizeShelf, text
+    from tests.mesh.engines.vllm.real_sizes import MODELS, RealSizeVllm, SizeOnlyMesh, text
 
 PROMPT_TOKENS = 16_400
 SMALL_CACHES = {
@@ -32,16 +32,16 @@ every_hybrid = pytest.mark.parametrize("model", SMALL_CACHES)
 
 
 @pytest.fixture
-def shelf():
-    return SizeShelf()
+def fake_mesh():
+    return SizeOnlyMesh()
 
 
 @pytest.fixture
-def start(tmp_path, shelf, caplog):
+def start(tmp_path, fake_mesh, caplog):
     engines = []
 
     def begin(model, blocks, **settings):
-        engines.append(Engine(tmp_path, shelf, model, blocks, **settings))
+        engines.append(RealSizeVllm(tmp_path, fake_mesh, model, blocks, **settings))
         return engines[-1]
 
     yield begin
@@ -61,13 +61,13 @@ def fill(engine):
 
 
 @every_hybrid
-def test_connector_preserves_most_vllm_cache_capacity_and_bounds_storage_overhead(start, shelf, model):
+def test_connector_preserves_most_vllm_cache_capacity_and_bounds_storage_overhead(start, fake_mesh, model):
     with mock.patch.object(identity, "unsupported_reason", return_value="off"):
         alone, _ = fill(start(model, SMALL_CACHES[model]))
     engine = start(model, SMALL_CACHES[model])
     kept, prompts = fill(engine)
 
-    stored = shelf.stored_bytes / prompts / engine.hit_bytes(PROMPT_TOKENS)
+    stored = fake_mesh.stored_bytes / prompts / engine.hit_bytes(PROMPT_TOKENS)
     print(f"{model}: vLLM keeps {kept} prompts, and {alone} without kvmesh; stored / loaded bytes: {stored:.2f}")
     assert 3 <= alone < 40
     assert kept >= 0.75 * alone
@@ -124,7 +124,7 @@ def test_third_request_with_a_shared_prefix_gets_a_full_prefix_hit(start, model)
 
 
 @every_hybrid
-def test_decode_stores_only_the_last_checkpoint_of_the_response(start, shelf, model):
+def test_decode_stores_only_the_last_checkpoint_of_the_response(start, fake_mesh, model):
     engine = start(model, SMALL_CACHES[model], checkpoint_tokens=1 << 20)
     size = engine.scheduler.connector._chunk_tokens()
     reach = max(cache.reach or 0 for cache in engine.workers[0]._worker_side._cache_specs)
@@ -132,31 +132,35 @@ def test_decode_stores_only_the_last_checkpoint_of_the_response(start, shelf, mo
 
     _, conversation = engine.chat(text(5 * size + 100, 0), 2 * size + reach)
 
-    assert shelf.stored_bytes == engine.hit_bytes(len(conversation)) + checkpoint_bytes
+    assert fake_mesh.stored_bytes == engine.hit_bytes(len(conversation)) + checkpoint_bytes
 
 
 @every_hybrid
-def test_conversation_of_40_turns_keeps_recent_little_more_than_its_hit(start, shelf, model):
+def test_conversation_of_40_turns_keeps_recent_little_more_than_its_hit(start, fake_mesh, model):
     engine = start(model, LONG_CACHES[model])
     conversation, ratios = text(20_000, 0), []
     for turn in range(1, 41):
-        shelf.used.clear()
+        fake_mesh.used.clear()
         _, conversation = engine.chat(conversation + text(900, turn), 100)
-        wait_until(lambda turn=turn: len(shelf.requests) == turn, 10, "the request is reported")
+        wait_until(lambda turn=turn: len(fake_mesh.requests) == turn, 10, "the request is reported")
 
         if len(conversation) >= 50_000:
-            ratios.append(sum(shelf.chunks.get(key, 0) for key in shelf.used) / engine.hit_bytes(len(conversation)))
+            ratios.append(
+                sum(fake_mesh.chunks.get(key, 0) for key in fake_mesh.used) / engine.hit_bytes(len(conversation))
+            )
 
     print(f"{model}: recent / loaded bytes: at most {max(ratios):.2f}")
     assert 1 <= min(ratios) <= max(ratios) <= 1.5
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_docs_state_the_kv_bytes_per_token(start, shelf, model):
+def test_docs_state_the_kv_bytes_per_token(start, fake_mesh, model):
     engine = start(model, LONG_CACHES.get(model, 7000))
     engine.chat(text(100_000, 0))
 
-    figures = [f"{size_bytes / 100_000 / 1000:.1f}" for size_bytes in (shelf.stored_bytes, engine.hit_bytes(100_000))]
+    figures = [
+        f"{size_bytes / 100_000 / 1000:.1f}" for size_bytes in (fake_mesh.stored_bytes, engine.hit_bytes(100_000))
+    ]
     interval = engine.scheduler.connector._connector_scheduler._checkpoints.interval
     print(model, figures, interval * engine.scheduler.connector._chunk_tokens())
     manual = (Path(__file__).parents[4] / "docs/vllm.md").read_text()

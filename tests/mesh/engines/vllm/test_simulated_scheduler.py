@@ -21,13 +21,13 @@ from kvmesh.engines.vllm.scheduler.endpoint import endpoint_of
 from kvmesh.keys.namespace import salted
 from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.vllm import fixtures
-from tests.mesh.engines.vllm.fake_mesh import Shelf
+from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 from tests.mesh.engines.vllm.fixtures import Start, text
 from tests.mesh.engines.vllm.pool import BLOCK, HYBRID, MODELS, ONE_WINDOW, PLAIN, WINDOWS, Kind
-from tests.mesh.engines.vllm.simulated_vllm import CHUNK, Engine, OurError, Request
+from tests.mesh.engines.vllm.simulated_vllm import CHUNK, OurError, Request, SimulatedVllm
 from tests.support.waiting import wait_until
 
-shelf, start = fixtures.shelf, fixtures.start
+fake_mesh, start = fixtures.fake_mesh, fixtures.start
 
 
 def test_second_engine_loads_the_prefix_that_the_first_engine_computed(start: Start) -> None:
@@ -38,20 +38,20 @@ def test_second_engine_loads_the_prefix_that_the_first_engine_computed(start: St
     assert first.all_token_ids == second.all_token_ids
 
 
-def test_request_hint_sets_the_retention_of_its_chunks(start: Start, shelf: Shelf) -> None:
+def test_request_hint_sets_the_retention_of_its_chunks(start: Start, fake_mesh: FakeMesh) -> None:
     a = start()
     request = a.ask(text(50), kv_transfer_params={"kvmesh": {"keep_s": 600, "label": "ticket"}}, answer_tokens=20)
     a.run()
-    wait_until(lambda: shelf.kept, 10, "the agent is told")
-    ((chain, keep_s, label),) = shelf.kept
+    wait_until(lambda: fake_mesh.kept, 10, "the agent is told")
+    ((chain, keep_s, label),) = fake_mesh.kept
     assert (keep_s, label) == (600, "ticket")
-    assert set(chain) == set(shelf.puts), "the prompt and the answer"
+    assert set(chain) == set(fake_mesh.puts), "the prompt and the answer"
     assert len(chain) == (request.num_tokens - 1) // CHUNK
 
 
 @pytest.mark.parametrize("wrong", [{"keep_s": -1}, {"keep_s": "long"}, {"keeps": 1}, "600", {"label": "x" * 200}])
 def test_invalid_hint_is_logged_and_ignored(
-    start: Start, shelf: Shelf, wrong: object, caplog: pytest.LogCaptureFixture
+    start: Start, fake_mesh: FakeMesh, wrong: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     hints._warn.cache_clear()
     logging.getLogger("vllm").propagate = True
@@ -61,8 +61,8 @@ def test_invalid_hint_is_logged_and_ignored(
     assert request.state == "over"
     assert "kvmesh ignores" in caplog.text
     a.answer(text(50, seed=1))
-    wait_until(lambda: len(shelf.requests) == 2, 10, "the next request is reported, which follows any hint")
-    assert bool(shelf.kept) == ("label" in wrong), "a purge by label must still find the chunks"
+    wait_until(lambda: len(fake_mesh.requests) == 2, 10, "the next request is reported, which follows any hint")
+    assert bool(fake_mesh.kept) == ("label" in wrong), "a purge by label must still find the chunks"
 
 
 def test_last_token_is_recomputed_even_if_the_whole_prompt_is_cached(start: Start) -> None:
@@ -83,24 +83,24 @@ def test_a_load_begins_where_the_engines_own_cache_ends(start: Start) -> None:
     assert running.state == "over"
 
 
-def test_chunked_prefill_saves_each_chunk_exactly_once(start: Start, shelf: Shelf) -> None:
+def test_chunked_prefill_saves_each_chunk_exactly_once(start: Start, fake_mesh: FakeMesh) -> None:
     a = start(budget=7)
     request = a.ask(text(64))
     for _ in range(5):
         a.step()
     assert request.num_computed_tokens < 64
     a.run()
-    assert len(shelf.puts) == len(set(shelf.puts)) == (64 + 3) // CHUNK
+    assert len(fake_mesh.puts) == len(set(fake_mesh.puts)) == (64 + 3) // CHUNK
     assert start().answer(text(64)).loaded_tokens == 64 - CHUNK
 
 
-def test_speculative_draft_tokens_are_not_saved(start: Start, shelf: Shelf) -> None:
+def test_speculative_draft_tokens_are_not_saved(start: Start, fake_mesh: FakeMesh) -> None:
     """The step is planned with tokens that may be refused, and its output comes later."""
     a = start(asynchronous=True)
     request = a.ask(text(CHUNK + 3), answer_tokens=40)
     while request.num_tokens < 2 * CHUNK - 2:
         a.step()
-    stored = len(shelf.puts)
+    stored = len(fake_mesh.puts)
     request.num_computed_tokens += 6  # scheduled with drafts: no output yet
     request.num_in_flight_tokens += 6
     plan = a.planner.build_connector_meta({request.request_id: 6}, lambda _: request.rows)
@@ -108,14 +108,14 @@ def test_speculative_draft_tokens_are_not_saved(start: Start, shelf: Shelf) -> N
     request.num_computed_tokens -= 6
     request.num_in_flight_tokens -= 6
     a.run()
-    assert len(shelf.puts) > stored
+    assert len(fake_mesh.puts) > stored
 
 
 @pytest.mark.parametrize("shares", [True, False])
-def test_failed_load_is_recomputed_without_endless_retries(start: Start, shelf: Shelf, *, shares: bool) -> None:
+def test_failed_load_is_recomputed_without_endless_retries(start: Start, fake_mesh: FakeMesh, *, shares: bool) -> None:
     a, b = start(), start(shares=shares)
     right = a.answer(text(100)).all_token_ids
-    shelf.loses = 1.0
+    fake_mesh.loses = 1.0
     request = b.answer(text(100))
     assert request.all_token_ids == right
     assert request.offers <= 2
@@ -129,16 +129,18 @@ def test_engines_with_different_tp_sizes_share_kv_cache(start: Start, writer: in
     assert b.answer(text(50)).loaded_tokens == 48
 
 
-def test_pipeline_stages_store_their_own_layers_and_hit_only_with_the_same_split(start: Start, shelf: Shelf) -> None:
+def test_pipeline_stages_store_their_own_layers_and_hit_only_with_the_same_split(
+    start: Start, fake_mesh: FakeMesh
+) -> None:
     a, b, whole = start(tp=2, stages=2), start(tp=2, stages=2), start(tp=2)
     a.answer(text(50))
-    assert len(shelf.puts) == 4 * ((50 + 3) // CHUNK)
+    assert len(fake_mesh.puts) == 4 * ((50 + 3) // CHUNK)
     assert b.answer(text(50)).loaded_tokens == 48
     assert whole.answer(text(50)).loaded_tokens == 0
 
 
 def test_internal_error_fails_only_the_load_or_save(
-    start: Start, shelf: Shelf, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    start: Start, fake_mesh: FakeMesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """vLLM waits for a load from the moment when it has blocks for it; and another request's load must go out."""
 
@@ -177,19 +179,19 @@ def test_saves_that_fail_to_start_do_not_stay_active(
     assert not a.planner.has_active_saves
 
 
-def test_load_requires_shards_of_all_workers(start: Start, shelf: Shelf) -> None:
+def test_load_requires_shards_of_all_workers(start: Start, fake_mesh: FakeMesh) -> None:
     a, b = start(tp=2), start(tp=2)
     a.answer(text(50))
-    lost = next(key for key in shelf.puts if shelf.chunks[key] is not None)
-    del shelf.chunks[lost]
+    lost = next(key for key in fake_mesh.puts if fake_mesh.chunks[key] is not None)
+    del fake_mesh.chunks[lost]
     assert b.answer(text(50)).loaded_tokens == 0
 
 
-def test_kv_heads_replicated_across_workers_are_stored_once(start: Start, shelf: Shelf) -> None:
+def test_kv_heads_replicated_across_workers_are_stored_once(start: Start, fake_mesh: FakeMesh) -> None:
     """As with MLA, where every worker has all there is."""
     a, b = start(tp=4, replicas=4), start(tp=2, replicas=2)
     a.answer(text(50))
-    assert len(shelf.puts) == len(set(shelf.puts)) == (50 + 3) // CHUNK
+    assert len(fake_mesh.puts) == len(set(fake_mesh.puts)) == (50 + 3) // CHUNK
     assert b.answer(text(50)).loaded_tokens == 48
 
 
@@ -221,30 +223,32 @@ def test_reporter_thread_survives_an_error_in_a_report(start: Start, caplog: pyt
     [({}, True), ({"tp": 2}, True), ({"stages": 2}, False), ({"ahead": 1}, True), ({"kinds": HYBRID}, False)],
 )
 def test_engine_reports_serves_all_unless_it_is_pipeline_parallel_or_hybrid(
-    start: Start, shelf: Shelf, changes: dict[str, Any], serves_all: bool
+    start: Start, fake_mesh: FakeMesh, changes: dict[str, Any], serves_all: bool
 ) -> None:
     start(**changes).planner._reporter.send(EngineReport(0))
-    wait_until(lambda: shelf.loads, 10, "the agent is told")
-    assert shelf.serves_all is serves_all
+    wait_until(lambda: fake_mesh.loads, 10, "the agent is told")
+    assert fake_mesh.serves_all is serves_all
 
 
-def test_one_load_serves_requests_with_the_same_prefix(start: Start, shelf: Shelf) -> None:
+def test_one_load_serves_requests_with_the_same_prefix(start: Start, fake_mesh: FakeMesh) -> None:
     a, b = start(), start()
     a.answer(text(50))
     requests = [b.ask([*text(50), extra]) for extra in range(5)]
     b.wait_lookups()
     b.run()
-    assert len(shelf.gets) == 1
+    assert len(fake_mesh.gets) == 1
     assert [request.loaded_tokens for request in requests] == [48, 0, 0, 0, 0]
 
 
-def test_hung_agent_does_not_block_the_scheduler(start: Start, shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_agent_does_not_block_the_scheduler(
+    start: Start, fake_mesh: FakeMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Others go on, and in the end the request is computed."""
     a, b = start(), start()
     right = a.answer(text(50)).all_token_ids
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_SHARE", 0.0)
-    shelf.answers.clear()
+    fake_mesh.answers.clear()
     try:
         request = b.ask(text(50))
         assert b.planner.get_num_new_matched_tokens(request, 0) is None
@@ -258,7 +262,7 @@ def test_hung_agent_does_not_block_the_scheduler(start: Start, shelf: Shelf, mon
         assert request.all_token_ids == right
         assert b.planner.counts["late_lookups"] == 2
     finally:
-        shelf.answers.set()
+        fake_mesh.answers.set()
     b.run()
 
 
@@ -277,10 +281,10 @@ def test_pending_loads_hold_at_most_half_of_the_block_pool(start: Start) -> None
     b.run()
 
 
-def test_slow_saves_hold_no_blocks(start: Start, shelf: Shelf) -> None:
+def test_slow_saves_hold_no_blocks(start: Start, fake_mesh: FakeMesh) -> None:
     """An agent that hangs must not take room from the engine: what it needs for other prompts is not saved."""
     a, b = start(blocks=64), start()
-    shelf.takes.clear()
+    fake_mesh.takes.clear()
     try:
         for seed in range(8):
             request = a.ask(text(60, seed))
@@ -288,17 +292,17 @@ def test_slow_saves_hold_no_blocks(start: Start, shelf: Shelf) -> None:
                 a.step()
             assert a.pool.free == 64
     finally:
-        shelf.takes.set()
+        fake_mesh.takes.set()
     a.run()
-    assert 0 < len(shelf.puts) < 8 * 7
+    assert 0 < len(fake_mesh.puts) < 8 * 7
     assert a.planner.take_counts()["computed_chunks"] == 8 * 7
     for seed in range(8):
         b.answer(text(60, seed))  # checks every byte that it loads
 
 
-def test_prefix_cache_can_be_reset_while_saves_are_pending(start: Start, shelf: Shelf) -> None:
+def test_prefix_cache_can_be_reset_while_saves_are_pending(start: Start, fake_mesh: FakeMesh) -> None:
     a = start()
-    shelf.takes.clear()
+    fake_mesh.takes.clear()
     try:
         request = a.ask(text(60))
         while request.state != "over":
@@ -307,16 +311,16 @@ def test_prefix_cache_can_be_reset_while_saves_are_pending(start: Start, shelf: 
         assert a.pool.reset()
         a.step()  # the workers learn of the cancelled saves with this step
     finally:
-        shelf.takes.set()
+        fake_mesh.takes.set()
     a.run()
     assert a.answer(text(60)).loaded_tokens in (0, 8)  # of a save that had begun, the first chunk may be whole
 
 
-def test_chunk_key_includes_the_lookahead_token_with_a_draft_model(start: Start, shelf: Shelf) -> None:
+def test_chunk_key_includes_the_lookahead_token_with_a_draft_model(start: Start, fake_mesh: FakeMesh) -> None:
     """The draft's layers have read it: with another one their last keys are others."""
     a, b = start(ahead=1), start(ahead=1)
     a.answer(text(CHUNK * 4 + 1), answer_tokens=1)
-    assert len(shelf.puts) == 4
+    assert len(fake_mesh.puts) == 4
     assert b.answer([*text(CHUNK * 3), 5, 6, 7]).loaded_tokens == CHUNK * 2
     assert start(ahead=1).answer(text(CHUNK * 4 + 1)).loaded_tokens == CHUNK * 4
     assert start().answer(text(CHUNK * 4 + 1)).loaded_tokens == 0
@@ -355,7 +359,7 @@ def test_abort_during_a_load_leaves_the_engine_usable(start: Start) -> None:
     assert b.answer(text(60)).all_token_ids[:60] == text(60)
 
 
-def test_chunks_from_before_a_cache_reset_are_not_used(start: Start, shelf: Shelf) -> None:
+def test_chunks_from_before_a_cache_reset_are_not_used(start: Start, fake_mesh: FakeMesh) -> None:
     a = start(shares=False)
     a.answer(text(60))
     request = a.ask(text(60))
@@ -366,23 +370,23 @@ def test_chunks_from_before_a_cache_reset_are_not_used(start: Start, shelf: Shel
 
 @pytest.mark.parametrize("asynchronous", [False, True])
 def test_sliding_window_and_recurrent_layers_load_only_their_last_chunks(
-    start: Start, shelf: Shelf, *, asynchronous: bool
+    start: Start, fake_mesh: FakeMesh, *, asynchronous: bool
 ) -> None:
     a, b = (start(kinds=HYBRID, blocks=200, budget=16, asynchronous=asynchronous) for _ in range(2))
     right = a.answer(text(50)).all_token_ids
     request = b.answer(text(50))
     assert (request.loaded_tokens, request.all_token_ids) == (48, right)
     # Six chunks of full attention, two that a window of eleven tokens needs, and one state.
-    assert [len(keys) for keys in shelf.gets] == [6, 2, 1]
+    assert [len(keys) for keys in fake_mesh.gets] == [6, 2, 1]
     # A prompt that begins alike goes on where a step has ended: only there a state was left.
     assert b.answer([*text(40), 5]).loaded_tokens == 32
 
 
-def test_evicted_sliding_window_chunk_shortens_the_prefix_hit(start: Start, shelf: Shelf) -> None:
+def test_evicted_sliding_window_chunk_shortens_the_prefix_hit(start: Start, fake_mesh: FakeMesh) -> None:
     a, b = (start(kinds=WINDOWS, blocks=200) for _ in range(2))
     a.answer(text(50))
-    windows = [key for key, chunk in shelf.chunks.items() if chunk.shape[1] == 4]
-    del shelf.chunks[windows[-1]]
+    windows = [key for key, chunk in fake_mesh.chunks.items() if chunk.shape[1] == 4]
+    del fake_mesh.chunks[windows[-1]]
     assert b.answer(text(50)).loaded_tokens == 40
 
 
@@ -398,31 +402,31 @@ def test_locally_cached_tokens_are_counted_separately(start: Start, kinds: tuple
 
 
 @pytest.mark.parametrize("kinds", [WINDOWS, HYBRID])
-def test_received_prefix_of_failed_load_is_reused(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
+def test_received_prefix_of_failed_load_is_reused(start: Start, fake_mesh: FakeMesh, kinds: tuple[Kind, ...]) -> None:
     """vLLM gives up such a load as a whole."""
     a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
     right = a.answer(text(50)).all_token_ids
-    shelf.troubles = ["short"]
+    fake_mesh.troubles = ["short"]
     request = b.answer(text(50))
     assert request.all_token_ids == right
-    assert [len(keys) for keys in shelf.gets][:2] == [6, 3]
+    assert [len(keys) for keys in fake_mesh.gets][:2] == [6, 3]
     assert request.loaded_tokens == 24
     assert b.planner.take_counts()["short_loads"] == 1
 
 
-def test_request_whose_load_fails_after_a_reset_is_not_saved(start: Start, shelf: Shelf) -> None:
+def test_request_whose_load_fails_after_a_reset_is_not_saved(start: Start, fake_mesh: FakeMesh) -> None:
     """Its name would be that of the old weights."""
     a, b = (start(kinds=WINDOWS, blocks=200) for _ in range(2))
     a.answer(text(50))
-    stored = len(shelf.puts)
-    shelf.troubles = ["short"]
+    stored = len(fake_mesh.puts)
+    fake_mesh.troubles = ["short"]
     request = b.ask(text(50), answer_tokens=30)
     while request.state == "waiting":
         b.step()
     b.planner.reset_cache()
     b.run()
     assert b.planner.take_counts()["short_loads"] == 1
-    assert len(shelf.puts) == stored
+    assert len(fake_mesh.puts) == stored
 
 
 @pytest.mark.long  # some hundred steps
@@ -430,7 +434,7 @@ def test_request_whose_load_fails_after_a_reset_is_not_saved(start: Start, shelf
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("seed", range(settings.default.max_examples // 50))
 def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
-    start, shelf, rng, monkeypatch, seed, kinds, *, asynchronous
+    start, fake_mesh, rng, monkeypatch, seed, kinds, *, asynchronous
 ):
     """Random prompts with common beginnings, budgets, sizes, failures and aborts, on three engines in turns."""
     # The test ends before the cached list of tensor-parallel sizes expires, so no engine would load from another size.
@@ -450,8 +454,8 @@ def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
         )
         for _ in range(3)
     ]
-    shelf.loses = rng.choice((0.0, 0.3)) / max(len(engine.movers) for engine in engines)
-    asked: list[tuple[Engine, Request]] = []
+    fake_mesh.loses = rng.choice((0.0, 0.3)) / max(len(engine.movers) for engine in engines)
+    asked: list[tuple[SimulatedVllm, Request]] = []
     for number in range(30):
         engine = rng.choice(engines)
         prompt = text(rng.randrange(1, 60), seed=rng.randrange(4)) + text(rng.randrange(12), seed=number)
@@ -466,23 +470,23 @@ def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
             given_up[0].abort(given_up[1])
     for engine in engines:
         engine.run()
-    shelf.loses, prompt = 0.0, text(41, seed=99)
+    fake_mesh.loses, prompt = 0.0, text(41, seed=99)
     engines[0].answer(prompt)
     assert engines[1].answer(prompt).loaded_tokens == 40, "they still share"
 
 
 @pytest.mark.parametrize("is_lookup_late", [False, True])
-def test_engine_reports_its_queue_to_the_agent(start, shelf, is_lookup_late):
+def test_engine_reports_its_queue_to_the_agent(start, fake_mesh, is_lookup_late):
     engine = start()
-    shelf.answers.clear()
+    fake_mesh.answers.clear()
     engine.ask(text(50))
     if is_lookup_late:
         engine.step()
-    shelf.answers.set()
+    fake_mesh.answers.set()
     engine.wait_lookups()
     engine.run()
-    wait_until(lambda: any(shelf.loads) and shelf.loads[-1] == 0, 10, "the queue is reported, and empty again")
-    assert max(shelf.loads) == 50
+    wait_until(lambda: any(fake_mesh.loads) and fake_mesh.loads[-1] == 0, 10, "the queue is reported, and empty again")
+    assert max(fake_mesh.loads) == 50
 
 
 def test_save_only_engine_includes_cached_tokens_in_reported_queue_tokens(start, monkeypatch):

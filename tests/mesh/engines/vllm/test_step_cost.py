@@ -8,11 +8,11 @@ from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.scheduler import lookup_wait
 from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.saves import SavePlanner
-from tests.mesh.engines.vllm.fixtures import shelf, start, text
+from tests.mesh.engines.vllm.fixtures import fake_mesh, start, text
 from tests.mesh.engines.vllm.pool import MODELS
 from tests.mesh.engines.vllm.simulated_vllm import CHUNK
 
-__all__ = ["shelf", "start"]
+__all__ = ["fake_mesh", "start"]
 
 
 def test_save_planning_during_decode_runs_only_near_chunk_boundaries(start, monkeypatch):
@@ -27,16 +27,16 @@ def test_save_planning_during_decode_runs_only_near_chunk_boundaries(start, monk
 
 @pytest.mark.parametrize("how", [{}, {"asynchronous": True}, {"ahead": 1}, {"tails": True}], ids=str)
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
-def test_skipping_save_planning_steps_does_not_change_which_chunks_are_saved(start, shelf, monkeypatch, kinds, how):
+def test_skipping_save_planning_steps_does_not_change_which_chunks_are_saved(start, fake_mesh, monkeypatch, kinds, how):
     def saved():
-        shelf.chunks.clear()
+        fake_mesh.chunks.clear()
         engine = start(kinds=kinds, budget=16, blocks=400, **how)
         engine.answer(text(21), 1)
         for tokens in (21, 29):
             engine.ask(text(tokens), 4 * CHUNK + 3)
         engine.wait_lookups()
         engine.run()
-        return set(shelf.chunks)
+        return set(fake_mesh.chunks)
 
     skipping = saved()
     monkeypatch.setattr(SavePlanner, "next_save_at", lambda *_, **__: 0)

@@ -9,25 +9,25 @@ import pytest
 
 from kvmesh.keys.descriptions import describe, mismatch_notes
 from kvmesh.limits import TAIL_TTL_S
-from tests.mesh.engines.vllm.fake_mesh import Shelf
+from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 from tests.mesh.engines.vllm.pool import BLOCK
-from tests.mesh.engines.vllm.simulated_vllm import CHUNK, Engine
+from tests.mesh.engines.vllm.simulated_vllm import CHUNK, SimulatedVllm
 from tests.support.waiting import wait_until
 
 PROMPT = random.Random(0).choices(range(1000), k=3 * CHUNK + BLOCK + 1)
 
 
 @pytest.fixture
-def shelf():
-    return Shelf()
+def fake_mesh():
+    return FakeMesh()
 
 
 @pytest.fixture
-def start(shelf, caplog):
+def start(fake_mesh, caplog):
     engines = []
 
     def begin(**how):
-        engines.append(Engine(shelf, **{"tails": True, **how}))
+        engines.append(SimulatedVllm(fake_mesh, **{"tails": True, **how}))
         return engines[-1]
 
     yield begin
@@ -36,8 +36,8 @@ def start(shelf, caplog):
     assert "internal error" not in caplog.text
 
 
-def tails(shelf):
-    return [key for key, ttl_s in shelf.ttls.items() if ttl_s]
+def tails(fake_mesh):
+    return [key for key, ttl_s in fake_mesh.ttls.items() if ttl_s]
 
 
 @pytest.mark.parametrize(
@@ -50,11 +50,11 @@ def test_next_turn_loads_the_tail_blocks_after_the_last_full_chunk(start, writer
     assert start(**reader).answer([*PROMPT, 1, 2, 3]).loaded_tokens == 3 * CHUNK + BLOCK
 
 
-def test_tail_excludes_partial_blocks_and_is_stored_with_a_ttl(start, shelf):
+def test_tail_excludes_partial_blocks_and_is_stored_with_a_ttl(start, fake_mesh):
     start().answer(PROMPT[: 3 * CHUNK + BLOCK - 1], 1)
-    assert not tails(shelf)
+    assert not tails(fake_mesh)
     start().answer(PROMPT, 1)
-    assert [shelf.ttls[key] for key in tails(shelf)] == [TAIL_TTL_S]
+    assert [fake_mesh.ttls[key] for key in tails(fake_mesh)] == [TAIL_TTL_S]
 
 
 def test_tail_does_not_match_a_prompt_with_a_different_prefix(start):
@@ -74,40 +74,40 @@ def test_tail_of_a_shared_prefix_is_saved_after_a_cache_hit_on_that_prefix(start
     assert start().answer(prompt(3)).loaded_tokens == 3 * CHUNK + BLOCK
 
 
-def test_prompts_diverging_after_a_shared_prefix_save_only_one_speculative_tail(start, shelf):
+def test_prompts_diverging_after_a_shared_prefix_save_only_one_speculative_tail(start, fake_mesh):
     a = start()
     for number in range(4):
         a.answer([*PROMPT[: 3 * CHUNK], *[number] * (CHUNK + 1)], 1)
-    assert len(tails(shelf)) == 1
+    assert len(tails(fake_mesh)) == 1
 
 
-def test_failed_tail_load_still_uses_the_loaded_full_chunks(start, shelf):
+def test_failed_tail_load_still_uses_the_loaded_full_chunks(start, fake_mesh):
     start().answer(PROMPT, 1)
-    shelf.troubles = ["", "gone"]
+    fake_mesh.troubles = ["", "gone"]
     start().answer(PROMPT)
-    assert [len(keys) for keys in shelf.gets] == [3, 1]
-    wait_until(lambda: len(shelf.requests) == 2, 10, "both are reported")
-    assert sorted(report["loaded_tokens"] for report in shelf.requests) == [0, 3 * CHUNK]
+    assert [len(keys) for keys in fake_mesh.gets] == [3, 1]
+    wait_until(lambda: len(fake_mesh.requests) == 2, 10, "both are reported")
+    assert sorted(report["loaded_tokens"] for report in fake_mesh.requests) == [0, 3 * CHUNK]
 
 
-def test_no_tail_is_loaded_after_a_partial_load(start, shelf):
+def test_no_tail_is_loaded_after_a_partial_load(start, fake_mesh):
     start().answer(PROMPT, 1)
-    shelf.troubles = ["short"]
+    fake_mesh.troubles = ["short"]
     start().answer(PROMPT)
-    assert [len(keys) for keys in shelf.gets] == [3]
+    assert [len(keys) for keys in fake_mesh.gets] == [3]
 
 
-def test_purge_by_label_covers_the_tail(start, shelf):
+def test_purge_by_label_covers_the_tail(start, fake_mesh):
     a = start()
     a.ask(PROMPT, 1, kv_transfer_params={"kvmesh": {"label": "x", "keep_s": 2 * TAIL_TTL_S}})
     a.run()
-    (tail,) = tails(shelf)
-    wait_until(lambda: ((tail,), 2 * TAIL_TTL_S, "x") in shelf.kept, 10, "the agent is told")
-    assert shelf.ttls[tail] == 2 * TAIL_TTL_S
+    (tail,) = tails(fake_mesh)
+    wait_until(lambda: ((tail,), 2 * TAIL_TTL_S, "x") in fake_mesh.kept, 10, "the agent is told")
+    assert fake_mesh.ttls[tail] == 2 * TAIL_TTL_S
 
 
-def test_tail_namespace_is_not_reported_as_a_settings_mismatch(start, shelf):
+def test_tail_namespace_is_not_reported_as_a_settings_mismatch(start, fake_mesh):
     start().answer(PROMPT, 1)
-    whole, tail = shelf.spaces.values()
+    whole, tail = fake_mesh.spaces.values()
     assert mismatch_notes(whole, [json.dumps(describe(tail)).encode()]) == []
     assert mismatch_notes(tail, [json.dumps(describe(whole)).encode()]) == []

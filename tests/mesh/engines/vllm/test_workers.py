@@ -13,9 +13,9 @@ if not hasattr(planning, "plan_kv_cache"):
 if True:  # after the check
     from tests.mesh.engines.vllm.families import FAMILIES, Family, full, gqa, mla, window
     from tests.mesh.engines.vllm.real_scheduler import CHUNK, _hashes
-    from tests.mesh.engines.vllm.test_families import PLAIN, shelf, start, text, traffic
+    from tests.mesh.engines.vllm.test_families import PLAIN, fake_mesh, start, text, traffic
 
-__all__ = ["shelf", "start"]
+__all__ = ["fake_mesh", "start"]
 
 PROMPT = text(8 * CHUNK + 9)
 WITH_DCP = {
@@ -50,8 +50,10 @@ def test_tail_under_decode_context_parallelism_includes_the_blocks_of_all_ranks(
 @every_family
 @pytest.mark.parametrize("ahead", [0, 1], ids=["no draft", "EAGLE"])
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
-def test_all_dcp_ranks_load_correct_kv_despite_preemptions_and_partial_loads(start, shelf, family, ahead, asynchronous):
-    engines = traffic(start, shelf, family, ahead, dcp=2, interleave=4, ahead=ahead, asynchronous=asynchronous)
+def test_all_dcp_ranks_load_correct_kv_despite_preemptions_and_partial_loads(
+    start, fake_mesh, family, ahead, asynchronous
+):
+    engines = traffic(start, fake_mesh, family, ahead, dcp=2, interleave=4, ahead=ahead, asynchronous=asynchronous)
     assert sum(engine.loaded_tokens for engine in engines) > 4 * CHUNK
     assert sum(engine.short_loads for engine in engines)
 
