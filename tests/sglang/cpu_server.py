@@ -43,7 +43,7 @@ class EmptyPackages(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
 
 def host_tokens(pool, side, layer, indices):
-    """One layer's keys (0) or values (1) in the host pool, and where these tokens are in it."""
+    """Return one layer's keys (`side` 0) or values (1) in the host pool, and the index of these tokens in them."""
     buffer, page = pool.kv_buffer[side], (indices // pool.page_size, indices % pool.page_size)
     if pool.layout == "layer_first":
         return buffer[layer], indices
@@ -68,11 +68,13 @@ def back_up(pool, _device_pool, host_indices, device_indices, *_, **__):
 def main():
     os.environ["SGLANG_USE_CPU_ENGINE"] = "1"
     models = Path(importlib.util.find_spec("sglang").origin).parent / "srt" / "models"
-    os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join({one.stem for one in models.glob("*.py")} - {"llama", "qwen3"})
+    os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join(
+        {path.stem for path in models.glob("*.py")} - {"llama", "qwen3"}
+    )
 
     from transformers.utils import is_torchvision_available
 
-    assert not is_torchvision_available()  # it remembers this, and so does not import the empty package
+    assert not is_torchvision_available()  # transformers caches the result, and so never imports the stub
     sys.meta_path.insert(0, EmptyPackages())
 
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
@@ -83,6 +85,7 @@ def main():
     TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda _: 1  # for the padding of DP attention
     common._cuda_host_register = lambda *_, **__: None
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # else 10 GiB must stay free
+
     multiprocessing.set_start_method("fork")
     multiprocessing.set_start_method = lambda *_, **__: None
     runpy.run_module("sglang.launch_server", run_name="__main__")

@@ -22,17 +22,18 @@ BACKEND = {
     "backend_name": "kvmesh", "class_name": "MeshStorage", "module_path": "kvmesh.engines.sglang", "interface_v1": 1,
     "hicache_storage_pass_prefix_keys": True,
 }  # fmt: skip
-"""As in docs/sglang.md."""
+"""The storage backend's extra config, as docs/sglang.md gives it."""
 
 
 def save_model(folder, seed, model_class=LlamaForCausalLM):
-    """Its weights are so large that tokens far back change the answer."""
+    """Save a random model and its tokenizer. The weights are large enough for distant tokens to change the output."""
     torch.manual_seed(seed)
     config = model_class.config_class(
         vocab_size=1024, hidden_size=256, intermediate_size=512, num_hidden_layers=4, num_attention_heads=4,
         num_key_value_heads=2, max_position_embeddings=4096, initializer_range=0.08, bos_token_id=1, eos_token_id=2,
     )  # fmt: skip
     model_class(config).save_pretrained(folder)
+
     words = ["<unk>", "<s>", "</s>", *(f"w{number}" for number in range(1021))]
     tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, "<unk>"))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
@@ -44,7 +45,7 @@ def save_model(folder, seed, model_class=LlamaForCausalLM):
 
 
 class SGLang(Server):
-    """One server. `folder` has its log, and its node's state."""
+    """An SGLang server process. `folder` holds its log and its state directory."""
 
     def __init__(self, name, folder, model, socket=None, flags=()):
         port = free_port()
@@ -58,6 +59,7 @@ class SGLang(Server):
             command += ["--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic"]
             command += ["--hicache-storage-backend-extra-config", json.dumps(config)]
             command += ["--hicache-storage-prefetch-policy", "wait_complete"]  # a busy machine must not cost hits
+
         environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         environment |= {"SGLANG_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "DO_NOT_TRACK": "1"}
         environment |= {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "XDG_STATE_HOME": str(folder / f"{name}.xdg")}
@@ -67,7 +69,7 @@ class SGLang(Server):
         sampling = {"temperature": 0, "max_new_tokens": max_tokens, "ignore_eos": True}
         answer = self.call("/generate", input_ids=prompt, sampling_params=sampling, return_logprob=True, **more)
         info = answer["meta_info"]
-        logprobs = [one[0] for one in info["output_token_logprobs"]]
+        logprobs = [entry[0] for entry in info["output_token_logprobs"]]
         return Answer(answer["output_ids"], 0.0, info["cached_tokens"], "length", logprobs)
 
     def call(self, path, **fields):
@@ -78,16 +80,17 @@ class SGLang(Server):
         return json.loads(text) if text.startswith("{") else text
 
     def stop(self):
-        """SGLang leaves a file in /dev/shm."""
+        """Stop the server, and remove the files that SGLang leaves in /dev/shm."""
         files = set()
         for maps in Path("/proc").glob("[0-9]*/maps"):
             with contextlib.suppress(OSError):
                 if os.getpgid(int(maps.parent.name)) == self._process.pid:
                     files.update(re.findall(r"/dev/shm/sglang_loads_\S+", maps.read_text()))
+
         super().stop()
         for file in files:
             Path(file).unlink(missing_ok=True)
 
     def flush(self):
-        """Empty its own caches, once it is idle."""
+        """Flush the server's own caches, once it is idle."""
         self.call("/flush_cache?timeout=20")

@@ -56,12 +56,12 @@ FLAG = (
     '{"backend_name": "kvmesh", "module_path": "kvmesh.engines.sglang", "class_name": "MeshStorage", '
     '"interface_v1": 1, "hicache_storage_pass_prefix_keys": true}'
 )
-"""What a user gives as ``--hicache-storage-backend-extra-config``, and docs/sglang.md says."""
+"""The value of ``--hicache-storage-backend-extra-config``, as docs/sglang.md gives it."""
 TIMEOUT_S = 20
 
 
 class ControllerWithPools:
-    """An engine's cache controller, with a pool for keys and values and one for the windows of other layers."""
+    """An engine's cache controller, with a host pool for full attention and one for sliding-window layers."""
 
     def __init__(self, extra: dict[str, Any], pools: Any = None) -> None:
         self.pools = pools or {PoolName.KV: host_pool("page_first", 1), PoolName.SWA: host_pool("page_first", 2)}
@@ -85,7 +85,7 @@ class ControllerWithPools:
         )
 
     def save(self, tokens: Sequence[int], pages: Sequence[int], windows: Sequence[int] = ()) -> int:
-        """Write pages as after a prefill; how many tokens SGLang takes for stored."""
+        """Write pages as after a prefill. Returns the number of tokens that SGLang counts as stored."""
         from sglang.srt.mem_cache.utils import get_storage_hash_str
 
         names = get_storage_hash_str(RadixKey(list(tokens)), page_size=PAGE)
@@ -95,7 +95,7 @@ class ControllerWithPools:
         return int(operation.completed_tokens)
 
     def load(self, tokens: Sequence[int], pages: Sequence[int], windows: Sequence[int] = ()) -> int:
-        """Load what storage has of a prompt, as before a prefill; how many tokens came."""
+        """Load a prompt's stored prefix, as before a prefill. Returns the number of loaded tokens."""
         extra = [self._window([""] * len(windows), windows)] if windows else None
         self.controller.prefetch(
             CacheRequestHandle("request", 0), RadixKey(list(tokens)), extra_pools=self._with_sidecar(extra)
@@ -113,7 +113,7 @@ class ControllerWithPools:
                 return completed
 
     def _with_sidecar(self, transfers: list[Any] | None) -> list[Any] | None:
-        """DeepSeek V4's compressed pool has the indexes of the pool of keys and values."""
+        """Add a transfer for DeepSeek V4's compressed pool, if there is one. It uses the indices of the KV pool."""
         if PoolName.DEEPSEEK_V4_C4 not in self.pools:
             return transfers
         return [*(transfers or ()), PoolTransfer(PoolName.DEEPSEEK_V4_C4, indices_from_pool=PoolName.KV)]
@@ -131,7 +131,7 @@ Start = Callable[..., ControllerWithPools]
 def start(agents: LocalAgents, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     model = save_model(tmp_path / "model")
     monkeypatch.setattr(runtime_context, "get_server_args", functools.partial(server_args, model))
-    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=1)  # nobody to talk to
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=1)  # a single rank needs no network
     engines: list[ControllerWithPools] = []
 
     def begin(agent: str | None = None, pools: Any = None, **extra: Any) -> ControllerWithPools:
@@ -152,7 +152,7 @@ def start(agents: LocalAgents, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     dist.destroy_process_group()
 
 
-@pytest.mark.slow  # nodes tell each other what they have a few times a second
+@pytest.mark.slow  # nodes advertise their chunks only a few times a second
 @pytest.mark.parametrize("zero_copy", [1, 0])
 def test_a_prompt_saved_by_one_engine_is_loaded_by_another(agents: LocalAgents, start: Start, zero_copy: int) -> None:
     pair(agents)
@@ -172,7 +172,7 @@ def test_documented_flag_enables_sharing(start: Start, tmp_path: Path, monkeypat
     with Cluster(tmp_path) as cluster:
         a = cluster.agent("a")
         b = cluster.agent("b", join=[a.gossip_address])
-        monkeypatch.setenv("KVMESH_SOCKET", str(a.socket))  # the default of each of the two machines
+        monkeypatch.setenv("KVMESH_SOCKET", str(a.socket))  # as if each engine used its own host's default socket
         at_a = start()
         assert at_a.save(tokens, [0, 1, 2]) == 3 * PAGE
         monkeypatch.setenv("KVMESH_SOCKET", str(b.socket))
@@ -183,20 +183,20 @@ def test_documented_flag_enables_sharing(start: Start, tmp_path: Path, monkeypat
 
 def test_hybrid_model_loads_sliding_windows_with_kv_cache(agents: LocalAgents, start: Start) -> None:
     agents.start("a")
-    one, other = start("a"), start("a")
+    writer, reader = start("a"), start("a")
     tokens = list(range(6 * PAGE))
-    assert one.save(tokens[: 4 * PAGE], [0, 1, 2, 3], [0, 1]) == 4 * PAGE
-    assert one.save(tokens, [0, 1, 2, 3, 4, 5]) == 6 * PAGE, "without the window at its end"
-    assert other.load(tokens, range(6), [4, 5]) == 4 * PAGE
-    assert equal(contents(other.pools[PoolName.KV], 0, 1, 2, 3), contents(one.pools[PoolName.KV], 0, 1, 2, 3))
-    assert equal(contents(other.pools[PoolName.SWA], 4, 5), contents(one.pools[PoolName.SWA], 0, 1))
+    assert writer.save(tokens[: 4 * PAGE], [0, 1, 2, 3], [0, 1]) == 4 * PAGE
+    assert writer.save(tokens, [0, 1, 2, 3, 4, 5]) == 6 * PAGE, "without the window at its end"
+    assert reader.load(tokens, range(6), [4, 5]) == 4 * PAGE
+    assert equal(contents(reader.pools[PoolName.KV], 0, 1, 2, 3), contents(writer.pools[PoolName.KV], 0, 1, 2, 3))
+    assert equal(contents(reader.pools[PoolName.SWA], 4, 5), contents(writer.pools[PoolName.SWA], 0, 1))
 
 
 def test_deepseek_v4_is_saved_by_one_rank_and_loaded_by_all(agents: LocalAgents, start: Start, monkeypatch) -> None:
     make_config = HybridCacheController._generate_storage_config
 
     def rank(number: int) -> ControllerWithPools:
-        """SGLang calls a pool replicated by the class of its device pool, which needs compiled kernels."""
+        """Start one rank. SGLang detects replication by the device pool's class, which needs compiled kernels."""
 
         def config(*args: Any, **kwargs: Any) -> Any:
             made = make_config(*args, **kwargs)
@@ -235,7 +235,7 @@ def test_router_computes_the_same_keys_as_sglang_for_mamba_states(agents: LocalA
     assert salted_chain(space, tokens, "")[-1] == space.key_of(page_names(b"", tokens, PAGE)[-1].encode())
 
 
-@pytest.mark.slow  # a lost agent is left alone for a second
+@pytest.mark.slow  # the backend waits a second before it reconnects to a lost agent
 def test_request_continues_without_agent(agents: LocalAgents, start: Start) -> None:
     agents.start("a")
     engine = start("a")

@@ -34,7 +34,7 @@ FLAGS = {
 
 @pytest.fixture(autouse=True)
 def _nothing_leaks():
-    """In place of the usual check: agents connect through the proxies when they like."""
+    """Disable the leak check: agents open connections through the proxies at any time."""
 
 
 def post(url, **body):
@@ -63,7 +63,7 @@ def is_loaded_with_an_equal_answer(server, mesh):
 
 
 def second_turns(router, send):
-    """Eight conversations of two turns. Returns the headers of each turn, and the details of the second's hit."""
+    """Run eight conversations of two turns. Returns each turn's headers, and the second turn's cache hit details."""
     prompts = [words(400) for _ in range(8)]
     firsts = {prompt: send(router, prompt)[0] for prompt in prompts}
     return [(firsts[prompt], *send(router, f"{prompt} {words(20)}")) for prompt in random.sample(prompts, 8)]

@@ -43,7 +43,7 @@ def pointers(tensors: tuple[torch.Tensor, ...]) -> torch.Tensor:
 
 
 def latent(layout: str) -> Any:
-    """Of multi-head latent attention: one row a token, no heads."""
+    """A host pool for multi-head latent attention (MLA): one row per token, no heads."""
     rows = tuple(torch.zeros(PAGE, 1, 12, dtype=torch.bfloat16) for _ in range(LAYERS))
     info = MLABufferInfo(
         buffers=rows, data_ptrs=pointers(rows), layer_indices=tuple(range(LAYERS)), device_layer_num=LAYERS,
@@ -53,7 +53,7 @@ def latent(layout: str) -> Any:
 
 
 def uneven(layout: str) -> Any:
-    """Keys and values of different widths."""
+    """A host pool whose keys and values have different widths."""
     keys, values = (
         tuple(torch.zeros(PAGE, HEADS, width, dtype=torch.bfloat16) for _ in range(LAYERS)) for width in (8, 4)
     )
@@ -67,7 +67,7 @@ def uneven(layout: str) -> Any:
 
 
 def keys_only(layout: str) -> Any:
-    """The keys of a sparse index, beside a pool of keys and values."""
+    """A host pool for the keys of a sparse attention index, attached to a KV pool."""
     keys = [torch.zeros(PAGE, 1, 8, dtype=torch.bfloat16) for _ in range(LAYERS)]
     if hasattr(device_pool_info, "IndexKeyBufferInfo"):  # SGLang 1.0
         rows = device_pool_info.IndexKeyLayout.KEY_ROWS
@@ -81,7 +81,7 @@ def keys_only(layout: str) -> Any:
 
 
 def indexer(layout: str) -> Any:
-    """The keys of an indexer with their scales, beside a pool of latent attention."""
+    """A host pool for an indexer's keys and their scales, attached to an MLA pool."""
     if hasattr(device_pool_info, "IndexKeyBufferInfo"):  # SGLang 1.0
         keys = device_pool_info.IndexKeyLayout.PAGED_FP8_KEYS_WITH_SCALES
         buffers = tuple(torch.zeros(2, keys.page_bytes(PAGE), dtype=torch.uint8) for _ in range(LAYERS))
@@ -109,7 +109,7 @@ def indexer(layout: str) -> Any:
 
 
 def states(layout: str) -> Any:
-    """The states of linear attention: one for each page."""
+    """A host pool for the recurrent states of linear attention: one state per page."""
     info = MambaStateBufferInfo(
         temporal=torch.zeros(LAYERS, 2, HEADS, 4, 4), conv=(torch.zeros(LAYERS, 2, 6, 3, dtype=torch.bfloat16),)
     )
@@ -117,20 +117,20 @@ def states(layout: str) -> Any:
 
 
 def v4_anchor(layout: str) -> Any:
-    """DeepSeek V4's pool of keys and values, which has no bytes."""
+    """DeepSeek V4's logical KV pool, which stores no bytes."""
     return memory_pool_host.LogicalHostPool(PAGES * PAGE, PAGE, layout)
 
 
 def v4_paged(layout: str) -> Any:
-    """Its compressed keys and values, its windows, or its indexer's keys."""
+    """DeepSeek V4's host pool for compressed KV cache, sliding windows or indexer keys."""
     rows = [torch.zeros(4, 584, dtype=torch.uint8) for _ in range(LAYERS)]
     return memory_pool_host.DeepSeekV4PagedHostPool("c4", rows, 584, PAGES, PAGE, layout, pin_memory=False)
 
 
 def v4_states(layout: str) -> Any:
-    """The rings of its compressors."""
+    """DeepSeek V4's host pool for the ring buffers of its compressors."""
     ring = SimpleNamespace(ring_size=2, kv_score_buffer=SimpleNamespace(kv_score=torch.zeros(8, 8)))
-    ring.pages = torch.zeros(4, 64, dtype=torch.uint8)  # SGLang 1.0 reads this instead
+    ring.pages = torch.zeros(4, 64, dtype=torch.uint8)  # SGLang 1.0 reads this instead of `kv_score_buffer`
     layers = [ring] * LAYERS
     return memory_pool_host.DeepSeekV4StateHostPool("c4_state", layers, PAGES, PAGE, layout, pin_memory=False)
 
@@ -165,7 +165,7 @@ def test_page_round_trips_to_another_pool_slot(make: Callable[[str], Any], layou
     for number, place in enumerate(every):
         copy_page(place, chunk, to_pool=False)
         assert torch.equal(chunk, content) if number == 2 else bool((chunk == number + 1).all())
-    if make not in (uneven, states):  # for the first SGLang has no flat pages, for the second in another order
+    if make not in (uneven, states):  # SGLang has no flat pages for `uneven`, and orders those of `states` differently
         flat = pool.get_data_page(2 * step, flat=True)
         assert torch.equal(flat.view(torch.uint8), content)
 
@@ -201,8 +201,8 @@ def test_replicated_pools_have_one_namespace_at_all_tensor_parallel_sizes(make, 
     ]
 
     spaces = {
-        identity.space_of(one, "1.0.1", pages, "kv", identity.ServedModel("m", "r"), tenant="").digest
-        for one in configs
+        identity.space_of(config, "1.0.1", pages, "kv", identity.ServedModel("m", "r"), tenant="").digest
+        for config in configs
     }
     assert len(spaces) == namespaces
 

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 @pytest.fixture(autouse=True)
 def _nothing_leaks():
-    """In place of the usual check: the servers live on, and agents connect through the proxies when they like."""
+    """Disable the leak check: the servers outlive each test, and agents connect through the proxies at any time."""
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +56,8 @@ def lab(tmp_path_factory):
 
 
 def wait_until_sharing(lab):
-    """SGLang's first lookup compiles its hash function."""
+    """Wait until each server loads from the other. That takes long: SGLang's first lookup compiles its hash
+    function."""
 
     def shares(source, target):
         prompt = text(400)
@@ -80,7 +81,7 @@ def words(tokens):
 
 
 def found(lab, node, prompt, salt=""):
-    """The tokens of a prompt that a node can get, by the namespace that its engine reports."""
+    """How many tokens of a prompt a node can load, in the namespace that its engine reports."""
     mesh = lab.proxied.nodes[node].mesh
     spaces = mesh.models()
     return mesh.lookup(*prompt_chain(spaces["m"], prompt, salt)).chunks * PAGE if spaces else 0
@@ -105,11 +106,11 @@ def kvmesh(lab, node, *arguments):
 def queue_s(lab, node):
     mesh = lab.proxied.nodes["b"].mesh
     costs = mesh.route(*prompt_chain(mesh.models()["m"], text(64)), tokens=64, will_send=False)["candidates"]
-    return next(one["queue_s"] for one in costs if one["node"] == node)
+    return next(cost["queue_s"] for cost in costs if cost["node"] == node)
 
 
 def chat(lab, messages, **more):
-    """Through the router: the node, the cached tokens and the answer."""
+    """Send a chat request through the router. Returns the chosen node, the cached tokens and the response."""
     body = {"model": "m", "messages": messages, "max_tokens": 4, "temperature": 0, **more}
     request = urllib.request.Request(
         f"{lab.router}/v1/chat/completions", json.dumps(body).encode(), {"Content-Type": "application/json"}
@@ -158,13 +159,17 @@ def test_top_and_explain_count_each_request_once(lab, tmp_path):
     )
     assert len(rows) == before + 2
     sources = [row["prompt_tokens"] for row in rows if row["kind"] == "request"][:2]
-    assert [(one["engine"], one["peer"], one["computed"]) for one in sources] == [(960, 0, 40), (0, 960, 40)]
+    assert [(tokens["engine"], tokens["peer"], tokens["computed"]) for tokens in sources] == [
+        (960, 0, 40),
+        (0, 960, 40),
+    ]
     wait_until(lambda: sum(node["saved_prefill_s"] for node in top()["nodes"]) > 0, 10, "top shows time saved")
 
 
 @pytest.mark.parametrize("more", [{}, {"cache_salt": "x"}], ids=["plain", "salted"])
 def test_router_keeps_all_turns_of_a_chat_on_one_node(lab, more):
-    """Each turn is short, since a faster engine would be worth a fetch of this small model's cache."""
+    """The turns are short: for a long one, the router would prefer a faster engine, since this cache is cheap to
+    fetch."""
     for _ in range(3):
         messages, nodes = [{"role": "user", "content": words(1536)}], set()
         for turn in range(3):
@@ -176,7 +181,7 @@ def test_router_keeps_all_turns_of_a_chat_on_one_node(lab, more):
             for name in "ab":
                 wait_saved(lab, name, tokens, more.get("cache_salt", ""))
                 wait_until(lambda name=name: not queue_s(lab, name), 10, "it is idle")
-            time.sleep(2 * LOAD_FRESH_S)  # the router asks at this interval
+            time.sleep(2 * LOAD_FRESH_S)  # the router polls the engines' load every LOAD_FRESH_S
         assert len(nodes) == 1
 
 
@@ -184,7 +189,10 @@ def conversation(path):
     """Four turns of 600 tokens each."""
     messages = [{"role": "user", "content": words(1200)}]
     for _ in range(4):
-        prompt = {RESPONSES: {"input": messages}, COMPLETIONS: {"prompt": " ".join(one["content"] for one in messages)}}
+        prompt = {
+            RESPONSES: {"input": messages},
+            COMPLETIONS: {"prompt": " ".join(message["content"] for message in messages)},
+        }
         limit = {"max_output_tokens" if path == RESPONSES else "max_tokens": 8}
         yield {"model": "m", **limit, **prompt.get(path, {"messages": messages})}
         messages = [*messages, {"role": "assistant", "content": words(4)}, {"role": "user", "content": words(600)}]
@@ -213,7 +221,7 @@ def test_a_busy_engine_gets_fewer_requests(lab):
         wait_until(lambda: queue_s(lab, "a") > 1, 30, "a reports its queue")
         time.sleep(2 * LOAD_FRESH_S)
         nodes = [chat(lab, [{"role": "user", "content": words(100)}])[0] for _ in range(6)]
-        assert not all(one.done() for one in backlog)
+        assert not all(future.done() for future in backlog)
     assert nodes.count("b") >= 5
     wait_until(lambda: queue_s(lab, "a") == 0, 30, "a reports that it is idle")
 
@@ -262,7 +270,7 @@ def test_storage_clear_survives_a_restart_and_hides_pages_without_deleting_them(
     lab.a.flush()
     check(lab, lab.a, prompt, 384)
     lab.a.call("/hicache/storage-backend/clear")
-    wait_until_sharing(lab)  # both were cleared once
+    wait_until_sharing(lab)  # each server's storage was cleared once, so they share again
     check(lab, lab.b, prompt, 0)
 
 
