@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import random
 import re
 import sys
 import urllib.request
@@ -94,3 +95,11 @@ class SGLang(Server):
     def flush(self):
         """Flush the server's own caches, once it is idle."""
         self.call("/flush_cache?timeout=20")
+
+
+def text(tokens):
+    return random.choices(range(3, 1024), k=tokens)
+
+
+def words(tokens):
+    return " ".join(f"w{number}" for number in random.choices(range(1000), k=tokens))

@@ -31,7 +31,7 @@ from tests.mesh.engines.sglang.support import (
     server_args,
     weights_read,
 )
-from tests.sglang import test_pools
+from tests.sglang import host_pools
 from tests.support.agents import LocalAgents
 from tests.support.chunks import pair
 from tests.support.cluster import Cluster
@@ -204,8 +204,8 @@ def test_deepseek_v4_is_saved_by_one_rank_and_loaded_by_all(agents: LocalAgents,
             return made
 
         with memory_to_spare():
-            pools = {PoolName.KV: test_pools.v4_anchor("page_first"), PoolName.SWA: test_pools.v4_states("page_first")}
-            pools[PoolName.DEEPSEEK_V4_C4] = test_pools.v4_paged("page_first")
+            pools = {PoolName.KV: host_pools.v4_anchor("page_first"), PoolName.SWA: host_pools.v4_states("page_first")}
+            pools[PoolName.DEEPSEEK_V4_C4] = host_pools.v4_paged("page_first")
         for pool in list(pools.values())[1:]:
             pool.kv_buffer.random_(256)
         monkeypatch.setattr(HybridCacheController, "_generate_storage_config", config)
@@ -228,7 +228,7 @@ def test_deepseek_v4_is_saved_by_one_rank_and_loaded_by_all(agents: LocalAgents,
 def test_router_computes_the_same_keys_as_sglang_for_mamba_states(agents: LocalAgents, start: Start) -> None:
     agents.start("a")
     with memory_to_spare():
-        engine = start("a", {PoolName.KV: host_pool("page_first"), PoolName.MAMBA: test_pools.states("page_first")})
+        engine = start("a", {PoolName.KV: host_pool("page_first"), PoolName.MAMBA: host_pools.states("page_first")})
     space = engine.controller.storage_backend._pool("mamba").space()
     tokens = list(range(5000 * PAGE))
 

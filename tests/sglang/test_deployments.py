@@ -10,8 +10,7 @@ from transformers import LlamaForCausalLM, Qwen3ForCausalLM
 
 from kvmesh.keys.prompts import prompt_chain
 from kvmesh.protocol.queries import LoadQuery
-from tests.sglang.servers import SGLang, save_model
-from tests.sglang.test_servers import text, words
+from tests.sglang.servers import SGLang, save_model, text, words
 from tests.support.ports import free_port
 from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until

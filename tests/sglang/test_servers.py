@@ -1,7 +1,6 @@
 """Two real SGLang servers share KV cache through two agents. A third, without kvmesh, gives the reference outputs."""
 
 import json
-import random
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +12,7 @@ from kvmesh.client.controller_client import open_cluster_client
 from kvmesh.keys.prompts import prompt_chain
 from kvmesh.prompts.body import CHAT, COMPLETIONS, PATHS, RESPONSES
 from kvmesh.routing.loads import LOAD_FRESH_S
-from tests.sglang.servers import PAGE, SGLang, save_model
+from tests.sglang.servers import PAGE, SGLang, save_model, text, words
 from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm.routed import Recorder, found_share
@@ -70,14 +69,6 @@ def wait_until_sharing(lab):
 
     for source, target in ((lab.a, lab.b), (lab.b, lab.a)):
         wait_until(lambda source=source, target=target: shares(source, target), 240, "the servers share")
-
-
-def text(tokens):
-    return random.choices(range(3, 1024), k=tokens)
-
-
-def words(tokens):
-    return " ".join(f"w{number}" for number in random.choices(range(1000), k=tokens))
 
 
 def found(lab, node, prompt, salt=""):
