@@ -6,8 +6,8 @@ from kvmesh.client.controller_client import open_cluster_client
 from tests.mesh.breaks.clients import said, text, tool
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
+from tests.vllm.fleet import router_of, start
 from tests.vllm.servers import Servers
-from tests.vllm.test_fleet import router_of, start
 
 TEMPLATE = """{{ tools | tojson if tools }}
 {% for message in messages %}{{ message.role }}:

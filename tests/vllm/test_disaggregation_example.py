@@ -17,8 +17,8 @@ import kvmesh
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
+from tests.vllm.hybrid_servers import FLAGS
 from tests.vllm.servers import PYTHON, START_TIMEOUT_S, environment_of
-from tests.vllm.test_hybrid import FLAGS
 
 EXAMPLE = Path(__file__).parents[2] / "examples/disaggregate.sh"
 

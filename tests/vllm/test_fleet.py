@@ -12,22 +12,11 @@ import pytest
 
 from kvmesh.client.controller_client import open_cluster_client
 from tests.support.cluster import Cluster
-from tests.support.ports import free_port
 from tests.support.waiting import wait_until
+from tests.vllm.fleet import router_of, start
 from tests.vllm.servers import Servers
 
 pytestmark = pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")  # OpenAI's client, of /v1/completions
-
-
-def start(servers, agent, name, core, *flags):
-    extra = {"engine_url": f"http://127.0.0.1:{(port := free_port())}"}
-    flags = ("--served-model-name", "m", *flags)
-    return servers.start(name, agent.socket, core=core, port=port, flags=flags, extra=extra, wait=False)
-
-
-def router_of(cluster, agent, *flags):
-    router = cluster.router("r", join=[agent.gossip_address], flags=["--port", "0", *flags])
-    return router, openai.OpenAI(base_url=f"http://{router.ready['proxy_address']}/v1", api_key="-", max_retries=0)
 
 
 def wait_for_two(router):

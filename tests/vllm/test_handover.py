@@ -17,9 +17,9 @@ from tests.support.ports import free_port
 from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
+from tests.vllm.hybrid_servers import CASES, FLAGS, Case, Hybrids, answer_of
 from tests.vllm.reference import Reference
 from tests.vllm.servers import PYTHON, Servers
-from tests.vllm.test_hybrid import CASES, FLAGS, Case, Hybrids, answer_of
 
 TO_PREFILL = {"do_remote_decode": True, "do_remote_prefill": False, "remote_engine_id": None, "remote_block_ids": None}
 BLOCK = 32

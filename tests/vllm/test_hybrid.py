@@ -7,11 +7,8 @@ tokens, because a model with random weights may generate the same tokens from a 
 from __future__ import annotations
 
 import functools
-import json
 import random
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Iterator
 
 import pytest
 import torch
@@ -19,82 +16,9 @@ import torch
 from tests.support.proxied_agents import ProxiedAgents, beside
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
+from tests.vllm.hybrid_servers import CASES, FLAGS, Hybrids, answer_of
 from tests.vllm.reference import Reference
-from tests.vllm.servers import Answer, Server, Servers
-
-FLAGS = ("--skip-tokenizer-init", "--max-num-batched-tokens", "512", "--max-num-seqs", "4", "--max-model-len", "4096")
-"""Prompts are computed in several steps."""
-
-
-@dataclass(frozen=True)
-class Case:
-    """A kind of model, and what an engine needs for it."""
-
-    make: Callable[[], Any]
-    dtype: torch.dtype
-    chunk_tokens: int
-    tolerance: float
-    """Of log probabilities."""
-    flags: Sequence[str] = field(default=())
-    states: int = 0
-    """That a hit loads."""
-
-
-CASES = {
-    "gemma3": Case(hybrid_models.gemma3, torch.float32, 256, 1e-4),
-    "gpt_oss": Case(hybrid_models.gpt_oss, torch.float32, 64, 1e-4, ("--block-size", "32")),
-    "llama4": Case(hybrid_models.llama4, torch.float32, 256, 1e-4),
-    "qwen3_next": Case(hybrid_models.qwen3_next, torch.bfloat16, 384, 1e-4, states=3),
-}
-
-
-@dataclass
-class Hybrids:
-    """Servers `a` and `b` with an agent each, and one without kvmesh, which says what is right."""
-
-    case: Case
-    proxied: ProxiedAgents
-    start: Callable[..., Server]
-    """Starts another one, with these flags by default."""
-    flags: Sequence[str]
-    a: Server
-    b: Server
-    plain: Reference
-
-    def ask(self, server: Server, prompt: list[int], max_tokens: int = 24, right: Answer | None = None) -> Answer:
-        """The answer of a server, which must be the right one."""
-        answer = answer_of(server, prompt, max_tokens)
-        self.check(answer, right or self.right(prompt, max_tokens))
-        assert len(answer.logprobs) == max_tokens
-        return answer
-
-    def check(self, answer: Answer, right: Answer) -> None:
-        """Both are the same, but for rounding."""
-        assert answer.tokens == right.tokens
-        assert answer.logprobs == pytest.approx(right.logprobs, abs=self.case.tolerance)
-
-    def right(self, prompt: list[int], max_tokens: int) -> Answer:
-        """What vLLM says without kvmesh."""
-        return answer_of(self.plain, prompt, max_tokens)
-
-    def uses_agent(self, server: Server) -> bool:
-        """Whether a server stores what it computes, and finds it."""
-        prompt = random.choices(range(1000), k=self.case.chunk_tokens + 1)
-        answer_of(server, prompt, 1)
-        self.empty(server)
-        return answer_of(server, prompt, 1).cached > 0
-
-    def empty(self, server: Server) -> None:
-        """What comes after this is not in the server's own cache, and all agents know what it has saved."""
-        wait_until(server.idle, 60, f"{server.name} has saved all")
-        assert json.load(server.post("/reset_prefix_cache")) == {"success": True}
-        for node in self.proxied.nodes.values():
-            node.wait_quiet(30)
-
-
-def answer_of(server: Server | Reference, prompt: list[int], max_tokens: int = 24) -> Answer:
-    """What a server says, with log probabilities."""
-    return server.ask(prompt, max_tokens, logprobs=1, return_tokens_as_token_ids=True)
+from tests.vllm.servers import Servers
 
 
 @pytest.fixture(scope="module", params=list(CASES))

@@ -9,9 +9,9 @@ import torch
 
 from tests.support.proxied_agents import ProxiedAgents
 from tests.vllm import hybrid_models
+from tests.vllm.hybrid_servers import CASES, FLAGS, Hybrids, answer_of
 from tests.vllm.reference import Reference
 from tests.vllm.servers import Servers
-from tests.vllm.test_hybrid import CASES, FLAGS, Hybrids, answer_of
 
 SHIM = ("--worker-extension-cls", "tests.vllm.cpu_kernels.Extension")
 

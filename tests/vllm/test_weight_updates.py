@@ -9,8 +9,8 @@ import torch
 from tests.support.proxied_agents import ProxiedAgents
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
+from tests.vllm.hybrid_servers import FLAGS, answer_of
 from tests.vllm.servers import Servers
-from tests.vllm.test_hybrid import FLAGS, answer_of
 
 PROMPT = random.Random(0).choices(range(1000), k=600)
 
