@@ -1,5 +1,4 @@
-"""Three engines that most tests share: two with an agent each, and one without the connector, which says what is
-right."""
+"""Three engines that most tests share: two with an agent each, and a reference without the connector."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from tests.support.proxied_agents import ProxiedAgents
 from tests.vllm.servers import PYTHON, Answer, Server, Servers
 
 FLAGS = ("--max-num-batched-tokens", "256", "--max-num-seqs", "4")
-"""Prompts are computed in pieces, and most requests wait for others."""
+"""With these flags, a prompt is prefilled in several steps, and most requests wait in the queue."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -36,13 +35,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(autouse=True)
 def _nothing_leaks() -> None:
-    """In place of the check that other tests have: the engines live on, and connect through the proxies when they
-    like."""
+    """Disables the leak check: shared engines outlive a test, and may open connections at any time."""
 
 
 @dataclass
 class Engines:
-    """Servers `a` and `b` with the agents `a` and `b` of the plane, and one without."""
+    """Servers `a` and `b` with the agents of the same names, and the server `plain` without kvmesh."""
 
     proxied: ProxiedAgents
     servers: Servers
@@ -52,7 +50,7 @@ class Engines:
     events: dict[str, str]
     """Where `a` and `b` publish their cache events."""
     replays: dict[str, str]
-    """Where they repeat them."""
+    """Where `a` and `b` replay missed cache events."""
 
 
 @pytest.fixture(scope="session")
@@ -63,20 +61,20 @@ def model() -> str:
 
 @pytest.fixture(scope="session")
 def engines(tmp_path_factory: pytest.TempPathFactory, model: str) -> Iterator[Engines]:
-    """Started once."""
+    """The shared engines, which start once for the whole session."""
     folder = tmp_path_factory.mktemp("engines")
     with ProxiedAgents(folder) as proxied, Servers(folder, model) as servers:
         events = {name: f"ipc://{folder}/{name}.events" for name in "ab"}
         proxied.flags = {name: ["--engine-events", url] for name, url in events.items()}
         a, b = proxied.agents("ab", memory="2GiB")
         replays = {name: f"tcp://127.0.0.1:{free_port()}" for name in events}
-        told = {}
+        event_flags = {}
         for name, url in events.items():
             config = {"enable_kv_cache_events": True, "endpoint": url, "replay_endpoint": replays[name]}
-            told[name] = ("--kv-events-config", json.dumps(config))
+            event_flags[name] = ("--kv-events-config", json.dumps(config))
         started = [
-            servers.start("a", a.process.socket, core=0, flags=FLAGS + told["a"], wait=False),
-            servers.start("b", b.process.socket, core=1, flags=FLAGS + told["b"], wait=False),
+            servers.start("a", a.process.socket, core=0, flags=FLAGS + event_flags["a"], wait=False),
+            servers.start("b", b.process.socket, core=1, flags=FLAGS + event_flags["b"], wait=False),
             servers.start("plain", None, core=1, flags=FLAGS, wait=False),
         ]
         for server in started:
@@ -86,7 +84,7 @@ def engines(tmp_path_factory: pytest.TempPathFactory, model: str) -> Iterator[En
 
 @pytest.fixture(scope="session")
 def prompts() -> Callable[[int], list[int]]:
-    """Makes prompts of so many tokens, none of which begins like another one."""
+    """A function that makes a prompt of a given length. No two prompts share a prefix."""
     seeds = itertools.count()
 
     def new(tokens: int) -> list[int]:
@@ -97,6 +95,6 @@ def prompts() -> Callable[[int], list[int]]:
 
 
 def ask_all(server: Server, prompts: Sequence[Sequence[int]], max_tokens: int) -> list[Answer]:
-    """Ask everything at once."""
+    """Send all prompts concurrently."""
     with ThreadPoolExecutor(len(prompts)) as pool:
         return list(pool.map(lambda prompt: server.ask(prompt, max_tokens), prompts))

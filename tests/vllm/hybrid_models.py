@@ -1,4 +1,4 @@
-"""Tiny random models with layers of several kinds, whose answers hang on all of these layers."""
+"""Tiny random hybrid models, whose output depends on the KV cache of every layer."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ COMMON = {"vocab_size": 1024, "num_attention_heads": 4, "num_key_value_heads": 2
 
 
 def gemma3() -> Any:
-    """Five layers with a window of 64 tokens, and one that sees all."""
+    """Five layers with a window of 64 tokens, and one with full attention."""
     config = Gemma3TextConfig(
         **COMMON, hidden_size=128, intermediate_size=256, num_hidden_layers=6, sliding_window=64,
         max_position_embeddings=4096,
@@ -34,7 +34,7 @@ def gemma3() -> Any:
 
 
 def gpt_oss() -> Any:
-    """Windows of 128 tokens and full attention in turns, with attention sinks."""
+    """Alternating layers of 128-token windows and full attention, with attention sinks."""
     # Each token uses all experts: rounding depends on the batch, and could flip a near tie between two of them.
     config = GptOssConfig(
         **COMMON, hidden_size=256, intermediate_size=256, num_hidden_layers=4, num_local_experts=2,
@@ -55,7 +55,7 @@ def qwen3_next() -> Any:
 
 
 def llama4() -> Any:
-    """Three layers that attend within chunks of 512 tokens, and one that sees all."""
+    """Three layers that attend within chunks of 512 tokens, and one with full attention."""
     config = Llama4TextConfig(
         **COMMON, hidden_size=256, intermediate_size=256, intermediate_size_mlp=256, num_hidden_layers=4,
         num_local_experts=2, attention_chunk_size=512, max_position_embeddings=4096, pad_token_id=0,
@@ -72,7 +72,7 @@ def llama(layers: int = 2) -> Any:
 
 
 def with_few_words(model: Any) -> Any:
-    """It says one of two tokens, so that a random draft is often right."""
+    """Make the model generate only two different tokens, so that a random draft is often right."""
     with torch.no_grad():
         model.lm_head.weight[2:] = 0
         model.lm_head.weight[1] = -model.lm_head.weight[0]
@@ -83,7 +83,7 @@ def add_mtp(folder: Path) -> None:
     """Give a saved Qwen3-Next an MTP module: a copy of its last layer."""
     weights = load_file(folder / "model.safetensors")
     last, norm = "model.layers.3.", weights["model.norm.weight"]
-    weights |= {name.replace(last, "mtp.layers.0."): one.clone() for name, one in weights.items() if last in name}
+    weights |= {name.replace(last, "mtp.layers.0."): tensor.clone() for name, tensor in weights.items() if last in name}
     weights |= {f"mtp.{name}.weight": norm.clone() for name in ("norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden")}
     weights["mtp.fc.weight"] = (torch.randn(len(norm), 2 * len(norm)) / 20).to(norm.dtype)
     save_file(weights, folder / "model.safetensors", {"format": "pt"})
@@ -93,8 +93,12 @@ def add_mtp(folder: Path) -> None:
 def eagle3(target: Path, folder: Path) -> Path:
     """An EAGLE-3 draft model for a saved model of width 256."""
     weights = load_file(save(with_few_words(llama(1)), folder, torch.float32) / "model.safetensors")
-    weights = {name.removeprefix("model.").replace("layers.0.", "midlayer."): one for name, one in weights.items()}
-    for name in (f"midlayer.self_attn.{part}_proj.weight" for part in "qkv"):  # they read the embedding, too
+    weights = {
+        name.removeprefix("model.").replace("layers.0.", "midlayer."): tensor for name, tensor in weights.items()
+    }
+    for name in (
+        f"midlayer.self_attn.{part}_proj.weight" for part in "qkv"
+    ):  # these projections also take the embedding
         weights[name] = weights[name].repeat(1, 2)
     weights |= {"midlayer.hidden_norm.weight": torch.ones(256), "fc.weight": torch.randn(256, 3 * 256) / 20}
     save_file(weights, folder / "model.safetensors", {"format": "pt"})

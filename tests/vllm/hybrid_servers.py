@@ -18,7 +18,7 @@ from tests.vllm.reference import Reference
 from tests.vllm.servers import Answer, Server
 
 FLAGS = ("--skip-tokenizer-init", "--max-num-batched-tokens", "512", "--max-num-seqs", "4", "--max-model-len", "4096")
-"""Prompts are computed in several steps."""
+"""With these flags, a prompt is prefilled in several steps."""
 
 
 @dataclass(frozen=True)
@@ -29,10 +29,10 @@ class Case:
     dtype: torch.dtype
     chunk_tokens: int
     tolerance: float
-    """Of log probabilities."""
+    """The largest accepted difference between log probabilities."""
     flags: Sequence[str] = field(default=())
     states: int = 0
-    """That a hit loads."""
+    """The number of recurrent states that a hit loads."""
 
 
 CASES = {
@@ -45,42 +45,42 @@ CASES = {
 
 @dataclass
 class Hybrids:
-    """Servers `a` and `b` with an agent each, and one without kvmesh, which says what is right."""
+    """Servers `a` and `b` with an agent each, and a reference server without kvmesh."""
 
     case: Case
     proxied: ProxiedAgents
     start: Callable[..., Server]
-    """Starts another one, with these flags by default."""
+    """Starts another server, by default with `flags`."""
     flags: Sequence[str]
     a: Server
     b: Server
     plain: Reference
 
     def ask(self, server: Server, prompt: list[int], max_tokens: int = 24, right: Answer | None = None) -> Answer:
-        """The answer of a server, which must be the right one."""
+        """Send a prompt, and check the response against `right`, by default the reference server's response."""
         answer = answer_of(server, prompt, max_tokens)
         self.check(answer, right or self.right(prompt, max_tokens))
         assert len(answer.logprobs) == max_tokens
         return answer
 
     def check(self, answer: Answer, right: Answer) -> None:
-        """Both are the same, but for rounding."""
+        """Assert that two responses are equal, except for rounding."""
         assert answer.tokens == right.tokens
         assert answer.logprobs == pytest.approx(right.logprobs, abs=self.case.tolerance)
 
     def right(self, prompt: list[int], max_tokens: int) -> Answer:
-        """What vLLM says without kvmesh."""
+        """The response of vLLM without kvmesh."""
         return answer_of(self.plain, prompt, max_tokens)
 
     def uses_agent(self, server: Server) -> bool:
-        """Whether a server stores what it computes, and finds it."""
+        """Whether a server saves a new prompt's KV cache to its agent, and loads it again."""
         prompt = random.choices(range(1000), k=self.case.chunk_tokens + 1)
         answer_of(server, prompt, 1)
         self.empty(server)
         return answer_of(server, prompt, 1).cached > 0
 
     def empty(self, server: Server) -> None:
-        """What comes after this is not in the server's own cache, and all agents know what it has saved."""
+        """Wait for the server's saves, then clear vLLM's own prefix cache, so that later hits come from agents."""
         wait_until(server.idle, 60, f"{server.name} has saved all")
         assert json.load(server.post("/reset_prefix_cache")) == {"success": True}
         for node in self.proxied.nodes.values():
@@ -88,5 +88,5 @@ class Hybrids:
 
 
 def answer_of(server: Server | Reference, prompt: list[int], max_tokens: int = 24) -> Answer:
-    """What a server says, with log probabilities."""
+    """A server's response, with log probabilities."""
     return server.ask(prompt, max_tokens, logprobs=1, return_tokens_as_token_ids=True)

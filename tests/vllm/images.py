@@ -20,7 +20,7 @@ FLAGS = ("--max-model-len", "4096", "--mm-processor-kwargs", '{"size": {"longest
 
 
 def picture(number: int) -> dict[str, Any]:
-    """A part of a message with an image of its own."""
+    """A content part of a chat message, with a different image for each `number`."""
     image = np.full(
         (512, 512, 3), ((255, 255, 255), (255, 255, 0), (160, 220, 255), (255, 190, 200))[number % 4], np.uint8
     )
@@ -40,7 +40,7 @@ def picture(number: int) -> dict[str, Any]:
 
 
 def ask(server: Server, *numbers: int, timeout_s: float = REQUEST_TIMEOUT_S, **more: str) -> tuple[str, float]:
-    """(the answer, the time to its first token). `more`: fields beside each image."""
+    """Ask about the numbered images. Returns the response and its TTFT. `more`: extra fields of each image part."""
     content = [*(picture(number) | more for number in numbers), {"type": "text", "text": "What is in this image?"}]
     body = {"model": MODEL, "max_tokens": 12, "temperature": 0, "ignore_eos": True, "stream": True}
     start, first_s, text = time.monotonic(), 0.0, ""
@@ -48,14 +48,14 @@ def ask(server: Server, *numbers: int, timeout_s: float = REQUEST_TIMEOUT_S, **m
     with server.post("/v1/chat/completions", body, timeout_s) as answer:
         for line in answer:
             choices = json.loads(line[6:])["choices"] if line.startswith(b"data: {") else ()
-            for said in (one["delta"].get("content") for one in choices):
-                first_s = first_s or (time.monotonic() - start if said else 0.0)
-                text += said or ""
+            for piece in (choice["delta"].get("content") for choice in choices):
+                first_s = first_s or (time.monotonic() - start if piece else 0.0)
+                text += piece or ""
     return text, first_s
 
 
 def wait_sharing(server: Server) -> None:
-    """Wait until it answers, and until it has read its weights: before that it shares nothing."""
+    """Wait until the server is ready and has hashed its weights: before that it shares nothing."""
     server.wait_ready()
     wait_until(lambda: "has read the weights" in server.log, START_TIMEOUT_S, "the weights are read")
 

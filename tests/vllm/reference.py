@@ -1,4 +1,4 @@
-"""A vLLM server without kvmesh, which says what the right answer is, and which starts only if it has to.
+"""A vLLM server without kvmesh, which gives the expected responses. It starts only if one is not cached.
 
 Its answers are kept in ``.cache/vllm-reference``. They depend on the model's files, its flags, the installed packages
 and the CPU, and, through its prefix cache, on all earlier requests. So all of these are in the key. At the first
@@ -35,7 +35,7 @@ class Reference:
         self._turn = threading.Lock()
 
         self._folder = cache_folder() / "vllm-reference" / _setup_digest(folder, flags)
-        if not self._folder.exists():  # it will be needed, so it starts beside the other servers
+        if not self._folder.exists():  # no response is cached, so start in parallel with the other servers
             self._server = start()
 
     def wait_ready(self) -> None:

@@ -1,4 +1,4 @@
-"""An agent, a real vLLM server and a router, and in front of them a proxy that notes what each request has found."""
+"""An agent, a real vLLM server and a router, behind a proxy that records each request's cache hits."""
 
 import json
 import re
@@ -20,7 +20,7 @@ from tests.vllm.servers import REQUEST_TIMEOUT_S, Servers
 
 CHUNK_TOKENS = 256
 PAUSE_S = 1.0
-"""Before each request, as while a tool runs. The cluster index then has the previous turn."""
+"""The pause before each request, as while a tool runs. The cluster index then has the previous turn."""
 
 
 class Turn(NamedTuple):
@@ -28,7 +28,7 @@ class Turn(NamedTuple):
     status: int
     reason: str
     cached_tokens: int
-    """As the engine has counted them."""
+    """The cached tokens that the engine reported."""
 
     @property
     def is_later(self):
@@ -43,7 +43,7 @@ class Turn(NamedTuple):
 
 
 def found_share(turns, chunk_tokens=CHUNK_TOKENS):
-    """Of the chunks that the engine had cached for later turns, those that the router has found."""
+    """The fraction of the engine's cached chunks that the router found, over all turns but the first."""
     later = [(turn.found_chunks, turn.cached_tokens // chunk_tokens) for turn in turns if turn.is_later]
     assert {turn.status for turn in turns} == {200}
     assert len(later) >= 3
@@ -67,7 +67,7 @@ class Recorder(ThreadingHTTPServer):
         self.server_close()
 
     def send(self, path, bodies):
-        """The turns of a session."""
+        """Send a session's request bodies in order, and return their recorded turns."""
         self.turns.clear()
         for body in bodies:
             headers = {"Content-Type": "application/json"}
@@ -131,5 +131,7 @@ def routed(folder, model, *flags):
         router = cluster.router("r", join=[agent.gossip_address], flags=["--port", "0"])
         with Recorder(router.ready["proxy_address"]) as front:
             made = Routed(front, server, cluster, agent, router)
-            wait_until(lambda: [one["state"] for one in made.stats()["engines"]] == ["up"], 60, "the engine is up")
+            wait_until(
+                lambda: [engine["state"] for engine in made.stats()["engines"]] == ["up"], 60, "the engine is up"
+            )
             yield made

@@ -1,4 +1,4 @@
-"""Real vLLM servers for tests: started, asked over HTTP, and ended.
+"""Real vLLM servers for tests: starts them, sends them requests over HTTP, and stops them.
 
     with Servers(tmp_path, model) as servers:
         a = servers.start("a", agent.socket, core=0)
@@ -37,7 +37,7 @@ STOP_TIMEOUT_S = 20.0
 
 @dataclass(frozen=True)
 class Answer:
-    """What a server said to one prompt."""
+    """A server's response to one prompt."""
 
     tokens: list[int]
     first_s: float
@@ -46,29 +46,29 @@ class Answer:
     """Tokens of the prompt that were not computed, by ``usage``."""
     finish: str
     logprobs: list[float] = field(default_factory=list)
-    """Of its tokens, if they were asked for."""
+    """The log probabilities of `tokens`, if they were requested."""
 
 
 class Server:
-    """One vLLM server. Any thread may ask it."""
+    """One vLLM server. Any thread may send it requests."""
 
     def __init__(self, name: str, command: Sequence[str], port: int, environment: dict[str, str], log: Path) -> None:
         self.name = name
         self.url = f"http://127.0.0.1:{port}"
         self._log = log
         with log.open("wb") as out:
-            # A group of its own: it ends with its children.
+            # A separate process group lets `stop` signal the server's children too.
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=out, stderr=out, env=environment, start_new_session=True
             )
 
     @property
     def log(self) -> str:
-        """What it has written so far."""
+        """The server's stdout and stderr so far."""
         return self._log.read_text(errors="replace")
 
     def wait_ready(self) -> None:
-        """Wait until it answers."""
+        """Wait until the server responds to ``/health``."""
 
         def ready() -> bool:
             assert self._process.poll() is None, f"{self.name} has ended:\n{self.log[-8000:]}"
@@ -80,12 +80,12 @@ class Server:
         wait_until(ready, START_TIMEOUT_S, f"{self.name} answers", every_s=0.2)
 
     def get(self, path: str, timeout_s: float = 30.0) -> str:
-        """A page of the server."""
+        """The body of the response to a GET."""
         with urllib.request.urlopen(self.url + path, timeout=timeout_s) as response:
             return str(response.read().decode())
 
     def post(self, path: str, document: dict[str, Any] | None = None, timeout_s: float = REQUEST_TIMEOUT_S) -> Any:
-        """Send `document`; the open response."""
+        """POST `document` as JSON, and return the open response."""
         request = urllib.request.Request(
             self.url + path,
             json.dumps(document or {}).encode(),
@@ -134,7 +134,7 @@ class Server:
         return total
 
     def idle(self) -> bool:
-        """No request, and everything that was computed is stored, or will not be."""
+        """Whether the server has no request, and has saved or dropped every chunk that it computed."""
         chunks = {
             what: self.metric(f"vllm:kvmesh_{what}_chunks_total") for what in ("computed", "saved", "known", "dropped")
         }
@@ -142,7 +142,7 @@ class Server:
         return not waiting and chunks.pop("computed") == sum(chunks.values())
 
     def kill(self) -> None:
-        """End it and its children without warning."""
+        """Kill the server and its children, as in a crash."""
         os.killpg(self._process.pid, signal.SIGSTOP)
         for command in Path("/proc").glob("[0-9]*/cmdline"):
             with contextlib.suppress(OSError):
@@ -152,12 +152,12 @@ class Server:
         self._process.wait()
 
     def stop(self) -> None:
-        """End it and its children."""
+        """Stop the server and its children: SIGTERM, and SIGKILL after a timeout."""
         if self._process.poll() is None:
             self._process.send_signal(signal.SIGTERM)
         with contextlib.suppress(ProcessLookupError):
             until = time.monotonic() + STOP_TIMEOUT_S
-            while time.monotonic() < until:  # its children remove what they shared
+            while time.monotonic() < until:  # its children need time to remove their shared memory
                 self._process.poll()
                 os.killpg(self._process.pid, 0)
                 time.sleep(0.1)
@@ -166,7 +166,7 @@ class Server:
 
 
 class Servers:
-    """The servers of one test; leaving the block ends them."""
+    """The servers of one test; leaving the `with` block stops them."""
 
     def __init__(self, folder: Path, model: Path | str) -> None:
         """`model`: its folder, or its name on the Hub."""
@@ -200,9 +200,9 @@ class Servers:
         port = port or free_port()
         command = [PYTHON, "-m", "vllm.entrypoints.openai.api_server", "--model", str(self._model), "--port", str(port)]
         command += ["--host", "127.0.0.1", "--enable-prompt-tokens-details", "--disable-uvicorn-access-log"]
-        # On a CPU vLLM computes a float32 model in bfloat16 unless it is told; compiling takes minutes.
+        # On a CPU vLLM computes a float32 model in bfloat16 by default, and compiling takes minutes.
         command += ["--dtype", "float32", "--enforce-eager"]
-        if agent is None:  # its default. Unless it is set, vLLM 0.32 caches wrong states: see `pin_block_size`
+        if agent is None:  # vLLM 0.32 caches wrong states unless its default size is explicit: see `pin_block_size`
             command += ["--block-size", "128"]
         command += flags
         if agent is not None:
@@ -218,7 +218,7 @@ class Servers:
 
 
 def transfer_config(extra: dict[str, Any]) -> dict[str, Any]:
-    """What a user gives with ``--kv-transfer-config``."""
+    """The value of ``--kv-transfer-config``, with the connector settings `extra`."""
     return {
         "kv_connector": "MeshConnector",
         "kv_connector_module_path": "kvmesh.engines.vllm",
@@ -237,5 +237,5 @@ def environment_of(core: int | str) -> dict[str, str]:
         "VLLM_NO_USAGE_STATS": "1",
         "DO_NOT_TRACK": "1",
         "HF_HOME": str(cache_folder() / "huggingface"),
-        "VLLM_SERVER_DEV_MODE": "1",  # to empty its cache
+        "VLLM_SERVER_DEV_MODE": "1",  # enables /reset_prefix_cache
     }

@@ -46,7 +46,7 @@ def make_adapter(folder: Path) -> Path:
 
 
 def forget(server: Server, query: str = "") -> None:
-    """Once all is saved, empty vLLM's own prefix cache: what comes after this comes from the agent."""
+    """Once all is saved, empty vLLM's own prefix cache: later hits then come from the agent."""
     wait_until(server.idle, 60, "all is saved")
     assert json.load(server.post(f"/reset_prefix_cache{query}")) == {"success": True}
 
@@ -54,14 +54,14 @@ def forget(server: Server, query: str = "") -> None:
 def test_preempted_requests_resume_correctly(
     engines: Engines, small: Server, prompts: Callable[[int], list[int]]
 ) -> None:
-    # Repeated, so that drafts are found; each in its own way.
+    # Each prompt repeats its own tokens, so that n-gram speculation finds drafts.
     asked = [(prompts(50 + n) * 10)[: 440 + 17 * n] for n in range(6)]
     right = [answer.tokens for answer in ask_all(engines.plain, asked, 90)]
     assert [answer.tokens for answer in ask_all(small, asked, 90)] == right
     assert small.metric("vllm:num_preemptions_total") > 0
     assert small.metric("vllm:spec_decode_num_draft_tokens_total") > 0
     forget(small)
-    # What was computed, answers included, comes from the agent now.
+    # The KV cache of the prompts and their responses must come from the agent.
     again = small.ask(asked[0] + right[0], max_tokens=16)
     assert again.cached == 512
     assert again.tokens == engines.plain.ask(asked[0] + right[0], max_tokens=16).tokens

@@ -31,12 +31,12 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ProxiedAgen
 
 
 def ask_first(proxied: ProxiedAgents, server: Server, number: int) -> tuple[str, float]:
-    """Ask about an image that nobody has seen, and wait until the agents know of its output."""
+    """Ask about a new image, and wait until the agents know of its output."""
     store = proxied.nodes[server.name]
     before = store.stats("store", "admitted")
     answer = ask(server, number)
     wait_until(lambda: store.stats("store", "admitted") > before, 60, "the output is saved")
-    time.sleep(1)  # the other agent learns of it
+    time.sleep(1)  # until gossip has reached the other agent
     return answer
 
 
@@ -52,7 +52,7 @@ def test_second_server_loads_encoder_output_instead_of_encoding_the_image(
     # Two images in one prompt, one of which is new.
     ask(b, 1, 2)
     assert encoded(b) == 1
-    # Anybody may give his image the name of another one, so nobody believes such names.
+    # A client can give its image the id of another image, so such ids are not trusted.
     ask(a, 3, uuid="logo")
     wait_until(a.idle, 60, "a is idle")
     ask(b, 8, uuid="logo")
@@ -93,7 +93,7 @@ def test_request_aborted_during_encoding_does_not_break_later_requests(
     proxied, a, b = pair
     first, _ = ask_first(proxied, a, 9)
     with pytest.raises(TimeoutError):
-        ask(b, 10, timeout_s=2)  # it is being encoded
+        ask(b, 10, timeout_s=2)  # times out while the image is being encoded
     assert ask(b, 9)[0] == first
     assert ask(b, 10)[0]
 
@@ -104,7 +104,7 @@ def test_image_is_encoded_again_after_its_cached_encoder_output_is_lost(
     proxied, a, b = pair
     first, _ = ask_first(proxied, a, 7)
     for name in "ab":
-        proxied.nodes[name].process.kill()  # one that is stopped hands its cache to its peer
+        proxied.nodes[name].process.kill()  # on SIGTERM, it would hand its cache to its peer
         proxied.start(name, memory="512MiB")
     proxied.wait_alive()
     runs = encoded(b)

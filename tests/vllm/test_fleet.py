@@ -16,13 +16,13 @@ from tests.support.waiting import wait_until
 from tests.vllm.fleet import router_of, start
 from tests.vllm.servers import Servers
 
-pytestmark = pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")  # OpenAI's client, of /v1/completions
+pytestmark = pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")  # OpenAI's client: /v1/completions
 
 
 def wait_for_two(router):
     with open_cluster_client(None, router.address, None) as client:
         wait_until(
-            lambda: [one["state"] for one in client.stats()["router"]["engines"]] == ["up"] * 2, 300, "two are up"
+            lambda: [engine["state"] for engine in client.stats()["router"]["engines"]] == ["up"] * 2, 300, "two are up"
         )
 
 
@@ -71,7 +71,7 @@ def test_no_request_fails_in_a_rolling_update(tmp_path, model):
         return 0
 
     def has_load(server):
-        assert not [one.result() for one in clients if one.done()]
+        assert not [future.result() for future in clients if future.done()]
         return server.metric("vllm:request_success_total")
 
     with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
@@ -91,7 +91,7 @@ def test_no_request_fails_in_a_rolling_update(tmp_path, model):
                     wait_for_two(router)
             finally:
                 is_over.set()
-            print("requests:", counts := [one.result() for one in clients], router.log)
+            print("requests:", counts := [future.result() for future in clients], router.log)
             assert min(counts) > 2
 
 

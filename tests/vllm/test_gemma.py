@@ -21,18 +21,18 @@ from tests.vllm.servers import PYTHON, Servers
 FLAGS = ("--skip-tokenizer-init", "--max-num-batched-tokens", "1024", "--max-model-len", "4096")
 TOKENS = 2600
 BLOCKS = 2
-"""Of vLLM's, in a chunk of 256 tokens."""
+"""The number of vLLM's blocks in a chunk of 256 tokens."""
 
 
 def window_space(mesh: kvmesh.Mesh) -> kvmesh.Namespace | None:
-    """Where the windows' part of each chunk is stored; None before the agent has heard of it."""
-    for told in mesh.map()["namespaces"]:
-        if "SlidingWindow" in told["layout"]:
-            fields = {name: told[name] for name in (*descriptions.COMPARED, "model", "tenant")}
-            head_bytes = told["bytes"] // told["chunks"] // told["layers"] // BLOCKS
-            pages = TensorSpec("uint8", (1, told["layers"], BLOCKS, head_bytes))
+    """The namespace of the sliding-window layers; None until it is in the agent's index."""
+    for row in mesh.map()["namespaces"]:
+        if "SlidingWindow" in row["layout"]:
+            fields = {name: row[name] for name in (*descriptions.COMPARED, "model", "tenant")}
+            head_bytes = row["bytes"] // row["chunks"] // row["layers"] // BLOCKS
+            pages = TensorSpec("uint8", (1, row["layers"], BLOCKS, head_bytes))
             space = kvmesh.Namespace(**fields, tensors={PAGES: pages})
-            assert space.id == told["id"]
+            assert space.id == row["id"]
             return space
     return None
 

@@ -34,7 +34,7 @@ KINDS = {
 
 @pytest.fixture(scope="module", params=list(KINDS))
 def deployment(request, tmp_path_factory):
-    """`a` prefills, `b` decodes. With them, the router as a `Server`."""
+    """The servers, of which `a` prefills and `b` decodes, and their router as a `Server`."""
     case, folder = KINDS[request.param], tmp_path_factory.mktemp(request.param)
     torch.manual_seed(0)
     model = hybrid_models.save(case.make(), folder / "model", case.dtype)
@@ -89,7 +89,7 @@ def prefill_node(router, prompt):
 
 @pytest.fixture(autouse=True)
 def _same_prompts_in_each_run(rng):
-    """So that the reference server's answers can be kept."""
+    """Seed the prompts, so that the reference server's responses can be cached."""
     PROMPTS.seed(rng.random())
 
 
@@ -115,7 +115,7 @@ def decode(server, prompt, params):
 
 
 def loadable(pair, prompt):
-    """All but the last block."""
+    """The number of prompt tokens that a decoder can load: all but the last block."""
     block = pair.case.chunk_tokens if pair.case.states else BLOCK
     return (len(prompt) - 1) // block * block
 
@@ -127,7 +127,7 @@ def check(pair, prompt, answer, cached=None):
 
 
 def loaded_by_decoder(pair, requests):
-    """Of its last requests: the tokens of the prompt, and those that it did not compute."""
+    """For each of the decoder's last requests: its prompt tokens, and how many of them were cached."""
     rows = [row["prompt_tokens"] for row in pair.proxied.nodes["b"].mesh.last_gets(requests)["gets"]]
     return sorted((sum(row.values()), sum(row.values()) - row["computed"]) for row in rows)
 
@@ -146,7 +146,7 @@ def test_decoder_loads_the_kv_cache_of_sequential_and_concurrent_handovers(pair)
 
     with ThreadPoolExecutor(8) as pool:
         answers = [*map(hand_over, prompts[::2]), *pool.map(hand_over, prompts[1::2])]
-    assert [answer.cached for answer in answers] == [loadable(pair, one) for one in (*prompts[::2], *prompts[1::2])]
+    assert [answer.cached for answer in answers] == [loadable(pair, sent) for sent in (*prompts[::2], *prompts[1::2])]
     check_some(pair, [*prompts[::2], *prompts[1::2]], answers)
     pair.empty(pair.a)  # vLLM refuses this while any block is held
 

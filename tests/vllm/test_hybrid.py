@@ -50,12 +50,12 @@ def test_hybrid_prompt_computed_by_one_engine_loads_on_another(hybrids: Hybrids,
     assert hybrids.ask(a, prompt).cached == 0
     hybrids.empty(a)
     assert hybrids.ask(b, prompt).cached == 1499 // chunk * chunk
-    # Another prompt with the same beginning goes on from its last checkpoint, and the third from where they part.
+    # A second prompt with the same prefix resumes at its last checkpoint, and a third where the two diverge.
     hybrids.empty(b)
     assert hybrids.ask(b, prompt[:1200] + prompt[:500]).cached >= 1200 // (2 * chunk) * 2 * chunk
     hybrids.empty(b)
     assert hybrids.ask(b, prompt[:1200] + prompt[200:400]).cached == 1200 // chunk * chunk
-    # A prompt whose front is in the engine's own cache.
+    # A prompt whose prefix is in the engine's own cache.
     hybrids.empty(b)
     hybrids.ask(b, prompt[:900])
     before = b.metric("vllm:external_prefix_cache_hits_total")
@@ -72,7 +72,7 @@ def test_each_recurrent_state_matches_its_chunk_boundary(hybrids: Hybrids, promp
     answer_of(hybrids.a, prompt, 1)
     hybrids.empty(hybrids.a)
     for end in range(1499 // chunk * chunk, 0, -chunk):
-        answer_of(hybrids.a, prompt[:end] + prompt[::-1], 1)  # it leaves a checkpoint where it parts
+        answer_of(hybrids.a, prompt[:end] + prompt[::-1], 1)  # saves a checkpoint where it diverges
         hybrids.empty(hybrids.a)
         hybrids.empty(hybrids.b)
         hybrids.plain.reset_prefix_cache()
@@ -96,7 +96,7 @@ def test_hybrid_request_survives_agent_death_during_load(hybrids: Hybrids, promp
         link.bytes_per_s = None
     proxied.start(dies, memory="512MiB")
     proxied.wait_alive()
-    # An engine leaves an agent that failed alone for a while.
+    # After its agent has failed, an engine backs off before it reconnects.
     wait_until(lambda: hybrids.uses_agent(getattr(hybrids, dies)), 60, f"{dies} uses its agent again")
 
 

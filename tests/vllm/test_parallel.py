@@ -31,14 +31,14 @@ def test_engines_with_tensor_parallel_sizes_1_and_2_load_each_others_kv_cache(
 ) -> None:
     with ProxiedAgents(tmp_path) as proxied, Servers(tmp_path, tiny) as servers:
         a, b = proxied.agents("ab", memory="256MiB")
-        one = servers.start("one", a.process.socket, flags=FLAGS, wait=False)
+        tp1 = servers.start("tp1", a.process.socket, flags=FLAGS, wait=False)
         flags = (*FLAGS, "--tensor-parallel-size", "2")
-        two = servers.start("two", b.process.socket, core="0|1", flags=flags, wait=False)
-        one.wait_ready()
-        two.wait_ready()
+        tp2 = servers.start("tp2", b.process.socket, core="0|1", flags=flags, wait=False)
+        tp1.wait_ready()
+        tp2.wait_ready()
 
         def loads(writer: Server, reader: Server) -> bool:
-            """A new prompt each time: what a reader computed itself it would have from its own cache."""
+            """A new prompt each time: a repeated prompt would hit the reader's own prefix cache."""
             prompt = prompts(300)
             right = writer.ask(prompt, max_tokens=24)
             wait_until(writer.idle, 30, "it is saved")
@@ -46,9 +46,9 @@ def test_engines_with_tensor_parallel_sizes_1_and_2_load_each_others_kv_cache(
             assert reader.ask(prompt, max_tokens=24).tokens == right.tokens
             return reader.metric("vllm:external_prefix_cache_hits_total") - before == 256
 
-        # An engine looks for others of another size every ten seconds.
-        wait_until(lambda: loads(one, two), 60, "two workers load what one has stored")
-        wait_until(lambda: loads(two, one), 60, "one worker loads what two have stored")
+        # An engine looks for peers with another tensor-parallel size every ten seconds.
+        wait_until(lambda: loads(tp1, tp2), 60, "two workers load what one has stored")
+        wait_until(lambda: loads(tp2, tp1), 60, "one worker loads what two have stored")
 
         with kvmesh.connect(a.process.socket) as mesh:
             assert "engines_differ" not in [problem["cause"] for problem in mesh.problems()]

@@ -40,7 +40,7 @@ def test_queued_requests_load_prefixes_saved_after_their_arrival(
                 for index in range(PREFIXES)
                 for server, offset in ((a, 0), (b, PREFIXES // 2))
             ]
-        answers = [one.result() for one in asked]
+        answers = [future.result() for future in asked]
 
         assert all(len(answer.tokens) == 16 for answer in answers)
         # Where one engine overtakes the other, both compute a prefix at the same time.

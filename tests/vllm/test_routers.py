@@ -24,12 +24,12 @@ from tests.vllm.conftest import Engines
 from tests.vllm.servers import PYTHON
 
 Choose = Callable[[list[int]], str]
-"""Says which of the engines a router sends a prompt to, `a` or `b`."""
+"""Returns which of the engines a router sends a prompt to, `a` or `b`."""
 
 
 @pytest.fixture(scope="module")
 def block_tokens(engines: Engines) -> str:
-    """Of a block of the engines."""
+    """The engines' block size in tokens."""
     found = re.search(r'cache_config_info\{[^}]*block_size="(\d+)"', engines.a.get("/metrics"))
     assert found
     return found[1]
@@ -69,14 +69,14 @@ def dynamo(engines: Engines, block_tokens: str) -> Iterator[Choose]:
 
 @pytest.fixture
 def vllm_router(engines: Engines, block_tokens: str, model: str, tmp_path: Path) -> Iterator[Choose]:
-    """vllm-router, a proxy. It is asked for what engines refuse, so that no cache changes."""
+    """vllm-router, a proxy. It gets requests that the engines reject, so that no cache changes."""
     _needs("vllm_router_rs")
     servers, port = {"a": engines.a, "b": engines.b}, free_port()
     command = [PYTHON, "-m", "vllm_router.launch_router", "--policy", "kv_aware", "--port", str(port)]
     command += ["--prometheus-port", str(free_port()), "--worker-urls", *(server.url for server in servers.values())]
     command += ["--kv-event-model", str(real_model()), "--kv-event-block-size", block_tokens]
     for name, server in servers.items():
-        live = f"tcp://127.0.0.1:{free_port()}"  # it takes nothing else, and vLLM binds TCP on all interfaces alone
+        live = f"tcp://127.0.0.1:{free_port()}"  # vllm-router needs TCP, which vLLM would bind on all interfaces
         forwarder = ThreadProxy(zmq.SUB, zmq.PUB)
         forwarder.setsockopt_in(zmq.SUBSCRIBE, b"")
         forwarder.connect_in(engines.events[name])
@@ -114,7 +114,7 @@ def vllm_router(engines: Engines, block_tokens: str, model: str, tmp_path: Path)
 
 
 def chain_of(engines: Engines, node: str, prompt: list[int]) -> list[bytes]:
-    """The keys of a prompt in the namespace that the engine of `node` tells."""
+    """The keys of a prompt in the namespace that the engine of `node` reports."""
     served: dict[str, str] = engines.proxied.nodes[node].mesh._ask(queries.LoadQuery())["serves"]
     return descriptions.namespace_from_json(next(iter(served.values())).encode()).chain(prompt)
 
@@ -133,7 +133,7 @@ def test_router_routes_by_chunks_in_agent_cache(
     def goes_to(node: str, prompt: list[int], why: str) -> None:
         def is_chosen() -> bool:
             for engine in (engines.a, engines.b):
-                engine.ask(prompts(8), max_tokens=1)  # vLLM publishes with its steps
+                engine.ask(prompts(8), max_tokens=1)  # vLLM publishes events only in a step
             return choose(prompt) == node
 
         wait_until(is_chosen, 60, why)
@@ -167,4 +167,4 @@ def test_cluster_index_shows_chunks_held_only_on_gpu(engines: Engines, prompts: 
     assert engines.b.ask(prompt, max_tokens=1).cached == 0
     forget(engines)
     engines.a.ask(prompts(8), max_tokens=1)
-    wait_until(lambda: "a" not in [one["node"] for one in b.locate(chain)["holders"]], 60, "a has it no more")
+    wait_until(lambda: "a" not in [holder["node"] for holder in b.locate(chain)["holders"]], 60, "a has it no more")

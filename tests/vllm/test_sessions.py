@@ -57,7 +57,7 @@ def test_system_messages_that_vllm_moves_to_the_front_count_as_prefix_cache_brea
         return sum(row["requests"] for row in lab.stats()["breaks"] if row["cause"] == "system_appended")
 
     wait_until(lambda: counted() == 4, 30, "each later turn has lost its history")
-    [last] = wait_until(lambda: [one for one in lab.kvmesh("explain", "--last", 1)["gets"] if one["break"]], 10, "")
+    [last] = wait_until(lambda: [row for row in lab.kvmesh("explain", "--last", 1)["gets"] if row["break"]], 10, "")
     assert (last["break"], last["lost_chunks"] > 50, 0 < last["new_chunks"] < 30) == ("system_appended", True, True)
 
 

@@ -19,7 +19,7 @@ Prompts = Callable[[int], list[int]]
 
 
 def settle(engines: Engines, server: Server) -> None:
-    """Wait until the server has saved what it wants to save, and the other agents know."""
+    """Wait until the server has finished its saves, and no agent has an open lease."""
     wait_until(server.idle, 60, f"{server.name} is idle")
     for node in engines.proxied.nodes.values():
         node.wait_quiet(30)
@@ -57,7 +57,7 @@ def test_agent_death_during_load_only_delays_request(engines: Engines, prompts: 
             assert answer.result().finish == "length"
     finally:
         link.bytes_per_s = None
-    # Without its agent the other engine goes on, and uses the next one by itself.
+    # Engine a keeps serving without its agent, and reconnects to the restarted one.
     other = prompts(600)
     expected = engines.plain.ask(other, max_tokens=8).tokens
     assert engines.a.ask(other, max_tokens=8).tokens == expected
@@ -141,7 +141,7 @@ def test_aborted_requests_leak_nothing(engines: Engines, prompts: Prompts) -> No
         document = {"prompt": prompt, "max_tokens": 64, "ignore_eos": True, "stream": True}
         response = engines.b.post("/v1/completions", document)
         done.wait(rng.random() * 0.3)
-        response.close()  # vLLM sees that nobody listens any more
+        response.close()  # vLLM aborts a request whose client disconnects
 
     before = loads()
     for _ in range(5):  # a busy engine has computed some of them before it could load them

@@ -45,7 +45,9 @@ def site(tmp_path_factory):
 
 def wait_for_engine(router):
     with open_cluster_client(None, router.address, None) as client:
-        wait_until(lambda: [one["state"] for one in client.stats()["router"]["engines"]] == ["up"], 60, "it is up")
+        wait_until(
+            lambda: [engine["state"] for engine in client.stats()["router"]["engines"]] == ["up"], 60, "it is up"
+        )
 
 
 def complete(router, prompt):
