@@ -8,23 +8,27 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from kvmesh.demo.model import REPOSITORY
 from tests.support.ports import free_port
-from tests.support.proxied_agents import ProxiedAgents
+from tests.support.proxied_agents import Node, ProxiedAgents
+from tests.support.waiting import wait_until
 from tests.vllm.servers import PYTHON, Answer, Server, Servers
 
+AGENT_MEMORY = "2GiB"
 FLAGS = ("--max-num-batched-tokens", "256", "--max-num-seqs", "4")
 """With these flags, a prompt is prefilled in several steps, and most requests wait in the queue."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip these tests where there is no vLLM. Those that need engines of their own alone come first: six engines at
-    once take more memory than some machines have."""
-    items.sort(key=lambda item: "engines" in getattr(item, "fixturenames", ()))
+    """Skip these tests without vLLM. Tests that start their own engines run before the shared engines start, because
+    six engines need more memory than some machines have. The test that kills a shared engine runs last."""
+    items.sort(key=lambda item: ("engines" in getattr(item, "fixturenames", ()), "kills_engine" in item.keywords))
+
     here = Path(__file__).parent
     for item in items:
         if here in item.path.parents and not PYTHON:
@@ -52,6 +56,22 @@ class Engines:
     replays: dict[str, str]
     """Where `a` and `b` replay missed cache events."""
 
+    def replace_agents(self, memory: str = AGENT_MEMORY) -> list[Node]:
+        """Give `a` and `b` new agents, which takes far less time than starting new servers."""
+        for node in self.proxied.nodes.values():
+            node.process.kill()
+        nodes = self.proxied.agents("ab", memory=memory)
+
+        for server, node in zip((self.a, self.b), nodes, strict=True):
+            wait_until(partial(_saves_to, server, node), 60, f"{server.name} uses its new agent")
+        return nodes
+
+
+def _saves_to(server: Server, node: Node) -> bool:
+    server.ask(random.choices(range(1000), k=260), max_tokens=1)
+    wait_until(server.idle, 60, f"{server.name} is idle")
+    return bool(node.stats("store", "chunks"))
+
 
 @pytest.fixture(scope="session")
 def model() -> str:
@@ -66,15 +86,20 @@ def engines(tmp_path_factory: pytest.TempPathFactory, model: str) -> Iterator[En
     with ProxiedAgents(folder) as proxied, Servers(folder, model) as servers:
         events = {name: f"ipc://{folder}/{name}.events" for name in "ab"}
         proxied.flags = {name: ["--engine-events", url] for name, url in events.items()}
-        a, b = proxied.agents("ab", memory="2GiB")
+        a, b = proxied.agents("ab", memory=AGENT_MEMORY)
         replays = {name: f"tcp://127.0.0.1:{free_port()}" for name in events}
         event_flags = {}
         for name, url in events.items():
             config = {"enable_kv_cache_events": True, "endpoint": url, "replay_endpoint": replays[name]}
             event_flags[name] = ("--kv-events-config", json.dumps(config))
+
+        port = free_port()
+        own_url = {"engine_url": f"http://127.0.0.1:{port}/v1"}
         started = [
             servers.start("a", a.process.socket, core=0, flags=FLAGS + event_flags["a"], wait=False),
-            servers.start("b", b.process.socket, core=1, flags=FLAGS + event_flags["b"], wait=False),
+            servers.start(
+                "b", b.process.socket, core=1, flags=FLAGS + event_flags["b"], port=port, extra=own_url, wait=False
+            ),
             servers.start("plain", None, core=1, flags=FLAGS, wait=False),
         ]
         for server in started:

@@ -2,39 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from pathlib import Path
+from collections.abc import Callable, Iterator
 
-from tests.support.proxied_agents import ProxiedAgents
+import pytest
+
 from tests.support.waiting import wait_until
-from tests.vllm.servers import Servers
+from tests.vllm.conftest import Engines
 
 CHUNK = 256
 
 
-def test_retained_conversation_survives_eviction_pressure(
-    tmp_path: Path, model: str, prompts: Callable[[int], list[int]]
-) -> None:
-    with ProxiedAgents(tmp_path) as proxied, Servers(tmp_path, model) as servers:
-        a, b = proxied.agents("ab", memory="150MiB")  # 13 chunks
-        first = servers.start("a", a.process.socket, core=0, wait=False)
-        second = servers.start("b", b.process.socket, core=1, wait=False)
-        for server in (first, second):
-            server.wait_ready()
-        kept, other = prompts(900), prompts(900)
-        hint = {"kvmesh": {"keep_s": 600, "label": "ticket 4711"}}
-        answer = first.ask(kept, kv_transfer_params=hint, max_tokens=200)
-        first.ask(other, max_tokens=1)
-        wait_until(lambda: a.stats("store", "kept_chunks") == 4, 30, "the prompt and its answer are kept")
-        for _ in range(8):
-            load = prompts(1100)
-            assert len(first.ask(load, max_tokens=1).tokens) == 1
-            wait_until(first.idle, 60, "a has saved it")
-        assert a.stats("store", "evicted") > 13
-        assert a.stats("store", "refused") == 0
-        (node, _) = a.mesh.top()["nodes"]
-        assert list(node["kept_for"]) == ["ticket 4711"]
+@pytest.fixture
+def small_agents(engines: Engines) -> Iterator[None]:
+    engines.replace_agents(memory="150MiB")  # 13 chunks
+    yield
+    engines.replace_agents()
 
-        turn = [*kept, *answer.tokens, *prompts(50)]
-        assert second.ask(turn, max_tokens=1).cached == 4 * CHUNK
-        assert second.ask([*other, *prompts(50)], max_tokens=1).cached == 0
+
+@pytest.mark.usefixtures("small_agents")
+def test_retained_conversation_survives_eviction_pressure(
+    engines: Engines, prompts: Callable[[int], list[int]]
+) -> None:
+    a = engines.proxied.nodes["a"]
+    first, second = engines.a, engines.b
+    kept, other = prompts(900), prompts(900)
+    hint = {"kvmesh": {"keep_s": 600, "label": "ticket 4711"}}
+    answer = first.ask(kept, kv_transfer_params=hint, max_tokens=200)
+    first.ask(other, max_tokens=1)
+    wait_until(lambda: a.stats("store", "kept_chunks") == 4, 30, "the prompt and its answer are kept")
+    for _ in range(8):
+        load = prompts(1100)
+        assert len(first.ask(load, max_tokens=1).tokens) == 1
+        wait_until(first.idle, 60, "a has saved it")
+    assert a.stats("store", "evicted") > 13
+    assert a.stats("store", "refused") == 0
+    (node, _) = a.mesh.top()["nodes"]
+    assert list(node["kept_for"]) == ["ticket 4711"]
+
+    turn = [*kept, *answer.tokens, *prompts(50)]
+    assert second.ask(turn, max_tokens=1).cached == 4 * CHUNK
+    assert second.ask([*other, *prompts(50)], max_tokens=1).cached == 0

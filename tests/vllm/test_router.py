@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import openai
@@ -20,6 +19,7 @@ from tests.support.chunks import SPACE
 from tests.support.cluster import Cluster, Process
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
+from tests.vllm.conftest import Engines
 from tests.vllm.servers import Server, Servers
 
 TEXT = "The lighthouse keeper wrote down the weather, the ships, and what the sea had brought. " * 40
@@ -33,13 +33,14 @@ class RoutedEngines:
     agents: dict[str, Process]
     servers: dict[str, Server]
     client: openai.OpenAI
+    model: str
 
-    def say(self, messages: list[dict[str, str]], said: str) -> Said:
-        """Continue a conversation; `messages` gets both sides of it."""
-        messages.append({"role": "user", "content": said})
+    def say(self, messages: list[dict[str, str]], content: str) -> RoutedResponse:
+        """Continue a conversation; the message and its response are appended to `messages`."""
+        messages.append({"role": "user", "content": content})
         create: Any = self.client.chat.completions.with_raw_response.create
         raw = create(
-            model="smol", messages=messages, max_tokens=12, temperature=0, stream=True,
+            model=self.model, messages=messages, max_tokens=12, temperature=0, stream=True,
             stream_options={"include_usage": True},
         )  # fmt: skip
         pieces, cached = [], 0
@@ -48,12 +49,12 @@ class RoutedEngines:
             if event.usage is not None and event.usage.prompt_tokens_details is not None:
                 cached = event.usage.prompt_tokens_details.cached_tokens or 0
         messages.append({"role": "assistant", "content": "".join(pieces)})
-        return Said(raw.headers["x-kvmesh-node"], raw.headers["x-kvmesh-reason"], len(pieces), cached)
+        return RoutedResponse(raw.headers["x-kvmesh-node"], raw.headers["x-kvmesh-reason"], len(pieces), cached)
 
 
 @dataclass(frozen=True)
-class Said:
-    """An answer: who gave it and why, in how many pieces, and how many tokens of the prompt were not computed."""
+class RoutedResponse:
+    """A response's node and routing reason, its number of streamed pieces, and its cached tokens."""
 
     node: str
     reason: str
@@ -62,30 +63,16 @@ class Said:
 
 
 @pytest.fixture
-def mesh(tmp_path: Path, model: str) -> Iterator[RoutedEngines]:
-    """Engines of this test's own, since it kills one."""
-    ports = {"a": free_port(), "b": free_port()}
-    with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
-        agents: dict[str, Process] = {}
-        for name, port in ports.items():
-            join = [agent.gossip_address for agent in agents.values()]
-            flags = ["--engine", f"http://127.0.0.1:{port}"] if name == "a" else []  # the other engine tells it itself
-            agents[name] = cluster.agent(name, memory="1GiB", join=join, flags=flags)
-        extra = {"a": {}, "b": {"engine_url": f"http://127.0.0.1:{ports['b']}/v1"}}
-        flags = ("--served-model-name", "smol", "--max-num-batched-tokens", "256")
-        started = {
-            name: servers.start(
-                name, agents[name].socket, core=core, port=port, flags=flags, extra=extra[name], wait=False
-            )
-            for core, (name, port) in enumerate(ports.items())
-        }
-        for server in started.values():
-            server.wait_ready()
-        router = cluster.router("r", join=[agents["a"].gossip_address], flags=["--port", "0"])
-        url = f"http://{router.ready['proxy_address']}/v1"
-        with openai.OpenAI(base_url=url, api_key="none", max_retries=0) as client:
-            wait_until(lambda: "smol" in _models(client), 20, "the router has heard of the engines")
-            yield RoutedEngines(agents, started, client)
+def mesh(engines: Engines, model: str) -> Iterator[RoutedEngines]:
+    """The shared engines behind a router. Agent `a` has its engine's URL from ``--engine``, `b` from `engine_url`."""
+    engines.proxied.flags["a"] += ["--engine", engines.a.url]
+    agents = {node.name: node.process for node in engines.replace_agents()}
+
+    router = engines.proxied.cluster.router("r", join=[agents["a"].gossip_address], flags=["--port", "0"])
+    url = f"http://{router.ready['proxy_address']}/v1"
+    with openai.OpenAI(base_url=url, api_key="none", max_retries=0) as client:
+        wait_until(lambda: model in _models(client), 20, "the router has heard of the engines")
+        yield RoutedEngines(agents, {"a": engines.a, "b": engines.b}, client, model)
 
 
 def _models(client: openai.OpenAI) -> list[str]:
@@ -100,17 +87,20 @@ def _queue_s(agent: kvmesh.Mesh, node: str) -> float:
     return float(costs[0]["queue_s"]) if costs else 0.0
 
 
+@pytest.mark.kills_engine
 def test_conversation_is_routed_to_its_cache_unless_that_engine_is_busy_or_dead(mesh: RoutedEngines) -> None:
+    chunks = lambda name: mesh.servers[name].metric("vllm:kvmesh_saved_chunks_total")  # noqa: E731
+    saved_before = {name: chunks(name) for name in "ab"}
+
     messages: list[dict[str, str]] = [{"role": "system", "content": TEXT}]
     first = mesh.say(messages, "What did he write down?")
     assert first.pieces > 5
     here, there = first.node, "ab".replace(first.node, "")
-    chunks = lambda name: mesh.servers[name].metric("vllm:kvmesh_saved_chunks_total")  # noqa: E731
-    wait_until(lambda: chunks(here) >= 2, 30, "its prefix is in the mesh")
+    wait_until(lambda: chunks(here) >= saved_before[here] + 2, 30, "its prefix is in the mesh")
 
     with kvmesh.connect(mesh.agents[here].socket) as agent:
         wait_until(lambda: _queue_s(agent, here) == 0, 30, f"{here} says that it is idle")
-    time.sleep(2 * LOAD_FRESH_S)  # the router asks that often
+    time.sleep(2 * LOAD_FRESH_S)  # until the router has polled the engines' load
     second = mesh.say(messages, "And what had the sea brought?")
     assert (second.node, "to fetch" in second.reason) == (here, False), second
     assert second.cached >= 512
@@ -120,7 +110,7 @@ def test_conversation_is_routed_to_its_cache_unless_that_engine_is_busy_or_dead(
         others = [pool.submit(mesh.servers[here].ask, range(n, n + 800), max_tokens=1) for n in (1000, 2000)]
         with kvmesh.connect(mesh.agents[here].socket) as agent:
             wait_until(lambda: _queue_s(agent, here) > 1.0, 30, f"{here} says that it is busy")
-        time.sleep(2 * LOAD_FRESH_S)  # the router asks that often
+        time.sleep(2 * LOAD_FRESH_S)  # until the router has polled the engines' load
         third = mesh.say(messages, "Who reads it?")
         assert third.node == there, third
         assert "to fetch" in third.reason
