@@ -23,12 +23,8 @@ VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py \
 	tests/mesh/engines/test_engine_names.py
 
-.PHONY: help setup links demo demo-conda hosts test test-all test-long test-exclusive coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
-	test-newest test-newest-transformers test-newest-vllm test-newest-sglang test-releases \
-	test-clients test-helm test-workflows test-kubernetes test-ray test-model test-steady test-image test-vm version image dist manifests nightly check docs sim fuzz \
-	soak bench bench-serving clean distclean
-help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
+##@ Try it
+.PHONY: demo demo-conda hosts
 
 demo: $(MADE)/demo $(MADE)/package ## two engines share a real model's KV cache, on this machine
 	@echo "==> demo: a controller, three agents and two engines on loopback" >&2
@@ -49,6 +45,14 @@ hosts: $(MADE)/dev $(MADE)/package ## three hosts in network namespaces: a cut c
 	@echo "==> hosts: real engines share between network namespaces, and nobody else can read that" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m pytest -q -s tests/hosts $(ARGS)
 
+##@ Develop
+.PHONY: help setup test check docs links manifests clean distclean
+
+help: ## this list
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
+
+setup: $(MADE)/dev $(MADE)/package ## only install what the other targets need
+
 # Two workers a core, since many tests wait for other processes. Each takes the next file when it has ended one.
 WORKERS ?= $(shell expr 2 '*' $$(nproc))
 PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
@@ -56,6 +60,44 @@ FAST := smoke or not (long or cluster)
 test: $(MADE)/dev $(MADE)/package ## the fast tests of every package (any others: ARGS="tests/cluster -k drain")
 	@echo "==> test: $(or $(ARGS),the fast tests)" >&2
 	@$(BIN)/python -m pytest $(or $(ARGS),$(PARALLEL) -m "$(FAST)" --durations=10)
+
+check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the layers and the documentation
+	@echo "==> check: ruff" >&2
+	@$(BIN)/ruff check .
+	@$(BIN)/ruff format --check .
+	@echo "==> check: mypy, strict" >&2
+	@$(BIN)/mypy -p kvmesh -p benchmarks
+	@! ls examples/*.py >/dev/null 2>&1 || $(BIN)/mypy examples/*.py
+	@echo "==> check: the layers" >&2
+	@PYTHONPATH="$(LINKS)" $(BIN)/lint-imports
+	@echo "==> check: the documentation" >&2
+	@$(BIN)/python -m tests.docs
+	@$(BIN)/python -m tests.docs.reference --check
+	@$(BIN)/mkdocs build --strict 2>&1 | { grep -v "^INFO" || true; }
+
+docs: $(MADE)/dev $(MADE)/package ## regenerate the references of the commands and of the Python API
+	@$(BIN)/python -m tests.docs.reference
+
+links: ## build/links: the package as one folder, for type checkers and editors
+	@mkdir -p build/links/kvmesh
+	@find build/links/kvmesh -xtype l -delete
+	@for path in $(filter-out %/__pycache__,$(wildcard mesh/*)) transport discovery; do \
+		link=build/links/kvmesh/$${path##*/}; test -L $$link || ln -s ../../../$$path $$link || test -L $$link; done
+
+manifests: $(MADE)/helm ## render deploy/kubernetes.yaml and router.yaml from the chart
+	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" deploy/render.sh
+
+clean: ## remove caches and build outputs (.venv stays, and works)
+	@echo "==> clean: caches and build outputs" >&2
+	@rm -rf dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .coverage .coverage.*
+	@find build -mindepth 1 -maxdepth 1 ! -name links -exec rm -rf {} + 2>/dev/null || true
+	@find . -path ./.venv -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
+
+distclean: clean ## also remove .venv and the demo's model
+	@rm -rf .venv .cache build kvmesh.egg-info transport/*.so
+
+##@ More tests
+.PHONY: test-all test-long test-exclusive coverage nightly
 
 test-all: test test-long test-exclusive ## the fast tests, then the long ones
 
@@ -79,9 +121,12 @@ coverage: $(MADE)/dev $(MADE)/package ## the in-process tests in a random order 
 	@$(BIN)/coverage combine --quiet
 	@$(BIN)/coverage report
 
-test-install: $(MADE)/dev $(MADE)/package ## versions, upgrades and the slim install, in a fresh environment
-	@echo "==> test-install: pip installs kvmesh outside this folder" >&2
-	@KVMESH_TEST_INSTALL=1 $(BIN)/python -m pytest -q tests/deploy/test_install.py $(ARGS)
+nightly: $(MADE)/venv ## what takes too long for each change; ARGS=--failed repeats only the parts that failed
+	@$(BIN)/python -m tests.nightly $(ARGS)
+
+##@ Test with real engines
+.PHONY: test-transformers test-vllm test-vllm-classes test-clients test-sglang test-newest test-releases
+.PHONY: test-newest-transformers test-newest-vllm test-newest-sglang
 
 test-transformers: $(MADE)/other-transformers $(MADE)/package ## the engine's tests on the newest transformers that is supported
 	@echo "==> test-transformers: $(TRANSFORMERS_NEWEST)" >&2
@@ -131,11 +176,55 @@ test-newest-sglang: $(MADE)/sglang $(MADE)/package ## the same with the newest S
 install-newest = rm -rf .venv/newest/$(1); $(PIP) install --no-deps --target .venv/newest/$(1) $(1) $(2); \
 	echo "==> $@: $$(basename .venv/newest/$(1)/$(1)-*.dist-info .dist-info)" >&2
 
+##@ Test under faults
+.PHONY: sim fuzz soak test-model test-steady test-vm
+
+sim: $(MADE)/dev $(MADE)/package ## the protocols under a simulator with virtual time
+	@echo "==> sim: discovery in virtual time" >&2
+	@$(BIN)/python -m tests.sim $(ARGS)
+
+fuzz: $(MADE)/dev $(MADE)/package ## the decoders of gossip under 10 million mutated inputs
+	@echo "==> fuzz: what comes from the network, mutated" >&2
+	@$(BIN)/python -m tests.fuzz $(or $(ARGS),--inputs 10000000)
+
+soak: $(MADE)/dev $(MADE)/package ## 10 minutes of gets under kills, stops, cuts, flipped bits and evictions
+	@echo "==> soak: real agents under faults; every byte that is delivered is checked" >&2
+ifeq ($(strip $(ARGS)),)
+	@$(BIN)/python -m tests.soak --minutes 5 --encrypted
+	@$(BIN)/python -m tests.soak --minutes 5
+	@$(BIN)/python -m tests.soak --flips 1000000
+else
+	@$(BIN)/python -m tests.soak $(ARGS)
+endif
+
+# The two searches run by themselves: among other tests, xdist gives both to the same worker.
+test-model: $(MADE)/dev $(MADE)/package ## the cluster's model test with 300 examples, and with planted faults
+	@$(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py -k "not random_operations" $(ARGS)
+	@KVMESH_MODEL_EXAMPLES=150 $(BIN)/python -m pytest -v -n 2 tests/mesh/tiers/test_cluster_model.py \
+		-k random_operations $(ARGS)
+
+test-steady: $(MADE)/dev $(MADE)/package ## conversations in full caches: 20 seeds, and with each cure undone
+	@KVMESH_STEADY_LONG=1 $(BIN)/python -m pytest -q -n 2 tests/steady $(ARGS)
+
+test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA on Soft-RoCE, the systemd unit and a power cut, under QEMU
+	@echo "==> test-vm: Debian's kernel under software emulation, without a NIC" >&2
+	@KVMESH_VM="$(CURDIR)/.venv/vm" $(BIN)/python -m pytest -q -s tests/vm $(ARGS)
+
+##@ Test deployments
+.PHONY: test-install test-helm test-kubernetes test-image test-ray test-workflows
+
+test-install: $(MADE)/dev $(MADE)/package ## versions, upgrades and the slim install, in a fresh environment
+	@echo "==> test-install: pip installs kvmesh outside this folder" >&2
+	@KVMESH_TEST_INSTALL=1 $(BIN)/python -m pytest -q tests/deploy/test_install.py $(ARGS)
+
 test-helm: $(MADE)/dev $(MADE)/package $(MADE)/helm ## lint and render the Helm chart
 	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" $(BIN)/python -m pytest -q tests/deploy/test_helm.py -k "not install" $(ARGS)
 
 test-kubernetes: $(MADE)/dev $(MADE)/package $(MADE)/helm $(MADE)/kubernetes ## install the chart on a kube-apiserver
 	@PATH="$(CURDIR)/.venv/helm/bin:$(CURDIR)/.venv/kubernetes/bin:$$PATH" $(BIN)/python -m pytest -q tests/deploy/test_helm.py $(ARGS)
+
+test-image: $(MADE)/dev $(MADE)/package ## build the image with buildah on a base from debootstrap, and start an agent
+	@KVMESH_TEST_IMAGE=1 $(BIN)/python -m pytest -q tests/deploy/test_image.py $(ARGS)
 
 test-ray: $(MADE)/dev $(MADE)/demo $(MADE)/package $(MADE)/ray ## the example for Ray, on a local cluster of two nodes
 	@KVMESH_RAY="$(CURDIR)/.venv/ray" $(BIN)/python -m pytest -q tests/deploy/test_ray.py $(ARGS)
@@ -143,15 +232,19 @@ test-ray: $(MADE)/dev $(MADE)/demo $(MADE)/package $(MADE)/ray ## the example fo
 test-workflows: $(MADE)/actionlint ## check the GitHub workflows with actionlint
 	@.venv/actionlint/bin/actionlint .github/workflows/*.yaml
 
-manifests: $(MADE)/helm ## render deploy/kubernetes.yaml and router.yaml from the chart
-	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" deploy/render.sh
+##@ Measure
+.PHONY: bench bench-serving
 
-test-image: $(MADE)/dev $(MADE)/package ## build the image with buildah on a base from debootstrap, and start an agent
-	@KVMESH_TEST_IMAGE=1 $(BIN)/python -m pytest -q tests/deploy/test_image.py $(ARGS)
+bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## every benchmark but the next, each beside its baseline
+	@echo "==> bench: each figure beside a baseline measured in the same run" >&2
+	@KVMESH_CACHE="$(CURDIR)/.cache" KVMESH_VLLM="$(wildcard .venv/vllm/bin/python)" $(BIN)/python -m benchmarks $(ARGS)
 
-test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA on Soft-RoCE, the systemd unit and a power cut, under QEMU
-	@echo "==> test-vm: Debian's kernel under software emulation, without a NIC" >&2
-	@KVMESH_VM="$(CURDIR)/.venv/vm" $(BIN)/python -m pytest -q -s tests/vm $(ARGS)
+bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM servers under load, beside LMCache and Mooncake
+	@echo "==> bench-serving: $(VLLM) without a connector, with kvmesh, LMCache and Mooncake" >&2
+	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m benchmarks.serving $(ARGS)
+
+##@ Release
+.PHONY: version image dist
 
 # One version for all artifacts: a release's is without its commit. A chart's must be SemVer, and an image's tag has no
 # plus sign.
@@ -175,75 +268,3 @@ dist: $(MADE)/venv $(MADE)/helm ## the sdist, the wheel and the packaged chart, 
 	@version="$(VERSION)"; .venv/helm/bin/helm package deploy/helm --destination dist \
 		--version "$${version/.dev/-dev.}" --app-version "$$version" >/dev/null
 	@ls dist/*
-
-# The two searches run by themselves: among other tests, xdist gives both to the same worker.
-test-model: $(MADE)/dev $(MADE)/package ## the cluster's model test with 300 examples, and with planted faults
-	@$(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py -k "not random_operations" $(ARGS)
-	@KVMESH_MODEL_EXAMPLES=150 $(BIN)/python -m pytest -v -n 2 tests/mesh/tiers/test_cluster_model.py \
-		-k random_operations $(ARGS)
-
-test-steady: $(MADE)/dev $(MADE)/package ## conversations in full caches: 20 seeds, and with each cure undone
-	@KVMESH_STEADY_LONG=1 $(BIN)/python -m pytest -q -n 2 tests/steady $(ARGS)
-
-nightly: $(MADE)/venv ## what takes too long for each change; ARGS=--failed repeats only the parts that failed
-	@$(BIN)/python -m tests.nightly $(ARGS)
-
-check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the layers and the documentation
-	@echo "==> check: ruff" >&2
-	@$(BIN)/ruff check .
-	@$(BIN)/ruff format --check .
-	@echo "==> check: mypy, strict" >&2
-	@$(BIN)/mypy -p kvmesh -p benchmarks
-	@! ls examples/*.py >/dev/null 2>&1 || $(BIN)/mypy examples/*.py
-	@echo "==> check: the layers" >&2
-	@PYTHONPATH="$(LINKS)" $(BIN)/lint-imports
-	@echo "==> check: the documentation" >&2
-	@$(BIN)/python -m tests.docs
-	@$(BIN)/python -m tests.docs.reference --check
-	@$(BIN)/mkdocs build --strict 2>&1 | { grep -v "^INFO" || true; }
-
-docs: $(MADE)/dev $(MADE)/package ## regenerate the references of the commands and of the Python API
-	@$(BIN)/python -m tests.docs.reference
-
-sim: $(MADE)/dev $(MADE)/package ## the protocols under a simulator with virtual time
-	@echo "==> sim: discovery in virtual time" >&2
-	@$(BIN)/python -m tests.sim $(ARGS)
-
-fuzz: $(MADE)/dev $(MADE)/package ## the decoders of gossip under 10 million mutated inputs
-	@echo "==> fuzz: what comes from the network, mutated" >&2
-	@$(BIN)/python -m tests.fuzz $(or $(ARGS),--inputs 10000000)
-
-soak: $(MADE)/dev $(MADE)/package ## 10 minutes of gets under kills, stops, cuts, flipped bits and evictions
-	@echo "==> soak: real agents under faults; every byte that is delivered is checked" >&2
-ifeq ($(strip $(ARGS)),)
-	@$(BIN)/python -m tests.soak --minutes 5 --encrypted
-	@$(BIN)/python -m tests.soak --minutes 5
-	@$(BIN)/python -m tests.soak --flips 1000000
-else
-	@$(BIN)/python -m tests.soak $(ARGS)
-endif
-
-bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## every benchmark but the next, each beside its baseline
-	@echo "==> bench: each figure beside a baseline measured in the same run" >&2
-	@KVMESH_CACHE="$(CURDIR)/.cache" KVMESH_VLLM="$(wildcard .venv/vllm/bin/python)" $(BIN)/python -m benchmarks $(ARGS)
-
-bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM servers under load, beside LMCache and Mooncake
-	@echo "==> bench-serving: $(VLLM) without a connector, with kvmesh, LMCache and Mooncake" >&2
-	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m benchmarks.serving $(ARGS)
-
-clean: ## remove caches and build outputs (.venv stays, and works)
-	@echo "==> clean: caches and build outputs" >&2
-	@rm -rf dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .coverage .coverage.*
-	@find build -mindepth 1 -maxdepth 1 ! -name links -exec rm -rf {} + 2>/dev/null || true
-	@find . -path ./.venv -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
-
-distclean: clean ## also remove .venv and the demo's model
-	@rm -rf .venv .cache build kvmesh.egg-info transport/*.so
-
-setup: $(MADE)/dev $(MADE)/package ## only install what the other targets need
-
-links: ## build/links: the package as one folder, for type checkers and editors
-	@mkdir -p build/links/kvmesh
-	@find build/links/kvmesh -xtype l -delete
-	@for path in $(filter-out %/__pycache__,$(wildcard mesh/*)) transport discovery; do \
-		link=build/links/kvmesh/$${path##*/}; test -L $$link || ln -s ../../../$$path $$link || test -L $$link; done
