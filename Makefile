@@ -1,5 +1,5 @@
-# All that a newcomer needs. `make` alone lists the targets. Everything is installed into .venv, nothing elsewhere.
-# What the set-up says goes to stderr: `make demo ARGS=--json` prints one JSON document.
+# `make` alone lists the targets. Each installs what it needs into .venv: see setup.mk. Set-up messages go to stderr, so
+# that `make demo ARGS=--json` prints only one JSON document.
 
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -8,7 +8,7 @@ SHELL := bash
 # Tests start hundreds of interpreters. Without its bytecode each would compile kvmesh again, which takes up to 3 s.
 unexport PYTHONDONTWRITEBYTECODE
 
-# More words for the command: make test ARGS="-k keys", make demo ARGS=--json.
+# Extra arguments for a target's command: make test ARGS="-k keys", make demo ARGS=--json.
 ARGS ?=
 
 include setup.mk
@@ -26,7 +26,7 @@ SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/e
 ##@ Try it
 .PHONY: demo demo-conda hosts
 
-demo: $(MADE)/demo $(MADE)/package ## two engines share a real model's KV cache, on this machine
+demo: $(MADE)/demo $(MADE)/package ## two engines share a real model's KV cache
 	@echo "==> demo: a controller, three agents and two engines on loopback" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/kvmesh demo $(ARGS)
 
@@ -35,33 +35,34 @@ ifeq ($(shell command -v micromamba),)
 demo-conda:
 	@echo "==> demo-conda: skipped, since micromamba is not installed" >&2
 else
-demo-conda: $(MADE)/conda $(MADE)/package ## the demo on conda-forge's Python, if micromamba is installed
+demo-conda: $(MADE)/conda $(MADE)/package ## the demo on conda-forge's Python; needs micromamba
 	@echo "==> demo-conda: the demo on conda-forge's $$(.venv/conda/bin/python --version)" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" .venv/conda/bin/python -m kvmesh.cli demo $(ARGS)
 endif
 
-# -s: the tests tell what happens. They need root, and say what else is missing.
-hosts: $(MADE)/dev $(MADE)/package ## three hosts in network namespaces: a cut cable, another address, another key
-	@echo "==> hosts: real engines share between network namespaces, and nobody else can read that" >&2
+# -s shows the progress that these tests print. Without root or a tool they are skipped, with the reason.
+hosts: $(MADE)/dev $(MADE)/package ## three hosts in network namespaces; needs root
+	@echo "==> hosts: real engines share their KV cache between network namespaces, encrypted" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m pytest -q -s tests/hosts $(ARGS)
 
 ##@ Develop
 .PHONY: help setup test check docs links manifests clean distclean
 
 help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^##@/ {print gap substr($$0, 5); gap = "\n"} /^[a-z-]+:.*## / {printf "  %-25s %s\n", $$1, $$2}' \
+		$(firstword $(MAKEFILE_LIST))
 
-setup: $(MADE)/dev $(MADE)/package ## only install what the other targets need
+setup: $(MADE)/dev $(MADE)/package ## install the development environment into .venv
 
-# Two workers a core, since many tests wait for other processes. Each takes the next file when it has ended one.
+# Two pytest workers per core, since many tests wait for other processes. A worker takes one test file at a time.
 WORKERS ?= $(shell expr 2 '*' $$(nproc))
 PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 FAST := smoke or not (long or cluster)
-test: $(MADE)/dev $(MADE)/package ## the fast tests of every package (any others: ARGS="tests/cluster -k drain")
+test: $(MADE)/dev $(MADE)/package ## the fast tests, or ARGS="tests/cluster -k drain"
 	@echo "==> test: $(or $(ARGS),the fast tests)" >&2
 	@$(BIN)/python -m pytest $(or $(ARGS),$(PARALLEL) -m "$(FAST)" --durations=10)
 
-check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the layers and the documentation
+check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the import layers and the docs
 	@echo "==> check: ruff" >&2
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
@@ -75,45 +76,45 @@ check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the layers and the documentati
 	@$(BIN)/python -m tests.docs.reference --check
 	@$(BIN)/mkdocs build --strict 2>&1 | { grep -v "^INFO" || true; }
 
-docs: $(MADE)/dev $(MADE)/package ## regenerate the references of the commands and of the Python API
+docs: $(MADE)/dev $(MADE)/package ## regenerate the reference pages
 	@$(BIN)/python -m tests.docs.reference
 
-links: ## build/links: the package as one folder, for type checkers and editors
+links: ## build/links, for type checkers and editors
 	@mkdir -p build/links/kvmesh
 	@find build/links/kvmesh -xtype l -delete
 	@for path in $(filter-out %/__pycache__,$(wildcard mesh/*)) transport discovery; do \
 		link=build/links/kvmesh/$${path##*/}; test -L $$link || ln -s ../../../$$path $$link || test -L $$link; done
 
-manifests: $(MADE)/helm ## render deploy/kubernetes.yaml and router.yaml from the chart
+manifests: $(MADE)/helm ## render the manifests in deploy/ from the chart
 	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" deploy/render.sh
 
-clean: ## remove caches and build outputs (.venv stays, and works)
+clean: ## remove caches and build outputs, but keep .venv
 	@echo "==> clean: caches and build outputs" >&2
 	@rm -rf dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .coverage .coverage.*
 	@find build -mindepth 1 -maxdepth 1 ! -name links -exec rm -rf {} + 2>/dev/null || true
 	@find . -path ./.venv -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
 
-distclean: clean ## also remove .venv and the demo's model
+distclean: clean ## also remove .venv and the downloaded models
 	@rm -rf .venv .cache build kvmesh.egg-info transport/*.so
 
 ##@ More tests
 .PHONY: test-all test-long test-exclusive coverage nightly
 
-test-all: test test-long test-exclusive ## the fast tests, then the long ones
+test-all: test test-long test-exclusive ## test, test-long and test-exclusive
 
-test-long: $(MADE)/dev $(MADE)/package ## real processes and models, benchmarks, simulations, compatibility
+test-long: $(MADE)/dev $(MADE)/package ## the heavy tests, and those with real processes
 	@echo "==> test-long: what make test leaves out" >&2
 	@$(BIN)/python -m pytest $(PARALLEL) -m "not ($(FAST)) and not exclusive" --durations=10 $(ARGS)
 
 # grep finds the files, because collecting the whole suite takes about as long as these tests.
-test-exclusive: $(MADE)/dev $(MADE)/package ## the long tests that need a core to themselves, one at a time
+test-exclusive: $(MADE)/dev $(MADE)/package ## the tests that need a core to themselves
 	@echo "==> test-exclusive: without parallel workers" >&2
 	@$(BIN)/python -m pytest -m exclusive $$(grep -rlF --include='test_*.py' mark.exclusive tests) $(ARGS)
 
 # One worker a core: traced processes need more CPU time, and starved agents miss their deadlines. For the same reason
 # the tests that start real processes are left to make test-long. The commit seeds the order, so a failure repeats.
 coverage: WORKERS = $(shell nproc)
-coverage: $(MADE)/dev $(MADE)/package ## the in-process tests in a random order with more examples, and their coverage
+coverage: $(MADE)/dev $(MADE)/package ## the in-process tests in random order, with coverage
 	@echo "==> coverage: the in-process tests, then the coverage of mesh/ transport/ discovery/" >&2
 	@rm -f .coverage .coverage.*
 	@$(BIN)/coverage run -m pytest $(PARALLEL) -m "not cluster" --hypothesis-profile=nightly \
@@ -121,19 +122,19 @@ coverage: $(MADE)/dev $(MADE)/package ## the in-process tests in a random order 
 	@$(BIN)/coverage combine --quiet
 	@$(BIN)/coverage report
 
-nightly: $(MADE)/venv ## what takes too long for each change; ARGS=--failed repeats only the parts that failed
+nightly: $(MADE)/venv ## the slow suites; ARGS=--failed repeats failed parts
 	@$(BIN)/python -m tests.nightly $(ARGS)
 
 ##@ Test with real engines
 .PHONY: test-transformers test-vllm test-vllm-classes test-clients test-sglang test-newest test-releases
 .PHONY: test-newest-transformers test-newest-vllm test-newest-sglang
 
-test-transformers: $(MADE)/other-transformers $(MADE)/package ## the engine's tests on the newest transformers that is supported
+test-transformers: $(MADE)/other-transformers $(MADE)/package ## the engine on the newest supported transformers
 	@echo "==> test-transformers: $(TRANSFORMERS_NEWEST)" >&2
 	@.venv/other/bin/python -m pytest -q tests/mesh/engines/transformers $(PARALLEL) \
 		-k "not without_arguments and not put_get" $(ARGS)
 
-test-vllm: $(MADE)/gemma $(MADE)/dev $(MADE)/package ## real vLLM servers on this machine's CPU, sharing through real agents
+test-vllm: $(MADE)/gemma $(MADE)/dev $(MADE)/package ## real vLLM servers on a CPU
 	@echo "==> test-vllm: $(VLLM)" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" KVMESH_VLLM=.venv/vllm/bin/python $(BIN)/python -m pytest --durations=20 \
 		$(if $(filter tests/%,$(ARGS)),,tests/vllm) $(ARGS)
@@ -141,35 +142,35 @@ ifeq ($(strip $(ARGS)),)
 	@PYTHONPATH="$(LINKS)" $(VLLM_CLASSES)
 endif
 
-test-vllm-classes: $(MADE)/vllm $(MADE)/package ## the connectors under vLLM's own scheduler, without a model
+test-vllm-classes: $(MADE)/vllm $(MADE)/package ## the connectors on vLLM's scheduler, without a model
 	@echo "==> test-vllm-classes: $(VLLM)" >&2
 	@PYTHONPATH="$(LINKS)" $(VLLM_CLASSES) $(ARGS)
 
-test-clients: $(MADE)/clients $(MADE)/vllm $(MADE)/dev $(MADE)/package ## real coding agents and SDKs, through the router to real vLLM
+test-clients: $(MADE)/clients $(MADE)/vllm $(MADE)/dev $(MADE)/package ## real coding agents and SDKs, routed to real vLLM
 	@echo "==> test-clients: in a network namespace with only loopback" >&2
 	@KVMESH_CLIENTS="$(CURDIR)/.venv/clients" KVMESH_VLLM=.venv/vllm/bin/python unshare --net --map-root-user \
 		bash -c 'ip link set lo up && exec "$$@"' - $(BIN)/python -m pytest -rP tests/clients $(ARGS)
 
-test-sglang: $(MADE)/sglang $(MADE)/package ## the storage backend in real SGLang servers, and on SGLang's classes
+test-sglang: $(MADE)/sglang $(MADE)/package ## real SGLang servers on a CPU
 	@echo "==> test-sglang: $(SGLANG)" >&2
 	@PYTHONPATH="$(LINKS)" $(SGLANG_CLASSES) $(ARGS)
 
-# What a release renames is seen here first. Of vLLM and SGLang only the Python code is installed: what they need, and what
-# is compiled for a GPU, is that of the releases above, or not used.
-test-newest: test-newest-transformers test-newest-vllm test-newest-sglang test-releases ## the next four
+# These targets detect API changes in new engine releases. Only the vllm or sglang package itself is installed; its
+# dependencies come from the pinned release's environment.
+test-newest: test-newest-transformers test-newest-vllm test-newest-sglang test-releases ## the next four targets
 
-test-releases: $(MADE)/dev $(MADE)/package $(MADE)/releases ## what we read of vLLM and SGLang, in each supported release
+test-releases: $(MADE)/dev $(MADE)/package $(MADE)/releases ## the source of each supported vLLM and SGLang release
 	@KVMESH_RELEASES="$(RELEASE_FOLDERS)" $(BIN)/python -m pytest -q $(SOURCE_TESTS) $(ARGS)
 
-test-newest-transformers: ## the engine's tests on the newest transformers
+test-newest-transformers: ## test-transformers on the latest release
 	@$(MAKE) --no-print-directory test-transformers TRANSFORMERS_NEWEST=transformers
 
 # vLLM 0.36's API server requires meteorjson, which the pinned release does not install.
-test-newest-vllm: $(MADE)/vllm $(MADE)/package ## the connectors under the scheduler of the newest vLLM
+test-newest-vllm: $(MADE)/vllm $(MADE)/package ## test-vllm-classes on the latest release
 	@$(call install-newest,vllm,meteorjson)
 	@PYTHONPATH="$(LINKS):.venv/newest/vllm" $(VLLM_CLASSES) $(ARGS)
 
-test-newest-sglang: $(MADE)/sglang $(MADE)/package ## the same with the newest SGLang
+test-newest-sglang: $(MADE)/sglang $(MADE)/package ## test-sglang on the latest release
 	@$(call install-newest,sglang)
 	@PYTHONPATH="$(LINKS):.venv/newest/sglang" $(SGLANG_CLASSES) $(ARGS)
 
@@ -179,15 +180,15 @@ install-newest = rm -rf .venv/newest/$(1); $(PIP) install --no-deps --target .ve
 ##@ Test under faults
 .PHONY: sim fuzz soak test-model test-steady test-vm
 
-sim: $(MADE)/dev $(MADE)/package ## the protocols under a simulator with virtual time
+sim: $(MADE)/dev $(MADE)/package ## discovery under random faults, in virtual time
 	@echo "==> sim: discovery in virtual time" >&2
 	@$(BIN)/python -m tests.sim $(ARGS)
 
-fuzz: $(MADE)/dev $(MADE)/package ## the decoders of gossip under 10 million mutated inputs
-	@echo "==> fuzz: what comes from the network, mutated" >&2
+fuzz: $(MADE)/dev $(MADE)/package ## gossip's decoders on 10 million mutated inputs
+	@echo "==> fuzz: mutated gossip packets and streams" >&2
 	@$(BIN)/python -m tests.fuzz $(or $(ARGS),--inputs 10000000)
 
-soak: $(MADE)/dev $(MADE)/package ## 10 minutes of gets under kills, stops, cuts, flipped bits and evictions
+soak: $(MADE)/dev $(MADE)/package ## real agents under random faults for 10 minutes
 	@echo "==> soak: real agents under faults; every byte that is delivered is checked" >&2
 ifeq ($(strip $(ARGS)),)
 	@$(BIN)/python -m tests.soak --minutes 5 --encrypted
@@ -197,23 +198,23 @@ else
 	@$(BIN)/python -m tests.soak $(ARGS)
 endif
 
-# The two searches run by themselves: among other tests, xdist gives both to the same worker.
-test-model: $(MADE)/dev $(MADE)/package ## the cluster's model test with 300 examples, and with planted faults
+# The two Hypothesis searches get a separate run: among other tests, xdist gives both to the same worker.
+test-model: $(MADE)/dev $(MADE)/package ## purge, drain and restarts against a model
 	@$(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py -k "not random_operations" $(ARGS)
 	@KVMESH_MODEL_EXAMPLES=150 $(BIN)/python -m pytest -v -n 2 tests/mesh/tiers/test_cluster_model.py \
 		-k random_operations $(ARGS)
 
-test-steady: $(MADE)/dev $(MADE)/package ## conversations in full caches: 20 seeds, and with each cure undone
+test-steady: $(MADE)/dev $(MADE)/package ## conversations in full caches against a plain LRU
 	@KVMESH_STEADY_LONG=1 $(BIN)/python -m pytest -q -n 2 tests/steady $(ARGS)
 
-test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA on Soft-RoCE, the systemd unit and a power cut, under QEMU
+test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA, the systemd unit and a power cut, under QEMU
 	@echo "==> test-vm: Debian's kernel under software emulation, without a NIC" >&2
 	@KVMESH_VM="$(CURDIR)/.venv/vm" $(BIN)/python -m pytest -q -s tests/vm $(ARGS)
 
 ##@ Test deployments
 .PHONY: test-install test-helm test-kubernetes test-image test-ray test-workflows
 
-test-install: $(MADE)/dev $(MADE)/package ## versions, upgrades and the slim install, in a fresh environment
+test-install: $(MADE)/dev $(MADE)/package ## versions, upgrades and the slim install
 	@echo "==> test-install: pip installs kvmesh outside this folder" >&2
 	@KVMESH_TEST_INSTALL=1 $(BIN)/python -m pytest -q tests/deploy/test_install.py $(ARGS)
 
@@ -223,10 +224,10 @@ test-helm: $(MADE)/dev $(MADE)/package $(MADE)/helm ## lint and render the Helm 
 test-kubernetes: $(MADE)/dev $(MADE)/package $(MADE)/helm $(MADE)/kubernetes ## install the chart on a kube-apiserver
 	@PATH="$(CURDIR)/.venv/helm/bin:$(CURDIR)/.venv/kubernetes/bin:$$PATH" $(BIN)/python -m pytest -q tests/deploy/test_helm.py $(ARGS)
 
-test-image: $(MADE)/dev $(MADE)/package ## build the image with buildah on a base from debootstrap, and start an agent
+test-image: $(MADE)/dev $(MADE)/package ## build the image with buildah, and start an agent
 	@KVMESH_TEST_IMAGE=1 $(BIN)/python -m pytest -q tests/deploy/test_image.py $(ARGS)
 
-test-ray: $(MADE)/dev $(MADE)/demo $(MADE)/package $(MADE)/ray ## the example for Ray, on a local cluster of two nodes
+test-ray: $(MADE)/dev $(MADE)/demo $(MADE)/package $(MADE)/ray ## the Ray example on a local cluster
 	@KVMESH_RAY="$(CURDIR)/.venv/ray" $(BIN)/python -m pytest -q tests/deploy/test_ray.py $(ARGS)
 
 test-workflows: $(MADE)/actionlint ## check the GitHub workflows with actionlint
@@ -235,33 +236,33 @@ test-workflows: $(MADE)/actionlint ## check the GitHub workflows with actionlint
 ##@ Measure
 .PHONY: bench bench-serving
 
-bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## every benchmark but the next, each beside its baseline
+bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## the micro-benchmarks, each beside its baseline
 	@echo "==> bench: each figure beside a baseline measured in the same run" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" KVMESH_VLLM="$(wildcard .venv/vllm/bin/python)" $(BIN)/python -m benchmarks $(ARGS)
 
-bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM servers under load, beside LMCache and Mooncake
+bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM under load, beside LMCache and Mooncake
 	@echo "==> bench-serving: $(VLLM) without a connector, with kvmesh, LMCache and Mooncake" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m benchmarks.serving $(ARGS)
 
 ##@ Release
 .PHONY: version image dist
 
-# One version for all artifacts: a release's is without its commit. A chart's must be SemVer, and an image's tag has no
-# plus sign.
+# All artifacts have one version, which for a release omits the commit. The recipes adapt it, because a chart's version
+# must be SemVer and an image tag cannot have a plus sign.
 VERSION = $(shell $(BIN)/python setup.py --version | sed -E 's/^([0-9.]+)[+].*/\1/')
 IMAGE ?= kvmesh
-BUILDER ?= $(firstword $(foreach one,docker podman buildah,$(shell command -v $(one))))
+BUILDER ?= $(firstword $(foreach program,docker podman buildah,$(shell command -v $(program))))
 
 version: $(MADE)/venv ## print the version of this commit
 	@echo "$(VERSION)"
 
-image: $(MADE)/venv ## the container image, as IMAGE:VERSION; with docker, podman or buildah
+image: $(MADE)/venv ## the container image, as IMAGE:VERSION
 	@test -n "$(BUILDER)" || { echo "make image needs docker, podman or buildah" >&2; exit 1; }
 	@version="$(VERSION)"; $(BUILDER) build --file deploy/Containerfile --tag "$(IMAGE):$${version/+/_}" \
 		--build-arg KVMESH_BUILD_VERSION="$$version" --label org.opencontainers.image.version="$$version" $(ARGS) . >&2; \
 		echo "$(IMAGE):$${version/+/_}"
 
-dist: $(MADE)/venv $(MADE)/helm ## the sdist, the wheel and the packaged chart, in dist/
+dist: $(MADE)/venv $(MADE)/helm ## the sdist, the wheel and the chart, in dist/
 	@rm -rf dist
 	@KVMESH_BUILD_VERSION="$(VERSION)" $(BIN)/python -c 'from setuptools import build_meta; build_meta.build_sdist("dist")' >/dev/null
 	@$(PIP) wheel --no-deps --no-build-isolation --wheel-dir dist dist/*.tar.gz

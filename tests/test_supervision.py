@@ -57,7 +57,7 @@ def bare_loops(sources):
     for path, nodes in trees.items():
         for call in (node for node in nodes if isinstance(node, ast.Call)):
             if ast.unparse(call.func).endswith(("create_task", "ensure_future", "spawn", "threading.Thread")):
-                for work in (*call.args[:1], *(one.value for one in call.keywords if one.arg == "target")):
+                for work in (*call.args[:1], *(keyword.value for keyword in call.keywords if keyword.arg == "target")):
                     owner, _, name = ast.unparse(getattr(work, "func", work)).rpartition(".")
                     if any((where, name) in loops for where in ([path] if owner in ("", "self") else trees)):
                         found.add(f"{path} {name}")
