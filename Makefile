@@ -98,7 +98,7 @@ distclean: clean ## also remove .venv and the downloaded models
 	@rm -rf .venv .cache build kvmesh.egg-info transport/*.so
 
 ##@ More tests
-.PHONY: test-all test-long test-exclusive coverage nightly
+.PHONY: test-all test-long test-exclusive coverage test-properties test-image-python nightly
 
 test-all: test test-long test-exclusive ## test, test-long and test-exclusive
 
@@ -117,10 +117,19 @@ coverage: WORKERS = $(shell nproc)
 coverage: $(MADE)/dev $(MADE)/package ## the in-process tests in random order, with coverage
 	@echo "==> coverage: the in-process tests, then the coverage of mesh/ transport/ discovery/" >&2
 	@rm -f .coverage .coverage.*
-	@$(BIN)/coverage run -m pytest $(PARALLEL) -m "not cluster" --hypothesis-profile=nightly \
+	@$(BIN)/coverage run -m pytest $(PARALLEL) -m "not cluster" \
 		--shuffle-files $$((16#$$(git rev-parse --short=7 HEAD))) $(ARGS)
 	@$(BIN)/coverage combine --quiet
 	@$(BIN)/coverage report
+
+# Apart from coverage, because tracing slows Hypothesis down.
+test-properties: WORKERS = $(shell nproc)
+test-properties: $(MADE)/dev $(MADE)/package ## the Hypothesis tests with 600 examples each
+	@$(BIN)/python -m pytest $(PARALLEL) -m "hypothesis and not cluster" --hypothesis-profile=nightly --durations=10 $(ARGS)
+
+test-image-python: $(MADE)/image-python ## the fast tests on the Python version of the image
+	@echo "==> test-image-python: $$(.venv/image-python/bin/python --version)" >&2
+	@.venv/image-python/bin/python -m pytest $(or $(ARGS),$(PARALLEL) -m "$(FAST)")
 
 nightly: $(MADE)/venv ## the slow suites; ARGS=--failed repeats failed parts
 	@$(BIN)/python -m tests.nightly $(ARGS)
@@ -234,7 +243,7 @@ test-workflows: $(MADE)/actionlint ## check the GitHub workflows with actionlint
 	@.venv/actionlint/bin/actionlint .github/workflows/*.yaml
 
 ##@ Measure
-.PHONY: bench bench-serving
+.PHONY: bench bench-serving replay-tables
 
 bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## the micro-benchmarks, each beside its baseline
 	@echo "==> bench: each figure beside a baseline measured in the same run" >&2
@@ -243,6 +252,9 @@ bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## the micro-benchmarks, each 
 bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM under load, beside LMCache and Mooncake
 	@echo "==> bench-serving: $(VLLM) without a connector, with kvmesh, LMCache and Mooncake" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m benchmarks.serving $(ARGS)
+
+replay-tables: $(MADE)/demo $(MADE)/package ## regenerate the docs' tables of seeded replays
+	@$(BIN)/python -m benchmarks.replay_tables $(ARGS)
 
 ##@ Release
 .PHONY: version image dist

@@ -15,8 +15,30 @@ from hypothesis import HealthCheck, settings
 
 pytest_plugins = ["pytester", "tests.support.leak_plugin"]
 
+# Suites that need more than .venv, and would only be skipped in `make test`. pytest collects them only if its command
+# line names them, as their make targets do.
+collect_ignore = [
+    "clients",
+    "hosts",
+    "sglang",
+    "vllm",
+    "vm",
+    "deploy/test_helm.py",
+    "deploy/test_image.py",
+    "deploy/test_ray.py",
+    "mesh/engines/vllm/test_encoder_hooks.py",
+    "mesh/engines/vllm/test_families.py",
+    "mesh/engines/vllm/test_gpu_states.py",
+    "mesh/engines/vllm/test_newest.py",
+    "mesh/engines/vllm/test_real_config.py",
+    "mesh/engines/vllm/test_real_scheduler.py",
+    "mesh/engines/vllm/test_real_sizes.py",
+    "mesh/engines/vllm/test_workers.py",
+    "mesh/prompts/test_against_vllm.py",
+]
+
 if "PYTEST_XDIST_WORKER" in os.environ:
-    # The workers share the cores, with all that they start. Threads of PyTorch that spin there took half of the time.
+    # pytest's workers share the cores, where PyTorch's spinning OpenMP threads would take half of the CPU time.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # The machine that runs the tests may be slow and shared: time is reported (--durations), never asserted.
@@ -31,13 +53,13 @@ settings.load_profile("deterministic")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """``--seed``: another set of random choices. ``--shuffle-files``: another order."""
+    """Add ``--seed``, which varies the tests' random choices, and ``--shuffle-files``, which varies their order."""
     parser.addoption("--seed", type=int, default=0, help="the seed of the fixture rng (default 0)")
     parser.addoption("--shuffle-files", type=int, metavar="N", help="run the files in a random order, which N decides")
 
 
 def pytest_report_header(config: pytest.Config) -> list[str]:
-    """The seeds, so that any run can be repeated."""
+    """Print the seeds, so that any run can be repeated."""
     lines = [f"seed: {config.getoption('seed')} (another: --seed N); hypothesis: see --hypothesis-profile=explore"]
     if (order := config.getoption("shuffle_files")) is not None:
         lines.append(f"files: in a random order (the same again: --shuffle-files {order})")
@@ -45,8 +67,8 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Sort the files: at random if that is asked for, and else those with the most slow tests first. So several workers
-    end at about the same time."""
+    """Sort the files: randomly with ``--shuffle-files``, otherwise those with the most slow tests first, so that the
+    workers finish at about the same time."""
     order = config.getoption("shuffle_files")
     slow = Counter(item.path for item in items if item.get_closest_marker("slow") or item.get_closest_marker("long"))
     source = random.Random(order)
@@ -56,7 +78,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture
 def rng(request: pytest.FixtureRequest) -> random.Random:
-    """A random source of the test's own: the same in every run with the same ``--seed``, whatever else runs."""
+    """A random generator that depends only on the test's id and ``--seed``."""
     return random.Random(request.config.getoption("seed") ^ zlib.crc32(request.node.nodeid.encode()))
 
 
@@ -71,15 +93,15 @@ def _state_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(autouse=True)
 def _no_peers_of_another_test(_state_folder: Path) -> None:
-    """A router would remember the agents of an earlier test's router of its name, and a purge would wait for them."""
+    """Remove saved peer lists. A router would inherit an earlier test's agents, and a purge would wait for them."""
     for file in _state_folder.glob("*.peers"):
         file.unlink(missing_ok=True)
 
 
 @pytest.fixture(autouse=True)
 def _no_log_of_another_test() -> Iterator[None]:
-    """A test that runs the command line sets logging up, to a stream that is closed after it: a later test's record
-    would fail there, and the failure would keep alive whatever it refers to."""
+    """Remove the log handlers that a test of the CLI installs. Their stream is closed after the test, so later log
+    records would fail, and those exceptions would keep other tests' objects alive."""
     root = logging.getLogger()
     level = root.level
     yield

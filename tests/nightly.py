@@ -3,6 +3,8 @@
 python -m tests.nightly             every part
 python -m tests.nightly --failed    the parts that have not passed since the last full run began
 python -m tests.nightly PART…       these parts
+python -m tests.nightly --job PART  one part as a job of a hosted run: the exit code ignores the other parts
+python -m tests.nightly --list      the names of the parts, as JSON
 
 A failure does not stop the other parts, and nothing is retried. Each part's log and result are in ``.cache/nightly``,
 and are saved when it ends, so an interrupted run can be resumed with ``--failed``.
@@ -27,7 +29,7 @@ HYBRID_TESTS = [f"tests/vllm/test_{name}.py" for name in ("hybrid", "speculative
 class Part:
     command: Sequence[str]
     is_gate: bool = True
-    """Its failure fails the nightly."""
+    """Whether a failure of this part fails the nightly."""
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,8 @@ def make(target: str, *arguments: str) -> list[str]:
 
 PARTS = {
     "coverage": Part(make("coverage")),
+    "properties": Part(make("test-properties")),
+    "image-python": Part(make("test-image-python")),
     "model": Part(make("test-model")),
     "steady": Part(make("test-steady")),
     "demo-conda": Part(make("demo-conda")),
@@ -99,10 +103,18 @@ def main(arguments: Sequence[str], parts: Mapping[str, Part] = PARTS, folder: Pa
     """Returns 0 only if every gate has passed, in this run or in an earlier one that it continues."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--failed", action="store_true")
+    parser.add_argument("--job", choices=parts, metavar="PART")
+    parser.add_argument("--list", action="store_true")
     parser.add_argument("names", nargs="*", metavar="PART", help=", ".join(parts))
     options = parser.parse_args(arguments)
     if unknown := [name for name in options.names if name not in parts]:
         parser.error(f"there is no part {unknown[0]}: use {', '.join(parts)}")
+
+    if options.list:
+        print(json.dumps(list(parts)))
+        return 0
+    if options.job:
+        return main([options.job], {options.job: parts[options.job]}, folder)
 
     folder.mkdir(parents=True, exist_ok=True)
     file = folder / "results.json"

@@ -1,10 +1,13 @@
 """The nightly runner runs every job ("part"), records its log and duration, and can rerun only the failed jobs."""
 
+import json
 import re
+import subprocess
 
 import pytest
 
 from tests import nightly
+from tests.conftest import collect_ignore
 from tests.nightly import Part
 
 
@@ -55,6 +58,28 @@ def test_interrupted_job_does_not_keep_its_earlier_passed_status(run, monkeypatc
     assert run("--failed") == (0, ["second"])
 
 
+def test_hosted_job_runs_one_listed_part_and_has_only_its_result(run, tmp_path, capsys):
+    assert run("--list") == (0, [])
+    assert json.loads(capsys.readouterr().out) == ["first", "second", "report"]
+
+    (tmp_path / "first").touch()
+    assert run("--job", "first") == (1, ["first"])
+    assert run("--job", "second") == (0, ["second"])
+
+
+def test_hosted_ci_has_a_job_for_each_group_of_the_script():
+    (groups,) = re.findall(r"^all_groups=\((.*)\)", (nightly.ROOT / ".ci/run").read_text(), re.MULTILINE)
+    assert f"group: [{', '.join(groups.split())}]" in (nightly.ROOT / ".github/workflows/ci.yaml").read_text()
+
+
 def test_each_nightly_job_is_a_make_target():
     targets = re.findall(r"^([\w-]+):", (nightly.ROOT / "Makefile").read_text(), re.MULTILINE)
     assert {part.command[2] for part in nightly.PARTS.values()} <= set(targets)
+
+
+def test_each_suite_that_make_test_leaves_out_is_run_by_another_target():
+    suites = ("clients", "sglang", "vllm", "vm", "helm", "image", "ray")
+    dry_run = ["make", "--dry-run", "ARGS=", "hosts", *(f"test-{suite}" for suite in suites)]
+    words = subprocess.check_output(dry_run, cwd=nightly.ROOT, text=True).split()
+
+    assert [path for path in collect_ignore if f"tests/{path}" not in words] == []

@@ -14,8 +14,12 @@ concurrency:
 
 jobs:
   ci:
+    strategy:
+      fail-fast: false
+      matrix:
+        group: [fast, long, integration]
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 60
     container:
       image: debian:12
       # Tests create network namespaces, and share memory between processes.
@@ -30,4 +34,4 @@ jobs:
         with:
           fetch-depth: 0 # tests/compat runs the released commits
       - uses: mamba-org/setup-micromamba@v2
-      - run: bash .ci/run
+      - run: bash .ci/run ${{ matrix.group }}

@@ -9,9 +9,25 @@ permissions:
   contents: read
 
 jobs:
-  nightly:
+  parts:
     runs-on: ubuntu-latest
-    timeout-minutes: 300
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: |
+          names=$(python3 -m tests.nightly --list)
+          echo "names=$names" >> "$GITHUB_OUTPUT"
+
+  nightly:
+    needs: parts
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(needs.parts.outputs.names) }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
     container:
       image: debian:12
       options: --privileged --init --shm-size 4g
@@ -26,9 +42,11 @@ jobs:
           fetch-depth: 0 # tests/compat runs the released commits
       - uses: mamba-org/setup-micromamba@v2
       - uses: actions/setup-node@v4 # the coding agents need a newer one than Debian's
+        if: matrix.part == 'clients'
         with:
           node-version: 22
       - uses: actions/cache@v4
+        if: matrix.part == 'vllm-hybrid'
         with:
           path: .cache/vllm-reference
           key: vllm-reference-${{ github.run_id }}
@@ -37,10 +55,10 @@ jobs:
           bash .ci/run --only-setup
           apt-get install -y -qq --no-install-recommends buildah debootstrap g++ libssl-dev ninja-build
           apt-get install -y -qq --no-install-recommends e2fsprogs mmdebstrap qemu-system-x86 xz-utils
-      - run: make nightly
+      - run: make nightly ARGS="--job ${{ matrix.part }}"
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: nightly-logs
+          name: nightly-${{ matrix.part }}
           path: .cache/nightly
           include-hidden-files: true
