@@ -1,4 +1,4 @@
-"""One membership by gossip, a clock, and the words of others: what its tests share."""
+"""A driver that feeds one `GossipMembership` in virtual time, and builders of its peers' messages."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ THERE = Endpoint(bytes([10, 0, 0, 2]), 7946)
 ELSEWHERE = Endpoint(bytes([10, 0, 0, 3]), 7946)
 IDENTITY = Identity("b", "agent", 5, "10.0.0.2:7000", {})
 SERF_META = b"\xff\x82\xa4role\xa3web\xa2dc\xa4east"
-KEY, OTHER_KEY = bytes(16), bytes([1]) * 16
+KEY = bytes(16)
+OTHER_KEY = bytes([1]) * 16
 
 
 def meta(
@@ -44,21 +45,21 @@ def meta(
 
 
 def alive(
-    name: str = "b", incarnation: int = 1, place: Endpoint = THERE, said: bytes | None = None, *, epoch: int = 5
+    name: str = "b", incarnation: int = 1, endpoint: Endpoint = THERE, raw_meta: bytes | None = None, *, epoch: int = 5
 ) -> Alive:
-    return Alive(incarnation, name, *place, meta(epoch=epoch) if said is None else said, VERSIONS)
+    return Alive(incarnation, name, *endpoint, meta(epoch=epoch) if raw_meta is None else raw_meta, VERSIONS)
 
 
 def head(name: str = "b", seq: int = 1, epoch: int = 5) -> Head:
     return Head(node_id(name), epoch, seq, seq, 99)
 
 
-def told(one: Head) -> UserMessage:
-    return UserMessage(HEAD_PREFIX + one.to_bytes())
+def head_message(journal_head: Head) -> UserMessage:
+    return UserMessage(HEAD_PREFIX + journal_head.to_bytes())
 
 
 class GossipDriver:
-    """The membership of ``a``, with a clock. The tests play the others."""
+    """Drives the membership of node ``a`` in virtual time. The test supplies its peers' messages."""
 
     def __init__(self, keys: list[bytes] | None = None, *, journal: bool = True, now: float = 100.0) -> None:
         self.now = now
@@ -90,35 +91,36 @@ class GossipDriver:
         return actions
 
     def hear(self, *messages: Message, source: Endpoint = THERE) -> list[object]:
-        """A packet comes; the events of the membership that it leads to."""
+        """Deliver one packet, and return the membership events that it causes."""
         return events(self.feed(PacketReceived(source, messages)))
 
     def pull(self, state: bytes = b"") -> PushPull:
-        """A peer begins a push/pull; the answer."""
+        """Deliver a peer's push/pull request, and return the response."""
         return only(of(self.feed(PushPullReceived(1, THERE, PushPull(False, (), state))), AnswerPushPull)).state
 
     def run(self, seconds: float) -> list[Action]:
-        until, before = self.now + seconds, len(self.done)
-        for rings in itertools.count():
+        until = self.now + seconds
+        before = len(self.done)
+        for firings in itertools.count():
             if self.wake_at > until:
                 break
-            assert rings < 1000, "alarms without end"
+            assert firings < 1000, "alarms without end"
             self.now = max(self.now, self.wake_at)
             for target, ping in sent(self.feed(TimerFired()), SwimPing):
-                self.hear(Ack(ping.seq), source=target)  # whoever is pinged is there
+                self.hear(Ack(ping.seq), source=target)  # every ping is acked
         self.now = until
         return self.done[before:]
 
     def heads_gossiped(self, seconds: float = 3.0) -> set[Head]:
-        """The heads in the packets of this time."""
-        payloads = {word.payload for _, word in sent(self.run(seconds), UserMessage)}
+        """Run for `seconds`, and return the journal heads that were gossiped meanwhile."""
+        payloads = {message.payload for _, message in sent(self.run(seconds), UserMessage)}
         size = len(HEAD_PREFIX)
-        return {Head.from_bytes(one[size:]) for one in payloads if one.startswith(HEAD_PREFIX)}
+        return {Head.from_bytes(payload[size:]) for payload in payloads if payload.startswith(HEAD_PREFIX)}
 
 
 def events(actions: list[Action]) -> list[object]:
     return [action.event for action in of(actions, Notify)]
 
 
-def kinds(told_events: list[object]) -> list[type]:
-    return [type(one) for one in told_events]
+def kinds(notifications: list[object]) -> list[type]:
+    return [type(event) for event in notifications]

@@ -1,4 +1,4 @@
-"""Nodes that find each other by gossip: several in one loop, in memory and virtual time, or on loopback."""
+"""A gossip cluster on one event loop: in memory and virtual time, or on loopback sockets."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from tests.support.lan import Lan
 from tests.support.virtual_time import run_in_virtual_time
 
 WAIT_S = 20.0
-"""A bound for what takes milliseconds on a quiet machine."""
+"""The timeout for steps that take milliseconds on an idle machine."""
 FAST = replace(
     KVMESH_LAN, probe_interval_s=0.05, probe_timeout_s=0.03, ping_interval_s=0.01, gossip_interval_s=0.02,
     suspect_ping_interval_s=0.02, reconnect_interval_s=0.1, push_pull_interval_s=0.5, stream_timeout_s=1.0,
 )  # fmt: skip
-"""For tests that wait for a crash to be seen."""
+"""A gossip profile with short intervals, for tests that wait for failure detection."""
 
 
 class Node:
-    """A transport, a network of gossip, a journal and a `Discovery`, wired as an agent wires them."""
+    """A transport, a gossip network, a journal and a `Discovery`, wired as in an agent."""
 
     def __init__(self, network: GossipNetwork, mesh: MemoryNetwork, identity: Identity, peers: Sequence[str]) -> None:
         ip, _, port = identity.address.rpartition(":")
@@ -56,7 +56,7 @@ class Node:
         return await self.discovery.handle(request[1:])
 
     async def kill(self) -> None:
-        """It says goodbye to nobody."""
+        """Simulate a crash: close the network and the transport without announcing a leave."""
         await self.network.close()
         await self.transport.close()
 
@@ -72,8 +72,8 @@ class Node:
     def states(self) -> dict[str, str]:
         return {member.name: str(member.state) for member in self.discovery.members()}
 
-    async def until(self, seen: Callable[[], bool]) -> None:
-        assert await self.discovery.wait_for(seen, timeout_s=WAIT_S), self.states()
+    async def until(self, condition: Callable[[], bool]) -> None:
+        assert await self.discovery.wait_for(condition, timeout_s=WAIT_S), self.states()
 
     async def until_holds(self, name: str, number: int) -> None:
         await self.until(lambda: self.discovery.map.has(name, key(number)))
@@ -83,7 +83,7 @@ class Node:
 
 
 class GossipCluster:
-    """All nodes of a test, in memory or on loopback; those that are left end with it."""
+    """Starts the nodes of one test, in memory or on loopback. `end` stops them all."""
 
     def __init__(self, kind: str = "memory") -> None:
         self.lan = Lan() if kind == "memory" else None
@@ -103,11 +103,12 @@ class GossipCluster:
         members_file: Path | None = None,
         known: Sequence[Endpoint] = (),
     ) -> Node:
-        """A node that runs."""
+        """Start a node with `join` as its seeds."""
         if self.lan is not None:
             network = self.lan.open(name, host=host, keyring=keyring, members_file=members_file)
         else:
             network = await open_network("127.0.0.1", 0, name=name, keyring=keyring, members_file=members_file)
+
         address = format_endpoint(Endpoint(network.endpoint.ip, len(self.nodes) + 1))
         identity = Identity(name, role, epoch, address)  # type: ignore[arg-type]
         seeds = [peer if isinstance(peer, str) else peer.network.address for peer in join]
@@ -115,6 +116,7 @@ class GossipCluster:
         gossip = Gossip(network, profile=profile, known=known, keyring=keyring)
         if keyring is not None and key_file is not None:
             gossip = replace(gossip, save_keys=lambda: keyring.save(key_file))
+
         node.discover(gossip)
         self.nodes.append(node)
         await node.discovery.start()
@@ -128,17 +130,17 @@ class GossipCluster:
 
 
 @asynccontextmanager
-async def world(kind: str) -> AsyncIterator[GossipCluster]:
-    here = GossipCluster(kind)
+async def open_cluster(kind: str) -> AsyncIterator[GossipCluster]:
+    cluster = GossipCluster(kind)
     try:
-        yield here
+        yield cluster
     finally:
-        await here.end()
+        await cluster.end()
 
 
 def play(scene: Callable[[GossipCluster], Awaitable[None]], kind: str = "memory") -> None:
     async def run() -> None:
-        async with world(kind) as here:
-            await scene(here)
+        async with open_cluster(kind) as cluster:
+            await scene(cluster)
 
     (run_in_virtual_time if kind == "memory" else asyncio.run)(run())

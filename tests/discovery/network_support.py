@@ -1,5 +1,4 @@
-"""Two or three networks of gossip for tests, over memory or over real sockets, and a protocol that writes down what it
-is told and does what the test says."""
+"""Gossip networks for tests, in memory or on loopback sockets, with an event recorder in place of the SWIM protocol."""
 
 from __future__ import annotations
 
@@ -19,11 +18,11 @@ from tests.support.waiting import wait_until_async
 
 E = TypeVar("E")
 WAIT_S = 10.0
-"""A bound for what takes milliseconds on a quiet machine."""
+"""The timeout for steps that take milliseconds on an idle machine."""
 
 
 class RecordingNetwork:
-    """One network, with all that it reported. A push/pull is answered with `state`, or as `on_pulled` says."""
+    """Records a gossip network's events. `on_pulled` responds to push/pulls, by default with `state`."""
 
     def __init__(self, network: GossipNetwork, state: PushPull) -> None:
         self.network = network
@@ -52,18 +51,18 @@ class RecordingNetwork:
         return [event for event in self.events if isinstance(event, kind)]
 
     async def hears(self, kind: type[E], count: int = 1) -> list[E]:
-        """The events of that kind: so many, and no more."""
+        """Wait for `count` events of type `kind`, assert that there are no more, and return them."""
         await wait_until_async(lambda: len(self.told(kind)) >= count, WAIT_S, f"{count} {kind.__name__} came")
         assert len(self.told(kind)) == count
         return self.told(kind)
 
 
 class NetworkFactory:
-    """Where networks are opened: on loopback, or in memory."""
+    """Opens gossip networks: on a simulated LAN if `kind` is "memory", otherwise on loopback."""
 
     def __init__(self, kind: str) -> None:
         self.lan = Lan() if kind == "memory" else None
-        self.sides: list[RecordingNetwork] = []
+        self.recorders: list[RecordingNetwork] = []
 
     async def open(
         self,
@@ -80,21 +79,21 @@ class NetworkFactory:
             network = await open_network(
                 "127.0.0.1", 0, name=name, keyring=keyring, label=label, members_file=members_file
             )
-        side = RecordingNetwork(network, state_of(name))
-        self.sides.append(side)
+        recorder = RecordingNetwork(network, state_of(name))
+        self.recorders.append(recorder)
         if start:
-            side.start()
-        return side
+            recorder.start()
+        return recorder
 
     async def nowhere(self) -> Endpoint:
-        """An endpoint that was somebody's and is nobody's."""
-        side = await self.open("nobody")
-        await side.network.close()
-        return side.endpoint
+        """Return an endpoint on which nothing listens."""
+        recorder = await self.open("nobody")
+        await recorder.network.close()
+        return recorder.endpoint
 
 
 def state_of(name: str, count: int = 1, meta: bytes = b"") -> PushPull:
-    """A state with `count` nodes."""
+    """Build a push/pull state with `count` live nodes."""
     nodes = (
         PushedNode(f"{name}-{number}", b"\x7f\0\0\1", 7000, meta, number, NodeState.ALIVE, VERSIONS)
         for number in range(count)
@@ -103,21 +102,21 @@ def state_of(name: str, count: int = 1, meta: bytes = b"") -> PushPull:
 
 
 @asynccontextmanager
-async def place(kind: str) -> AsyncIterator[NetworkFactory]:
-    here = NetworkFactory(kind)
+async def open_factory(kind: str) -> AsyncIterator[NetworkFactory]:
+    factory = NetworkFactory(kind)
     try:
-        yield here
+        yield factory
     finally:
-        for side in here.sides:
-            await side.network.close()
+        for recorder in factory.recorders:
+            await recorder.network.close()
     assert {task for task in asyncio.all_tasks() if task is not asyncio.current_task()} == set()
 
 
 def play(kind: str, scene: Callable[[NetworkFactory], Awaitable[None]]) -> None:
-    """Run a scene at a place of that kind, and leave nothing behind."""
+    """Run `scene` with a `NetworkFactory`, then close its networks and assert that no task has leaked."""
 
     async def run() -> None:
-        async with place(kind) as here:
-            await scene(here)
+        async with open_factory(kind) as factory:
+            await scene(factory)
 
     asyncio.run(run())

@@ -1,4 +1,4 @@
-"""A static membership with virtual time, and the processes that answer it: what its tests are written with."""
+"""A driver that runs one `StaticMembership` in virtual time, with simulated peers."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ def head(identity: Identity, seq: int = 0) -> bytes:
 
 
 class StaticDriver:
-    """A membership, the processes that answer it (by address), and virtual time."""
+    """Drives a static membership in virtual time. The peers in `answering`, keyed by address, respond to its pings."""
 
     def __init__(self, *seeds: str) -> None:
         self.membership = StaticMembership(ME, seeds, head=lambda: None, random=Random(3))
         self.answering: dict[str, Identity] = {}
         self.known: list[str] = []
-        """What those who answer tell of others."""
+        """The member addresses that peers list in their pongs."""
         self.now = 100.0
         self.calls: list[SendCall] = []
-        """Under way."""
+        """The calls in flight."""
         self.sent_at: dict[object, float] = {}
         self.events: list[object] = []
         self.replies: list[object] = []
@@ -72,7 +72,7 @@ class StaticDriver:
         self.feed(CallAnswered(call.tag, MeshPong(identity, head(identity), self.known)))
 
     def run(self, seconds: float, *, step_s: float = 0.05) -> None:
-        """Time passes: whoever answers does so at once, other pings time out."""
+        """Advance time. Peers in `answering` respond within one step; pings to other addresses time out."""
         end = self.now + seconds
         while self.now < end:
             self.now += step_s
@@ -86,7 +86,7 @@ class StaticDriver:
                 self.feed(TimerFired())
 
     def run_while(self, state: MemberState) -> None:
-        """Until the state of "a" is another one."""
+        """Advance time while member "a" is in `state`."""
         for _ in range(400):
             if self.state() is not state:
                 return
@@ -101,7 +101,7 @@ class StaticDriver:
         return member.state if member else None
 
     def kinds(self) -> list[str]:
-        """The events since the last call, heads left out."""
+        """Return the type names of the events since the last call, except `HeadReceived`."""
         kinds = [type(event).__name__ for event in self.events if not isinstance(event, HeadReceived)]
         self.events.clear()
         return kinds

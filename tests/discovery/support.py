@@ -1,4 +1,4 @@
-"""What the tests of discovery share: keys, and two ends of following without a network between them."""
+"""Helpers for the discovery tests: chunk keys, and a journal connected to a follower without a network."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ SIZE = 4096
 
 
 def key(number: int, first: int = 0) -> bytes:
-    """A key in the bucket `first`."""
+    """Build a chunk key. Its first byte, `first`, selects the fingerprint bucket."""
     return bytes([first]) + number.to_bytes(31, "big")
 
 
 class Pair:
-    """A journal with its publisher, and a follower with its map. Questions wait in `asks` until somebody answers
-    them."""
+    """A journal with its publisher, and a follower that replicates it into a map.
+
+    The follower's requests wait in `requests` until the test responds to them.
+    """
 
     def __init__(
         self, *, ring_entries: int = 64, batch_entries: int = 16, page_entries: int = 3, entries_max: int = 10**6
@@ -39,13 +41,13 @@ class Pair:
         self.follower = Follower(
             "a", "b", self.table, numbers=itertools.count(1), random=lambda: 0.5, batch_entries=batch_entries
         )
-        self.asks: list[CallFollowedNode] = []
+        self.requests: list[CallFollowedNode] = []
         self.wake_at: float | None = None
         self.epoch = 0
         self.restart()
 
     def restart(self) -> None:
-        """The node starts again, empty."""
+        """Restart the publishing node with a new epoch and an empty journal."""
         self.epoch += 1
         self.journal = Journal("a", self.epoch, ring_entries=self.ring_entries)
         self.publisher = Publisher(self.journal, page_entries=self.page_entries)
@@ -60,35 +62,35 @@ class Pair:
 
     def _perform(self, action: Action) -> None:
         if isinstance(action, CallFollowedNode):
-            self.asks.append(action)
+            self.requests.append(action)
         else:
             assert isinstance(action, SetTimer)
             self.wake_at = action.at
 
-    def tell_head(self) -> None:
+    def announce_head(self) -> None:
         self.feed(HeadReceived("a", self.journal.head))
 
-    def answer_to(self, ask: CallFollowedNode) -> Answer | None:
-        """What the node says now; None when it would hold the question. Both cross the wire."""
-        message = decode_request(encode(ask.message))
+    def answer_to(self, request: CallFollowedNode) -> Answer | None:
+        """Return the publisher's response, or None for a long poll that it would hold. Both messages use the codec."""
+        message = decode_request(encode(request.message))
         assert isinstance(message, JournalRequest)
         answer = self.publisher.answer(message, self.now)
         return None if answer is None else decode_answer(encode(answer))
 
     def step(self) -> str | None:
-        """Answer the latest question; the kind of answer, or None when it is held."""
-        ask = self.asks[-1]
-        answer = self.answer_to(ask)
+        """Respond to the latest request. Return the response's type name, or None if the request is held."""
+        request = self.requests[-1]
+        answer = self.answer_to(request)
         if answer is None:
             return None
-        self.asks.remove(ask)
-        self.feed(CallAnswered(ask.tag, answer))
+        self.requests.remove(request)
+        self.feed(CallAnswered(request.tag, answer))
         return type(answer).__name__
 
     def settle(self) -> list[str]:
-        """Answer until the last question is held; the kinds of the answers."""
+        """Respond until the latest request is held or none is left. Return the responses' type names."""
         kinds: list[str] = []
-        while self.asks and (kind := self.step()) is not None:
+        while self.requests and (kind := self.step()) is not None:
             kinds.append(kind)
             assert len(kinds) < 1000
         return kinds

@@ -15,7 +15,7 @@ from tests.discovery.support import SIZE, SPACE, key
 
 
 class Nodes:
-    """A core that follows nodes which answer at once, and their membership."""
+    """A `Core` with a fake membership, whose followed nodes respond at once."""
 
     def __init__(self, entries_max: int) -> None:
         self.known: dict[str, Member] = {}
@@ -32,7 +32,7 @@ class Nodes:
         return [Notify(event)] if isinstance(event, HeadReceived | MemberFailed) else []
 
     def tell(self, name: str, chunks: int, rtt_s: float | None = None) -> None:
-        """The node `name` holds so many chunks, and says so."""
+        """Announce the journal head of node `name`. A new node starts with `chunks` chunks."""
         if name not in self.publishers:
             journal = Journal(name, 1)
             for number in range(chunks):
@@ -59,7 +59,7 @@ class Nodes:
                     waiting += self.core.handle(CallAnswered(action.tag, answer), self.now)
 
     def pass_time(self) -> None:
-        """Each question that a node holds gets its answer: nothing new."""
+        """Complete every held long poll with an empty response."""
         held, self.held_questions = self.held_questions, []
         for action in held:
             self.feed(CallAnswered(action.tag, self.publishers[action.tag.owner].nothing_new()))

@@ -27,7 +27,7 @@ RAM, GPU = TIER_BITS["ram"], TIER_BITS["gpu"]
 
 
 class Time:
-    """A clock that is set by hand."""
+    """A clock that the test sets."""
 
     now = 100.0
 
@@ -83,7 +83,7 @@ def test_record_of_lost_chunk_survives_index_garbage_collection() -> None:
 
 
 def test_eviction_time_is_recorded_only_after_journal_replica_has_caught_up() -> None:
-    """A node that starts reads the journals of the others, and with them what was evicted long ago."""
+    """A starting node replays its peers' journals, which include evictions from long ago."""
     time = Time()
     cluster = ClusterMap(random=Random(1), departures=DepartureLog(time))
     table = cluster.open("a")
@@ -110,7 +110,7 @@ def test_eviction_soon_after_corruption_is_logged_as_corruption() -> None:
 
 
 def test_departure_log_memory_is_bounded() -> None:
-    """In chunks, in nodes and in time."""
+    """The log is bounded in chunks, in nodes and in age."""
     time = Time()
     departures = DepartureLog(time)
     numbers = count()

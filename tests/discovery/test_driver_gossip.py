@@ -68,7 +68,7 @@ def test_stopped_node_is_marked_left_and_ignores_saved_members_if_seeds_change(k
         await a.until_holds("b", 1)
         await wait_until_async(lambda: read_members_file(tmp_path / "b.members"), WAIT_S, "members are remembered")
         await b.discovery.stop()
-        assert a.sees("b").state is MemberState.LEFT  # when `stop` returns, not only soon after
+        assert a.sees("b").state is MemberState.LEFT  # already true when `stop` returns
         assert not a.discovery.map.has("b", key(1))
         await b.discovery.stop()
 
@@ -78,7 +78,7 @@ def test_stopped_node_is_marked_left_and_ignores_saved_members_if_seeds_change(k
 
 
 @both
-@pytest.mark.slow  # a failure takes as long as its suspicion
+@pytest.mark.slow  # waits for a suspicion timeout
 def test_killed_node_is_marked_failed_and_rejoins_after_restart(kind: str) -> None:
     async def scene(here: GossipCluster) -> None:
         a = await here.start("a", profile=FAST)
@@ -98,7 +98,7 @@ def test_killed_node_is_marked_failed_and_rejoins_after_restart(kind: str) -> No
     play(scene, kind)
 
 
-@pytest.mark.parametrize("epoch", [1001, 9000])  # in the same second, and thus with the same incarnation; or later
+@pytest.mark.parametrize("epoch", [1001, 9000])  # a restart within the same second (same incarnation), or later
 def test_restart_before_failure_detection_drops_old_index_entries_at_once(epoch: int) -> None:
     async def scene(here: GossipCluster) -> None:
         a = await here.start("a")
@@ -221,7 +221,8 @@ def test_paused_process_marks_no_peer_dead() -> None:
         exchanges = a.discovery.stats().gossip.protocol.exchanges
         a.ahead_s += 30 + TIMER_LATE_S
         await a.until(lambda: a.discovery.stats().gossip.protocol.pauses > 0)
-        await a.until(lambda: a.discovery.stats().gossip.protocol.exchanges > exchanges)  # what was missed is asked for
+        # A push/pull fetches the updates that were missed during the pause.
+        await a.until(lambda: a.discovery.stats().gossip.protocol.exchanges > exchanges)
         protocol = a.discovery.stats().gossip.protocol
         assert (protocol.deaths, protocol.suspicions) == (0, 0)
         for node in (a, b, c):
@@ -308,7 +309,7 @@ def test_gossip_stats_are_complete_and_json_serializable() -> None:
         b.admit(1)
         await a.until_holds("b", 1)
         assert stats.gossip is not None
-        assert asdict(stats)["map_entries"] == 0  # a copy
+        assert asdict(stats)["map_entries"] == 0  # the earlier stats are a snapshot
 
     play(scene)
 

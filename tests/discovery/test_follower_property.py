@@ -18,7 +18,7 @@ STEPS = st.one_of(
     st.tuples(st.just("admit"), st.integers(0, 9), st.sampled_from(TIERS)),
     st.tuples(st.just("evict"), st.integers(0, 9), st.sampled_from(TIERS)),
     st.tuples(st.just("describe"), st.integers(0, 3), st.just("")),
-    st.tuples(st.just("burst"), st.integers(1, 8), st.just("")),  # overflows the ring
+    st.tuples(st.just("burst"), st.integers(1, 8), st.just("")),  # overflows the journal's ring buffer
     st.tuples(st.sampled_from(["ask arrives", "ask arrives again"]), st.integers(0, 5), st.just("")),
     st.tuples(st.sampled_from(["answer arrives", "answer arrives again"]), st.integers(0, 5), st.just("")),
     st.tuples(st.just("ask is lost"), st.integers(0, 5), st.just("")),
@@ -29,7 +29,7 @@ STEPS = st.one_of(
 
 
 class Wire:
-    """A pair with everything that is still under way, so that it can be lost, doubled and late."""
+    """A `Pair` with its messages in flight, which can be dropped, duplicated and delayed."""
 
     def __init__(self) -> None:
         self.pair = Pair(ring_entries=6, batch_entries=4, page_entries=2)
@@ -49,21 +49,21 @@ class Wire:
                 for at in range(number):
                     journal.admit(KEYS[at], SPACE, SIZE, "gpu")
                     journal.evict(KEYS[at], "gpu")
-            case "ask arrives" | "ask arrives again" if pair.asks:
-                ask = pair.asks[number % len(pair.asks)]
+            case "ask arrives" | "ask arrives again" if pair.requests:
+                ask = pair.requests[number % len(pair.requests)]
                 answer = pair.answer_to(ask)
                 if answer is not None:
                     self.answers.append((ask, answer))
                     if what == "ask arrives":
-                        pair.asks.remove(ask)
+                        pair.requests.remove(ask)
             case "answer arrives" | "answer arrives again" if self.answers:
                 place = number % len(self.answers)
                 ask, answer = self.answers[place]
                 if what == "answer arrives":
                     del self.answers[place]
                 pair.feed(CallAnswered(ask.tag, answer))
-            case "ask is lost" if pair.asks:
-                pair.feed(CallFailed(pair.asks[number % len(pair.asks)].tag))
+            case "ask is lost" if pair.requests:
+                pair.feed(CallFailed(pair.requests[number % len(pair.requests)].tag))
             case "time passes":
                 pair.now += number / 10
                 pair.feed(TimerFired())
@@ -74,22 +74,22 @@ class Wire:
         self.heads.append(self.pair.journal.head)
 
     def calm(self) -> None:
-        """Late answers come in, every question gets its answer, heads are told: for two minutes at most."""
+        """Deliver the delayed responses, then run without faults for at most two minutes."""
         for ask, answer in self.answers:
             self.pair.feed(CallAnswered(ask.tag, answer))
-        for ask in self.pair.asks[:-1]:
+        for ask in self.pair.requests[:-1]:
             self.pair.feed(CallFailed(ask.tag))
-        del self.pair.asks[:-1]
+        del self.pair.requests[:-1]
         for _ in range(100):
             self.pair.settle()
             head, table = self.pair.journal.head, self.pair.table
             if self.pair.is_equal() and table.synced and (table.epoch, table.seq) == (head.epoch, head.seq):
                 return
             self.pair.now += LONG_POLL_S
-            if self.pair.asks:  # held as long as a node holds a question
-                self.pair.feed(CallAnswered(self.pair.asks.pop().tag, self.pair.publisher.nothing_new()))
+            if self.pair.requests:  # the long poll times out
+                self.pair.feed(CallAnswered(self.pair.requests.pop().tag, self.pair.publisher.nothing_new()))
             self.pair.feed(TimerFired())
-            self.pair.tell_head()
+            self.pair.announce_head()
 
 
 @given(st.lists(STEPS, max_size=80))

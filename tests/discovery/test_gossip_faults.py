@@ -34,7 +34,7 @@ def test_restart_with_clock_set_back_leaves_no_stale_index_entries() -> None:
         b.admit(1)
         await a.until_holds("b", 1)
         await b.kill()
-        again = await here.start("b", a, epoch=10_000)  # nobody noticed, and its epoch is a smaller one
+        again = await here.start("b", a, epoch=10_000)  # an undetected restart, with a smaller epoch
         again.admit(2)
         await a.until_holds("b", 2)
         assert a.sees("b").epoch == 10_000
@@ -44,7 +44,7 @@ def test_restart_with_clock_set_back_leaves_no_stale_index_entries() -> None:
 
 
 class Membership:
-    """One member, told of from outside; it fails at a tick when it shall."""
+    """A fake membership with one member. While `failing` is set, its timer raises an exception."""
 
     def __init__(self) -> None:
         self.ticks = 0
@@ -81,7 +81,7 @@ def test_exception_in_tick_keeps_all_timers_scheduled() -> None:
     membership.failing = True
     with pytest.raises(ZeroDivisionError):
         core.handle(TimerFired(), 1.0)
-    assert core.wake_at() == 1.0  # those that were due as well
+    assert core.wake_at() == 1.0  # the other due timers are still scheduled
     membership.failing = False
     core.handle(TimerFired(), 1.0)
     assert (membership.ticks, core.wake_at()) == (1, 1.0 + TICK_RETRY_S)
@@ -103,17 +103,17 @@ def test_follower_restarts_on_epoch_change_but_not_on_outdated_journal_head() ->
 def test_bogus_journal_head_causes_bounded_number_of_follower_requests() -> None:
     pair = Pair()
     pair.fill(3)
-    pair.tell_head()
+    pair.announce_head()
     pair.settle()
     real = pair.journal.head
     pair.feed(HeadReceived("a", Head(real.node_id, real.epoch, 2**64 - 1, 0, 0)))
     asked_before = pair.follower.counters.lost
-    for _ in range(600):  # a minute; the node answers what it held for as long as it holds
+    for _ in range(600):  # one minute, in which long polls time out as usual
         pair.now += 0.1
         pair.feed(TimerFired())
-        ask = pair.asks[-1]
+        ask = pair.requests[-1]
         if pair.now - pair.follower._sent_at >= LONG_POLL_S:
-            pair.asks.remove(ask)
+            pair.requests.remove(ask)
             pair.feed(CallAnswered(ask.tag, pair.publisher.nothing_new()))
     assert pair.follower.counters.lost - asked_before <= 8
     assert pair.is_equal()
@@ -132,7 +132,7 @@ def test_discovery_counts_and_survives_exceptions_on_tick_or_journal_change(
             raise ZeroDivisionError
 
         monkeypatch.setattr(GossipMembership, "handle", fail)
-        b.admit(1)  # whoever stores a chunk hears nothing of it: discovery is told in the loop's next turn
+        b.admit(1)  # does not raise: discovery handles the change in the event loop's next iteration
         await asyncio.sleep(0)
         a.discovery._on_timer()
         monkeypatch.setattr(GossipMembership, "handle", handle)
@@ -193,7 +193,7 @@ def test_keyless_node_refuses_key_request_without_reply() -> None:
 
 
 def test_concurrent_key_changes_do_not_partition_cluster() -> None:
-    """a wants to use a key that c wants to remove, and their questions cross in any order."""
+    """Node a switches to a key that node c removes, and their requests interleave in random order."""
     old, new = b"o" * 32, b"n" * 32
     names, ids = "abcd", itertools.count(1)
     done = 0
@@ -214,7 +214,7 @@ def test_concurrent_key_changes_do_not_partition_cluster() -> None:
         for reader in rings:
             assert all(sender.primary in reader.keys for sender in rings)
         done += rings[0].primary == new or new not in rings[2].keys
-    assert done  # now and then the first is over before the second asks
+    assert done  # in some orders, one of the two operations takes effect
 
 
 def place(at: int) -> Endpoint:

@@ -31,7 +31,7 @@ NAMES = ("a", "b", "c")
 
 
 class Nodes:
-    """Some managers with a keyring each. `sent` has all messages; those to `deaf` nodes are lost."""
+    """Key managers with one keyring each. `sent` records all messages; those to `deaf` nodes are dropped."""
 
     def __init__(self, *rings: tuple[bytes, ...]) -> None:
         self.rings = [Keyring(ring) if ring else None for ring in rings]
@@ -58,7 +58,7 @@ class Nodes:
         return [(name, at(name)) for name in NAMES[1 : len(self.managers)]]
 
     def ask(self, operation: Operation, key: bytes = b"", now: float = 0.0) -> KeysResult | None:
-        """Node a asks; the result, when there is one at once."""
+        """Start a key operation on node a. Return its result if it finishes at once."""
         self.perform(self.managers[0].ask(7, operation, key, self.members, now), now)
         return self.result()
 
@@ -67,7 +67,7 @@ class Nodes:
         return self.result()
 
     def result(self) -> KeysResult | None:
-        assert all(one.token == 7 for one in self.results)
+        assert all(finished.token == 7 for finished in self.results)
         return self.results.pop().result if self.results else None
 
     def perform(self, actions: list[Any], now: float) -> None:
@@ -155,7 +155,7 @@ def test_removing_unknown_key_reports_error():
     assert result is not None
     assert not result.is_done
     assert result.error.startswith(f"no node has the key {key_fingerprint(NEW)}")
-    nodes.deaf = {"b"}  # it may have the key
+    nodes.deaf = {"b"}  # an unresponsive node might have the key
     assert nodes.ask("remove", NEW, now=10.0) is None
     result = nodes.tick(10.0 + KEYS_ROUND_S)
     assert result is not None
@@ -179,7 +179,7 @@ def test_key_change_reports_node_timing_out_in_second_phase_and_others_switch():
     nodes = Nodes((OLD, NEW), (OLD, NEW), (OLD, NEW))
     for action in nodes.managers[0].ask(7, "use", NEW, nodes.members, 0.0):
         answers = nodes.managers[action.target.port - 1].on_payload(action.payload, 0.0)
-        nodes.deaf = {"c"}  # the second round is sent when the last answer comes
+        nodes.deaf = {"c"}  # c misses the second phase, which the last response of the first triggers
         nodes.perform(answers, 0.0)
     result = nodes.tick(KEYS_ROUND_S)
     assert result is not None
@@ -244,7 +244,7 @@ def test_concurrent_key_operation_is_refused():
 
 def test_key_operation_reports_failures_per_node():
     nodes = Nodes((OLD,), (), tuple(bytes([n]) * 32 for n in range(KEYS_PER_RING_MAX)))
-    assert nodes.ask("install", NEW) is None  # b has no key: it can read no question
+    assert nodes.ask("install", NEW) is None  # b has no key, so it cannot decrypt the request
     result = nodes.tick(KEYS_ROUND_S)
     assert result is not None
     assert [(node.name, node.status) for node in result.nodes] == [("a", "ok"), ("b", "silent"), ("c", "failed")]

@@ -36,100 +36,102 @@ from tests.discovery.swim.support import of, only, sent
 # --- Serf ------------------------------------------------------------------------------------------------------------
 
 
-def words_gossiped(side: GossipDriver, seconds: float = 3.0) -> list[Intent | None]:
-    payloads = sorted({word.payload for _, word in sent(side.run(seconds), UserMessage)})
-    return [decode_intent(one) for one in payloads if one[0] <= 1]
+def intents_gossiped(driver: GossipDriver, seconds: float = 3.0) -> list[Intent | None]:
+    payloads = sorted({word.payload for _, word in sent(driver.run(seconds), UserMessage)})
+    return [decode_intent(payload) for payload in payloads if payload[0] <= 1]
 
 
 def test_first_serf_member_triggers_a_single_join_intent():
-    side = GossipDriver()
-    side.hear(alive())
-    assert words_gossiped(side) == []
-    side.hear(alive("s", place=ELSEWHERE, said=SERF_META))
-    assert words_gossiped(side) == [Intent(JOIN, 1, "a")]
-    side.hear(alive("t", place=Endpoint(ELSEWHERE.ip, 1), said=SERF_META))
-    assert words_gossiped(side) == [], "once"
+    driver = GossipDriver()
+    driver.hear(alive())
+    assert intents_gossiped(driver) == []
+    driver.hear(alive("s", endpoint=ELSEWHERE, raw_meta=SERF_META))
+    assert intents_gossiped(driver) == [Intent(JOIN, 1, "a")]
+    driver.hear(alive("t", endpoint=Endpoint(ELSEWHERE.ip, 1), raw_meta=SERF_META))
+    assert intents_gossiped(driver) == [], "once"
 
 
 def test_serf_intent_is_rebroadcast_once():
-    side = GossipDriver()
-    side.hear(alive("s", said=SERF_META))
-    words_gossiped(side)
+    driver = GossipDriver()
+    driver.hear(alive("s", raw_meta=SERF_META))
+    intents_gossiped(driver)
     word = UserMessage(encode_intent(Intent(LEAVE, 7, "s")))
-    side.hear(word)
-    assert words_gossiped(side) == [Intent(LEAVE, 7, "s")]
-    side.hear(word)
-    side.hear(UserMessage(encode_intent(Intent(LEAVE, 6, "s"))))
-    assert words_gossiped(side) == []
-    side.hear(UserMessage(b"\x01 no msgpack"))
-    assert side.membership.counters.malformed == 1
+    driver.hear(word)
+    assert intents_gossiped(driver) == [Intent(LEAVE, 7, "s")]
+    driver.hear(word)
+    driver.hear(UserMessage(encode_intent(Intent(LEAVE, 6, "s"))))
+    assert intents_gossiped(driver) == []
+    driver.hear(UserMessage(b"\x01 no msgpack"))
+    assert driver.membership.counters.malformed == 1
 
 
 def test_false_leave_intent_about_self_is_refuted():
-    side = GossipDriver()
-    side.hear(alive("s", said=SERF_META))
-    words_gossiped(side)
-    side.hear(UserMessage(encode_intent(Intent(LEAVE, 7, "a"))))
-    assert words_gossiped(side) == [Intent(JOIN, 8, "a")]
+    driver = GossipDriver()
+    driver.hear(alive("s", raw_meta=SERF_META))
+    intents_gossiped(driver)
+    driver.hear(UserMessage(encode_intent(Intent(LEAVE, 7, "a"))))
+    assert intents_gossiped(driver) == [Intent(JOIN, 8, "a")]
 
 
 def test_push_pull_listing_self_as_left_triggers_join_intent():
-    side = GossipDriver()
-    side.hear(alive())
-    words_gossiped(side)
+    driver = GossipDriver()
+    driver.hear(alive())
+    intents_gossiped(driver)
     left = b"\x02\x82\xa5LTime\x09\xabLeftMembers\x91\xa1a"
-    side.pull(left)
-    assert words_gossiped(side) == [Intent(JOIN, 9, "a")]
+    driver.pull(left)
+    assert intents_gossiped(driver) == [Intent(JOIN, 9, "a")]
 
 
 @pytest.mark.parametrize("is_foreign", [True, False])
 def test_shutdown_sends_leave_intent_only_if_cluster_has_serf_members(is_foreign: bool):
-    side = GossipDriver()
-    side.hear(alive("s", said=SERF_META if is_foreign else meta()))
-    side.run(3.0)
-    packet = next(one for one in of(side.feed(Stopping()), SendPacket) if isinstance(one.messages[-1], Dead))
+    driver = GossipDriver()
+    driver.hear(alive("s", raw_meta=SERF_META if is_foreign else meta()))
+    driver.run(3.0)
+    packet = next(action for action in of(driver.feed(Stopping()), SendPacket) if isinstance(action.messages[-1], Dead))
     words = [decode_intent(word.payload) for word in packet.messages[:-1] if isinstance(word, UserMessage)]
     assert words == ([Intent(LEAVE, 2, "a")] if is_foreign else [])
     assert packet.messages[-1] == Dead(5000, "a", "a")
 
 
 def test_unknown_user_messages_are_counted_as_foreign():
-    side = GossipDriver()
-    side.hear(UserMessage(b"unknown"), UserMessage(b""), UserMessage(PAYLOAD_PREFIX + b"\x01 in a packet"))
-    assert side.membership.counters.foreign == 3
-    assert side.membership.keys.counters.malformed == 0, "keys are changed over streams only"
+    driver = GossipDriver()
+    driver.hear(UserMessage(b"unknown"), UserMessage(b""), UserMessage(PAYLOAD_PREFIX + b"\x01 in a packet"))
+    assert driver.membership.counters.foreign == 3
+    assert driver.membership.keys.counters.malformed == 0, "keys are changed over streams only"
 
 
 # --- keys ------------------------------------------------------------------------------------------------------------
 
 
 def with_members(keys: list[bytes] | None = None) -> GossipDriver:
-    side = GossipDriver([KEY] if keys is None else keys)
-    side.hear(alive(), alive("c", place=ELSEWHERE), alive("s", place=Endpoint(ELSEWHERE.ip, 9), said=SERF_META))
-    side.hear(alive("d", place=Endpoint(ELSEWHERE.ip, 8)), Dead(1, "d", "d"))
-    return side
+    driver = GossipDriver([KEY] if keys is None else keys)
+    driver.hear(
+        alive(), alive("c", endpoint=ELSEWHERE), alive("s", endpoint=Endpoint(ELSEWHERE.ip, 9), raw_meta=SERF_META)
+    )
+    driver.hear(alive("d", endpoint=Endpoint(ELSEWHERE.ip, 8)), Dead(1, "d", "d"))
+    return driver
 
 
-def asked(side: GossipDriver, operation: str = "list", key: bytes = b"") -> list[SendUserMessage]:
-    return of(side.feed(KeyOperationRequested(3, operation, key)), SendUserMessage)  # type: ignore[arg-type]
+def asked(driver: GossipDriver, operation: str = "list", key: bytes = b"") -> list[SendUserMessage]:
+    return of(driver.feed(KeyOperationRequested(3, operation, key)), SendUserMessage)  # type: ignore[arg-type]
 
 
 def test_key_request_goes_to_all_live_kvmesh_members():
     questions = asked(with_members())
-    assert {one.target for one in questions} == {THERE, ELSEWHERE}
-    assert all(one.payload.startswith(PAYLOAD_PREFIX) for one in questions)
-    assert len({one.number for one in questions}) == 2
+    assert {request.target for request in questions} == {THERE, ELSEWHERE}
+    assert all(request.payload.startswith(PAYLOAD_PREFIX) for request in questions)
+    assert len({request.number for request in questions}) == 2
 
 
 def test_key_request_is_answered_over_stream_and_result_is_reported():
-    side, peer = with_members(), GossipDriver([KEY, OTHER_KEY])
+    driver, peer = with_members(), GossipDriver([KEY, OTHER_KEY])
     peer.membership.keys._name = "b"
-    peer.hear(alive("a", place=HERE), source=HERE)
-    to_b, to_c = sorted(asked(side), key=lambda one: one.target)
+    peer.hear(alive("a", endpoint=HERE), source=HERE)
+    to_b, to_c = sorted(asked(driver), key=lambda request: request.target)
     answer = only(of(peer.feed(UserMessageReceived(HERE, to_b.payload)), SendUserMessage))
     assert answer.target == HERE
-    assert events(side.feed(UserMessageReceived(THERE, answer.payload))) == []
-    result = only(events(side.feed(StreamFailed(to_c.number, "refused"))))
+    assert events(driver.feed(UserMessageReceived(THERE, answer.payload))) == []
+    result = only(events(driver.feed(StreamFailed(to_c.number, "refused"))))
     assert isinstance(result, KeyOperationFinished)
     assert result.token == 3
     assert sorted(result.result.nodes, key=lambda node: node.name) == [
@@ -140,21 +142,21 @@ def test_key_request_is_answered_over_stream_and_result_is_reported():
 
 
 def test_key_operation_times_out_and_reports_unresponsive_members():
-    side = with_members()
-    asked(side)
-    assert not [one for one in events(side.run(KEYS_ROUND_S - 0.01)) if isinstance(one, KeyOperationFinished)]
-    result = only([one for one in events(side.run(0.02)) if isinstance(one, KeyOperationFinished)])
+    driver = with_members()
+    asked(driver)
+    assert not [event for event in events(driver.run(KEYS_ROUND_S - 0.01)) if isinstance(event, KeyOperationFinished)]
+    result = only([event for event in events(driver.run(0.02)) if isinstance(event, KeyOperationFinished)])
     assert [node.status for node in result.result.nodes] == ["ok", "silent", "silent"]
 
 
 def test_installed_key_is_saved():
-    side = GossipDriver([KEY])
-    result = only(events(side.feed(KeyOperationRequested(3, "install", OTHER_KEY))))
+    driver = GossipDriver([KEY])
+    result = only(events(driver.feed(KeyOperationRequested(3, "install", OTHER_KEY))))
     shown = (key_fingerprint(KEY), key_fingerprint(OTHER_KEY))
     assert result == KeyOperationFinished(
         3, KeysResult("install", key_fingerprint(OTHER_KEY), (NodeKeys("a", "ok", "", shown),))
     )
-    assert side.saved == 1
+    assert driver.saved == 1
 
 
 def test_key_operation_without_keyring_suggests_key_file():
@@ -164,6 +166,6 @@ def test_key_operation_without_keyring_suggests_key_file():
 
 
 def test_unrelated_stream_failure_does_not_end_key_operation():
-    side = with_members()
-    numbers = {one.number for one in asked(side)}
-    assert events(side.feed(StreamFailed(max(numbers) + 1000, "of an exchange"))) == []
+    driver = with_members()
+    numbers = {request.number for request in asked(driver)}
+    assert events(driver.feed(StreamFailed(max(numbers) + 1000, "of an exchange"))) == []

@@ -91,8 +91,8 @@ def test_forgetting_node_drops_its_heads():
     table.forget("nobody")
 
 
-def rank(one: Head) -> tuple[bool, int, int]:
-    return one.epoch == 5, one.epoch, one.seq
+def rank(candidate: Head) -> tuple[bool, int, int]:
+    return candidate.epoch == 5, candidate.epoch, candidate.seq
 
 
 @given(st.lists(st.tuples(st.sampled_from("bcd"), st.integers(3, 7), st.integers(0, 4)), max_size=20))

@@ -44,15 +44,15 @@ def test_no_op_change_adds_no_journal_entry() -> None:
 
 
 def test_admit_all_writes_the_same_journal_entries_as_individual_admits() -> None:
-    one, many = Journal("a", 1), Journal("a", 1)
-    for journal in (one, many):
+    single, many = Journal("a", 1), Journal("a", 1)
+    for journal in (single, many):
         journal.admit(key(3), SPACE, SIZE, "disk")
         journal.admit(key(5), SPACE, SIZE, "ram")
     keys = [key(number) for number in range(8)]
-    assert sum(one.admit(each, SPACE, SIZE, "disk") for each in keys) == 7
+    assert sum(single.admit(each, SPACE, SIZE, "disk") for each in keys) == 7
     assert many.admit_all(keys, SPACE, SIZE, "disk") == 7
-    assert many.since(0, 20) == one.since(0, 20)
-    assert many.head == one.head
+    assert many.since(0, 20) == single.since(0, 20)
+    assert many.head == single.head
 
 
 def test_eviction_from_one_tier_keeps_copies_on_other_tiers() -> None:
@@ -115,13 +115,13 @@ def test_fingerprints_and_totals_depend_only_on_held_chunks(changes: list[tuple[
 
 
 def test_swapping_the_tiers_of_two_chunks_changes_the_fingerprint() -> None:
-    one, other = Holdings(), Holdings()
-    one.admit([key(1)], SPACE, SIZE, 1)
-    one.admit([key(2)], SPACE, SIZE, 2)
+    holdings, other = Holdings(), Holdings()
+    holdings.admit([key(1)], SPACE, SIZE, 1)
+    holdings.admit([key(2)], SPACE, SIZE, 2)
     other.admit([key(1)], SPACE, SIZE, 2)
     other.admit([key(2)], SPACE, SIZE, 1)
-    assert one.fingerprint != other.fingerprint
-    assert list(one.differing(other.fingerprints())) == [0]
+    assert holdings.fingerprint != other.fingerprint
+    assert list(holdings.differing(other.fingerprints())) == [0]
 
 
 def test_multi_tier_chunk_counts_once_overall_and_once_per_tier() -> None:

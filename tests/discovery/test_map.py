@@ -13,7 +13,7 @@ CHAIN = [key(number, first=number * 7) for number in range(5)]
 
 
 def filled(**runs: int) -> ClusterMap:
-    """A map in which each node holds so many chunks of CHAIN, in ram."""
+    """Build a map in which each named node holds the given number of `CHAIN`'s chunks in RAM."""
     cluster = ClusterMap(random=Random(1))
     for node, count in runs.items():
         table = cluster.open(node)
@@ -125,7 +125,7 @@ def test_full_map_counts_refused_chunks_and_reports_incomplete() -> None:
     for number in range(3):
         table.admit([key(number)], SPACE, SIZE, TIER_BITS["ram"])
     assert cluster.complete
-    table.admit([key(0)], SPACE, SIZE, TIER_BITS["disk"])  # another copy of what is there needs no room
+    table.admit([key(0)], SPACE, SIZE, TIER_BITS["disk"])  # another tier of a known chunk needs no new entry
     assert cluster.complete
     table.admit([key(3)], SPACE, SIZE, TIER_BITS["ram"])
     assert (cluster.entries, cluster.entries_refused, cluster.complete) == (3, 1, False)

@@ -81,7 +81,7 @@ def test_symlink_fifo_or_directory_is_not_read_as_members_file(path: Path, tmp_p
     assert read_members_file(path) == []
     path.unlink()
     os.mkfifo(path)
-    assert read_members_file(path) == []  # and it did not wait for a writer
+    assert read_members_file(path) == []  # must not block until the FIFO has a writer
     path.unlink()
     path.mkdir()
     assert read_members_file(path) == []

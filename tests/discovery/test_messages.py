@@ -116,7 +116,7 @@ IDENTITY_FIELDS = ["a", "agent", 5, "h:1", 1, {}]
         raw(3, "../a", 5),
         raw(3, "a\n", 5),
         raw(3, "a" * 129, 5),
-        raw(5, "b", 5, 0, 0),  # a limit of none
+        raw(5, "b", 5, 0, 0),  # a limit of zero
         raw(5, "b", 5, 0, 10**9),
         raw(13, "b", 5, b"", b""),
         raw(13, "b", 5, bytes(257), b""),

@@ -46,7 +46,7 @@ def test_meta_is_encoded_as_serf_tags():
 
 
 def test_meta_uses_old_msgpack_spec_without_str8():
-    # A text of 32 to 255 bytes is where the newer spec would differ.
+    # The newer msgpack spec differs for strings of 32 to 255 bytes.
     data = NodeMeta("agent", 1, 1, facts={"host": "h" * 100}).encode()
     assert b"\xda\x00\x64" + b"h" * 100 in data
     assert b"\xd9\x64" not in data

@@ -49,10 +49,10 @@ def at(request: pytest.FixtureRequest) -> Callable[[Scene], None]:
 def test_single_and_compound_packets_are_delivered_both_ways(at: Callable[[Scene], None]) -> None:
     async def scene(here: NetworkFactory) -> None:
         a, b = await here.open("a"), await here.open("b")
-        one = (Ping(7, "b", a.endpoint.ip, a.endpoint.port, "a"),)
+        single = (Ping(7, "b", a.endpoint.ip, a.endpoint.port, "a"),)
         many = (Ack(7), *(Suspect(number, f"node-{number}", "b") for number in range(254)))
-        a.do(SendPacket(b.endpoint, one))
-        assert await b.hears(PacketReceived) == [PacketReceived(a.endpoint, one)]
+        a.do(SendPacket(b.endpoint, single))
+        assert await b.hears(PacketReceived) == [PacketReceived(a.endpoint, single)]
         b.do(SendPacket(a.endpoint, many, crc=True))
         assert await a.hears(PacketReceived) == [PacketReceived(b.endpoint, many)]
         counters = a.network.counters
@@ -85,7 +85,7 @@ def test_packets_are_buffered_before_start_and_dropped_after_close(
             StartPushPull(1, a.endpoint, b.state, WAIT_S),
             ResolveSeed("a:1"),
         ):
-            b.do(action)  # nothing, once it is closed
+            b.do(action)  # a closed network ignores actions
         assert [failed.number for failed in await a.hears(StreamFailed)] == [6]
         assert len(b.events) == 1
         assert a.told(PacketReceived) == []
@@ -124,7 +124,7 @@ def test_push_pull_exchanges_state_and_counts_stream_bytes(
         a = await here.open("a", keyring=keyring, label="x")
         b = await here.open("b", keyring=keyring, label="x")
         assert a.network.packet_overhead_bytes == overhead_bytes(keyring is not None, "x")
-        b.state = state_of("b", 1000, os.urandom(200))  # more than any buffer on the way
+        b.state = state_of("b", 1000, os.urandom(200))  # large enough to need several reads
         a.state = state_of("a", 800, os.urandom(400))
         a.do(StartPushPull(11, b.endpoint, a.state, WAIT_S))
         assert await a.hears(PushPullAnswered) == [PushPullAnswered(11, b.state)]
@@ -218,7 +218,7 @@ def test_unreachable_target_yields_exactly_one_failure_event(at: Callable[[Scene
         by_number = {event.number: event.reason for event in failed}
         assert by_number[1].endswith(": Connection refused")
         assert by_number[3] == "an address of 3 bytes: invalid IP address or port"
-        a.do(SendPacket(nobody, (Ack(1),)))  # gets lost
+        a.do(SendPacket(nobody, (Ack(1),)))  # dropped without an event
         counters = a.network.counters
         assert (counters.streams_opened, counters.streams_failed, counters.unexpected_errors) == (0, 6, 0)
         assert counters.send_errors + counters.unreachable >= 3
@@ -274,7 +274,8 @@ def test_wrong_key_or_label_is_refused_counted_and_logged_once(
 
     at(scene)
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    asked = [warning for warning in warnings if "the response from" not in warning]  # the others are of a's refusals
+    # Leave out the warnings about error responses, which the refused nodes log.
+    asked = [warning for warning in warnings if "the response from" not in warning]
     for advice in ("an unknown cluster key", "is not encrypted", "with a different --label"):
         assert sum(advice in warning for warning in asked) == 1
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
@@ -296,7 +297,7 @@ def test_network_survives_handler_exceptions_and_logs_once_per_event_type(
         for number in range(3):
             a.do(SendPacket(b.endpoint, (Ack(number),)))
             a.do(StartPushPull(number, b.endpoint, a.state, WAIT_S))
-        await a.hears(StreamFailed, 3)  # at once, not after the time of a stream
+        await a.hears(StreamFailed, 3)  # the streams fail at once, not at their timeout
         await wait_until_async(lambda: b.network.counters.unexpected_errors == 6, WAIT_S, "all are counted")
         fails = False
         a.do(SendPacket(b.endpoint, (Ack(9),)))

@@ -16,7 +16,7 @@ from kvmesh.transport.errors import SettingsError
 
 
 def opened(*arguments: Any, **more: Any) -> Endpoint:
-    """The endpoint of a network that is opened, and closed again without a start."""
+    """Open a network, close it without starting it, and return its endpoint."""
 
     async def play() -> Endpoint:
         network: GossipNetwork = await open_network(*arguments, name="a", **more)

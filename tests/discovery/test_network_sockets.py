@@ -32,8 +32,8 @@ from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 
 
-class Moody(socket.socket):
-    """A real socket that first raises what it was told to raise."""
+class FaultySocket(socket.socket):
+    """A real socket that raises the error numbers in `errors` before it works normally."""
 
     errors: list[int]
 
@@ -55,9 +55,9 @@ class Moody(socket.socket):
         return super().accept()
 
 
-def moody_side() -> tuple[RecordingNetwork, Moody, Moody]:
-    """A network on loopback whose sockets can be told to fail."""
-    udp, tcp = Moody(socket.AF_INET, socket.SOCK_DGRAM), Moody(socket.AF_INET, socket.SOCK_STREAM)
+def faulty_network() -> tuple[RecordingNetwork, FaultySocket, FaultySocket]:
+    """Return a network on loopback, and its UDP and TCP sockets, into which errors can be injected."""
+    udp, tcp = FaultySocket(socket.AF_INET, socket.SOCK_DGRAM), FaultySocket(socket.AF_INET, socket.SOCK_STREAM)
     udp.errors, tcp.errors = [], []
     udp.bind(("127.0.0.1", 0))
     tcp.bind(("127.0.0.1", 0))
@@ -89,7 +89,7 @@ SENDING = {
 
 def test_send_errors_are_counted_by_cause_and_sending_continues() -> None:
     async def scene() -> None:
-        a, udp, _ = moody_side()
+        a, udp, _ = faulty_network()
         a.start()
         for number, counter in SENDING.items():
             before = getattr(a.network.counters, counter)
@@ -107,7 +107,7 @@ def test_send_errors_are_counted_by_cause_and_sending_continues() -> None:
 
 def test_receive_errors_do_not_stop_reader_or_lose_packets() -> None:
     async def scene() -> None:
-        a, udp, _ = moody_side()
+        a, udp, _ = faulty_network()
         a.start()
         udp.errors[:] = [errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENOMEM, errno.EINTR, errno.ECONNREFUSED]
         socket.socket.sendto(udp, b"\x02\x81\xa5SeqNo\x07", udp.getsockname())
@@ -121,10 +121,10 @@ def test_receive_errors_do_not_stop_reader_or_lose_packets() -> None:
 
 def test_icmp_error_on_connected_socket_is_counted() -> None:
     async def scene() -> None:
-        a, udp, _ = moody_side()
+        a, udp, _ = faulty_network()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as gone:
             gone.bind(("127.0.0.1", free_port()))
-            udp.connect(gone.getsockname())  # only then Linux tells an unconnected sender what ICMP said
+            udp.connect(gone.getsockname())  # Linux reports ICMP errors only to connected UDP sockets by default
             target = endpoint_of(gone.getsockname())
         a.start()
         a.do(SendPacket(target, (Ack(1),)))
@@ -138,7 +138,7 @@ def test_icmp_error_on_connected_socket_is_counted() -> None:
 
 def test_packet_burst_is_read_in_bounded_batches() -> None:
     async def scene() -> None:
-        a, _, _ = moody_side()
+        a, _, _ = faulty_network()
         a.network.start(lambda event: a.events.append(event))
         burst = 2 * PACKETS_PER_TURN + 1
         for number in range(burst):
@@ -157,7 +157,7 @@ def test_accept_pauses_and_resumes_when_out_of_file_descriptors(monkeypatch: pyt
     monkeypatch.setattr(sockets_module, "ACCEPT_RETRY_S", 0.01)
 
     async def scene() -> None:
-        a, udp, tcp = moody_side()
+        a, udp, tcp = faulty_network()
         a.start()
         tcp.errors[:] = [errno.EMFILE, errno.ENFILE, errno.ECONNABORTED, errno.ENOBUFS]
         target = Endpoint(a.endpoint.ip, tcp.getsockname()[1])
@@ -168,7 +168,7 @@ def test_accept_pauses_and_resumes_when_out_of_file_descriptors(monkeypatch: pyt
         tcp.errors[:] = [errno.EMFILE]
         a.do(SendStreamPing(2, target, Ping(2, "a"), WAIT_S))
         await wait_until_async(lambda: not tcp.errors, WAIT_S, "accepting failed")
-        await a.network.close()  # while it pauses
+        await a.network.close()  # close while accepting is paused
 
     run(scene)
 
@@ -181,16 +181,16 @@ def test_dual_stack_socket_reports_ipv4_peers_with_four_byte_addresses() -> None
         both = RecordingNetwork(await open_network("::", 0, name="both", advertise="127.0.0.1"), state_of("both"))
         v4 = RecordingNetwork(await open_network("127.0.0.1", 0, name="v4"), state_of("v4"))
         v6 = RecordingNetwork(await open_network("::1", 0, name="v6"), state_of("v6"))
-        for side in (both, v4, v6):
-            side.start()
+        for recorder in (both, v4, v6):
+            recorder.start()
         assert both.endpoint.ip == b"\x7f\0\0\1"
         port = both.endpoint.port
-        for side, ip in ((v4, b"\x7f\0\0\1"), (v6, bytes(15) + b"\1")):
-            side.do(SendPacket(Endpoint(ip, port), (Ack(1),)))
+        for recorder, ip in ((v4, b"\x7f\0\0\1"), (v6, bytes(15) + b"\1")):
+            recorder.do(SendPacket(Endpoint(ip, port), (Ack(1),)))
             (came,) = await both.hears(PacketReceived)
-            assert came.source == side.endpoint
+            assert came.source == recorder.endpoint
             both.do(SendPacket(came.source, (Ack(2),)))
-            await side.hears(PacketReceived)
+            await recorder.hears(PacketReceived)
             both.do(SendStreamPing(1, came.source, Ping(1, ""), WAIT_S))
             await both.hears(StreamPingAnswered)
             both.events.clear()
@@ -200,8 +200,8 @@ def test_dual_stack_socket_reports_ipv4_peers_with_four_byte_addresses() -> None
         assert (await v4.hears(SeedResolved))[0].error == "it has no address that this node's --bind can reach"
         v6.do(ResolveSeed("[::1]:7000"))
         assert (await v6.hears(SeedResolved))[0].endpoints == (Endpoint(bytes(15) + b"\1", 7000),)
-        for side in (both, v4, v6):
-            await side.network.close()
+        for recorder in (both, v4, v6):
+            await recorder.network.close()
 
     run(scene)
 
@@ -254,7 +254,7 @@ def test_seed_lookup_deduplicates_and_survives_hanging_dns(
     monkeypatch.setattr("kvmesh.discovery.gossip.network.network.RESOLVE_TIMEOUT_S", 0.03)
 
     async def scene() -> None:
-        a, _, _ = moody_side()
+        a, _, _ = faulty_network()
         a.start()
         monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
         a.do(ResolveSeed("slow:7"))
@@ -262,7 +262,7 @@ def test_seed_lookup_deduplicates_and_survives_hanging_dns(
         assert late.error == "the DNS lookup timed out after 0.03 s"
         a.do(ResolveSeed("slow:7"))
         await a.hears(SeedResolved, 2)
-        assert asked == ["slow"]  # nobody asks again while the first question hangs
+        assert asked == ["slow"]  # no second lookup starts while the first hangs
         monkeypatch.setattr("kvmesh.discovery.gossip.network.network.RESOLVE_TIMEOUT_S", WAIT_S)
         a.events.clear()
         a.do(ResolveSeed("quick:7"))
@@ -281,18 +281,18 @@ def test_seed_lookup_deduplicates_and_survives_hanging_dns(
         await a.network.close()
 
     run(scene)
-    release.set()  # the loop has ended: nobody is told
+    release.set()  # the lookup finishes after the event loop has closed
 
 
 def test_closing_network_closes_its_streams() -> None:
     async def scene() -> None:
-        a, _, tcp = moody_side()
+        a, _, tcp = faulty_network()
         a.start()
         a.on_pulled = lambda _: None
         with socket.create_connection(tcp.getsockname()) as waits, socket.create_connection(tcp.getsockname()) as says:
             says.sendall(b"\x06")
             await wait_until_async(lambda: a.network.counters.streams_served == 2, WAIT_S, "both are served")
-            late = socket.create_connection(tcp.getsockname())  # accepted in the same turn in which it is closed
+            late = socket.create_connection(tcp.getsockname())  # connects just as the network closes
             await a.network.close()
             late.close()
             waits.settimeout(WAIT_S)

@@ -30,11 +30,11 @@ from tests.support.waiting import wait_until_async
 
 CODEC = StreamCodec(None)
 ENCRYPTED_HEADER = b"\x0a" + (7 * MIB).to_bytes(4, "big")
-"""Of a stream that will be long."""
+"""The header of an encrypted stream that announces 7 MiB."""
 
 
 class Peer:
-    """A stream whose other end is the test."""
+    """The test's end of a TCP stream to or from the node."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
@@ -55,10 +55,10 @@ class Peer:
 
 
 class NodeWithPeers:
-    """One node, and peers of it. All are closed in the end."""
+    """One gossip network, `a`, and the raw sockets that act as its peers."""
 
-    def __init__(self, side: RecordingNetwork) -> None:
-        self.a = side
+    def __init__(self, recorder: RecordingNetwork) -> None:
+        self.a = recorder
         self._sockets: list[socket.socket] = []
 
     async def peer(self) -> Peer:
@@ -84,44 +84,44 @@ class NodeWithPeers:
 
 def run(scene: Callable[[NodeWithPeers], Awaitable[None]], keyring: Keyring | None = None) -> None:
     async def play() -> None:
-        side = RecordingNetwork(await open_network("127.0.0.1", 0, name="a", keyring=keyring), state_of("a"))
-        side.start()
-        world = NodeWithPeers(side)
+        recorder = RecordingNetwork(await open_network("127.0.0.1", 0, name="a", keyring=keyring), state_of("a"))
+        recorder.start()
+        node = NodeWithPeers(recorder)
         try:
-            await scene(world)
+            await scene(node)
         finally:
-            world.close()
-            await side.network.close()
-        assert side.network._streams._served_bytes.count == side.network._streams._opened_bytes.count == 0
+            node.close()
+            await recorder.network.close()
+        assert recorder.network._streams._served_bytes.count == recorder.network._streams._opened_bytes.count == 0
 
     asyncio.run(play())
 
 
-async def counted(world: NodeWithPeers, counter: str, count: int) -> None:
-    await wait_until_async(lambda: getattr(world.a.network.counters, counter) == count, WAIT_S, f"{counter} is {count}")
+async def counted(node: NodeWithPeers, counter: str, count: int) -> None:
+    await wait_until_async(lambda: getattr(node.a.network.counters, counter) == count, WAIT_S, f"{counter} is {count}")
 
 
-# --- served ----------------------------------------------------------------------------------------------------------
+# --- inbound streams -------------------------------------------------------------------------------------------------
 
 
 def test_truncated_stream_is_counted() -> None:
-    async def scene(world: NodeWithPeers) -> None:
+    async def scene(node: NodeWithPeers) -> None:
         whole = CODEC.seal(state_of("b"), answer=False)
         for data in (b"", b"\x06", whole[:-1]):
-            peer = await world.peer()
+            peer = await node.peer()
             await peer.send(data)
             peer.socket.shutdown(socket.SHUT_WR)
             assert await peer.is_closed()
-        await counted(world, "streams_unread", 3)
-        assert world.a.events == []
-        assert world.a.network.counters.refused == {}
+        await counted(node, "streams_unread", 3)
+        assert node.a.events == []
+        assert node.a.network.counters.refused == {}
 
     run(scene)
 
 
 def test_stream_message_may_arrive_byte_by_byte() -> None:
-    async def scene(world: NodeWithPeers) -> None:
-        peer = await world.peer()
+    async def scene(node: NodeWithPeers) -> None:
+        peer = await node.peer()
         for byte in CODEC.seal(Ping(5, "a"), answer=False):
             await peer.send(bytes([byte]))
             await asyncio.sleep(0)
@@ -134,27 +134,27 @@ def test_stream_message_may_arrive_byte_by_byte() -> None:
 def test_garbage_on_stream_gets_error_reply_and_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_LINGER_S", 0.02)
 
-    async def scene(world: NodeWithPeers) -> None:
-        peer = await world.peer()
+    async def scene(node: NodeWithPeers) -> None:
+        peer = await node.peer()
         await peer.send(b"\x63" + os.urandom(100))
         reply = CODEC.reader(answer=True).feed(await peer.receive())
         assert isinstance(reply, ErrorReply)
         assert "kind 99" in reply.text
         assert await peer.is_closed()
-        assert world.a.network.counters.refused == {"unknown_kind": 1}
-        await wait_until_async(lambda: not world.a.network._streams._served, WAIT_S, "it is over")
+        assert node.a.network.counters.refused == {"unknown_kind": 1}
+        await wait_until_async(lambda: not node.a.network._streams._served, WAIT_S, "it is over")
 
     run(scene)
 
 
 def test_peer_rejected_while_still_sending_receives_the_error_reply() -> None:
-    async def scene(world: NodeWithPeers) -> None:
-        peer = await world.peer()
+    async def scene(node: NodeWithPeers) -> None:
+        peer = await node.peer()
         await peer.send(CODEC.seal(state_of("b", 2000, os.urandom(400)), answer=False))  # not encrypted
         data = await peer.receive()
         reply = StreamCodec(Keyring([bytes(32)])).reader(answer=True).feed(data)
         assert isinstance(reply, ErrorReply)
-        assert world.a.network.counters.refused == {"plaintext": 1}
+        assert node.a.network.counters.refused == {"plaintext": 1}
 
     run(scene, Keyring([bytes(32)]))
 
@@ -163,11 +163,11 @@ def test_peer_rejected_while_still_sending_receives_the_error_reply() -> None:
 def test_stalled_inbound_stream_is_closed_at_timeout(monkeypatch: pytest.MonkeyPatch, says: bytes) -> None:
     monkeypatch.setattr(streams, "STREAM_SERVE_TIMEOUT_S", 0.03)
 
-    async def scene(world: NodeWithPeers) -> None:
-        peer = await world.peer()
+    async def scene(node: NodeWithPeers) -> None:
+        peer = await node.peer()
         await peer.send(says)
         assert await peer.is_closed()
-        await counted(world, "streams_unread", 1)
+        await counted(node, "streams_unread", 1)
 
     run(scene, Keyring([bytes(32)]) if says == ENCRYPTED_HEADER else None)
 
@@ -175,14 +175,14 @@ def test_stalled_inbound_stream_is_closed_at_timeout(monkeypatch: pytest.MonkeyP
 def test_inbound_stream_is_closed_if_peer_never_reads_response(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_SERVE_TIMEOUT_S", 0.1)
 
-    async def scene(world: NodeWithPeers) -> None:
-        world.a.state = state_of("a", 8000, os.urandom(500))  # more than the kernel takes from us
-        peer = await world.peer()
+    async def scene(node: NodeWithPeers) -> None:
+        node.a.state = state_of("a", 8000, os.urandom(500))  # more than the socket buffers hold
+        peer = await node.peer()
         await peer.send(CODEC.seal(state_of("b"), answer=False))
-        await world.a.hears(PushPullReceived)
-        held = world.a.network._streams._served_bytes
+        await node.a.hears(PushPullReceived)
+        held = node.a.network._streams._served_bytes
         await wait_until_async(lambda: held.count > 4 * MIB, WAIT_S, "our answer waits, and is counted")
-        await counted(world, "streams_unread", 1)
+        await counted(node, "streams_unread", 1)
         await wait_until_async(lambda: held.count == 0, WAIT_S, "nothing is held")
 
     run(scene)
@@ -191,12 +191,12 @@ def test_inbound_stream_is_closed_if_peer_never_reads_response(monkeypatch: pyte
 def test_inbound_push_pull_times_out_if_local_handler_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_SERVE_TIMEOUT_S", 0.03)
 
-    async def scene(world: NodeWithPeers) -> None:
-        world.a.on_pulled = lambda _: None
-        peer = await world.peer()
+    async def scene(node: NodeWithPeers) -> None:
+        node.a.on_pulled = lambda _: None
+        peer = await node.peer()
         await peer.send(CODEC.seal(state_of("b"), answer=False))
         assert await peer.is_closed()
-        assert world.a.network._streams._answers == {}
+        assert node.a.network._streams._answers == {}
 
     run(scene)
 
@@ -207,15 +207,15 @@ def test_inbound_streams_over_limit_are_closed_and_later_ones_served(
 ) -> None:
     monkeypatch.setattr(streams, bound, 3)
 
-    async def scene(world: NodeWithPeers) -> None:
-        peers = [await world.peer() for _ in range(3)]
-        await counted(world, "streams_served", 3)
-        beyond = await world.peer()
+    async def scene(node: NodeWithPeers) -> None:
+        peers = [await node.peer() for _ in range(3)]
+        await counted(node, "streams_served", 3)
+        beyond = await node.peer()
         assert await beyond.is_closed()
-        assert world.a.network.counters.streams_refused == 1
+        assert node.a.network.counters.streams_refused == 1
         peers[0].socket.close()
-        await counted(world, "streams_unread", 1)
-        later = await world.peer()
+        await counted(node, "streams_unread", 1)
+        later = await node.peer()
         await later.send(CODEC.seal(Ping(5, ""), answer=False))
         assert CODEC.reader(answer=True).feed(await later.receive()) == Ack(5)
 
@@ -225,20 +225,20 @@ def test_inbound_streams_over_limit_are_closed_and_later_ones_served(
 def test_inbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_BYTES_HELD_MAX", 2 * MIB)
 
-    async def scene(world: NodeWithPeers) -> None:
-        held = world.a.network._streams._served_bytes
-        peers = [await world.peer() for _ in range(3)]
+    async def scene(node: NodeWithPeers) -> None:
+        held = node.a.network._streams._served_bytes
+        peers = [await node.peer() for _ in range(3)]
         for number, peer in enumerate(peers[:2], 1):
             await peer.send(ENCRYPTED_HEADER + bytes(MIB - 100))
             await wait_until_async(lambda number=number: held.count >= number * (MIB - 100), WAIT_S, "it is held")
         assert held.count <= 2 * MIB
         await peers[2].send(ENCRYPTED_HEADER + bytes(1000))
         assert await peers[2].is_closed()
-        await counted(world, "streams_refused", 1)
+        await counted(node, "streams_refused", 1)
         assert held.count <= 2 * MIB
         peers[0].socket.close()
         await wait_until_async(lambda: held.count <= MIB, WAIT_S, "room is given back")
-        small = await world.peer()
+        small = await node.peer()
         await small.send(StreamCodec(KEYRING).seal(Ping(5, "a"), answer=False))
         assert StreamCodec(KEYRING).reader(answer=True).feed(await small.receive()) == Ack(5)
 
@@ -251,42 +251,42 @@ KEYRING = Keyring([bytes(32)])
 def test_internal_error_in_stream_is_counted_and_survived(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scene(world: NodeWithPeers) -> None:
+    async def scene(node: NodeWithPeers) -> None:
         reader = type(CODEC.reader(answer=False))
         with monkeypatch.context() as patch:
             patch.setattr(reader, "feed", lambda *_: 1 / 0)
-            peers = [await world.peer() for _ in range(2)]
+            peers = [await node.peer() for _ in range(2)]
             for peer in peers:
                 await peer.send(b"x")
                 assert await peer.is_closed()
-            listener, endpoint = world.listen()
-            world.a.do(SendStreamPing(1, endpoint, Ping(1, "b"), WAIT_S))
-            answering = await world.accept(listener)
+            listener, endpoint = node.listen()
+            node.a.do(SendStreamPing(1, endpoint, Ping(1, "b"), WAIT_S))
+            answering = await node.accept(listener)
             await answering.send(b"x")
-            (failed,) = await world.a.hears(StreamFailed)
+            (failed,) = await node.a.hears(StreamFailed)
             assert failed.reason.endswith("internal error")
-        assert world.a.network.counters.unexpected_errors == 3
-        world.a.do(SendStreamPing(2, world.a.endpoint, Ping(2, "a"), WAIT_S))
-        await world.a.hears(StreamPingAnswered)
+        assert node.a.network.counters.unexpected_errors == 3
+        node.a.do(SendStreamPing(2, node.a.endpoint, Ping(2, "a"), WAIT_S))
+        await node.a.hears(StreamPingAnswered)
 
     with caplog.at_level(logging.ERROR):
         run(scene)
     assert len(caplog.records) == 2
 
 
-# --- opened ----------------------------------------------------------------------------------------------------------
+# --- outbound streams ------------------------------------------------------------------------------------------------
 
 
 def test_outbound_stream_over_the_concurrency_limit_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAMS_OPENED_MAX", 2)
 
-    async def scene(world: NodeWithPeers) -> None:
-        _, endpoint = world.listen()
+    async def scene(node: NodeWithPeers) -> None:
+        _, endpoint = node.listen()
         for number in (1, 2, 3):
-            world.a.do(StartPushPull(number, endpoint, state_of("a"), WAIT_S))
-        assert world.a.events == []  # never from within the protocol
-        assert await world.a.hears(StreamFailed) == [StreamFailed(3, "too many streams are open")]
-        assert world.a.network.counters.streams_failed == 1
+            node.a.do(StartPushPull(number, endpoint, state_of("a"), WAIT_S))
+        assert node.a.events == []  # the failure is reported later, never from within `perform`
+        assert await node.a.hears(StreamFailed) == [StreamFailed(3, "too many streams are open")]
+        assert node.a.network.counters.streams_failed == 1
 
     run(scene)
 
@@ -294,10 +294,10 @@ def test_outbound_stream_over_the_concurrency_limit_fails(monkeypatch: pytest.Mo
 def test_outbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_BYTES_HELD_MAX", 1 * MIB)
 
-    async def scene(world: NodeWithPeers) -> None:
-        _, endpoint = world.listen()
-        world.a.do(SendUserMessage(1, endpoint, bytes(MIB), WAIT_S))
-        (failed,) = await world.a.hears(StreamFailed)
+    async def scene(node: NodeWithPeers) -> None:
+        _, endpoint = node.listen()
+        node.a.do(SendUserMessage(1, endpoint, bytes(MIB), WAIT_S))
+        (failed,) = await node.a.hears(StreamFailed)
         assert failed.reason.endswith("hold more than 1048576 bytes")
 
     run(scene)
@@ -305,12 +305,12 @@ def test_outbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize("says", [b"", b"\x06\x83"])
 def test_outbound_stream_times_out_on_missing_or_partial_response(says: bytes) -> None:
-    async def scene(world: NodeWithPeers) -> None:
-        listener, endpoint = world.listen()
-        world.a.do(StartPushPull(1, endpoint, state_of("a"), 0.05))
-        peer = await world.accept(listener)
+    async def scene(node: NodeWithPeers) -> None:
+        listener, endpoint = node.listen()
+        node.a.do(StartPushPull(1, endpoint, state_of("a"), 0.05))
+        peer = await node.accept(listener)
         await peer.send(says)
-        (failed,) = await world.a.hears(StreamFailed)
+        (failed,) = await node.a.hears(StreamFailed)
         assert failed.reason.endswith("no response within 0.05 s")
 
         # After the request comes the end of the stream: a reset, if the node closed it before it had read `says`.
@@ -321,12 +321,12 @@ def test_outbound_stream_times_out_on_missing_or_partial_response(says: bytes) -
 
 
 def test_outbound_stream_times_out_if_peer_never_reads() -> None:
-    async def scene(world: NodeWithPeers) -> None:
-        listener, endpoint = world.listen()
-        world.a.do(StartPushPull(1, endpoint, state_of("a", 8000, os.urandom(500)), 0.1))
-        world.a.do(SendUserMessage(2, endpoint, bytes(7 * MIB), 0.1))
-        _ = await world.accept(listener), await world.accept(listener)
-        assert {failed.number for failed in await world.a.hears(StreamFailed, 2)} == {1, 2}
+    async def scene(node: NodeWithPeers) -> None:
+        listener, endpoint = node.listen()
+        node.a.do(StartPushPull(1, endpoint, state_of("a", 8000, os.urandom(500)), 0.1))
+        node.a.do(SendUserMessage(2, endpoint, bytes(7 * MIB), 0.1))
+        _ = await node.accept(listener), await node.accept(listener)
+        assert {failed.number for failed in await node.a.hears(StreamFailed, 2)} == {1, 2}
 
     run(scene)
 
@@ -346,29 +346,29 @@ def test_outbound_stream_times_out_if_peer_never_reads() -> None:
     ],
 )
 def test_invalid_push_pull_response_fails_stream(answer: bytes, reason: str) -> None:
-    async def scene(world: NodeWithPeers) -> None:
-        listener, endpoint = world.listen()
-        world.a.do(StartPushPull(1, endpoint, state_of("a"), WAIT_S))
-        peer = await world.accept(listener)
+    async def scene(node: NodeWithPeers) -> None:
+        listener, endpoint = node.listen()
+        node.a.do(StartPushPull(1, endpoint, state_of("a"), WAIT_S))
+        peer = await node.accept(listener)
         await peer.receive()
         await peer.send(answer)
         peer.socket.shutdown(socket.SHUT_WR)
         is_refused = reason.startswith(("it refused", "the response is not"))
         failed = StreamFailed(1, f"127.0.0.1:{endpoint.port}: {reason}", is_refused)
-        assert await world.a.hears(StreamFailed) == [failed]
-        assert world.a.told(PushPullAnswered) == []
+        assert await node.a.hears(StreamFailed) == [failed]
+        assert node.a.told(PushPullAnswered) == []
 
     run(scene)
 
 
 def test_ack_with_wrong_sequence_number_fails_stream_ping() -> None:
-    async def scene(world: NodeWithPeers) -> None:
-        listener, endpoint = world.listen()
-        world.a.do(SendStreamPing(1, endpoint, Ping(7, "b"), WAIT_S))
-        peer = await world.accept(listener)
+    async def scene(node: NodeWithPeers) -> None:
+        listener, endpoint = node.listen()
+        node.a.do(SendStreamPing(1, endpoint, Ping(7, "b"), WAIT_S))
+        peer = await node.accept(listener)
         assert CODEC.reader(answer=False).feed(await peer.receive()) == Ping(7, "b")
         await peer.send(CODEC.seal(Ack(8), answer=True))
-        (failed,) = await world.a.hears(StreamFailed)
+        (failed,) = await node.a.hears(StreamFailed)
         assert failed.reason.endswith("the response is not an ack to this ping")
 
     run(scene)

@@ -39,9 +39,9 @@ def state_of_serf(lamport: int, left: tuple[str, ...] = ()) -> bytes:
     return b"\x02" + msgpack.packb(fields, use_bin_type=False)
 
 
-def time_of(side: SerfIntents) -> int:
-    """The logical time of what it says next."""
-    return decode_state(side.state(b"")).lamport
+def time_of(intents: SerfIntents) -> int:
+    """Return the Lamport time that the next intent will have."""
+    return decode_state(intents.state(b"")).lamport
 
 
 def test_intents_match_serf_encoding():
@@ -66,44 +66,44 @@ def test_large_state_uses_old_msgpack_spec():
 
 
 def test_leave_intent_has_newer_lamport_time_than_any_seen():
-    side = SerfIntents("ours")
-    assert decode_intent(side.join().payload) == Intent(JOIN, 1, "ours")
-    side.merge(state_of_serf(40))
-    assert time_of(side) == 40
-    side.on_message(encode_intent(Intent(JOIN, 50, "s1")))
-    leave = side.leave()
+    intents = SerfIntents("ours")
+    assert decode_intent(intents.join().payload) == Intent(JOIN, 1, "ours")
+    intents.merge(state_of_serf(40))
+    assert time_of(intents) == 40
+    intents.on_message(encode_intent(Intent(JOIN, 50, "s1")))
+    leave = intents.leave()
     assert leave.node == "ours"
     assert decode_intent(leave.payload) == Intent(LEAVE, 51, "ours")
-    assert time_of(side) == 52
+    assert time_of(intents) == 52
 
 
 def test_intent_is_rebroadcast_once():
-    side = SerfIntents("ours")
+    intents = SerfIntents("ours")
     leave = encode_intent(Intent(LEAVE, 9, "s1"))
-    assert side.on_message(leave) == [SerfMessage("s1", leave)]
-    assert side.on_message(leave) == []
-    assert side.on_message(encode_intent(Intent(JOIN, 8, "s1"))) == []
+    assert intents.on_message(leave) == [SerfMessage("s1", leave)]
+    assert intents.on_message(leave) == []
+    assert intents.on_message(encode_intent(Intent(JOIN, 8, "s1"))) == []
     back = encode_intent(Intent(JOIN, 10, "s1"))
-    assert side.on_message(back) == [SerfMessage("s1", back)]
+    assert intents.on_message(back) == [SerfMessage("s1", back)]
 
 
 def test_leave_intent_about_self_is_refuted_unless_leaving():
-    side = SerfIntents("ours")
-    side.join()
-    (word,) = side.on_message(LEAVE_OF_SERF)
+    intents = SerfIntents("ours")
+    intents.join()
+    (word,) = intents.on_message(LEAVE_OF_SERF)
     assert decode_intent(word.payload) == Intent(JOIN, 6, "ours")
-    own, (word,) = side.merge(state_of_serf(3, ("ours",)))
+    own, (word,) = intents.merge(state_of_serf(3, ("ours",)))
     assert (own, decode_intent(word.payload)) == (b"", Intent(JOIN, 7, "ours"))
-    leave = side.leave()
-    assert side.on_message(leave.payload) == []
-    assert side.merge(state_of_serf(3, ("ours",))) == (b"", [])
+    leave = intents.leave()
+    assert intents.on_message(leave.payload) == []
+    assert intents.merge(state_of_serf(3, ("ours",))) == (b"", [])
 
 
 def test_serf_messages_other_than_intents_are_ignored():
-    side = SerfIntents("ours")
+    intents = SerfIntents("ours")
     for kind in range(2, 10):
-        assert side.on_message(bytes([kind]) + b"\x81\xa5LTime\x63") == []
-    assert time_of(side) == 1
+        assert intents.on_message(bytes([kind]) + b"\x81\xa5LTime\x63") == []
+    assert time_of(intents) == 1
     assert is_serf(b"\x09x")
     assert not is_serf(b"Kx")
     assert not is_serf(b"")
@@ -111,19 +111,19 @@ def test_serf_messages_other_than_intents_are_ignored():
 
 def test_intent_deduplication_table_is_bounded(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("kvmesh.discovery.gossip.serf.SERF_NAMES_MAX", 2)
-    side = SerfIntents("ours")
+    intents = SerfIntents("ours")
     words = [encode_intent(Intent(JOIN, 5, name)) for name in "abc"]
-    assert all(side.on_message(word) for word in words)
-    assert side.on_message(words[2]) == side.on_message(words[1]) == []
-    assert side.on_message(words[0])  # forgotten, so told on once more
+    assert all(intents.on_message(word) for word in words)
+    assert intents.on_message(words[2]) == intents.on_message(words[1]) == []
+    assert intents.on_message(words[0])  # evicted from the table, so rebroadcast again
 
 
 def test_lamport_clock_does_not_overflow():
-    side = SerfIntents("ours")
-    side.on_message(encode_intent(Intent(JOIN, LAMPORT_TIME_MAX, "s1")))
-    assert time_of(side) == LAMPORT_TIME_MAX
+    intents = SerfIntents("ours")
+    intents.on_message(encode_intent(Intent(JOIN, LAMPORT_TIME_MAX, "s1")))
+    assert time_of(intents) == LAMPORT_TIME_MAX
     with pytest.raises(ProtocolError, match="Lamport time"):
-        side.on_message(encode_intent(Intent(JOIN, LAMPORT_TIME_MAX + 1, "s1")))
+        intents.on_message(encode_intent(Intent(JOIN, LAMPORT_TIME_MAX + 1, "s1")))
 
 
 def packed(fields: Any) -> bytes:

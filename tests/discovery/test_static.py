@@ -23,7 +23,7 @@ from tests.discovery.static_driver import ME, StaticDriver, head, peer
 
 
 def joined(*names: str) -> StaticDriver:
-    """A table in which these have joined."""
+    """Return a driver whose membership the named peers have joined."""
     table = StaticDriver(*(f"{name}:1" for name in names))
     table.answering = {f"{name}:1": peer(name) for name in names}
     table.run(2 * PING_INTERVAL_S)
@@ -292,7 +292,7 @@ def test_same_epoch_at_two_addresses_is_a_name_conflict() -> None:
 
 def test_process_using_our_name_is_reported_as_conflict_and_not_added() -> None:
     table = StaticDriver("twin:1")
-    table.hear_ping(Identity("me", "agent", 49, "me:1"))  # a late ping of our own earlier start
+    table.hear_ping(Identity("me", "agent", 49, "me:1"))  # a delayed ping from this node's previous run
     assert table.membership.conflicts() == []
     table.answering["twin:1"] = Identity("me", "agent", 49, "twin:1")
     table.run(NAME_CONFLICT_S + 1.0)
@@ -337,7 +337,7 @@ def test_leave_takes_effect_immediately_and_rejoining_needs_a_new_epoch() -> Non
     table.feed(RequestReceived(2, Leave("nobody", 10)))
     assert table.state() is MemberState.LEFT
     assert isinstance(table.replies[-1], LeaveAck)
-    table.hear_ping(peer())  # a ping that was under way
+    table.hear_ping(peer())  # a ping that was in flight during the leave
     table.feed(MemberSeen("a", 10))
     table.run(10.0)
     assert table.state() is MemberState.LEFT
@@ -378,7 +378,7 @@ def test_pings_in_flight_are_bounded_and_every_address_is_pinged() -> None:
     assert len(set(table.pinged)) == 3 * PINGS_AT_ONCE_MAX
 
 
-@pytest.mark.slow  # 4,096 members are the bound that is tested
+@pytest.mark.slow  # fills the table to its limit of 4,096 members
 def test_full_member_table_admits_a_node_only_by_evicting_one_that_left() -> None:
     table = StaticDriver()
     for number in range(PEERS_MAX):
@@ -410,9 +410,8 @@ def test_membership_events_carry_the_member() -> None:
 
 @pytest.mark.parametrize("end", ["leaves", "fails"])
 def test_older_of_two_same_named_nodes_rejoins_after_newer_leaves_or_fails(end: str) -> None:
-    table = (
-        StaticDriver()
-    )  # no list: the older one came by itself, and its address is not pinged any more once it has moved
+    # No seeds, so the older process's address is not pinged once the newer process has taken over the name.
+    table = StaticDriver()
     older, newer = peer(epoch=10), peer(epoch=20, address="a:2")
     table.answering = {"a:1": older}
     table.feed(RequestReceived(0, MeshPing(older, head(older))))
@@ -425,7 +424,7 @@ def test_older_of_two_same_named_nodes_rejoins_after_newer_leaves_or_fails(end: 
         table.feed(RequestReceived(2, Leave("a", 20)))
     table.run(12)
     assert table.state() in (MemberState.LEFT, MemberState.FAILED)
-    table.feed(RequestReceived(3, MeshPing(older, head(older))))  # the older one goes on pinging
+    table.feed(RequestReceived(3, MeshPing(older, head(older))))  # the older process keeps pinging
     table.run(2)
     member = table.membership.member("a")
     assert member is not None

@@ -1,7 +1,7 @@
-"""Inputs for the wire, made from a seed: valid ones that are damaged at some place, and bytes that never were valid.
+"""Generates fuzz inputs from a seed: mutations of valid messages, and random bytes.
 
-A damage that comes before the wrapping gets past CRC, encryption and label to what is behind them; one that comes after
-it meets those. Nothing here asks the code under test to judge anything; it is used to make what is valid.
+A mutation before wrapping passes the CRC, encryption and label checks and reaches the inner decoders. A mutation after
+wrapping exercises those checks. This module uses the code under test only to encode valid messages.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ LABEL = "mesh-a"
 
 
 class Target(IntEnum):
-    """What an input is for."""
+    """The decoder that receives an input."""
 
     DECODE = 0
     PACKET = 1
@@ -49,7 +49,7 @@ class Target(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Input:
-    """Bytes for a target. Packets and streams are for a node with a key or without, with a label or without."""
+    """One fuzz input. `keyed` and `labelled` select whether the receiving codec has a cluster key and a label."""
 
     target: Target
     data: bytes
@@ -57,14 +57,14 @@ class Input:
     labelled: bool = False
     answer: bool = False
     heavy: bool = False
-    """Made to take much: its memory is always measured."""
+    """Whether the input is designed to use much memory. If so, its memory is always measured."""
 
     def __str__(self) -> str:
         return f"{self.target.name} keyed={self.keyed} labelled={self.labelled} answer={self.answer} {self.data.hex()}"
 
 
 class Inputs:
-    """Makes inputs. One object a process: what is valid is made once."""
+    """The input generator. Each process has one, so that the corpus of valid messages is built once."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -93,10 +93,10 @@ class Inputs:
             return self._stream()
         return self._lzw()
 
-    # --- what is valid ---
+    # --- valid messages ---
 
     def _valid_messages(self, count: int) -> list[Message]:
-        made: list[Callable[[], Message]] = [
+        builders: list[Callable[[], Message]] = [
             lambda: Ping(self._uint(), self._name(), self._ip(), self._port(), self._name()),
             lambda: Ping(self._uint(), self._name()),
             lambda: IndirectPing(
@@ -109,11 +109,11 @@ class Inputs:
             lambda: Alive(self._uint(), self._name(), self._ip(), self._port(), self._meta(), VERSIONS),
             lambda: UserMessage(self._meta()),
         ]
-        return [made[number % len(made)]() for number in range(count)]
+        return [builders[number % len(builders)]() for number in range(count)]
 
     def _valid_streams(self, count: int) -> list[bytes]:
         plain = StreamCodec(None)
-        made: list[Callable[[], Message]] = [
+        builders: list[Callable[[], Message]] = [
             lambda: PushPull(
                 self._random.random() < 0.5,
                 tuple(self._pushed_node() for _ in range(self._random.choice((0, 1, 3, 30)))),
@@ -124,7 +124,7 @@ class Inputs:
             lambda: UserMessage(self._meta()),
             lambda: ErrorReply("no"),
         ]
-        return [plain.seal(made[number % len(made)](), answer=True) for number in range(count)]
+        return [plain.seal(builders[number % len(builders)](), answer=True) for number in range(count)]
 
     def _pushed_node(self) -> PushedNode:
         state = self._random.randrange(4)
@@ -145,30 +145,32 @@ class Inputs:
     def _meta(self) -> bytes:
         return self._random.randbytes(self._random.choice((0, 7, 60, 512)))
 
-    # --- damage ---
+    # --- mutation ---
 
-    def _damaged(self, data: bytes) -> bytes:
-        """`data` with one to four changes."""
+    def _mutated(self, data: bytes) -> bytes:
+        """Return `data` with one to four random mutations."""
         changed = bytearray(data)
         for _ in range(1 + self._random.getrandbits(2)):
-            _DAMAGES[int(self._random.random() * len(_DAMAGES))](self._random, changed)
+            _MUTATIONS[int(self._random.random() * len(_MUTATIONS))](self._random, changed)
         return bytes(changed)
 
-    def _perhaps_damaged(self, data: bytes, chance: float) -> bytes:
-        return self._damaged(data) if self._random.random() < chance else data
+    def _maybe_mutated(self, data: bytes, chance: float) -> bytes:
+        return self._mutated(data) if self._random.random() < chance else data
 
     # --- inputs ---
 
     def _message(self) -> bytes:
         if self._random.random() < 0.15:
             return bytes([self._random.getrandbits(4)]) + self._msgpack(5)
-        return self._perhaps_damaged(self._random.choice(self._messages), 0.8)
+        return self._maybe_mutated(self._random.choice(self._messages), 0.8)
 
     def _packet(self) -> Input:
         chance = self._random.random
         if chance() < 0.05:
             return Input(Target.PACKET, self._noise(), chance() < 0.5, chance() < 0.5)
-        shape, heavy = chance(), False
+
+        shape = chance()
+        heavy = False
         if shape < 0.45:
             data = self._message()
         elif shape < 0.8:
@@ -178,36 +180,46 @@ class Inputs:
             if chance() < 0.3:
                 data = self._compound([data, self._message()])
         else:
-            data, heavy = self._nested(), chance() < 0.1
-        data = self._perhaps_damaged(data, 0.3)
+            data = self._nested()
+            heavy = chance() < 0.1
+
+        data = self._maybe_mutated(data, 0.3)
         if chance() < 0.3:
             data = b"\x0c" + zlib.crc32(data).to_bytes(4, "big") + data
-        keyed, labelled = chance() < 0.4, chance() < 0.3
+
+        keyed = chance() < 0.4
+        labelled = chance() < 0.3
         label = LABEL.encode() if labelled else b""
         if keyed != (chance() < 0.05):
             data = self._encrypted(data, label)
         if label and chance() < 0.95:
             data = bytes([244, len(label)]) + label + data
-        return Input(Target.PACKET, self._perhaps_damaged(data, 0.2), keyed, labelled, heavy=heavy)
+        return Input(Target.PACKET, self._maybe_mutated(data, 0.2), keyed, labelled, heavy=heavy)
 
     def _stream(self) -> Input:
         chance = self._random.random
-        data = self._noise() if chance() < 0.05 else self._perhaps_damaged(self._random.choice(self._streams), 0.7)
-        shape, heavy = chance(), False
+        data = self._noise() if chance() < 0.05 else self._maybe_mutated(self._random.choice(self._streams), 0.7)
+        shape = chance()
+        heavy = False
         if shape < 0.2:
-            data = self._perhaps_damaged(self._random.choice(self._compressed), 0.3)
+            data = self._maybe_mutated(self._random.choice(self._compressed), 0.3)
         elif shape < 0.203:
-            data, heavy = self._nested(), True
+            data = self._nested()
+            heavy = True
         elif shape < 0.206:
-            data, heavy = self._long_stream(), True
-        keyed, labelled, answer = chance() < 0.3, chance() < 0.3, chance() < 0.5
+            data = self._long_stream()
+            heavy = True
+
+        keyed = chance() < 0.3
+        labelled = chance() < 0.3
+        answer = chance() < 0.5
         label = LABEL.encode() if labelled else b""
         if keyed != (chance() < 0.05):
             header = b"\x0a" + (len(data) + 29).to_bytes(4, "big")
             data = header + self._encrypted(data, header + label)
         if label and not answer:
             data = bytes([244, len(label)]) + label + data
-        return Input(Target.STREAM, self._perhaps_damaged(data, 0.2), keyed, labelled, answer, heavy)
+        return Input(Target.STREAM, self._maybe_mutated(data, 0.2), keyed, labelled, answer, heavy)
 
     def _lzw(self) -> Input:
         shape = self._random.random()
@@ -215,7 +227,7 @@ class Inputs:
             return Input(Target.LZW, self._noise())
         if shape < 0.301:
             return Input(Target.LZW, self._bombs[self._random.getrandbits(1)], heavy=True)
-        return Input(Target.LZW, self._perhaps_damaged(self._random.choice(self._packed), 0.9))
+        return Input(Target.LZW, self._maybe_mutated(self._random.choice(self._packed), 0.9))
 
     def _noise(self) -> bytes:
         return self._random.randbytes(int(self._random.random() ** 3 * 300))
@@ -225,7 +237,7 @@ class Inputs:
         return bytes([7, len(parts)]) + lengths + b"".join(parts)
 
     def _encrypted(self, data: bytes, authenticated: bytes) -> bytes:
-        """Of either version, with either key."""
+        """Encrypt `data` with a random key of the keyring, in encryption version 0 or 1."""
         version = self._random.random() < 0.9
         if not version:
             padding = 16 - len(data) % 16
@@ -235,7 +247,7 @@ class Inputs:
         return bytes([version]) + nonce + cipher.encrypt(nonce, data, authenticated)
 
     def _nested(self) -> bytes:
-        """Wrappings in wrappings, and what is small and becomes large."""
+        """Return nested compound and compression messages, or a decompression bomb."""
         shape = self._random.random()
         if shape < 0.2:
             return b"\x09\x82\xa4Algo\x00\xa3Buf\xc5" + len(self._bombs[0]).to_bytes(2, "big") + self._bombs[0]
@@ -248,7 +260,7 @@ class Inputs:
         return data
 
     def _long_stream(self) -> bytes:
-        """A push/pull or a user message that says much more than comes, or holds maps that are too large."""
+        """Return a push/pull or user message that announces far more data than it has, or contains oversized maps."""
         shape = self._random.random()
         if shape < 0.3:
             return b"\x06\x83\xa4Join\xc3\xa5Nodes\xcd\x1f\xff\xacUserStateLen\x00" + b"\x81\xa1a\x90" * 4000
@@ -260,13 +272,14 @@ class Inputs:
 
     @cached_property
     def _bombs(self) -> list[bytes]:
-        """A few KiB that decompress to 14 MiB, and less that decompress to 240 KiB: each is too much for someone."""
+        """Two decompression bombs: one exceeds a stream's limit with 14 MiB, the other a packet's with 240 KiB."""
         return [lzw_zeros(2 * 3838), lzw_zeros(700)]
 
     def _msgpack(self, depth: int) -> bytes:
         """A random value, with every type of msgpack, mostly well-formed."""
         choice = self._random.random()
         bits = self._random.getrandbits
+
         if depth and choice < 0.25:
             count = bits(2)
             return bytes([0x90 | count]) + b"".join(self._msgpack(depth - 1) for _ in range(count))
@@ -293,7 +306,7 @@ _VALUES_HEX = """
     d90161 da000161 db0000000161 dc0000 ddffffffff de0000 dfffffffff dbffffffff c6ffffffff e0 ff a3fffefd
 """
 _VALUES = [bytes.fromhex(value) for value in _VALUES_HEX.split()]
-"""One of each kind of value, and some that are cut short or none."""
+"""Encoded msgpack values of many types, including truncated and invalid ones."""
 _INTERESTING = bytes([0, 1, 7, 9, 10, 12, 0x7F, 0x80, 0x8F, 0x90, 0xA0, 0xBF, *range(0xC0, 0xE0), 244, 255])
 
 
@@ -327,11 +340,11 @@ def _insert(rng: random.Random, data: bytearray) -> None:
 
 
 def _lengthen(rng: random.Random, data: bytearray) -> None:
-    """Make a length say more: of the first map, or of some raw."""
+    """Replace a random byte with the msgpack header of a huge map, string or array."""
     at = int(rng.random() * len(data))
     data[at : at + 1] = (b"\xdf\x00\x01\x00\x00", b"\xdb\x00\xff\xff\xff", b"\xda\xff\xff", b"\xdd\x0f\xff\xff\xff")[
         rng.getrandbits(2)
     ]
 
 
-_DAMAGES = [_flip_bit, _flip_bit, _set_byte, _set_byte, _cut, _remove, _repeat, _insert, _lengthen]
+_MUTATIONS = [_flip_bit, _flip_bit, _set_byte, _set_byte, _cut, _remove, _repeat, _insert, _lengthen]

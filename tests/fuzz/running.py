@@ -1,7 +1,7 @@
-"""Runs batches of inputs, in this process or in several, and adds up what became of them.
+"""Runs batches of fuzz inputs, in this process or in worker processes, and sums up their outcomes.
 
-A process of several may take only `MEMORY_ADDED_BYTES` beyond what it has once everything is imported: an input that
-takes more is a `MemoryError`, and a finding.
+A worker's address space may grow by only `MEMORY_ADDED_BYTES` after its warm-up. An input that needs more raises
+`MemoryError`, which is a finding.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ from .inputs import Inputs, Target
 BATCH_INPUTS = 1000
 BATCHES_PER_TASK = 20
 MEMORY_SAMPLE = 97
-"""One input in so many has its memory measured, which is slow; and each that was made to take much."""
+"""Measuring memory is slow, so it is done for one input in this many, and for every `heavy` input."""
 PIECES_SAMPLE = 7
-"""One stream in so many is fed in pieces as well."""
+"""One stream in this many is also fed in fragments."""
 MEMORY_ADDED_BYTES = 256 * MIB
 
 
 @dataclass
 class Report:
-    """What became of inputs."""
+    """The results of a set of fuzz inputs."""
 
     inputs: int = 0
     outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """By target and outcome."""
+    """The number of inputs, by target and outcome."""
     findings: list[str] = field(default_factory=list)
     peak_bytes: int = 0
-    """The most memory of an input whose memory was measured."""
+    """The highest peak memory among the measured inputs."""
     slowest_s: float = 0.0
 
     def add(self, other: Report) -> None:
-        """Both together."""
+        """Merge `other` into this report."""
         self.inputs += other.inputs
         self.outcomes += other.outcomes
         self.findings += other.findings
@@ -62,10 +62,11 @@ class Runner:
         self._checks = Checks(self._inputs)
 
     def run(self, batch: int, inputs: int = BATCH_INPUTS) -> Report:
-        """The first `inputs` of a batch."""
+        """Check the first `inputs` inputs of a batch."""
         report = Report()
         rng = random.Random(batch)
         clock = time.perf_counter
+
         for number, given in enumerate(self._inputs.batch(batch, BATCH_INPUTS)[:inputs]):
             began = clock()
             try:
@@ -75,7 +76,7 @@ class Runner:
                     self._checks.in_pieces(given, rng, outcome)
                 if given.heavy or number % MEMORY_SAMPLE == 0:
                     report.peak_bytes = max(report.peak_bytes, self._checks.memory(given))
-            except Exception:  # noqa: BLE001 - whatever it is, it is a finding
+            except Exception:  # noqa: BLE001 - any exception is a finding
                 outcome = "FINDING"
                 replay = f"python -m tests.fuzz --seed {self._seed} --first-batch {batch} --inputs {BATCH_INPUTS}"
                 report.findings.append(f"{replay}   # number {number}\n{given}\n{traceback.format_exc()}")
@@ -85,8 +86,10 @@ class Runner:
 
 
 def run_here(seed: int, inputs: int, first_batch: int = 0) -> Report:
-    """So many inputs, in this process."""
-    runner, report, batch = Runner(seed), Report(), first_batch
+    """Check `inputs` inputs in this process."""
+    runner = Runner(seed)
+    report = Report()
+    batch = first_batch
     while report.inputs < inputs:
         report.add(runner.run(batch, min(BATCH_INPUTS, inputs - report.inputs)))
         batch += 1
@@ -101,8 +104,8 @@ def _prepare(seed: int) -> None:
     _runner = Runner(seed)
     for batch in range(2):
         _runner.run(batch)
-    has = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
-    resource.setrlimit(resource.RLIMIT_AS, (has + MEMORY_ADDED_BYTES,) * 2)
+    mapped_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+    resource.setrlimit(resource.RLIMIT_AS, (mapped_bytes + MEMORY_ADDED_BYTES,) * 2)
 
 
 def _task(batches: list[int]) -> Report:
@@ -114,21 +117,22 @@ def _task(batches: list[int]) -> Report:
 
 
 def run_processes(seed: int, inputs: int, first_batch: int, processes: int, seconds: float | None) -> Iterator[Report]:
-    """The same in processes of their own: a report each time that there is something new, of everything so far."""
+    """Check inputs in worker processes. Yield the cumulative report whenever a task finishes."""
     report = Report()
-    ends = time.monotonic() + seconds if seconds else None
+    deadline = time.monotonic() + seconds if seconds else None
     count = -(-inputs // BATCH_INPUTS)
     tasks = iter(
         list(range(begins, min(begins + BATCHES_PER_TASK, first_batch + count)))
         for begins in range(first_batch, first_batch + count, BATCHES_PER_TASK)
     )
     spawn = multiprocessing.get_context("spawn")
+
     with ProcessPoolExecutor(processes, spawn, initializer=_prepare, initargs=(seed,)) as pool:
         waiting = {pool.submit(_task, task) for task in itertools.islice(tasks, 2 * processes)}
         while waiting:
             done, waiting = wait(waiting, return_when=FIRST_COMPLETED)
             for future in done:
                 report.add(future.result())
-                if (ends is None or time.monotonic() < ends) and (task := next(tasks, None)) is not None:
+                if (deadline is None or time.monotonic() < deadline) and (task := next(tasks, None)) is not None:
                     waiting.add(pool.submit(_task, task))
             yield report

@@ -65,7 +65,7 @@ def test_fuzzer_detects_excessive_memory_use(
     assert 0 < checks.memory(given) < 100_000
     kept: list[object] = []
     monkeypatch.setattr("tests.fuzz.checks.decode", lambda data: kept.append(takes_too_much()))
-    monkeypatch.setattr(checks, "_read_again", lambda message: None)
+    monkeypatch.setattr(checks, "_check_round_trip", lambda message: None)
     with pytest.raises(AssertionError, match="bytes of memory"):
         checks.memory(given)
 

@@ -1,6 +1,6 @@
-"""Many nodes of ours in one process, each with sockets of its own for gossip: what a host can bear of real ones is few.
+"""Many discovery nodes in one process, each with its own gossip sockets: a test host can run only a few real agents.
 
-Their journals are followed as in an agent, by calls that go from one to the other without a transport between them.
+The nodes replicate journals as agents do, but call each other directly instead of through a transport.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until_async
 
 
 class GossipNodes:
-    """Nodes by name. Runs on one loop."""
+    """Discovery nodes on one event loop, by name."""
 
     def __init__(self, keyring: bytes) -> None:
         self._key = keyring
@@ -28,7 +28,7 @@ class GossipNodes:
         self._by_address: dict[str, Discovery] = {}
 
     async def start(self, name: str, join: Sequence[str]) -> Discovery:
-        """One more, which joins these gossip addresses."""
+        """Start a node that joins the gossip addresses in `join`."""
         keyring = Keyring([self._key]) if self._key else None
         network = self.networks[name] = await open_network("127.0.0.1", 0, name=name, keyring=keyring)
         journal = self.journals[name] = Journal(name, 1)
@@ -45,24 +45,24 @@ class GossipNodes:
         return node
 
     async def stop(self, name: str) -> None:
-        """One of them leaves."""
+        """Make a node leave the cluster gracefully."""
         await self.nodes.pop(name).stop()
 
     async def stop_all(self) -> None:
-        """All of them leave, one after the other."""
+        """Stop all nodes, one at a time."""
         for name in list(self.nodes):
             await self.stop(name)
 
     def admit(self, name: str, number: int) -> None:
-        """A node holds one more chunk."""
+        """Add chunk `number` to a node's journal."""
         self.journals[name].admit(key(number), SPACE, SIZE, "ram")
 
     def states(self, name: str) -> dict[str, str]:
-        """The state of everyone, as one node sees it."""
+        """Return each member's state as node `name` sees it."""
         return {member.name: member.state.value for member in self.nodes[name].members()}
 
     async def wait_states(self, wanted: dict[str, str], timeout_s: float) -> None:
-        """Wait until all of them see these states."""
+        """Wait until every node sees the member states in `wanted`."""
         for name in self.nodes:
             with suppress(AssertionError):
                 await wait_until_async(lambda name=name: self.states(name) == wanted, timeout_s, "")

@@ -1,4 +1,4 @@
-"""Meshes of ours and of Serf's agents: all with one key, or all in the clear."""
+"""Helpers for clusters that mix kvmesh agents and Serf agents, encrypted or not."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.support.serf import LOCAL, SerfAgent
 from tests.support.waiting import wait_until
 
 SLACK_S = 3.0
-"""What a busy machine may add to a bound."""
+"""Extra time added to timeouts, to allow for a busy machine."""
 KINDS = ("clear", "encrypted")
 
 
 class MixedCluster:
-    """Agents of both kinds, all with one key or with none."""
+    """Starts kvmesh and Serf agents that share one cluster key, or have none."""
 
     def __init__(self, folder: Path, key: str, stack: ExitStack) -> None:
         self.folder = folder
@@ -30,7 +30,7 @@ class MixedCluster:
         self._cluster = stack.enter_context(Cluster(folder))
 
     def serf(self, name: str, *, join: Sequence[str] = (), key: str | None = None, **more: Any) -> SerfAgent:
-        """A Serf agent that is ready. It has Serf's faster profile: these tests wait for it to find failures."""
+        """Start a Serf agent and wait until it is ready. Serf's "local" profile shortens its failure detection."""
         key = self.key if key is None else key
         agent = SerfAgent(name, self.folder, key=key, join=join, profile=LOCAL, **more)
         self._stack.callback(agent.kill)
@@ -41,20 +41,20 @@ class MixedCluster:
     def ours(
         self, name: str, *, join: Sequence[str] = (), key: str | None = None, flags: Sequence[str] = ()
     ) -> Process:
-        """An agent of ours, not yet waited for."""
+        """Start a kvmesh agent without waiting until it is ready."""
         key = self.key if key is None else key
         return self._cluster.agent(
             name, memory="16MiB", join=join, flags=[*key_flags(self.folder, name, key), *flags], wait=False
         )
 
     def assert_no_complaints(self, *provoked: str) -> None:
-        """None of the Serf agents has said a word that this test did not provoke."""
+        """Assert that no Serf agent has logged a warning or an error, except those matching a `provoked` pattern."""
         complaints = {agent.name: agent.complaints(*provoked) for agent in self.serfs}
         assert not any(complaints.values()), complaints
 
 
 def key_of(kind: str) -> str:
-    """A new key for a mesh of this kind; empty for one in the clear."""
+    """Return a new cluster key if `kind` is "encrypted", otherwise an empty string."""
     return new_key() if kind == "encrypted" else ""
 
 

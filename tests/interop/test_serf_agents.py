@@ -17,11 +17,11 @@ from tests.support.waiting import wait_until
 pytestmark = [
     pytest.mark.skipif(not installed(), reason="serf is not installed"),
     pytest.mark.cluster,
-    pytest.mark.slow,  # real processes, and Serf's own pace
+    pytest.mark.slow,  # starts real processes, and waits for Serf's timers
 ]
 
 REFUTING = r"\[WARN\] memberlist: Refuting a (suspect|dead) message \(from: [abs]\)$"
-"""What Serf says when it was itself suspected, and comes back. It names itself if it learns this in a push/pull."""
+"""Serf's log line for refuting a claim about itself. It names itself as the source if a push/pull brought the claim."""
 
 
 @pytest.fixture(params=KINDS)
@@ -38,7 +38,7 @@ def test_kvmesh_and_serf_agents_see_joins_leaves_and_failures(mesh: MixedCluster
         process.wait_ready()
     t = mesh.serf("t", join=[a.gossip_address], tags={"role": "database"})
     u = mesh.serf("u", join=[s.address])
-    u.join(b.gossip_address)  # the two halves become one
+    u.join(b.gossip_address)  # merges b into the cluster
     everyone = dict.fromkeys("abcstu", "alive")
     wait_states([a, b, c], everyone, 15)
     wait_serf_states([s, t, u], everyone, 15)
@@ -52,7 +52,7 @@ def test_kvmesh_and_serf_agents_see_joins_leaves_and_failures(mesh: MixedCluster
         **dict.fromkeys("abc", "agent"), "s": "serf", "t": "database", "u": "serf"
     }  # fmt: skip
     assert s.members()["a"]["tags"]["role"] == "agent"
-    s.command("event", "deploy", "now")  # what only Serf knows does no harm
+    s.command("event", "deploy", "now")  # kvmesh must tolerate Serf's user events
     wait_until(lambda: s.says("Received event: user-event: deploy"), 10, "Serf has sent its event")
 
     a.stop()
@@ -95,7 +95,7 @@ def test_paused_node_refutes_suspicion_to_kvmesh_and_serf_peers(mesh: MixedClust
 
     a.pause()
     failed = everyone | {"a": "failed"}
-    wait_states([b], failed, 60)  # a busy node gives others more time
+    wait_states([b], failed, 60)  # on a busy machine, b's health score lengthens its timeouts
     wait_serf_states([s], failed, LOCAL.failed_within_s(3) + SLACK_S)
     a.resume()
     wait_states([a, b], everyone, 10)

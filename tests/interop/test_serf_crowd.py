@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until_async
 pytestmark = [
     pytest.mark.skipif(not installed(), reason="serf is not installed"),
     pytest.mark.cluster,
-    pytest.mark.slow,  # real processes, and Serf's own pace
+    pytest.mark.slow,  # starts real processes, and waits for Serf's timers
     pytest.mark.exclusive,  # twenty nodes get one process's CPU share, and need most of a core while they join
 ]
 
@@ -50,7 +50,7 @@ def test_twenty_kvmesh_nodes_and_three_serf_agents_converge(
         for agent in serfs[1:]:
             agent.join(serfs[0].address)
         tracer = sys.gettrace()
-        sys.settrace(None)  # traced for coverage on a busy machine, one loop is too slow for twenty nodes
+        sys.settrace(None)  # with coverage tracing on a busy machine, one loop is too slow for twenty nodes
         try:
             asyncio.run(scene(serfs, base64.b64decode(secret)))
         finally:
@@ -62,36 +62,38 @@ def test_twenty_kvmesh_nodes_and_three_serf_agents_converge(
 
 
 async def scene(serfs: list[SerfAgent], secret: bytes) -> None:
-    crowd = GossipNodes(secret)
+    gossip_nodes = GossipNodes(secret)
     try:
         for number, name in enumerate(OURS):
-            join = serfs[number % 3].address if number % 4 == 0 else crowd.networks[OURS[number // 2]].address
-            await crowd.start(name, [join])
+            join = serfs[number % 3].address if number % 4 == 0 else gossip_nodes.networks[OURS[number // 2]].address
+            await gossip_nodes.start(name, [join])
         everyone = dict.fromkeys([*OURS, *(agent.name for agent in serfs)], "alive")
-        await crowd.wait_states(everyone, 65)  # a missed broadcast is repaired by a push/pull: Serf's are 30 s apart
+        await gossip_nodes.wait_states(
+            everyone, 65
+        )  # a missed broadcast is repaired by a push/pull: Serf's are 30 s apart
         await wait_serf_states(serfs, everyone, 65)
 
         for number, name in enumerate(OURS):
-            crowd.admit(name, number)
+            gossip_nodes.admit(name, number)
         for name in OURS:
-            await wait_until_async(lambda name=name: knows_all(crowd, name), 20, f"{name} knows what all hold")
+            await wait_until_async(lambda name=name: knows_all(gossip_nodes, name), 20, f"{name} knows what all hold")
 
-        await crowd.stop("n7")
-        await crowd.stop("n13")
+        await gossip_nodes.stop("n7")
+        await gossip_nodes.stop("n13")
         serfs[2].kill()
         after = everyone | {"n7": "left", "n13": "left", "s3": "failed"}
-        await crowd.wait_states(after, LAN.failed_within_s(len(everyone)))
+        await gossip_nodes.wait_states(after, LAN.failed_within_s(len(everyone)))
         await wait_serf_states(serfs[:2], after, LAN.failed_within_s(len(everyone)) + SLACK_S)
-        for name, node in crowd.nodes.items():
-            network = crowd.networks[name].counters
+        for name, node in gossip_nodes.nodes.items():
+            network = gossip_nodes.networks[name].counters
             assert (dict(network.refused), dict(network.left_out), network.unexpected_errors) == ({}, {}, 0), name
             assert node.stats().unexpected_errors == 0
     finally:
-        await crowd.stop_all()
+        await gossip_nodes.stop_all()
 
 
-def knows_all(crowd: GossipNodes, name: str) -> bool:
-    seen = crowd.nodes[name].map
+def knows_all(gossip_nodes: GossipNodes, name: str) -> bool:
+    seen = gossip_nodes.nodes[name].map
     return all(seen.has(other, key(number)) for number, other in enumerate(OURS) if other != name)
 
 

@@ -57,13 +57,13 @@ def test_wrong_or_missing_key_is_refused_by_kvmesh_and_serf(mesh: MixedCluster) 
     bare = mesh.serf("bare", key="")
     wait_states([a], {"a": "alive", "s": "alive"}, 15)
 
-    # Serf refuses their streams and says so; they hear nothing that they could read, and say so.
+    # Serf rejects the streams of kvmesh agents with a wrong or missing key, and both ends log the failure.
     wait_until(lambda: s.says(STREAM_REFUSED) >= 2, 15, "Serf has refused the streams of two strangers")
     for process in (wrong, none):
         wait_until(lambda process=process: s.address in process.log, 15, f"{process.name} says that it cannot join")
         assert states(process) == {process.name: "alive"}
 
-    # Ours refuses the streams of Serf agents, and counts them by cause.
+    # kvmesh rejects the streams of Serf agents with a wrong or missing key, and counts them by cause.
     for agent in (stranger, bare):
         with pytest.raises(AssertionError, match="serf join said"):
             agent.join(a.gossip_address)
@@ -73,7 +73,7 @@ def test_wrong_or_missing_key_is_refused_by_kvmesh_and_serf(mesh: MixedCluster) 
     assert refused(none)["encrypted"] >= 1
     assert "--key-file" in a.log
 
-    # And packets likewise.
+    # Packets with a wrong key are rejected too.
     ping = PacketCodec(Keyring([generate_key()])).seal([Ping(1, "s")], crc=False)
     send(s.address, ping)
     wait_until(lambda: s.says(PACKET_REFUSED), 5, "Serf has refused a packet")
@@ -86,7 +86,7 @@ def test_wrong_or_missing_key_is_refused_by_kvmesh_and_serf(mesh: MixedCluster) 
     everyone = {"a": "alive", "s": "alive"}
     assert states(a) == everyone
     wait_serf_states([s], everyone, 1)
-    # The strangers were refused: that is what was to be shown. Each says why at its end.
+    # The rejections and the failed joins are the only expected complaints in Serf's logs.
     mesh.assert_no_complaints(STREAM_REFUSED, PACKET_REFUSED, r"\[WARN\] agent: error joining: ")
 
 
@@ -108,5 +108,5 @@ def test_wrong_label_is_refused_by_kvmesh_and_serf(mesh: MixedCluster) -> None:
     assert states(other) == {"other": "alive"}
     wait_states([b], {"b": "alive", "s": "alive"}, 15)
     wait_serf_states([s], {"b": "alive", "s": "alive"}, 5)
-    # This Serf knows no labels: to it, a labelled stream is one that is not encrypted.
+    # This Serf version does not support labels, and treats a labelled stream as unencrypted.
     mesh.assert_no_complaints(LABELLED, r"\[WARN\] agent: error joining: ")

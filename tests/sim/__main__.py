@@ -1,10 +1,10 @@
-"""``python -m tests.sim``: discovery in virtual time. Exit 1 when a seed failed, or a goal was missed.
+"""``python -m tests.sim``: simulate discovery in virtual time. Exits with 1 if a seed fails or a goal is missed.
 
-| ``--seeds 200``         | chaos: many seeds, and a table of what they showed                              |
-| ``--first N --seeds 1`` | one of them again, exactly                                                      |
-| ``--figures quick``     | what gossip costs and how fast it is, for its profiles                          |
-| (neither)               | 200 seeds of gossip, 60 of the static list, and the quick figures               |
-| ``--short``             | 60, 20, and the quick figures of our own profile: for CI                        |
+--seeds 200           run 200 seeded fault scenarios, and print a summary
+--first N --seeds 1   replay the scenario of seed N
+--figures quick       measure gossip's latency and bandwidth, by profile
+(no options)          200 seeds with gossip, 60 with static membership, and the quick measurements
+--short               60 and 20 seeds, and the quick measurements of the "lan" profile: for CI
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ from tests.sim.measures import quantile
 from tests.sim.scenario import Report, Scenario
 
 LOSSES = (0.0, 0.1, 0.3)
-GOSSIP_SEEDS, STATIC_SEEDS = 200, 60
-SHORT_GOSSIP_SEEDS, SHORT_STATIC_SEEDS = 60, 20
+GOSSIP_SEEDS = 200
+STATIC_SEEDS = 60
+SHORT_GOSSIP_SEEDS = 60
+SHORT_STATIC_SEEDS = 20
 BOTH = ("lan", "memberlist-lan")
 
 
@@ -32,33 +34,37 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.sim", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--seeds", type=int, help="how many of chaos, shared out over the losses")
+    parser.add_argument("--seeds", type=int, help="the number of fault scenarios to run")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--nodes", type=int, default=8)
-    parser.add_argument("--loss", type=float, help="of all seeds; else it follows from the seed: 0, 0.1, 0.3")
+    parser.add_argument("--loss", type=float, help="the packet loss rate (default: 0, 0.1 or 0.3, by seed)")
     parser.add_argument("--membership", choices=("gossip", "static"), default="gossip")
-    parser.add_argument("--short", action="store_true", help="less of everything")
+    parser.add_argument("--short", action="store_true", help="run fewer seeds, and measure one profile")
     parser.add_argument("--figures", choices=("quick", "full"))
-    parser.add_argument("--profile", choices=("both", *PROFILES), default="both", help="of the figures")
-    parser.add_argument("--hours", type=float, help="of bad weather, in the figures")
-    parser.add_argument("--only", default="", metavar="WORDS", help="only the jobs of the figures whose title has them")
+    parser.add_argument("--profile", choices=("both", *PROFILES), default="both", help="the gossip profile to measure")
+    parser.add_argument("--hours", type=float, help="the virtual duration of the long run with packet loss")
+    parser.add_argument("--only", default="", metavar="WORDS", help="run only measurements with WORDS in their title")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--json", action="store_true", help="print the figures as JSON")
     options = parser.parse_args(arguments)
+
     if options.seeds is not None:
-        fine = _chaos(options.seeds, options.membership, options)
+        passed = _chaos(options.seeds, options.membership, options)
         if options.figures is not None:
-            fine &= _figures(options)
+            passed &= _figures(options)
     elif options.figures is not None:
-        fine = _figures(options)
+        passed = _figures(options)
     else:
-        gossip, static = GOSSIP_SEEDS, STATIC_SEEDS
+        gossip = GOSSIP_SEEDS
+        static = STATIC_SEEDS
         if options.short:
-            gossip, static, options.profile = SHORT_GOSSIP_SEEDS, SHORT_STATIC_SEEDS, "lan"
-        fine = _chaos(gossip, "gossip", options)
-        fine &= _chaos(static, "static", options)
-        fine &= _figures(options)
-    return 0 if fine else 1
+            gossip = SHORT_GOSSIP_SEEDS
+            static = SHORT_STATIC_SEEDS
+            options.profile = "lan"
+        passed = _chaos(gossip, "gossip", options)
+        passed &= _chaos(static, "static", options)
+        passed &= _figures(options)
+    return 0 if passed else 1
 
 
 # --- chaos -----------------------------------------------------------------------------------------------------------
@@ -71,8 +77,9 @@ def _chaos(count: int, membership: str, options: argparse.Namespace) -> bool:
         (seed, options.nodes, LOSSES[seed % len(LOSSES)] if options.loss is None else options.loss, membership)
         for seed in seeds
     ]
+
     reports = []
-    for report in _each(jobs, options.processes):
+    for report in _run_seeds(jobs, options.processes):
         reports.append(report)
         if report.problems:
             print(f"\nseed {report.seed} ({membership}) failed: {'; '.join(report.problems[:4])}", file=sys.stderr)
@@ -80,10 +87,12 @@ def _chaos(count: int, membership: str, options: argparse.Namespace) -> bool:
         if len(reports) % 10 == 0 or len(reports) == len(jobs):
             print(f"\r{membership}: {len(reports)}/{len(jobs)} seeds", end="", file=sys.stderr, flush=True)
     print(file=sys.stderr)
+
     reports.sort(key=lambda report: report.seed)
     out = sys.stderr if options.json else sys.stdout
     print(f"chaos with {membership} membership", file=out)
     _print_table(_chaos_table(reports), out)
+
     failed = [report for report in reports if report.problems]
     for report in failed:
         print(f"seed {report.seed} failed: {'; '.join(report.problems[:4])}\n  replay: {report.replay}", file=out)
@@ -91,7 +100,7 @@ def _chaos(count: int, membership: str, options: argparse.Namespace) -> bool:
     return not failed
 
 
-def _each(jobs: list[tuple[int, int, float, str]], processes: int) -> Iterator[Report]:
+def _run_seeds(jobs: list[tuple[int, int, float, str]], processes: int) -> Iterator[Report]:
     if processes <= 1 or len(jobs) <= 1:
         yield from map(run_seed, jobs)
         return
@@ -100,12 +109,12 @@ def _each(jobs: list[tuple[int, int, float, str]], processes: int) -> Iterator[R
 
 
 def run_seed(job: tuple[int, int, float, str]) -> Report:
-    """One seed; an exception of the product is a problem like any other."""
+    """Run one seed's scenario. An exception is recorded as a problem in its report."""
     seed, nodes, loss, membership = job
     scenario = Scenario(seed, nodes=nodes, loss=loss, membership=membership)
     try:
         return scenario.run()
-    except Exception as error:  # noqa: BLE001 - whatever it is, it belongs to this seed, and others go on
+    except Exception as error:  # noqa: BLE001 - fail this seed only, and continue with the others
         scenario.report.problems.append(f"{type(error).__name__}: {error}")
         return scenario.report
 
@@ -115,6 +124,7 @@ def _chaos_table(reports: list[Report]) -> list[tuple[str, ...]]:
         "loss", "seeds", "nodes", "virtual_s", "changes", "all_know_p50_s", "all_know_p99_s", "unseen",
         "false_failures", "messages", "failed",
     )]  # fmt: skip
+
     for loss in sorted({report.loss for report in reports}):
         found = [report for report in reports if report.loss == loss]
         delays = [delay for report in found for delay in report.delays_s]
@@ -134,6 +144,7 @@ def _figures(options: argparse.Namespace) -> bool:
     plan: Plan = FULL if options.figures == "full" else QUICK
     if options.hours is not None:
         plan = Plan(**{name: getattr(plan, name) for name in Plan.__slots__} | {"hours": options.hours})
+
     profiles = BOTH if options.profile == "both" else (options.profile,)
     rows = figures(plan, profiles, processes=options.processes, only=options.only)
     rows += growth_rows(rows)
@@ -141,6 +152,7 @@ def _figures(options: argparse.Namespace) -> bool:
         print(json.dumps({"figures": [_as_json(row) for row in rows]}, indent=2))
     else:
         _print_table(_figure_table(rows, profiles), sys.stdout)
+
     missed = [row for row in rows if not row.is_met]
     for row in missed:
         print(f"goal missed: {row.name} ({row.profile}): {row.value:.3g} {row.unit}, not {row.goal:g}", file=sys.stderr)

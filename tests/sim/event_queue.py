@@ -1,4 +1,4 @@
-"""Virtual time: a heap of events, and nothing else."""
+"""The simulator's virtual clock and its queue of scheduled calls."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Any
 
 
 class EventQueue:
-    """Runs calls in the order of their times; equal times in the order in which they were set."""
+    """Runs calls in order of virtual time. Calls with equal times run in the order in which they were scheduled."""
 
     def __init__(self) -> None:
         self.now = 1000.0
         self.events = 0
-        """Calls that were run."""
+        """The number of calls run so far."""
         self._heap: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
         self._numbers = itertools.count()
 
@@ -28,8 +28,10 @@ class EventQueue:
         self.at(self.now + delay_s, call, *arguments)
 
     def run_until(self, end: float) -> None:
-        """Run everything up to and with `end`."""
-        heap, pop, events = self._heap, heapq.heappop, 0
+        """Advance the clock to `end`, running all calls that are due by then."""
+        heap = self._heap
+        pop = heapq.heappop
+        events = 0
         while heap and heap[0][0] <= end:
             self.now, _, call, arguments = pop(heap)
             events += 1
@@ -38,11 +40,11 @@ class EventQueue:
         self.events += events
 
     def run_for(self, duration_s: float) -> None:
-        """Run everything of the next `duration_s`."""
+        """Advance the clock by `duration_s`, running all calls that are due by then."""
         self.run_until(self.now + duration_s)
 
     def run_until_true(self, condition: Callable[[], bool], *, within_s: float, step_s: float = 0.1) -> bool:
-        """Run in steps until `condition` holds. False when it does not `within_s`."""
+        """Run in steps until `condition` holds. Return False if `within_s` passes first."""
         end = self.now + within_s
         while not condition():
             if self.now >= end:

@@ -1,11 +1,11 @@
-"""All figures of the gossip, for one profile or several: what is measured, with how much of it, and in which process.
+"""Plans and runs the simulator's measurements of gossip, for one or more profiles.
 
-A plan is a list of jobs. A job makes clusters of one size with one profile, and measures on forks of the process, so
-that every measurement begins with the same rested cluster. Jobs share nothing, so several processes work on them. Each
-gives rows: a name, a value, a unit, and the goal if there is one.
+A plan expands into independent jobs, which run in parallel processes. A job builds a cluster of one size and profile.
+If it has several measurements, it forks for each, so that all start from the same idle cluster. The results are rows
+with a name, a value, a unit and an optional goal.
 
-    quick   30 and 100 nodes, minutes of bad weather
-    full    up to 1,000 nodes, hours of bad weather
+    quick   30 and 100 nodes, minutes of packet loss
+    full    up to 1,000 nodes, hours of packet loss
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from tests.sim.healing import split_and_heal
 from tests.sim.measures import LongRun, Spread, quantile
 from tests.sim.wire import Counted
 
-KNOWING_S_MAX = 2.0
+PROPAGATION_S_MAX = 2.0
 DETECTION_S_MAX = 5.0
 EGRESS_GROWTH_MAX = 1.5
-"""From 30 nodes to 1,000, idle: the most that counts as not growing."""
+"""The goal for the ratio of an idle node's egress in the largest cluster to that in the smallest."""
 ONE_WAY_CHANGES_MAX = 1.0
 HEALED_S_MAX = 5.0
-"""Beside one push/pull."""
+"""The time allowed for recovery from a partition, in addition to one push/pull interval."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One figure. `goal`: at most so much."""
+    """One measured value. `goal` is its upper limit, if it has one."""
 
     name: str
     profile: str
@@ -49,25 +49,25 @@ class Row:
 
     @property
     def is_met(self) -> bool:
-        """Whether the goal was met; without one, always."""
+        """Whether the value meets its goal, or has none."""
         return self.goal is None or self.value <= self.goal
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How much is measured."""
+    """The cluster sizes, loss rates and durations to measure."""
 
     sizes: tuple[int, ...]
-    """Nodes, for everything that spreads."""
+    """The cluster sizes at which the propagation of journal changes and joins is measured."""
     losses: tuple[float, ...]
     crash_sizes: tuple[int, ...]
     egress_sizes: tuple[int, ...]
     busy_sizes: tuple[int, ...]
-    """With every journal changing each second: the dearest of all."""
+    """The cluster sizes at which egress is measured with every journal changing each second, the costliest case."""
     hours: float
     long_size: int
     long_parts: int
-    """The hours are shared out over so many jobs."""
+    """The number of jobs among which the long run's `hours` are divided."""
     changes: int = 20
     joins: int = 5
     crashes: int = 10
@@ -89,28 +89,31 @@ Result = list[Row] | LongRun
 
 
 def figures(plan: Plan, profiles: Iterable[str], *, processes: int, seed: int = 1, only: str = "") -> list[Row]:
-    """Every row, in the order of the plan. Progress goes to stderr."""
+    """Run the jobs whose title contains `only`, and return their rows sorted by name. Progress goes to stderr."""
     jobs = [job for profile in profiles for job in _jobs(plan, profile, seed) if only in job[0]]
-    begin, rows = time.monotonic(), list[Row]()
+    begin = time.monotonic()
+    rows = list[Row]()
     runs: dict[str, LongRun] = {}
+
     for number, (title, result) in enumerate(_run(jobs, processes), 1):
-        _say(f"[{time.monotonic() - begin:6.0f} s] {number}/{len(jobs)} {title}")
+        _print_progress(f"[{time.monotonic() - begin:6.0f} s] {number}/{len(jobs)} {title}")
         if isinstance(result, LongRun):
             profile = title.split()[0]
             runs.setdefault(profile, LongRun(0.0)).add(result)
         else:
             rows += result
+
     for profile, run in runs.items():
         rows += _long_rows(profile, plan.long_size, run)
     return sorted(rows, key=lambda row: row.name)
 
 
-def _say(text: str) -> None:
+def _print_progress(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
 def _jobs(plan: Plan, profile: str, seed: int) -> Iterator[Job]:
-    """The longest ones first."""
+    """Yield the jobs of one profile, longest first."""
     for part in range(plan.long_parts):
         hours = plan.hours / plan.long_parts
         yield f"{profile} long run {part + 1}", _long_job, (profile, plan.long_size, hours, seed + part)
@@ -131,7 +134,7 @@ def _run(jobs: list[Job], processes: int) -> Iterator[tuple[str, Result]]:
 
 def _work(job: Job) -> tuple[str, Result]:
     title, call, arguments = job
-    gc.disable()  # what little is cyclic can wait: one look at a thousand nodes takes seconds
+    gc.disable()  # there is little cyclic garbage, and one collection takes seconds with a thousand nodes
     try:
         return title, call(*arguments)
     finally:
@@ -139,7 +142,7 @@ def _work(job: Job) -> tuple[str, Result]:
 
 
 def forked(call: Callable[..., Any], *arguments: Any) -> Any:
-    """What the call returns, made in a fork of this process: what it changes is gone afterwards."""
+    """Run `call` in a forked child and return its result, leaving this process's state unchanged."""
     read, write = os.pipe()
     child = os.fork()
     if not child:
@@ -147,13 +150,15 @@ def forked(call: Callable[..., Any], *arguments: Any) -> Any:
             with os.fdopen(write, "wb") as pipe:
                 pickle.dump(call(*arguments), pipe)
             os._exit(0)
-        except BaseException as error:  # noqa: BLE001 - whatever it is, the parent must hear that there is no result
+        except BaseException as error:  # noqa: BLE001 - print any error; the parent sees the exit status
             print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
         finally:
             os._exit(1)
+
     os.close(write)
     with os.fdopen(read, "rb") as pipe:
         data = pipe.read()
+
     _, status = os.waitpid(child, 0)
     if status or not data:
         raise RuntimeError(f"a measurement failed: {getattr(call, '__name__', call)}{arguments[1:]}")
@@ -164,11 +169,12 @@ def forked(call: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def _spread_job(plan: Plan, profile: str, size: int, seed: int) -> list[Row]:
-    cluster, rows = Cluster(size, PROFILES[profile], seed=seed), list[Row]()
+    cluster = Cluster(size, PROFILES[profile], seed=seed)
+    rows = list[Row]()
     for loss in plan.losses:
         where = f"{size:4d} nodes, {loss:.0%} loss"
-        spreads = forked(_measured, measures.knowing, cluster, loss, {"changes": min(plan.changes, size)})
-        rows += _spread_rows(f"a head is known, {where}", profile, spreads, KNOWING_S_MAX)
+        spreads = forked(_measured, measures.journal_changes, cluster, loss, {"changes": min(plan.changes, size)})
+        rows += _spread_rows(f"a head is known, {where}", profile, spreads, PROPAGATION_S_MAX)
         spreads = forked(_measured, measures.joins, cluster, loss, {"count": plan.joins})
         rows += _spread_rows(f"a join is known, {where}", profile, spreads, None)
         if size in plan.crash_sizes:
@@ -185,7 +191,7 @@ def _spread_job(plan: Plan, profile: str, size: int, seed: int) -> list[Row]:
 
 def _measured(call: Callable[..., Any], cluster: Cluster, loss: float, options: dict[str, Any]) -> Any:
     result = call(cluster, loss, **options)
-    assert cluster.nobody_sleeps(), "a machine asked for no further tick"
+    assert cluster.all_have_timers(), "a machine asked for no further tick"
     return result
 
 
@@ -208,14 +214,15 @@ def _egress_job(plan: Plan, profile: str, size: int, seed: int) -> list[Row]:
     cluster.event_queue.run_for(5.0)
     chosen = PROFILES[profile]
     exchange_s = push_pull_interval_s(chosen.push_pull_interval_s, size, linear=chosen.push_pull_linear)
-    # A whole interval of push/pull: in a shorter time few of the nodes of a large mesh would have made theirs.
+    # Measure for a whole push/pull interval: a shorter time would miss most push/pulls of a large cluster.
     rates = [("idle", 0.0, max(60.0, exchange_s)), ("a change a second", 1.0, max(30.0, exchange_s))]
     if size in plan.busy_sizes:
         rates.append(("a change a second at each node", float(size), 10.0))
+
     return [
-        Row(f"bytes sent, {size:4d} nodes, {words}", profile,
+        Row(f"bytes sent, {size:4d} nodes, {workload}", profile,
             forked(_measured_egress, cluster, rate, for_s), "B/s a node")
-        for words, rate, for_s in rates
+        for workload, rate, for_s in rates
     ]  # fmt: skip
 
 
@@ -224,28 +231,34 @@ def _measured_egress(cluster: Cluster, rate: float, for_s: float) -> float:
 
 
 def _pair_job(plan: Plan, profile: str, seed: int) -> list[Row]:
-    ours, rows, size = profile == "lan", list[Row](), plan.pair_size
+    has_goals = profile == "lan"
+    rows = list[Row]()
+    size = plan.pair_size
     cluster = Cluster(size, PROFILES[profile], seed=seed)
+
     for loss in (0.0, 0.1):
         found = forked(_measured, measures.one_way, cluster, loss, {"minutes": plan.pair_minutes})
         where = f"one way cut off, {size:4d} nodes, {loss:.0%} loss"
         rows += [
             Row(f"{where}, state changes a minute", profile, found.worst_changes_per_minute, "1/min",
-                ONE_WAY_CHANGES_MAX if ours else None),
-            Row(f"{where}, said to have failed", profile, float(found.failures), "times", 0.0 if ours else None),
+                ONE_WAY_CHANGES_MAX if has_goals else None),
+            Row(f"{where}, said to have failed", profile, float(found.failures), "times", 0.0 if has_goals else None),
         ]  # fmt: skip
+
         found = forked(_measured, measures.stopped, cluster, loss, {"for_s": 30.0})
         where = f"stopped for 30 s, {size:4d} nodes, {loss:.0%} loss"
         rows += [
-            Row(f"{where}, it declares failed", profile, float(found.failures_by_it), "nodes", 0.0 if ours else None),
+            Row(f"{where}, it declares failed", profile, float(found.failures_by_it), "nodes",
+                0.0 if has_goals else None),
             Row(f"{where}, others declared failed", profile, float(found.failures_of_others), "nodes",
-                0.0 if ours else None),
+                0.0 if has_goals else None),
             Row(f"{where}, all alive again", profile, found.alive_again_s, "s"),
         ]  # fmt: skip
+
     chosen: Profile = PROFILES[profile]
     healed = split_and_heal(size, chosen, seed=seed, for_s=60.0)
     where = f"halves apart for 60 s, {size:4d} nodes"
-    goal = chosen.push_pull_interval_s + HEALED_S_MAX if ours else None
+    goal = chosen.push_pull_interval_s + HEALED_S_MAX if has_goals else None
     rows += [
         Row(f"{where}, all alive", profile, healed.alive_s, "s", goal),
         Row(f"{where}, all maps equal", profile, healed.equal_s, "s", goal),
@@ -258,22 +271,24 @@ def _long_job(profile: str, size: int, hours: float, seed: int) -> LongRun:
 
 
 def _long_rows(profile: str, size: int, run: LongRun) -> list[Row]:
-    ours, where = profile == "lan", f"{run.hours:g} h at 30% loss with slow nodes, {size:4d} nodes"
+    has_goals = profile == "lan"
+    where = f"{run.hours:g} h at 30% loss with slow nodes, {size:4d} nodes"
     return [
-        Row(f"{where}, false deaths of healthy nodes", profile, float(run.deaths_healthy), "", 0.0 if ours else None),
+        Row(f"{where}, false deaths of healthy nodes", profile, float(run.deaths_healthy), "",
+            0.0 if has_goals else None),
         Row(f"{where}, and who said so, summed", profile, float(run.reports_healthy), "nodes"),
-        Row(f"{where}, false deaths of slow nodes", profile, float(run.deaths_slow), "", 0.0 if ours else None),
+        Row(f"{where}, false deaths of slow nodes", profile, float(run.deaths_slow), "", 0.0 if has_goals else None),
         Row(f"{where}, rumours timed", profile, float(len(run.t99_s)), ""),
         Row(f"{where}, a head is known by 50%, median", profile, quantile(run.t50_s, 0.5), "s"),
         Row(f"{where}, a head is known by 99%, p99 of all rumours", profile, quantile(run.t99_s, 0.99), "s",
-            KNOWING_S_MAX if ours else None),
+            PROPAGATION_S_MAX if has_goals else None),
         Row(f"{where}, a head is known by all, p99 of all rumours", profile, quantile(run.t100_s, 0.99), "s"),
         Row(f"{where}, packets sent", profile, run.packets / (run.hours * 3600 * size), "1/s a node"),
     ]  # fmt: skip
 
 
 def growth_rows(rows: list[Row]) -> list[Row]:
-    """Whether the bytes of an idle node grow with the mesh: the largest size's over the smallest size's."""
+    """Return, for each profile, the ratio of an idle node's egress in the largest cluster to that in the smallest."""
     found = []
     for profile in dict.fromkeys(row.profile for row in rows):
         idle = [row.value for row in rows if row.profile == profile and row.name.startswith("bytes sent, ")

@@ -1,5 +1,4 @@
-"""A mesh split in two halves and healed, with journals and maps: until all are alive everywhere, and until
-all maps are equal to the journals."""
+"""Measures how long membership and the cluster maps take to converge after a network partition heals."""
 
 from __future__ import annotations
 
@@ -23,21 +22,23 @@ WATCH_S = 300.0
 
 @dataclass
 class Healed:
-    """From the moment at which the network is whole again."""
+    """Recovery times, measured from the end of the partition."""
 
     alive_s: float
-    """Until everybody sees everybody alive."""
+    """The time until every node sees all others as alive."""
     equal_s: float
-    """Until every map equals every journal."""
+    """The time until, in addition, every node's map matches its peers' journals."""
     split_seen: bool
-    """Whether each half held the other for failed before."""
+    """Whether each half had declared the other failed during the partition."""
 
 
 def split_and_heal(size: int, profile: Profile, *, seed: int, for_s: float, loss: float = 0.0) -> Healed:
-    """Half and half, for so long, while journals go on changing."""
-    random, event_queue = Random(seed), EventQueue()
+    """Partition a cluster into halves for `for_s` while its journals change, then measure the recovery."""
+    random = Random(seed)
+    event_queue = EventQueue()
     network = Network(event_queue, random, NetworkFaults())
     kind = gossip_kind(profile)
+
     processes: list[Process] = []
     for number in range(1, size + 1):
         seeds = [f"{dotted(ip_of(1))}:{GOSSIP_PORT}"] if number > 1 else []
@@ -49,21 +50,25 @@ def split_and_heal(size: int, profile: Profile, *, seed: int, for_s: float, loss
         for _ in range(CHUNKS):
             process.journal.admit(random.randbytes(32), NAMESPACE, 4096, "ram")
     assert event_queue.run_until_true(lambda: _all_alive(processes) and _all_equal(processes), within_s=120.0)
-    network.weather.loss = loss
+
+    network.faults.loss = loss
     half = size // 2
-    ones, others = processes[:half], processes[half:]
-    network.split([process.ip for process in ones], [process.ip for process in others])
+    group = processes[:half]
+    others = processes[half:]
+    network.split([process.ip for process in group], [process.ip for process in others])
     end = event_queue.now + for_s
     while event_queue.now < end:
         event_queue.run_for(random.expovariate(CHANGES_PER_S))
         random.choice(processes).journal.admit(random.randbytes(32), NAMESPACE, 4096, "ram")
-    names = {process.name for process in ones}
+
+    names = {process.name for process in group}
     seen = all(
         member.state is MemberState.FAILED
         for process in processes
         for member in process.membership.members()
         if (member.name in names) != (process.name in names)
     )
+
     network.cut.clear()
     healed_at = event_queue.now
     alive_s = equal_s = NEVER_S

@@ -1,4 +1,4 @@
-"""The kinds of membership, as the harness makes them."""
+"""Factories of static and gossip memberships for simulated nodes."""
 
 from __future__ import annotations
 
@@ -14,18 +14,21 @@ from tests.sim.process import Kind, Node, Process
 
 
 def static_kind(node: Node, random: Random) -> Membership:
-    """A list of peers."""
+    """Create a static membership for `node`."""
     return StaticMembership(node.start.identity, node.start.seeds, head=lambda: _head_of(node), random=random)
 
 
 def gossip_kind(
-    profile: Profile = KVMESH_LAN, *, encrypted: bool = False, made: type[GossipMembership] = GossipMembership
+    profile: Profile = KVMESH_LAN,
+    *,
+    encrypted: bool = False,
+    membership_class: type[GossipMembership] = GossipMembership,
 ) -> Kind:
-    """Gossip with this profile."""
+    """Return a factory of gossip memberships with `profile`."""
     overhead_bytes = packet_codec.overhead_bytes(encrypted, "")
 
     def make(node: Node, random: Random) -> Membership:
-        return made(
+        return membership_class(
             node.start.identity,
             node.endpoint,
             head=lambda: _head_of(node),

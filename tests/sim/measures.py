@@ -1,13 +1,14 @@
-"""What is measured on a cluster. Each function takes a rested cluster, uses it up, and returns plain numbers.
+"""Measurements of a simulated cluster. Each function needs a fresh, idle cluster, and modifies it.
 
-    knowing        until 50, 99 and 100 % of the others know that a journal changed; and that a node joined
-    crashes        from a crash until each of the others says *failed*
-    egress         bytes that a node sends in a second
-    one_way        state changes of a pair that is cut in one direction
-    stopped        what one node's SIGSTOP for 30 s does to the others
-    long_run       false deaths in hours of bad weather, and how fast a rumour is meanwhile
+    journal_changes   the time until the other nodes learn of a journal change
+    joins             the time until the other nodes learn of a new node
+    crashes           the time until each other node declares a crashed node failed
+    egress            the bytes that a node sends per second
+    one_way           member state changes during a one-way partition of two nodes
+    stopped           false failures and the recovery time after one node's SIGSTOP
+    long_run          false failures and propagation times during hours of packet loss
 
-`tests.sim.healing` measures a healed partition.
+`tests.sim.healing` measures the recovery from a partition.
 """
 
 from __future__ import annotations
@@ -22,53 +23,54 @@ from tests.sim.process import Node
 from tests.sim.slowness import Stalls
 
 WARM_UP_S = 30.0
-"""In bad weather, before anything is measured: suspicions and their refutations fill the gossip by then."""
+"""How long a lossy network runs before a measurement, so that gossip already carries suspicions and refutations."""
 NEVER_S = float("inf")
-DUPLICATION, LATE, LATE_S = 0.05, 0.05, 0.5
-"""Beside losses, in `bad_weather`: doubles, and packets that are overtaken."""
+DUPLICATION = 0.05
+LATE = 0.05
+LATE_S = 0.5
 
 
-def bad_weather(loss: float) -> NetworkFaults:
-    """Losses, doubles and late packets."""
+def lossy_faults(loss: float) -> NetworkFaults:
+    """Return network faults that drop the fraction `loss` of packets, and duplicate and delay some others."""
     return NetworkFaults(loss=loss, duplication=DUPLICATION, late=LATE, late_s=LATE_S, delay_s=0.001)
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """The nearest-rank quantile; NaN of nothing."""
+    """Return the quantile of `values` without interpolation, or NaN if there are none."""
     ordered = sorted(values)
     return ordered[min(int(share * len(ordered)), len(ordered) - 1)] if ordered else float("nan")
 
 
-# --- knowing ---------------------------------------------------------------------------------------------------------
+# --- propagation -----------------------------------------------------------------------------------------------------
 
 
 @dataclass
 class Spread:
-    """How one piece of news spread: when each of the others knew it, from the moment that it was told."""
+    """The propagation of one update to `wanted` nodes: the delay after which each learned of it."""
 
-    told_at: float
+    started_at: float
     wanted: int
     delays_s: list[float] = field(default_factory=list)
 
     def until(self, share: float) -> float:
-        """When this share of the others knew."""
+        """Return the delay until the fraction `share` of the nodes had the update, or `NEVER_S`."""
         needed = max(1, -(-int(self.wanted * share * 1000) // 1000))
         ordered = sorted(self.delays_s)
         return ordered[needed - 1] if len(ordered) >= needed else NEVER_S
 
 
 class Rumours:
-    """Times the heads that nodes tell."""
+    """Measures how fast journal heads propagate."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.spreads: list[Spread] = []
         self._cluster = cluster
         self._open: dict[str, tuple[int, Spread, set[str]]] = {}
-        """By name: the seq of the newest head that is timed, and who knows it."""
+        """By node name: the sequence number of the head being timed, its `Spread`, and the nodes that have it."""
         cluster.watchers.append(self._on_notice)
 
     def start(self, node: Node) -> Spread:
-        """The journal of `node` changes now."""
+        """Change the journal of `node`, and start timing its new head."""
         spread = Spread(self._cluster.event_queue.now, len(self._cluster.nodes) - 1)
         self.spreads.append(spread)
         seq = 1 if node.head is None else node.head.seq + 1
@@ -78,17 +80,17 @@ class Rumours:
 
     def _on_notice(self, viewer: Node, event: object) -> None:
         if isinstance(event, HeadReceived) and (timed := self._open.get(event.name)) is not None:
-            seq, spread, knowing = timed
-            if event.head.seq >= seq and viewer.name not in knowing:
-                knowing.add(viewer.name)
-                spread.delays_s.append(self._cluster.event_queue.now - spread.told_at)
+            seq, spread, informed = timed
+            if event.head.seq >= seq and viewer.name not in informed:
+                informed.add(viewer.name)
+                spread.delays_s.append(self._cluster.event_queue.now - spread.started_at)
 
 
-def knowing(
+def journal_changes(
     cluster: Cluster, loss: float, *, changes: int, every_s: float = 1.0, watch_s: float = 30.0
 ) -> list[Spread]:
-    """Several journals change, one after the other."""
-    cluster.network.weather = bad_weather(loss) if loss else NetworkFaults()
+    """Change the journals of `changes` random nodes in turn, and time the propagation of each change."""
+    cluster.network.faults = lossy_faults(loss) if loss else NetworkFaults()
     if loss:
         cluster.event_queue.run_for(WARM_UP_S)
     rumours = Rumours(cluster)
@@ -100,10 +102,11 @@ def knowing(
 
 
 def joins(cluster: Cluster, loss: float, *, count: int, every_s: float = 1.0, watch_s: float = 30.0) -> list[Spread]:
-    """Several nodes join, one after the other."""
-    cluster.network.weather = bad_weather(loss) if loss else NetworkFaults()
+    """Add `count` nodes in turn, and time how fast the original nodes learn of each."""
+    cluster.network.faults = lossy_faults(loss) if loss else NetworkFaults()
     if loss:
         cluster.event_queue.run_for(WARM_UP_S)
+
     others = {node.name for node in cluster.nodes}
     spreads: dict[str, Spread] = {}
     seen: dict[str, set[str]] = {}
@@ -114,14 +117,16 @@ def joins(cluster: Cluster, loss: float, *, count: int, every_s: float = 1.0, wa
         name = event.member.name
         if name in spreads and viewer.name not in seen[name]:
             seen[name].add(viewer.name)
-            spreads[name].delays_s.append(cluster.event_queue.now - spreads[name].told_at)
+            spreads[name].delays_s.append(cluster.event_queue.now - spreads[name].started_at)
 
     cluster.watchers.append(on_notice)
     for _ in range(count):
         name = f"new{len(spreads)}"
-        spreads[name], seen[name] = Spread(cluster.event_queue.now, len(others)), set()
+        spreads[name] = Spread(cluster.event_queue.now, len(others))
+        seen[name] = set()
         cluster.join(name=name)
         cluster.event_queue.run_for(every_s)
+
     _until_all_know(cluster, list(spreads.values()), watch_s)
     return list(spreads.values())
 
@@ -136,10 +141,11 @@ def _until_all_know(cluster: Cluster, spreads: list[Spread], within_s: float) ->
 
 
 def crashes(cluster: Cluster, loss: float, *, count: int, every_s: float, watch_s: float = 60.0) -> list[float]:
-    """Some nodes crash, one after the other: until each of the others says so. `NEVER_S`: it did not in `watch_s`."""
-    cluster.network.weather = bad_weather(loss) if loss else NetworkFaults()
+    """Crash `count` nodes in turn. Return each survivor's detection time for each crash, or `NEVER_S` if undetected."""
+    cluster.network.faults = lossy_faults(loss) if loss else NetworkFaults()
     if loss:
         cluster.event_queue.run_for(WARM_UP_S)
+
     crashed: dict[str, float] = {}
     delays: dict[tuple[str, str], float] = {}
 
@@ -153,6 +159,7 @@ def crashes(cluster: Cluster, loss: float, *, count: int, every_s: float, watch_
         crashed[victim.name] = cluster.event_queue.now
         cluster.crash(victim, host_up=cluster.random.random() < 0.5)
         cluster.event_queue.run_for(every_s)
+
     pairs = [(victim.name, node.name) for victim in victims for node in cluster.nodes]
     cluster.event_queue.run_until_true(lambda: all(pair in delays for pair in pairs), within_s=watch_s)
     return [delays.get(pair, NEVER_S) for pair in pairs]
@@ -162,7 +169,10 @@ def crashes(cluster: Cluster, loss: float, *, count: int, every_s: float, watch_
 
 
 def egress(cluster: Cluster, changes_per_s: float, *, for_s: float, warm_up_s: float = 5.0) -> float:
-    """Bytes per node and second while `changes_per_s` journals change in the whole mesh. The cluster's wire counts."""
+    """Return the bytes sent per node and second, at `changes_per_s` journal changes in the whole cluster.
+
+    The cluster needs a `Wire`, which counts the bytes.
+    """
     begin = cluster.event_queue.now
 
     def change() -> None:
@@ -176,32 +186,34 @@ def egress(cluster: Cluster, changes_per_s: float, *, for_s: float, warm_up_s: f
         for node in cluster.nodes:
             for second in range(int(warm_up_s + for_s)):
                 cluster.event_queue.at(begin + second + cluster.random.random(), node.change_head)
+
     cluster.event_queue.run_for(warm_up_s)
     before = cluster.sent_bytes
     cluster.event_queue.run_for(for_s)
     return (cluster.sent_bytes - before) / for_s / len(cluster.nodes)
 
 
-# --- one way, and stopped --------------------------------------------------------------------------------------------
+# --- one-way partitions and process pauses ---------------------------------------------------------------------------
 
 
 @dataclass
 class OneWay:
-    """A pair that is cut in one direction."""
+    """The effects of a one-way partition between two nodes."""
 
     pair_changes_per_minute: float
-    """State changes that the two told of each other, the larger of both."""
+    """The rate of state changes that either node of the pair reported for the other, whichever is higher."""
     worst_changes_per_minute: float
-    """That any node told of one of the two."""
+    """The highest rate of state changes that any node reported for a node of the pair."""
     failures: int
-    """Times that anybody said that one of them failed."""
+    """How often any node declared a node of the pair failed."""
 
 
 def one_way(cluster: Cluster, loss: float, *, minutes: float) -> OneWay:
-    """Nothing that A sends reaches B, for so long."""
-    cluster.network.weather = bad_weather(loss) if loss else NetworkFaults()
+    """Drop all traffic from one random node to another for `minutes`, and count member state changes."""
+    cluster.network.faults = lossy_faults(loss) if loss else NetworkFaults()
     if loss:
         cluster.event_queue.run_for(WARM_UP_S)
+
     a, b = cluster.random.sample(cluster.nodes, 2)
     states: dict[tuple[str, str], MemberState] = {}
     changes: dict[tuple[str, str], int] = {}
@@ -213,10 +225,10 @@ def one_way(cluster: Cluster, loss: float, *, minutes: float) -> OneWay:
             a.name,
             b.name,
         ):
-            way = (viewer.name, event.member.name)
-            if event.member.state is not states.get(way, MemberState.ALIVE):
-                changes[way] = changes.get(way, 0) + 1
-            states[way] = event.member.state
+            view = (viewer.name, event.member.name)
+            if event.member.state is not states.get(view, MemberState.ALIVE):
+                changes[view] = changes.get(view, 0) + 1
+            states[view] = event.member.state
             failures += isinstance(event, MemberFailed)
 
     cluster.watchers.append(on_notice)
@@ -228,21 +240,22 @@ def one_way(cluster: Cluster, loss: float, *, minutes: float) -> OneWay:
 
 @dataclass
 class Stopped:
-    """One node was stopped and continued."""
+    """The effects of pausing and resuming one node."""
 
     failures_by_it: int
-    """Nodes that it declared failed."""
+    """The number of false failures that the paused node reported."""
     failures_of_others: int
-    """Declared by anybody, of any other node: all of them run."""
+    """The number of false failures that the other nodes reported for each other."""
     alive_again_s: float
-    """From SIGCONT until everybody sees it alive, and it everybody."""
+    """The time from SIGCONT until the paused node and all others see each other as alive."""
 
 
 def stopped(cluster: Cluster, loss: float, *, for_s: float) -> Stopped:
-    """SIGSTOP for so long, then SIGCONT."""
-    cluster.network.weather = bad_weather(loss) if loss else NetworkFaults()
+    """Pause a random node for `for_s`, as with SIGSTOP and SIGCONT, and measure the effects."""
+    cluster.network.faults = lossy_faults(loss) if loss else NetworkFaults()
     if loss:
         cluster.event_queue.run_for(WARM_UP_S)
+
     victim = cluster.random.choice(cluster.nodes)
     deaths = FalseDeaths(cluster)
     victim.stop()
@@ -251,16 +264,16 @@ def stopped(cluster: Cluster, loss: float, *, for_s: float) -> Stopped:
     at = cluster.event_queue.now
     names = {node.name for node in cluster.nodes}
 
-    def all_is_well() -> bool:
+    def has_recovered() -> bool:
         return alive_at(victim) == names and all(victim.name in alive_at(node) for node in cluster.nodes)
 
-    found = cluster.event_queue.run_until_true(all_is_well, within_s=120.0)
-    took_s = cluster.event_queue.now - at if found else NEVER_S
-    cluster.event_queue.run_for(60.0)  # what else it led to
-    told = [(viewer, name) for _, viewer, name in deaths.told]
+    recovered = cluster.event_queue.run_until_true(has_recovered, within_s=120.0)
+    took_s = cluster.event_queue.now - at if recovered else NEVER_S
+    cluster.event_queue.run_for(60.0)  # include delayed false failures
+    reports = [(viewer, name) for _, viewer, name in deaths.reports]
     return Stopped(
-        failures_by_it=sum(viewer == victim.name for viewer, _ in told),
-        failures_of_others=sum(victim.name not in pair for pair in told),
+        failures_by_it=sum(viewer == victim.name for viewer, _ in reports),
+        failures_of_others=sum(victim.name not in pair for pair in reports),
         alive_again_s=took_s,
     )
 
@@ -270,24 +283,24 @@ def stopped(cluster: Cluster, loss: float, *, for_s: float) -> Stopped:
 
 @dataclass
 class LongRun:
-    """Hours of bad weather with some slow nodes."""
+    """The results of a long run with packet loss and some slow nodes."""
 
     hours: float
     deaths_healthy: int = 0
-    """Nodes that ran well and were declared failed: each counts once, however many nodes believed it."""
+    """False failures of healthy nodes. Each counts once, however many nodes reported it."""
     deaths_slow: int = 0
-    """The same of nodes that were slow then."""
+    """False failures of nodes that were slow at the time, or shortly before."""
     reports_healthy: int = 0
-    """Nodes that declared a healthy one failed, summed over the deaths."""
+    """False failures of healthy nodes, counted once per report."""
     reports_slow: int = 0
     t50_s: list[float] = field(default_factory=list)
-    """One rumour a minute: until half of the nodes know it."""
+    """For one journal change per minute: the time until half of the nodes had learned of it."""
     t99_s: list[float] = field(default_factory=list)
     t100_s: list[float] = field(default_factory=list)
     packets: int = 0
 
     def add(self, other: LongRun) -> None:
-        """Two stretches make one longer one."""
+        """Merge the results of `other` into this run's."""
         self.hours += other.hours
         self.deaths_healthy += other.deaths_healthy
         self.deaths_slow += other.deaths_slow
@@ -300,29 +313,36 @@ class LongRun:
 
 
 SLOW_SHARE = 0.05
-"""Of the nodes: those have bouts of slowness."""
-SLOW_S, WELL_S = (5.0, 30.0), (30.0, 120.0)
+"""The fraction of nodes that are intermittently slow."""
+SLOW_S = (5.0, 30.0)
+WELL_S = (30.0, 120.0)
 SAME_DEATH_S = 30.0
-"""Reports of one name within so long of each other are one death."""
+"""Failure reports about one node that are at most this far apart count as one false failure."""
 
 
 def long_run(cluster: Cluster, loss: float, *, hours: float) -> LongRun:
-    """See `LongRun`."""
-    cluster.network.weather = bad_weather(loss)
-    event_queue, random = cluster.event_queue, cluster.random
+    """Run for `hours` with packet loss and slow nodes. Count false failures, and time one journal change per minute."""
+    cluster.network.faults = lossy_faults(loss)
+    event_queue = cluster.event_queue
+    random = cluster.random
     slow = random.sample(cluster.nodes, round(SLOW_SHARE * len(cluster.nodes)))
-    bouts = {node.name: Stalls(node, event_queue, random, slow_s=SLOW_S, well_s=WELL_S) for node in slow}
+    stalls = {node.name: Stalls(node, event_queue, random, slow_s=SLOW_S, well_s=WELL_S) for node in slow}
     event_queue.run_for(WARM_UP_S)
-    result, deaths, rumours = LongRun(hours), FalseDeaths(cluster), Rumours(cluster)
+
+    result = LongRun(hours)
+    deaths = FalseDeaths(cluster)
+    rumours = Rumours(cluster)
     reported: dict[str, float] = {}
-    before, end = cluster.network.sent, event_queue.now + hours * 3600
+    before = cluster.network.sent
+    end = event_queue.now + hours * 3600
+
     while event_queue.now < end:
-        healthy = [node for node in cluster.nodes if node.name not in bouts]
+        healthy = [node for node in cluster.nodes if node.name not in stalls]
         rumours.start(random.choice(healthy))
         event_queue.run_until(min(event_queue.now + 60.0, end))
-        for at, _, victim in deaths.told:
-            # A node that is slow, or was a moment ago: what is said of it may have been under way since.
-            was_slow = victim in bouts and at < bouts[victim].slow_until + SAME_DEATH_S
+        for at, _, victim in deaths.reports:
+            # A recently slow node counts as slow: gossip about its failure may still be spreading.
+            was_slow = victim in stalls and at < stalls[victim].slow_until + SAME_DEATH_S
             is_new = at - reported.get(victim, float("-inf")) > SAME_DEATH_S
             reported[victim] = at
             if was_slow:
@@ -331,7 +351,8 @@ def long_run(cluster: Cluster, loss: float, *, hours: float) -> LongRun:
             else:
                 result.deaths_healthy += is_new
                 result.reports_healthy += 1
-        deaths.told.clear()
+        deaths.reports.clear()
+
     result.packets = cluster.network.sent - before
     for spread in rumours.spreads:
         result.t50_s.append(spread.until(0.5))

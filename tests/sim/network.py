@@ -1,12 +1,9 @@
-"""A network in virtual time: packets, and messages over the mesh's connections, that get lost, doubled, late,
-reordered, or cut off in one direction. Streams are in `tests.sim.streams`. Everything is drawn from one seeded random
-source.
+"""A network in virtual time that drops, duplicates, delays and reorders messages, and has one-way partitions.
 
-Two things travel here:
+All faults come from one seeded random source. `tests.sim.streams` simulates TCP streams; this module carries:
 
-    packets       what the gossip says, from endpoint to endpoint. Values pass by reference; with a `Wire` they pass as
-                  the bytes that would travel, through the product's own codec
-    mesh messages what followers (and the static membership) say, from mesh address to mesh address, always as bytes
+    packets         gossip between endpoints: as objects, or with an `Encoded` wire as bytes of the product's codec
+    mesh messages   calls of followers and of the static membership between transport addresses, always as bytes
 """
 
 from __future__ import annotations
@@ -26,45 +23,45 @@ if TYPE_CHECKING:
     from tests.sim.wire import Wire
 
 UDP_IP_BYTES = 28
-"""What every packet costs beside its content."""
+"""The size of a packet's UDP and IPv4 headers."""
 
 
 @dataclass(slots=True)
 class NetworkFaults:
-    """What happens to a message."""
+    """The fault probabilities and delays of the simulated network."""
 
     loss: float = 0.0
     duplication: float = 0.0
     delay_s: float = 0.001
-    """The usual one way delay: between half of it and twice of it."""
+    """The nominal one-way delay. Actual delays are between half and twice this value."""
     late: float = 0.0
-    """The share of messages that take up to `late_s` longer: they are overtaken."""
+    """The fraction of messages that are delayed by up to `late_s` more, which reorders them."""
     late_s: float = 1.0
     forgotten: float = 0.0
-    """The share of streams whose end nobody is told of: a broken driver."""
+    """The fraction of stream results that never reach the state machine, as with a bug in the driver."""
 
 
 class Network:
-    """Addresses, and the ways between them."""
+    """Delivers packets and mesh messages between the attached nodes, subject to `faults`."""
 
     def __init__(
-        self, event_queue: EventQueue, random: Random, weather: NetworkFaults, wire: Wire | None = None
+        self, event_queue: EventQueue, random: Random, faults: NetworkFaults, wire: Wire | None = None
     ) -> None:
-        self.weather = weather
+        self.faults = faults
         self.wire = wire
         self.cut: set[tuple[bytes, bytes]] = set()
-        """(from, to) pairs of hosts that nothing passes between."""
+        """The (source, destination) IP pairs whose traffic is dropped."""
         self.down: set[bytes] = set()
-        """Hosts that do not even refuse: they are off."""
+        """The hosts that are powered off: connections to them time out instead of being refused."""
         self.sent = 0
-        """Packets and mesh messages."""
+        """The number of packets and mesh messages sent."""
         self.unreadable = 0
-        """Packets that the codec refused."""
+        """The number of packets that the codec rejected."""
         self.overflowed = 0
-        """Packets that found the socket's buffer of a stopped process full."""
+        """The number of packets dropped because a paused process's socket buffer was full."""
         self.largest_packet_bytes = 0
         self.tap: Callable[[Node, tuple[Message, ...]], None] | None = None
-        """Sees all packets that are sent."""
+        """A callback for every packet that is sent."""
         self.event_queue = event_queue
         self.random = random
         self.draw = random.random
@@ -72,51 +69,57 @@ class Network:
         self._meshes: dict[str, Node] = {}
 
     def attach(self, node: Node) -> None:
-        """A process listens."""
+        """Make `node` reachable at its gossip endpoint and its transport address."""
         self.down.discard(node.ip)
         self.sockets[node.endpoint] = node
         self._meshes[node.address] = node
 
     def detach(self, node: Node, *, host_up: bool = True) -> None:
-        """It does not any more."""
+        """Make `node` unreachable. Unless `host_up`, its host is powered off too."""
         if self.sockets.get(node.endpoint) is node:
             del self.sockets[node.endpoint]
             del self._meshes[node.address]
             if not host_up:
                 self.down.add(node.ip)
 
-    def split(self, ones: Sequence[bytes], others: Sequence[bytes]) -> None:
-        """Nothing passes between two groups of hosts."""
-        self.cut |= {pair for one in ones for other in others for pair in ((one, other), (other, one))}
+    def split(self, group: Sequence[bytes], others: Sequence[bytes]) -> None:
+        """Partition two groups of hosts from each other, in both directions."""
+        self.cut |= {pair for host in group for other in others for pair in ((host, other), (other, host))}
 
     def delay_s(self) -> float:
-        """How long the next message is on its way."""
-        weather, draw = self.weather, self.draw
-        delay_s = weather.delay_s * (0.5 + 1.5 * draw())
-        if weather.late and draw() < weather.late:
-            delay_s += draw() * weather.late_s
+        """Draw the one-way delay of a message."""
+        faults = self.faults
+        draw = self.draw
+        delay_s = faults.delay_s * (0.5 + 1.5 * draw())
+        if faults.late and draw() < faults.late:
+            delay_s += draw() * faults.late_s
         return delay_s
 
     # --- packets -------------------------------------------------------------------------------------------------
 
     def send(self, node: Node, target: Endpoint, messages: tuple[Message, ...], crc: bool) -> None:
-        """`node` sends one packet."""
+        """Send one gossip packet from `node` to `target`."""
         self.sent += 1
-        weather, draw, event_queue = self.weather, self.draw, self.event_queue
+        faults = self.faults
+        draw = self.draw
+        event_queue = self.event_queue
         content: PacketReceived | bytes | None = None
         if self.tap is not None:
             self.tap(node, messages)
+
         if self.wire is not None:
             data = self.wire.packet(messages, crc)
             node.sent_bytes += self.wire.packet_bytes + UDP_IP_BYTES
             self.largest_packet_bytes = max(self.largest_packet_bytes, self.wire.packet_bytes)
             content = data
-        if draw() < weather.loss:
+
+        if draw() < faults.loss:
             return
+
         if content is None:
             content = PacketReceived(node.endpoint, messages)
         event_queue.at(event_queue.now + self.delay_s(), self._arrive, node, target, content)
-        if weather.duplication and draw() < weather.duplication:
+        if faults.duplication and draw() < faults.duplication:
             event_queue.at(event_queue.now + self.delay_s(), self._arrive, node, target, content)
 
     def _arrive(self, source: Node, target: Endpoint, content: PacketReceived | bytes) -> None:
@@ -135,22 +138,23 @@ class Network:
     # --- mesh messages -------------------------------------------------------------------------------------------
 
     def request(self, source: Node, target: str, call: int, data: bytes) -> None:
-        """A question of `source`, numbered by it."""
+        """Send a request. `call` is the ID that its response will carry."""
         self._carry(source, target, "on_request", (source.address, call, data))
 
     def answer(self, source: Node, target: str, call: int, data: bytes) -> None:
-        """The answer to it."""
+        """Send the response to the request with the ID `call`."""
         self._carry(source, target, "on_answer", (call, data))
 
     def _carry(self, source: Node, target: str, method: str, arguments: tuple[object, ...]) -> None:
-        weather, draw = self.weather, self.draw
+        faults = self.faults
+        draw = self.draw
         self.sent += 1
-        copies = 2 if draw() < weather.duplication else 1
+        copies = 2 if draw() < faults.duplication else 1
         for _ in range(copies):
-            if draw() >= weather.loss:
-                self.event_queue.after(self.delay_s(), self._hand_over, source, target, method, arguments)
+            if draw() >= faults.loss:
+                self.event_queue.after(self.delay_s(), self._deliver, source, target, method, arguments)
 
-    def _hand_over(self, source: Node, target: str, method: str, arguments: tuple[object, ...]) -> None:
+    def _deliver(self, source: Node, target: str, method: str, arguments: tuple[object, ...]) -> None:
         node = self._meshes.get(target)
         if node is not None and (source.ip, node.ip) not in self.cut:
             node.when_running(getattr(node, method), *arguments)

@@ -1,7 +1,6 @@
-"""One process of the mesh in virtual time: the same classes as in the product, run by events instead of by asyncio.
+"""A simulated process: the product's discovery classes, driven by the event queue instead of asyncio.
 
-`Node` runs a membership alone, which is enough for the figures. `Process` runs all of discovery: a journal, followers
-and a map beside it.
+`Node` runs only a membership, which is enough for most measurements. `Process` adds a journal, followers and a map.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ from tests.sim.network import Network
 GOSSIP_PORT = 7946
 MESH_PORT = 7900
 SOCKET_BUFFER_PACKETS = 256
-"""Packets that wait for a stopped process: Linux counts some 800 bytes for each, of 208 KiB."""
+"""The packets that a paused process's socket can buffer: Linux charges about 800 bytes for each, against 208 KiB."""
 TICKS_AT_ONCE_MAX = 1000
 RESOLVE_S = 0.01
 
@@ -65,7 +64,7 @@ _calls = itertools.count()
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """One start of a process: who it is, where, and what it knows of others."""
+    """The startup parameters of a process: its identity, address, seeds and saved members."""
 
     name: str
     epoch: int
@@ -79,16 +78,16 @@ class Start:
 
     @property
     def meta(self) -> dict[str, str]:
-        """Every fourth host is of a release without features."""
+        """The advertised features. Every fourth host simulates an older release that has none."""
         return {FEATURES: SLOW_POLL_FEATURE} if self.ip[-1] % 4 else {}
 
 
 Kind = Callable[["Node", Random], Membership]
-"""Makes the membership of a node."""
+"""A factory that creates a node's membership."""
 
 
 def dotted(ip: bytes) -> str:
-    """The address as text."""
+    """Format an IPv4 address in dotted notation."""
     return ".".join(map(str, ip))
 
 
@@ -98,13 +97,15 @@ def ip_of(number: int) -> bytes:
 
 
 class Node:
-    """A membership, its timer, and what waits while the process is stopped."""
+    """A simulated process that runs one membership, and can be paused, moved and crashed."""
 
     def __init__(
         self, start: Start, kind: Kind, network: Network, random: Random, on_notice: Callable[[Node, object], None]
     ) -> None:
         self.start = start
-        self.name, self.epoch, self.ip = start.name, start.epoch, start.ip
+        self.name = start.name
+        self.epoch = start.epoch
+        self.ip = start.ip
         self.running = True
         self.leaving = False
         self.head: Head | None = None
@@ -114,14 +115,15 @@ class Node:
         self.tokens: dict[int, streams.Stream] = {}
         self.notices = 0
         self._network = network
-        self._clockwork = network.event_queue
+        self._event_queue = network.event_queue
         self._on_notice = on_notice
         self._stops = 0
         self._waiting: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self._packets_waiting = 0
         self._tick_waits = False
         self._wake_at = self._armed_at = NEVER
-        self._ticked_at, self._ticks = 0.0, 0
+        self._ticked_at = 0.0
+        self._ticks = 0
         self._next_token = 0
         self._performers: dict[type, Callable[[Any], None]] = {
             SendPacket: self._send_packet, SetTimer: self._wake, Notify: self._notify,
@@ -133,37 +135,37 @@ class Node:
         self._handle = self.membership.handle
 
     def begin(self) -> None:
-        """Listen, and start."""
+        """Attach to the network and start the membership."""
         self._network.attach(self)
         self.feed(Started())
 
     @property
     def endpoint(self) -> Endpoint:
-        """Where its packets come from."""
+        """The node's gossip endpoint."""
         return Endpoint(self.ip, GOSSIP_PORT)
 
     @property
     def address(self) -> str:
-        """Where its transport is reached."""
+        """The node's transport address."""
         return f"{dotted(self.ip)}:{MESH_PORT}"
 
     def move(self, ip: bytes, notices_after_s: float) -> None:
-        """Its host gets another address."""
+        """Change the host's IP address. The process notices after `notices_after_s`."""
         self._network.detach(self)
         self.ip = ip
         self._network.attach(self)
-        self._clockwork.after(notices_after_s, self.when_running, lambda: self.feed(AddressChanged(self.ip)))
+        self._event_queue.after(notices_after_s, self.when_running, lambda: self.feed(AddressChanged(self.ip)))
 
-    # --- how it ends ---------------------------------------------------------------------------------------------
+    # --- crashing and leaving ------------------------------------------------------------------------------------
 
     def crash(self, *, host_up: bool = True) -> None:
-        """Gone without a word. Packets that it sent are still under way."""
+        """Exit without announcing a leave. Packets already sent stay in flight."""
         self.running = False
         self._waiting.clear()
         self._network.detach(self, host_up=host_up)
 
     def leave(self) -> None:
-        """Stop in good order: it lasts until the membership says `LeaveFinished`."""
+        """Begin a graceful leave. The process exits when the membership emits `LeaveFinished`."""
         if not self.leaving:
             self.leaving = True
             self.feed(Stopping())
@@ -171,16 +173,16 @@ class Node:
     # --- events --------------------------------------------------------------------------------------------------
 
     def feed(self, event: object) -> None:
-        """Pass one event to the machine, and perform what it says."""
+        """Pass one event to the state machine, and perform the resulting actions."""
         if not self.running:
             return
         performers = self._performers
-        for action in self._handle(event, self._clockwork.now):  # type: ignore[arg-type]
+        for action in self._handle(event, self._event_queue.now):  # type: ignore[arg-type]
             performers[type(action)](action)
         self._arm()
 
     def on_packet(self, event: PacketReceived) -> None:
-        """A packet is in the socket's buffer."""
+        """Handle a packet. While the process is paused, buffer it, or drop it if the buffer is full."""
         if not self._stops:
             self.feed(event)
         elif self._packets_waiting < SOCKET_BUFFER_PACKETS:
@@ -190,42 +192,46 @@ class Node:
             self._network.overflowed += 1
 
     def change_head(self) -> Head:
-        """The journal has one more entry."""
+        """Simulate one new journal entry, and return the new head."""
         seq = 1 if self.head is None else self.head.seq + 1
         self.head = Head(node_id(self.name), self.epoch, seq, seq, seq)
         self.feed(JournalChanged())
         return self.head
 
-    # --- stopped and slow ----------------------------------------------------------------------------------------
+    # --- pauses --------------------------------------------------------------------------------------------------
 
     @property
     def is_stopped(self) -> bool:
         return self._stops > 0
 
     @property
-    def sleeps(self) -> bool:
-        """It asked for no tick: only a packet can wake it."""
+    def lacks_timer(self) -> bool:
+        """Whether the process runs without a timer, so that only incoming traffic can wake it."""
         return self.running and self._armed_at == NEVER
 
     def stop(self) -> None:
-        """SIGSTOP. Each stop takes one `resume`."""
+        """Pause the process, like SIGSTOP. Pauses nest: each needs its own `resume`."""
         self._stops += 1
 
     def resume(self) -> None:
-        """SIGCONT: what waited happens now, in its order; its timer at some moment among it."""
+        """Resume, like SIGCONT: run the queued calls in order, with an overdue timer at a random position."""
         self._stops -= 1
         if self._stops or not self.running:
             return
-        waiting, self._waiting, self._packets_waiting = self._waiting, [], 0
+
+        waiting = self._waiting
+        self._waiting = []
+        self._packets_waiting = 0
         if self._tick_waits:
             self._tick_waits = False
-            self._armed_at = -NEVER  # nothing else is armed before this late tick
+            self._armed_at = -NEVER  # prevents arming another timer before the overdue one fires
             waiting.insert(self._network.random.randint(0, len(waiting)), (self._tick, ()))
+
         for call, arguments in waiting:
             call(*arguments)
 
     def when_running(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Do it now, or when the process runs again."""
+        """Run `call` now, or queue it if the process is paused."""
         if self._stops:
             self._waiting.append((call, arguments))
         else:
@@ -237,7 +243,7 @@ class Node:
         wake_at = self._wake_at
         if wake_at < self._armed_at:
             self._armed_at = wake_at
-            self._clockwork.at(wake_at, self._on_timer, wake_at)
+            self._event_queue.at(wake_at, self._on_timer, wake_at)
 
     def _on_timer(self, at: float) -> None:
         if at != self._armed_at or not self.running:
@@ -249,7 +255,7 @@ class Node:
 
     def _tick(self) -> None:
         self._armed_at = NEVER
-        now = self._clockwork.now
+        now = self._event_queue.now
         if self._wake_at > now:
             self._arm()
             return
@@ -262,7 +268,7 @@ class Node:
     # --- actions -------------------------------------------------------------------------------------------------
 
     def open_token(self, stream: streams.Stream) -> int:
-        """A number for the answer to a `PushPullReceived`."""
+        """Register an inbound push/pull stream, and return the token that identifies its response."""
         self._next_token += 1
         self.tokens[self._next_token] = stream
         return self._next_token
@@ -290,18 +296,18 @@ class Node:
             event = SeedResolved(action.seed, (endpoint,))
         except ValueError:
             event = SeedResolved(action.seed, (), "no such host")
-        self._clockwork.after(RESOLVE_S, self.when_running, self.feed, event)
+        self._event_queue.after(RESOLVE_S, self.when_running, self.feed, event)
 
     def _remember(self, action: SaveMembers) -> None:
         self.remembered = action.endpoints
 
     def _departed(self, _: LeaveFinished) -> None:
-        # After the actions that came with it: what they send is sent.
-        self._clockwork.after(0.0, self.crash)
+        # Exit only after the event's remaining actions, so that their packets are still sent.
+        self._event_queue.after(0.0, self.crash)
 
 
 class Process(Node):
-    """Everything of `kvmesh.discovery` but the driver."""
+    """A simulated process that runs discovery's whole `Core`: a membership, a journal, followers and a map."""
 
     def __init__(
         self,
@@ -320,8 +326,8 @@ class Process(Node):
         self.core = Core(start.name, self.membership, self.map, self.journal, random)
         self._handle = self.core.handle
         self._on_event = on_event
-        self._asked: dict[int, tuple[str, int]] = {}
-        """Tokens of questions, with who asked and its number."""
+        self._requests: dict[int, tuple[str, int]] = {}
+        """The pending inbound requests, by token: the sender's address and its call ID."""
         self._calls: dict[int, SendCall] = {}
         self._performers |= {SendCall: self._call, Reply: self._reply, Refuse: self._refuse}
         self.journal.on_change.append(lambda: self.feed(JournalChanged()))
@@ -337,22 +343,22 @@ class Process(Node):
         call = next(_calls)
         self._calls[call] = action
         self._network.request(self, action.address, call, encode(action.message))
-        self._clockwork.after(action.timeout_s, self.when_running, self.feed, CallFailed(action.tag))
+        self._event_queue.after(action.timeout_s, self.when_running, self.feed, CallFailed(action.tag))
 
     def _reply(self, action: Reply) -> None:
-        source, call = self._asked.pop(action.token)
+        source, call = self._requests.pop(action.token)
         self._network.answer(self, source, call, encode(action.message))
 
     def _refuse(self, action: Refuse) -> None:
-        del self._asked[action.token]
+        del self._requests[action.token]
 
     def on_request(self, source: str, call: int, data: bytes) -> None:
         self._next_token += 1
-        self._asked[self._next_token] = (source, call)
+        self._requests[self._next_token] = (source, call)
         self.feed(RequestReceived(self._next_token, decode_request(data)))
 
     def on_answer(self, call: int, data: bytes) -> None:
-        # Kept after a timeout and after the first answer: late and double ones reach the machine, which must not mind.
-        asked = self._calls.get(call)
-        if asked is not None:
-            self.feed(CallAnswered(asked.tag, decode_answer(data)))
+        # Calls are never removed, so late and duplicate responses reach the state machine, which must tolerate them.
+        request = self._calls.get(call)
+        if request is not None:
+            self.feed(CallAnswered(request.tag, decode_answer(data)))

@@ -45,14 +45,14 @@ class Rule:
 
 @dataclass(eq=False)
 class Node:
-    """What outlives a process: its settings, its disks and its state directory."""
+    """The state of a node that outlives its process: settings, disks and the state directory."""
 
     name: str
     role: str
     host: int
     has_disks: bool
     is_released: bool
-    """It runs 121deb4f."""
+    """Whether the node runs the released code of commit 121deb4f."""
     seeds: list[str] = field(default_factory=list)
     epoch: int = 0
     has_chunks: bool = False
@@ -133,7 +133,7 @@ class Process:
             state["roster"] = self._roster.to_save(has_left=has_left)
 
     def ask(self, query) -> dict:
-        """The response to a client."""
+        """Return the decoded response to a client's query."""
         try:
             self._respond(query).send(None)
         except StopIteration as done:
@@ -141,7 +141,7 @@ class Process:
         raise AssertionError("a query has waited")
 
     async def answer(self, query: queries.PurgeQuery) -> queries.PurgeAnswer:
-        """One step of a purge."""
+        """Perform one step of a purge, in place of the agent's purger."""
         chunks = int(self.node.has_chunks)
         if query.step == "delete":
             self.node.has_chunks = False
@@ -165,14 +165,14 @@ class Process:
 
 
 class Fleet:
-    """The nodes, their network and the time."""
+    """The simulated nodes, with their network partitions and virtual clock."""
 
     def __init__(self, nodes: list[Node], rule: Rule, random: Random) -> None:
         self.nodes = {node.name: node for node in nodes}
         self.rule = rule
         self.now = 1e6
         self.cut_off: set[int] = set()
-        """These hosts reach only each other."""
+        """The hosts that are partitioned from the rest. They still reach each other."""
         self._random = random
         self._epochs = itertools.count(1)
 
@@ -202,7 +202,7 @@ class Fleet:
         return [peer for peer in seen if self.reaches(node, peer)]
 
     def cluster_of(self, node: Node) -> list[Node]:
-        """`node`, its peers, their peers, and so on."""
+        """Return `node` and all nodes that it reaches through a chain of peers."""
         found = [node]
         for member in found:
             found += [peer for peer in self.peers(member) if peer not in found]

@@ -24,16 +24,16 @@ class Evidence:
 
     def __init__(self, fleet: Fleet) -> None:
         self.ended: Counter[Node] = Counter()
-        """By agent: the last epoch that was declared gone or, without disks, has left in order."""
+        """By agent: the last epoch that was declared gone or, without disks, has left gracefully."""
         self._fleet = fleet
         self._known = defaultdict(dict)
-        """By node and agent: the latest epoch, and until when it counts."""
+        """By node and agent: the latest epoch that the node can know of, and when that knowledge expires."""
         self._awaited = defaultdict(dict)
-        """The same, for the agents that were alive when the node left in order."""
+        """Like `_known`, for the diskless agents that were alive when the node left gracefully."""
         self._met = defaultdict(set)
 
     def on_time_passed(self, *, is_long: bool) -> None:
-        """Nodes have seen their peers, and heard what the new ones knew; after a long time, what all of them knew."""
+        """Each node learns of its peers, and of the runs that its new peers know (all peers, if `is_long`)."""
         before = {node: dict(self._known[node]) for node in self._fleet.running()}
         for node in before:
             peers = self._fleet.peers(node)
@@ -67,7 +67,7 @@ class Evidence:
         self._awaited[node] = {agent: (epoch, until) for agent, (epoch, _) in self._awaited[node].items()}
 
     def witnesses(self, agent: Node, entry: Node) -> set[str]:
-        """The nodes within reach of `entry` that can know of a run of `agent` that still counts."""
+        """Return the nodes within reach of `entry` that can know of a run of `agent` that has not ended or expired."""
         return {node.name for node in self._fleet.cluster_of(entry) if self._knows(node, agent)}
 
     def _knows(self, node: Node, agent: Node) -> bool:
@@ -82,7 +82,10 @@ class Evidence:
 
 
 class History:
-    """One history. With a `released` rule all nodes run that release; otherwise some routers and controllers do."""
+    """One seed's random sequence of faults and purges.
+
+    With a `released` rule, all nodes run that release. Otherwise only some routers and controllers do.
+    """
 
     def __init__(self, seed: int, released: Rule | None = None) -> None:
         self.log: list[str] = []
@@ -94,7 +97,7 @@ class History:
         self._evidence = Evidence(self._fleet)
 
     def run(self) -> Counter[str]:
-        """Returns how many purges had which outcome."""
+        """Run the history, and return the number of purges by outcome."""
         events = {
             self._start_host: 5,
             self._stop_host: 3,
@@ -115,7 +118,7 @@ class History:
         return self.counts
 
     def _new_nodes(self) -> list[Node]:
-        """Hosts with engines, a cache node, and routers and controllers on any of them or on their own."""
+        """Place a cache node, three more agents, and one to three routers or controllers on random hosts."""
         random = self._random
         nodes = [Node("cache", "agent", random.randrange(HOSTS), True, self._is_released)]
         for host in random.sample(range(HOSTS), 3):
@@ -185,7 +188,7 @@ class History:
                 self._fleet.stop(node, in_order=in_order)
 
     def _pass(self, seconds: float) -> None:
-        """Let a moment pass, and then `seconds`. Within a moment, only some nodes retry their seeds."""
+        """Advance time by `MOMENT_S` and then by `seconds`. If `seconds` is 0, only some nodes retry their seeds."""
         self.log.append(f"wait a moment and {seconds} s")
         fleet = self._fleet
         for step_s in filter(None, (MOMENT_S, seconds)):
@@ -219,7 +222,7 @@ class History:
             self._purge(entry, gone=[agent.name])
 
     def _purge(self, entry: Node, gone=(), fault_at: int | None = None) -> dict:
-        """Run one purge, and judge it. `fault_at`: another host or the network changes before this query."""
+        """Run one purge and count its outcome. A fault is injected before the query with the index `fault_at`."""
         holders = [node for node in self._nodes if node.has_chunks]
         witnesses = {node: self._evidence.witnesses(node, entry) for node in holders}
         sent = []

@@ -1,13 +1,13 @@
-"""One seed's story: bad weather, then chaos, then a calm at whose end everything must be true.
+"""A seeded fault scenario for discovery. After the cluster has formed, it has three phases:
 
-quiet   loss, doubles, late messages. Changes are made, and timed until every other map has them. Nobody fails
-chaos   crashes and restarts (same name; same or new address), new addresses of hosts, stops, slow processes, one-way
-        cuts, split networks, leaves, joins, overflows of the ring. Some never come back
-calm    nothing goes wrong any more. In the end all memberships agree with the truth, and each map equals it: no chunk
-        missing, no phantom holder
+    steady     messages are lost, duplicated and delayed, but no node fails. Journal changes are timed until every
+               other node's map has them
+    chaos      crashes and restarts (at the same or a new address), address changes, pauses, slow processes, one-way
+               and two-way partitions, leaves, joins, and overflows of the journal's ring. Some nodes never return
+    recovery   no faults. At the end, every membership and every map must be correct, with no missing or stale chunk
 
-With gossip, half of the seeds have every packet and stream pass through the product's codec, some of them encrypted.
-What must hold at any moment is watched by `tests.sim.invariants`.
+With gossip, half of the seeds pass all packets and streams through the product's codec, some with encryption.
+`tests.sim.invariants` checks the invariants throughout.
 """
 
 from __future__ import annotations
@@ -29,34 +29,34 @@ from tests.sim.wire import Encoded
 TIERS = ("gpu", "ram", "disk")
 NAMESPACE = bytes(range(16))
 GROWTH = 2
-"""At most so many times the nodes of the beginning."""
+"""Joins can grow the cluster to this multiple of its initial size."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lengths:
-    """How long the parts last, in virtual seconds."""
+    """The durations of a scenario's phases and timeouts, in virtual seconds."""
 
     find_s: float
-    """From one address of a list to everybody, at 30 % loss each way and one seed in a thousand."""
-    quiet_s: float
+    """The time for all nodes to find each other from one address. It covers the slowest seed in 1,000 at 30 % loss."""
+    steady_s: float
     chaos_s: float
-    calm_s: float
-    """Long enough that everything which is true of any seed is true of all."""
+    recovery_s: float
+    """The length of the recovery phase, which must suffice for every seed to converge."""
     excuse_s: float
-    """So long after a crash, a stop or a cut a failure may still be told because of it."""
+    """For this long after a crash, a pause or a partition, a failure report does not count as false."""
     leave_s: float
-    """A leave is told within."""
+    """The time within which a graceful leave must finish."""
 
 
 LENGTHS = {
-    "static": Lengths(find_s=15.0, quiet_s=20.0, chaos_s=40.0, calm_s=20.0, excuse_s=8.0, leave_s=0.0),
-    "gossip": Lengths(find_s=40.0, quiet_s=20.0, chaos_s=50.0, calm_s=60.0, excuse_s=40.0, leave_s=10.0),
+    "static": Lengths(find_s=15.0, steady_s=20.0, chaos_s=40.0, recovery_s=20.0, excuse_s=8.0, leave_s=0.0),
+    "gossip": Lengths(find_s=40.0, steady_s=20.0, chaos_s=50.0, recovery_s=60.0, excuse_s=40.0, leave_s=10.0),
 }
 
 
 @dataclass
 class Report:
-    """What one seed showed."""
+    """The results of one seed's scenario."""
 
     seed: int
     nodes: int
@@ -64,11 +64,11 @@ class Report:
     loss: float = 0.0
     virtual_s: float = 0.0
     delays_s: list[float] = field(default_factory=list)
-    """From each change of the quiet part until the last map has it."""
+    """For each timed change of the steady phase: the delay until all other maps had it."""
     unseen: int = 0
-    """Changes of the quiet part that some map never got in it."""
+    """The number of timed changes that had not reached all maps when the steady phase ended."""
     false_failures: int = 0
-    """A node declared failed that did nothing wrong, by one that had no reason."""
+    """The number of failure reports that no recent crash, pause or partition explains."""
     messages: int = 0
     problems: list[str] = field(default_factory=list)
     """Why the seed failed; empty when it did not."""
@@ -91,7 +91,7 @@ class _Probe:
 
 
 class Scenario:
-    """Runs one seed. `kind` makes the memberships, in place of the product's own."""
+    """Runs one seed's scenario. `kind` overrides the membership factory, for example to inject a bug."""
 
     def __init__(
         self, seed: int, *, nodes: int, loss: float, membership: str = "static", kind: Kind | None = None
@@ -100,67 +100,72 @@ class Scenario:
         self._lengths = LENGTHS[membership]
         self._is_gossip = membership == "gossip"
         self._random = Random(seed)
-        self._clockwork = EventQueue()
-        self._weather = NetworkFaults(loss=loss, duplication=0.05, late=0.05)
+        self._event_queue = EventQueue()
+        self._faults = NetworkFaults(loss=loss, duplication=0.05, late=0.05)
         if self._is_gossip:
-            self._weather.late_s = self._random.choice((0.5, 3.0))
-            self._weather.forgotten = 0.01
+            self._faults.late_s = self._random.choice((0.5, 3.0))
+            self._faults.forgotten = 0.01
+
         wire = None
         if self._is_gossip and self._random.random() < 0.5:
             wire = Encoded(key=self._random.choice((None, bytes(range(16)), bytes(range(32)))))
+
         self._kind = kind or (gossip_kind(encrypted=wire is not None) if self._is_gossip else static_kind)
-        self._network = Network(self._clockwork, self._random, self._weather, wire)
-        self._watch = Invariants(self._clockwork, self._expect)
+        self._network = Network(self._event_queue, self._random, self._faults, wire)
+        self._invariants = Invariants(self._event_queue, self._expect)
         if self._is_gossip:
-            self._network.tap = self._watch.on_packet
-        self.on_notice: list[Callable[[Node, object], None]] = [self._watch.on_notice, self._count_failures]
-        """Called with each event that a membership tells."""
+            self._network.tap = self._invariants.on_packet
+
+        self.on_notice: list[Callable[[Node, object], None]] = [self._invariants.on_notice, self._count_failures]
+        """Callbacks for every membership event, with the node that emitted it."""
         self._processes: dict[str, Process] = {}
-        """The newest start of each name."""
+        """The latest process of each node, by name."""
         self._probes: list[_Probe] = []
         self._excused_until: dict[str, float] = {}
-        """By name, and by "name>name" for cuts."""
+        """Until when failure reports are expected: by node name, or by "viewer>member" for one-way partitions."""
         self._epoch = self._host = 0
         self._gone: dict[str, MemberState] = {}
-        """Names that are not to come back, and what they are to be seen as."""
+        """The nodes that never return, with the state in which their peers must finally see them."""
         self._remembered: dict[str, tuple[Endpoint, ...]] = {}
-        """What is in the file of each name."""
+        """The contents of each node's saved members file."""
         self._ring_entries = self._random.choice((16, 64, 1024))
         for number in range(nodes):
             self._start(f"n{number}", at=number * 0.05)
 
     def run(self) -> Report:
-        begin, nodes = self._clockwork.now, self.report.nodes
-        self._clockwork.run_for(self._lengths.find_s)
-        self._expect(self._all_know_all(), f"not everybody found everybody of {nodes} in {self._lengths.find_s} s")
-        self._quiet()
+        begin = self._event_queue.now
+        nodes = self.report.nodes
+        self._event_queue.run_for(self._lengths.find_s)
+        self._expect(self._has_converged(), f"not everybody found everybody of {nodes} in {self._lengths.find_s} s")
+        self._steady()
         self._chaos()
-        self._calm()
-        self.report.virtual_s = self._clockwork.now - begin
+        self._recovery()
+        self.report.virtual_s = self._event_queue.now - begin
         self.report.messages = self._network.sent
         return self.report
 
     @property
     def now(self) -> float:
         """The virtual time."""
-        return self._clockwork.now
+        return self._event_queue.now
 
-    # --- the three parts -----------------------------------------------------------------------------------------
+    # --- phases --------------------------------------------------------------------------------------------------
 
-    def _quiet(self) -> None:
-        end = self._clockwork.now + self._lengths.quiet_s
-        while self._clockwork.now < end - 5.0:
-            self._clockwork.run_for(self._random.expovariate(3.0))
+    def _steady(self) -> None:
+        end = self._event_queue.now + self._lengths.steady_s
+        while self._event_queue.now < end - 5.0:
+            self._event_queue.run_for(self._random.expovariate(3.0))
             self._change(probe=True)
-        self._clockwork.run_until(end)
+        self._event_queue.run_until(end)
         self.report.unseen = len(self._probes)
         self._probes.clear()
 
     def _chaos(self) -> None:
-        end = self._clockwork.now + self._lengths.chaos_s
+        end = self._event_queue.now + self._lengths.chaos_s
         steps: list[tuple[Callable[[], None], int]] = [
             (self._change, 40), (self._burst, 6), (self._crash, 4), (self._stop, 3), (self._cut, 4), (self._leave, 1),
         ]  # fmt: skip
+
         if self._is_gossip:
             steps += [
                 (self._move, 1),
@@ -170,51 +175,57 @@ class Scenario:
                 (self._crash_for_good, 1),
                 (self._retire, 1),
             ]
-        while self._clockwork.now < end:
-            self._clockwork.run_for(self._random.expovariate(2.0))
+
+        while self._event_queue.now < end:
+            self._event_queue.run_for(self._random.expovariate(2.0))
             step = self._random.choices([step for step, _ in steps], [weight for _, weight in steps])[0]
             step()
 
-    def _calm(self) -> None:
-        self._clockwork.run_for(6.0)  # what went away for a while is back by now
+    def _recovery(self) -> None:
+        self._event_queue.run_for(6.0)  # let crashed nodes restart
         self._network.cut.clear()
-        self._network.weather = NetworkFaults()
-        self._clockwork.run_for(self._lengths.calm_s)
+        self._network.faults = NetworkFaults()
+        self._event_queue.run_for(self._lengths.recovery_s)
+
         running = self._running()
         for viewer in running:
             for problem in (*self._disagreements(viewer), *differences(viewer, running)):
                 self._expect(False, f"{viewer.name}: {problem}")
-            self._watch.at_the_end(viewer, self._network)
+            self._invariants.check_final_state(viewer, self._network)
+
         for name in self._gone:
             seen = {(member.state, member.epoch) for viewer in running if (member := viewer.membership.member(name))}
             self._expect(len(seen) <= 1, f"{name} is gone, and seen differently: {seen}")
 
-    # --- what happens --------------------------------------------------------------------------------------------
+    # --- faults and journal changes ------------------------------------------------------------------------------
 
     def _start(self, name: str, *, at: float = 0.0, ip: bytes | None = None) -> None:
         if name in self._gone:
             return
-        self._epoch += 1000  # milliseconds, like those of real processes: the starts of one name are a second apart
+
+        self._epoch += 1000  # epochs are in milliseconds, so starts are at least a second apart
         if ip is None:
             self._host += 1
             ip = ip_of(self._host)
-        epoch, place = self._epoch, ip
+
+        epoch = self._epoch
+        host_ip = ip
         others = [self._seed_of(process) for process in self._running() if process.name != name]
         seeds = self._random.sample(others, min(len(others), 3))
 
         def start() -> None:
-            birth = Start(name, epoch, place, seeds, self._remembered.get(name, ()))
+            parameters = Start(name, epoch, host_ip, seeds, self._remembered.get(name, ()))
             process = Process(
-                birth, self._kind, self._network, self._random, self._on_notice, self._on_event,
+                parameters, self._kind, self._network, self._random, self._on_notice, self._on_event,
                 ring_entries=self._ring_entries,
             )  # fmt: skip
             self._processes[name] = process
-            self._watch.on_start(process)
+            self._invariants.on_start(process)
             process.begin()
 
         if at:
             seeds = [f"{dotted(ip_of(1))}:{GOSSIP_PORT if self._is_gossip else MESH_PORT}"]  # one address is enough
-            self._clockwork.after(at, start)
+            self._event_queue.after(at, start)
         else:
             start()
 
@@ -224,20 +235,21 @@ class Scenario:
     def _running(self) -> list[Process]:
         return [process for process in self._processes.values() if process.running]
 
-    def _someone(self) -> Process | None:
+    def _pick_process(self) -> Process | None:
         running = [process for process in self._running() if not process.is_stopped and not process.leaving]
         return self._random.choice(running) if running else None
 
-    def _someone_to_spare(self, *, for_good: bool = False) -> Process | None:
-        """Somebody who may go: never are there fewer than two others."""
+    def _pick_removable(self, *, for_good: bool = False) -> Process | None:
+        """Pick a process to remove, or return None if too few would remain."""
         others = len(self._running())
         enough = others >= 3 and (not for_good or others > 1 + self.report.nodes // 2)
-        return self._someone() if enough else None
+        return self._pick_process() if enough else None
 
     def _change(self, *, probe: bool = False) -> None:
-        process = self._someone()
+        process = self._pick_process()
         if process is None:
             return
+
         held = list(process.journal.holdings.items())
         if held and not probe and self._random.random() < 0.45:
             key, record = self._random.choice(held)
@@ -249,7 +261,7 @@ class Scenario:
             key = bytes([self._random.randrange(4)]) + self._random.randbytes(31)
             if probe:
                 others = {other.name for other in self._running() if other is not process}
-                self._probes.append(_Probe(process.name, key, self._clockwork.now, others))
+                self._probes.append(_Probe(process.name, key, self._event_queue.now, others))
             process.journal.admit(key, NAMESPACE, 4096, self._random.choice(TIERS))
 
     def _burst(self) -> None:
@@ -257,18 +269,18 @@ class Scenario:
             self._change()
 
     def _crash(self) -> None:
-        """Crash; the same name comes back, at the same address or another, empty."""
-        process = self._someone_to_spare()
+        """Crash a random process, and restart it later with an empty journal, at the same address or a new one."""
+        process = self._pick_removable()
         if process is None:
             return
         self._end(process)
         away_s = self._random.choice((0.05, 1.0, 6.0))
         self._excuse(process.name, away_s)
         ip = process.ip if self._random.random() < 0.5 else None
-        self._clockwork.after(away_s, self._start_again, process.name, ip)
+        self._event_queue.after(away_s, self._start_again, process.name, ip)
 
     def _end(self, process: Process) -> None:
-        """Like a crash; sometimes the whole host is off."""
+        """Crash `process`. At random, its members file is saved and its host is powered off."""
         if self._random.random() < 0.5:
             self._remembered[process.name] = tuple(process.remembered)
         process.crash(host_up=not self._is_gossip or self._random.random() < 0.7)
@@ -278,37 +290,37 @@ class Scenario:
             self._start(name, ip=ip)
 
     def _crash_for_good(self) -> None:
-        process = self._someone_to_spare(for_good=True)
+        process = self._pick_removable(for_good=True)
         if process is not None:
             self._end(process)
             self._excuse(process.name, 1000.0)
             self._gone[process.name] = MemberState.FAILED
 
     def _leave(self) -> None:
-        process = self._someone_to_spare()
+        process = self._pick_removable()
         if process is not None:
-            self._say_goodbye(process)
+            self._begin_leave(process)
             self._excuse(process.name, 3.0 + self._lengths.leave_s)
-            self._clockwork.after(3.0 + self._lengths.leave_s / 3, self._start_again, process.name, None)
+            self._event_queue.after(3.0 + self._lengths.leave_s / 3, self._start_again, process.name, None)
 
     def _retire(self) -> None:
-        process = self._someone_to_spare(for_good=True)
-        if process is not None and self._is_heard(process):
+        process = self._pick_removable(for_good=True)
+        if process is not None and self._can_announce(process):
             self._gone[process.name] = MemberState.LEFT
-            self._say_goodbye(process)
+            self._begin_leave(process)
             self._excuse(process.name, 1000.0)
 
-    def _is_heard(self, process: Process) -> bool:
-        """Whether enough others would hear what it says, and live on to tell."""
-        there = [other.name for other in self._running() if other is not process and not other.is_stopped]
-        known = [name for name in there if (m := process.membership.member(name)) and m.state is MemberState.ALIVE]
+    def _can_announce(self, process: Process) -> bool:
+        """Whether an announcement of `process` would spread: it has two live peers, and there is no partition."""
+        peers = [other.name for other in self._running() if other is not process and not other.is_stopped]
+        known = [name for name in peers if (m := process.membership.member(name)) and m.state is MemberState.ALIVE]
         return len(known) >= 2 and not self._network.cut
 
-    def _say_goodbye(self, process: Process) -> None:
+    def _begin_leave(self, process: Process) -> None:
         process.leave()
         if not self._is_gossip:
             process.crash()
-        self._clockwork.after(self._lengths.leave_s, self._must_have_left, process)
+        self._event_queue.after(self._lengths.leave_s, self._must_have_left, process)
 
     def _must_have_left(self, process: Process) -> None:
         self._expect(not process.running or process.is_stopped, f"{process.name} left, and never said that it had")
@@ -320,58 +332,66 @@ class Scenario:
             self._start(name)
 
     def _stop(self) -> None:
-        process = self._someone()
+        process = self._pick_process()
         if process is None:
             return
         for_s = self._random.choice((1.0, 3.0, 6.0, 15.0) if self._is_gossip else (1.0, 3.0, 6.0))
         process.stop()
         self._excuse(process.name, for_s)
-        self._clockwork.after(for_s, process.resume)
+        self._event_queue.after(for_s, process.resume)
 
     def _move(self) -> None:
-        """A process goes on while its host gets another address. Somebody hears of it: if all moved unheard, nobody
-        would find anybody."""
-        process = self._someone()
-        if process is not None and self._is_heard(process):
+        """Change the IP address of a running process.
+
+        Its peers must be able to learn of the change: if all nodes moved unnoticed, they could not find each other.
+        """
+        process = self._pick_process()
+        if process is not None and self._can_announce(process):
             self._host += 1
             process.move(ip_of(self._host), self._random.random())
             self._excuse(process.name, 1.0)
 
     def _slow(self) -> None:
-        process = self._someone()
+        process = self._pick_process()
         if process is not None:
             for_s = self._random.uniform(3.0, 10.0)
             self._excuse(process.name, for_s + 1.5)
-            be_slow(process, self._clockwork, self._random, for_s)
+            be_slow(process, self._event_queue, self._random, for_s)
 
     def _cut(self) -> None:
-        one, other = self._someone(), self._someone()
-        if one is None or other is None or one is other:
+        source = self._pick_process()
+        other = self._pick_process()
+        if source is None or other is None or source is other:
             return
-        way, for_s = (one.ip, other.ip), self._random.uniform(1.0, 6.0)
-        self._network.cut.add(way)
-        for pair in (f"{one.name}>{other.name}", f"{other.name}>{one.name}"):
+
+        link = (source.ip, other.ip)
+        for_s = self._random.uniform(1.0, 6.0)
+        self._network.cut.add(link)
+        for pair in (f"{source.name}>{other.name}", f"{other.name}>{source.name}"):
             self._excuse(pair, for_s)
-        self._clockwork.after(for_s, self._network.cut.discard, way)
+        self._event_queue.after(for_s, self._network.cut.discard, link)
 
     def _split(self) -> None:
-        """Nothing passes between two parts of the mesh."""
+        """Partition the cluster into two random groups for 1 to 20 s."""
         running = self._running()
         self._random.shuffle(running)
         count = self._random.randrange(1, len(running)) if len(running) > 1 else 0
-        ones, others = [p.ip for p in running[:count]], [p.ip for p in running[count:]]
+        group = [p.ip for p in running[:count]]
+        others = [p.ip for p in running[count:]]
+
         before = set(self._network.cut)
-        self._network.split(ones, others)
-        new, for_s = self._network.cut - before, self._random.uniform(1.0, 20.0)
+        self._network.split(group, others)
+        new = self._network.cut - before
+        for_s = self._random.uniform(1.0, 20.0)
         for process in running:
             self._excuse(process.name, for_s)
-        self._clockwork.after(for_s, self._network.cut.difference_update, new)
+        self._event_queue.after(for_s, self._network.cut.difference_update, new)
 
     def _excuse(self, what: str, for_s: float) -> None:
-        until = self._clockwork.now + for_s + self._lengths.excuse_s
+        until = self._event_queue.now + for_s + self._lengths.excuse_s
         self._excused_until[what] = max(until, self._excused_until.get(what, 0.0))
 
-    # --- what is seen --------------------------------------------------------------------------------------------
+    # --- observations and checks ---------------------------------------------------------------------------------
 
     def _on_notice(self, viewer: Node, event: object) -> None:
         for call in self.on_notice:
@@ -379,33 +399,36 @@ class Scenario:
 
     def _count_failures(self, viewer: Node, event: object) -> None:
         if isinstance(event, MemberFailed):
-            now, name = self._clockwork.now, event.member.name
+            now = self._event_queue.now
+            name = event.member.name
             excuses = (self._excused_until.get(name, 0.0), self._excused_until.get(f"{viewer.name}>{name}", 0.0))
             if max(excuses) < now:
                 self.report.false_failures += 1
 
     def _on_event(self, viewer: Process) -> None:
-        self._watch.on_event(viewer)
+        self._invariants.on_event(viewer)
         for probe in list(self._probes):
             if viewer.name in probe.waiting and viewer.map.has(probe.owner, probe.key):
                 probe.waiting.discard(viewer.name)
                 if not probe.waiting:
-                    self.report.delays_s.append(self._clockwork.now - probe.at)
+                    self.report.delays_s.append(self._event_queue.now - probe.at)
                     self._probes.remove(probe)
 
     def _expect(self, holds: bool, problem: str) -> None:
         if not holds:
             self.report.problems.append(problem)
 
-    def _all_know_all(self) -> bool:
-        names, there = set(self._processes), (MemberState.ALIVE, MemberState.SUSPECT)
+    def _has_converged(self) -> bool:
+        names = set(self._processes)
+        live_states = (MemberState.ALIVE, MemberState.SUSPECT)
         return all(
-            {member.name for member in process.membership.members() if member.state in there} == names - {process.name}
+            {member.name for member in process.membership.members() if member.state in live_states}
+            == names - {process.name}
             for process in self._processes.values()
         )
 
     def _disagreements(self, viewer: Process) -> list[str]:
-        """Where the viewer's membership differs from the truth."""
+        """List the differences between `viewer`'s membership and the processes' true states."""
         problems = []
         for owner in self._processes.values():
             if owner is viewer:
@@ -414,7 +437,7 @@ class Scenario:
             if not owner.running and owner.name not in self._gone:
                 problems.append(f"{owner.name} did not come back")
             elif member is None:
-                if owner.running:  # who came after it had gone need not have heard of it
+                if owner.running:  # a viewer that started after a node had gone need not know that node
                     problems.append(f"does not know {owner.name}")
             elif owner.running:
                 if member.state is not MemberState.ALIVE:

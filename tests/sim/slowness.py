@@ -1,5 +1,7 @@
-"""A slow process: one that gets the processor too seldom. For a while it does nothing for 0.1 to 1.5 s, then runs for a
-moment, again and again; what comes meanwhile waits. So whatever reaches it is handled up to 1.5 s late."""
+"""Simulates a CPU-starved process, which alternates between stalls of 0.1 to 1.5 s and short runs.
+
+Events are queued during a stall, so they are handled up to 1.5 s late.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ RUN_S = (0.0, 0.3)
 
 
 def be_slow(node: Node, event_queue: EventQueue, random: Random, for_s: float) -> None:
-    """From now on, `for_s` long."""
+    """Stall `node` repeatedly during the next `for_s` seconds."""
     until = event_queue.now + for_s
 
     def stall() -> None:
@@ -29,7 +31,7 @@ def be_slow(node: Node, event_queue: EventQueue, random: Random, for_s: float) -
 
 
 class Stalls:
-    """Makes a node slow again and again."""
+    """Alternates a node between healthy and slow periods, with lengths drawn from the ranges `well_s` and `slow_s`."""
 
     def __init__(
         self,
@@ -42,12 +44,14 @@ class Stalls:
     ) -> None:
         self.node = node
         self.slow_until = float("-inf")
-        self._clockwork, self._random = event_queue, random
-        self._slow_s, self._well_s = slow_s, well_s
+        self._event_queue = event_queue
+        self._random = random
+        self._slow_s = slow_s
+        self._well_s = well_s
         event_queue.after(random.uniform(*well_s), self._begin)
 
     def _begin(self) -> None:
         for_s = self._random.uniform(*self._slow_s)
-        self.slow_until = self._clockwork.now + for_s + STALL_S[1]
-        be_slow(self.node, self._clockwork, self._random, for_s)
-        self._clockwork.after(for_s + self._random.uniform(*self._well_s), self._begin)
+        self.slow_until = self._event_queue.now + for_s + STALL_S[1]
+        be_slow(self.node, self._event_queue, self._random, for_s)
+        self._event_queue.after(for_s + self._random.uniform(*self._well_s), self._begin)

@@ -1,13 +1,13 @@
-"""Streams in virtual time: a connection for one question and its answer, as TCP would carry them.
+"""A model of TCP streams in virtual time. Each connection carries one request and its response.
 
-    connect   a lost SYN, or its answer, costs 1 s, then 2 s, 4 s, …
-    data      lost segments are sent again after 200 ms, then 400 ms, … (without fast retransmission and congestion
-              window: kinder than TCP for many segments, harsher for few)
-    refused   at once, when the host is up and the process dead
-    nothing   when the host is off, or cut off in either direction: until the timeout
-    stopped   the kernel of a stopped process accepts and acknowledges; it answers when it runs again
+    connect   a lost SYN or SYN-ACK costs 1 s, then 2 s, 4 s, …
+    data      lost segments are retransmitted after 200 ms, then 400 ms, … (there is no fast retransmit or congestion
+              window, so the model is faster than TCP for many segments, and slower for few)
+    refused   after one round trip, if the host is up and the process is dead
+    timeout   if the host is off, or partitioned in either direction
+    paused    the kernel accepts and acknowledges; the process responds when it resumes
 
-A stream ping is answered by the harness, as the product's driver answers it: the protocol core never sees it.
+The harness acks stream pings itself, as the product's network layer does: the state machine never sees them.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ DATA_TIMEOUT_S = 0.2
 SEGMENT_BYTES = 1448
 SEGMENT_OVERHEAD_BYTES = 40
 HANDSHAKE_BYTES = 7 * SEGMENT_OVERHEAD_BYTES
-"""Three packets to open, four to close."""
+"""The overhead of a TCP connection: three packets to open it, and four to close it."""
 EPHEMERAL_PORT = 40_000
-"""Streams come from some port, never from the one that the peer listens on."""
+"""The lowest source port of streams, which never come from the gossip port."""
 STREAMS_WAITING_MAX = 128
-"""Connections that the kernel accepts for a stopped process."""
+"""The listen backlog: the connections that the kernel accepts for a paused process."""
 
 
 class Stream:
@@ -60,33 +60,36 @@ class Stream:
         self.action = action
         self.attempts = 0
         self.is_over = False
-        """For the opener: it has got its answer, or has given up."""
+        """Whether the stream has finished or failed, from the opener's point of view."""
         self.server: Node | None = None
         self.token = 0
         network.event_queue.after(action.timeout_s, self._fail, "timed out")
         self._connect()
 
-    # --- the opener's way out ------------------------------------------------------------------------------------
+    # --- request -------------------------------------------------------------------------------------------------
 
     def _connect(self) -> None:
         if self.is_over or not self.opener.running:
             return
-        network, ip = self._network, self.action.target.ip
+
+        network = self._network
+        ip = self.action.target.ip
         if self._is_cut(ip) or ip in network.down or self._is_lost() or self._is_lost():
             wait_s = SYN_TIMEOUT_S * 2.0**self.attempts
             self.attempts += 1
             network.event_queue.after(wait_s, self._connect)
             return
+
         round_trip_s = network.delay_s() + network.delay_s()
         if self.action.target not in network.sockets:
             network.event_queue.after(round_trip_s, self._fail, "connection refused")
             return
-        network.event_queue.after(round_trip_s, self._say)
+        network.event_queue.after(round_trip_s, self._send_request)
 
-    def _say(self) -> None:
+    def _send_request(self) -> None:
         if self.is_over or not self.opener.running:
             return
-        content, size = self._content(_question(self.action), answer=False)
+        content, size = self._content(_request(self.action), answer=False)
         self.opener.sent_bytes += _stream_bytes(size) + HANDSHAKE_BYTES // 2
         self._carry(_segments(size), DATA_TIMEOUT_S, self._at_server, content)
 
@@ -105,6 +108,7 @@ class Stream:
         node.streams_waiting -= 1
         message = self._message(content, answer=False)
         source = Endpoint(self.opener.ip, EPHEMERAL_PORT + self.action.number % 20_000)
+
         match message:
             case PushPull():
                 self.token = node.open_token(self)
@@ -119,10 +123,10 @@ class Stream:
             case _:
                 raise AssertionError(message)
 
-    # --- and the server's way back -------------------------------------------------------------------------------
+    # --- response ------------------------------------------------------------------------------------------------
 
     def reply(self, message: Message) -> None:
-        """The server's answer."""
+        """Send the server's response to the opener."""
         assert self.server is not None
         content, size = self._content(message, answer=True)
         self.server.sent_bytes += _stream_bytes(size) + HANDSHAKE_BYTES // 2
@@ -133,15 +137,16 @@ class Stream:
             self.opener.when_running(self._finish, content)
 
     def _finish(self, content: Message | bytes) -> None:
-        # Answers after the timeout are passed on as well: the machine must not mind.
-        number, message = self.action.number, self._message(content, answer=True)
+        # Responses after the timeout are delivered too: the state machine must tolerate them.
+        number = self.action.number
+        message = self._message(content, answer=True)
         match message:
             case PushPull():
-                self._tell(PushPullAnswered(number, message))
+                self._report(PushPullAnswered(number, message))
             case Ack(seq) if isinstance(self.action, SendStreamPing) and seq == self.action.ping.seq:
-                self._tell(StreamPingAnswered(number))
+                self._report(StreamPingAnswered(number))
             case ErrorReply(text):
-                self._tell(StreamFailed(number, f"refused: {text}"))
+                self._report(StreamFailed(number, f"refused: {text}"))
             case _:
                 raise AssertionError(message)
 
@@ -152,17 +157,18 @@ class Stream:
         if self.is_over or not self.opener.running:
             return
         self.is_over = True
-        self.opener.when_running(self._tell, StreamFailed(self.action.number, reason))
+        self.opener.when_running(self._report, StreamFailed(self.action.number, reason))
 
-    def _tell(self, event: GossipEvent) -> None:
-        weather, draw = self._network.weather, self._network.draw
-        if weather.forgotten and draw() < weather.forgotten:
+    def _report(self, event: GossipEvent) -> None:
+        faults = self._network.faults
+        draw = self._network.draw
+        if faults.forgotten and draw() < faults.forgotten:
             self.is_over = True
             return
         self.is_over = True
         self.opener.feed(event)
 
-    # --- small things --------------------------------------------------------------------------------------------
+    # --- helpers -------------------------------------------------------------------------------------------------
 
     def _content(self, message: Message, *, answer: bool) -> tuple[Message | bytes, int]:
         wire = self._network.wire
@@ -173,18 +179,19 @@ class Stream:
         return wire.read(content, answer=answer) if wire is not None else cast(Message, content)
 
     def _is_cut(self, ip: bytes) -> bool:
-        cut, own = self._network.cut, self.opener.ip
+        cut = self._network.cut
+        own = self.opener.ip
         return bool(cut) and ((own, ip) in cut or (ip, own) in cut)
 
     def _is_lost(self) -> bool:
-        return self._network.draw() < self._network.weather.loss
+        return self._network.draw() < self._network.faults.loss
 
     def _carry(self, segments: int, timeout_s: float, arrive: Callable[..., None], content: object) -> None:
-        """Either way: until every segment is there."""
+        """Transmit segments, retrying lost ones with backoff. Call `arrive` once all are through."""
         network = self._network
         lost = segments
         if not self._is_cut(self.action.target.ip) and self.action.target.ip not in network.down:
-            lost = sum(self._is_lost() for _ in range(segments)) if network.weather.loss else 0
+            lost = sum(self._is_lost() for _ in range(segments)) if network.faults.loss else 0
         if not lost:
             network.event_queue.after(network.delay_s(), arrive, content)
         elif timeout_s < self.action.timeout_s * 4:
@@ -192,11 +199,11 @@ class Stream:
 
 
 def answer(stream: Stream, action: AnswerPushPull | RefusePushPull) -> None:
-    """The core's answer to `PushPullReceived`."""
+    """Send the state machine's response to a push/pull: its state, or an error."""
     stream.reply(action.state if isinstance(action, AnswerPushPull) else ErrorReply(action.reason))
 
 
-def _question(action: StartPushPull | SendStreamPing | SendUserMessage) -> Message:
+def _request(action: StartPushPull | SendStreamPing | SendUserMessage) -> Message:
     match action:
         case StartPushPull():
             return action.state

@@ -30,7 +30,7 @@ from tests.sim.wire import Counted, Encoded, Wire
 
 
 class _Recorder:
-    """A membership that does what it is told, and remembers what it got."""
+    """A fake membership that emits the actions in `to_do`, and records the events that it receives."""
 
     def __init__(self) -> None:
         self.got: list[tuple[float, object]] = []
@@ -53,12 +53,12 @@ class _Recorder:
         return actions
 
 
-class _World:
-    """Two processes, `a` and `b`."""
+class _NodePair:
+    """Two nodes, `a` and `b`, on a simulated network."""
 
-    def __init__(self, weather: NetworkFaults | None = None, wire: Wire | None = None) -> None:
+    def __init__(self, faults: NetworkFaults | None = None, wire: Wire | None = None) -> None:
         self.event_queue = EventQueue()
-        self.network = Network(self.event_queue, Random(1), weather or NetworkFaults(), wire)
+        self.network = Network(self.event_queue, Random(1), faults or NetworkFaults(), wire)
         self.recorders = [_Recorder(), _Recorder()]
         self.a, self.b = (self._node(number) for number in range(2))
 
@@ -73,7 +73,7 @@ class _World:
         return node
 
     def do(self, *actions: Action) -> None:
-        """`a` does it, and then a minute passes."""
+        """Make node `a` perform `actions`, then run for a minute."""
         self.recorders[0].to_do += actions
         self.a.change_head()
         self.recorders[0].got.clear()
@@ -109,10 +109,10 @@ def test_spread_reports_propagation_time_to_a_given_fraction_of_nodes() -> None:
 
 @pytest.mark.parametrize("wire", [None, Counted(encrypted=True), Encoded(), Encoded(key=bytes(16))])
 def test_simulated_packet_is_delivered(wire: Wire | None) -> None:
-    world = _World(wire=wire)
-    world.do(SendPacket(world.b.endpoint, (Nack(7), Nack(8)), crc=True))
-    assert world.got(1) == [PacketReceived(world.a.endpoint, (Nack(7), Nack(8)))]
-    assert (world.a.sent_bytes > 28) == (wire is not None)
+    pair = _NodePair(wire=wire)
+    pair.do(SendPacket(pair.b.endpoint, (Nack(7), Nack(8)), crc=True))
+    assert pair.got(1) == [PacketReceived(pair.a.endpoint, (Nack(7), Nack(8)))]
+    assert (pair.a.sent_bytes > 28) == (wire is not None)
 
 
 def test_counted_packet_size_approximates_encoded_size() -> None:
@@ -126,86 +126,86 @@ def test_counted_packet_size_approximates_encoded_size() -> None:
 
 def test_simulated_network_drops_duplicates_and_partitions_packets() -> None:
     packets = [SendPacket(Endpoint(ip_of(2), 7946), (Nack(number),)) for number in range(400)]
-    world = _World(NetworkFaults(loss=0.3))
-    world.do(*packets)
-    assert 220 < len(world.got(1)) < 340
-    world = _World(NetworkFaults(duplication=0.5))
-    world.do(*packets)
-    assert 540 < len(world.got(1)) < 660
-    world = _World(NetworkFaults(late=0.5))
-    world.do(*packets)
-    numbers = [event.messages[0].seq for event in world.got(1)]  # type: ignore[attr-defined]
+    pair = _NodePair(NetworkFaults(loss=0.3))
+    pair.do(*packets)
+    assert 220 < len(pair.got(1)) < 340
+    pair = _NodePair(NetworkFaults(duplication=0.5))
+    pair.do(*packets)
+    assert 540 < len(pair.got(1)) < 660
+    pair = _NodePair(NetworkFaults(late=0.5))
+    pair.do(*packets)
+    numbers = [event.messages[0].seq for event in pair.got(1)]  # type: ignore[attr-defined]
     assert sorted(numbers) == list(range(400)) != numbers
-    world = _World()
-    world.network.cut.add((world.b.ip, world.a.ip))
-    world.do(packets[0])
-    assert len(world.got(1)) == 1
-    world.network.cut.add((world.a.ip, world.b.ip))
-    world.do(packets[0])
-    assert len(world.got(1)) == 1
+    pair = _NodePair()
+    pair.network.cut.add((pair.b.ip, pair.a.ip))
+    pair.do(packets[0])
+    assert len(pair.got(1)) == 1
+    pair.network.cut.add((pair.a.ip, pair.b.ip))
+    pair.do(packets[0])
+    assert len(pair.got(1)) == 1
 
 
 def test_packets_for_a_stopped_process_wait_in_a_bounded_buffer() -> None:
-    world = _World()
-    world.b.stop()
-    world.do(*[SendPacket(world.b.endpoint, (Nack(number),)) for number in range(SOCKET_BUFFER_PACKETS + 10)])
-    assert world.got(1) == []
-    world.b.resume()
-    assert len(world.got(1)) == SOCKET_BUFFER_PACKETS
-    assert world.network.overflowed == 10
+    pair = _NodePair()
+    pair.b.stop()
+    pair.do(*[SendPacket(pair.b.endpoint, (Nack(number),)) for number in range(SOCKET_BUFFER_PACKETS + 10)])
+    assert pair.got(1) == []
+    pair.b.resume()
+    assert len(pair.got(1)) == SOCKET_BUFFER_PACKETS
+    assert pair.network.overflowed == 10
 
 
 @pytest.mark.parametrize("wire", [None, Counted(), Encoded(key=bytes(16))])
 def test_simulated_stream_carries_request_and_response(wire: Wire | None) -> None:
-    world = _World(wire=wire)
+    pair = _NodePair(wire=wire)
     ours = PushPull(True, (), b"ours")
-    world.do(
-        StartPushPull(1, world.b.endpoint, ours, 5.0),
-        SendStreamPing(2, world.b.endpoint, Ping(2, "b"), 5.0),
-        SendUserMessage(3, world.b.endpoint, b"word", 5.0),
+    pair.do(
+        StartPushPull(1, pair.b.endpoint, ours, 5.0),
+        SendStreamPing(2, pair.b.endpoint, Ping(2, "b"), 5.0),
+        SendUserMessage(3, pair.b.endpoint, b"word", 5.0),
     )
-    pulled = next(event for event in world.got(1) if isinstance(event, PushPullReceived))
-    assert (pulled.state, pulled.source.ip) == (ours, world.a.ip)
-    assert pulled.source.port != world.a.endpoint.port
-    assert [event.payload for event in world.got(1) if isinstance(event, UserMessageReceived)] == [b"word"]
-    assert PushPullAnswered(1, PushPull(False, (), b"theirs")) in world.got(0)
-    assert StreamPingAnswered(2) in world.got(0)
-    assert not world.b.tokens
+    pulled = next(event for event in pair.got(1) if isinstance(event, PushPullReceived))
+    assert (pulled.state, pulled.source.ip) == (ours, pair.a.ip)
+    assert pulled.source.port != pair.a.endpoint.port
+    assert [event.payload for event in pair.got(1) if isinstance(event, UserMessageReceived)] == [b"word"]
+    assert PushPullAnswered(1, PushPull(False, (), b"theirs")) in pair.got(0)
+    assert StreamPingAnswered(2) in pair.got(0)
+    assert not pair.b.tokens
 
 
-def _stream_fails(world: _World, reason: str, *, name: str = "b") -> float:
-    """When, after the beginning, the stream ping failed for this reason."""
-    at = world.event_queue.now
-    world.do(SendStreamPing(2, world.b.endpoint, Ping(2, name), 5.0))
-    (when, event), *more = world.recorders[0].got
+def _stream_fails(pair: _NodePair, reason: str, *, name: str = "b") -> float:
+    """Send a stream ping, assert that it fails with `reason`, and return how long that took."""
+    at = pair.event_queue.now
+    pair.do(SendStreamPing(2, pair.b.endpoint, Ping(2, name), 5.0))
+    (when, event), *more = pair.recorders[0].got
     assert event == StreamFailed(2, reason)
     assert not more
     return when - at
 
 
 def test_simulated_stream_fails_on_wrong_name_crash_partition_or_pause() -> None:
-    assert _stream_fails(_World(), "closed without an answer", name="somebody else") < 0.1
-    world = _World()
-    world.b.crash()
-    assert _stream_fails(world, "connection refused") < 0.1
-    world = _World()
-    world.b.crash(host_up=False)
-    assert _stream_fails(world, "timed out") == pytest.approx(5.0)
-    world = _World()
-    world.network.cut.add((world.b.ip, world.a.ip))
-    assert _stream_fails(world, "timed out") == pytest.approx(5.0)
-    world = _World()
-    world.b.stop()
-    assert _stream_fails(world, "timed out") == pytest.approx(5.0)
+    assert _stream_fails(_NodePair(), "closed without an answer", name="somebody else") < 0.1
+    pair = _NodePair()
+    pair.b.crash()
+    assert _stream_fails(pair, "connection refused") < 0.1
+    pair = _NodePair()
+    pair.b.crash(host_up=False)
+    assert _stream_fails(pair, "timed out") == pytest.approx(5.0)
+    pair = _NodePair()
+    pair.network.cut.add((pair.b.ip, pair.a.ip))
+    assert _stream_fails(pair, "timed out") == pytest.approx(5.0)
+    pair = _NodePair()
+    pair.b.stop()
+    assert _stream_fails(pair, "timed out") == pytest.approx(5.0)
 
 
 def test_lost_tcp_segments_delay_simulated_stream() -> None:
-    world = _World(NetworkFaults(loss=0.3))
+    pair = _NodePair(NetworkFaults(loss=0.3))
     took = []
     for number in range(200):
-        begin = world.event_queue.now
-        world.do(StartPushPull(number, world.b.endpoint, PushPull(False, (), bytes(20_000)), 50.0))
-        took += [when - begin for when, event in world.recorders[0].got if isinstance(event, PushPullAnswered)]
+        begin = pair.event_queue.now
+        pair.do(StartPushPull(number, pair.b.endpoint, PushPull(False, (), bytes(20_000)), 50.0))
+        took += [when - begin for when, event in pair.recorders[0].got if isinstance(event, PushPullAnswered)]
     assert 170 < len(took) < 200
     assert quantile(took, 0.1) > 0.2
     assert 0.5 < quantile(took, 0.5) < 5.0
@@ -216,8 +216,8 @@ def test_harness_detects_timer_busy_loop() -> None:
         def handle(self, event: Event, now: float) -> list[Action]:
             return [SetTimer(now)]
 
-    world = _World()
-    node = Node(Start("c", 1, ip_of(9)), lambda node, random: Restless(), world.network, Random(1), lambda *_: None)
+    pair = _NodePair()
+    node = Node(Start("c", 1, ip_of(9)), lambda node, random: Restless(), pair.network, Random(1), lambda *_: None)
     node.begin()
     with pytest.raises(AssertionError, match="again and again"):
-        world.event_queue.run_for(1.0)
+        pair.event_queue.run_for(1.0)

@@ -18,7 +18,7 @@ from tests.sim.process import GOSSIP_PORT, Process, Start, dotted, ip_of
 
 
 class ViewedCluster:
-    """Nodes that follow nothing, and the `viewer`, which follows them. `asked`: its requests, with time and target."""
+    """A cluster in which only `viewer` replicates journals. `asked` records its requests, with time and target."""
 
     def __init__(self, nodes, stock=0, *, seed=0, loss=0.0, entries_max=1 << 30):
         self.clock, self.random, self.asked = EventQueue(), Random(seed), []
@@ -77,7 +77,7 @@ def test_cluster_index_at_capacity_indexes_each_node_completely_or_not_at_all(se
     followed[-1].crash()
     mesh.clock.run_for(60)
     assert list(mesh.held().values()) == [stock] * 4
-    mesh.put(followed[0], stock)  # it outgrows the map
+    mesh.put(followed[0], stock)  # this node's chunks outgrow the map's capacity
     mesh.clock.run_for(60)
     counts = {node.name: node.journal.holdings.count for node in mesh.nodes}
     assert len(mesh.held()) >= 3

@@ -19,20 +19,20 @@ ALONE_S = CHUNKS * CHUNK_S + RTT_S
 
 
 class Host:
-    def __init__(self, world, name):
-        self.world, self.clock, self.name = world, world.clock, name
+    def __init__(self, simulation, name):
+        self.simulation, self.clock, self.name = simulation, simulation.clock, name
         self.has, self.coming = set(), set()
         self.serving, self.is_sending, self.chunk_s, self.is_dead = deque(), False, CHUNK_S, False
         self.took_s = None
 
     def fetch(self, deadline_s):
         self.began_s, self.coming = self.clock.now, set(range(CHUNKS))
-        self.sources, self.reads, self.alarm = [self.world.holder], {}, None
+        self.sources, self.reads, self.alarm = [self.simulation.holder], {}, None
         self.plan = ReadPlan(CHUNKS, SIZE, [events.Holder([range(CHUNKS)], None, RTT_S)], self.clock.now + deadline_s)
         self.plan.await_referral()
         self.tell(events.FetchStarted())
-        referral = self.world.table.refer(self.name, KEYS, self.clock.now)
-        self.sources += [self.world.hosts[referral.node]] if referral.node else []
+        referral = self.simulation.table.refer(self.name, KEYS, self.clock.now)
+        self.sources += [self.simulation.hosts[referral.node]] if referral.node else []
         self.clock.after(RTT_S, self.tell, events.Referred(0, referral.chunks, referral.depth))
 
     def tell(self, event):
@@ -58,7 +58,7 @@ class Host:
         self.send()
 
     def send(self):
-        """Each reader's reads in their order, as on one connection."""
+        """Send the next chunk. Each reader's reads are served in order, as on one connection."""
         waiting = set()
         for reader, read in list(self.serving):
             owed = reader.reads[read]
@@ -75,8 +75,8 @@ class Host:
 
     def sent(self, reader, read, chunk):
         self.is_sending = False
-        self.world.sent[self.name] += 1
-        self.serving = deque(sorted(self.serving, key=lambda one: one[0] is reader))
+        self.simulation.sent[self.name] += 1
+        self.serving = deque(sorted(self.serving, key=lambda entry: entry[0] is reader))
         if not self.is_dead and reader.reads[read]:
             reader.reads[read].popleft()
             reader.tell(events.ChunksReceived(read, [chunk]))
@@ -106,30 +106,32 @@ def test_single_reader_pays_no_extra_round_trip():
 @pytest.mark.parametrize("apart_s", [0.0, ALONE_S / 10])
 @pytest.mark.parametrize(("readers", "most"), [(8, 1.5), (32, 3.2)])
 def test_source_node_sends_hot_prefix_about_once(readers, most, apart_s):
-    world = RelaySimulation(readers, apart_s=apart_s, deadline_s=5 * ALONE_S)
-    hosts = world.run()
+    simulation = RelaySimulation(readers, apart_s=apart_s, deadline_s=5 * ALONE_S)
+    hosts = simulation.run()
     assert all(len(host.has) == CHUNKS for host in hosts)
-    assert world.sent["holder"] <= most * CHUNKS
+    assert simulation.sent["holder"] <= most * CHUNKS
     assert max(host.took_s for host in hosts) <= most * ALONE_S
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_readers_get_all_chunks_despite_faulty_relays(seed):
     random = Random(seed)
-    world = RelaySimulation(8, apart_s=random.choice((0, 0.05)), deadline_s=10, seed=seed)
+    simulation = RelaySimulation(8, apart_s=random.choice((0, 0.05)), deadline_s=10, seed=seed)
 
     def fail(host, how):
         host.is_dead, host.chunk_s = how == "dies", {"hangs": 1e6, "crawls": 0.2}.get(how, CHUNK_S)
         host.send()
 
-    for host in random.sample(list(world.hosts.values()), 3):
-        world.clock.after(0.4 + random.uniform(0, ALONE_S), fail, host, random.choice(("dies", "hangs", "crawls")))
-    assert all(len(host.has) == CHUNKS for host in world.run())
+    for host in random.sample(list(simulation.hosts.values()), 3):
+        simulation.clock.after(0.4 + random.uniform(0, ALONE_S), fail, host, random.choice(("dies", "hangs", "crawls")))
+    assert all(len(host.has) == CHUNKS for host in simulation.run())
 
 
 def test_referrals_to_relays_have_no_cycles_and_stop_once_the_holder_is_idle():
     table = RelayTable(set(KEYS[:10]).__contains__, lambda: False)
     asked = [("a", KEYS), ("b", KEYS[:4]), ("c", KEYS), ("a", KEYS), ("d", KEYS[5:]), ("e", KEYS[10:])]
-    told = [(one.held, one.node, one.chunks) for one in (table.refer(*query, 0.0) for query in asked)]
-    assert told == [(10, "", 0), (4, "a", 4), (10, "b", 4), (10, "", 0), (5, "a", 5), (0, "", 0)]
+    referrals = [
+        (referral.held, referral.node, referral.chunks) for referral in (table.refer(*query, 0.0) for query in asked)
+    ]
+    assert referrals == [(10, "", 0), (4, "a", 4), (10, "b", 4), (10, "", 0), (5, "a", 5), (0, "", 0)]
     assert not table.refer("f", KEYS, READER_FRESH_S).node

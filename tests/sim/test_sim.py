@@ -35,14 +35,14 @@ def test_same_seed_replays_simulation_exactly(membership: str) -> None:
 
 
 def _with_events(scenario: Scenario) -> tuple[Report, list[str]]:
-    """The report, and every event that any membership told, with its time."""
-    told: list[str] = []
-    scenario.on_notice.append(lambda viewer, event: told.append(f"{scenario.now} {viewer.name} {event}"))
-    return scenario.run(), told
+    """Run `scenario`, and return its report and a timestamped log of all membership events."""
+    events: list[str] = []
+    scenario.on_notice.append(lambda viewer, event: events.append(f"{scenario.now} {viewer.name} {event}"))
+    return scenario.run(), events
 
 
 class _Gullible(GossipMembership):
-    """Believes that nobody ever dies."""
+    """A broken membership that reports dead members as alive."""
 
     def member(self, name: str) -> Member | None:
         member = super().member(name)
@@ -50,21 +50,21 @@ class _Gullible(GossipMembership):
 
 
 class _Sleepy(GossipMembership):
-    """Asks for no tick any more after a while."""
+    """A broken membership that stops setting timers after a while."""
 
     def handle(self, event: Event, now: float) -> list[Action]:
         actions = super().handle(event, now)
         return [action for action in actions if now < 1060.0 or "SetTimer" not in repr(action)]
 
 
-@pytest.mark.long  # some seeds each
+@pytest.mark.long  # several seeds for each broken membership
 @pytest.mark.parametrize("broken", [_Gullible, _Sleepy])
 def test_simulator_detects_broken_membership(broken: type[GossipMembership]) -> None:
-    kind = gossip_kind(made=broken)
+    kind = gossip_kind(membership_class=broken)
     assert any(Scenario(seed, nodes=4, loss=0.0, membership="gossip", kind=kind).run().problems for seed in range(4))
 
 
-@pytest.mark.long  # one seed
+@pytest.mark.long  # runs a whole scenario
 def test_sim_command_prints_table_and_succeeds(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "1", "--nodes", "3", "--membership", "static", "--processes", "1"]) == 0
     out = capsys.readouterr().out
@@ -72,7 +72,7 @@ def test_sim_command_prints_table_and_succeeds(capsys: pytest.CaptureFixture[str
     assert "1 seeds in" in out
 
 
-@pytest.mark.long  # figures of a few nodes
+@pytest.mark.long  # measures a cluster of 30 nodes
 def test_sim_command_prints_results_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--figures", "quick", "--only", "knowing 30", "--profile", "lan", "--json", "--processes", "1"])
     figures = json.loads(capsys.readouterr().out)["figures"]

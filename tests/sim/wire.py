@@ -1,9 +1,9 @@
-"""What packets and streams look like as bytes: through the product's own codec, or only counted.
+"""How the simulated network represents packets and streams, and whether it counts their bytes.
 
-how         packets pass as   what is counted
-(no Wire)   values            nothing: the fastest
-Counted     values            the bytes that they would have
-Encoded     bytes             the bytes that they have; each is decoded where it arrives
+wire      messages travel as   byte counts
+None      objects              none for packets, estimates for streams; the fastest
+Counted   objects              computed from the messages' encoded sizes
+Encoded   bytes                exact; the receiver decodes them with the product's codec
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
 
 
 class Wire(Protocol):
-    """How messages pass. `packet_bytes` is the size of the packet that was made last."""
+    """The representation of messages in transit. `packet_bytes` is the size of the latest packet."""
 
     packet_bytes: int
 
     @property
     def left_out(self) -> int:
-        """Parts of packets and streams that could not be read."""
+        """The number of packet and stream parts that could not be decoded."""
 
     def packet(self, messages: tuple[Message, ...], crc: bool) -> bytes | None:
-        """The packet; None when it passes as values."""
+        """Encode a packet, or return None if its messages travel as objects."""
 
     def opened(self, data: bytes) -> tuple[Message, ...]:
-        """What is in it."""
+        """Decode a packet into its messages."""
 
     def stream(self, message: Message, *, answer: bool) -> tuple[Message | bytes, int]:
-        """What passes over a stream, and its size in bytes."""
+        """Return a stream message in the form in which it travels, and its size in bytes."""
 
     def read(self, content: Message | bytes, *, answer: bool) -> Message:
-        """What came over a stream."""
+        """Convert the content that `stream` returned back into a message."""
 
 
 @lru_cache(maxsize=1 << 16)
 def message_bytes(message: Message) -> int:
-    """The size of a message alone."""
+    """Return a message's encoded size, without packet overhead."""
     return len(codec.encode(message))
 
 
 class Counted:
-    """Values pass; their bytes are counted, sealed with a key or not."""
+    """A `Wire` that passes messages as objects, and computes the size that they would have."""
 
     left_out = 0
 
@@ -74,7 +74,7 @@ class Counted:
 
 
 class Encoded:
-    """Bytes pass."""
+    """A `Wire` that encodes and decodes every message with the product's codecs."""
 
     def __init__(self, *, key: bytes | None = None, label: str = "") -> None:
         self.packet_bytes = 0
@@ -92,7 +92,7 @@ class Encoded:
 
     @property
     def left_out(self) -> int:
-        """Messages and nodes that could not be read."""
+        """The number of messages and push/pull entries that could not be decoded."""
         return self._packets.left_out.total() + self._streams.left_out.total()
 
     def stream(self, message: Message, *, answer: bool) -> tuple[bytes, int]:
@@ -110,5 +110,5 @@ class Encoded:
 
 
 def guessed_stream_bytes(message: Message) -> int:
-    """Near enough for how long it takes, where nothing is counted."""
+    """Estimate a stream message's size, to model its transfer time on a network without a `Wire`."""
     return 100 + (150 * len(message.nodes) + len(message.user_state) if isinstance(message, PushPull) else 0)

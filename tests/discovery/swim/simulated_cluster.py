@@ -1,5 +1,4 @@
-"""Several machines and everything that is under way between them, so that it can be lost, doubled, late, and out of
-order. Time moves only when it is told to."""
+"""A SWIM cluster in virtual time, whose messages a test can drop, duplicate, delay and reorder."""
 
 from __future__ import annotations
 
@@ -30,12 +29,12 @@ from kvmesh.discovery.gossip.wire.messages import VERSIONS, Alive, Endpoint
 from tests.discovery.swim.support import RecordingApp, at
 
 DELAY_S = 0.002
-"""Of everything that is sent, once the network is calm."""
+"""The one-way delay of every message during `SimulatedCluster.calm`."""
 
 
 @dataclass(eq=False)
 class Process:
-    """One start of one node."""
+    """One run of a node, from its start until it crashes or leaves."""
 
     name: str
     endpoint: Endpoint
@@ -43,16 +42,16 @@ class Process:
     swim: Swim
     wake_at: float = NEVER
     state: str = "runs"
-    """Or: is paused, crashed, departed."""
+    """One of "runs", "is paused", "crashed" and "departed"."""
     tokens: dict[int, Callable[[Event | None], None]] = field(default_factory=dict)
-    """Streams of peers that wait for an answer; None stands for an end without one."""
+    """Callbacks that respond to pending push/pulls, by token. Passing None fails the stream."""
     waiting: list[Event] = field(default_factory=list)
-    """What came while it was paused."""
+    """The events that arrived while the process was paused."""
 
 
 @dataclass(eq=False)
 class InFlight:
-    """Something on its way: what happens when it arrives, and when it does not."""
+    """A message in flight, with callbacks for its delivery and for its loss."""
 
     arrive: Callable[[], None]
     lose: Callable[[], None] = lambda: None
@@ -60,7 +59,7 @@ class InFlight:
 
 
 class SimulatedCluster:
-    """See above. Names are ``n1``, ``n2``, …; each may use two addresses, a start of its own at each time."""
+    """SWIM nodes named ``n1``, ``n2``, … and the messages in flight between them."""
 
     def __init__(self, size: int, profile: Profile, seed: int) -> None:
         self.profile = profile
@@ -70,7 +69,7 @@ class SimulatedCluster:
         self.processes: dict[str, Process] = {}
         self.flight: list[InFlight] = []
         self.cut_off: set[str] = set()
-        """Names that nobody reaches, and that reach nobody."""
+        """The names of the nodes that are partitioned from all others."""
         self._starts = 0
         for name in self.names:
             self.start(name, elsewhere=False, incarnation=1)
@@ -78,7 +77,7 @@ class SimulatedCluster:
     # --- processes ------------------------------------------------------------------------------------------------
 
     def start(self, name: str, *, elsewhere: bool, incarnation: int) -> None:
-        """A new start of a node that does not run."""
+        """Start a process for a node that is down. `elsewhere` selects the second of the node's two addresses."""
         self._starts += 1
         number = int(name[1:]) + (100 if elsewhere else 0)
         own = Alive(incarnation, name, at(number).ip, at(number).port, b"%d" % self._starts, VERSIONS)
@@ -91,11 +90,12 @@ class SimulatedCluster:
         return [process for process in self.processes.values() if process.state == "runs"]
 
     def feed(self, process: Process, event: Event) -> None:
-        """One event, if the process runs. What is checked here holds after every single event."""
+        """Handle one event and check the invariants. A paused process queues all events but timers."""
         if process.state == "is paused" and not isinstance(event, TimerFired):
             process.waiting.append(event)
         if process.state != "runs":
             return
+
         if process.wake_at <= self.now:
             process.wake_at = NEVER
         before = {node.name: node.incarnation for node in process.swim.table}
@@ -103,6 +103,7 @@ class SimulatedCluster:
         for action in actions:
             if isinstance(action, SetTimer):
                 process.wake_at = action.at
+
         assert process.wake_at == process.swim._context.timers.next_at(), "a timer without an alarm"
         assert all(node.incarnation >= before.get(node.name, 0) for node in process.swim.table)
         for action in actions:
@@ -111,7 +112,7 @@ class SimulatedCluster:
     def tick(self, process: Process) -> None:
         self.feed(process, TimerFired())
 
-    # --- what they want done --------------------------------------------------------------------------------------
+    # --- actions --------------------------------------------------------------------------------------------------
 
     def _perform(self, process: Process, action: object) -> None:
         match action:
@@ -119,7 +120,7 @@ class SimulatedCluster:
                 assert target != process.endpoint, "a packet to itself"
                 assert messages
                 self._send(
-                    lambda: self._to(target, PacketReceived(process.endpoint, messages)),
+                    lambda: self._deliver(target, PacketReceived(process.endpoint, messages)),
                     between=(process.endpoint, target),
                 )
             case StartPushPull(number, target, state, _):
@@ -160,69 +161,70 @@ class SimulatedCluster:
         is_cut = any(f"n{end.ip[3] % 100}" in self.cut_off for end in between)
         self.flight.append(InFlight(lose if is_cut else arrive, lose, self.now + DELAY_S))
 
-    def _at(self, target: Endpoint) -> Process | None:
-        return next((one for one in self.running() if one.endpoint == target), None)
+    def _running_at(self, target: Endpoint) -> Process | None:
+        return next((process for process in self.running() if process.endpoint == target), None)
 
-    def _to(self, target: Endpoint, event: Event) -> None:
+    def _deliver(self, target: Endpoint, event: Event) -> None:
         for process in list(self.processes.values()):
             if process.endpoint == target:
-                self.feed(process, event)  # a paused one finds it later
+                self.feed(process, event)  # a paused process queues the event
 
-    def _pull(self, asker: Process, target: Endpoint, state: object, number: int) -> None:
-        process = self._at(target)
+    def _pull(self, requester: Process, target: Endpoint, state: object, number: int) -> None:
+        process = self._running_at(target)
         if process is None:
-            self._send(lambda: self.feed(asker, StreamFailed(number, "refused")))
+            self._send(lambda: self.feed(requester, StreamFailed(number, "refused")))
             return
 
         def answer(event: Event | None) -> None:
             failed = StreamFailed(number, "no answer")
-            told = PushPullAnswered(number, event.state) if isinstance(event, PushPullAnswered) else failed
-            self._send(lambda: self.feed(asker, told), lambda: self.feed(asker, failed))
+            result = PushPullAnswered(number, event.state) if isinstance(event, PushPullAnswered) else failed
+            self._send(lambda: self.feed(requester, result), lambda: self.feed(requester, failed))
 
         token = len(process.tokens)
         process.tokens[token] = answer
-        self.feed(process, PushPullReceived(token, asker.endpoint, state))  # type: ignore[arg-type]
+        self.feed(process, PushPullReceived(token, requester.endpoint, state))  # type: ignore[arg-type]
         assert token not in process.tokens, "a peer that waits for ever"
 
-    def _stream_ping(self, asker: Process, target: Endpoint, name: str, number: int) -> None:
-        process = self._at(target)
-        there = process is not None and process.name == name
-        event: Event = StreamPingAnswered(number) if there else StreamFailed(number, "nobody is there")
-        self._send(lambda: self.feed(asker, event))
+    def _stream_ping(self, requester: Process, target: Endpoint, name: str, number: int) -> None:
+        process = self._running_at(target)
+        is_target = process is not None and process.name == name
+        event: Event = StreamPingAnswered(number) if is_target else StreamFailed(number, "nobody is there")
+        self._send(lambda: self.feed(requester, event))
 
     # --- time and the network -------------------------------------------------------------------------------------
 
-    def take(self, place: int, *, keep: bool = False) -> InFlight | None:
-        """One of those that are on their way; `keep`: it will come once more."""
+    def take(self, index: int, *, keep: bool = False) -> InFlight | None:
+        """Remove and return a message in flight; `index` wraps around. With `keep`, a duplicate stays in flight."""
         if not self.flight:
             return None
-        place %= len(self.flight)
-        return self.flight[place] if keep else self.flight.pop(place)
+        index %= len(self.flight)
+        return self.flight[index] if keep else self.flight.pop(index)
 
     def pass_time(self, seconds: float) -> None:
-        """Alarms ring; nothing arrives."""
+        """Advance time and fire timers, but deliver no messages."""
         until = self.now + seconds
-        while (at_ := min((one.wake_at for one in self.running()), default=NEVER)) <= until:
-            self.now = max(self.now, at_)
+        while (timer_at := min((process.wake_at for process in self.running()), default=NEVER)) <= until:
+            self.now = max(self.now, timer_at)
             for process in self.running():
                 if process.wake_at <= self.now:
                     self.tick(process)
         self.now = until
 
     def calm(self, seconds: float, *, loss: float = 0.0) -> None:
-        """Alarms ring, and everything arrives after a short delay, in its order, but for what is lost."""
+        """Advance time, fire timers and deliver messages in order, dropping each with probability `loss`."""
         until = self.now + seconds
-        for parcel in self.flight:
-            parcel.due_at = min(parcel.due_at, self.now)
+        for message in self.flight:
+            message.due_at = min(message.due_at, self.now)
+
         while True:
-            rings_at = min((one.wake_at for one in self.running()), default=NEVER)
-            comes_at = self.flight[0].due_at if self.flight else NEVER
-            if min(rings_at, comes_at) > until:
+            timer_at = min((process.wake_at for process in self.running()), default=NEVER)
+            arrival_at = self.flight[0].due_at if self.flight else NEVER
+            if min(timer_at, arrival_at) > until:
                 break
-            self.now = max(self.now, min(rings_at, comes_at))
-            if comes_at <= rings_at:
-                parcel = self.flight.pop(0)
-                (parcel.lose if loss and self.random.random() < loss else parcel.arrive)()
+            self.now = max(self.now, min(timer_at, arrival_at))
+            if arrival_at <= timer_at:
+                message = self.flight.pop(0)
+                (message.lose if loss and self.random.random() < loss else message.arrive)()
             else:
                 for process in self.running():
                     if process.wake_at <= self.now:
@@ -230,11 +232,11 @@ class SimulatedCluster:
         self.now = until
 
     def stop(self, process: Process) -> None:
-        """It leaves."""
+        """Begin a graceful leave."""
         self.feed(process, Stopping())
 
     def resume(self, process: Process) -> None:
-        """After a pause its alarm is late, and what came meanwhile is there at once."""
+        """Resume a paused process: fire its overdue timer, then deliver its queued events."""
         process.state = "runs"
         if process.wake_at <= self.now:
             self.tick(process)
@@ -242,17 +244,17 @@ class SimulatedCluster:
         for event in waiting:
             self.feed(process, event)
 
-    # --- what all believe -----------------------------------------------------------------------------------------
+    # --- convergence ----------------------------------------------------------------------------------------------
 
     def disagreements(self) -> list[str]:
-        """What keeps all running nodes from having one and the true view."""
+        """List where the running nodes' membership views differ from the truth or from each other."""
         found = []
         running = self.running()
         for name in self.names:
-            of_it = self.processes[name]
-            views = {one.name: one.swim.table.get(name) for one in running if one.name != name}
-            if of_it.state == "runs":
-                own = of_it.swim.own
+            subject = self.processes[name]
+            views = {viewer.name: viewer.swim.table.get(name) for viewer in running if viewer.name != name}
+            if subject.state == "runs":
+                own = subject.swim.own
                 for other, node in views.items():
                     if node is None or node.alive() != own.alive() or node.state != own.state:
                         found.append(f"{other} takes {name} for {node}")

@@ -1,7 +1,7 @@
-"""What the tests of the protocol core share: an application that writes everything down, and one machine with a clock.
+"""Helpers for the SWIM tests: message builders, a recording application, and a driver of one state machine.
 
-Metas are a start's number as text (``b"3"``), so that the application can compare starts; any other meta says nothing
-of a start, as those of other applications do.
+A node's metadata is its start number as text (``b"3"``), so that the application can order restarts. Any other metadata
+cannot be ordered, like that of a non-kvmesh node.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ PORT = 7946
 ME = Endpoint(bytes([10, 0, 0, 1]), PORT)
 STRANGER = Endpoint(bytes([10, 9, 9, 9]), PORT)
 WRONG_VERSIONS = bytes([1, 5, 5, 2, 4, 4])
-"""Of a node whose application speaks another protocol."""
+"""The protocol versions of a node whose application protocol is incompatible."""
 
 
 def at(number: int) -> Endpoint:
@@ -55,7 +55,7 @@ def at(number: int) -> Endpoint:
 def alive(
     name: str, incarnation: int = 1, place: Endpoint | None = None, meta: bytes = b"1", versions: bytes = VERSIONS
 ) -> Alive:
-    """What the node says of itself; its address follows from its name, ``n5``."""
+    """Build a node's alive message. The default address follows from the name, such as ``n5``."""
     place = place or at(int(name[1:]))
     return Alive(incarnation, name, place.ip, place.port, meta, versions)
 
@@ -68,13 +68,13 @@ def pushed(
     meta: bytes = b"1",
     versions: bytes = VERSIONS,
 ) -> PushedNode:
-    """The same in a push/pull."""
+    """Build a node's entry in a push/pull state."""
     place = place or at(int(name[1:]))
     return PushedNode(name, place.ip, place.port, meta, incarnation, state, versions)
 
 
 class RecordingApp:
-    """An `Application` that writes down what it is told."""
+    """An `Application` that records its callbacks."""
 
     def __init__(self) -> None:
         self.changes: list[tuple[str, NodeChange]] = []
@@ -103,8 +103,10 @@ class RecordingApp:
 
 
 class SwimDriver:
-    """The machine of ``n1``, a clock, and everything that it wanted done, with its time. Nobody is at the other end:
-    tests play the others."""
+    """Drives the SWIM state machine of ``n1`` in virtual time, and records its actions with their times in `done`.
+
+    The test supplies its peers' messages.
+    """
 
     def __init__(
         self,
@@ -134,74 +136,80 @@ class SwimDriver:
         self.feed(Started())
         if others:
             self.hear(*(alive(f"n{number}") for number in range(2, 2 + others)))
-            self.quiet()
+            self.drain_gossip()
 
-    # --- feeding --------------------------------------------------------------------------------------------------
+    # --- input ----------------------------------------------------------------------------------------------------
 
     def feed(self, event: Event) -> list[Action]:
-        """One event; what it led to, but for wakes."""
+        """Handle one event, and return the resulting actions except `SetTimer`."""
         if self.wake_at <= self.now:
-            self.wake_at = NEVER  # the alarm rang
+            self.wake_at = NEVER  # the timer has fired
         actions = self.swim.handle(event, self.now)
         for action in actions:
             if isinstance(action, SetTimer):
                 self.wake_at = action.at
         assert self.wake_at == self.swim._context.timers.next_at(), "the next timer has no alarm"
-        wanted = [action for action in actions if not isinstance(action, SetTimer)]
-        self.done += [(self.now, action) for action in wanted]
-        return wanted
+        recorded = [action for action in actions if not isinstance(action, SetTimer)]
+        self.done += [(self.now, action) for action in recorded]
+        return recorded
 
     def hear(self, *messages: Message, source: Endpoint = STRANGER) -> list[Action]:
-        """One packet comes."""
+        """Deliver one packet."""
         return self.feed(PacketReceived(source, messages))
 
     def pull(self, *nodes: PushedNode, join: bool = False, state: bytes = b"", token: int = 7) -> list[Action]:
-        """A peer begins a push/pull."""
+        """Deliver a peer's push/pull request."""
         return self.feed(PushPullReceived(token, STRANGER, PushPull(join, nodes, state)))
 
     def exchanged(self, exchange: StartPushPull, *nodes: PushedNode, state: bytes = b"") -> list[Action]:
-        """The peer answers an exchange of ours."""
+        """Deliver the peer's response to a push/pull that ``n1`` started."""
         return self.feed(PushPullAnswered(exchange.number, PushPull(False, nodes, state)))
 
     def stop(self) -> list[Action]:
         return self.feed(Stopping())
 
     def run(self, seconds: float, *, silent: Collection[str] | None = None) -> list[Action]:
-        """Time passes, and each alarm rings when it is due; what was done meanwhile. Nobody answers a ping; or, where
-        it is said who is silent, everybody else."""
-        until, before = self.now + seconds, len(self.done)
-        rings = 0
+        """Advance time, fire timers when they are due, and return the resulting actions.
+
+        By default no ping is acked. If `silent` is given, all nodes except those in it ack.
+        """
+        until = self.now + seconds
+        before = len(self.done)
+        firings = 0
+
         while self.wake_at <= until:
-            rings, self.now = (rings + 1 if self.wake_at <= self.now else 0), max(self.now, self.wake_at)
-            assert rings < 100, "an alarm that rings for ever in one moment"
+            firings = firings + 1 if self.wake_at <= self.now else 0
+            self.now = max(self.now, self.wake_at)
+            assert firings < 100, "an alarm that rings for ever in one moment"
             for action in self.feed(TimerFired()):
                 if silent is not None:
                     self.answer(action, silent)
+
         self.now = until
         return [action for _, action in self.done[before:]]
 
     def sleep(self, seconds: float) -> list[Action]:
-        """The process does not run for so long, whatever alarm rings."""
+        """Simulate a process pause: skip `seconds` without firing timers, then fire the overdue ones."""
         self.now += seconds
         return self.feed(TimerFired())
 
-    def quiet(self) -> None:
-        """Run until all rumours are told, and forget what was done. Whoever is probed meanwhile answers."""
+    def drain_gossip(self) -> None:
+        """Run until the broadcast queue is empty, acking all pings. Then clear the recorded actions."""
         while self.swim.rumours:
             self.run(0.1, silent=())
         self.done.clear()
 
     def answer(self, action: Action, silent: Collection[str] = ()) -> None:
-        """The node that is pinged here answers."""
+        """Ack the pings in `action`, except those to the nodes in `silent`."""
         if isinstance(action, SendPacket):
             for message in action.messages:
                 if isinstance(message, Ping) and message.node not in silent:
                     self.hear(Ack(message.seq), source=action.target)
 
-    # --- looking --------------------------------------------------------------------------------------------------
+    # --- inspection and stepping ----------------------------------------------------------------------------------
 
     def view(self, name: str) -> tuple[int, str] | None:
-        """What is believed of a node: incarnation and state."""
+        """Return a node's incarnation and state in the local table, or None if it is unknown."""
         node = self.swim.table.get(name)
         return None if node is None else (node.incarnation, node.state.name)
 
@@ -210,23 +218,23 @@ class SwimDriver:
         assert node is not None
         return node
 
-    def ring(self) -> list[Action]:
-        """On to the next alarm, and no further; what was done then."""
+    def fire_next_timer(self) -> list[Action]:
+        """Advance to the next timer, fire it, and return the resulting actions."""
         assert self.wake_at < NEVER
         self.now = max(self.now, self.wake_at)
         return self.feed(TimerFired())
 
-    def ring_until(self, seen: Callable[[], bool], *, within_s: float = 100.0) -> None:
-        """From alarm to alarm, until it is so."""
+    def run_until(self, condition: Callable[[], bool], *, within_s: float = 100.0) -> None:
+        """Fire timers one by one until `condition` holds."""
         until = self.now + within_s
-        while not seen():
-            self.ring()
+        while not condition():
+            self.fire_next_timer()
             assert self.now <= until, "it did not come to that"
 
     def next_ping(self, name: str = "") -> Ping:
-        """On to the moment in which a node is probed: that one, or any. Others that are probed before answer."""
+        """Run until `name` (by default, any node) is pinged, and return that ping. Pings to other nodes are acked."""
         for _ in range(1000):
-            for action in self.ring():
+            for action in self.fire_next_timer():
                 for message in action.messages if isinstance(action, SendPacket) else ():
                     if isinstance(message, Ping) and (not name or message.node == name):
                         return message
@@ -235,12 +243,12 @@ class SwimDriver:
 
 
 def of(actions: Sequence[Action], kind: type[Chosen]) -> list[Chosen]:
-    """The actions of one kind."""
+    """Return the actions of type `kind`."""
     return [action for action in actions if isinstance(action, kind)]
 
 
 def sent(actions: Sequence[Action], kind: type[Chosen]) -> list[tuple[Endpoint, Chosen]]:
-    """The messages of one kind, with where they go."""
+    """Return the target and the message for each sent message of type `kind`."""
     return [
         (action.target, message)
         for action in of(actions, SendPacket)
@@ -250,7 +258,7 @@ def sent(actions: Sequence[Action], kind: type[Chosen]) -> list[tuple[Endpoint, 
 
 
 def only(found: Sequence[Chosen]) -> Chosen:
-    """The one that there is."""
+    """Assert that `found` has exactly one item, and return it."""
     assert len(found) == 1, f"one was expected: {found}"
     return found[0]
 

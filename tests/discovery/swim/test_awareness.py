@@ -10,7 +10,7 @@ from kvmesh.discovery.gossip.swim.awareness import Awareness
 
 def test_health_score_is_clamped_and_scales_timeouts():
     table = [
-        # delta, score, a timeout of one second
+        # delta, expected score, expected scaling of a 1 s timeout
         (0, 0, 1.0), (-1, 0, 1.0), (-10, 0, 1.0), (1, 1, 2.0), (-1, 0, 1.0), (10, 7, 8.0), (1, 7, 8.0), (-1, 6, 7.0),
         (-2, 4, 5.0), (3, 7, 8.0), (-7, 0, 1.0), (-1, 0, 1.0), (2, 2, 3.0),
     ]  # fmt: skip

@@ -57,10 +57,10 @@ from tests.discovery.swim.support import STRANGER, SwimDriver, accusation, alive
 ALIVE, SUSPECT, DEAD, LEFT = NodeState
 NAMES = ["n2", "n3", "n4"]
 
-# --- (a) and (b): the order ------------------------------------------------------------------------------------------
+# --- message order ---------------------------------------------------------------------------------------------------
 
 CLAIM = st.tuples(st.sampled_from(NAMES), st.sampled_from(NodeState), st.integers(1, 6))
-"""Who, what, in which incarnation."""
+"""A claim about a node: its name, state and incarnation."""
 
 
 def message_of(claim: tuple[str, NodeState, int]) -> Message:
@@ -157,7 +157,7 @@ def happen(driver: SwimDriver, what: tuple[Message, ...] | PushPull | float | st
             driver.sleep(60.0)
 
 
-@pytest.mark.slow  # long streams of messages, a hundred times
+@pytest.mark.slow  # many long message sequences
 @given(st.lists(HAPPENING, max_size=20))
 def test_incarnations_never_decrease(happenings: list[object]):
     driver = knowing_all()
@@ -171,25 +171,27 @@ def test_incarnations_never_decrease(happenings: list[object]):
         assert driver.swim.table.live_count == sum(not node.is_gone for node in driver.swim.table)
 
 
-# --- (c): the departed -----------------------------------------------------------------------------------------------
+# --- nodes that have left --------------------------------------------------------------------------------------------
 
 
 @st.composite
 def anything_old(draw: st.DrawFn) -> tuple[Message, ...] | PushPull | float | str:
-    """Whatever may happen, but for a louder word about n3, and a later start of it."""
+    """Draw any event, except claims that give n3 an incarnation above 5 or a later start."""
 
     def is_old(name: str, incarnation: int, meta: bytes) -> bool:
         return name != "n3" or (incarnation <= 5 and meta <= b"2")
 
     what = draw(HAPPENING)
     if isinstance(what, tuple):
-        return tuple(one for one in what if is_old(one.node, one.incarnation, getattr(one, "meta", b"2")))  # type: ignore[attr-defined]
+        return tuple(
+            message for message in what if is_old(message.node, message.incarnation, getattr(message, "meta", b"2"))
+        )  # type: ignore[attr-defined]
     if isinstance(what, PushPull):
-        return PushPull(False, tuple(one for one in what.nodes if is_old(one.name, one.incarnation, one.meta)))
+        return PushPull(False, tuple(node for node in what.nodes if is_old(node.name, node.incarnation, node.meta)))
     return what
 
 
-@pytest.mark.slow  # long streams of messages, a hundred times
+@pytest.mark.slow  # many long message sequences
 @given(st.lists(anything_old(), max_size=20), st.lists(anything_old(), max_size=20))
 def test_stale_messages_do_not_revive_departed_node(
     before: list[tuple[Message, ...] | PushPull | float | str],
@@ -206,7 +208,7 @@ def test_stale_messages_do_not_revive_departed_node(
         assert driver.view("n3") == (5, "LEFT")
 
 
-# --- (d) and (f): anything at all ------------------------------------------------------------------------------------
+# --- arbitrary input -------------------------------------------------------------------------------------------------
 
 NAME = st.one_of(
     st.sampled_from(["n1", "n2", "n3", "n4", "x" * 128]),
@@ -222,7 +224,7 @@ IDENTITY = Identity("n1", "agent", 5, "10.0.0.1:7000", {})
 
 
 def meta_like() -> st.SearchStrategy[bytes]:
-    """Ours, Serf's, and bytes of anybody."""
+    """Node metadata in kvmesh's format, in Serf's, or arbitrary bytes."""
     ours = fresh_membership(0).swim.own.meta
     serf = b"\xff\x82\xa4role\xa4serf\xa2dc\xa4east"
     broken = ours.replace(b"mesh_port", b"mesh_pork")
@@ -230,7 +232,7 @@ def meta_like() -> st.SearchStrategy[bytes]:
 
 
 def payload_like() -> st.SearchStrategy[bytes]:
-    """Heads, words of Serf, keys, and bytes of anybody."""
+    """User message payloads: journal heads, Serf messages, key operations, or arbitrary bytes."""
     heads = st.builds(
         lambda name, epoch, seq: b"KH" + Head(name, epoch, seq, 1, 1).to_bytes(),
         st.sampled_from([bytes(16), b"i" * 16]),
@@ -301,7 +303,7 @@ ANYTHING = st.one_of(
 
 
 def over_the_wire(messages: Sequence[Message]) -> tuple[Message, ...]:
-    """As they arrive: those that a peer could not send are left out."""
+    """Encode and decode `messages`, dropping those that the codec rejects."""
     arrived = []
     for message in messages:
         try:
@@ -322,17 +324,17 @@ def state_over_the_wire(state: PushPull) -> PushPull:
 
 
 class Attacked:
-    """A membership to which anything may happen; what it sends is put on the wire."""
+    """A membership that receives arbitrary input. Everything that it sends must be encodable."""
 
     def __init__(self) -> None:
         self.membership = fresh_membership(1)
         self.now = 50.0
         self.asked: list[int] = []
-        """Numbers of pings that it sent."""
+        """The sequence numbers of the pings that the membership sent."""
         self.streams: list[int] = []
         self.wake_at = NEVER
         self.sources = 0
-        """Each packet comes from another address."""
+        """A counter that gives each packet a different source address."""
         self.feed(Started())
 
     @property
@@ -348,7 +350,7 @@ class Attacked:
                     self.wake_at = when
                 case SendPacket(_, messages):
                     assert over_the_wire(messages) == messages, "it sends nothing that a peer could not read"
-                    self.asked += [one.seq for one in messages if isinstance(one, Ping)]
+                    self.asked += [message.seq for message in messages if isinstance(message, Ping)]
                 case StartPushPull(number, _, state, _):
                     self.streams.append(number)
                     assert state_over_the_wire(state) == state
@@ -417,7 +419,7 @@ class Attacked:
         assert len(membership.members()) == len(swim.table) - 1
 
 
-@pytest.mark.slow  # long streams of messages, a hundred times
+@pytest.mark.slow  # many long message sequences
 @given(st.lists(ANYTHING, max_size=40))
 def test_arbitrary_input_keeps_swim_tables_bounded(happenings: list[object]):
     """With small bounds, so that they are reached. In the end, all that was set for later comes to an end."""
@@ -437,7 +439,7 @@ def test_arbitrary_input_keeps_swim_tables_bounded(happenings: list[object]):
 
 
 def test_message_flood_fills_every_bounded_table():
-    """The test above would show nothing if its bounds were never reached."""
+    """`test_arbitrary_input_keeps_swim_tables_bounded` would prove nothing if its limits could not be reached."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(context, "GOSSIP_NODES_MAX", 6)
         patched.setattr(context, "RUMOURS_MAX", 5)
@@ -461,5 +463,4 @@ def test_message_flood_fills_every_bounded_table():
 
 
 def test_wire_round_trip_helper_drops_unencodable_messages():
-    """As a check of `over_the_wire`: it leaves out what cannot travel."""
     assert over_the_wire([Ping(1, "a"), Alive(1, "a", b"123", 1, b"", b""), Suspect(1, "a\n", "b")]) == (Ping(1, "a"),)

@@ -31,25 +31,25 @@ from kvmesh.discovery.gossip.swim.formulas import (
     ],
 )
 def test_minimum_suspicion_timeout_scales_with_cluster_size(mult: int, nodes: int, interval_s: float, timeout_s: float):
-    # memberlist cuts the logarithm after three digits
+    # memberlist truncates the logarithm to three decimals
     assert suspicion_timeout_s(mult, nodes, interval_s) == pytest.approx(timeout_s, abs=mult * interval_s * 0.001)
 
 
 @pytest.mark.parametrize(
     ("confirmations", "wanted", "after_s"),
     [
-        # of memberlist's own table: 2 s at least, 30 s at most; 30 - log(n + 1) / log(k + 1) * 28
+        # From memberlist's test table, with a minimum of 2 s and a maximum of 30 s: 30 - log(n + 1) / log(k + 1) * 28
         (0, 3, 30.0),
         (1, 3, 16.0),
         (2, 3, 7.810),
         (3, 3, 2.0),
         (4, 3, 2.0),
         (5, 3, 2.0),
-        # LAN's two
+        # The LAN profile expects two confirmations.
         (0, 2, 30.0),
         (1, 2, 12.334),
         (2, 2, 2.0),
-        # and a mesh too small to confirm anything
+        # A cluster that is too small for confirmations uses the minimum.
         (0, 0, 2.0),
         (1, 0, 2.0),
         (0, -1, 2.0),

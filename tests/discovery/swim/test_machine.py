@@ -66,7 +66,7 @@ def test_nodes_started_together_stagger_their_probes():
 
 
 def test_sequence_numbers_start_at_random_and_wrap_at_32_bits():
-    """The process that had this address before may still get answers."""
+    """Acks for the previous process at this address may still arrive, and must not match a new ping."""
     first = {SwimDriver(seed=seed).swim.number() for seed in range(50)}
     assert len(first) == 50
     driver = SwimDriver()
@@ -126,7 +126,7 @@ def test_application_timer_fires_when_due():
     assert called == [102.5]
 
 
-# --- alarms ----------------------------------------------------------------------------------------------------------
+# --- timers ----------------------------------------------------------------------------------------------------------
 
 
 def test_any_event_runs_overdue_timers():
@@ -180,7 +180,7 @@ def test_leave_without_live_peers_finishes_at_once():
 
 def test_leave_notifies_bounded_number_of_peers():
     driver = SwimDriver(others=LEAVE_PACKETS_MAX + 20)
-    packets = [one for one in of(driver.stop(), SendPacket) if departure("n1") in one.messages]
+    packets = [action for action in of(driver.stop(), SendPacket) if departure("n1") in action.messages]
     assert len({packet.target for packet in packets}) == len(packets) == LEAVE_PACKETS_MAX
 
 
@@ -218,14 +218,14 @@ def test_leaving_node_acks_accuser_without_refuting():
 
 
 def paused(seconds: float, profile: Profile = LAN) -> SwimDriver:
-    """A machine that suspects n3, waits for the answer of somebody, and then does not run for a while."""
+    """Return a driver whose node was paused for `seconds` while it suspected n3 and awaited an ack."""
     driver = SwimDriver(profile, others=9)
     driver.hear(accusation("n3", 1, "n4"))
-    driver.quiet()
+    driver.drain_gossip()
     driver.next_ping()
     driver.done.clear()
     for action in driver.sleep(seconds):
-        driver.answer(action)  # a probe of now
+        driver.answer(action)  # ack any probe that starts after the pause
     return driver
 
 
@@ -309,7 +309,7 @@ def test_each_pause_postpones_suspicion_timeout():
 
 
 def test_repeated_suspicions_do_not_accumulate_timers():
-    """Each suspicion has a deadline; timers of those that are over must not pile up until then."""
+    """The timers of refuted suspicions must not accumulate until their deadlines."""
     driver = SwimDriver(others=9)
     for incarnation in range(2, 2000):
         driver.hear(alive("n3", incarnation), accusation("n3", incarnation, "n4"), accusation("n3", incarnation, "n5"))

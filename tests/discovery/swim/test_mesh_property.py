@@ -15,7 +15,7 @@ from kvmesh.discovery.gossip.swim.profile import KVMESH_LAN, LAN
 from tests.discovery.swim.simulated_cluster import SimulatedCluster
 
 CALM_S = 400.0
-"""Nobody needs longer: a suspicion lasts half a minute, a push/pull comes each half, seeds are tried each minute."""
+"""The time allowed for convergence. Suspicions and push/pull intervals take about 30 s, and seed retries a minute."""
 WHO = st.integers(0, 9)
 
 
@@ -109,7 +109,7 @@ class SwimClusterModel(RuleBasedStateMachine):
         paused = [one for one in self.world.processes.values() if one.state == "is paused"]
         self.world.resume(paused[who % len(paused)])
 
-    # --- the end --------------------------------------------------------------------------------------------------
+    # --- convergence ----------------------------------------------------------------------------------------------
 
     def teardown(self) -> None:
         if not hasattr(self, "world"):
@@ -128,4 +128,4 @@ class SwimClusterModel(RuleBasedStateMachine):
 
 TestMesh = SwimClusterModel.TestCase
 TestMesh.settings = settings(max_examples=settings.default.max_examples // 2, stateful_step_count=40)
-TestMesh = pytest.mark.slow(TestMesh)  # 50 meshes, and 300 each night: with fewer than that, some faults are not found
+TestMesh = pytest.mark.slow(TestMesh)  # 50 clusters, or 300 in the nightly run: fewer miss some bugs

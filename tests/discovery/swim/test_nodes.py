@@ -19,25 +19,25 @@ def node(number: int, state: NodeState = ALIVE, *, changed_at: float = 0.0) -> S
 
 
 def table_of(*nodes: SwimNode, nodes_max: int = 1000, seed: int = 0) -> NodeTable:
-    """The first one is this node."""
+    """Build a node table whose local node is the first of `nodes`."""
     table = NodeTable(nodes[0], Random(seed), nodes_max)
-    for one in nodes[1:]:
-        assert table.add(one)
+    for peer in nodes[1:]:
+        assert table.add(peer)
     return table
 
 
 def names_of_a_round(table: NodeTable, count: int) -> list[str]:
     found = [table.next_to_probe(0.0) for _ in range(count)]
-    return [one.name for one in found if one is not None]
+    return [peer.name for peer in found if peer is not None]
 
 
 def test_each_peer_is_probed_once_per_shuffled_round():
     nodes = [node(number) for number in range(1, 12)]
     table = table_of(*nodes)
-    names_of_a_round(table, 10)  # the first round begins in the order of joining
+    names_of_a_round(table, 10)  # skip the first round, which is not reshuffled
     orders = [names_of_a_round(table, 10) for _ in range(5)]
     for order in orders:
-        assert sorted(order) == sorted(one.name for one in nodes[1:])
+        assert sorted(order) == sorted(peer.name for peer in nodes[1:])
     assert len(set(map(tuple, orders))) == 5, "each round has an order of its own"
 
 
@@ -54,12 +54,12 @@ def test_lone_node_has_no_probe_target():
 
 
 def test_new_node_gets_random_position_in_probe_order():
-    """At the end, its crash would be seen only after all others were probed."""
+    """If a new node were appended, its crash would be detected only after all other nodes had been probed."""
     places = Counter[int]()
     for seed in range(600):
         table = table_of(*(node(number) for number in range(1, 6)), seed=seed)
         table.add(node(6))
-        places[[one.name for one in table].index("n6")] += 1
+        places[[peer.name for peer in table].index("n6")] += 1
     assert set(places) == {0, 1, 2, 3, 4, 5}
     assert all(60 <= count <= 140 for count in places.values()), places
 
@@ -72,7 +72,7 @@ def test_full_table_admits_a_node_only_by_evicting_a_dead_or_left_one():
     table.set_state(table.get("n2") or node(2), LEFT, 20.0)
     table.set_state(table.get("n3") or node(3), DEAD, 10.0)
     assert table.add(node(4))
-    assert sorted(one.name for one in table) == ["n1", "n2", "n4"], "who is gone longest makes room"
+    assert sorted(peer.name for peer in table) == ["n1", "n2", "n4"], "who is gone longest makes room"
     assert (len(table), table.live_count, table.get("n3")) == (3, 2, None)
 
 
@@ -104,10 +104,10 @@ def test_dead_and_left_nodes_are_reaped_after_a_day():
         (10.0 + FAILED_FORGOTTEN_S, ["n1", "n2", "n4"]),
         (20.0 + FAILED_FORGOTTEN_S, ["n1", "n2"]),
     ]:
-        for _ in range(3):  # they are looked at where a round ends
+        for _ in range(3):  # nodes are reaped at the end of a probe round
             assert (found := table.next_to_probe(now)) is not None
             assert found.name == "n2"
-        assert sorted(one.name for one in table) == names
+        assert sorted(peer.name for peer in table) == names
     assert table.get("n3") is None
 
 
@@ -117,8 +117,8 @@ def test_random_nodes_are_distinct_and_exclude_self(size: int, count: int):
     table = table_of(*(node(number) for number in range(size)))
     drawn = Counter[str]()
     for _ in range(20):
-        found = table.random_nodes(count, lambda one: True)
-        names = [one.name for one in found]
+        found = table.random_nodes(count, lambda peer: True)
+        names = [peer.name for peer in found]
         assert len(set(names)) == len(names) == min(count, size - 1)
         assert "n0" not in names
         drawn.update(names)
@@ -128,13 +128,13 @@ def test_random_nodes_are_distinct_and_exclude_self(size: int, count: int):
 
 def test_random_nodes_finds_single_match_in_large_table():
     table = table_of(*(node(number) for number in range(500)))
-    assert [one.name for one in table.random_nodes(3, lambda one: one.name == "n321")] == ["n321"]
-    assert table.random_nodes(3, lambda one: False) == []
+    assert [peer.name for peer in table.random_nodes(3, lambda peer: peer.name == "n321")] == ["n321"]
+    assert table.random_nodes(3, lambda peer: False) == []
 
 
 def test_random_nodes_are_drawn_uniformly():
     table = table_of(*(node(number) for number in range(20)))
-    drawn = Counter(only(table.random_nodes(1, lambda one: True)).name for _ in range(4000))
+    drawn = Counter(only(table.random_nodes(1, lambda peer: True)).name for _ in range(4000))
     assert len(drawn) == 19, "all but this node"
     assert all(120 <= count <= 290 for count in drawn.values()), drawn
 
@@ -151,14 +151,14 @@ def test_protocol_versions_determine_crc_and_nack_support():
 
 
 def test_rtt_samples_are_smoothed():
-    one = node(1)
-    one.record_rtt(0.1)
-    assert one.rtt_s == 0.1
-    one.record_rtt(0.2)
-    assert one.rtt_s == pytest.approx(0.12)
+    peer = node(1)
+    peer.record_rtt(0.1)
+    assert peer.rtt_s == 0.1
+    peer.record_rtt(0.2)
+    assert peer.rtt_s == pytest.approx(0.12)
 
 
 def test_node_builds_its_alive_message_and_push_pull_entry():
-    one = node(5, SUSPECT)
-    assert one.alive() == alive("n5")
-    assert one.pushed() == PushedNode("n5", at(5).ip, at(5).port, b"1", 1, SUSPECT, VERSIONS)
+    peer = node(5, SUSPECT)
+    assert peer.alive() == alive("n5")
+    assert peer.pushed() == PushedNode("n5", at(5).ip, at(5).port, b"1", 1, SUSPECT, VERSIONS)

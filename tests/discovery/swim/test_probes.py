@@ -27,7 +27,7 @@ from tests.discovery.swim.support import (
     sent,
 )
 
-# --- a probe of ours -------------------------------------------------------------------------------------------------
+# --- outgoing probes -------------------------------------------------------------------------------------------------
 
 
 def test_probe_pings_one_node():
@@ -44,7 +44,7 @@ def test_each_node_is_probed_once_per_round_at_probe_interval():
     driver.answer(only(of(driver.run(1.0), SendPacket)))
     pings = []
     for _ in range(10):
-        packet = only(of(driver.run(1.0), SendPacket))  # one interval, one packet: where all is well there is no more
+        packet = only(of(driver.run(1.0), SendPacket))  # a healthy cluster needs one packet per interval
         pings.append(only(sent([packet], Ping))[1].node)
         driver.answer(packet)
     assert driver.swim.counters.probes_indirect == 0
@@ -86,7 +86,7 @@ def test_unanswered_probe_tries_indirect_and_tcp_then_marks_suspect_then_dead():
     assert driver.view("n3") == (1, "SUSPECT")
     suspicion = driver.node("n3").suspicion
     assert suspicion is not None
-    # 6 nodes: 4 intervals at least, six times that while nobody confirms it
+    # With 6 nodes the minimum timeout is 4 probe intervals. Without confirmations it is six times that.
     assert suspicion.deadline - driver.now == pytest.approx(24.0, abs=0.1)
     assert driver.app.changes[-1] == ("n3", NodeChange.SUSPECTED)
     driver.run(suspicion.deadline - driver.now - 0.01)
@@ -109,7 +109,7 @@ def test_failed_probe_gossips_suspicion():
 
 @pytest.mark.parametrize("late_s", [0.6, 0.9])
 def test_late_ack_completes_probe_without_rtt_sample(late_s: float):
-    """Directly, or through one of those that were asked: the number is the same."""
+    """A late ack may be direct or relayed: both have the same sequence number, so the RTT is unknown."""
     driver = SwimDriver(others=4)
     ping = driver.next_ping()
     driver.run(late_s)
@@ -164,19 +164,19 @@ def test_probes_do_not_overlap():
     assert driver.swim.counters.probes == driver.swim.counters.probes_failed + 1
 
 
-# --- pinging again and again (ours) ----------------------------------------------------------------------------------
+# --- repeated pings (a kvmesh extension) -----------------------------------------------------------------------------
 
 
 def test_kvmesh_profile_repeats_ping_until_ack():
     driver = SwimDriver(replace(KVMESH_LAN, suspect_ping_interval_s=0.0), others=3)
     ping = driver.next_ping()
     driver.run(0.2)
-    repeated = [one for _, one in sent([action for _, action in driver.done], Ping) if one.seq == ping.seq]
+    repeated = [message for _, message in sent([action for _, action in driver.done], Ping) if message.seq == ping.seq]
     assert 3 <= len(repeated) <= 4
     assert set(repeated) == {ping}
     driver.hear(Ack(ping.seq))
     assert driver.node(ping.node).rtt_s is None
-    assert not [one for _, one in sent(driver.run(0.2), Ping) if one.seq == ping.seq]
+    assert not [message for _, message in sent(driver.run(0.2), Ping) if message.seq == ping.seq]
 
 
 def test_kvmesh_profile_stops_pinging_when_probe_ends():
@@ -184,19 +184,19 @@ def test_kvmesh_profile_stops_pinging_when_probe_ends():
     ping = driver.next_ping()
     driver.run(0.5)
     assert driver.view(ping.node) == (1, "SUSPECT")
-    assert not [one for _, one in sent(driver.run(3.0), Ping) if one.seq == ping.seq]
+    assert not [message for _, message in sent(driver.run(3.0), Ping) if message.seq == ping.seq]
 
 
-# --- how well this node itself is ------------------------------------------------------------------------------------
+# --- local health score ----------------------------------------------------------------------------------------------
 
 
 def failed_probe(driver: SwimDriver, nacks: int) -> int:
-    """A probe that nobody answers but for some nacks; how the health changed."""
+    """Run a probe that gets `nacks` nacks and no ack. Return the change of the health score."""
     before, failed = driver.swim.health, driver.swim.counters.probes_failed
     ping = driver.next_ping()
     driver.run(0.55)
     driver.hear(*(Nack(ping.seq) for _ in range(nacks)), Nack(ping.seq + 5))
-    driver.ring_until(lambda: driver.swim.counters.probes_failed > failed)
+    driver.run_until(lambda: driver.swim.counters.probes_failed > failed)
     assert driver.node(ping.node).state.name == "SUSPECT"
     return driver.swim.health - before
 
@@ -212,7 +212,7 @@ def test_failed_probe_without_nack_support_costs_one_health_point():
     ping = driver.next_ping()
     asked = sent(driver.run(0.55), IndirectPing)
     assert [question.nack for _, question in asked] == [False, False, False]
-    driver.ring_until(lambda: driver.swim.counters.probes_failed == 1)
+    driver.run_until(lambda: driver.swim.counters.probes_failed == 1)
     assert driver.node(ping.node).state.name == "SUSPECT"
     assert driver.swim.health == 1
     alone = SwimDriver(others=1)
@@ -232,7 +232,7 @@ def test_probe_acked_only_over_tcp_fallback_improves_local_health_score():
     assert failed_probe(driver, 2) == 1
     driver.next_ping()
     driver.feed(StreamPingAnswered(only(of(driver.run(0.55), SendStreamPing)).number))
-    driver.ring_until(lambda: driver.swim.counters.probes_saved_by_stream == 1, within_s=1.5)
+    driver.run_until(lambda: driver.swim.counters.probes_saved_by_stream == 1, within_s=1.5)
     assert driver.swim.health == 0
 
 
@@ -260,9 +260,11 @@ def test_refuting_a_suspicion_worsens_local_health_score():
 def test_probe_of_suspect_carries_suspect_message():
     driver = SwimDriver(others=2)
     driver.hear(accusation("n3", 4))
-    driver.quiet()
+    driver.drain_gossip()
     ping = driver.next_ping("n3")
-    packet = only([one for one in of([action for _, action in driver.done], SendPacket) if ping in one.messages])
+    packet = only(
+        [candidate for candidate in of([action for _, action in driver.done], SendPacket) if ping in candidate.messages]
+    )
     assert packet.messages[:2] == (ping, Suspect(4, "n3", "n1"))
 
 
@@ -271,11 +273,11 @@ def test_kvmesh_profile_repings_suspect_after_half_the_minimum_suspicion_timeout
     driver.hear(accusation("n3"))
     suspicion = driver.node("n3").suspicion
     assert suspicion is not None
-    driver.quiet()
+    driver.drain_gossip()
     insisted = []
     while driver.now < 106 and driver.node("n3").suspicion is suspicion:
         packets = [packet for packet in of(driver.run(0.05), SendPacket) if packet.target == at(3)]
-        asked = driver.swim._prober._suspect_pings  # and not rounds of gossip, nor the probe whose turn it is
+        asked = driver.swim._prober._suspect_pings  # excludes gossip rounds and regular probes
         for packet in packets:
             if isinstance(ping := packet.messages[0], Ping) and ping.seq in asked:
                 assert Suspect(1, "n3", "n1") in packet.messages
@@ -309,7 +311,7 @@ def test_one_name_active_at_two_addresses_is_a_conflict():
     driver.hear(elsewhere, source=at(50))
     driver.hear(elsewhere, source=at(50))
     assert driver.app.conflicts == [], "a new start of n3, maybe, of which nothing was heard yet"
-    driver.run(5.0, silent=())  # the one that is known answers its probes
+    driver.run(5.0, silent=())  # n3 acks probes at its known address
     driver.hear(elsewhere, source=at(50))
     assert driver.app.conflicts == [("n3", at(3), at(50))]
     forged = Ping(9, "n1", *at(60), "n2")
@@ -333,11 +335,11 @@ def test_relayed_ack_from_node_at_new_address_is_not_a_name_conflict():
 
 
 def test_delayed_pings_from_before_a_peer_restart_are_not_a_name_conflict():
-    """n3 has started again at another address, and packets of its earlier start are still on their way."""
+    """n3 has restarted at another address, and packets of its previous process are still in flight."""
     driver = SwimDriver(others=2)
     late = Ping(9, "n1", *at(50), "n3")
     driver.hear(late, source=at(50))
-    driver.run(NAMESAKE_S / 2, silent=())  # n3 answers where it is now
+    driver.run(NAMESAKE_S / 2, silent=())  # n3 acks at its new address
     driver.hear(late, source=at(50))
     assert driver.app.conflicts == []
     driver.run(NAMESAKE_S, silent=())
@@ -346,10 +348,10 @@ def test_delayed_pings_from_before_a_peer_restart_are_not_a_name_conflict():
 
 
 def insisting(driver: SwimDriver) -> Ping:
-    """The question to a suspect beside the probes."""
+    """Run until a suspect gets an extra ping, outside the regular probes, and return that ping."""
     for _ in range(200):
         for action in driver.run(0.05):
-            if isinstance(action, SendPacket) and any(type(one) is Suspect for one in action.messages):
+            if isinstance(action, SendPacket) and any(type(message) is Suspect for message in action.messages):
                 ping = action.messages[0]
                 if isinstance(ping, Ping) and ping.seq in driver.swim._prober._suspect_pings:
                     return ping
@@ -358,7 +360,7 @@ def insisting(driver: SwimDriver) -> Ping:
 
 
 def test_suspect_ack_without_refutation_triggers_push_pull():
-    """It does not refute in its ack. So a push/pull tells it what is said of it, and brings its answer."""
+    """The push/pull informs the suspect of the suspicion, and returns its refutation."""
     driver = SwimDriver(KVMESH_LAN, others=10)
     driver.hear(accusation("n3"))
     suspicion = driver.node("n3").suspicion
@@ -387,7 +389,7 @@ def test_memberlist_profile_does_not_reping_suspects():
     assert not driver.swim._prober._suspect_pings
 
 
-# --- the probes of others --------------------------------------------------------------------------------------------
+# --- incoming probes -------------------------------------------------------------------------------------------------
 
 
 def test_ping_is_acked():
@@ -402,7 +404,7 @@ def test_ping_without_node_name_is_acked():
 
 
 def test_ping_for_other_node_name_is_not_acked():
-    """Another node had this address before; its peers shall not take this one for it."""
+    """The peers of a node that had this address before must not conclude that it is still alive."""
     driver = SwimDriver(others=3)
     assert driver.hear(Ping(77, "n9", *at(2), "n2")) == []
     assert driver.swim.counters.pings_misdirected == 1
@@ -412,8 +414,8 @@ def test_ping_for_other_node_name_is_not_acked():
     ("source", "answered_to"),
     [
         ((*at(2), "n2"), at(2)),
-        ((*at(9), "n2"), STRANGER),  # not where n2 is known to be
-        ((*at(2), "n9"), STRANGER),  # a stranger
+        ((*at(9), "n2"), STRANGER),  # not n2's known address
+        ((*at(2), "n9"), STRANGER),  # an unknown node
         ((b"", 0, "n2"), STRANGER),
         ((b"", 0, ""), STRANGER),
     ],
@@ -432,17 +434,17 @@ def test_ack_goes_to_pings_stated_source_only_if_that_is_a_known_member(
 def test_ack_to_accuser_carries_refutation():
     driver = SwimDriver(others=3)
     actions = driver.hear(Ping(77, "n1", *at(2), "n2"), Suspect(1, "n1", "n2"))
-    packet = only([one for one in of(actions, SendPacket) if Ack(77) in one.messages])
+    packet = only([candidate for candidate in of(actions, SendPacket) if Ack(77) in candidate.messages])
     assert packet.target == at(2)
     assert packet.messages[:2] == (Ack(77), alive("n1", 2))
     assert driver.swim.counters.refutations == 1
 
 
 def test_stale_suspect_message_is_refuted_without_raising_incarnation():
-    """The refutation that it missed is told again, but not made louder."""
+    """The accuser has missed the refutation, so it is sent again with the same incarnation."""
     driver = SwimDriver(others=3)
     driver.hear(Suspect(1, "n1", "n2"))
-    driver.quiet()
+    driver.drain_gossip()
     actions = driver.hear(Ping(77, "n1", *at(2), "n2"), Suspect(1, "n1", "n2"))
     assert (at(2), alive("n1", 2)) in sent(actions, Alive)
     assert driver.swim.counters.refutations == 1

@@ -46,7 +46,7 @@ def test_memberlist_profiles_disable_kvmesh_extensions(profile: Profile):
     )
     assert additions == (0.0, 0.0, False, False)
     assert profile.transmits_min == 0
-    assert profile.reconnect_interval_s == 30.0  # Serf's
+    assert profile.reconnect_interval_s == 30.0  # Serf's default
 
 
 def test_kvmesh_profile_base_suspicion_timeout_is_under_half_of_memberlists():

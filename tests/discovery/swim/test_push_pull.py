@@ -88,7 +88,7 @@ def test_failed_join_resolves_seeds_again_with_backoff():
     times = []
     for _ in range(12):
         driver.feed(SeedResolved("a:1", (), "no such name"))
-        driver.ring_until(
+        driver.run_until(
             lambda: bool(of([action for _, action in driver.done if action], ResolveSeed)[len(times) + 1 :])
         )
         times.append(driver.now)
@@ -167,12 +167,12 @@ def test_node_without_seeds_dials_nobody():
 
 
 def test_non_member_seeds_are_retried_periodically():
-    """Two meshes that were begun apart become one."""
+    """The retries merge two clusters that were started separately."""
     driver = SwimDriver(seeds=["a:1", "b:2"])
     driver.feed(SeedResolved("a:1", (at(2),)))
     driver.exchanged(exchanges(driver)[-1], pushed("n2"))
     driver.feed(SeedResolved("b:2", (), "no such name"))
-    driver.run(2.0, silent=())  # the round that finds that this node is not alone
+    driver.run(2.0, silent=())  # the next join round finds that the node has a peer
     for seed, endpoints in (("a:1", (at(2),)), ("b:2", ())):
         driver.feed(SeedResolved(seed, endpoints))
     driver.done.clear()
@@ -193,7 +193,7 @@ def test_join_backoff_resets_when_node_is_alone_again():
         driver.run(40.0)
     driver.feed(SeedResolved("a:1", (at(2),)))
     driver.exchanged(exchanges(driver)[-1], pushed("n2"))
-    driver.run(41.0, silent=())  # the round that finds that it is not alone
+    driver.run(41.0, silent=())  # the next join round finds that the node has a peer
     driver.feed(SeedResolved("a:1", (at(2),)))
     driver.hear(departure("n2"))
     driver.run(SEED_RETRY_S + 1)
@@ -213,7 +213,7 @@ def test_a_leaving_node_does_not_join():
     assert exchanges(driver) == []
 
 
-# --- the exchange itself ---------------------------------------------------------------------------------------------
+# --- state exchange --------------------------------------------------------------------------------------------------
 
 
 def test_node_accused_in_push_pull_refutes_to_peer_directly():
@@ -268,7 +268,7 @@ def test_push_pull_with_incompatible_versions_is_rejected_in_both_directions():
 
 
 def repairs(driver: SwimDriver, seconds: float) -> list[tuple[float, StartPushPull]]:
-    """The exchanges that are begun in this time. They never end; everybody answers pings."""
+    """Run for `seconds`, and return the push/pulls started, with their times. Only pings get responses."""
     driver.done.clear()
     driver.run(seconds, silent=())
     return [(when, action) for when, action in driver.done if isinstance(action, StartPushPull)]
@@ -309,25 +309,25 @@ def name_checks(driver):
 def test_saved_member_identity_is_verified_by_ping_before_joining_it(tmp_path):
     write_members_file(tmp_path / "file", [NamedEndpoint.of(at(2), "n 2\n"), at(3)])
     driver = SwimDriver(known=read_members_file(tmp_path / "file"))
-    assert [(one.target, one.ping.node) for one in name_checks(driver)] == [(at(2), "n 2\n")]
-    assert [one.target for one in exchanges(driver)] == [at(3)], "older releases saved no names"
+    assert [(check.target, check.ping.node) for check in name_checks(driver)] == [(at(2), "n 2\n")]
+    assert [action.target for action in exchanges(driver)] == [at(3)], "older releases saved no names"
 
 
 def test_reconnect_to_failed_member_verifies_its_name_before_push_pull():
     driver = SwimDriver(replace(LAN, push_pull_interval_s=1e9), others=1)
     driver.hear(death("n2", 1, "n3"))
     assert repairs(driver, 200.0) == [], "whoever has its address now gets no state"
-    assert {(one.target, one.ping.node) for one in name_checks(driver)} == {(at(2), "n2")}
+    assert {(check.target, check.ping.node) for check in name_checks(driver)} == {(at(2), "n2")}
     before = len(name_checks(driver))
     assert before >= 5
-    driver.ring_until(lambda: len(name_checks(driver)) > before, within_s=300.0)
+    driver.run_until(lambda: len(name_checks(driver)) > before, within_s=300.0)
     driver.feed(StreamPingAnswered(name_checks(driver)[-1].number))
     driver.exchanged(exchanges(driver)[-1], pushed("n2", 2))
     assert driver.view("n2") == (2, "ALIVE")
 
 
 def test_reconnect_rate_per_node_is_low_in_large_cluster():
-    """All of them together make one attempt an interval."""
+    """The whole cluster makes about one attempt per reconnect interval."""
     driver = SwimDriver(replace(LAN, push_pull_interval_s=1e9), others=40)
     driver.hear(death("n3"))
     driver.done.clear()
@@ -349,17 +349,17 @@ def test_leaving_node_starts_no_push_pull():
     assert of(driver.pull(pushed("n2")), AnswerPushPull), "but it answers"
 
 
-# --- the next start --------------------------------------------------------------------------------------------------
+# --- members saved for a restart -------------------------------------------------------------------------------------
 
 
 def test_member_endpoints_are_saved_soon_after_change():
     driver = SwimDriver()
     driver.hear(alive("n2"), alive("n3"))
     assert not of([action for _, action in driver.done], SaveMembers), "members seldom change alone"
-    assert [set(one.endpoints) for one in of(driver.run(5.0, silent=()), SaveMembers)] == [{at(2), at(3)}]
+    assert [set(save.endpoints) for save in of(driver.run(5.0, silent=()), SaveMembers)] == [{at(2), at(3)}]
     assert not of(driver.run(50.0, silent=()), SaveMembers)
     driver.hear(departure("n2"), death("n3"))
-    assert [set(one.endpoints) for one in of(driver.run(5.0, silent=()), SaveMembers)] == [{at(3)}], "the failed, too"
+    assert [set(save.endpoints) for save in of(driver.run(5.0, silent=()), SaveMembers)] == [{at(3)}], "the failed, too"
 
 
 def test_saved_members_are_bounded():
@@ -375,14 +375,14 @@ def test_node_that_is_its_only_seed_backs_off_without_reporting_failure():
     for _ in range(6):
         driver.feed(SeedResolved("a:1", (ME,)))
         before = len(of([action for _, action in driver.done], ResolveSeed))
-        driver.ring_until(lambda before=before: len(of([action for _, action in driver.done], ResolveSeed)) > before)
+        driver.run_until(lambda before=before: len(of([action for _, action in driver.done], ResolveSeed)) > before)
         times.append(driver.now)
     waits = [later - earlier for earlier, later in itertools.pairwise(times)]
     assert all(later > earlier for earlier, later in itertools.pairwise(waits[:4]))
     assert not [event for event in notices([action for _, action in driver.done]) if isinstance(event, JoinFailed)]
 
 
-# --- a stranger's ping ------------------------------------------------------------------------------------------------
+# --- pings from unknown nodes -----------------------------------------------------------------------------------------
 
 
 def test_node_without_peers_joins_an_unknown_node_that_pings_it():
@@ -422,7 +422,7 @@ def test_conflict_over_own_name_triggers_early_push_pull():
     driver = SwimDriver(KVMESH_LAN, others=2)
     driver.run(1.0, silent=())
     driver.done.clear()
-    driver.hear(alive("n1", 9, at(50), b"2"))  # its name elsewhere, of a start that seems later
+    driver.hear(alive("n1", 9, at(50), b"2"))  # the local name at another address, with a later start
     driver.hear(alive("n1", 9, at(50), b"2"))
     driver.run(KVMESH_LAN.reconnect_interval_s + 0.1, silent=())
     exchange = exchanges(driver)[-1]
@@ -430,7 +430,7 @@ def test_conflict_over_own_name_triggers_early_push_pull():
     driver.exchanged(exchange, pushed("n1", 9, DEAD, at(50), b"2"))
     assert driver.swim.own.incarnation == 10
     assert alive("n1", 10, ME) in [
-        one for packet in of([a for _, a in driver.done], SendPacket) for one in packet.messages
+        message for packet in of([a for _, a in driver.done], SendPacket) for message in packet.messages
     ]
 
 

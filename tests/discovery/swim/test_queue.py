@@ -33,9 +33,9 @@ def take(queue: RumourQueue, budget_bytes: int = PLENTY, *, limit: int = 3) -> l
 def test_queue_orders_by_fewest_transmits_then_newest():
     queue = filled("a", "b", "c")
     assert take(queue, 24) == ["c", "b"]
-    assert take(queue, 24) == ["a", "c"]  # a was never sent; of the others c is the newer one
+    assert take(queue, 24) == ["a", "c"]  # a was never sent; c is newer than b
     queue.put("d", rumour("d"), 12)
-    assert take(queue, 48) == ["d", "a", "b", "c"]  # of a and b, which were both sent once, a was it last
+    assert take(queue, 48) == ["d", "a", "b", "c"]  # a and b were both sent once, a more recently
 
 
 def test_rumour_is_sent_up_to_transmit_limit():
@@ -90,7 +90,7 @@ def test_oversized_rumour_waits_and_lets_smaller_ones_pass():
 
 
 def test_small_rumour_queued_after_large_one_is_sent_within_small_budget():
-    """Looking ends where not even the smallest of all would fit: that one must be known."""
+    """The scan stops when the smallest rumour would not fit, so `put` must update that minimum size."""
     queue = filled("large", size_bytes=500)
     assert take(queue, 100) == []
     queue.put("small", rumour("small"), 20)
@@ -112,10 +112,10 @@ def test_full_queue_drops_most_sent_then_oldest_rumour():
     assert take(queue, 12) == ["c"]
     queue.put("d", rumour("d"), 12)
     assert (len(queue), queue.dropped) == (3, 1)
-    queue.put("e", rumour("e"), 12)  # none was ever sent: the oldest goes
+    queue.put("e", rumour("e"), 12)  # no queued rumour has been sent, so the oldest is dropped
     assert (len(queue), queue.dropped) == (3, 2)
     assert take(queue) == ["e", "d", "b"]
-    queue.put("e", rumour("e again"), 12)  # takes its own place
+    queue.put("e", rumour("e again"), 12)  # replaces the rumour with the same name
     assert (len(queue), queue.dropped) == (3, 2)
 
 
@@ -137,7 +137,7 @@ def test_empty_queue_is_falsy():
 def test_queue_matches_sorted_list_reference_model(steps: list[tuple[str, int, int]]):
     """The same as a list that is sorted by transmits, then by who came last to that number, at each step."""
     queue = RumourQueue(8)
-    model: list[tuple[int, int, int, int]] = []  # transmits, minus the age's place, name, size
+    model: list[tuple[int, int, int, int]] = []  # transmits, negated insertion order, name, size
     place = 0
     for what, first, second in steps:
         if what == "put":

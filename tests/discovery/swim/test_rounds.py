@@ -18,18 +18,20 @@ from tests.discovery.swim.support import SwimDriver, accusation, alive, at, deat
 
 
 def rounds(actions: list[Action]) -> list[SendPacket]:
-    """The packets of gossip: those that nothing but rumours is in."""
-    return [one for one in of(actions, SendPacket) if not isinstance(one.messages[0], Ping | Ack | IndirectPing)]
+    """Return the packets of gossip rounds, leaving out pings and acks."""
+    return [
+        packet for packet in of(actions, SendPacket) if not isinstance(packet.messages[0], Ping | Ack | IndirectPing)
+    ]
 
 
-# --- who hears -------------------------------------------------------------------------------------------------------
+# --- recipients ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("profile", "hearers"), [(LAN, 3), (replace(LAN, gossip_nodes=4), 4)])
 def test_gossip_round_targets_distinct_nodes(profile: Profile, hearers: int):
     driver = SwimDriver(profile, others=8)
     driver.hear(alive("n20"))
-    driver.ring_until(lambda: bool(rounds([action for _, action in driver.done])))
+    driver.run_until(lambda: bool(rounds([action for _, action in driver.done])))
     packets = rounds([action for _, action in driver.done])
     assert len({packet.target for packet in packets}) == len(packets) == hearers
     assert all(packet.messages == (alive("n20"),) for packet in packets)
@@ -71,7 +73,7 @@ def test_kvmesh_profile_gossips_at_once_then_at_interval():
     driver.run(0.0)
     assert rounds([action for _, action in driver.done])
     began_at = driver.now
-    driver.quiet()
+    driver.drain_gossip()
     driver.now = max(driver.now, began_at)
     driver.hear(alive("n20", 2))
     driver.run(1.0, silent=())
@@ -112,7 +114,7 @@ def test_broadcasts_expire_without_peers():
     assert driver.swim.rumours == 0
 
 
-# --- what fits -------------------------------------------------------------------------------------------------------
+# --- packet size -----------------------------------------------------------------------------------------------------
 
 
 def test_user_broadcasts_fill_remaining_packet_space():
@@ -134,7 +136,7 @@ def test_only_newest_broadcast_about_node_is_sent():
 @pytest.mark.parametrize("keyring", [None, Keyring([bytes(16)])], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("label", ["", "a-label-of-some-length" * 3])
 def test_packets_respect_profile_size_limit(keyring: Keyring | None, label: str):
-    """Sealed and measured, with the largest of everything: names, metas, words."""
+    """Measures encoded packets with the largest names, metadata and user messages."""
     codec = PacketCodec(keyring, label)
     overhead = overhead_bytes(keyring is not None, label)
     driver = SwimDriver(KVMESH_LAN, overhead_bytes=overhead, meta=b"1")

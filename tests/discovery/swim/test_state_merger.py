@@ -26,7 +26,7 @@ from tests.discovery.swim.support import (
 
 ALIVE, SUSPECT, DEAD, LEFT = NodeState
 SAYINGS = {"ALIVE": alive, "SUSPECT": accusation, "DEAD": death, "LEFT": departure}
-"""How each state is said."""
+"""The builder of the message that announces each state."""
 
 
 def said(state: str, incarnation: int) -> Message:
@@ -34,18 +34,18 @@ def said(state: str, incarnation: int) -> Message:
 
 
 def knowing(state: str, incarnation: int = 5) -> SwimDriver:
-    """A machine that believes this of n3."""
+    """Return a driver whose node table has n3 in `state` at `incarnation`."""
     driver = SwimDriver(others=4)
     driver.hear(alive("n3", incarnation))
     if state != "ALIVE":
         driver.hear(said(state, incarnation))
     assert driver.view("n3") == (incarnation, state)
-    driver.quiet()
+    driver.drain_gossip()
     driver.app.changes.clear()
     return driver
 
 
-# --- the order -------------------------------------------------------------------------------------------------------
+# --- precedence ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("told", SAYINGS)
@@ -132,17 +132,17 @@ def test_node_table_is_bounded():
 
 
 def test_confirmations_shorten_suspicion_and_are_rebroadcast():
-    driver = SwimDriver(others=9)  # with this one ten: 4 s at least, 24 s at most, two confirmations
+    driver = SwimDriver(others=9)  # ten nodes: a timeout of 4 to 24 s, and two confirmations expected
     driver.hear(accusation("n3", 1, "n2"))
-    driver.quiet()
+    driver.drain_gossip()
     began_at = driver.node("n3").changed_at
     driver.hear(accusation("n3", 1, "n2"))
     assert driver.swim.rumours == 0, "the same accuser again"
     driver.hear(accusation("n3", 1, "n4"))
     assert driver.swim.rumours == 1
-    driver.quiet()
+    driver.drain_gossip()
     driver.hear(accusation("n3", 1, "n5"))
-    driver.quiet()
+    driver.drain_gossip()
     driver.hear(accusation("n3", 1, "n6"))
     assert driver.swim.rumours == 0, "two are enough"
     driver.run(began_at + 3.99 - driver.now, silent=[])
@@ -184,7 +184,7 @@ def test_refuted_suspicion_does_not_mark_node_dead():
 
 
 def test_suspicion_restarts_at_higher_incarnation():
-    """The node refuted the last one, unheard here."""
+    """The suspect has refuted the previous suspicion, but the local node missed the refutation."""
     driver = SwimDriver(others=9)
     driver.hear(accusation("n3"))
     driver.app.changes.clear()
@@ -195,7 +195,7 @@ def test_suspicion_restarts_at_higher_incarnation():
     assert driver.view("n3") == (2, "SUSPECT")
 
 
-# --- this node -------------------------------------------------------------------------------------------------------
+# --- claims about the local node -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("message", [accusation("n1"), death("n1"), departure("n1")])
@@ -216,7 +216,7 @@ def test_incarnation_is_capped_at_wire_maximum():
     driver = SwimDriver(others=3)
     driver.hear(accusation("n1", INCARNATION_MAX))
     assert driver.view("n1") == (INCARNATION_MAX, "ALIVE")
-    driver.run(1.0)  # and can be told
+    driver.run(1.0)  # gossiping the capped incarnation must not fail
 
 
 def test_echo_of_own_alive_message_is_ignored():
@@ -233,7 +233,7 @@ def test_echo_of_own_alive_message_is_ignored():
         (alive("n1", 1, versions=b""), 2),
         (alive("n1", 7, meta=b"0"), 8),
         (alive("n1", 7), 8),
-        (alive("n1", 7, place=at(50), meta=b"0"), 8),  # an earlier start elsewhere
+        (alive("n1", 7, place=at(50), meta=b"0"), 8),  # an earlier start at another address
     ],
 )
 def test_node_refutes_wrong_alive_message_about_itself(word: Alive, incarnation: int):
@@ -263,7 +263,7 @@ def test_another_process_with_this_nodes_name_is_a_conflict(meta: bytes):
 
 
 def test_newer_process_pings_older_one_with_same_name():
-    """Both believe in the later start: so what it hears of the other could be about its own past."""
+    """A claim about an earlier start may be stale gossip. Only an ack from that address proves a conflict."""
     driver = SwimDriver(others=3)
     earlier = alive("n1", 9, place=at(50), meta=b"0")
     pings = [ping for place, ping in sent(driver.hear(earlier, earlier), Ping) if place == at(50)]
@@ -302,7 +302,7 @@ def test_another_process_with_a_known_name_is_a_conflict(meta: bytes):
 @pytest.mark.parametrize("state", SAYINGS)
 @pytest.mark.parametrize("incarnation", [1, 5, 9])
 def test_restart_at_new_address_is_accepted_at_once(state: str, incarnation: int):
-    """The process knows nothing of the incarnation that its name had: it is believed whatever it says."""
+    """A restarted process does not know its previous incarnation, so any incarnation is accepted."""
     driver = knowing(state)
     driver.hear(alive("n3", incarnation, place=at(50), meta=b"2"))
     assert driver.view("n3") == (max(incarnation, 5), "ALIVE")
@@ -316,7 +316,7 @@ def test_restart_at_new_address_is_accepted_at_once(state: str, incarnation: int
 def test_superseded_process_is_ignored_and_is_a_name_conflict_if_still_active():
     driver = knowing("ALIVE")
     driver.hear(alive("n3", 1, place=at(50), meta=b"2"))
-    driver.quiet()
+    driver.drain_gossip()
     for incarnation in (4, 5):
         driver.hear(alive("n3", incarnation, meta=b"1"))
         assert (driver.swim.counters.stale, driver.app.conflicts) == (incarnation - 3, [])
@@ -328,7 +328,7 @@ def test_superseded_process_is_ignored_and_is_a_name_conflict_if_still_active():
 
 @pytest.mark.parametrize(("state", "back"), [("LEFT", True), ("DEAD", True), ("ALIVE", False), ("SUSPECT", False)])
 def test_process_with_older_epoch_is_accepted_once_the_newer_one_is_gone(state: str, back: bool):
-    """A clock was set back before a restart; or of two processes with one name, the later one went."""
+    """This happens if a clock was set back before a restart, or if the newer of two same-named processes exits."""
     driver = knowing(state)
     driver.hear(alive("n3", 5, place=at(50), meta=b"0"))
     assert driver.node("n3").endpoint == at(3), "but not by what was said before"
@@ -364,7 +364,7 @@ RECLAIM = Profile("reclaim", dead_reclaim_s=10.0)
 def test_name_of_non_kvmesh_node_is_reclaimed_by_memberlist_rules(
     profile: Profile, state: str, after_s: float, taken: bool
 ):
-    """A node that left makes room at once; one that died does when a time is set for that, and over."""
+    """The name of a node that left is free at once. A dead node's is free after the reclaim time, if one is set."""
     driver = SwimDriver(profile, others=1)
     driver.hear(alive("n3", 5, meta=b"serf"))
     if state != "ALIVE":
@@ -376,7 +376,7 @@ def test_name_of_non_kvmesh_node_is_reclaimed_by_memberlist_rules(
 
 
 def test_restart_at_same_address_needs_higher_incarnation():
-    """It hears in its first push/pull how loud it was before."""
+    """The restarted node learns its previous incarnation from its first push/pull."""
     driver = knowing("LEFT")
     driver.hear(alive("n3", 5, meta=b"2"))
     assert driver.view("n3") == (5, "LEFT")
@@ -391,7 +391,7 @@ def test_restart_at_same_address_needs_higher_incarnation():
     ("versions", "speaks"),
     [
         (VERSIONS, True),
-        (b"", True),  # nobody knows
+        (b"", True),  # versions unknown
         (bytes([1, 5, 2, 2, 5, 4]), True),  # Serf's default for compatibility
         (bytes([5, 7, 5, 5, 9, 5]), True),
         (bytes([0, 5, 5, 2, 5, 5]), False),
@@ -419,7 +419,7 @@ def test_node_with_incompatible_versions_is_rejected(versions: bytes, speaks: bo
 
 def test_push_pull_merges_peer_state():
     driver = SwimDriver(others=4)
-    driver.quiet()
+    driver.drain_gossip()
     driver.pull(pushed("n2", 3), pushed("n3", 1, SUSPECT), pushed("n4", 1, LEFT), pushed("n9"), state=b"heads")
     assert [driver.view(name) for name in ("n2", "n3", "n4", "n5", "n9")] == [
         (3, "ALIVE"), (1, "SUSPECT"), (1, "LEFT"), (1, "ALIVE"), (1, "ALIVE"),
@@ -447,7 +447,7 @@ def test_dead_entry_in_push_pull_updates_incarnation_of_dead_or_left_node(state:
 
 def test_push_pull_with_already_known_state_queues_no_broadcasts():
     driver = SwimDriver(others=4)
-    driver.quiet()
+    driver.drain_gossip()
     driver.pull(*(pushed(f"n{number}") for number in range(2, 6)), pushed("n2", 0), pushed("n1"))
     assert (driver.swim.rumours, driver.swim.counters.refutations) == (0, 0)
 

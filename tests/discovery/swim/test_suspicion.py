@@ -10,7 +10,7 @@ from kvmesh.discovery.gossip.swim.suspicion import Suspicion
 @pytest.mark.parametrize(
     ("accusers", "news", "confirmations", "lasts_s"),
     [
-        # half a second at least, two at most, three confirmations wanted: 2 - log(n + 1) / log(4) * 1.5
+        # A minimum of 0.5 s, a maximum of 2 s, and three confirmations expected: 2 - log(n + 1) / log(4) * 1.5
         ([], [], 0, 2.0),
         (["me", "foo"], [False, True], 1, 1.25),
         (["me", "foo", "foo", "foo"], [False, True, False, False], 1, 1.25),
@@ -36,7 +36,7 @@ def test_suspicion_expecting_no_confirmations_uses_minimum_timeout():
 
 def test_confirmation_can_move_deadline_into_the_past():
     suspicion = Suspicion("me", wanted=1, min_s=0.5, max_s=2.0, now=100.0)
-    assert suspicion.confirm("foo")  # heard at 101.9, say
+    assert suspicion.confirm("foo")  # the confirmation may arrive after the new deadline, for example at 101.9
     assert suspicion.deadline == 100.5
 
 

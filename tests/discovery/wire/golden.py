@@ -1,7 +1,7 @@
-"""What a real ``serf agent`` sent (0.9.4, of Debian), captured on loopback.
+"""Packets and streams of a real ``serf agent`` (Debian's 0.9.4), captured on loopback.
 
-It was named a, had the tag role=web, and was joined by a node kv that then pinged it with number 77. Once plain, once
-with ``-encrypt`` and `KEY`.
+The agent was named a and had the tag role=web. A node named kv joined it, and pinged it with sequence number 77. One
+capture is unencrypted; the other used ``-encrypt`` with `KEY`.
 """
 
 import base64

@@ -1,6 +1,6 @@
-"""What the tests of the wire and the fuzz target share: an LZW encoder, and messages of every kind.
+"""Helpers for the wire format's tests and the fuzzer: an LZW encoder, and Hypothesis strategies for messages.
 
-The encoder is written from the description of Go's compress/lzw, not from our decoder: what it writes, Go reads.
+The encoder follows the description of Go's compress/lzw, so that it is independent of kvmesh's decoder.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ END = 257
 
 
 def seal(keyring: Keyring, plain: bytes, authenticated: bytes, version: int) -> bytes:
-    """As `security.seal`; in version 0, which we only read, with padding to whole blocks."""
+    """Encrypt like `security.seal`. Version 0, which kvmesh only decrypts, pads the plaintext to whole blocks."""
     padding = 16 - len(plain) % 16 if version == 0 else 0
     return bytes([version]) + security.seal(keyring, plain + bytes([padding]) * padding, authenticated)[1:]
 
 
 class Bits:
-    """Codes of changing width, least significant bit first."""
+    """Packs variable-width codes into bytes, least significant bit first."""
 
     def __init__(self) -> None:
         self._value = 0
@@ -59,12 +59,14 @@ class Bits:
 
 
 def lzw(data: bytes) -> bytes:
-    """`data`, compressed: a clear first, a clear whenever the codes run out, an end."""
+    """Compress `data`, with a clear code at the start and whenever the table is full, and an end code."""
     bits = Bits()
-    width, last = 9, END
+    width = 9
+    last = END
     strings: dict[tuple[int, int], int] = {}
     bits.write(CLEAR, width)
     code: int | None = None
+
     for byte in data:
         if code is None:
             code = byte
@@ -79,11 +81,13 @@ def lzw(data: bytes) -> bytes:
             width += 1
         if last == 4095:
             bits.write(CLEAR, 12)
-            width, last = 9, END
+            width = 9
+            last = END
             strings.clear()
         else:
             strings[(code, byte)] = last
         code = byte
+
     if code is not None:
         bits.write(code, width)
         last += 1
@@ -92,15 +96,19 @@ def lzw(data: bytes) -> bytes:
         if last == 4095:
             bits.write(CLEAR, 12)
             width = 9
+
     bits.write(END, width)
     return bits.finish()
 
 
 def lzw_zeros(codes: int) -> bytes:
-    """What `lzw` makes of very many zeros: each code but the first after a clear stands for one more of them."""
+    """LZW-encode a long run of zeros. Between clear codes, each code is one zero longer than the last."""
     bits = Bits()
     bits.write(CLEAR, 9)
-    width, last, code = 9, END, 0
+    width = 9
+    last = END
+    code = 0
+
     for _ in range(codes):
         bits.write(code, width)
         last += 1
@@ -108,13 +116,16 @@ def lzw_zeros(codes: int) -> bytes:
         code = last
         if last == 4095:
             bits.write(CLEAR, 12)
-            width, last, code = 9, END, 0
+            width = 9
+            last = END
+            code = 0
+
     bits.write(END, width)
     return bits.finish()
 
 
 def compressed(data: bytes) -> bytes:
-    """The wrapping: what Go sends when it compresses."""
+    """Wrap `data` in memberlist's compression message."""
     return bytes([Kind.COMPRESS]) + msgpack.packb({"Algo": 0, "Buf": lzw(data)}, use_bin_type=False)
 
 

@@ -92,7 +92,7 @@ def test_key_file_tolerates_comments_whitespace_and_bom(tmp_path: Path) -> None:
     path.write_text(f"# ours\n\n  {key_to_text(B)}  \n # old\n{key_to_text(A)}")
     path.chmod(0o600)
     assert Keyring.load(path).keys == (B, A)
-    path.write_text(f"{key_to_text(B)}\r\n", encoding="utf-8-sig")  # by Notepad
+    path.write_text(f"{key_to_text(B)}\r\n", encoding="utf-8-sig")  # with a BOM, as Notepad can write it
     assert Keyring.load(path).keys == (B,)
 
 

@@ -19,7 +19,7 @@ LIMIT = 1 << 20
 
 
 def codes(*values: int) -> bytes:
-    """Codes of 9 bits."""
+    """Pack `values` as 9-bit LZW codes."""
     bits = Bits()
     for value in values:
         bits.write(value, 9)

@@ -39,7 +39,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
 
 
 def fed(reader: StreamReader, data: bytes, *, piece_bytes: int) -> Message | None:
-    """The message, which must not come before the last piece."""
+    """Feed `data` in pieces and return the message, which must not be complete before the last piece."""
     message = None
     for at in range(0, len(data), piece_bytes):
         assert message is None, "a message came before its last byte"

@@ -21,18 +21,18 @@ from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.skipif(not installed(), reason="serf is not installed"),
-    pytest.mark.slow,  # starts an agent of Serf, and waits for it
+    pytest.mark.slow,  # starts a Serf agent
     pytest.mark.cluster,
 ]
 HOST = "127.0.0.1"
 IP = socket.inet_aton(HOST)
 TIMEOUT_S = 10.0
 NODES = 150
-"""With incompressible metas: their state fills the table of LZW several times over."""
+"""Enough nodes, with incompressible metadata, for their state to fill the LZW table several times."""
 
 
 def exchanged(serf: SerfAgent, codec: StreamCodec, state: PushPull) -> Message | None:
-    """What it answers to our state; nothing when it closes the stream."""
+    """Send `state` in a push/pull. Return Serf's response, or None if it closes the stream."""
     host, port = serf.address.split(":")
     with socket.create_connection((host, int(port)), TIMEOUT_S) as stream:
         stream.sendall(codec.seal(state, answer=False))
