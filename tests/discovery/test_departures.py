@@ -19,8 +19,8 @@ from kvmesh.discovery.journal.holdings import Holdings
 from kvmesh.discovery.journal.index import ChunkIndex
 from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.packing import SHARED_TIERS, TIER_BITS
+from tests.discovery.index_steps import STEPS
 from tests.discovery.support import SIZE, SPACE
-from tests.discovery.test_index import STEPS
 
 CHAIN = [hashlib.blake2b(bytes([number]), digest_size=32).digest() for number in range(6)]
 RAM, GPU = TIER_BITS["ram"], TIER_BITS["gpu"]

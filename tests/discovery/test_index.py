@@ -3,25 +3,15 @@
 from __future__ import annotations
 
 from hypothesis import given
-from hypothesis import strategies as st
 
 from kvmesh.discovery import Run
 from kvmesh.discovery.journal.holdings import Holdings
 from kvmesh.discovery.journal.index import ChunkIndex
 from kvmesh.discovery.packing import TIERS
+from tests.discovery.index_steps import STEPS
 from tests.discovery.support import SIZE, SPACE, key
 
 CHAIN = [key(number, first=number % 3) for number in range(6)]
-STEPS = st.lists(
-    st.tuples(
-        st.sampled_from(["admit", "evict", "start again"]),
-        st.sampled_from("abcd"),
-        st.integers(0, 5),
-        st.integers(1, 6),
-        st.integers(1, 7),
-    ),
-    max_size=40,
-)
 
 
 def expected(truth: dict[str, dict[bytes, int]], start: int) -> dict[str, Run]:
