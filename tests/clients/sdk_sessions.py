@@ -8,7 +8,7 @@ import anthropic
 import openai
 
 SYSTEM = sys.argv[1] + Path("file9.txt").read_text() * 4
-"""Another one for each API, whose prompts would be equal otherwise."""
+"""The system prompt. It starts with the API's name, so that sessions of different APIs share no cached prefix."""
 SCHEMA = {"type": "object", "properties": {"path": {"type": "string"}}}
 TOOL = {"name": "read", "description": "Read a file."}
 
@@ -18,8 +18,10 @@ def read(arguments):
 
 
 def chat(url, key, tasks):
-    client, messages = openai.OpenAI(base_url=f"{url}/v1", api_key=key), [{"role": "system", "content": SYSTEM}]
+    client = openai.OpenAI(base_url=f"{url}/v1", api_key=key)
+    messages = [{"role": "system", "content": SYSTEM}]
     tools = [{"type": "function", "function": TOOL | {"parameters": SCHEMA}}]
+
     for task in tasks:
         messages.append({"role": "user", "content": task})
         while True:
@@ -33,8 +35,10 @@ def chat(url, key, tasks):
 
 
 def responses(url, key, tasks):
-    client, items = openai.OpenAI(base_url=f"{url}/v1", api_key=key), []
+    client = openai.OpenAI(base_url=f"{url}/v1", api_key=key)
+    items = []
     tools = [{"type": "function", **TOOL, "parameters": SCHEMA}]
+
     for task in tasks:
         items.append({"role": "user", "content": task})
         while True:
@@ -48,8 +52,10 @@ def responses(url, key, tasks):
 
 
 def messages(url, key, tasks):
-    client, history = anthropic.Anthropic(base_url=url, auth_token=key), []
+    client = anthropic.Anthropic(base_url=url, auth_token=key)
+    history = []
     tools = [TOOL | {"input_schema": SCHEMA}]
+
     for task in tasks:
         history.append({"role": "user", "content": task})
         while True:
@@ -57,7 +63,7 @@ def messages(url, key, tasks):
             history.append({"role": "assistant", "content": answer.content})
             if not (calls := [block for block in answer.content if block.type == "tool_use"]):
                 break
-            results = [{"type": "tool_result", "tool_use_id": one.id, "content": read(one.input)} for one in calls]
+            results = [{"type": "tool_result", "tool_use_id": call.id, "content": read(call.input)} for call in calls]
             history.append({"role": "user", "content": results})
 
 

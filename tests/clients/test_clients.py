@@ -33,7 +33,7 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def _nothing_leaks():
-    """In place of the usual check: the engine lives on."""
+    """Disable the leak check, since the engine outlives each test."""
 
 
 @pytest.fixture(scope="module", params=[(), ("--enable-scale-out",)], ids=["tokenize", "render"])
@@ -50,7 +50,7 @@ def _is_up(interface):
 
 
 class Client:
-    """A home, and a project with some files."""
+    """A client's home directory, and a project folder with some files."""
 
     def __init__(self, folder, url):
         self.home, self.project, self.url = folder / "home", folder / "project", url
@@ -88,7 +88,7 @@ def codex(client):
         wire_api = "responses"
         """,
     )
-    # Its own sandbox needs privileges, and the script only reads files.
+    # Codex's sandbox needs privileges, and the scripted tool calls only read files.
     command = (CLIENTS / "node_modules/.bin/codex", "exec", "--skip-git-repo-check", "--sandbox", "danger-full-access")
     for more in ((), ("resume", "--last")):
         client.run(*command, *more, task(CALLS, "exec_command", cmd="cat fileNUMBER.txt"), MESH_API_KEY=KEY)

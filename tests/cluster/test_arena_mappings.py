@@ -19,7 +19,7 @@ from kvmesh.transport.nixl.nixl_backend import nixl_missing_reason
 from tests.support.cluster import COMMAND_TIMEOUT_S, Cluster, Process
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # each starts several processes
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # each test starts several processes
 
 BACKENDS = ["shm", pytest.param("nixl", marks=pytest.mark.skipif(bool(nixl_missing_reason()), reason="no NIXL"))]
 HIDE = """
@@ -35,7 +35,7 @@ for module, names in (
     for name in [name for name in dir(module) if name.startswith(names)]:
         delattr(module, name)
 """
-"""Of what Debian's Python 3.11 has, conda-forge's 3.11.17 lacks these."""
+"""A script that removes the names that Debian's Python 3.11 has and conda-forge's 3.11.17 lacks."""
 SHARE = """
 import sys, torch, kvmesh
 from tests.support.chunks import SPACE, chain_of, put
@@ -47,7 +47,7 @@ with kvmesh.connect(sys.argv[1]) as a, kvmesh.connect(sys.argv[2]) as b:
     def shared():
         chain = chain_of(SPACE, 2, next(firsts))
         tensors = put(a, SPACE, chain)
-        wait_until(lambda: any(one["run_chunks"] == 2 for one in b.locate(chain)["holders"]), 20, "b knows the chunks")
+        wait_until(lambda: any(node["run_chunks"] == 2 for node in b.locate(chain)["holders"]), 20, "b knows the chain")
         with b.get(SPACE, chain, deadline_s=10) as hit:
             assert hit.count == 2 and all(map(torch.equal, hit, tensors))
         return b.stats()["transport"]["bytes_read_" + sys.argv[3]]
@@ -57,7 +57,7 @@ with kvmesh.connect(sys.argv[1]) as a, kvmesh.connect(sys.argv[2]) as b:
 
 
 def share(cluster: Cluster, backend: str, *flags: str, memory: str = "16MiB") -> tuple[Process, Process]:
-    """Two agents. A process of its own has put chunks on the first, and has got them from the second by `backend`."""
+    """Start two agents, and run a client process that puts chunks on one and gets them on the other over `backend`."""
     flags = ("--transports", backend, *flags)
     a = cluster.agent("a", memory=memory, flags=flags)
     b = cluster.agent("b", memory=memory, flags=flags, join=[a.gossip_address])
@@ -83,7 +83,7 @@ def test_cluster_runs_on_conda_python_that_lacks_os_memfd_create(
         a, b = share(cluster, backend)
         router = cluster.router("r", join=[a.gossip_address], flags=("--port", "0"))
         findings = json.loads(cluster.command("doctor", "--json", "--agent", str(a.socket)).stdout)["findings"]
-        assert {one["status"] for one in findings if one["name"] in ("agent", "shared memory")} == {"ok"}
+        assert {finding["status"] for finding in findings if finding["name"] in ("agent", "shared memory")} == {"ok"}
         for process in (router, a, b):
             process.stop()
             assert "Traceback" not in process.log
@@ -94,9 +94,13 @@ def test_arena_is_excluded_from_core_dumps(backend: str, tmp_path: Path) -> None
     with Cluster(tmp_path) as cluster:
         _, b = share(cluster, backend)
         agent = psutil.Process(b.pid)
-        wait_until(lambda: not any("kvmesh.node.prefault" in one.cmdline() for one in agent.children()), 30, "prefault")
+        wait_until(
+            lambda: not any("kvmesh.node.prefault" in process.cmdline() for process in agent.children()), 30, "prefault"
+        )
         with kvmesh.connect(b.socket):
-            found = [flags for one in (psutil.Process(), agent, *agent.children()) for flags in mappings(one.pid)]
-        # Two of the engine, the agent's own, and the peer's arena or the mappings of NIXL's two processes.
+            found = [
+                flags for process in (psutil.Process(), agent, *agent.children()) for flags in mappings(process.pid)
+            ]
+        # The client has two mappings and the agent one. shm adds the peer's arena, and NIXL one per child process.
         assert len(found) >= {"shm": 4, "nixl": 5}[backend]
         assert all("dd" in flags for flags in found)

@@ -12,7 +12,7 @@ from tests.cluster.views import nodes, wait_alive
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # agents of their own
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # real agent processes
 
 
 def test_bench_wire_reports_bandwidth_on_both_hosts_and_cleans_up(tmp_path: Path) -> None:
@@ -32,15 +32,15 @@ def test_bench_wire_reports_bandwidth_on_both_hosts_and_cleans_up(tmp_path: Path
                 threads.submit(measure, "a", "b", "--json"),
                 threads.submit(measure, "b", a.gossip_address.replace("127.0.0.1", "localhost"), "--json"),
             ]
-            for (code, said, _), node, peer in zip((one.result() for one in both), "ab", "ba", strict=True):
-                found = json.loads(said)
+            for (code, output, _), node, peer in zip((future.result() for future in both), "ab", "ba", strict=True):
+                found = json.loads(output)
                 assert (code, found["node"], found["peer"]) == (0, node, peer)
                 assert min(found["gb_per_s_min"], found["processor_s_per_gb"]) > 0
                 assert found["limit"] in ("the network", "the processor", "Python's lock", "the number of its threads")
         wait_until(lambda: sum(node["bytes"] for node in nodes(a).values()) <= 2 * 4096, 10, "the chunks are deleted")
 
         doctor = cluster.command("doctor", "--peer", b.gossip_address, "--agent", str(a.socket), "--json")
-        [speed] = [one["what"] for one in json.loads(doctor.stdout)["findings"] if one["name"] == "speed"]
+        [speed] = [finding["what"] for finding in json.loads(doctor.stdout)["findings"] if finding["name"] == "speed"]
         assert "tokens/s of Llama-3.1-8B" in speed
         for peer in ("127.0.0.9", "127.0.0.9:1"):
             code, _, error = measure("a", peer)

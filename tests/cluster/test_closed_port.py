@@ -21,7 +21,7 @@ from tests.support.chunks import chain_of, tensor
 from tests.support.cluster import Cluster, Process
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # agents of their own
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # real agent processes
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)
 SPACE = kvmesh.Namespace(model="m", revision="r", dtype="float32", layers=8, kv_heads=16, head_dim=64, chunk_tokens=16)
 MEMORY_GROWTH_MAX_BYTES = 64 << 20
@@ -55,13 +55,13 @@ def knock(address: str) -> socket.socket:
 
 
 def anonymous_bytes(pid: int) -> int:
-    """What a process has in memory beside its arena."""
+    """A process's anonymous resident memory, which excludes its arena."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return sum(int(line.split()[1]) << 10 for line in lines if line.startswith(("RssAnon", "RssFile")))
 
 
 def ended(opened: socket.socket) -> bytes:
-    """What the node still says before it closes the connection."""
+    """Receive until the node closes the connection."""
     heard = b""
     with contextlib.suppress(ConnectionError):
         while data := opened.recv(65536):
@@ -76,7 +76,7 @@ def hello(key: bytes) -> tuple[CurveClient, bytes]:
 
 
 def say(address: str, *parts: bytes) -> bytes:
-    """Say something after the greeting, and hear how it ends."""
+    """Connect and send `parts` after the greeting. Return the bytes received until the node disconnects."""
     with knock(address) as opened:
         opened.sendall(GREETING + b"".join(parts))
         opened.shutdown(socket.SHUT_WR)
@@ -95,11 +95,11 @@ def test_unauthenticated_connections_are_refused_and_counted(cluster: Cluster, k
         assert b"\x05ERROR\x03400" in say(node.address, hello(generate_key())[1])
         _, good = hello(right)
         for wrong in (
-            good[:100],  # half of it
+            good[:100],  # truncated
             good + good,  # repeated
-            good + b"\x04\x0a\x08INITIATEx",  # a step left out
-            b"\x06" + (1 << 40).to_bytes(8, "big"),  # a frame too large for anybody
-            b"\x00\x05hello",  # a message before its time
+            good + b"\x04\x0a\x08INITIATEx",  # skips a handshake step
+            b"\x06" + (1 << 40).to_bytes(8, "big"),  # an oversized frame
+            b"\x00\x05hello",  # a message before the handshake
             b"\x04\x05\x04PING",
             random.Random(7).randbytes(3000),
         ):
@@ -139,7 +139,7 @@ def test_removed_cluster_key_is_rejected(cluster: Cluster, key_file: Path) -> No
     old, new = Keyring.load(key_file).primary, generate_key()
 
     def talks(key: bytes) -> bool:
-        """Whether a whole handshake is answered, over a plain socket."""
+        """Whether a handshake with `key` succeeds over a raw socket."""
         client = CurveClient(ClusterKeys(lambda: (key,)))
         connection = ZmtpConnection(client)
         connection.open(time.monotonic())

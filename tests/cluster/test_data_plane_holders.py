@@ -33,7 +33,7 @@ def proxied(tmp_path: Path) -> Iterator[ProxiedAgents]:
 
 
 def share(proxied: ProxiedAgents, seed: int, holders: str, *, count: int = COUNT) -> list[bytes]:
-    """A chain that these nodes hold, as all know."""
+    """Store a chain on the nodes `holders`, and wait until every node's index has it."""
     chain = chain_of(SPACE, seed, count)
     for name in holders:
         proxied.nodes[name].put(SPACE, chain)
@@ -76,20 +76,21 @@ def test_killing_the_only_holder_causes_a_cache_miss_and_no_leak(proxied: Proxie
     assert got.reason == "miss", f"the loss of the only holder was not seen: {got}"
     assert whole(c, chain) == got.count
     c.wait_quiet(2 * D)
-    a = proxied.start("a")  # nor is the next holder at this address taken for the old one
+    a = proxied.start("a")  # a new agent at this address must not be mistaken for the old one
     chain = share(proxied, 2, "a")
     wait_until(lambda: c.get(SPACE, chain, D).count == COUNT, 3 * D, "c reads from the new a")
 
 
 def whole(node: Node, chain: list[bytes]) -> int:
-    """How much of a chain the node has itself. All of it is looked at: a partial chunk would be seen."""
+    """The length of the chain's prefix on `node`. Its content is verified, which would expose a partial chunk."""
     run = node.holders(chain).get(node.name, 0)
     assert node.get(SPACE, chain[:run], D).count == run
     return run
 
 
 def test_get_returns_by_its_deadline_when_holder_is_paused_mid_read(proxied: ProxiedAgents) -> None:
-    """Its connections stand, and nothing comes: only time tells. (The kernel's buffers give some more chunks.)"""
+    """The holder's connections stay open, so only a timeout reveals the stall. Chunks in kernel buffers still
+    arrive."""
     a, c = proxied.agents("ac")
     chain = share(proxied, 1, "a")
     a.proxy.down.bytes_per_s = 20 * MIB
@@ -108,7 +109,7 @@ def test_get_returns_by_its_deadline_when_holder_is_paused_mid_read(proxied: Pro
 
 
 def test_short_deadline_gets_use_holder_again_soon_after_a_brief_pause(proxied: ProxiedAgents) -> None:
-    """For a get of half a second, a peer that just took a whole one for nothing is too slow; but not for long."""
+    """A peer that has just stalled for a second is avoided by gets with a 0.5 s deadline, but only briefly."""
     a, c = proxied.agents("ac")
     chains = [share(proxied, seed, "a", count=1) for seed in (1, 2)]
     a.process.pause()
@@ -136,17 +137,17 @@ def test_a_slow_holder_is_avoided_within_ten_requests(proxied: ProxiedAgents) ->
     deadline_s = 2.0
     got, sent = [], [slow.proxy.down.bytes]
     for chain in chains:
-        got.append(c.get(SPACE, chain, deadline_s))  # and no longer than that
+        got.append(c.get(SPACE, chain, deadline_s))  # also asserts that the deadline is met
         sent.append(slow.proxy.down.bytes)
-    told = f"{[(one.count, round(one.took_s, 2)) for one in got]}, from the slow one {sent}"
+    summary = f"{[(result.count, round(result.took_s, 2)) for result in got]}, from the slow one {sent}"
     late = got[10:]
-    assert [one.count for one in late] == [count] * len(late), told
-    assert statistics.median(after - before for before, after in itertools.pairwise(sent[10:])) < MIB, told
-    # What a look now and then costs is allowed; a share of the chunks is not.
-    assert sent[-1] - sent[10] < len(late) * count * MIB / 4, told
-    # A hedge asks again for what has not come: at most once. More than twice the chunks was never under way.
+    assert [result.count for result in late] == [count] * len(late), summary
+    assert statistics.median(after - before for before, after in itertools.pairwise(sent[10:])) < MIB, summary
+    # The slow holder may get an occasional probe, but no real share of the reads.
+    assert sent[-1] - sent[10] < len(late) * count * MIB / 4, summary
+    # Hedging requests each chunk at most once more, so at most twice the data is transferred.
     moved = sent[-1] - sent[0] + fast.stats("transport")["bytes_served"]
-    assert moved <= 2 * requests * count * MIB, told
+    assert moved <= 2 * requests * count * MIB, summary
     c.wait_quiet(2 * D)
 
 
@@ -158,8 +159,8 @@ def test_stale_index_entry_causes_a_miss_without_waiting_for_the_deadline(proxie
     count = 4
     chains = [share(proxied, seed, "abcd", count=count) for seed in range(1, 6)]
     for node in stale:
-        node.proxy.pause(new=False)  # journals do not come any more; a new connection, for a read, passes
-    for chain in chains:  # a late answer adds a hedge to a third holder: the counts are those of a fetch without one
+        node.proxy.pause(new=False)  # stalls journal updates, but not new connections for reads
+    for chain in chains:  # a late response triggers a hedge, so retry until a fetch has none
         for node in stale:
             assert node.mesh.delete(chain) == count
         assert set(c.holders(chain)) == {"a", "b", "c", "d"}, "e does not know"
@@ -195,7 +196,7 @@ def test_tensor_parallel_rank_finds_only_chunks_of_its_own_shard(proxied: Proxie
     b.put(ranks[1], chains[1])
     proxied.wait_known(chains[1], {"b": 3})
     for space, chain, holder in ((ranks[1], chains[1], b), (ranks[0], chains[0], a)):
-        assert c.get(space, chain, D).count == 3  # and each byte is that shard's
+        assert c.get(space, chain, D).count == 3  # also verifies the shard's content
         assert holder.stats("transport")["chunks_served"] == 3
 
 
@@ -230,7 +231,7 @@ def test_timed_out_get_releases_its_leases_and_reserved_memory(proxied: ProxiedA
             assert c.get(SPACE, chain, 0.2).count == 4
             c.wait_quiet(2 * D)
         filling = chain_of(SPACE, 2, 32)
-        c.put(SPACE, filling)  # all of the arena: nothing of the old is kept, and nothing of what did not come
+        c.put(SPACE, filling)  # needs the whole arena, so it fails if any space has leaked
         assert c.holders(filling) == {"c": 32}
     finally:
         a.process.resume()
@@ -242,7 +243,7 @@ def test_timed_out_get_releases_its_leases_and_reserved_memory(proxied: ProxiedA
 
 @pytest.mark.exclusive  # the first chunks must arrive within the short deadline
 def test_abandoned_read_never_writes_to_reused_buffers(proxied: ProxiedAgents) -> None:
-    """The bytes stop in mid frame, the reader gives up and fills its arena anew; then the rest of the frames comes."""
+    """A transfer stalls mid-frame, and the reader times out and refills its arena. Then the remaining data arrives."""
     a, c = proxied.agents("ac", memory="48MiB")
     chain = share(proxied, 1, "a", count=40)
     for turn in range(3):
@@ -250,16 +251,16 @@ def test_abandoned_read_never_writes_to_reused_buffers(proxied: ProxiedAgents) -
         a.proxy.down.bytes_per_s = 30 * MIB
         with beside(c.get, SPACE, chain, 0.4) as getting:
             wait_until(lambda before=before: a.proxy.down.bytes - before > 3.3 * MIB, D, "a has sent so much")
-            a.proxy.pause(new=False)  # what is under way stays there, in mid frame
+            a.proxy.pause(new=False)  # holds the data in flight, mid-frame
             assert not getting.done(), "the get ended before the fault"
         assert getting.result().count < 40
         filling = chain_of(SPACE, 10 + turn, 48)
         c.wait_quiet(2 * D)
-        c.put(SPACE, filling)  # every byte of the arena belongs to these now
+        c.put(SPACE, filling)  # these chunks fill the whole arena
         a.proxy.down.bytes_per_s = None
         before = a.proxy.down.bytes
         a.proxy.resume()
-        with contextlib.suppress(AssertionError):  # a connection that was closed meanwhile brings nothing
+        with contextlib.suppress(AssertionError):  # no data arrives if the connection was closed meanwhile
             wait_until(lambda before=before: a.proxy.down.bytes - before > 2 * MIB, 1.0, "the rest has come")
         assert c.get(SPACE, filling, D).count == 48
     a.wait_quiet(2 * D)

@@ -38,13 +38,13 @@ def test_chunk_corrupted_in_peer_memory_is_dropped_and_not_delivered(
     proxied.wait_known(chain, {"a": COUNT})
     broken = chain[5]
     flip_in_arena(a, SPACE, broken, rng)
-    assert c.get(SPACE, chain, D).count == 5  # every one of them right
+    assert c.get(SPACE, chain, D).count == 5  # also verifies the content
     wait_until(lambda: a.stats("store")["corrupt"] == 1, D, "the holder looked at its copy, and took it out")
     store = a.stats("store")
     assert (store["chunks"], store["quarantined_bytes"]) == (COUNT - 1, SPACE.chunk_bytes)
     wait_until(lambda: c.holders([broken]) == {}, 15, "c knows that nobody has it")
     assert c.get(SPACE, chain[6:], D).count == COUNT - 6
-    a.put(SPACE, chain)  # computed again, somewhere else
+    a.put(SPACE, chain)  # as if recomputed; stored in another extent
     wait_until(lambda: c.holders(chain).get("a") == COUNT, 15, "c knows that a has them all again")
     wait_until(lambda: c.get(SPACE, chain, D).count == COUNT, 15, "the chain is whole again")
     for node in (a, c):
@@ -76,5 +76,5 @@ def test_peer_reads_detect_and_count_every_corrupt_chunk(proxied: ProxiedAgents,
     changed = len(chain[1::2])
     wait_until(lambda: a.stats("store")["corrupt"] == changed, D, "all of them are out")
     assert a.stats("store")["chunks"] == COUNT - changed
-    # What is out of use has a bound: the arena must not shrink for ever.
+    # Quarantine is bounded, so that the usable arena cannot keep shrinking.
     assert a.stats("store")["quarantined_bytes"] <= max(SPACE.chunk_bytes, (64 * MIB) // 16)

@@ -31,7 +31,7 @@ def test_64_readers_of_one_chunk_share_one_fetch(proxied: ProxiedAgents) -> None
     a, c = proxied.agents("ac")
     chain = a.put(SPACE, chain_of(SPACE, 1, 1))
     proxied.wait_known(chain, {"a": 1})
-    a.proxy.down.bytes_per_s = 4 * MIB  # long enough for all of them to come meanwhile
+    a.proxy.down.bytes_per_s = 4 * MIB  # slow enough for all readers to arrive during the fetch
     readers = 64
     together = threading.Barrier(readers)
 
@@ -58,13 +58,13 @@ def test_stalled_reader_is_dropped_without_delaying_others(proxied: ProxiedAgent
     proxied.wait_known(chains[-1], {"a": 4})
     assert [c.get(SPACE, chain, D).count for chain in chains[:10]] == [4] * 10
     before, others = a.proxy.down.bytes, a.proxy.accepted
-    a.proxy.down.bytes_per_s = 30 * MIB  # so slow that it is far from done when this thread goes on
+    a.proxy.down.bytes_per_s = 30 * MIB  # slow enough to pause the read long before it finishes
     with beside(stuck.get, SPACE, wanted, D) as getting:
         wait_until(lambda: a.proxy.down.bytes - before > 4 * MIB, D, "the reader has begun")
-        a.proxy.pause(first=others, new=False)  # from here on its connections take nothing
+        a.proxy.pause(first=others, new=False)  # stalls only this reader's connections
         a.proxy.down.bytes_per_s = None
-        # Now: on a busy machine its deadline may be over after what follows. None are kept when the kernel has taken
-        # all that the reader has asked for so far.
+        # Check at once, since on a busy machine the stalled get may expire during the reads below. There may be no
+        # leases at all, if all data requested so far fits in the kernel's buffers.
         leased = a.stats("store")["leases"]
         assert leased < count, f"{leased} chunks are kept for the one who reads nothing"
         together = [c.get(SPACE, chain, D / 4) for chain in chains[10:]]
@@ -72,7 +72,7 @@ def test_stalled_reader_is_dropped_without_delaying_others(proxied: ProxiedAgent
         leased = a.stats("store")["leases"]
         assert leased < count, f"{leased} chunks are kept for the one who reads nothing"
         assert getting.result().count < count
-    # Its own deadline, and what a holder gives beyond it: then its leases are back, and nobody has told the holder.
+    # The holder releases the leases by itself, after the get's deadline plus a grace period.
     wait_until(lambda: a.stats("store")["leases"] == 0, 2 * D + LATE_S, "the reader was dropped")
     stuck.wait_quiet(2 * D)
     a.proxy.resume()
@@ -86,7 +86,7 @@ def test_reader_with_full_arena_gets_a_partial_hit_and_leaks_no_memory(proxied: 
     chain = a.put(SPACE, chain_of(SPACE, 1, 32))
     proxied.wait_known(chain, {"a": 32})
     own = c.put(SPACE, chain_of(SPACE, 2, 10))
-    with c.mesh.get(SPACE, own) as hit:  # leased: no room but for 6 more
+    with c.mesh.get(SPACE, own) as hit:  # the leases leave space for only 6 more chunks
         assert hit.count == 10
         got = c.get(SPACE, chain, FAR_S)
         assert got.count <= 6

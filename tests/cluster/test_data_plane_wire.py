@@ -36,7 +36,7 @@ def proxied(tmp_path: Path) -> Iterator[ProxiedAgents]:
 @pytest.mark.parametrize(
     ("chunk_bytes", "count", "flip_every_bytes"),
     [
-        # A tenth of the bytes are headers; chunks that are copied into one message; chunks of several pieces.
+        # Tiny: a tenth of the bytes are headers. Small: chunks share a message. Large: a chunk spans several messages.
         (256, 512, 10_000),
         (16 * KIB, 64, 300_000),
         (3 * MIB, 6, 8_000_000),
@@ -61,7 +61,7 @@ def test_data_corrupted_on_the_wire_never_reaches_a_client(
     assert flips >= 25, flips
     assert delivered, "nothing came at all: the flips prove nothing"
     assert transport["corrupt"] > 0, transport
-    # The holder's copies are right, whatever a reader says of them: all of them are still there.
+    # The holder's copies are intact, so it keeps them despite the reader's corruption reports.
     a.proxy.cut()
     wait_until(lambda: c.holders(chain) == {"a": count}, 30, "c knows again what a holds")
     wait_until(lambda: c.get(space, chain, D).count == count, 30, "all comes right")
@@ -72,7 +72,7 @@ def test_data_corrupted_on_the_wire_never_reaches_a_client(
 
 
 def flipped_get(node: Node, space: kvmesh.Namespace, chain: list[bytes]) -> int:
-    """Get a chain through flips, and forget it again. Every chunk that comes is looked at."""
+    """Get and verify a chain while bits flip, then delete the local copy. Return the number of chunks received."""
     count = node.get(space, chain, 0.5).count
     node.mesh.delete(chain)
     return count
@@ -83,7 +83,7 @@ def flipped_get(node: Node, space: kvmesh.Namespace, chain: list[bytes]) -> int:
 
 @pytest.mark.parametrize("direction", ["down", "up"])
 def test_connection_cut_at_any_byte_only_causes_a_miss(proxied: ProxiedAgents, direction: str) -> None:
-    """In the greeting, in the handshake, in a header, in a body, between frames."""
+    """Cuts fall in the greeting, the handshake, a header, a body, and between frames."""
     a, c = proxied.agents("ac")
     space, count = space_of(256 * KIB), 8
     chain = a.put(space, chain_of(space, 1, count))
@@ -109,7 +109,7 @@ def test_connection_cut_at_any_byte_only_causes_a_miss(proxied: ProxiedAgents, d
 
 
 def whole(node: Node, space: kvmesh.Namespace, chain: list[bytes]) -> int:
-    """How much of a chain the node has itself; all of it is looked at."""
+    """The length of the chain's prefix on `node`, whose content is verified."""
     run = node.holders(chain).get(node.name, 0)
     assert node.get(space, chain[:run], D).count == run
     return run
@@ -120,7 +120,7 @@ def whole(node: Node, space: kvmesh.Namespace, chain: list[bytes]) -> int:
 
 @pytest.mark.parametrize("name", ["a", "c"])
 def test_agent_survives_file_descriptor_exhaustion(proxied: ProxiedAgents, name: str) -> None:
-    """`a` is read from, `c` reads: for either a new connection is impossible for a while."""
+    """Either the holder `a` or the reader `c` temporarily has no descriptor for a new connection."""
     a, c = proxied.agents("ac")
     space, count = space_of(64 * KIB), 4
     chains = [a.put(space, chain_of(space, seed, count)) for seed in range(1, 4)]
@@ -132,7 +132,7 @@ def test_agent_survives_file_descriptor_exhaustion(proxied: ProxiedAgents, name:
     resource.prlimit(starved.process.pid, resource.RLIMIT_NOFILE, (starved.descriptors(), limits[1]))
     try:
         with contextlib.ExitStack() as stack:
-            for _ in range(40):  # each takes one, or is not accepted
+            for _ in range(40):  # use up any descriptors that become free
                 stack.enter_context(socket.create_connection(("127.0.0.1", a.port)))
             for chain in chains[:2]:
                 assert c.get(space, chain, 1.0).count <= count
@@ -150,15 +150,15 @@ def test_agent_survives_file_descriptor_exhaustion(proxied: ProxiedAgents, name:
 
 
 def test_dead_idle_connection_is_detected_and_replaced(proxied: ProxiedAgents) -> None:
-    """As a firewall does it: packets are dropped, and nobody is told."""
+    """Packets are dropped silently, as by a firewall."""
     a, c = proxied.agents("ac")
     space, count = space_of(64 * KIB), 4
     chains = [a.put(space, chain_of(space, seed, count)) for seed in range(1, 40)]
     proxied.wait_known(chains[-1], {"a": count})
     assert c.get(space, chains[0], D).count == count
     a.proxy.swallow()
-    rest = itertools.cycle(chains[1:])  # none of them can be had before it is replaced
-    assert c.get(space, next(rest), 1.0).count <= count  # and no longer than that
+    rest = itertools.cycle(chains[1:])  # unreadable until the connection is replaced
+    assert c.get(space, next(rest), 1.0).count <= count  # also asserts that the deadline is met
     wait_until(lambda: c.get(space, next(rest), 1.0).count == count, 20, "c reads from a over a new connection")
     for node in (a, c):
         node.wait_quiet(2 * D)
@@ -176,19 +176,19 @@ def test_many_reads_from_several_peers_use_few_connections(proxied: ProxiedAgent
     for chain in chains:
         wait_until(lambda chain=chain: c.get(space, chain, D).count == 2, 10, "c has read the chain")
     after = sockets(c)
-    # Up to two for bulk to each peer, beside those that the followers have.
+    # Up to two data connections per peer, in addition to those that follow journals.
     assert after["open"] - before["open"] <= 2 * len(holders) + 2, (before, after)
     assert after["ending"] - before["ending"] <= 5, (before, after)
     assert sum(holder.proxy.accepted for holder in holders) - accepted <= 2 * len(holders) + 2
 
 
 def sockets(node: Node) -> Counter[str]:
-    """TCP sockets of an agent, and those of its mesh ports' peers that wait to be forgotten."""
+    """Count an agent's established TCP connections ("open"), and closed ones that linger on its ports ("ending")."""
     ports = {peer.laddr.port for peer in psutil.Process(node.process.pid).net_connections("tcp")}
     found = Counter[str]()
-    for one in psutil.net_connections("tcp"):
-        if one.pid == node.process.pid:
-            found["open"] += one.status == psutil.CONN_ESTABLISHED
-        elif one.pid is None and one.laddr.port in ports:
+    for connection in psutil.net_connections("tcp"):
+        if connection.pid == node.process.pid:
+            found["open"] += connection.status == psutil.CONN_ESTABLISHED
+        elif connection.pid is None and connection.laddr.port in ports:
             found["ending"] += 1
     return found

@@ -16,7 +16,7 @@ from tests.support.cluster import Cluster, Process
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # agents of their own
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # real agent processes
 Found = dict[str, tuple[str, str, str]]
 
 
@@ -37,7 +37,9 @@ def doctor(cluster: Cluster, peer: str, key: str = "", *flags: str) -> Found:
     ran = cluster.command("doctor", "--peer", peer, *keys, *flags, "--json")
     document = json.loads(ran.stdout)
     assert ran.returncode == (1 if document["problems"] else 0)
-    return {one["name"]: (one["status"], one["what"], one["advice"]) for one in document["findings"]}
+    return {
+        finding["name"]: (finding["status"], finding["what"], finding["advice"]) for finding in document["findings"]
+    }
 
 
 def test_doctor_checks_gossip_clock_version_and_mesh_port_of_peer(cluster: Cluster) -> None:
@@ -65,11 +67,11 @@ def test_doctor_reports_peer_without_cluster_key(cluster: Cluster) -> None:
 
 def test_doctor_names_the_probed_node_when_all_nodes_share_a_port(cluster: Cluster) -> None:
     port = str(free_port())
-    one = cluster.agent("one", flags=["--bind", "127.0.0.2", "--gossip-port", port])
-    flags = ["--gossip-port", port, "--join", one.gossip_address]
+    seed = cluster.agent("one", flags=["--bind", "127.0.0.2", "--gossip-port", port])
+    flags = ["--gossip-port", port, "--join", seed.gossip_address]
     cluster.agent("two", flags=["--bind", "127.0.0.3", *flags])
     cluster.agent("lost", flags=["--bind", "127.0.0.4", "--advertise", "127.0.0.9", *flags])
-    wait_until(lambda: len(nodes(one)) == 3, 10, "they know each other")
+    wait_until(lambda: len(nodes(seed)) == 3, 10, "they know each other")
     for host, name in (("127.0.0.2", "one"), ("127.0.0.3", "two")):
         status, what, _ = doctor(cluster, f"{host}:{port}")["gossip, TCP"]
         assert (status, what) == ("ok", f"agent {name} responds and knows 3 nodes")
@@ -104,7 +106,11 @@ def test_doctor_accepts_agent_flags_and_config_file(cluster: Cluster) -> None:
         ran = cluster.command("doctor", "--json", "--socket", str(folder / "none"), "--memory", "1Mi", *flags)
         findings = json.loads(ran.stdout)["findings"]
         names = ("settings", "cluster key", "http port", "disk", "join")
-        return {name: some for name in names if (some := [one["status"] for one in findings if one["name"] == name])}
+        return {
+            name: some
+            for name in names
+            if (some := [finding["status"] for finding in findings if finding["name"] == name])
+        }
 
     (folder / "a.toml").write_text(f'key-file = "{folder}/cluster.key"\n[agent]\njoin = ["{seed}", "127.0.0.1:1"]')
     disks = [f"--disk={path}" for path in (f"{folder}:1M", f"{folder}/absent:1M", f"{cluster._sockets}:9000T")]

@@ -40,7 +40,7 @@ TEXT = "The keeper wrote down the weather, the ships, and what the sea had broug
 SUBSET = "x-gateway-destination-endpoint-subset"
 MESSAGES = [{"role": "user", "content": TEXT}]
 LARGE = [{"role": "user", "content": TEXT * (5 * MIB // len(TEXT))}]
-"""More than one message of gRPC has by default."""
+"""Messages that exceed gRPC's default size limit."""
 PIECES = [json.dumps({"id": "1", "choices": [{"index": 0, "delta": {"content": word}}]}) for word in ("one ", "two")]
 
 
@@ -48,7 +48,7 @@ PIECES = [json.dumps({"id": "1", "choices": [{"index": 0, "delta": {"content": w
 async def envoy(
     folder: Path, router: Process, change: Callable[[dict[str, Any]], None] = lambda _: None
 ) -> AsyncIterator[openai.AsyncOpenAI]:
-    """A client of an Envoy that asks `router`. `change` changes the example."""
+    """Run Envoy with `router` as its endpoint picker, and yield a client. `change` edits the example configuration."""
     port, config, log = free_port(), yaml.safe_load(EXAMPLE.read_text()), folder / "envoy.log"
     resources = config["static_resources"]
     resources["listeners"][0]["address"]["socket_address"] = {"address": "127.0.0.1", "port_value": port}
@@ -78,7 +78,7 @@ async def envoy(
 
 
 async def ask(client: openai.AsyncOpenAI, messages: list[dict[str, str]] = MESSAGES, **headers: str) -> str:
-    """The node that answers, and why; or what is wrong."""
+    """Send a chat request. Return the chosen node and the routing reason, or the HTTP error."""
     create: Any = client.chat.completions.with_raw_response.create
     try:
         raw = await create(model="m", messages=messages, stream=True, extra_headers=headers)
@@ -116,7 +116,7 @@ def test_gateway_routes_conversation_to_its_cache_and_fails_over(tmp_path: Path)
                         once = client.with_options(max_retries=0)
                         await until(once, wanted)
                     await at_a.stop()
-                    assert (await ask(client)).startswith("b: ")  # the client has asked again, as it does by itself
+                    assert (await ask(client)).startswith("b: ")  # the OpenAI client retries automatically
                     await at_b.stop()
                     await until(client, "503: ")
 
@@ -223,7 +223,7 @@ def test_gateway_supports_tls_health_checks_subset_hints_and_buffered_mode(tmp_p
                         "request_rules": [{"header": SUBSET, "on_header_present": taken}],
                     },
                 })  # fmt: skip
-                resources["listeners"][0]["per_connection_buffer_limit_bytes"] = 16 * MIB  # it keeps whole bodies
+                resources["listeners"][0]["per_connection_buffer_limit_bytes"] = 16 * MIB  # Envoy buffers whole bodies
                 resources["clusters"][0] |= {
                     "transport_socket": {
                         "name": "tls",
@@ -284,7 +284,7 @@ def test_gateway_routes_later_turns_by_engine_reported_chunk_keys(tmp_path, mode
                         served = engine.served[-1]
                         assert (served.session_id, served.is_tagged) == ("own", True)
                         assert not turn or raw.headers["x-kvmesh-reason"].startswith(f"{served.cached_chunks} of ")
-                        await asyncio.sleep(1)  # a tool runs
+                        await asyncio.sleep(1)  # simulates a tool call
 
     seeds = itertools.count(1)
     with Cluster(tmp_path) as cluster:

@@ -29,16 +29,17 @@ from tests.support.hosts import HostCluster
 from tests.support.namespaces import Network, why_not
 from tests.support.waiting import hold, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes, and faults that last
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes and long-lasting faults
 needs_network = pytest.mark.skipif(bool(why_not()), reason=f"a network of its own: {why_not()}")
 
 HOUR_S = 3600
 FAILED_WITHIN_S = 25.0
-"""From a crash or a cut until all say so, on a busy machine: two rounds of probes, and a suspicion nobody confirms."""
+"""Time for all nodes to detect a crash or partition on a busy machine: two probe rounds and an unconfirmed
+suspicion."""
 DEADLINE_S = 1.0
-"""Of a read."""
+"""The deadline of a get."""
 LATE_S = 0.5
-"""How much later an answer may arrive here, on a busy machine."""
+"""How far a get may overrun its deadline on a busy machine."""
 CLOCK_LIBRARY = next(iter(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")), None)
 
 
@@ -49,14 +50,14 @@ def cluster(tmp_path: Path) -> Iterator[HostCluster]:
 
 
 def start(cluster: HostCluster, names: str) -> list[Process]:
-    """Agents on hosts 2, 3, ... that all know each other."""
+    """Start agents on hosts 2, 3, ..., and wait until they all see each other."""
     agents = [cluster.start(name, host, join=[cluster.seed(2)]) for host, name in enumerate(names, start=2)]
     wait_alive(agents)
     return agents
 
 
 def watch(agents: Sequence[Process], seconds: float) -> None:
-    """For a while, all of them see each other there (a suspicion may come and go)."""
+    """Assert for `seconds` that all agents see each other as alive or suspect."""
     names = {agent.name for agent in agents}
 
     def all_are_there() -> None:
@@ -101,7 +102,7 @@ def test_node_paused_for_30_s_marks_no_peer_failed_and_rejoins(tmp_path: Path) -
 
 @pytest.mark.skipif(CLOCK_LIBRARY is None, reason="needs libfaketime")
 def test_one_hour_wall_clock_jump_does_not_disrupt_the_cluster(tmp_path: Path) -> None:
-    """And a process that starts again under a clock that was set back is believed all the same."""
+    """A process that restarts after its clock was set back must also be accepted."""
     shared = set(Path("/dev/shm").glob("*faketime_*"))
     with ExitStack() as stack:
         clusters = {name: stack.enter_context(clocked(tmp_path / name)) for name in "abc"}
@@ -117,7 +118,7 @@ def test_one_hour_wall_clock_jump_does_not_disrupt_the_cluster(tmp_path: Path) -
         for turn, jumps_s in enumerate(((HOUR_S, -HOUR_S, 0), (-HOUR_S, HOUR_S, 0), (0, 0, 2 * HOUR_S)), start=2):
             for agent, jump_s in zip(agents, jumps_s, strict=True):
                 set_clock(tmp_path / agent.name, jump_s)
-                if jump_s >= 0:  # one that was set back before the process started does not show
+                if jump_s >= 0:  # `ahead_s` cannot see a jump to before the process started
                     wait_until(lambda agent=agent, s=jump_s: abs(ahead_s(agent) - s) < 60, 10, "the clock has jumped")
             watch(agents, 3 * KVMESH_LAN.probe_interval_s * len(agents))
             chain = put(agents[turn % 3], turn, 2)
@@ -132,7 +133,8 @@ def test_one_hour_wall_clock_jump_does_not_disrupt_the_cluster(tmp_path: Path) -
         set_clock(tmp_path / "b", -HOUR_S)
         b = clusters["b"].agent("b", memory="16MiB", join=[a.gossip_address])
         for agent in (a, c):
-            # Its start looks older than the one before, which must first be found dead; a push/pull tells the rest.
+            # The new epoch looks older than the previous one. Peers first declare the old process dead, and then learn
+            # of the new one by push/pull.
             within_s = FAILED_WITHIN_S + KVMESH_LAN.push_pull_interval_s
             wait_until(lambda agent=agent: nodes(agent)["b"]["address"] == b.address, within_s, "b's new address")
             wait_until(lambda agent=agent: states(agent)["b"] == "alive", 5, f"{agent.name} sees b alive")
@@ -145,7 +147,7 @@ def test_one_hour_wall_clock_jump_does_not_disrupt_the_cluster(tmp_path: Path) -
 
 @contextmanager
 def clocked(folder: Path) -> Iterator[Cluster]:
-    """Processes whose wall clock, and nothing else, is what a file says."""
+    """A cluster whose wall clocks libfaketime reads from a file. Monotonic clocks are not affected."""
     folder.mkdir()
     environment = {
         "LD_PRELOAD": str(CLOCK_LIBRARY),
@@ -155,7 +157,7 @@ def clocked(folder: Path) -> Iterator[Cluster]:
     }
     with Cluster(folder, environment) as cluster:
         yield cluster
-    for process in cluster.processes:  # the library removes what it shares only when its process ends by itself
+    for process in cluster.processes:  # libfaketime removes its shared memory only on a normal exit
         for path in Path("/dev/shm").glob(f"*faketime_*_{process.pid}"):
             path.unlink()
 
@@ -163,11 +165,11 @@ def clocked(folder: Path) -> Iterator[Cluster]:
 def set_clock(folder: Path, offset_s: int) -> None:
     new = folder / "clock.new"
     new.write_text(f"{offset_s:+d}\n")
-    new.rename(folder / "clock")  # never half of it
+    new.rename(folder / "clock")  # atomic, so that no process reads a partial file
 
 
 def ahead_s(process: Process) -> float:
-    """How far ahead a process's wall clock is: its epoch is when it started, by that clock."""
+    """How far ahead a process's wall clock is, from the start time (epoch) and uptime that it reports."""
     own = nodes(process)[process.name]
     return float(own["epoch"] / 1000 + own["up_s"] - time.time())
 
@@ -220,7 +222,7 @@ def test_partitioned_halves_keep_working_and_converge_after_healing(cluster: Hos
 
 
 def same(agent: Process, agents: Sequence[Process]) -> bool:
-    """Whether an agent sees all of them alive, and knows of each what it knows of itself."""
+    """Whether `agent` sees all `agents` alive, and its index agrees with each one's own."""
     if states(agent) != {other.name: "alive" for other in agents}:
         return False
     seen = held(agent)

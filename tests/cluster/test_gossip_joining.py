@@ -34,7 +34,7 @@ def test_moved_node_is_not_contacted_at_its_old_address(cluster: HostCluster) ->
     old = put(b, 1, 3)
     for agent in (a, c):
         wait_until(lambda agent=agent: holders(agent, old) == {"b": 3}, 10, f"{agent.name} knows what b holds")
-    assert get(a, 1, 3, 1.0) == 3  # so that a has a connection to where b was
+    assert get(a, 1, 3, 1.0) == 3  # opens a connection from a to b's old address
     b.kill()
     b = cluster.start("b", 9, join=[cluster.seed(4)])
     wait_alive([a, b, c])
@@ -62,7 +62,7 @@ def test_restarted_nodes_rejoin_through_saved_members(cluster: HostCluster) -> N
         lambda: remembered(cluster, "b") == {cluster.seed(2), cluster.seed(4)}, 5, "b has written down the others"
     )
     b.kill()
-    b = cluster.start("b", 3)  # and nobody to join is given
+    b = cluster.start("b", 3)  # without --join
     wait_alive([a, b, c], 10)
     for name in "abc":
         wait_until(lambda name=name: len(remembered(cluster, name)) == 2, 5, f"{name} wrote down the others")

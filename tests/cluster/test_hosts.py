@@ -29,7 +29,7 @@ with kvmesh.connect(sys.argv[1]) as mesh:
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """One that every user can enter."""
+    """A temporary folder that every user can enter."""
     made = Path(tempfile.mkdtemp(prefix="kvmesh-"))
     made.chmod(0o755)
     yield made
@@ -64,7 +64,7 @@ def test_agent_preallocates_its_whole_arena(tmp_path: Path) -> None:
         def taken_bytes() -> int:
             taken = 0
             for fd in Path(f"/proc/{agent.pid}/fd").iterdir():
-                with contextlib.suppress(FileNotFoundError):  # it was closed since
+                with contextlib.suppress(FileNotFoundError):  # closed since the listing
                     if "kvmesh-arena" in os.readlink(fd):
                         taken = max(taken, fd.stat().st_blocks * 512)
             return taken

@@ -66,7 +66,7 @@ def test_too_few_huge_pages_fail_with_advice(source: str, tmp_path: Path) -> Non
         assert "vm.nr_hugepages" in process.log
         if source != "file":
             ran = cluster.command("doctor", "--json", "--memory", size, "--agent", str(tmp_path / "none"), *flags)
-            [finding] = [one for one in json.loads(ran.stdout)["findings"] if one["name"] == "memory"]
+            [finding] = [entry for entry in json.loads(ran.stdout)["findings"] if entry["name"] == "memory"]
             assert (ran.returncode, finding["status"]) == (1, "problem")
 
 

@@ -43,7 +43,7 @@ def test_readers_relay_a_hot_prefix_to_each_other_to_offload_the_holder(tmp_path
             )
             getattr(relay.process, fault)()
             del gets[relay.name]
-        assert {one.result().count for one in gets.values()} == {40}
+        assert {future.result().count for future in gets.values()} == {40}
         if fault:
             relay.process.kill()
         else:
@@ -102,9 +102,15 @@ def test_restarted_node_rejoins_although_its_seed_is_down(tmp_path):
         a, _ = proxied.agents("ab")
         c = proxied.cluster.agent("c", join=[a.process.gossip_address])
         members = tmp_path / "c.state"
-        wait_until(lambda: any(len(one.read_text().splitlines()) > 2 for one in members.glob("*.members")), 20, "saved")
+        wait_until(
+            lambda: any(len(file.read_text().splitlines()) > 2 for file in members.glob("*.members")), 20, "saved"
+        )
         a.process.stop()
         c.stop()
         proxied.cluster.agent("c", join=[a.process.gossip_address])
         nodes = proxied.nodes["b"].mesh.nodes
-        wait_until(lambda: ("c", "alive") in {(one["name"], one["state"]) for one in nodes()["nodes"]}, 20, "c is back")
+        wait_until(
+            lambda: ("c", "alive") in {(member["name"], member["state"]) for member in nodes()["nodes"]},
+            20,
+            "c is back",
+        )

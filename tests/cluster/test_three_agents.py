@@ -33,7 +33,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def start(cluster: Cluster, names: str, memory: str = "512MiB") -> list[Process]:
-    """Agents that all know each other, as each other sees them."""
+    """Start agents, and wait until they all see each other."""
     agents: list[Process] = []
     for name in names:
         agents.append(cluster.agent(name, memory=memory, join=[agent.gossip_address for agent in agents]))
@@ -91,7 +91,7 @@ def test_get_returns_by_its_deadline_when_holder_is_killed_mid_read(cluster: Clu
         with mesh.get(SPACE, chain, deadline_s=deadline_s) as hit:
             landed = iter(hit)
             first = list(itertools.islice(landed, 3))
-            a.pause()  # so that it cannot finish between here and its end
+            a.pause()  # so that the read cannot finish before the kill
             a.kill()
             count, reason = hit.count, hit.reason
             took_s = time.monotonic() - began
@@ -164,7 +164,7 @@ def test_controller_has_the_whole_index_and_sharing_survives_its_death(cluster: 
     with kvmesh.connect(b.socket) as mesh, mesh.get(SPACE, chain, deadline_s=10) as hit:
         assert hit.count == 5
 
-    with socket.socket() as closed:  # not the controller's port: any process may have taken that, even the command
+    with socket.socket() as closed:  # not the controller's old port, which any process may have reused
         closed.bind(("127.0.0.1", 0))
         gone = cluster.command("nodes", "--controller", f"127.0.0.1:{closed.getsockname()[1]}")
     assert gone.returncode == 2

@@ -54,7 +54,9 @@ def test_wrong_cluster_key_is_reported_by_readyz_api_metrics_and_cli(tmp_path, m
         assert "kvmesh_join_refused 1.0" in get(node, "/metrics")[1]
         assert "refuses this node" in cluster.command("nodes", "--agent", str(node.socket)).stderr
         doctor = cluster.command("doctor", "--json", "--agent", str(node.socket))
-        assert [one["name"] for one in json.loads(doctor.stdout)["findings"] if one["status"] == "problem"] == ["join"]
+        assert [
+            finding["name"] for finding in json.loads(doctor.stdout)["findings"] if finding["status"] == "problem"
+        ] == ["join"]
         assert (get(seed, "/readyz")[0], refusal(seed)) == (200, "")
 
 

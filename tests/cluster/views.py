@@ -1,4 +1,4 @@
-"""What the processes of a cluster test see, asked over their sockets, and chunks to be seen."""
+"""Helpers that query an agent's view of the cluster over its unix socket, and put and get seeded chunks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _FAILED = re.compile(r"(\S+) at \S+ is unreachable: its chunks leave the index")
 
 
 def nodes(process: Process) -> dict[str, dict[str, Any]]:
-    """What a process says of every node, by name."""
+    """The member list of `process`, by node name."""
     with kvmesh.connect(process.socket) as mesh:
         return {node["name"]: node for node in mesh.nodes()["nodes"]}
 
@@ -34,12 +34,12 @@ def wait_states(processes: Iterable[Process], wanted: dict[str, str], timeout_s:
 
 
 def wait_alive(processes: Sequence[Process], timeout_s: float = 20) -> None:
-    """Wait until they all see each other alive."""
+    """Wait until all of `processes` see each other alive."""
     wait_states(processes, {process.name: "alive" for process in processes}, timeout_s)
 
 
 def held(process: Process) -> dict[str, tuple[Any, ...]]:
-    """By node: epoch, seq, fingerprint and bytes in the map of a process. It is empty while the map is not complete."""
+    """Each node's (epoch, seq, fingerprint, bytes) in the index of `process`. Empty while the index is incomplete."""
     with kvmesh.connect(process.socket) as mesh:
         document = mesh.map()
     if not document["complete"]:
@@ -50,13 +50,13 @@ def held(process: Process) -> dict[str, tuple[Any, ...]]:
 
 
 def holders(process: Process, chain: list[bytes]) -> dict[str, int]:
-    """By node, how much of the chain's front it has in the map of a process."""
+    """The length of the chain's prefix on each holder, according to the index of `process`."""
     with kvmesh.connect(process.socket) as mesh:
         return {holder["node"]: holder["run_chunks"] for holder in mesh.locate(chain)["holders"]}
 
 
 def chunks(seed: int, count: int) -> tuple[list[bytes], list[torch.Tensor]]:
-    """A chain and its tensors: others for each seed."""
+    """A chain and its random tensors, determined by `seed`."""
     chain = SPACE.chain(list(range(seed * 100_000, seed * 100_000 + count * SPACE.chunk_tokens)))
     generator = torch.Generator().manual_seed(seed)
     shape = next(iter(SPACE.tensors.values())).shape
@@ -64,7 +64,7 @@ def chunks(seed: int, count: int) -> tuple[list[bytes], list[torch.Tensor]]:
 
 
 def put(process: Process, seed: int, count: int) -> list[bytes]:
-    """Have a process hold the chain of a seed."""
+    """Store the chain of `seed` on an agent, and return its keys."""
     chain, tensors = chunks(seed, count)
     with kvmesh.connect(process.socket) as mesh:
         assert mesh.put(SPACE, dict(zip(chain, tensors, strict=True))).stored == count
@@ -72,7 +72,7 @@ def put(process: Process, seed: int, count: int) -> list[bytes]:
 
 
 def get(process: Process, seed: int, count: int, deadline_s: float) -> int:
-    """How many chunks of a seed's chain a process gives within the deadline; each of them is looked at."""
+    """Get the chain of `seed` and verify its tensors. Return the number of chunks that arrived in time."""
     chain, tensors = chunks(seed, count)
     with kvmesh.connect(process.socket) as mesh, mesh.get(SPACE, chain, deadline_s=deadline_s) as hit:
         found = list(hit)
@@ -83,5 +83,5 @@ def get(process: Process, seed: int, count: int, deadline_s: float) -> int:
 
 
 def declared_failed(process: Process) -> set[str]:
-    """Everyone of whom the process has said, at any time, that it failed: its log forgets nothing."""
+    """The nodes that `process` has ever logged as unreachable, even if they have recovered."""
     return set(_FAILED.findall(process.log))

@@ -1,4 +1,4 @@
-"""What the files in deploy/ say: the steps that build an image, and the settings that a process would get."""
+"""Helpers that parse the files in deploy/: the image's build steps, and the settings that a process would get."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def stages() -> dict[str, list[tuple[str, str]]]:
 
 
 def environment_of(stage: str) -> dict[str, str]:
-    """The variables that a stage of the Containerfile sets."""
+    """The environment variables that a stage of the Containerfile sets."""
     pairs = [pair for name, rest in stages()[stage] if name == "ENV" for pair in shlex.split(rest)]
     return dict(pair.split("=", 1) for pair in pairs)
 
@@ -42,7 +42,7 @@ def environment_of(stage: str) -> dict[str, str]:
 def settings_of(
     monkeypatch: pytest.MonkeyPatch, arguments: Sequence[str], environment: Mapping[str, str]
 ) -> NodeSettings:
-    """The settings that ``kvmesh ARGUMENTS`` starts a process with. None is started."""
+    """The settings with which ``kvmesh ARGUMENTS`` would start. No process is started."""
     taken: list[NodeSettings] = []
     process = SimpleNamespace(run=lambda settings, on_ready: taken.append(settings))
     with monkeypatch.context() as patch:

@@ -31,7 +31,7 @@ def test_sources_copied_into_image_build_and_slim_requirements_omit_torch(tmp_pa
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     needed = project["dependencies"] + project["optional-dependencies"]["gateway"]
     slim = {line for line in (tmp_path / "requirements-slim.txt").read_text().splitlines() if line[0] != "#"}
-    assert {one.partition(">")[0] for one in slim ^ set(needed)} == {"torch", "safetensors"}
+    assert {requirement.partition(">")[0] for requirement in slim ^ set(needed)} == {"torch", "safetensors"}
 
 
 def test_the_image_has_no_compiler_and_runs_as_a_user_who_owns_its_folders(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,7 +64,7 @@ def test_compose_file_is_valid_and_consistent(monkeypatch: pytest.MonkeyPatch) -
     assert isinstance(agent, AgentSettings)
     assert isinstance(router, RouterSettings)
     assert router.join == (f"{agent.bind}:{agent.gossip_port}",)
-    assert (router.mesh_port, router.gossip_port, router.http_port) == (0, 0, "off")  # the agent has these
+    assert (router.mesh_port, router.gossip_port, router.http_port) == (0, 0, "off")  # the agent uses the default ports
     engines = [service for name, service in services.items() if name.startswith("engine")]
     assert len({str(engine["deploy"]) for engine in engines}) == len(engines) == 2
     for url, engine in zip(agent.engines, engines, strict=True):

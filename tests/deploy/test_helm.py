@@ -49,7 +49,9 @@ def run(*command, given=None, check=True):
 
 def rendered(values):
     text = run("helm", "template", "kvmesh", CHART, "--values", "-", given=json.dumps(values)).stdout
-    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(text) if one}
+    return {
+        (manifest["kind"], manifest["metadata"]["name"]): manifest for manifest in yaml.safe_load_all(text) if manifest
+    }
 
 
 @pytest.mark.parametrize("values", [{}, EVERYTHING, DURABLE], ids=["defaults", "everything", "durable"])
@@ -59,14 +61,21 @@ def test_chart_passes_helm_lint(values):
 
 def test_static_manifests_match_rendered_chart():
     files = [
-        one for name in ("kubernetes", "router") for one in yaml.safe_load_all((DEPLOY / f"{name}.yaml").read_text())
+        manifest
+        for name in ("kubernetes", "router")
+        for manifest in yaml.safe_load_all((DEPLOY / f"{name}.yaml").read_text())
     ]
     found = {
-        key: one for key, one in rendered({"router": {"enabled": True}}).items() if key[0] != "PodDisruptionBudget"
+        key: manifest
+        for key, manifest in rendered({"router": {"enabled": True}}).items()
+        if key[0] != "PodDisruptionBudget"
     }
-    for one in found.values():
-        del one["metadata"]["labels"]["helm.sh/chart"], one["metadata"]["labels"]["app.kubernetes.io/managed-by"]
-    assert {(one["kind"], one["metadata"]["name"]): one for one in files} == found
+    for manifest in found.values():
+        del (
+            manifest["metadata"]["labels"]["helm.sh/chart"],
+            manifest["metadata"]["labels"]["app.kubernetes.io/managed-by"],
+        )
+    assert {(manifest["kind"], manifest["metadata"]["name"]): manifest for manifest in files} == found
 
 
 @pytest.mark.parametrize("role", ["agent", "controller", "router"])
@@ -89,7 +98,7 @@ def test_each_workload_applies_scheduling_label_and_annotation_values(role):
     name, value = ("enable-ds-eviction", "true") if role == "agent" else ("safe-to-evict-local-volumes", "state")
     assert metadata["annotations"] == {"note": "y", f"cluster-autoscaler.kubernetes.io/{name}": value}
     standard = {"app.kubernetes.io/name": "kvmesh", "app.kubernetes.io/instance": "kvmesh", "cost": "z"}
-    assert all(standard.items() <= one["metadata"]["labels"].items() for one in found.values())
+    assert all(standard.items() <= manifest["metadata"]["labels"].items() for manifest in found.values())
 
 
 def test_disruption_budgets_and_network_policy_select_the_right_pods():
@@ -99,7 +108,7 @@ def test_disruption_budgets_and_network_policy_select_the_right_pods():
         assert found["PodDisruptionBudget", name]["spec"]["selector"] == found["Deployment", name]["spec"]["selector"]
     policy = found["NetworkPolicy", "kvmesh"]["spec"]
     assert policy["podSelector"]["matchExpressions"][0]["values"] == ["kvmesh", "kvmesh-router"]
-    assert {one["ports"][0]["port"]: one["from"] for one in policy["ingress"]} == {
+    assert {rule["ports"][0]["port"]: rule["from"] for rule in policy["ingress"]} == {
         7950: [{"podSelector": policy["podSelector"]}],
         7952: [{"podSelector": {}}],
         8000: EVERYTHING["networkPolicy"]["clientsFrom"],
@@ -114,9 +123,9 @@ def test_chart_works_as_renamed_subchart(tmp_path):
     values = {"kvmesh": EVERYTHING | {"enabled": True, "fullnameOverride": "cache"}}
     values["global"] = {"imageRegistry": "registry.example", "imagePullSecrets": ["pull"]}
     text = run("helm", "template", "prod", tmp_path, "--values", "-", given=json.dumps(values)).stdout
-    found = [one for one in yaml.safe_load_all(text) if one]
-    assert all(one["metadata"]["name"].startswith("cache") for one in found)
-    (pod,) = (one["spec"]["template"]["spec"] for one in found if one["kind"] == "DaemonSet")
+    found = [manifest for manifest in yaml.safe_load_all(text) if manifest]
+    assert all(manifest["metadata"]["name"].startswith("cache") for manifest in found)
+    (pod,) = (manifest["spec"]["template"]["spec"] for manifest in found if manifest["kind"] == "DaemonSet")
     assert (pod["containers"][0]["image"], pod["imagePullSecrets"]) == ("registry.example/kvmesh", [{"name": "pull"}])
     assert {"name": "KVMESH_JOIN", "value": "cache:7951"} in pod["containers"][0]["env"]
 
@@ -130,24 +139,30 @@ def test_values_schema_rejects_invalid_values(wrong):
 
 def test_chart_values_propagate_to_process_settings_and_manifests(monkeypatch):
     found = rendered(EVERYTHING)
-    pods = {name: one["spec"]["template"]["spec"] for (kind, name), one in found.items() if kind.startswith("D")}
+    pods = {
+        name: manifest["spec"]["template"]["spec"] for (kind, name), manifest in found.items() if kind.startswith("D")
+    }
     agent, controller, router = (
         settings(monkeypatch, pods[f"kvmesh-{role}"]) for role in ("agent", "controller", "router")
     )
     assert (agent.memory_bytes, agent.huge_pages, agent.disk_write) == (1 << 40, True, "all")
     assert agent.disks == ("/mnt/disk0:800GiB", "/mnt/disk1:2000000GiB")
-    assert {one.bulk for one in (agent, controller, router)} == {"clear"}
+    assert {process.bulk for process in (agent, controller, router)} == {"clear"}
     assert (router.access_log, router.max_wait_s, controller.map_entries) == (True, 5, 25_000_000)
     assert 1024 * 1024 / 500 < agent.shutdown_s < pods["kvmesh-agent"]["terminationGracePeriodSeconds"] - 30
     limits = pods["kvmesh-agent"]["containers"][0]["resources"]["limits"]
     assert limits == {"memory": "4Gi", "hugepages-2Mi": "1024Gi", "rdma/hca": 1}
-    assert [one["securityContext"].get("seLinuxOptions") for one in pods.values()] == [{"type": "spc_t"}, None, None]
+    assert [spec["securityContext"].get("seLinuxOptions") for spec in pods.values()] == [{"type": "spc_t"}, None, None]
     assert pods["kvmesh-agent"]["containers"][0]["securityContext"]["capabilities"] == {"drop": ["ALL"]}
     assert found["PrometheusRule", "kvmesh"]["spec"] == yaml.safe_load((DEPLOY / "alerts.yaml").read_text())
     assert found["ConfigMap", "kvmesh-dashboard"]["data"]["kvmesh.json"] == (DEPLOY / "dashboard.json").read_text()
     wanted = found["ServiceMonitor", "kvmesh"]["spec"]["selector"]["matchLabels"]
-    scraped = [one["spec"]["selector"] for one in found.values() if wanted.items() <= one["metadata"]["labels"].items()]
-    assert sorted(one["app"] for one in scraped) == ["kvmesh", "kvmesh-router"]
+    scraped = [
+        manifest["spec"]["selector"]
+        for manifest in found.values()
+        if wanted.items() <= manifest["metadata"]["labels"].items()
+    ]
+    assert sorted(selector["app"] for selector in scraped) == ["kvmesh", "kvmesh-router"]
 
 
 @pytest.mark.parametrize("arena_gib", [64, 128, 1024])
@@ -195,7 +210,7 @@ def apiserver(tmp_path, monkeypatch):
 
 
 def custom_resource(kind):
-    """As far as the API server must know the Prometheus Operator's."""
+    """A minimal CustomResourceDefinition for a kind of the Prometheus Operator."""
     names = {"kind": kind, "plural": f"{kind.lower()}s"}
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     spec = {"group": "monitoring.coreos.com", "scope": "Namespaced", "names": names}
@@ -247,7 +262,7 @@ def test_chart_installs_upgrades_and_uninstalls(apiserver, tmp_path):
     workloads = json.loads(
         run("kubectl", "get", "daemonsets,deployments", "--namespace", "gpu", "--output", "json").stdout
     )
-    pods = {one["metadata"]["name"]: one["spec"]["template"]["spec"] for one in workloads["items"]}
+    pods = {workload["metadata"]["name"]: workload["spec"]["template"]["spec"] for workload in workloads["items"]}
     assert {name for name, pod in pods.items() if admits("restricted", pod)} == {"kvmesh-controller", "kvmesh-router"}
     engine = yaml.safe_load(notes[notes.index("  spec:") : notes.index("Agents and engines")])["spec"]
     transfer = json.loads(engine["containers"][0]["args"][1].replace("$(POD_IP)", "10.1.0.5"))
@@ -337,7 +352,7 @@ def test_default_index_sizes_fit_eight_large_hosts():
 
 @pytest.mark.parametrize("values", [EVERYTHING, DURABLE], ids=["everything", "durable"])
 def test_cluster_autoscaler_may_remove_nodes_and_signals_their_agents(values):
-    """Its rules: cluster-autoscaler/FAQ.md in kubernetes/autoscaler."""
+    """The autoscaler's rules are in cluster-autoscaler/FAQ.md of kubernetes/autoscaler."""
     prefix = "cluster-autoscaler.kubernetes.io/"
     workloads = [made for (kind, _), made in rendered(values).items() if kind.endswith(("Set", "Deployment"))]
     engines = [yaml.safe_load((DEPLOY / name).read_text()) for name in ("engine-pod.yaml", "sglang-pod.yaml")]

@@ -52,7 +52,7 @@ def test_an_agent_starts_from_the_image(tmp_path, monkeypatch):
     monkeypatch.setenv("BUILDAH_ISOLATION", "chroot")
     root = tmp_path / "root"
     run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", root)
-    # The build trusts what this host trusts, as behind a company's package cache.
+    # Give the build this host's CA certificates, which a company's package cache may require.
     shutil.copy(ssl.get_default_verify_paths().cafile, root / "etc/ssl/certs/ca-certificates.crt")
     (root / "etc/pip.conf").write_text("[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n")
     base = run("buildah", "from", "scratch")
@@ -64,4 +64,4 @@ def test_an_agent_starts_from_the_image(tmp_path, monkeypatch):
     script += "kvmesh nodes --json; test $(id -u) = 7950 && kill $! && wait $!"
     (node,) = json.loads(run("buildah", "run", run("buildah", "from", image), "--", "sh", "-c", script))["nodes"]
     assert (node["state"], node["version"]) == ("alive", run("make", "--silent", "version"))
-    shutil.rmtree(tmp_path)  # gigabytes
+    shutil.rmtree(tmp_path)  # frees several gigabytes

@@ -32,7 +32,7 @@ def run(*command: object, cwd: Path | None = None, **variables: str) -> str:
 
 
 def commit(source: Path) -> str:
-    """Make a commit. Returns the version that it must build."""
+    """Make an empty commit, and return the package version expected from it."""
     run(*GIT, "commit", "--allow-empty", "--message", "A change", cwd=source)
     hashes = run("git", "log", "--format=%H", cwd=source).split()
     return f"0.2.0+{len(hashes)}.g{hashes[0][:7]}"
@@ -65,7 +65,7 @@ def test_version_is_derived_from_git_commit_and_preserved_in_sdist(source: Path,
     commit(source)
     with tarfile.open(tmp_path / f"kvmesh-{expected}.tar.gz") as sdist:
         sdist.extraction_filter = lambda member, _: member
-        sdist.extractall(source)  # inside a repository, which must not count
+        sdist.extractall(source)  # the enclosing git repository must not affect the version
     assert version_of(source / f"kvmesh-{expected}") == expected
 
 

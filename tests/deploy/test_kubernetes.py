@@ -30,11 +30,13 @@ def test_manifests_match_kubernetes_schemas(manifest: dict[str, Any]) -> None:
 
 
 def settings(monkeypatch: pytest.MonkeyPatch, pod: dict[str, Any]) -> NodeSettings:
-    """What the first container of a pod starts with."""
+    """The settings with which a pod's only container would start."""
     (container,) = pod["containers"]
     values = {
-        one["name"]: one["value"] if "value" in one else FIELDS[one["valueFrom"]["fieldRef"]["fieldPath"]]
-        for one in container["env"]
+        variable["name"]: variable["value"]
+        if "value" in variable
+        else FIELDS[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+        for variable in container["env"]
     }
     return settings_of(monkeypatch, container["args"], environment_of("image") | values)
 
@@ -50,15 +52,15 @@ def test_workload_join_address_ports_mounts_and_probes_are_consistent(
     assert workload["spec"]["selector"]["matchLabels"].items() <= labels.items()
     assert found.join == (f"{SERVICE['metadata']['name']}:{found.gossip_port}",)
     assert found.bind == FIELDS["status.podIP"]
-    assert {(one["port"], one.get("protocol")) for one in SERVICE["spec"]["ports"]} == {
+    assert {(entry["port"], entry.get("protocol")) for entry in SERVICE["spec"]["ports"]} == {
         (found.mesh_port, None), (found.gossip_port, None), (found.gossip_port, "UDP"), (HTTP_PORT_DEFAULT, None),
     }  # fmt: skip
-    mounts = {one["name"]: one["mountPath"] for one in container["volumeMounts"]}
+    mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
     assert (mounts["key"], mounts["state"]) == (str(found.key_file.parent), str(found.state_dir))
     for probe in ("livenessProbe", "readinessProbe"):
         request = container[probe]["httpGet"]
         assert {"name": request["port"], "containerPort": HTTP_PORT_DEFAULT} in container["ports"]
-        assert request["path"] in (OPEN_PATH, READY_PATH)  # without a token
+        assert request["path"] in (OPEN_PATH, READY_PATH)  # these paths need no token
 
 
 def test_mesh_service_selects_agents_and_controllers() -> None:
@@ -77,7 +79,9 @@ def test_router_matches_its_service_and_engine_pod_advertises_its_url(monkeypatc
     assert FRONT["spec"]["selector"].items() <= template["metadata"]["labels"].items()
     (engine,) = ENGINE["spec"]["containers"]
     (name,) = (
-        one["name"] for one in engine["env"] if one.get("valueFrom") == {"fieldRef": {"fieldPath": "status.podIP"}}
+        entry["name"]
+        for entry in engine["env"]
+        if entry.get("valueFrom") == {"fieldRef": {"fieldPath": "status.podIP"}}
     )
     for address, url in (("10.1.0.5", "http://10.1.0.5:8000"), ("fd00::5", "http://[fd00::5]:8000")):
         transfer = json.loads(engine["args"][2].replace(f"$({name})", address))
@@ -94,10 +98,10 @@ def test_engine_pod_mounts_the_socket_of_the_node_local_agent(monkeypatch: pytes
     assert engine["securityContext"]["supplementalGroups"] == [int(agent.socket_group)]
     assert environment_of("vllm")["KVMESH_SOCKET"] == str(agent.socket)
     folders = set()
-    for one in (pod, engine):
-        (volume,) = (volume for volume in one["volumes"] if volume["name"] == "socket")
+    for spec in (pod, engine):
+        (volume,) = (volume for volume in spec["volumes"] if volume["name"] == "socket")
         folders.add(volume["hostPath"]["path"])
-        assert {"name": "socket", "mountPath": str(agent.socket.parent)} in one["containers"][0]["volumeMounts"]
+        assert {"name": "socket", "mountPath": str(agent.socket.parent)} in spec["containers"][0]["volumeMounts"]
     assert len(folders) == 1
 
 

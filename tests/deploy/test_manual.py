@@ -14,7 +14,7 @@ MODELS = "/root/.cache/huggingface"
 
 
 def pod_of(name):
-    """An engine's pod. That of the chart's notes is taken without its optional lines."""
+    """The engine pod in a file of deploy/. Optional lines of the chart's notes are left out."""
     text = (DEPLOY / name).read_text()
     if name.endswith("NOTES.txt"):
         text = text[text.index("  metadata:") : text.index("Agents and engines")]
@@ -23,7 +23,7 @@ def pod_of(name):
 
 
 def shutdown_timeout_s(command):
-    """docs/deployment.md: with less than 10 s, a late request can hang."""
+    """The command's ``--shutdown-timeout``. With less than 10 s, a late request can hang (docs/deployment.md)."""
     (seconds,) = map(int, re.findall(r"--shutdown-timeout[ =](\d+)", command))
     assert seconds >= 10
     return seconds

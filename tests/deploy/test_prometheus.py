@@ -32,7 +32,7 @@ SERIES = re.compile(r"\b(?:kvmesh_\w+|up)(?:\{[^}]*\})?")
 
 
 def promtool(*arguments: str | Path) -> None:
-    """It must have nothing to object to."""
+    """Run promtool, and assert that it succeeds."""
     ran = subprocess.run(["promtool", *arguments], capture_output=True, text=True)
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
@@ -41,7 +41,7 @@ def test_prometheus_config_and_rules_are_valid(tmp_path: Path) -> None:
     (tmp_path / "kvmesh-token").write_text("the file that prometheus.yaml names")
     for name in ("prometheus.yaml", "alerts.yaml"):
         shutil.copy(DEPLOY / name, tmp_path)
-    promtool("check", "config", tmp_path / "prometheus.yaml")  # and the rules that it names
+    promtool("check", "config", tmp_path / "prometheus.yaml")  # also checks the rule files
 
 
 @pytest.mark.slow  # hours of virtual time
@@ -56,7 +56,7 @@ def test_monitoring_docs_list_every_alert() -> None:
 
 @contextmanager
 def scraping(folder: Path, targets: list[str]) -> Iterator[str]:
-    """A Prometheus with the settings of deploy/, but for its targets. The URL of its queries."""
+    """Run Prometheus with the configuration in deploy/, scraping `targets`. Yield its query URL."""
     settings = yaml.safe_load((DEPLOY / "prometheus.yaml").read_text())
     (job,) = settings["scrape_configs"]
     del job["dns_sd_configs"]
@@ -87,7 +87,7 @@ class EngineHandler(BaseHTTPRequestHandler):
 @pytest.mark.cluster
 @pytest.mark.slow  # four nodes, and a Prometheus that needs some scrapes
 def test_every_dashboard_query_and_alert_series_returns_data(tmp_path: Path) -> None:
-    for name in ("torch", "safetensors"):  # nor does the container's image have them
+    for name in ("torch", "safetensors"):  # the container image lacks these packages too
         (tmp_path / f"{name}.py").write_text("raise ImportError")
     key, chain = tmp_path / "cluster.key", chain_of(SPACE, 3)
     with Cluster(tmp_path, {"PYTHONPATH": str(tmp_path)}) as cluster, ExitStack() as cleanup:
@@ -111,8 +111,8 @@ def test_every_dashboard_query_and_alert_series_returns_data(tmp_path: Path) -> 
             def values(query: str) -> list[float]:
                 try:
                     with urllib.request.urlopen(url + urllib.parse.quote(query)) as answer:
-                        found = [float(one["value"][1]) for one in json.load(answer)["data"]["result"]]
-                except urllib.error.URLError:  # it starts
+                        found = [float(series["value"][1]) for series in json.load(answer)["data"]["result"]]
+                except urllib.error.URLError:  # Prometheus is still starting
                     return []
                 return [] if any(map(math.isnan, found)) else found
 
@@ -124,6 +124,8 @@ def test_every_dashboard_query_and_alert_series_returns_data(tmp_path: Path) -> 
             stream = b'{"prompt": [1], "stream": true}'
             urllib.request.urlopen(f"http://{nodes[-1].ready['proxy_address']}/v1/completions", stream).close()
             panels = json.loads((DEPLOY / "dashboard.json").read_text())["panels"]
-            queries = [target["expr"].replace("$__rate_interval", "1m") for one in panels for target in one["targets"]]
+            queries = [
+                target["expr"].replace("$__rate_interval", "1m") for panel in panels for target in panel["targets"]
+            ]
             for query in [*queries, *(series for rule in RULES for series in SERIES.findall(rule["expr"]))]:
                 wait_until(lambda query=query: values(query), 30, f"there is data for {query}")

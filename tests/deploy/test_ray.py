@@ -32,7 +32,7 @@ def test_ray_replicas_on_two_nodes_share_kv_cache(tmp_path):
     model, prompt = save_model(tmp_path / "model", 0), " ".join(f"w{number}" for number in range(600))
     environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
     environment |= {"PYTHONPATH": RAY, "RAY_USAGE_STATS_ENABLED": "0", "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
-    # All processes end with the namespace of their ids, and what they leave in /dev/shm with that of their mounts.
+    # A PID namespace ensures that all processes exit, and a mount namespace that their /dev/shm files are removed.
     alone = ["unshare", "--map-root-user", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
     script = f"mount -t tmpfs tmpfs /dev/shm\n{SCRIPT}"
     with tempfile.TemporaryDirectory(prefix="ray") as short:  # Ray's sockets need short paths

@@ -20,7 +20,7 @@ UNIT = DEPLOY / "kvmesh-agent.service"
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
 def test_unit_file_passes_systemd_analyze_verify(tmp_path: Path) -> None:
     unit = tmp_path / UNIT.name
-    unit.write_text(UNIT.read_text().replace("/opt/kvmesh/bin/kvmesh", sys.executable))  # it must be there
+    unit.write_text(UNIT.read_text().replace("/opt/kvmesh/bin/kvmesh", sys.executable))  # the executable must exist
     ran = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True)
     assert (ran.returncode, ran.stderr) == (0, "")
 

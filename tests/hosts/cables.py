@@ -1,4 +1,4 @@
-"""Hosts of a test's own: each a network namespace with a cable to one switch, which is a bridge in a namespace more.
+"""Virtual hosts: network namespaces, each connected by a veth pair (its cable) to a bridge (the switch).
 
     with Cables([2, 3]) as cables:
         subprocess.Popen([*cables.prefix(2), ...])    # it has 10.77.0.2 and fd77::2, and reaches 10.77.0.3
@@ -9,9 +9,8 @@
 Where tests/support/namespaces.py filters packets on one loopback, these hosts have interfaces, routes, and addresses
 that change. The addresses are of private ranges, and nothing leads out of the switch.
 
-The namespaces have no names: each lives as long as the processes in it, and those end with the thread that made them,
-even if that was killed. So nothing is ever left to remove. Needs root, iproute2, tcpdump and a kernel that permits it:
-`why_not()` says what is missing.
+The namespaces are anonymous and need no cleanup: each lasts as long as its processes, which die with the thread that
+started them. Needs root, iproute2, tcpdump and a kernel that permits it; `why_not()` reports what is missing.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from types import TracebackType
 from tests.support.namespaces import run_tool
 
 _TIED = ("setpriv", "--pdeathsig", "KILL", "--")
-"""What goes before a command that is to end with its parent."""
+"""A command prefix that kills the command when its parent exits."""
 
 
 class Cables:
@@ -63,12 +62,12 @@ class Cables:
 
     @property
     def holders(self) -> list[int]:
-        """The processes that keep the namespaces: without them there are none."""
+        """The pids of the processes that keep the namespaces alive."""
         return list(self._holders.values())
 
     @staticmethod
     def port(host: int) -> str:
-        """The switch's end of a host's cable: what the host sends and gets can be seen there."""
+        """The switch's interface for `host`, on which the host's traffic can be captured."""
         return f"port{host}"
 
     def address(self, host: int) -> str:
@@ -80,47 +79,48 @@ class Cables:
         return f"fd77::{self._numbers[host]}"
 
     def prefix(self, host: int) -> list[str]:
-        """What goes before a command for it to run on a host (0: on the switch). The command takes its place."""
+        """The command prefix that runs a command on `host` (0: the switch). It execs, so the pid stays the same."""
         return ["nsenter", f"--net=/proc/{self._holders[host]}/ns/net", "--", *_TIED]
 
     def cut(self, host: int) -> None:
-        """Pull out the host's cable."""
+        """Take the host's link down."""
         self._run(0, f"ip link set {self.port(host)} down")
 
     def mend(self, host: int) -> None:
-        """Put it in again."""
+        """Bring the host's link back up."""
         self._run(0, f"ip link set {self.port(host)} up")
 
     def move(self, host: int, number: int) -> None:
-        """Take the host's addresses away, and give it others."""
+        """Replace the host's addresses with those that end in `number`."""
         self._address(host, "del")
         self._numbers[host] = number
         self._address(host, "add")
 
     def add_docker(self, host: int) -> None:
-        """Give the host the interface of Docker, which has the same address on each host, and the default route."""
+        """Add Docker's bridge, which has the same address on every host, and make it the default route."""
         self._run(host, "ip link add docker0 type bridge")
         self._run(host, "ip address add 172.17.0.1/16 dev docker0")
         self._run(host, "ip link set docker0 up")
         self._run(host, "ip route add default dev docker0")
 
     def lose_ipv4(self, host: int) -> None:
-        """The host has IPv6 alone."""
+        """Remove the host's IPv4 address, leaving only IPv6."""
         self._run(host, f"ip address del {self.address(host)}/24 dev eth0")
 
-    def _address(self, host: int, do: str) -> None:
-        self._run(host, f"ip address {do} {self.address(host)}/24 dev eth0")
-        self._run(host, f"ip address {do} {self.address_v6(host)}/64 dev eth0" + " nodad" * (do == "add"))
+    def _address(self, host: int, action: str) -> None:
+        self._run(host, f"ip address {action} {self.address(host)}/24 dev eth0")
+        self._run(host, f"ip address {action} {self.address_v6(host)}/64 dev eth0" + " nodad" * (action == "add"))
 
     def _run(self, host: int, command: str) -> None:
         run_tool(*self.prefix(host), *command.split())
 
     def _hold(self, host: int) -> None:
-        """Make a namespace, with a process that does nothing but be there."""
+        """Create a namespace, with an idle process that keeps it alive."""
         command = ["unshare", "--net", *_TIED, "sh", "-c", "echo && exec sleep infinity"]
         holder = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        self._stack.enter_context(holder)  # closes its pipes and waits, after:
+        self._stack.enter_context(holder)  # on exit, closes the pipes and waits, after the kill below
         self._stack.callback(holder.kill)
+
         assert holder.stdout is not None
         assert holder.stderr is not None
         if not holder.stdout.readline():
@@ -130,7 +130,7 @@ class Cables:
 
 @functools.cache
 def why_not() -> str:
-    """Why there can be no such hosts here; empty when there can be."""
+    """The reason why this machine cannot create `Cables`. Empty if it can."""
     if os.geteuid():
         return "needs root"
     missing = [command for command in ("ip", "nsenter", "setpriv", "tcpdump") if shutil.which(command) is None]

@@ -1,4 +1,4 @@
-"""What a cable carried, and whether it can be read there."""
+"""Capture a host's traffic with tcpdump, and search it for plaintext."""
 
 from __future__ import annotations
 
@@ -18,34 +18,39 @@ from tests.support.waiting import wait_until
 
 RUN_BYTES = 16
 WORD_BYTES = 8
-"""A run of 16 bytes has a whole word of the secret in it, wherever it begins."""
+"""Any 16-byte run of the secret contains one of its aligned 8-byte words."""
 LOW_BITS = (1 << 24) - 1
 
 
 @contextmanager
 def captured(cables: Cables, host: int, other: int, file: Path) -> Iterator[None]:
-    """Keep in `file` every packet that passes the cable of `host` within the block. At its end the host sends `other` a
-    line in the clear: once that is there, all is."""
-    said, last = file.with_suffix(".log"), secrets.token_hex(16)
+    """Capture all packets of `host` in `file` during the block.
+
+    On exit, `host` sends `other` a plaintext marker. The capture is complete once the marker is in the file.
+    """
+    log_file = file.with_suffix(".log")
+    marker = secrets.token_hex(16)
     command = ["tcpdump", "-i", cables.port(host), "-s", "0", "-B", "65536", "-U", "-w", "-"]
-    with file.open("wb") as out, said.open("wb") as log:
+    with file.open("wb") as out, log_file.open("wb") as log:
         process = subprocess.Popen([*cables.prefix(0), *command], stdin=subprocess.DEVNULL, stdout=out, stderr=log)
+
     try:
-        wait_until(lambda: "listening on" in said.read_text(), 10.0, "tcpdump listens")
+        wait_until(lambda: "listening on" in log_file.read_text(), 10.0, "tcpdump listens")
         yield
-        run_tool(*cables.prefix(host), "bash", "-c", f"echo {last} >/dev/udp/{cables.address(other)}/9")
-        wait_until(lambda: last.encode() in file.read_bytes(), 20.0, "tcpdump has written all")
+        run_tool(*cables.prefix(host), "bash", "-c", f"echo {marker} >/dev/udp/{cables.address(other)}/9")
+        wait_until(lambda: marker.encode() in file.read_bytes(), 20.0, "tcpdump has written all")
     finally:
         process.send_signal(signal.SIGINT)
         process.wait(10.0)
-    assert "\n0 packets dropped by kernel" in said.read_text(), said.read_text()
+    assert "\n0 packets dropped by kernel" in log_file.read_text(), log_file.read_text()
 
 
 def run_in(traffic: bytes, secret: bytes) -> bytes:
-    """16 bytes that stand in both; empty if there are none."""
+    """A run of 16 bytes that occurs in both `traffic` and `secret`. Empty if there is none."""
     words = np.sort(np.frombuffer(secret, "<u8", len(secret) // WORD_BYTES))
-    may_be = np.zeros(LOW_BITS + 1, np.bool_)  # by a word's low bits: far quicker than to look up each word
+    may_be = np.zeros(LOW_BITS + 1, np.bool_)  # a filter on the low bits is much faster than a search per word
     may_be[words & LOW_BITS] = True
+
     for shift in range(WORD_BYTES):
         seen = np.frombuffer(traffic, "<u8", (len(traffic) - shift) // WORD_BYTES, shift)
         candidates = np.flatnonzero(may_be[seen & LOW_BITS])
@@ -60,7 +65,7 @@ def run_in(traffic: bytes, secret: bytes) -> bytes:
 
 
 def forms_of(tokens: Sequence[int]) -> list[bytes]:
-    """The ways in which a program might write a list of tokens."""
+    """Plausible serializations of a token list: integer arrays, msgpack and JSON."""
     binary = [np.array(tokens, dtype).tobytes() for dtype in ("<u2", ">u2", "<i4", ">i4", "<i8", ">i8")]
     msgpack = b"".join(b"\xcd" + token.to_bytes(2, "big") for token in tokens)
     return [*binary, msgpack, json.dumps(tokens).encode(), json.dumps(tokens, separators=(",", ":")).encode()]

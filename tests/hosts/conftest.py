@@ -1,4 +1,4 @@
-"""These tests tell a story to whoever runs `make hosts`, and are skipped elsewhere."""
+"""Hooks for the multi-host tests, which run under `make hosts` and print their own progress."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.hosts.cables import why_not
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip them where there can be no such hosts, and in `make test`: they take a minute."""
+    """Skip these tests if the machine cannot create virtual hosts, and in `make test`, since they take a minute."""
     ours = [item for item in items if Path(__file__).parent in item.path.parents]
     if ours and (reason := why_not() if "KVMESH_CACHE" in os.environ else "real engines on three hosts: make hosts"):
         for item in ours:
@@ -19,6 +19,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_report_teststatus(report: pytest.TestReport) -> tuple[str, str, str] | None:
-    """No dots between the lines of the story."""
-    told = report.when == "call" and report.passed and report.nodeid.startswith("tests/hosts/")
-    return ("passed", "", "") if told else None
+    """Suppress pytest's progress dots, which would break up the tests' own output."""
+    is_passed_hosts_test = report.when == "call" and report.passed and report.nodeid.startswith("tests/hosts/")
+    return ("passed", "", "") if is_passed_hosts_test else None

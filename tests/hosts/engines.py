@@ -1,4 +1,4 @@
-"""Real engines on hosts, and requests that never stop."""
+"""Demo engines on virtual hosts, and a continuous request load for them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _ENTER = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
 
 
 class EngineProcess:
-    """The demo's engine, as a process of its own. One thread at a time may ask it."""
+    """The demo's engine in a child process. Not thread-safe."""
 
     def __init__(self, children: Children, prefix: Sequence[str], name: str, model: Path, socket: Path) -> None:
         self.name = name
@@ -42,7 +42,7 @@ class EngineProcess:
             pass
 
     def ask(self, text: str, *, mesh: bool = True) -> dict[str, Any]:
-        """The answer about a text, computed greedily, and what the mesh did for it."""
+        """Ask `QUESTION` about `text` with greedy decoding. Return the output tokens and cache statistics."""
         request = {"do": "ask", "document": text, "question": QUESTION, "mesh": mesh, "new_tokens": NEW_TOKENS}
         self._process.send(request)
         while (event := self._process.expect(ANSWER_TIMEOUT_S))["event"] != "answer":
@@ -52,20 +52,20 @@ class EngineProcess:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What an engine answered to a request that lasted from `begun` to `ended` (monotonic)."""
+    """An engine's response, with the monotonic times at which the request began and ended."""
 
     engine: str
     text: str
     begun: float
     ended: float
-    said: Mapping[str, Any]
+    response: Mapping[str, Any]
 
 
 class Requests:
-    """Two engines that are asked about `TEXTS` until the block is left, each by a thread.
+    """Sends requests about `TEXTS` to two engines, one thread each, until the block ends.
 
-    In step, but one is two texts ahead. With agents that have room for three of the four texts, each needs what it has
-    no more, and the other one still has.
+    The engines run in lockstep, two texts apart. If each agent has capacity for three of the four texts, an engine
+    always needs the text that its own agent has evicted and the other still holds.
     """
 
     def __init__(self, engines: Sequence[EngineProcess]) -> None:
@@ -88,18 +88,20 @@ class Requests:
             self.check()
 
     def check(self) -> None:
-        """Raises what made a request fail."""
+        """Re-raise the exception of any failed request thread."""
         for asking in self._asking:
             if asking.done():
                 asking.result()
 
     def wait_shared(self, since: float, timeout_s: float = 60.0) -> float:
-        """Wait until each engine has used what came from the other host, in a request that began after `since`. Returns
-        how long after `since` the last one was answered."""
+        """Wait until each engine has had a remote cache hit in a request that began after `since`. Return the seconds
+        elapsed since then."""
 
         def shared() -> bool:
             self.check()
-            fetched = {one.engine for one in self.answers if one.begun >= since and one.said["tokens_fetched"]}
+            fetched = {
+                answer.engine for answer in self.answers if answer.begun >= since and answer.response["tokens_fetched"]
+            }
             return len(fetched) == len(self._engines)
 
         wait_until(shared, timeout_s, "each engine has fetched from the other host")
@@ -107,9 +109,9 @@ class Requests:
 
     def _ask(self, number: int, engine: EngineProcess) -> None:
         ahead = number * len(TEXTS) // 2
-        with contextlib.suppress(threading.BrokenBarrierError):  # the block was left, or the other one failed
+        with contextlib.suppress(threading.BrokenBarrierError):  # the block ended, or the other thread failed
             for text in itertools.cycle(TEXTS[ahead:] + TEXTS[:ahead]):
                 begun = time.monotonic()
-                said = engine.ask(text)
-                self.answers.append(Answer(engine.name, text, begun, time.monotonic(), said))
+                response = engine.ask(text)
+                self.answers.append(Answer(engine.name, text, begun, time.monotonic(), response))
                 self._step.wait(ANSWER_TIMEOUT_S)

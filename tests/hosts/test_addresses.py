@@ -13,9 +13,9 @@ from tests.support.hosts import GOSSIP_PORT, MESH_PORT, HostCluster
 from tests.support.waiting import wait_until
 
 LOST_S = 5 * HEARTBEAT_TIMEOUT_S
-"""A node finds by silence that its connections from the old address are lost, and tries again a little later."""
+"""Time for a node's connections from its old address to time out, and for the node to reconnect."""
 
-pytestmark = pytest.mark.slow  # two real agents each time
+pytestmark = pytest.mark.slow  # each test starts two real agents
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0", "::"])

@@ -45,7 +45,7 @@ class QuickStart(ExitStack):
 
     @contextmanager
     def node(self, role, name, host, changes):
-        """`changes`: flags that replace the quick start's; None leaves one out."""
+        """Start a node. `changes` overrides the quick start's flags, and a value of None omits the flag."""
         flags = {"--name": name, "--key-file": self.key, "--bind": self.cables.address(host)}
         flags |= {"--join": f"{self.cables.address(NODE1)}:7951", "--state-dir": self.folder / str(time.time_ns())}
         words = [f"{flag}={value}" for flag, value in (flags | changes).items() if value is not None]
@@ -173,7 +173,7 @@ def test_agent_at_another_socket_is_named_instead_of_advising_a_second_one(site)
 def test_node_without_bind(site):
     with site.agent("node2", NODE2, {"--bind": None}):
         site.diagnosis(NODE2, ["loopback_address"], "add --bind")
-    with site.agent("node2", NODE2, {}):  # it could not leave in order
+    with site.agent("node2", NODE2, {}):  # the misconfigured agent could not leave gracefully
         site.diagnosis(NODE2, [])
 
 

@@ -26,7 +26,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.model, pytest.mark.slow, pytest.mark.timeout(400)]  # two engines, and faults that take time
 
 MEMORY = "31MiB"
-"""Of an agent: room for three of the four texts."""
+"""An agent's cache size: enough for three of the four texts."""
 A, B, C = 2, 3, 4
 """The hosts of the agents a, b and c."""
 
@@ -38,20 +38,20 @@ class ThreeAgents:
         self.cables, self.cluster = cables, cluster
         self.first_key = folder / "first.key"
         self.run("keygen", str(self.first_key))
-        for name in "ab":  # each host has a copy
+        for name in "ab":  # each host has its own key file
             shutil.copy(self.first_key, folder / f"{name}.key")
         self.a = self._start("a", A)
         self.b = self._start("b", B)
         self.c = cluster.start("c", C, join=[cluster.seed(A)], flags=("--bind", "0.0.0.0", "--insecure"))
 
     def run(self, *arguments: str) -> str:
-        """What a ``kvmesh`` command printed. It must succeed."""
+        """Run a ``kvmesh`` command, assert that it succeeds, and return its output."""
         done = self.cluster.command(*arguments)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
     def ask_from_c(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run a command on host c that asks a's mesh port."""
+        """Run a command on host c against agent a's mesh port."""
         asked = ("--controller", f"{self.cables.address(A)}:{MESH_PORT}", "--json")
         command = [*self.cables.prefix(C), *command_line(*arguments, *asked)]
         return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
@@ -73,19 +73,21 @@ def test_engines_keep_sharing_kv_cache_through_network_faults(tmp_path: Path) ->
         mesh = ThreeAgents(tmp_path, cables, cluster)
         wait_alive([mesh.a, mesh.b])
         right = answers_without_the_mesh(engines)
-        tell(f"two engines and three agents on three hosts are ready after {time.monotonic() - began:.0f} s")
+        report(f"two engines and three agents on three hosts are ready after {time.monotonic() - began:.0f} s")
         with Requests(engines) as requests:
-            tell(f"both engines use what the other host computed, after {requests.wait_shared(time.monotonic()):.1f} s")
+            report(
+                f"both engines use what the other host computed, after {requests.wait_shared(time.monotonic()):.1f} s"
+            )
             a_host_without_the_key_sees_nothing(mesh)
             a_cable_is_cut_and_mended(mesh, requests)
             a_host_gets_another_address(mesh, requests)
             the_key_is_changed(mesh, requests)
             a_host_without_the_key_sees_nothing(mesh)
-    wrong = [one for one in requests.answers if one.said["tokens"] != right[one.text]]
-    errors = [one for one in requests.answers if one.said["mesh_error"]]
-    reused = sum(one.said["tokens_reused"] > 0 for one in requests.answers)
-    slowest = max(one.said["total_s"] for one in requests.answers)
-    tell(
+    wrong = [answer for answer in requests.answers if answer.response["tokens"] != right[answer.text]]
+    errors = [answer for answer in requests.answers if answer.response["mesh_error"]]
+    reused = sum(answer.response["tokens_reused"] > 0 for answer in requests.answers)
+    slowest = max(answer.response["total_s"] for answer in requests.answers)
+    report(
         f"{len(requests.answers)} requests meanwhile, {reused} of them with the mesh's help: none failed, {len(wrong)} "
         f"answers differ from those without the mesh; the slowest took {slowest:.1f} s"
     )
@@ -94,7 +96,7 @@ def test_engines_keep_sharing_kv_cache_through_network_faults(tmp_path: Path) ->
 
 
 def answers_without_the_mesh(engines: Sequence[EngineProcess]) -> dict[str, list[int]]:
-    """By text. Each engine computes half of them."""
+    """The reference output tokens for each text. Each engine computes half of the texts."""
 
     def ask(engine: EngineProcess, texts: Sequence[str]) -> dict[str, list[int]]:
         engine.wait_ready()
@@ -114,7 +116,7 @@ def a_host_without_the_key_sees_nothing(mesh: ThreeAgents) -> None:
         assert [node["name"] for node in view.nodes()["nodes"]] == ["c"]
         assert [(node["name"], node["chunks"]) for node in view.map()["nodes"]] == [("c", 0)]
     assert set(states(mesh.a)) == set(states(mesh.b)) == {"a", "b"}
-    tell("host c has no key: it sees no node and no count, and nobody sees it")
+    report("host c has no key: it sees no node and no count, and nobody sees it")
 
 
 def a_cable_is_cut_and_mended(mesh: ThreeAgents, requests: Requests) -> None:
@@ -125,7 +127,7 @@ def a_cable_is_cut_and_mended(mesh: ThreeAgents, requests: Requests) -> None:
     mended = time.monotonic()
     mesh.cables.mend(B)
     shared_s = requests.wait_shared(mended)
-    tell(f"b's cable is cut: missed after {missed_s:.1f} s; mended: they share again after {shared_s:.1f} s")
+    report(f"b's cable is cut: missed after {missed_s:.1f} s; mended: they share again after {shared_s:.1f} s")
 
 
 def a_host_gets_another_address(mesh: ThreeAgents, requests: Requests) -> None:
@@ -135,7 +137,7 @@ def a_host_gets_another_address(mesh: ThreeAgents, requests: Requests) -> None:
     wait_until(lambda: is_alive_at(mesh.a, "b", address), 20, f"a sees b at {address}")
     found_s = time.monotonic() - moved
     shared_s = requests.wait_shared(moved)
-    tell(f"b's host gets another address: a sees {address} after {found_s:.1f} s, they share after {shared_s:.1f} s")
+    report(f"b's host gets another address: a sees {address} after {found_s:.1f} s, they share after {shared_s:.1f} s")
 
 
 def the_key_is_changed(mesh: ThreeAgents, requests: Requests) -> None:
@@ -148,7 +150,9 @@ def the_key_is_changed(mesh: ThreeAgents, requests: Requests) -> None:
     changed = time.monotonic()
     shared_s = requests.wait_shared(changed)
     assert mesh.ask_from_c(*look).returncode == 2, "the old key still opens"
-    tell(f"the key is changed in {changed - began:.1f} s, they share after {shared_s:.1f} s; the old key opens nothing")
+    report(
+        f"the key is changed in {changed - began:.1f} s, they share after {shared_s:.1f} s; the old key opens nothing"
+    )
 
 
 def is_alive_at(viewer: Process, name: str, address: str) -> bool:
@@ -156,6 +160,6 @@ def is_alive_at(viewer: Process, name: str, address: str) -> bool:
     return (node["state"], node["address"]) == ("alive", address)
 
 
-def tell(text: str) -> None:
-    """To whoever watches: `make hosts`."""
+def report(text: str) -> None:
+    """Print a progress line for `make hosts`."""
     print(f"  {text}", flush=True)

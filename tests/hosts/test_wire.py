@@ -16,7 +16,7 @@ from tests.support.cluster import Process
 from tests.support.hosts import GOSSIP_PORT, HostCluster
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow  # two real agents each time
+pytestmark = pytest.mark.slow  # each test starts two real agents
 
 SPACE = kvmesh.Namespace(model="wire", revision="1", dtype="float32", layers=2, kv_heads=4, head_dim=64)
 CHUNKS = 4
@@ -43,7 +43,7 @@ def test_captured_traffic_reveals_no_tokens_cluster_key_or_encrypted_chunks(
     traffic = (tmp_path / "traffic").read_bytes()
     sent = b"".join(chunk.numpy().tobytes() for chunk in chunks.values())
     assert len(traffic) > len(sent), "the chunks took another way"
-    assert bool(run_in(traffic, sent)) == (bulk == "clear")  # so the search does find what is there
+    assert bool(run_in(traffic, sent)) == (bulk == "clear")  # the clear case proves that the search works
     small = (*forms_of(tokens), key, key.hex().encode(), key_to_text(key).encode())
     assert not any(run_in(traffic, secret) for secret in small)
     told = "chunks can be read (--bulk clear), tokens and key" if bulk == "clear" else "chunks, tokens and key"

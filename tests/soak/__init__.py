@@ -1,1 +1,1 @@
-"""The soak: real agents, clients and faults at random for as long as one likes, and then an account of everything."""
+"""The soak test: real agents under random load and faults, followed by checks for leaks and corruption."""

@@ -1,8 +1,4 @@
-"""``python -m tests.soak --minutes 10 --seed N``: agents, clients and faults at random. Exit 1 when anything was found.
-
---nodes 5 --clients 6     how many of each
---folder DIR              keep the logs there
-"""
+"""Run real agents under random load and faults. Exits with 1 if any check fails."""
 
 from __future__ import annotations
 
@@ -13,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from tests.soak.flips import flip_bits
-from tests.soak.run import soak, told
+from tests.soak.run import format_counts, soak
 from tests.support import leaks
 
 
@@ -22,18 +18,20 @@ def main() -> int:
         prog="python -m tests.soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--seed", type=int, help="of what is done (default: a new one, which is printed)")
-    parser.add_argument("--nodes", type=int, default=5)
-    parser.add_argument("--clients", type=int, default=6)
-    parser.add_argument("--encrypted", action="store_true", help="with a cluster key")
-    parser.add_argument("--folder", type=Path, help="for the logs of all processes (default: thrown away)")
-    parser.add_argument("--flips", type=int, help="flip so many bits instead")
+    parser.add_argument("--seed", type=int, help="the random seed (default: a new one, which is printed)")
+    parser.add_argument("--nodes", type=int, default=5, help="the number of agents (default: 5)")
+    parser.add_argument("--clients", type=int, default=6, help="the number of client threads (default: 6)")
+    parser.add_argument("--encrypted", action="store_true", help="encrypt traffic with a cluster key")
+    parser.add_argument("--folder", type=Path, help="keep the logs of all processes here (default: discard them)")
+    parser.add_argument("--flips", type=int, help="run the bit-flip test instead, with this many flips")
     options = parser.parse_args()
+
     seed = secrets.randbits(32) if options.seed is None else options.seed
     if options.flips is None:
         print(
             f"soak: {options.minutes:g} min, {options.nodes} nodes, {options.clients} clients, seed {seed}", flush=True
         )
+
     leaks.warm_up()
     with tempfile.TemporaryDirectory(prefix="kvmesh-soak-") as temporary:
         folder = options.folder or Path(temporary)
@@ -47,8 +45,9 @@ def main() -> int:
             nodes=options.nodes,
             clients=options.clients,
             is_encrypted=options.encrypted,
-            tell=_tell,
+            report=_print_progress,
         )
+
     print(outcome)
     flag = " --encrypted" if options.encrypted else ""
     print(f"again: python -m tests.soak --minutes {options.minutes:g} --seed {seed} --nodes {options.nodes}{flag}")
@@ -57,12 +56,14 @@ def main() -> int:
 
 def _flips(folder: Path, flips: int, seed: int) -> int:
     print(f"{flips} flipped bits, seed {seed}", flush=True)
-    counts, findings = flip_bits(folder, flips, seed, tell=_tell)
-    print("\n".join([told(counts), *(f"FOUND {finding}" for finding in findings), f"{len(findings)} findings"]))
+    counts, findings = flip_bits(folder, flips, seed, report=_print_progress)
+    print(
+        "\n".join([format_counts(counts), *(f"FOUND {finding}" for finding in findings), f"{len(findings)} findings"])
+    )
     return 1 if findings else 0
 
 
-def _tell(line: str) -> None:
+def _print_progress(line: str) -> None:
     print(line, flush=True)
 
 

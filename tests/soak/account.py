@@ -1,6 +1,6 @@
-"""The account at the end of a soak: whatever was leased, reserved, opened or started is back, or belongs to a chunk.
+"""Resource accounting at the end of a soak test: no lease, arena space, descriptor, thread or process has leaked.
 
-All of it comes from the agents' own stats and from /proc. Each check returns what is wrong, in words.
+The checks read the agents' stats, their logs and /proc. Each returns descriptions of the problems that it finds.
 """
 
 from __future__ import annotations
@@ -15,49 +15,51 @@ from tests.support.content import MIB
 from tests.support.proxied_agents import Node
 
 PRIVATE_BYTES_MAX = 256 * MIB
-"""What an agent's process may have beside its arena, with Python, libzmq and what they keep."""
+"""Limit on an agent's memory outside its arena, including Python and libzmq."""
 DESCRIPTORS_PER_PEER_MAX = 16
-"""Connections to a peer and from it, for calls and for bulk, with their eventfds; and those of backends."""
+"""Covers control and data connections in both directions, their eventfds, and the backends' descriptors."""
 DESCRIPTORS_OWN_MAX = 48
 THREADS_MAX = 40
 
 
-def open_things(node: Node) -> str:
-    """What of a node is still leased or reserved; empty when nothing is."""
+def outstanding(node: Node) -> str:
+    """Describe a node's outstanding leases and reservations. Empty if there are none."""
     store = node.stats("store")
     found = {name: store[name] for name in ("leases", "leased_chunks", "reserved_chunks") if store[name]}
     return str(found) if found else ""
 
 
 def arena(node: Node) -> list[str]:
-    """The arena's bytes: each belongs to a chunk, is out of use for good reason, or is free."""
+    """Check that every used byte of the arena belongs to a chunk or is quarantined, and that no chunk was corrupt."""
     store = node.stats("store")
-    kept = store["chunk_bytes"] + store["quarantined_bytes"]
+    accounted_bytes = store["chunk_bytes"] + store["quarantined_bytes"]
     problems = []
-    if store["used_bytes"] != kept:
-        problems.append(f"{store['used_bytes']} bytes of the arena are used, and chunks have {kept}")
+    if store["used_bytes"] != accounted_bytes:
+        problems.append(f"{store['used_bytes']} bytes of the arena are used, and chunks have {accounted_bytes}")
     if store["corrupt"]:
         problems.append(f"{store['corrupt']} chunks were taken out as changed in memory, and nobody changed them")
     return problems
 
 
 def process(node: Node, peers: int) -> list[str]:
-    """Descriptors, threads and private memory of a node's process."""
+    """Check the descriptors, threads and private memory of a node's process against their limits."""
     pid = node.process.pid
     problems = []
     descriptors = node.descriptors()
     if descriptors > DESCRIPTORS_OWN_MAX + DESCRIPTORS_PER_PEER_MAX * peers:
         problems.append(f"{descriptors} descriptors are open: {_kinds(pid)}")
+
     threads = len(os.listdir(f"/proc/{pid}/task"))
     if threads > THREADS_MAX:
         problems.append(f"{threads} threads run")
+
     if private_bytes(pid) > PRIVATE_BYTES_MAX:
         problems.append(f"it has {private_bytes(pid) / MIB:.0f} MiB beside its arena")
     return problems
 
 
 def private_bytes(pid: int) -> int:
-    """Memory of a process that nobody shares: the arena, a memfd, is not in it."""
+    """A process's anonymous resident memory. It excludes the arena, which is a memfd."""
     status = Path(f"/proc/{pid}/status").read_text()
     match = re.search(r"^RssAnon:\s+(\d+) kB", status, re.MULTILINE)
     return int(match[1]) * 1024 if match else 0
@@ -72,8 +74,8 @@ def _kinds(pid: int) -> dict[str, int]:
 
 
 def logs(processes: Iterable[Process]) -> list[str]:
-    """What agents said of errors of their own: whatever a peer does, there is no such line. That a disk gives wrong
-    chunks is no error of theirs."""
+    """Find errors and tracebacks in the agents' logs. No peer may cause any; reports of disk corruption are
+    expected."""
     return sorted(
         {
             f"{process.name} says: {line}"
@@ -85,7 +87,7 @@ def logs(processes: Iterable[Process]) -> list[str]:
 
 
 def strays(marker: str) -> list[str]:
-    """Processes that inherited a marker of this soak's in their environment, and still run."""
+    """Find running processes that have `marker` in their environment."""
     found = []
     for name in os.listdir("/proc"):
         try:

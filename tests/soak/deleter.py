@@ -1,4 +1,4 @@
-"""The client of a soak that deletes and purges chunks of its own, and keeps looking whether any of them comes back."""
+"""A soak test client that deletes and purges its own chunks, and checks that none of them reappears."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import threading
 from collections import deque
 
 import kvmesh
-from tests.soak.clients import Seat, Tally
+from tests.soak.clients import NodeHandle, Tally
 from tests.support import content
 from tests.support.content import KIB, chain_of, space_of
 
@@ -17,17 +17,20 @@ REMEMBERED = 200
 
 
 class Deleter(threading.Thread):
-    """Nobody else knows its tenants. Errors of nodes that are in order are the other clients' to find."""
+    """A thread that removes chunks of tenants that no other client uses. It ignores `KVMeshError`: `Client` reports
+    those."""
 
-    def __init__(self, seats: list[Seat], tally: Tally, seed: int) -> None:
+    def __init__(self, handles: list[NodeHandle], tally: Tally, seed: int) -> None:
         super().__init__(name="deleter")
-        self._seats, self._tally, self._rng = seats, tally, random.Random(f"{seed} deleter")
+        self._handles = handles
+        self._tally = tally
+        self._rng = random.Random(f"{seed} deleter")
         self._ending = threading.Event()
-        self._gone: deque[tuple[kvmesh.Namespace, list[bytes], list[Seat]]] = deque(maxlen=REMEMBERED)
-        """Chunks, and the nodes on which they were reported as gone."""
+        self._gone: deque[tuple[kvmesh.Namespace, list[bytes], list[NodeHandle]]] = deque(maxlen=REMEMBERED)
+        """Recently removed chains, each with the nodes that confirmed its removal."""
 
     def end(self) -> None:
-        """Do no more."""
+        """Signal the thread to exit."""
         self._ending.set()
 
     def run(self) -> None:
@@ -37,34 +40,38 @@ class Deleter(threading.Thread):
             with contextlib.suppress(kvmesh.KVMeshError):
                 self._remove(space_of(64 * KIB, tenant=f"customer {number}"))
             with contextlib.suppress(kvmesh.KVMeshError):
-                self._look()
+                self._check_still_gone()
 
     def _remove(self, space: kvmesh.Namespace) -> None:
-        rng, chain = self._rng, chain_of(space, 0, 8)
-        first, second = rng.sample([seat for seat in self._seats if not seat.look()[1]], 2)
+        rng = self._rng
+        chain = chain_of(space, 0, 8)
+        first, second = rng.sample([handle for handle in self._handles if not handle.snapshot()[1]], 2)
         with kvmesh.connect(first.socket) as mesh, kvmesh.connect(second.socket) as other:
             mesh.put(space, {key: content.fill(key) for key in chain}, pin=rng.random() < 0.3, label=space.tenant)
             try:
-                self._ending.wait(rng.random() * 0.3)  # some reach the disk, and some do not
+                self._ending.wait(rng.random() * 0.3)  # so that only some chunks reach the disk first
                 if rng.random() < 0.85:
                     if not mesh.delete_checked(chain)[1]:
                         self._gone.append((space, chain, [first]))
                     return
+
                 other.prefetch(space, chain)
-                done = other.purge(**{rng.choice(("tenant", "label")): space.tenant}, timeout_s=10)
-                is_whole = done["complete"] and len(done["nodes"]) == len(self._seats)
-                self._tally.add(purges=1, purges_complete=is_whole)
-                if is_whole:
-                    self._gone.append((space, chain, self._seats))
+                result = other.purge(**{rng.choice(("tenant", "label")): space.tenant}, timeout_s=10)
+                is_complete = result["complete"] and len(result["nodes"]) == len(self._handles)
+                self._tally.add(purges=1, purges_complete=is_complete)
+                if is_complete:
+                    self._gone.append((space, chain, self._handles))
             finally:
                 mesh.unpin(chain)
 
-    def _look(self) -> None:
-        seat = self._rng.choice(self._seats)
-        if not seat.look()[1]:
-            with kvmesh.connect(seat.socket) as mesh:
-                keys = [key for _, chain, seats in self._gone if seat in seats for key in chain]
-                back = [one for one in mesh.inspect(keys)["chunks"] if one["tier"]] if keys else []
+    def _check_still_gone(self) -> None:
+        handle = self._rng.choice(self._handles)
+        if not handle.snapshot()[1]:
+            with kvmesh.connect(handle.socket) as mesh:
+                keys = [key for _, chain, handles in self._gone if handle in handles for key in chain]
+                reappeared = [chunk for chunk in mesh.inspect(keys)["chunks"] if chunk["tier"]] if keys else []
             self._tally.add(deleted_chunks_looked_for=len(keys))
-            if back:
-                self._tally.find(f"{seat.name}: {len(back)} deleted chunks are back, such as {back[0]}")
+            if reappeared:
+                self._tally.add_finding(
+                    f"{handle.name}: {len(reappeared)} deleted chunks are back, such as {reappeared[0]}"
+                )

@@ -23,7 +23,7 @@ class PlainLru:
             self._used_bytes -= self._sizes.popitem(last=False)[1]
 
     def use(self, keys):
-        """The first of `keys` becomes the most recent."""
+        """Mark `keys` as recently used, the first of them most recently."""
         for key in reversed(keys):
             if key in self._sizes:
                 self._sizes.move_to_end(key)

@@ -1,4 +1,4 @@
-"""A hit that was possible happens: conversations on three hosts, until each host's memory has turned over five times.
+"""Steady-state cache invariants, checked on three hosts until conversations have filled each cache five times.
 
 1. No needless miss. A turn hits at least as far as in a plain LRU with 0.7 of the memory of its conversation's host.
    Under quotas, each tenant has such an LRU with 0.7 of its quota. With retention hints, ``--keep-share`` comes off
@@ -11,7 +11,7 @@
    earlier prompts had, on whichever hosts. A burst can overtake spills, so a cache node may lack a tenth of its hits.
    Rule 3 does not hold with either: a host that loads a conversation from there does not read the copy left behind.
 
-``make test-steady`` runs 20 seeds, and undoes each cure in turn.
+``make test-steady`` runs 20 seeds, and disables each mechanism in `UNDONE` in turn to show that a rule then fails.
 """
 
 import contextlib
@@ -50,7 +50,7 @@ AT_TP_8 = [
     Setup("states", 8, has_tenants=True, gpu_share=2, **FEWER),
 ]
 SETUPS = [*AT_TP_1, *AT_TP_8, *AT_TP_1, *AT_TP_1[:3]]
-"""By seed. Every pair of model, TP size, tenants, hints and GPU size occurs. The short form has the first two."""
+"""Setups by seed, covering each pair of model, TP size, tenants, hints and GPU size. A short run uses the first two."""
 
 SHORT_MEMORY = {"memory_tokens": 160_000, "conversations": 12, "one_off_share": 0.15}
 OFFLOADING = {
@@ -83,7 +83,7 @@ UNDONE = {
     "unlinked checkpoints": (WINDOWS, "superseded", "kvmesh.tiers.held_chunks.HeldChunks._link", lambda *_: None),
     "limited resaves": (SMALL_MEMORY, "saved again", "kvmesh.engines.resaves.ResaveLimit.allows", lambda *_: True),
 }
-"""For each cure: a setup that needs it, the rule that breaks without it, and the patch that undoes it."""
+"""For each cache mechanism: a setup that needs it, the failure expected without it, and the patch that disables it."""
 
 
 def run(agents, setup, seed):

@@ -1,5 +1,4 @@
-"""Agents of this process: real agents, stores and unix sockets, on one loop in a background thread, over a network in
-memory."""
+"""In-process agents with real stores and unix sockets, on one background event loop and an in-memory network."""
 
 from __future__ import annotations
 
@@ -28,12 +27,12 @@ MIB = 1 << 20
 
 
 async def _no_such_host(*_: object, **__: object) -> Any:
-    """The names of a network in memory must not reach a resolver."""
+    """Replaces ``getaddrinfo``, so that host names of the in-memory network never reach DNS."""
     raise OSError("no such host")
 
 
 class LocalAgents:
-    """A context manager. `start` an agent, `mesh` a client to it; whatever was started ends with the block."""
+    """A context manager that starts agents (`start`) and clients (`mesh`), and closes them all on exit."""
 
     def __init__(self, directory: Path, clock: VirtualClock | None = None) -> None:
         self.clock = clock
@@ -44,7 +43,7 @@ class LocalAgents:
         self._thread = threading.Thread(target=self._loop.run_forever, name="agents")
         self._stacks: dict[str, AsyncExitStack] = {}
         self.entered: dict[str, Any] = {}
-        """Those that were started, by name."""
+        """The agents and controllers that were started, by name."""
         self._meshes: list[Mesh] = []
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -61,7 +60,7 @@ class LocalAgents:
         return self.run(call())
 
     def advance(self, seconds: float) -> None:
-        """Let virtual time pass, with all of the agents' timers."""
+        """Advance virtual time, firing the agents' timers."""
         assert self.clock, "mark the test with pytest.mark.virtual_time"
         self.run(self.clock.skip(asyncio.sleep(seconds)))
 
@@ -75,8 +74,10 @@ class LocalAgents:
         allocated: bool = False,
         **more: Any,
     ) -> Agent:
-        """A running agent that knows the agents named in `join`. `allocated`: its arena is, as soon after the start of
-        ``kvmesh agent``. `more`: fields of its settings."""
+        """Start an agent that joins the agents named in `join`.
+
+        `allocated` prefaults its arena, as ``kvmesh agent`` does soon after startup. `more` are `AgentSettings` fields.
+        """
         settings = AgentSettings(
             name=name,
             mesh_port=0,
@@ -92,7 +93,7 @@ class LocalAgents:
         return agent
 
     def start_controller(self, name: str, *, join: tuple[str, ...]) -> MeshProcess:
-        """A running controller that knows the agents named in `join`."""
+        """Start a controller that joins the agents named in `join`."""
         peers = tuple(f"{peer}:1" for peer in join)
         settings = ControllerSettings(
             name=name, mesh_port=0, http_port="off", membership="static", join=peers, state_dir=self.directory
@@ -109,13 +110,14 @@ class LocalAgents:
         async def enter() -> T:
             stack = AsyncExitStack()
             entered = await stack.enter_async_context(process)
-            self._stacks[name], self.entered[name] = stack, entered
+            self._stacks[name] = stack
+            self.entered[name] = entered
             return entered
 
         return self.run(enter())
 
     def stop(self, name: str) -> None:
-        """End an agent in order."""
+        """Shut an agent down gracefully."""
         self.run(self._stacks.pop(name).aclose())
 
     def mesh(self, name: str) -> Mesh:
@@ -125,15 +127,15 @@ class LocalAgents:
         return mesh
 
     def wait(self, agent: Agent, seen: Callable[[], bool]) -> None:
-        """Until `seen()` holds on the loop of `agent`, as its discovery goes on."""
+        """Wait up to 10 s for `seen()`, a condition on the discovery state of `agent`."""
         assert self.run(agent.node.discovery.wait_for(seen, timeout_s=10)), "not seen within 10 s"
 
     def wait_for(self, seen: Callable[[], bool]) -> None:
-        """Until `seen()` holds on the loop, at most 10 s."""
+        """Poll `seen()` on the agents' loop until it is true, for up to 10 s."""
         self.run(wait_until_async(seen, 10, "it is seen"))
 
     def wait_alive(self, agent: Agent, *names: str) -> None:
-        """Until `agent` sees all of `names` alive."""
+        """Wait until `agent` sees all of `names` alive."""
         self.wait(agent, lambda: set(names) <= {m.name for m in agent.node.discovery.members() if m.state == "alive"})
 
     def __enter__(self) -> LocalAgents:

@@ -21,12 +21,12 @@ CHROMIUM = shutil.which("chromium")
 FLAGS = (
     "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
     "--disable-component-update", "--disable-sync", "--disable-dev-shm-usage", "--remote-debugging-port=0",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",  # it asks nobody but the tests
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",  # block every host but loopback
 )  # fmt: skip
 
 
 NAVIGATED = ("Inspected target navigated", "Execution context was destroyed", "Cannot find default execution context")
-"""How Chromium refuses a call that meets a navigation."""
+"""Chromium's error messages for a call that a navigation interrupts."""
 
 
 class NavigatedError(Exception):
@@ -34,28 +34,28 @@ class NavigatedError(Exception):
 
 
 class Page:
-    """One tab."""
+    """A browser tab."""
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         self._socket = socket
         self._numbers = itertools.count(1)
         self.complaints: list[str] = []
-        """What the console said of errors: scripts that failed, and what the security policy refused."""
+        """Console errors: script exceptions and Content Security Policy violations."""
 
     async def call(self, method: str, **parameters: Any) -> Any:
-        """The result of a method of the protocol."""
+        """Call a DevTools method and return its result."""
         number = next(self._numbers)
         await self._socket.send_json({"id": number, "method": method, "params": parameters})
         while True:
-            said = await self._socket.receive_json(timeout=20)
-            if said.get("id") == number:
-                if said.get("error", {}).get("message", "").startswith(NAVIGATED):
-                    raise NavigatedError(said["error"]["message"])
-                assert "error" not in said, said["error"]
-                return said["result"]
-            entry = said["params"].get("entry", {"level": ""})
-            if said["method"] == "Runtime.exceptionThrown" or entry["level"] == "error":
-                self.complaints.append(str(said["params"]))
+            message = await self._socket.receive_json(timeout=20)
+            if message.get("id") == number:
+                if message.get("error", {}).get("message", "").startswith(NAVIGATED):
+                    raise NavigatedError(message["error"]["message"])
+                assert "error" not in message, message["error"]
+                return message["result"]
+            entry = message["params"].get("entry", {"level": ""})
+            if message["method"] == "Runtime.exceptionThrown" or entry["level"] == "error":
+                self.complaints.append(str(message["params"]))
 
     async def open(self, url: str, width: int = 1280, height: int = 800, scheme: str = "light") -> None:
         """Load a page on a screen of this size."""
@@ -68,13 +68,13 @@ class Page:
         await self.call("Page.navigate", url=url)
 
     async def run(self, script: str) -> Any:
-        """The value of an expression."""
+        """Evaluate a JavaScript expression in the page."""
         found = await self.call("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
         assert "exceptionDetails" not in found, found["exceptionDetails"]
         return found["result"].get("value")
 
     async def until(self, expression: str) -> Any:
-        """Its value, as soon as that is true. The page may load or reload meanwhile."""
+        """Wait until a JavaScript expression is truthy, and return its value. The page may reload meanwhile."""
 
         async def value() -> Any:
             with contextlib.suppress(NavigatedError):
@@ -83,13 +83,13 @@ class Page:
         return await wait_until_async(value, 20, expression)
 
     async def go_offline(self, *, is_offline: bool = True) -> None:
-        """As when a cable is pulled out, or back in."""
+        """Emulate the loss of the network, or its return."""
         await self.call("Network.enable")
         speeds = {"latency": 0, "downloadThroughput": -1, "uploadThroughput": -1}
         await self.call("Network.emulateNetworkConditions", offline=is_offline, **speeds)
 
     async def press(self, key: str) -> None:
-        """A key on the keyboard."""
+        """Press and release a key."""
         for kind in ("keyDown", "keyUp"):
             await self.call("Input.dispatchKeyEvent", type=kind, key=key, code=key)
 
@@ -98,19 +98,20 @@ class Page:
 async def browser(profile: Path) -> AsyncIterator[Page]:
     """A tab of a new Chromium, whose files are in the empty folder `profile`."""
     assert CHROMIUM is not None
-    root = ["--no-sandbox"] if os.geteuid() == 0 else []  # it does not start as root without
+    root = ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium's sandbox does not run as root
     process = await asyncio.create_subprocess_exec(
         CHROMIUM, *FLAGS, *root, f"--user-data-dir={profile}", "about:blank",
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, start_new_session=True,
     )  # fmt: skip
     assert process.stderr is not None
+
     try:
         async with asyncio.timeout(60), aiohttp.ClientSession() as session:
             while not (found := re.search(rb"ws://([\w.:]+)/", await process.stderr.readline())):
                 assert process.returncode is None, "Chromium has ended"
             reading = asyncio.create_task(process.stderr.read())
-            async with session.get(f"http://{found[1].decode()}/json/list") as answer:
-                tab = next(one for one in await answer.json() if one["type"] == "page")
+            async with session.get(f"http://{found[1].decode()}/json/list") as response:
+                tab = next(target for target in await response.json() if target["type"] == "page")
             async with session.ws_connect(tab["webSocketDebuggerUrl"], max_msg_size=0) as socket:
                 yield Page(socket)
     finally:

@@ -1,4 +1,4 @@
-"""Chunks for tests: a small namespace, tensors that a seed gives, and two agents that know each other."""
+"""Chunk helpers for tests: a small namespace, seeded tensors, and a pair of connected agents."""
 
 from __future__ import annotations
 

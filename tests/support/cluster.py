@@ -6,9 +6,9 @@
         b = cluster.agent("b", join=[controller.gossip_address, a.gossip_address])
         a.kill()
 
-Every process gets free ports, a socket and a state folder of its own, and files for what it prints: no pipe can fill up
-and stop it. A process that does not become ready, or does not end, fails the test with the end of its log. Leaving the
-block ends what is left, by process id, whatever state it is in. Meant for one thread.
+Each process gets its own ports, socket and state folder. Its output goes to files, so that no full pipe can block it. A
+process that does not start or exit in time fails the test with the tail of its log. Leaving the block kills the
+remaining processes. Not thread-safe.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def kvmesh(*arguments: str) -> list[str]:
 
 
 class Process:
-    """One long-running ``kvmesh`` command. `ready` is the JSON document that it printed when it was."""
+    """A long-running ``kvmesh`` command. `ready` is the JSON document that it prints once it has started."""
 
     def __init__(self, name: str, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> None:
         self.name = name
@@ -54,17 +54,16 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """The process id."""
         return self._process.pid
 
     @property
     def address(self) -> str:
-        """Where peers reach its transport: ``HOST:PORT``."""
+        """The ``HOST:PORT`` of the process's transport."""
         return str(self.ready["mesh_address"])
 
     @property
     def gossip_address(self) -> str:
-        """Where peers gossip with it: ``HOST:PORT``. With a static membership there is none."""
+        """The ``HOST:PORT`` for gossip. With static membership there is none."""
         return str(self.ready["gossip_address"])
 
     @property
@@ -74,40 +73,39 @@ class Process:
 
     @property
     def alive(self) -> bool:
-        """Whether it has not ended."""
         return self._process.poll() is None
 
     @property
     def log(self) -> str:
-        """What it wrote to stderr so far."""
+        """The process's stderr so far."""
         return self._log.read_text(errors="replace")
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Wait for the document that says it is ready."""
+        """Wait for the process to print its startup document, and store that in `ready`."""
         self.ready = self._wait(self._ready_now, timeout_s, "is ready")
 
     def wait_ended(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
-        """Wait for its end, and return the exit code (``-N``: ended by signal N)."""
+        """Wait for the process to exit, and return its exit code (``-N`` for signal N)."""
         self._wait(lambda: not self.alive, timeout_s, "has ended")
         return self._process.wait()
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Ask it to leave (SIGTERM), and check that it did so with exit code 0."""
+        """Send SIGTERM, and check that the process exits with code 0."""
         self._process.send_signal(signal.SIGTERM)
         code = self.wait_ended(timeout_s)
         assert code == 0, f"{self.name} ended with {code} after SIGTERM; its log:\n{self._log_end()}"
 
     def kill(self) -> None:
-        """End it without warning (SIGKILL), paused or not; one that has ended already is left alone."""
+        """Send SIGKILL and reap the process. Safe if it is paused or has already exited."""
         self._process.kill()
         self._process.wait()
 
     def pause(self) -> None:
-        """Stop it in its tracks (SIGSTOP): it is there, and answers nothing."""
+        """Freeze the process with SIGSTOP. Its sockets stay open."""
         self._process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let it go on (SIGCONT)."""
+        """Continue a paused process with SIGCONT."""
         self._process.send_signal(signal.SIGCONT)
 
     def _ready_now(self) -> dict[str, Any]:
@@ -128,7 +126,7 @@ class Process:
 
 
 class Cluster:
-    """The processes of one test. Use it as a context manager; names are unique, and can be used again after the end.
+    """A context manager for the processes of one test. A name can be reused once its process has exited.
 
     With `membership` "static", ``join=`` takes mesh addresses (`Process.address`) instead of gossip addresses.
     """
@@ -177,7 +175,7 @@ class Cluster:
         return self._start("router", name, join, flags, wait=True)
 
     def command(self, *arguments: str, timeout_s: float = COMMAND_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
-        """Run one ``kvmesh`` command to its end, whatever its exit code."""
+        """Run a ``kvmesh`` command to completion, without checking its exit code."""
         return subprocess.run(
             kvmesh(*arguments),
             stdin=subprocess.DEVNULL,
@@ -191,8 +189,8 @@ class Cluster:
     def _start(self, role: str, name: str, join: Iterable[str], flags: Sequence[str], wait: bool) -> Process:
         joins = [part for address in join for part in ("--join", address)]
         ports = ("--mesh-port", "0", "--gossip-port", "0", "--http-port", "off")
-        place = ("--membership", self._membership, "--state-dir", str(self.folder / f"{name}.state"))
-        command = kvmesh(role, "--json", "--name", name, *ports, *place, *joins, *flags)
+        membership_flags = ("--membership", self._membership, "--state-dir", str(self.folder / f"{name}.state"))
+        command = kvmesh(role, "--json", "--name", name, *ports, *membership_flags, *joins, *flags)
         process = Process(name, command, self.folder, self._environment)
         self.processes.append(process)
         if wait:

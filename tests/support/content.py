@@ -1,8 +1,7 @@
-"""Chunks whose bytes follow from their keys, so that whoever gets one can tell whether it is right.
+"""Chunks whose content is derived from their keys, so that any reader can verify them.
 
-A put writes straight into the arena, and a check reads the view that a get gave: neither keeps a second copy of what is
-in the mesh. Every 8 bytes of a chunk differ from those of every other chunk, so that a piece at the wrong place, or of
-the wrong chunk, is seen as well.
+`put` writes straight into the arena and `get` checks the returned views, so no second copy is kept. Each 8-byte word
+depends on the key and the offset, which also exposes data at the wrong offset or from another chunk.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ KIB, MIB = 1 << 10, 1 << 20
 
 
 def space_of(chunk_bytes: int, **fields: Any) -> kvmesh.Namespace:
-    """A namespace whose chunks have so many bytes: a multiple of 256."""
+    """A namespace with chunks of `chunk_bytes`, which must be a multiple of 256."""
     heads, left = divmod(chunk_bytes, 256)
     assert not left
     given = {"model": "m", "revision": "r", **fields}
@@ -28,7 +27,7 @@ def space_of(chunk_bytes: int, **fields: Any) -> kvmesh.Namespace:
 
 
 def chain_of(space: kvmesh.Namespace, seed: int, count: int) -> list[bytes]:
-    """A chain of `count` chunks, another for each seed."""
+    """A chain of `count` chunks that differs for each seed."""
     first = seed * 4096
     return space.chain([(first + token) % (1 << 32) for token in range(count * space.chunk_tokens)])
 
@@ -36,15 +35,15 @@ def chain_of(space: kvmesh.Namespace, seed: int, count: int) -> list[bytes]:
 def bytes_of(key: bytes, count: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
     """The first `count` bytes of the chunk `key`."""
     start, step = np.frombuffer(key[:16], np.uint64)
-    # A walk over all 64-bit numbers, odd steps: it does not repeat, and no two chunks walk alike.
-    walk = np.arange(count // 8, dtype=np.uint64)
-    walk *= step | np.uint64(1)
-    walk += start
-    return walk.view(np.uint8)
+    # An arithmetic sequence modulo 2**64. An odd step ensures that no word repeats.
+    words = np.arange(count // 8, dtype=np.uint64)
+    words *= step | np.uint64(1)
+    words += start
+    return words.view(np.uint8)
 
 
 def fill(key: bytes) -> Any:
-    """What a put takes for the chunk `key`."""
+    """A callback for `Mesh.put` that writes the content of the chunk `key`."""
 
     def write(view: torch.Tensor) -> None:
         into = view.view(torch.uint8).view(-1).numpy()
@@ -54,7 +53,7 @@ def fill(key: bytes) -> Any:
 
 
 def wrong(key: bytes, view: torch.Tensor) -> str:
-    """Empty when a view has the bytes of the chunk `key`; else what is wrong."""
+    """Describe how `view` differs from the content of the chunk `key`. Empty if it matches."""
     got = view.view(torch.uint8).view(-1).numpy()
     differs = got != bytes_of(key, got.nbytes)
     if not differs.any():
@@ -69,7 +68,7 @@ def put(mesh: kvmesh.Mesh, space: kvmesh.Namespace, chain: Sequence[bytes]) -> P
 
 
 def get(mesh: kvmesh.Mesh, space: kvmesh.Namespace, chain: Sequence[bytes], deadline_s: float) -> tuple[int, str]:
-    """How much of a chain comes, and why no more. Each chunk is looked at, and fails the caller when it is wrong."""
+    """Get a chain and assert that each chunk is intact. Return the hit's count and reason."""
     with mesh.get(space, chain, deadline_s=deadline_s) as hit:
         for key, view in zip(chain, hit, strict=False):
             fault = wrong(key, view)

@@ -1,7 +1,7 @@
-"""An engine for tests: an OpenAI-compatible server in this process that does what the test says.
+"""A stub engine: an in-process OpenAI-compatible server whose behaviour the test sets.
 
     async with StubEngine("a") as engine:
-        engine.pieces = ["one", "two"]      # what a stream has
+        engine.pieces = ["one", "two"]      # the events of a streamed response
         … await session.post(f"{engine.url}/v1/completions", …)
 
 Its tokens are the bytes of the text; a chat template puts the role before each message.
@@ -23,14 +23,14 @@ from tests.support.ports import free_port
 
 
 def _text_of(content: Any) -> str:
-    """Like vLLM, it gives a template the same text for a string and for a list with that one text."""
+    """Flatten a message's content. As in vLLM, a string and a list with that one text part are equivalent."""
     return "\n".join(part.get("text", "") for part in content) if isinstance(content, list) else str(content)
 
 
 def tokens_of(document: dict[str, Any]) -> list[int]:
-    """How the engine counts a request."""
+    """Tokenize a completion or chat request as the stub engine does."""
     if "messages" in document:
-        text = "".join(f"<{one['role']}>{_text_of(one.get('content', ''))}" for one in document["messages"])
+        text = "".join(f"<{message['role']}>{_text_of(message.get('content', ''))}" for message in document["messages"])
         text += "<assistant>" * document.get("add_generation_prompt", True)
     else:
         text = document["prompt"]
@@ -50,7 +50,7 @@ def occupy(engine, requests=1) -> None:
 
 
 class StubEngine:
-    """One server. `asked` has (path, document, headers) of each request."""
+    """A stub engine server. `asked` records the (path, document, headers) of each request."""
 
     def __init__(self, name: str = "a", *, routes: tuple[str, ...] = ("/tokenize",)) -> None:
         self.name = name
@@ -58,34 +58,34 @@ class StubEngine:
         self.routes = routes
         self.pieces = ["one", "two"]
         self.between: asyncio.Event | None = None
-        """What it waits for before the last piece."""
+        """If set, a stream waits for this event before its last piece."""
         self.answer: web.StreamResponse | None = None
-        """What it says to the next request, whatever that is."""
+        """If set, this response is returned instead of a stream."""
         self.status = 0
-        """If not 0, its answer to all requests but those for models and tokens."""
+        """If not 0, an empty response with this HTTP status is returned instead of a stream."""
         self.drops = 0
-        """So many requests get no answer: the connection ends."""
+        """The number of upcoming completion requests whose connection is aborted without a response."""
         self.breaks = False
-        """Its streams end after the first piece, without an end."""
+        """Whether to abort the connection after a stream's first piece."""
         self.asked: list[tuple[str, dict[str, Any], dict[str, str]]] = []
         self.models = ["m", name]
         self.version = "0.32.0"
         """What ``/version`` reports, as in vLLM's ``serve/instrumentator/basic.py``."""
         self.key = ""
-        """Requests need it, as ``Authorization: Bearer KEY``."""
+        """If set, the API key that requests must send as ``Authorization: Bearer KEY``."""
         self.hangs = False
-        """It takes requests, and answers none."""
+        """Whether to accept requests and never respond."""
         self.sleeps: str | None = None
-        """The path at which it says so; empty: it is awake. None: it has no such paths."""
+        """The path that reports true: ``/is_sleeping``, ``/is_paused``, or empty for neither. None: both return 404."""
         self.handler: Any = None
-        """Gets the path and the document of each request first, and may return the response."""
+        """A hook that is called with each request's path and document, and may return the response."""
         self.cancelled = asyncio.Event()
         app = web.Application(client_max_size=1 << 26)
         app.router.add_route("*", "/{path:.*}", self._handle)
         self._server = TestServer(app, port=free_port())  # after `stop`, no other test's server gets this port
 
     def paths(self) -> list[str]:
-        """What was asked for, in order."""
+        """The paths of the recorded requests, in order."""
         return [path for path, *_ in self.asked]
 
     async def __aenter__(self) -> StubEngine:
@@ -99,25 +99,28 @@ class StubEngine:
         await self.stop()
 
     async def stop(self) -> None:
-        """Nobody answers any more."""
+        """Stop listening and close the server."""
         if self._server.runner:
             await stop_sites(self._server.runner)
         await self._server.close()
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
-        if request.path in ("/is_sleeping", "/is_paused", "/ready"):  # as vLLM in its development mode, or without
+        if request.path in ("/is_sleeping", "/is_paused", "/ready"):  # vLLM has the first two in development mode
             if self.sleeps is None or request.path == "/ready":
                 return web.json_response({"detail": "Not Found"}, status=404)
             return web.json_response({request.path[1:]: request.path == self.sleeps})
+
         body = await request.read()
         document = json.loads(body) if body.startswith(b"{") else {}
         self.asked.append((request.path, document, dict(request.headers)))
         if self.handler is not None and (response := self.handler(request.path, document)) is not None:
             return response
+
         if self.hangs:
             await asyncio.Event().wait()
         if self.key and request.headers.get("Authorization") != f"Bearer {self.key}":
             return web.json_response({"error": "Unauthorized"}, status=401)
+
         if request.headers.get("Upgrade", "").lower() == "websocket" and request.path == "/v1/realtime":
             return await self._echo(request)
         if request.path == "/tokenize" or request.path.endswith("/render"):
@@ -129,7 +132,8 @@ class StubEngine:
             return web.json_response({"version": self.version})
         if request.path == "/v1/models":
             models = {"object": "list", "data": [{"id": model} for model in self.models]}
-            return web.json_response(models, headers={"Access-Control-Allow-Origin": "*"})  # as vLLM has it
+            return web.json_response(models, headers={"Access-Control-Allow-Origin": "*"})  # vLLM's default CORS header
+
         if self.drops:
             self.drops -= 1
             assert request.transport is not None
@@ -142,7 +146,7 @@ class StubEngine:
         return await self._stream(request)
 
     async def _echo(self, request: web.Request) -> web.WebSocketResponse:
-        """Says back what a WebSocket says, until that says "end"."""
+        """Echo WebSocket messages. The message "end" closes the socket with code 4000."""
         socket = web.WebSocketResponse(protocols=("realtime",))
         await socket.prepare(request)
         async for message in socket:
@@ -158,8 +162,8 @@ class StubEngine:
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Engine": self.name})
         try:
             await response.prepare(request)
-            for place, piece in enumerate(self.pieces):
-                if self.between is not None and place == len(self.pieces) - 1:
+            for index, piece in enumerate(self.pieces):
+                if self.between is not None and index == len(self.pieces) - 1:
                     await self.between.wait()
                 await response.write(f"data: {piece}\n\n".encode())
                 if self.breaks:

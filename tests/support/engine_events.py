@@ -1,5 +1,8 @@
-"""An engine's cache events in the form that vLLM 0.32 and SGLang 0.5.23 publish: msgpack of tagged maps in a row
-[time, events, rank], behind a topic and a number of 8 bytes."""
+"""KV cache events as vLLM 0.32 and SGLang 0.5.23 publish them.
+
+A message has three frames: a topic, an 8-byte sequence number, and a msgpack array [time, events, rank]. Each event is
+a tagged map.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ END = struct.pack(">q", -1)
 
 
 def stored(names: Sequence[Any], tokens: Sequence[int], parent: Any = None, **more: Any) -> dict[str, Any]:
-    """Blocks of equal size came."""
+    """A ``BlockStored`` event that divides `tokens` equally among the block hashes `names`."""
     event = {
         "type": "BlockStored", "block_hashes": list(names), "parent_block_hash": parent, "token_ids": list(tokens),
         "block_size": len(tokens) // len(names), "lora_id": None, "medium": "GPU", "lora_name": None,
@@ -36,18 +39,19 @@ def batch(*events: Any) -> bytes:
 
 
 class Publisher:
-    """Publishes on loopback, and repeats what was published when `answer` is called."""
+    """Publishes events on loopback. Replay requests are served only by calling `answer`."""
 
     def __init__(self, port: int = 0) -> None:
         self._context = zmq.Context()
-        self._socket = self._context.socket(zmq.XPUB)  # as PUB, and it tells of subscribers
+        self._socket = self._context.socket(zmq.XPUB)  # like PUB, but reports subscriptions
         self._replay = self._context.socket(zmq.ROUTER)
         for socket in (self._socket, self._replay):
             socket.linger = 0
             socket.rcvtimeo = 10_000
         self._socket.bind(f"tcp://127.0.0.1:{port or free_port()}")
         self._replay.bind("tcp://127.0.0.1:*")
-        self.url, self.replay_url = (one.last_endpoint.decode().rstrip("\0") for one in (self._socket, self._replay))
+        self.url = self._socket.last_endpoint.decode().rstrip("\0")
+        self.replay_url = self._replay.last_endpoint.decode().rstrip("\0")
         self.port = int(self.url.rpartition(":")[2])
         self.sent: list[bytes] = []
 
@@ -55,7 +59,7 @@ class Publisher:
         assert self._socket.recv() == b"\x01"
 
     def send(self, *events: Any, lost: bool = False) -> None:
-        """One message. `lost`: on the way."""
+        """Publish a batch of events. A `lost` batch is not sent, but can be replayed."""
         payload = batch(*events)
         if not lost:
             self.send_raw(len(self.sent), payload)
@@ -65,7 +69,7 @@ class Publisher:
         self._socket.send_multipart([b"", number.to_bytes(8, "big"), payload])
 
     def answer(self) -> int:
-        """Repeat what is asked for, from the number that is returned."""
+        """Serve one replay request, and return the sequence number at which it started."""
         client, _, first = self._replay.recv_multipart()
         start = int.from_bytes(first, "big")
         for number, payload in list(enumerate(self.sent))[start:]:

@@ -20,7 +20,7 @@ MESH_PORT = 7950
 
 
 class Hosts(Protocol):
-    """Where processes can run. A host is a number."""
+    """A network of numbered hosts on which processes can run."""
 
     def address(self, host: int) -> str: ...
     def prefix(self, host: int) -> list[str]: ...
@@ -30,18 +30,18 @@ NetworkT = TypeVar("NetworkT", bound=Hosts)
 
 
 class HostCluster(Cluster, Generic[NetworkT]):
-    """The processes of one test. A name that is started again finds the state that it left, wherever it runs."""
+    """A `Cluster` whose agents run on separate hosts. An agent keeps its state folder if restarted on another host."""
 
     def __init__(self, folder: Path, network: NetworkT) -> None:
         super().__init__(folder)
         self.network = network
 
     def seed(self, host: int) -> str:
-        """Where a node on this host gossips, there or not."""
+        """The gossip address of `host`, whether or not an agent runs there."""
         return f"{self.network.address(host)}:{GOSSIP_PORT}"
 
     def socket(self, name: str) -> Path:
-        """Where the agent of that name listens for engines, started or not."""
+        """The unix socket of the agent `name`, whether or not it has started."""
         return self._sockets / f"{name}.sock"
 
     def start(
@@ -53,7 +53,7 @@ class HostCluster(Cluster, Generic[NetworkT]):
         flags: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
     ) -> Process:
-        """Start an agent, and wait until it is ready: it listens; whether it has joined is another question."""
+        """Start an agent and wait until it listens. It may not have joined the cluster yet."""
         options = {
             "--name": name,
             "--bind": self.network.address(host),
@@ -65,6 +65,7 @@ class HostCluster(Cluster, Generic[NetworkT]):
         }
         pairs = [part for pair in options.items() for part in pair]
         joins = [part for address in join for part in ("--join", address)]
+
         command = [*self.network.prefix(host), *kvmesh("agent", "--json", *pairs, *joins, *flags)]
         process = Process(name, command, self.folder, environment or {})
         self.processes.append(process)

@@ -1,17 +1,17 @@
-"""A local network in memory, for several nodes of gossip on one loop. Everything above `SocketCarrier` is the real
-thing: codecs, keys, bounds, counters.
+"""An in-memory network for several gossip nodes on one event loop. It replaces only `SocketCarrier`: codecs,
+encryption, limits and counters are the product's.
 
-Each node runs on a host, with an address of its own. What a test can do to them:
+Each node runs on a host with its own address. A test can inject these faults:
 
-| call | as if |
+| call | simulates |
 |---|---|
-| `stop(host)` | the process was killed: nobody listens there, its streams end, nobody is told |
-| `stall(host)`, `resume(host)` | SIGSTOP, SIGCONT: what is sent from or to it waits, nothing is refused |
-| `cut(a, b)`, `heal(a, b)` | a partition: packets get lost, streams wait, and neither is told |
-| `lose(share)` | that share of all packets gets lost |
-| `name_hosts(name, hosts)` | the name service answers with all of them; a host's own name needs no entry |
+| `stop(host)` | a killed process: it stops listening and its streams close, without a leave message |
+| `stall(host)`, `resume(host)` | SIGSTOP, SIGCONT: traffic from and to the host is queued, not refused |
+| `cut(a, b)`, `heal(a, b)` | a partition: packets are dropped and streams block, without an error |
+| `lose(share)` | the loss of that fraction of all packets |
+| `name_hosts(name, hosts)` | a DNS name for several hosts; a host's own name needs no entry |
 
-Given the same calls and the same random source, all happens in the same order: there is no clock but the loop's.
+The same calls and the same random source give the same order of events. The only clock is the loop's.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from kvmesh.transport.errors import SettingsError
 from tests.support.lan_streams import Stream, StreamEnd
 
 PACKETS_HELD_MAX: Final = 4096
-"""Packets that wait for a host that is stalled, or not started yet; a kernel's buffer has as many small ones."""
+"""Limit on the packets queued for a host that is stalled or not yet started. It models the kernel's socket buffer."""
 PORT: Final = 7951
-"""Where nodes gossip when nobody says otherwise."""
+"""The default gossip port."""
 
 
 class Lan:
-    """Where nodes of gossip find each other."""
+    """The simulated network: its hosts, listeners and active faults."""
 
     def __init__(self, random: Random | None = None) -> None:
         """`random` decides which packets get lost."""
@@ -64,12 +64,13 @@ class Lan:
         label: str = "",
         members_file: Path | None = None,
     ) -> GossipNetwork:
-        """A network for the node `name`, at (`host`, `port`); its host has its name when none is given. As
-        `open_network`; raises `SettingsError` when another one listens there."""
+        """Like `open_network`, for the node `name`. `host` defaults to `name`. Raises `SettingsError` if the port is in
+        use."""
         host = host or name
         endpoint = Endpoint(self.ip(host), port)
         if endpoint in self._ends:
             raise SettingsError(f"--gossip-port: port {port} on {host} is in use")
+
         carrier = LanCarrier(self, host, endpoint)
         network = GossipNetwork(
             carrier, name=name, endpoint=endpoint, keyring=keyring, label=label, members_file=members_file
@@ -77,20 +78,20 @@ class Lan:
         self._ends[endpoint] = carrier, network
         return network
 
-    # --- what befalls a network -----------------------------------------------------------------------------------
+    # --- faults ---------------------------------------------------------------------------------------------------
 
     async def stop(self, host: str) -> None:
-        """Kill what runs on `host`."""
+        """Close every gossip network on `host`, as if its process were killed."""
         for carrier, network in list(self._ends.values()):
             if carrier.host == host:
                 await network.close()
 
     def stall(self, host: str) -> None:
-        """Let nothing from and to `host` go on until `resume`."""
+        """Hold all traffic from and to `host` until `resume`."""
         self._stalled.add(host)
 
     def resume(self, host: str) -> None:
-        """End `stall`: what waited goes on."""
+        """Undo `stall`, and deliver the queued traffic."""
         self._stalled.discard(host)
         for carrier, _ in list(self._ends.values()):
             if carrier.host == host:
@@ -98,33 +99,33 @@ class Lan:
         self._wake()
 
     def cut(self, a: str, b: str) -> None:
-        """Let nothing pass between the hosts `a` and `b` until `heal`."""
+        """Partition the hosts `a` and `b` from each other until `heal`."""
         self._cut.add(frozenset((a, b)))
 
     def heal(self, a: str, b: str) -> None:
-        """End `cut`: streams go on."""
+        """Undo `cut`, and unblock the streams between the two hosts."""
         self._cut.discard(frozenset((a, b)))
         self._wake()
 
     def lose(self, share: float) -> None:
-        """Lose so many of the packets, from 0 to 1."""
+        """Drop the fraction `share` of all packets."""
         self._loss = share
 
     def name_hosts(self, name: str, hosts: Sequence[str]) -> None:
-        """Let the name service know `name`."""
+        """Make `name` resolve to the addresses of `hosts`."""
         self._names[name] = tuple(hosts)
 
     # --- for the carriers -----------------------------------------------------------------------------------------
 
     def ip(self, host: str) -> bytes:
-        """Each host has one."""
+        """The IP address of `host`, assigned on first use."""
         number = len(self._ips) + 1
         return self._ips.setdefault(host, bytes([10, 0, number >> 8, number & 0xFF]))
 
     def look_up(self, host: str) -> list[bytes]:
-        """The addresses of a name."""
+        """Resolve a host name or an IP literal."""
         if host in self._names:
-            return [self.ip(one) for one in self._names[host]]
+            return [self.ip(member) for member in self._names[host]]
         if host in self._ips:
             return [self.ip(host)]
         try:
@@ -133,23 +134,22 @@ class Lan:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known") from None
 
     def listener(self, endpoint: Endpoint) -> LanCarrier | None:
-        """Who listens there."""
+        """The carrier that listens at `endpoint`, if any."""
         found = self._ends.get(endpoint)
         return None if found is None else found[0]
 
     def remove(self, carrier: LanCarrier) -> None:
-        """It is closed."""
+        """Free the endpoint of a closed carrier."""
         found = self._ends.get(carrier.endpoint)
         if found is not None and found[0] is carrier:
             del self._ends[carrier.endpoint]
         self._wake()
 
     def is_stalled(self, host: str) -> bool:
-        """Whether it does nothing at the moment."""
         return host in self._stalled
 
     def is_cut(self, a: str, b: str) -> bool:
-        """Whether nothing passes between the two, in either direction."""
+        """Whether the hosts `a` and `b` are partitioned."""
         return frozenset((a, b)) in self._cut
 
     def loses_packet(self) -> bool:
@@ -178,21 +178,22 @@ class LanCarrier:
         self._on_stream: OnStream | None = None
         self._closed = False
         self._to_send: deque[tuple[Endpoint, bytes]] = deque()
-        """What this host would have sent while it was stalled."""
+        """Outgoing packets, queued while this host is stalled."""
         self._received: deque[tuple[bytes, Endpoint]] = deque()
-        """What came before the start, or while this host was stalled."""
+        """Incoming packets, queued before `start` or while this host is stalled."""
         self._backlog: deque[tuple[StreamEnd, Endpoint]] = deque()
 
     def start(self, on_packet: OnPacket, on_stream: OnStream, _on_error: OnError) -> None:
         """As `SocketCarrier.start`."""
-        self._on_packet, self._on_stream = on_packet, on_stream
+        self._on_packet = on_packet
+        self._on_stream = on_stream
         self.resume()
 
     def send(self, target: Endpoint, data: bytes) -> None:
         """As `SocketCarrier.send`."""
         if self._closed:
             raise OSError(errno.EBADF, "this network is closed")
-        sockaddr_of(target, is_v6=True)  # raises, for what is no address
+        sockaddr_of(target, is_v6=True)  # raises if the address is invalid
         if len(data) > PACKET_BYTES_MAX:
             raise OSError(errno.EMSGSIZE, "Message too long")
         if not self._lan.is_stalled(self.host):
@@ -206,19 +207,19 @@ class LanCarrier:
             peer.receive(data, self.endpoint)
 
     def receive(self, data: bytes, source: Endpoint) -> None:
-        """A packet comes. For the other end's use."""
+        """Queue an incoming packet. Called by the sender's carrier."""
         if len(self._received) < PACKETS_HELD_MAX:
             self._received.append((data, source))
             self._hand_over()
 
     def resume(self) -> None:
-        """It was started, or is not stalled any more."""
+        """Flush the queues after startup or a stall."""
         while self._to_send:
             asyncio.get_running_loop().call_soon(self._deliver, *self._to_send.popleft())
         self._hand_over()
 
     def _hand_over(self) -> None:
-        """Give the node what came, if it runs."""
+        """Pass queued packets and streams to the node, if it has started and is not stalled."""
         while self._on_packet is not None and self._received and not self._lan.is_stalled(self.host):
             self._on_packet(*self._received.popleft())
         while self._on_stream is not None and self._backlog and not self._lan.is_stalled(self.host):
@@ -230,6 +231,7 @@ class LanCarrier:
         peer = self._lan.listener(target)
         if peer is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+
         stream = self._lan.connect(self.host, peer.host)
         try:
             await stream.unblocked()
@@ -238,12 +240,13 @@ class LanCarrier:
         except BaseException:
             stream.on_closed(stream)
             raise
+
         stream.ends[1].ip = target.ip
         asyncio.get_running_loop().call_soon(peer.accept, stream.ends[1], self.endpoint)
         return stream.ends[0]
 
     def accept(self, connection: StreamEnd, source: Endpoint) -> None:
-        """A stream comes. For the other end's use."""
+        """Queue an incoming stream. Called by the connecting carrier."""
         if self._closed:
             connection.close()
             return
@@ -256,7 +259,9 @@ class LanCarrier:
 
     def close(self) -> None:
         """As `SocketCarrier.close`."""
-        self._closed, self._on_packet, self._on_stream = True, None, None
+        self._closed = True
+        self._on_packet = None
+        self._on_stream = None
         self._lan.remove(self)
         while self._backlog:
             self._backlog.popleft()[0].close()

@@ -1,5 +1,4 @@
-"""Streams in memory: two ends, a buffer in front of each, and the manners of TCP. For `lan`, which knows who is
-connected to whom and whether bytes pass."""
+"""In-memory streams with TCP's semantics and a receive buffer at each end. `lan` decides when a stream is blocked."""
 
 from __future__ import annotations
 
@@ -14,21 +13,21 @@ class Stream:
     """A connection, with both of its ends."""
 
     def __init__(self, is_blocked: Callable[[], bool], on_closed: Callable[[Stream], None]) -> None:
-        """`is_blocked` says whether nothing passes now; `wake` says that it may have changed. `on_closed` is called
-        when both ends are closed."""
+        """No bytes pass while `is_blocked()` is true; call `wake` when it may have changed. `on_closed` is called once
+        both ends are closed."""
         self.is_blocked = is_blocked
         self.on_closed = on_closed
         self.changed = asyncio.Event()
-        """Set, and replaced, whenever one of the two may go on."""
+        """Set and replaced whenever a waiting end may be able to continue."""
         self.ends = (StreamEnd(self, 0), StreamEnd(self, 1))
 
     async def unblocked(self) -> None:
-        """Until bytes pass."""
+        """Wait until the stream is not blocked."""
         while self.is_blocked():
             await self.changed.wait()
 
     def wake(self) -> None:
-        """Something changed."""
+        """Make all waiters check the stream's state again."""
         self.changed.set()
         self.changed = asyncio.Event()
 
@@ -41,7 +40,7 @@ class StreamEnd:
         self._side = side
         self.received = bytearray()
         self.is_ended = False
-        """The other end sends nothing more."""
+        """Whether the other end has finished sending."""
         self.is_reset = False
         self.is_closed = False
         self.ip = b""
@@ -55,7 +54,7 @@ class StreamEnd:
         return self._stream.ends[1 - self._side]
 
     async def receive(self) -> bytes:
-        """As `Connection.receive`."""
+        """As `StreamConnection.receive`."""
         while True:
             await self._stream.unblocked()
             if self.received:
@@ -70,7 +69,7 @@ class StreamEnd:
             await self._stream.changed.wait()
 
     async def send(self, data: bytes) -> None:
-        """As `Connection.send`. The other end's buffer is one piece long."""
+        """As `StreamConnection.send`. The other end buffers at most `STREAM_READ_BYTES`."""
         left = memoryview(data)
         while left:
             await self._stream.unblocked()
@@ -85,12 +84,12 @@ class StreamEnd:
                 await self._stream.changed.wait()
 
     def end(self) -> None:
-        """As `Connection.end`."""
+        """As `StreamConnection.end`."""
         self._other.is_ended = True
         self._stream.wake()
 
     def close(self) -> None:
-        """As `Connection.close`."""
+        """As `StreamConnection.close`."""
         if self.is_closed:
             return
         self.is_closed = self._other.is_ended = True

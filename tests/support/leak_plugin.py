@@ -1,7 +1,7 @@
 """The pytest hooks that run tests/support/leaks.py around every test. The root conftest makes them a plugin.
 
-A leak is an error of the test's teardown: the run fails, and the message names the test and the thing. A test that has
-failed already is not charged again, since its cleaning up was cut short; processes that it left are ended all the same.
+A leak is reported as a teardown error that names the resource. Leaks of a test that has already failed are not
+reported, since its cleanup was cut short, but its leftover processes are still killed.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ import pytest
 from tests.support import leaks
 
 _wider: dict[pytest.FixtureDef[Any], frozenset[leaks.Resource]] = {}
-"""What each living fixture of wider than function scope has started."""
+"""The resources of each active fixture whose scope is wider than a function."""
 _failed = pytest.StashKey[bool]()
 
 
 def pytest_sessionstart() -> None:
-    """Before collection: what is started from here on belongs to somebody."""
+    """Start process-wide resources before collection, so that they count as no test's leak."""
     leaks.warm_up()
 
 
 def pytest_collection_finish() -> None:
-    """What the imports made lives for ever: frozen, it costs later collections no time."""
+    """Freeze the objects that imports created, so that later garbage collections skip them."""
     gc.collect()
     gc.freeze()
 
@@ -40,7 +40,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 @pytest.fixture(autouse=True)
 def _nothing_leaks(request: pytest.FixtureRequest) -> Generator[None]:
-    """First of the function-scoped fixtures, so it ends last of them."""
+    """Check a test for leaks. This function-scoped fixture is set up first, so it is torn down last."""
     before = leaks.snapshot()
     with leaks.LoopWatch() as watch:
         yield
@@ -48,14 +48,14 @@ def _nothing_leaks(request: pytest.FixtureRequest) -> Generator[None]:
         notes = watch.take()
     leaks.end_processes(left)
     if not request.node.stash.get(_failed, False):
-        _charge("this test", left + notes)
+        _fail_if_leaked("this test", left + notes)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_fixture_setup(
     fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest
 ) -> Generator[None, object, object]:
-    """Note what a fixture of wider scope starts as its own."""
+    """Record the resources that a class, module or session fixture creates."""
     if request.scope == "function":
         return (yield)
     before = leaks.snapshot().union(*_wider.values())
@@ -65,16 +65,16 @@ def pytest_fixture_setup(
 
 
 def pytest_fixture_post_finalizer(fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest) -> None:
-    """A fixture of wider scope has ended: what it started must be gone."""
+    """Check that a class, module or session fixture has released its resources at teardown."""
     mine = _wider.pop(fixturedef, frozenset())
     if not mine:
         return
     left = leaks.left_over(lambda now: now & mine)
     leaks.end_processes(left)
-    _charge(f"the {request.scope} fixture {fixturedef.argname!r}", left)
+    _fail_if_leaked(f"the {request.scope} fixture {fixturedef.argname!r}", left)
 
 
-def _charge(who: str, left: list[leaks.Resource]) -> None:
-    if left:
-        # One exception without a traceback of this file: the message is all there is to say.
-        pytest.fail("\n  ".join([f"{who} left behind:", *map(str, left)]), pytrace=False)
+def _fail_if_leaked(owner: str, leaked: list[leaks.Resource]) -> None:
+    if leaked:
+        # A traceback would only point at this file.
+        pytest.fail("\n  ".join([f"{owner} left behind:", *map(str, leaked)]), pytrace=False)

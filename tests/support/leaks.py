@@ -1,18 +1,17 @@
 """Finds what a test leaves behind: processes, threads, descriptors, ZeroMQ contexts, /dev/shm entries, asyncio tasks.
 
-The theory: a test's own fixtures are gone when it ends, so whatever the process has then and did not have before is a
-leak of that test. What a fixture of wider scope starts is that fixture's: it is allowed while the fixture lives, and
-looked for when it ends.
+A resource that exists after a test's teardown, and did not exist before its setup, is a leak of that test. Resources of
+a wider-scoped fixture are allowed while the fixture is active, and checked at its teardown.
 
-    session, module, class fixtures set up      what they start is noted as theirs
+    session, module, class fixtures set up      their resources are recorded
       snapshot                                  before the first function-scoped fixture
         the test and its own fixtures
       compare                                   after the last of them was torn down
-    session, module, class fixtures torn down   what is left of theirs is their leak
+    session, module, class fixtures torn down   their remaining resources are leaks
 
-Something that is just going (a thread in its last instructions, a child not yet reaped by its owner) gets `SETTLE_S` to
-go, and one garbage collection. A library that starts something once for the life of the process is either warmed up
-before the first test (`warm_up`) or stands in `ALLOWED` with a reason. The hooks are in tests/support/leak_plugin.py.
+Resources that are being released (an exiting thread, a child not yet reaped) get one garbage collection and `SETTLE_S`
+to disappear. A library's process-wide resources are either created before the first test (`warm_up`) or listed in
+`ALLOWED` with a reason. The hooks are in tests/support/leak_plugin.py.
 
 Linux only, as kvmesh is: it reads /proc.
 """
@@ -38,7 +37,7 @@ SETTLE_S = 2.0
 SHARED = "/dev/shm entry"
 _marked: list[str] = []
 _older: set[str] = set()
-"""The pids of processes that began before this one. Reading their state twice a test took 5 ms."""
+"""The pids of processes older than this one. Skipping them saves about 5 ms per test."""
 _cancel_all_tasks = asyncio.runners._cancel_all_tasks  # type: ignore[attr-defined]
 MARKER = "PYTEST_LEAK_RUN"
 """An environment variable that every descendant of this run inherits, so that an orphan is found too."""
@@ -57,15 +56,15 @@ ALLOWED = {
         "/proc/": "psutil and NVML keep some open",
     },
     SHARED: {
-        "faketime_": "of the test of wall clocks, which runs beside others and looks itself that none is left",
+        "faketime_": "belongs to the wall-clock test, which runs in parallel with others and checks for leaks itself",
     },
 }
-"""What may stay: by kind, a part of its description and the reason."""
+"""Resources that are not leaks: by kind, a substring of the description and the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """One thing that can leak. Two are equal only if they are the very same thing, as `identity` tells."""
+    """A resource that can leak. Equality compares `kind` and `identity`."""
 
     kind: str
     identity: Hashable
@@ -73,7 +72,7 @@ class Resource:
 
     @property
     def allowed(self) -> bool:
-        """Whether it is one of the libraries' things that live as long as the process."""
+        """Whether the resource matches an entry of `ALLOWED`."""
         return any(part in self.description for part in ALLOWED.get(self.kind, ()))
 
     def __str__(self) -> str:
@@ -82,29 +81,34 @@ class Resource:
 
 @dataclass(frozen=True, slots=True)
 class Process(Resource):
-    """A process, which can be ended."""
+    """A process resource, with the pid by which to kill it."""
 
     pid: int = field(compare=False)
 
 
 def snapshot() -> frozenset[Resource]:
-    """Everything of this process that could be leaked, now."""
+    """The current resources of this process, except those in `ALLOWED`."""
     found = {*_processes(), *_threads(), *_zmq_contexts(), *_fds(), *_shared_memory()}
     return frozenset(resource for resource in found if not resource.allowed)
 
 
 def left_over(pick: Callable[[frozenset[Resource]], frozenset[Resource]]) -> list[Resource]:
-    """What `pick` picks of a snapshot, after what was on its way out has gone."""
+    """The resources that `pick` selects from a snapshot and that do not disappear within `SETTLE_S`."""
 
     def look() -> frozenset[Resource]:
-        # /dev/shm is the whole machine's.
-        return frozenset(one for one in pick(snapshot()) if one.kind != SHARED or not _is_anothers(one.description))
+        # /dev/shm is machine-wide, so ignore other processes' entries.
+        return frozenset(
+            resource
+            for resource in pick(snapshot())
+            if resource.kind != SHARED or not _is_foreign(resource.description)
+        )
 
     if not look():
         return []
+
     gc.collect()
-    ends = time.monotonic() + SETTLE_S
-    while (left := look()) and time.monotonic() < ends:
+    deadline = time.monotonic() + SETTLE_S
+    while (left := look()) and time.monotonic() < deadline:
         time.sleep(0.005)
     return sorted(left, key=str)
 
@@ -120,7 +124,7 @@ def end_processes(resources: list[Resource]) -> None:
 def warm_up() -> None:
     """Start what pyzmq starts once for the life of the process: the thread and context that collect sent frames."""
     if _marked:
-        return  # a run inside a run (pytester) has the same process, and so the same things that live as long
+        return  # a nested run (pytester) shares the process, which is already warmed up
     os.environ[MARKER] = uuid.uuid4().hex
     _marked.append(os.environ[MARKER])
     with zmq.Context() as context, context.socket(zmq.PUSH) as push, context.socket(zmq.PULL) as pull:
@@ -131,10 +135,10 @@ def warm_up() -> None:
 
 
 class LoopWatch(logging.Handler):
-    """Notes what asyncio says only quietly: tasks pending when `asyncio.run` ends, and errors that nobody looked at."""
+    """Records tasks that are pending when `asyncio.run` ends, and errors that asyncio only logs."""
 
     TURNS = 10
-    """Turns that the loop gets before its tasks are looked at: enough for one that was cancelled just before."""
+    """Loop iterations to run before checking for pending tasks, so that a task that was just cancelled can finish."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
@@ -143,7 +147,7 @@ class LoopWatch(logging.Handler):
         self._outer_cancel = _cancel_all_tasks
 
     def __enter__(self) -> LoopWatch:
-        """Watch, alone: in a run inside the run (pytester) the outer watch rests."""
+        """Start watching. In a nested run (pytester), this suspends the outer watch."""
         logger = logging.getLogger("asyncio")
         self._outer, logger.handlers = logger.handlers, [self]
         self._outer_cancel = asyncio.runners._cancel_all_tasks  # type: ignore[attr-defined]
@@ -155,14 +159,14 @@ class LoopWatch(logging.Handler):
         asyncio.runners._cancel_all_tasks = self._outer_cancel  # type: ignore[attr-defined]
 
     def emit(self, record: logging.LogRecord) -> None:
-        """A message of asyncio's own at level ERROR: a destroyed task, an exception that was never retrieved."""
+        """Record an error that asyncio logs, such as a destroyed task or an exception that was never retrieved."""
         text = record.getMessage()
         if record.exc_info and record.exc_info[1]:
             text += f" ({record.exc_info[1]!r})"
         self.notes.append(Resource("asyncio", len(self.notes), text))
 
     def take(self) -> list[Resource]:
-        """The notes since the last call."""
+        """Return the recorded problems, and clear them."""
         notes, self.notes = self.notes, []
         return notes
 
@@ -180,44 +184,47 @@ class LoopWatch(logging.Handler):
 
 def _processes() -> set[Resource]:
     """Children of this process, and every younger process that inherited this run's marker."""
-    us, born = os.getpid(), int(_stat("self")[19])
+    own_pid = os.getpid()
+    own_start = int(_stat("self")[19])
     marker = f"{MARKER}={os.environ.get(MARKER, '')}".encode()
     found: set[Resource] = set()
     names = set(os.listdir("/proc"))
     _older.intersection_update(names)
+
     for name in names - _older:
-        if not name.isdigit() or int(name) == us:
+        if not name.isdigit() or int(name) == own_pid:
             continue
         try:
             stat = _stat(name)
-            if int(stat[19]) < born:
+            if int(stat[19]) < own_start:
                 _older.add(name)
                 continue
-            if int(stat[1]) != us and marker not in _environment(name):
+            if int(stat[1]) != own_pid and marker not in _environment(name):
                 continue
             command = _read(f"/proc/{name}/cmdline").replace(b"\0", b" ").decode(errors="replace").strip()
         except (FileNotFoundError, PermissionError, ProcessLookupError):
             continue
-        what = "ended but not waited for" if stat[0] == b"Z" else command
-        found.add(Process("process", (name, stat[19]), f"pid {name}: {what}", int(name)))
+
+        description = "ended but not waited for" if stat[0] == b"Z" else command
+        found.add(Process("process", (name, stat[19]), f"pid {name}: {description}", int(name)))
     return found
 
 
 def _environment(pid: str) -> list[bytes]:
     """The environment of a process. /proc shows it empty or truncated during an exec, so such a read is repeated."""
-    ends = time.monotonic() + SETTLE_S
+    deadline = time.monotonic() + SETTLE_S
     while True:
         before = _stat(pid)
         environment = _read(f"/proc/{pid}/environ")
         # See proc_pid_stat(5): vsize, startcode, env_start and env_end. An exec sets startcode last of these.
         size, code, start, end = (int(before[index]) for index in (20, 23, 47, 48))
-        if not size or (code and len(environment) == end - start) or time.monotonic() >= ends:
+        if not size or (code and len(environment) == end - start) or time.monotonic() >= deadline:
             return environment.split(b"\0")
         time.sleep(0.001)
 
 
 def _read(path: str) -> bytes:
-    with open(path, "rb", buffering=0) as file:  # not Path: this runs a few hundred times a test
+    with open(path, "rb", buffering=0) as file:  # faster than Path, and this runs a few hundred times per test
         return file.read()
 
 
@@ -263,22 +270,25 @@ def _shared_memory() -> set[Resource]:
     return {Resource(SHARED, name, name) for name in os.listdir("/dev/shm")}
 
 
-def _is_anothers(name: str) -> bool:
-    """Not for snapshots: the answer changes as processes come and go, so an old entry could look new."""
-    return _names_another(name) or _is_mapped_elsewhere(name)
+def _is_foreign(name: str) -> bool:
+    """Whether another process owns a /dev/shm entry.
+
+    Do not filter snapshots with this: the result changes as processes exit, so an old entry could look new.
+    """
+    return _ends_with_other_pid(name) or _is_mapped_elsewhere(name)
 
 
-def _names_another(name: str) -> bool:
-    """Whether an entry's name ends with the number of another living process: it is that one's. Our tests name theirs
-    so, as libfaketime does, for other workers run beside this one."""
+def _ends_with_other_pid(name: str) -> bool:
+    """Whether a /dev/shm entry's name ends with the pid of another running process. The tests name their entries that
+    way, as libfaketime does, because pytest workers run in parallel."""
     number = re.search(r"\d+$", name)
     return number is not None and int(number[0]) != os.getpid() and os.path.exists(f"/proc/{number[0]}")
 
 
 def _is_mapped_elsewhere(name: str) -> bool:
-    """Whether another process uses the entry: an engine on this machine. One that we left behind is found itself."""
+    """Whether another process, such as an engine, maps a /dev/shm entry. A leaked process is reported separately."""
     try:
-        entry = os.stat(f"/dev/shm/{name}").st_ino  # a semaphore is mapped by another name, which it had at first
+        entry = os.stat(f"/dev/shm/{name}").st_ino  # by inode: a semaphore is mapped under its temporary name
     except FileNotFoundError:
         return True
     for pid in os.listdir("/proc"):

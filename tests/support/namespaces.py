@@ -1,5 +1,4 @@
-"""A loopback network of a test's own, in which packets between processes can be dropped: real sockets, a real packet
-filter, and nothing of the machine's own network touched.
+"""A private loopback network with real sockets and a real packet filter. The machine's own network is not affected.
 
     with Network() as network:
         a = subprocess.Popen([*network.prefix(2), ...])    # listens on network.address(2), 127.0.0.2
@@ -7,10 +6,9 @@ filter, and nothing of the machine's own network touched.
         network.cut_one_way([2], [3])                      # and nothing from 2 to 3
         network.heal()
 
-A host is a number, and its address 127.0.0.N. A packet is dropped where it comes in, as on a real network: the sender
-does not hear of it. A TCP connection that a process opens would come from 127.0.0.1, whatever address it listens on; so
-every host's processes run in a group of their own, and what such a group opens is given its host's address as its
-source. Replies are recognised by their connection.
+Host N has the address 127.0.0.N. Packets are dropped on input, so the sender gets no error, as on a real network. An
+outgoing TCP connection would come from 127.0.0.1 whatever address its process listens on. So each host's processes run
+under their own group id, which source NAT maps to the host's address. Replies are matched by connection tracking.
 
 Needs root, iproute2 and nftables, and a kernel that permits it: `why_not()` says what is missing.
 """
@@ -29,7 +27,7 @@ from types import TracebackType
 
 HOSTS_MAX = 30
 _GROUP_FIRST = 72_000
-"""The group of host N is this plus N: no group of the machine's own."""
+"""Host N runs under this group id plus N, well above the machine's own groups."""
 _PREFIX = "kvmesh"
 _NAMESPACES = Path("/run/netns")
 _FILES = Path("/etc/netns")
@@ -60,29 +58,29 @@ class Network:
 
     @staticmethod
     def address(host: int) -> str:
-        """Where processes of a host listen."""
+        """The IP address of `host`."""
         assert 2 <= host < 2 + HOSTS_MAX
         return f"127.0.0.{host}"
 
     def prefix(self, host: int) -> list[str]:
-        """What goes before a command for it to run on a host. The command takes their place: its pid is theirs."""
+        """The command prefix that runs a command on `host`. It execs the command, so the pid stays the same."""
         return [*self._enter(), "setpriv", f"--regid={_GROUP_FIRST + host}", "--clear-groups", "--"]
 
     def name_hosts(self, names: Iterable[tuple[str, int]]) -> None:
-        """Give names to hosts, for processes that are started from now on. A name may have several."""
+        """Write the hosts file for processes that start later. A name may map to several hosts."""
         folder = _FILES / self.name
         folder.mkdir(parents=True, exist_ok=True)
         lines = ["127.0.0.1 localhost", *(f"{self.address(host)} {name}" for name, host in names)]
         (folder / "hosts").write_text("\n".join(lines) + "\n")
 
     def cut(self, some: Iterable[int], others: Iterable[int]) -> None:
-        """Drop what passes between two groups of hosts."""
+        """Drop all packets between two groups of hosts."""
         some, others = list(some), list(others)
         self.cut_one_way(some, others)
         self.cut_one_way(others, some)
 
     def cut_one_way(self, senders: Iterable[int], receivers: Iterable[int]) -> None:
-        """Drop what these senders send to these receivers, be it a reply."""
+        """Drop all packets from `senders` to `receivers`, including replies."""
         sources = "{ " + ", ".join(map(self.address, senders)) + " }"
         targets = "{ " + ", ".join(map(self.address, receivers)) + " }"
         self._filter(
@@ -92,18 +90,18 @@ class Network:
         )
 
     def heal(self) -> None:
-        """Let everything pass."""
+        """Undo all cuts."""
         self._filter("flush chain ip kvmesh filtered\n")
 
     def count_packets_to(self, host: int) -> None:
-        """Begin to count what is sent to a host, whether or not anybody listens there."""
+        """Start counting the packets sent to `host`, whether or not a process listens there."""
         self._filter(
             f"add counter ip kvmesh to_{host}\n"
             f"add rule ip kvmesh counted ip daddr {self.address(host)} counter name to_{host}\n"
         )
 
     def packets_to(self, host: int) -> int:
-        """How many there were since then."""
+        """The number of packets sent to `host` since `count_packets_to`."""
         command = [*self._enter(), "nft", "--json", "list", "counter", "ip", "kvmesh", f"to_{host}"]
         listed = json.loads(run_tool(*command))["nftables"]
         return int(next(entry["counter"]["packets"] for entry in listed if "counter" in entry))
@@ -139,7 +137,7 @@ def _table() -> str:
 
 @functools.cache
 def why_not() -> str:
-    """Why there can be no such network here; empty when there can be."""
+    """The reason why this machine cannot create a `Network`. Empty if it can."""
     if os.geteuid():
         return "needs root"
     missing = [command for command in ("ip", "nft", "setpriv") if shutil.which(command) is None]
@@ -170,7 +168,7 @@ def _remove(name: str) -> None:
 
 
 def _remove_orphans() -> None:
-    """Those of runs that were killed before they could remove their own."""
+    """Remove the namespaces and hosts files that killed test runs left behind."""
     for folder in (_NAMESPACES, _FILES):
         for path in folder.glob(f"{_PREFIX}-*-*"):
             if not Path("/proc", path.name.split("-")[1]).exists():

@@ -7,16 +7,17 @@ import random
 import socket
 
 FIRST, LAST = 20_000, 32_000
-"""Below those that Linux gives out by itself: nobody else gets one between the choice and its use."""
+"""Below Linux's ephemeral port range, so that the kernel does not assign a chosen port before it is bound."""
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-"""Each worker of a run has ports of its own: it may not yet use one when another one looks."""
+"""Each xdist worker draws from its own ports, since a port that is chosen but not yet bound looks free to the
+others."""
 _chosen: set[int] = set()
 
 
 def free_port(host: str = "127.0.0.1") -> int:
-    """A port at which nobody listens, and that this process has not given out before."""
-    source = random.SystemRandom()  # runs beside each other must not try the same ones
+    """An unused port that this process has not returned before."""
+    source = random.SystemRandom()  # unseeded, so that concurrent runs try different ports
     for _ in range(1000):
         port = source.randrange(FIRST + _WORKER, LAST, _WORKERS)
         if port in _chosen:

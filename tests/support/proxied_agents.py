@@ -1,12 +1,12 @@
 """Agents whose mesh ports lie behind proxies, for faults of the data plane.
 
     with ProxiedAgents(tmp_path) as proxied:
-        a, b = plane.agents("ab")
-        plane.proxies["a"].down.bytes_per_s = 1_000_000      # what others read from a is slow
+        a, b = proxied.agents("ab")
+        proxied.proxies["a"].down.bytes_per_s = 1_000_000    # throttle reads from a
         a.process.kill()
 
-Gossip does not pass the proxies: a node whose data plane is in trouble stays a member. All figures come from the agents
-themselves (their stats as JSON) or from /proc.
+Gossip bypasses the proxies, so a node with a faulty data plane stays a member. All measurements come from the agents'
+stats or from /proc.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
 
 LATE_S = 1.0
-"""How much later than its deadline a get may return here: two cores, shared by all that a test runs."""
+"""How far a get may overrun its deadline, given that all of a test's processes may share two cores."""
 FAR_S = 60.0
-"""A deadline that a get must not wait for. `Node.get` takes a sixth of it for a hang."""
+"""A deadline that a get must never reach. With it, `Node.get` treats a sixth of this time as a hang."""
 
 
 @dataclass(slots=True)
 class Node:
-    """One agent, and a client of it."""
+    """An agent process with its client and its proxy."""
 
     name: str
     process: Process
@@ -47,19 +47,19 @@ class Node:
     transports: str
 
     def stats(self, *path: str) -> Any:
-        """The agent's counters, or a part of them."""
+        """The agent's stats, or the entry at the keys `path`."""
         found: Any = self.mesh.stats()
         for name in path:
             found = found[name]
         return found
 
     def put(self, space: kvmesh.Namespace, chain: Sequence[bytes]) -> list[bytes]:
-        """Have the node hold a chain."""
+        """Store a chain on this node, and return its keys."""
         assert content.put(self.mesh, space, chain).refused == 0
         return list(chain)
 
     def get(self, space: kvmesh.Namespace, chain: Sequence[bytes], deadline_s: float) -> GetResult:
-        """What of a chain comes within the deadline; every chunk is checked, and so is the time."""
+        """Get a chain, and assert that every chunk is intact and that the get returns in time."""
         began = time.monotonic()
         count, reason = content.get(self.mesh, space, chain, deadline_s)
         took_s = time.monotonic() - began
@@ -68,26 +68,26 @@ class Node:
         return GetResult(count, reason, took_s)
 
     def holders(self, chain: Sequence[bytes]) -> dict[str, int]:
-        """By node, how much of the chain's front it has, as this node knows."""
+        """The length of the chain's prefix on each holder, according to this node's index."""
         return {holder["node"]: holder["run_chunks"] for holder in self.mesh.locate(chain)["holders"]}
 
     def quiet(self) -> bool:
-        """Whether nothing is leased or reserved in its store."""
+        """Whether the node's store has no leases or reservations."""
         store = self.stats("store")
         return bool(store["leases"] == 0 and store["reserved_chunks"] == 0)
 
     def wait_quiet(self, timeout_s: float) -> None:
-        """Wait until all leases and reservations are back."""
+        """Wait until all leases and reservations are released."""
         wait_until(self.quiet, timeout_s, f"{self.name} leases and reserves nothing")
 
     def descriptors(self) -> int:
-        """Files and sockets that its process has open."""
+        """The number of file descriptors that the agent has open."""
         return len(os.listdir(f"/proc/{self.process.pid}/fd"))
 
 
 @dataclass(frozen=True, slots=True)
 class GetResult:
-    """How a get went."""
+    """A get's chunk count, miss reason and duration."""
 
     count: int
     reason: str
@@ -103,7 +103,7 @@ class ProxiedAgents:
         self.nodes: dict[str, Node] = {}
         self.proxies: dict[str, Proxy] = {}
         self.flags: dict[str, list[str]] = {}
-        """More flags of an agent, by its name."""
+        """Extra command-line flags, by agent name."""
         self._seeds = itertools.count(1)
 
     def __enter__(self) -> ProxiedAgents:
@@ -132,10 +132,12 @@ class ProxiedAgents:
         if name not in self.proxies:
             self.proxies[name] = Proxy(f"127.0.0.1:{port}", seed=next(self._seeds))
         proxy = self.proxies[name]
+
         flags = ["--mesh-port", str(port), "--advertise-mesh-port", str(proxy.port)]
         flags += ["--transports", transports or self.transports, *self.flags.get(name, ())]
         join = [node.process.gossip_address for node in self.nodes.values() if node.process.alive]
         process = self.cluster.agent(name, memory=memory, join=join, flags=flags)
+
         if before is not None:
             before.mesh.close()
         mesh = kvmesh.connect(process.socket)
@@ -150,7 +152,7 @@ class ProxiedAgents:
             wait_until(lambda mesh=mesh: running <= _alive(mesh), timeout_s, f"{name} sees {running} alive")
 
     def wait_known(self, chain: Sequence[bytes], holders: dict[str, int], *, to: str = "") -> None:
-        """Wait until the nodes `to` (each letter one; else all) know that just these hold so much of a chain."""
+        """Wait until `Node.holders` equals `holders` on the nodes `to` (one letter per node; default: all)."""
         for name in to or self.nodes:
             node = self.nodes[name]
             try:
@@ -165,8 +167,7 @@ def _alive(mesh: kvmesh.Mesh) -> set[str]:
 
 @contextmanager
 def beside(work: Any, *arguments: Any) -> Iterator[Future[Any]]:
-    """Do some work in a thread while the block runs; the block may ask for its result. What it raises is raised at the
-    end of the block."""
+    """Run `work` in a thread during the block, and yield its future. Its exception is raised when the block ends."""
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(work, *arguments)
         yield future

@@ -1,17 +1,16 @@
-"""A TCP proxy for tests that does to a connection what networks do: it delays, throttles, cuts, swallows, flips bits.
+"""A TCP proxy that injects network faults: delay, throttling, cuts, silent loss and bit flips.
 
     with Proxy(seed=3) as proxy:
         holder = cluster.agent("a", flags=["--mesh-port", str(port), "--advertise-mesh-port", str(proxy.port)])
         proxy.target = f"127.0.0.1:{port}"
-        proxy.down.bytes_per_s = 1_000_000      # down: from the target to those who connect; up: the other way
+        proxy.down.bytes_per_s = 1_000_000      # down: from the target to its clients; up: the other way
         proxy.cut(reset=True)
 
-Faults are set for a direction and hold for every connection from then on; counters are over all of them. Which bits
-flip depends on the seed, the number of the connection and the byte's place in it, and on nothing else.
+Faults and counters are per direction, and cover all connections. Which bits flip depends only on the seed, the
+connection's number and the offset in the stream.
 
-Each connection has a thread, which waits in poll and moves up to `BLOCK_BYTES` at a time, so an undisturbed stream
-costs little more than two copies in the kernel. What is delayed is kept here, in order. Attributes may be set from any
-thread.
+Each connection has a thread that polls and forwards up to `BLOCK_BYTES` at a time, so a stream without faults costs
+little more than two kernel copies. Delayed data is queued in order. Attributes may be set from any thread.
 """
 
 from __future__ import annotations
@@ -30,51 +29,51 @@ from types import TracebackType
 
 BLOCK_BYTES = 1 << 20
 HELD_BYTES_MAX = 1 << 20
-"""What the proxy keeps of one direction that does not flow; beyond it TCP holds the sender back."""
+"""Bytes buffered per direction of a connection before TCP backpressure stops the sender."""
 DELAYED_BYTES_MAX = 64 << 20
-"""The same, where a delay is to be filled."""
+"""Replaces `HELD_BYTES_MAX` in a delayed direction, which has more data in flight."""
 BURST_S = 0.01
-"""What a throttled direction may send at once, in seconds of its rate."""
+"""The burst size of a throttled direction, in seconds at its bandwidth."""
 RESET = struct.pack("ii", 1, 0)
-"""SO_LINGER: closing throws away what was not sent, and tells the other end by a reset."""
+"""The SO_LINGER value with which closing a socket discards unsent data and sends a TCP reset."""
 
 
 @dataclass(slots=True)
 class Faults:
-    """What is done to one direction. All of it may change at any time."""
+    """The faults and counters of one direction. Fields may be changed at any time."""
 
     delay_s: float = 0.0
     jitter_s: float = 0.0
-    """Added to the delay: up to so much, other for each block. Order is kept."""
+    """Maximum random extra delay per block. Blocks stay in order."""
     bytes_per_s: float | None = None
-    """For all connections together, as a link has it."""
+    """A bandwidth limit that all connections share."""
     flip_every_bytes: float | None = None
-    """One bit flips in so many bytes, on average."""
+    """The mean number of bytes between bit flips."""
     flip_skip_bytes: int = 0
-    """So much at the start of each connection is left as it is: a handshake survives."""
+    """Bytes at the start of each connection that are never flipped, so that the handshake succeeds."""
     flip_first: int = 0
-    """Connections that came before this one (`Proxy.accepted` counts them) are left as they are."""
+    """The number of the first connection that gets bit flips, as counted by `Proxy.accepted`."""
     cut_after_bytes: int | None = None
-    """A connection that has passed exactly so much, from its start, is cut: with a reset, or in order."""
+    """Cut each connection once it has forwarded this many bytes. `cut_resets` selects a reset or a clean close."""
     cut_resets: bool = True
     bytes: int = 0
-    """Passed so far."""
+    """Bytes forwarded so far."""
     flips: int = 0
     """Bits that were flipped so far."""
 
 
 class Proxy:
-    """Listens on loopback from the start; connects to `target` for each connection. Use it as a context manager."""
+    """Listens on loopback once constructed, and forwards each connection to `target`. Use it as a context manager."""
 
     def __init__(self, target: str = "", *, seed: int = 0, host: str = "127.0.0.1") -> None:
         self.target = target
-        """``HOST:PORT``, for connections that come from now on. As long as it is empty they are closed at once."""
+        """The ``HOST:PORT`` to which new connections are forwarded. While it is empty, they are closed at once."""
         self.seed = seed
         self.up, self.down = Faults(), Faults()
         self.black_hole = False
-        """Connections that come are accepted, and whatever they send is thrown away."""
+        """Whether to accept new connections and discard all their data."""
         self.accepted = 0
-        """Connections that came so far, and reached the target."""
+        """The number of connections forwarded to the target so far."""
         self._paused = False
         self._ending = False
         self._lock = threading.Lock()
@@ -96,18 +95,18 @@ class Proxy:
 
     @property
     def address(self) -> str:
-        """Where to connect: ``HOST:PORT``."""
+        """The ``HOST:PORT`` on which the proxy listens."""
         return f"{self._host}:{self.port}"
 
     @property
     def connections(self) -> int:
-        """Connections that are open now."""
+        """The number of open connections."""
         with self._lock:
             return len(self._connections)
 
     def pause(self, *, first: int = 0, new: bool = True) -> None:
-        """Let nothing pass until `resume`. Of the open connections those stand still that came as the `first` or later
-        (`accepted` counts them), and those that are to come only if `new`."""
+        """Stop forwarding until `resume`, on open connections numbered `first` or higher (see `accepted`) and, if
+        `new`, on future ones."""
         self._paused = new
         for connection in self._open():
             if connection.number >= first:
@@ -115,25 +114,25 @@ class Proxy:
                 connection.wake()
 
     def resume(self) -> None:
-        """Go on where `pause` left off."""
+        """Resume forwarding on all connections."""
         self._paused = False
         for connection in self._open():
             connection.paused = False
             connection.wake()
 
     def cut(self, *, reset: bool = True) -> None:
-        """End every connection that is open, with a reset or in order. New ones may come."""
+        """Close all open connections, with a reset or cleanly. New connections are still accepted."""
         for connection in self._open():
             connection.cut(reset)
 
     def swallow(self) -> None:
-        """From now on throw away what the open connections send, for ever: they are dead and nobody is told."""
+        """Silently discard all further data on the open connections, without closing them."""
         for connection in self._open():
             connection.hole = True
             connection.wake()
 
     def close(self) -> None:
-        """End everything. Returns when the threads are gone."""
+        """Close the listener and all connections, and join their threads."""
         if self._ending:
             return
         self._ending = True
@@ -145,7 +144,6 @@ class Proxy:
         for connection in self._open():
             connection.thread.join()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
     def _open(self) -> list[_Connection]:
         with self._lock:
             return list(self._connections)
@@ -162,6 +160,7 @@ class Proxy:
             except (OSError, ValueError):
                 near.close()
                 continue
+
             connection = _Connection(self, near, far, self.accepted)
             with self._lock:
                 self.accepted += 1
@@ -175,7 +174,7 @@ class Proxy:
 
 
 class _Bucket:
-    """What the threads of a direction share: tokens, the bytes that may pass now when it is throttled; and counters."""
+    """The token bucket that throttles one direction. Its lock also guards that direction's counters."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -183,7 +182,7 @@ class _Bucket:
         self._filled_s = time.monotonic()
 
     def take(self, rate: float, wanted: int) -> tuple[int, float]:
-        """(How many bytes may pass now, when to ask again if none)."""
+        """Take up to `wanted` tokens. Return the bytes granted and, if that is 0, the time at which to retry."""
         with self._lock:
             now = time.monotonic()
             self._tokens = min(max(rate * BURST_S, 1.0), self._tokens + rate * (now - self._filled_s))
@@ -195,7 +194,7 @@ class _Bucket:
             return granted, now
 
     def give_back(self, count: int) -> None:
-        """So much did not pass after all."""
+        """Return the tokens for `count` bytes that were not sent."""
         with self._lock:
             self._tokens += count
 
@@ -218,55 +217,62 @@ class _Flow:
         number: int,
         rng: random.Random,
     ) -> None:
-        self.source, self.sink, self.faults = source, sink, faults
+        self.source = source
+        self.sink = sink
+        self.faults = faults
         self._number = number
         self._bucket = bucket
         self._rng = rng
         self._read = self._passed = self._held = 0
         self._flips_at: int | None = None
-        self._queue: deque[tuple[float, memoryview]] = deque()  # due, what is left of it
+        self._queue: deque[tuple[float, memoryview]] = deque()  # (due time, unsent data)
         self._spare: list[bytearray] = []
         self._due_s = 0.0
         self._at_end = False
         self.ended = False
-        """All has passed, and the end of the stream with it."""
+        """Whether the source has reached EOF and nothing is left to forward."""
         self.blocked = False
-        """The sink takes nothing now."""
+        """Whether the sink's send buffer is full."""
 
     @property
     def wants(self) -> bool:
-        """Whether more may be read."""
+        """Whether to read from the source: it has not reached EOF, and the queue is not full."""
         held_max = DELAYED_BYTES_MAX if self.faults.delay_s or self.faults.jitter_s else HELD_BYTES_MAX
         return not self._at_end and self._held < held_max
 
     def read(self, hole: bool) -> None:
-        """Take what the source has, once. In a hole it is gone."""
+        """Read one block from the source and queue it. With `hole`, discard it."""
         block = self._spare.pop() if self._spare else bytearray(BLOCK_BYTES)
         try:
             count = self.source.recv_into(block)
         except BlockingIOError:
             self._spare.append(block)
             return
+
         if not count or hole:
             self._at_end = not count
             self.ended = self._at_end and hole
             self._spare.append(block)
             return
-        faults, now = self.faults, time.monotonic()
+
+        faults = self.faults
+        now = time.monotonic()
         if faults.flip_every_bytes is not None and self._number >= faults.flip_first:
             self._flip(block, count, faults.flip_every_bytes)
+
         self._read += count
         self._held += count
         due = now + faults.delay_s + (faults.jitter_s * self._rng.random() if faults.jitter_s else 0.0)
         self._due_s = max(self._due_s, due)
+
         data = memoryview(block)[:count]
         if count < BLOCK_BYTES // 8 and (self._queue or self._due_s > now):
-            data = memoryview(bytes(data))  # what waits takes no more room than it has bytes
+            data = memoryview(bytes(data))  # copy, so that a small queued read does not occupy a whole block
             self._spare.append(block)
         self._queue.append((self._due_s, data))
 
     def write(self) -> float | None:
-        """Pass what may pass. Returns when to come again; None: when something is heard from a socket.
+        """Forward the data that is due. Return the time at which to call again, or None to wait for a socket event.
 
         Raises `ConnectionAbortedError` at the byte at which the connection is to be cut.
         """
@@ -276,6 +282,7 @@ class _Flow:
             due, data = self._queue[0]
             if due > time.monotonic():
                 return due
+
             allowed = len(data)
             if faults.cut_after_bytes is not None:
                 allowed = min(allowed, faults.cut_after_bytes - self._passed)
@@ -283,15 +290,18 @@ class _Flow:
                     raise ConnectionAbortedError
             rate = faults.bytes_per_s
             if rate is not None:
-                allowed, again = self._bucket.take(rate, allowed)
+                allowed, retry_at = self._bucket.take(rate, allowed)
                 if not allowed:
-                    return again
+                    return retry_at
+
             try:
                 sent = self.sink.send(data[:allowed])
             except BlockingIOError:
-                sent, self.blocked = 0, True
+                sent = 0
+                self.blocked = True
             if rate is not None:
                 self._bucket.give_back(allowed - sent)
+
             self._passed += sent
             self._held -= sent
             self._bucket.count(faults, sent, 0)
@@ -303,6 +313,7 @@ class _Flow:
                 self._queue[0] = due, data[sent:]
             if self.blocked:
                 return None
+
         if faults.cut_after_bytes is not None and self._passed >= faults.cut_after_bytes:
             raise ConnectionAbortedError
         if self._at_end and not self.ended:
@@ -330,12 +341,13 @@ class _Connection:
         self.number = number
         self.hole = proxy.black_hole
         self.paused = False
-        """Nothing is read or written: TCP holds both ends back, and nothing is lost."""
-        self._cut: bool | None = None  # with a reset or without; None: not to be cut
+        """While true, nothing is read or written. TCP backpressure stops both ends, and no data is lost."""
+        self._cut: bool | None = None  # True: reset; False: close cleanly; None: keep open
         self._near, self._far = near, far
         for end in (near, far):
             end.setblocking(False)
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
         sides = ((near, far, proxy.up, "up"), (far, near, proxy.down, "down"))
         self._flows = [
             _Flow(
@@ -344,23 +356,24 @@ class _Connection:
                 faults,
                 proxy._buckets[id(faults)],
                 number,
-                random.Random(f"{proxy.seed} {number} {called}"),
+                random.Random(f"{proxy.seed} {number} {direction}"),
             )
-            for source, sink, faults, called in sides
+            for source, sink, faults, direction in sides
         ]
+
         self._waking = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._lock = threading.Lock()  # nobody wakes by a descriptor that is closed
+        self._lock = threading.Lock()  # keeps `wake` from writing to a closed eventfd
         self._closed = False
         self.thread = threading.Thread(target=self._run, name=f"proxy-{proxy.port}-{number}")
 
     def wake(self) -> None:
-        """Look again at what is set."""
+        """Interrupt the thread's poll, so that it sees changed settings."""
         with self._lock:
             if not self._closed:
                 os.eventfd_write(self._waking, 1)
 
     def cut(self, reset: bool) -> None:
-        """End, from any thread."""
+        """Make the connection's thread close it. Thread-safe."""
         self._cut = reset
         self.wake()
 
@@ -373,7 +386,7 @@ class _Connection:
         except ConnectionAbortedError:
             reset = any(flow.faults.cut_after_bytes is not None and flow.faults.cut_resets for flow in self._flows)
         except OSError:
-            pass  # one end reset the connection: so does the other then
+            pass  # one end reset the connection, so reset the other too
         finally:
             for end in (self._near, self._far):
                 with contextlib.suppress(OSError):
@@ -390,25 +403,27 @@ class _Connection:
     def _turn(self) -> None:
         poll = select.poll()
         events = {self._waking: select.POLLIN, self._near.fileno(): 0, self._far.fileno(): 0}
-        comes: list[float] = []
+        retry_times: list[float] = []
         if not self.paused:
             for flow in self._flows:
-                again = None if self.hole else flow.write()
-                if again is not None:
-                    comes.append(again)
+                retry_at = None if self.hole else flow.write()
+                if retry_at is not None:
+                    retry_times.append(retry_at)
                 if flow.wants:
                     events[flow.source.fileno()] |= select.POLLIN
                 if flow.blocked:
                     events[flow.sink.fileno()] |= select.POLLOUT
             if all(flow.ended for flow in self._flows):
                 return
+
         for fd, mask in events.items():
             if mask or fd == self._waking:
                 poll.register(fd, mask)
-        wait_s = max(0.0, min(comes) - time.monotonic()) if comes else None
-        found = dict(poll.poll(None if wait_s is None else wait_s * 1000))
-        if self._waking in found:
+        wait_s = max(0.0, min(retry_times) - time.monotonic()) if retry_times else None
+        ready = dict(poll.poll(None if wait_s is None else wait_s * 1000))
+
+        if self._waking in ready:
             os.eventfd_read(self._waking)
         for flow in self._flows:
-            if found.get(flow.source.fileno(), 0) & (select.POLLIN | select.POLLHUP | select.POLLERR):
+            if ready.get(flow.source.fileno(), 0) & (select.POLLIN | select.POLLHUP | select.POLLERR):
                 flow.read(self.hole)

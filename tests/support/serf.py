@@ -1,12 +1,12 @@
-"""Real agents of HashiCorp's Serf, to speak memberlist's protocol with.
+"""Real HashiCorp Serf agents, for testing interoperability with memberlist's protocol.
 
     with SerfAgent("s", tmp_path) as serf:
         serf.join("127.0.0.1:7951")
         wait_until(lambda: serf.states() == {"s": "alive", "ours": "alive"}, 10, "serf sees both")
         assert serf.complaints() == []
 
-An agent gets free ports and a file for its log. Whatever it says at the levels WARN and ERR is a complaint, and a test
-ends with none but those that it provoked on purpose, and names. `Profile` has Serf's timing, to compute its bounds.
+Each agent gets free ports and a log file. `complaints` returns its WARN and ERR records, of which a test must leave
+none but those that it provokes and names. `Profile` holds Serf's timing, from which tests compute their timeouts.
 """
 
 from __future__ import annotations
@@ -30,16 +30,18 @@ READY_TIMEOUT_S = 15.0
 COMMAND_TIMEOUT_S = 15.0
 LOG_CHARACTERS_SHOWN = 4000
 SHUTDOWN_SEEN = r"agent: Serf shutdown detected, quitting"
-"""How a log ends now and then after `leave`."""
+"""A record that sometimes ends the log after `leave`."""
 UNKNOWN_USER_MESSAGE = r"serf: Received message of unknown type: 75$"
-"""Always in order: a head of ours, a user message that begins with "K" (75)."""
+"""Always expected: kvmesh gossips journal digests as user messages that begin with "K" (75), which Serf does not
+know."""
 STOPPED = r"\[ERR\] memberlist: Failed fallback ping: read tcp \S+: i/o timeout$"
-"""What Serf says of a process that is stopped: the kernel still accepts its connections, and it does not answer."""
+"""Logged when Serf probes a stopped process, whose kernel accepts the connection although the process never
+responds."""
 LATE = r"\[WARN\] memberlist: Was able to connect to \S+ .*probes failed, network may be misconfigured$"
-"""What Serf says of a process that went on in time for the second of its questions, and not for the first."""
+"""Logged when a process resumes in time for Serf's TCP fallback ping, but too late for its UDP probe."""
 SUSPECTED = r"\[WARN\] memberlist: Refuting a suspect message \(from: [ns]\d+\)$"
-"""What Serf says when one of ours, n0 and so on, took notice of its answer late. An agent, s1 and so on, that learns
-this in a push/pull names itself."""
+"""Logged when a kvmesh node (n0, ...) handles Serf's ack late and suspects it. A Serf agent (s1, ...) that learns of
+the suspicion in a push/pull names itself as the source."""
 _COMPLAINT = re.compile(r"\[(WARN|ERR|ERROR)\]")
 _RECORD_BOUNDARY = re.compile(r"\n|(?=\d{4}/\d\d/\d\d \d\d:\d\d:\d\d \[)")
 
@@ -55,10 +57,10 @@ class Profile:
     push_pull_interval_s: float
 
     def failed_within_s(self, nodes: int) -> float:
-        """The longest time from a crash until an agent says *failed*, when it is itself well.
+        """The longest time from a crash until a healthy agent reports the node as *failed*.
 
-        It comes to a node at most two rounds of its list after the last time, learns after an interval that nobody
-        reaches it, and waits for the suspicion, which is long only where others could have confirmed it.
+        The agent probes each node within two rounds of its member list, and the probe fails after one interval. The
+        suspicion timeout follows, which is extended only if there are enough other nodes to confirm it.
         """
         found_s = (2 * (nodes - 1) + 1) * self.probe_interval_s
         suspected_s = self.suspicion_mult * max(1.0, math.log10(nodes)) * self.probe_interval_s
@@ -99,11 +101,13 @@ class SerfAgent:
         self.address = f"127.0.0.1:{free_port()}"
         self._rpc = f"127.0.0.1:{free_port()}"
         self._log = folder / f"serf-{name}.log"
+
         command = ["serf", "agent", f"-node={name}", f"-bind={self.address}", f"-rpc-addr={self._rpc}"]
         command += [f"-profile={profile.name}", "-log-level=debug"]
         command += [f"-encrypt={key}"] if key else []
         command += [f"-join={address}" for address in join]
         command += [f"-tag={tag}={value}" for tag, value in (tags or {}).items()]
+
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
@@ -118,62 +122,60 @@ class SerfAgent:
 
     @property
     def log(self) -> str:
-        """All that it said so far."""
+        """The agent's output so far."""
         return self._log.read_text(errors="replace")
 
     @property
     def alive(self) -> bool:
-        """Whether it has not ended."""
         return self._process.poll() is None
 
     def wait_ready(self) -> None:
-        """Wait until it listens, and has joined whom it was to join."""
+        """Wait until the agent listens and has joined its seeds."""
         wait_until(self._ready_now, READY_TIMEOUT_S, f"serf {self.name} is ready")
 
     def members(self) -> dict[str, dict[str, Any]]:
-        """What it says of everyone, by name: "addr", "status" (alive, leaving, left, failed), "tags", ..."""
+        """The agent's member list by name, with "addr", "status" (alive, leaving, left, failed), "tags" and more."""
         document = json.loads(self._command("members", "-format=json"))
         return {member["name"]: member for member in document["members"]}
 
     def states(self) -> dict[str, str]:
-        """The state of everyone, by name."""
+        """Each member's status, by name."""
         return {name: member["status"] for name, member in self.members().items()}
 
     def join(self, address: str) -> None:
-        """Have it join somebody who is there."""
+        """Join a running member."""
         self._command("join", address)
 
     def command(self, *arguments: str) -> str:
-        """What another command of Serf's (`keys`, `event`, ...) prints when this agent performs it."""
+        """Run a Serf subcommand (`keys`, `event`, ...) against this agent, and return its output."""
         return self._command(*arguments)
 
     def leave(self) -> None:
-        """Ask it to leave, and wait for its end."""
+        """Make the agent leave gracefully, and wait for it to exit."""
         self._process.send_signal(signal.SIGINT)
         code = self._process.wait(READY_TIMEOUT_S)
         assert code == 0, f"serf {self.name} ended with {code}; its log:\n{self._log_end()}"
 
     def kill(self) -> None:
-        """End it without warning, paused or not."""
+        """Send SIGKILL and reap the process."""
         self._process.kill()
         self._process.wait()
 
     def pause(self) -> None:
-        """Stop it in its tracks."""
+        """Freeze the process with SIGSTOP."""
         self._process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let it go on."""
+        """Continue a paused process with SIGCONT."""
         self._process.send_signal(signal.SIGCONT)
 
     def complaints(self, *provoked: str) -> list[str]:
-        """Its warnings and errors, but for those that are always in order, and those that match what this test provoked
-        on purpose (regular expressions)."""
+        """The logged warnings and errors, except those that are always expected or match a regex in `provoked`."""
         allowed = re.compile("|".join([UNKNOWN_USER_MESSAGE, SHUTDOWN_SEEN, *provoked]))
         return [record for record in records_in(self.log) if _COMPLAINT.search(record) and not allowed.search(record)]
 
     def says(self, pattern: str) -> int:
-        """How many records of its log match."""
+        """The number of log records that match `pattern`."""
         return sum(bool(re.search(pattern, record)) for record in records_in(self.log))
 
     def _ready_now(self) -> bool:

@@ -15,7 +15,7 @@ from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, RESPONSES
 WORDS = ("cache", "node", "token", "prefix", "disk", "route", "queue", "engine", "block", "layer", "shard", "peer")
 SCHEMA = {"type": "object", "properties": {"path": {"type": "string"}}}
 RESULT_END = "(end of file)"
-"""All results of tools end alike, as those of real agents do."""
+"""The common suffix of all tool results, as in real coding agents."""
 
 
 def text(rng, words):
@@ -63,7 +63,7 @@ def responses(seed=0, turns=5, words=400, model="m"):
 
 
 def messages(seed=0, turns=5, words=400, model="m", *, reminds=False):
-    """`reminds`: each turn appends a system message."""
+    """Yield the requests of a Messages API session. With `reminds`, each turn appends a system message."""
     rng = Random(seed)
     tools = [
         {"name": "read", "description": text(Random(1), 40), "input_schema": SCHEMA},

@@ -1,5 +1,5 @@
-"""Agents without stores: real journals, and answers about engines that they do not have. Whoever joins them sees a
-large mesh, and follows it as any other.
+"""Stub agents with real journals and made-up usage, but no stores or engines. To a node that joins them they look like
+a large cluster.
 
 ``python -m tests.support.stub_agents NODES CHUNKS`` runs them until its stdin ends, and first prints their addresses.
 """
@@ -46,7 +46,7 @@ ARENA_BYTES: Final = 512 << 30
 
 
 class StubAgent:
-    """One of them."""
+    """A stub agent that serves pings, journal requests and queries."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -54,14 +54,14 @@ class StubAgent:
         self.journal = Journal(name, 1)
         self.usage = Usage()
         self.received: Counter[str] = Counter()
-        self.told = b""
-        """What it said of itself. Kept until that changes: the work of other machines should not slow this one."""
+        self.usage_report = b""
+        """The encoded usage report. It is cached so that the stubs take little CPU from the process under test."""
         self.is_broken = False
-        """Its responses to queries are invalid."""
+        """Whether to send invalid responses to queries."""
         self._publisher = Publisher(self.journal)
 
     async def answer(self, request: bytes) -> bytes:
-        """As an agent does."""
+        """Handle a call from a peer, as a real agent would."""
         if request.startswith(queries.CALL_PREFIX):
             if self.is_broken:
                 return b"no answer"
@@ -69,31 +69,33 @@ class StubAgent:
                 return LOAD
             if isinstance(queries.decode(request[1:]), queries.StatsQuery):
                 return b"{}"
-            self.told = self.told or msgspec.json.encode(self._usage())
-            return self.told
-        question = decode_request(request[1:])
-        if isinstance(question, MeshPing):
+            self.usage_report = self.usage_report or msgspec.json.encode(self._usage())
+            return self.usage_report
+
+        message = decode_request(request[1:])
+        if isinstance(message, MeshPing):
             return encode(MeshPong(Identity(self.name, "agent", 1, self.address), self.journal.head.to_bytes(), []))
-        if isinstance(question, Leave):
+        if isinstance(message, Leave):
             return encode(LeaveAck())
-        answer = self._publisher.answer(question, time.monotonic())
-        if answer is None:
+
+        response = self._publisher.answer(message, time.monotonic())
+        if response is None:
             await asyncio.sleep(LONG_POLL_S)
-            answer = self._publisher.nothing_new()
-        return encode(answer)
+            response = self._publisher.nothing_new()
+        return encode(response)
 
     def _usage(self) -> NodeUsage:
         gets = self.usage.stats()
-        told = {name: gets[name] for name in NodeUsage.__struct_fields__ if name in gets}
+        counters = {name: gets[name] for name in NodeUsage.__struct_fields__ if name in gets}
         held_bytes = self.journal.holdings.tally.total[1]
         return NodeUsage(
-            **told, bytes_in=self.received.total(), bytes_out=0, received=self.received, held_bytes=held_bytes,
+            **counters, bytes_in=self.received.total(), bytes_out=0, received=self.received, held_bytes=held_bytes,
             memory_bytes=ARENA_BYTES, prefixes=self.usage.prefixes(PREFIXES_TOLD_MAX),
         )  # fmt: skip
 
 
 class StubAgents:
-    """All of them. They hold `chunks` together."""
+    """A cluster of stub agents that together hold at least `chunks` chunks."""
 
     def __init__(self, names: Iterable[str], chunks: int = 0) -> None:
         self.nodes = {name: StubAgent(name) for name in names}
@@ -102,37 +104,40 @@ class StubAgents:
             self._add_prompt()
 
     async def open(self, open_transport: Any) -> list[str]:
-        """Let them listen: their addresses. `open_transport` as `kvmesh.transport.open_zmq`."""
+        """Start listening, and return the agents' addresses. `open_transport` is like `kvmesh.transport.open_zmq`."""
         for node in self.nodes.values():
             node.address = (await open_transport("127.0.0.1", 0, None, node.answer)).address
         return [node.address for node in self.nodes.values()]
 
     def hold(self, space: Namespace, keys: Sequence[bytes], held: Mapping[str, int], gets: int = 1) -> None:
-        """These nodes hold so many chunks of the prompt, and their engines got them so often."""
+        """Give each node in `held` that many leading chunks of `keys`, and record `gets` gets of the prompt there."""
         wanted = FetchRequest.of(space, 0.0, 8000.0)
         for name, found in held.items():
-            node, missed = self.nodes[name], len(keys) - found
-            node.told = b""
+            node = self.nodes[name]
+            missed = len(keys) - found
+            node.usage_report = b""
             node.journal.describe(wanted.space_id, msgspec.json.encode(descriptions.describe(space)))
             for key in keys[:found]:
                 node.journal.admit(key, wanted.space_id, space.chunk_bytes, "ram")
+
             misses = [Miss(self._random.choice(list(Reason)), missed)] if missed else []
-            got = GetRecord(
+            record = GetRecord(
                 "get", 1, space.model, 0.0, 0.01, len(keys), found, found // 2, 0, misses, space.chunk_tokens
             )
             for _ in range(gets):
-                node.usage.count_get(got, keys, wanted, 1, wanted.prefill_tokens_per_s)
+                node.usage.count_get(record, keys, wanted, 1, wanted.prefill_tokens_per_s)
 
     def move(self, moves: int, size_bytes: int) -> None:
-        """So many nodes get something from another one."""
+        """Record `moves` transfers of up to `size_bytes` between random pairs of nodes."""
         for _ in range(moves):
             source, target = self._random.sample(list(self.nodes), 2)
             self.nodes[target].received[source] += self._random.randint(1, size_bytes)
-            self.nodes[target].told = b""
+            self.nodes[target].usage_report = b""
 
     def _add_prompt(self) -> None:
-        """Of 1 to 64 chunks, held by a few nodes, by some of them in part."""
-        random, names = self._random, list(self.nodes)
+        """Add a prompt of 1 to 64 chunks to a few nodes, some of which may hold only a prefix."""
+        random = self._random
+        names = list(self.nodes)
         keys = [random.randbytes(32) for _ in range(random.randint(1, 64))]
         ends = (len(keys), len(keys), random.randint(1, len(keys)))
         holders = random.sample(names, min(len(names), random.choice((1, 1, 2, 3, 9))))
@@ -140,17 +145,18 @@ class StubAgents:
 
 
 @asynccontextmanager
-async def controller_of(crowd: StubAgents) -> AsyncIterator[MeshProcess]:
-    """A real controller that knows all that they hold, over a network in memory."""
-    network, hosts = MemoryNetwork(), itertools.count()
+async def controller_of(stubs: StubAgents) -> AsyncIterator[MeshProcess]:
+    """A real controller on an in-memory network, once it has indexed all chunks of the stub agents."""
+    network = MemoryNetwork()
+    hosts = itertools.count()
 
     async def opens(_host: str, _port: int, source: ChunkSource | None, handler: CallHandler) -> Transport:
         return network.open(f"host{next(hosts)}", source, handler)
 
-    join = tuple(await crowd.open(opens))
+    join = tuple(await stubs.open(opens))
     settings = ControllerSettings(name="controller", mesh_port=0, http_port=0, membership="static", join=join)
     async with open_controller(settings, opens) as node:
-        held = sum(one.journal.holdings.count for one in crowd.nodes.values())
+        held = sum(stub.journal.holdings.count for stub in stubs.nodes.values())
         await wait_until_async(lambda: node.discovery.map.entries == held, 30, "the controller knows what they hold")
         yield node
 

@@ -39,7 +39,7 @@ def run(scene: Scene) -> None:
 
 
 async def turns(count: int = 20) -> None:
-    """Long enough for all that is going to happen."""
+    """Run enough loop iterations for all pending deliveries."""
     for _ in range(count):
         await asyncio.sleep(0)
 
@@ -85,10 +85,10 @@ def test_stalled_host_buffers_no_more_than_a_kernel_would(monkeypatch: pytest.Mo
 def test_partition_drops_packets_and_stalls_streams() -> None:
     async def scene(here: NetworkFactory, lan: Lan, a: RecordingNetwork, b: RecordingNetwork) -> None:
         c = await here.open("c")
-        b.on_pulled = lambda _: lan.cut("a", "b")  # in the middle of an exchange: then nobody answers
+        b.on_pulled = lambda _: lan.cut("a", "b")  # cut during the push/pull, so that no response arrives
         a.do(StartPushPull(1, b.endpoint, state_of("a", 1000, bytes(300)), 0.05))
         await a.hears(StreamFailed)
-        lan.cut("a", "b")  # on busy cores its time was over before it came to the middle
+        lan.cut("a", "b")  # on a busy machine, the push/pull may time out before `on_pulled` runs
         a.do(SendPacket(b.endpoint, (Ack(1),)))
         a.do(SendStreamPing(2, b.endpoint, Ping(1, "b"), WAIT_S))
         c.do(SendPacket(b.endpoint, (Ack(2),)))
@@ -137,7 +137,7 @@ def test_stopping_stalled_host_refuses_pending_connections() -> None:
 def test_stream_writer_notices_that_its_reader_closed() -> None:
     async def scene(here: NetworkFactory, lan: Lan, a: RecordingNetwork, b: RecordingNetwork) -> None:
         c = await here.open("c", start=False)
-        a.do(SendUserMessage(1, c.endpoint, bytes(1 << 20), WAIT_S))  # more than c's buffer, and it reads nothing
+        a.do(SendUserMessage(1, c.endpoint, bytes(1 << 20), WAIT_S))  # exceeds the buffer of c, which never reads
         await turns()
         await lan.stop("c")
         assert (await a.hears(StreamFailed))[0].reason.endswith("Broken pipe")

@@ -140,14 +140,14 @@ CLEAN = {
 
 @pytest.fixture
 def inner(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytest.Pytester:
-    """A run inside the run, with the detector and nothing else of ours."""
+    """A nested pytest run for the leak detector, without the project's configuration."""
     monkeypatch.setattr("tests.support.leaks.SETTLE_S", 0.3)
     pytester.makeini("[pytest]\nfilterwarnings = ignore")
     return pytester
 
 
 @pytest.mark.parametrize("named", LEAKS)
-@pytest.mark.slow  # the detector waits for a leak to go before it calls it one
+@pytest.mark.slow  # the detector waits `SETTLE_S` before it reports a leak
 def test_a_leak_fails_the_test_that_leaked_and_no_other(inner: pytest.Pytester, named: str) -> None:
     source = LEAKS[named]
     inner.makepyfile(source)
@@ -169,7 +169,7 @@ def test_orphan_process_is_detected_even_in_the_middle_of_an_exec() -> None:
     pid = int(subprocess.check_output(["sh", "-c", f"{'env ' * 200} sleep 60 > /dev/null 2>&1 & echo $!"]))
     try:
         for _ in range(100):
-            assert pid in {one.pid for one in leaks.snapshot() if isinstance(one, leaks.Process)}
+            assert pid in {resource.pid for resource in leaks.snapshot() if isinstance(resource, leaks.Process)}
     finally:
         os.kill(pid, signal.SIGKILL)
 
@@ -202,7 +202,11 @@ input()
     before = leaks.snapshot()
 
     def left() -> set[str]:
-        return {one.description for one in leaks.left_over(lambda found: found - before) if one.kind == leaks.SHARED}
+        return {
+            resource.description
+            for resource in leaks.left_over(lambda found: found - before)
+            if resource.kind == leaks.SHARED
+        }
 
     try:
         with subprocess.Popen([sys.executable, "-c", engine], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -223,15 +227,15 @@ def test_preexisting_shm_named_like_a_short_lived_pid_is_not_reported_as_a_leak(
     entry.touch()
     try:
         with monkeypatch.context() as patch:
-            patch.setattr(leaks, "_names_another", lambda _: True)
+            patch.setattr(leaks, "_ends_with_other_pid", lambda _: True)
             before = leaks.snapshot()
-        assert entry.name not in {one.description for one in leaks.left_over(lambda found: found - before)}
+        assert entry.name not in {resource.description for resource in leaks.left_over(lambda found: found - before)}
     finally:
         entry.unlink()
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.05], ids=["by its process", "by a resource tracker"])
-@pytest.mark.slow  # the detector waits
+@pytest.mark.slow  # the detector waits up to `SETTLE_S`
 def test_shm_whose_process_exits_during_the_leak_scan_is_not_reported_as_a_leak(
     monkeypatch: pytest.MonkeyPatch, after_s: float
 ) -> None:
@@ -247,6 +251,8 @@ def test_shm_whose_process_exits_during_the_leak_scan_is_not_reported_as_a_leak(
     with monkeypatch.context() as patch:
         patch.setattr(leaks, "_is_mapped_elsewhere", has_ended)
         entry.touch()
-        left = leaks.left_over(lambda found: frozenset(one for one in found if one.description == entry.name))
+        left = leaks.left_over(
+            lambda found: frozenset(resource for resource in found if resource.description == entry.name)
+        )
     removal.join()
     assert not left

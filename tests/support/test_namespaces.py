@@ -37,7 +37,7 @@ while True:
             connection.sendall(data)
     threading.Thread(target=serve, daemon=True).start()
 """
-"""Echoes packets and streams, and says where they come from."""
+"""A UDP and TCP echo server that reports each client's source address."""
 
 ASK = """
 import socket, sys
@@ -82,7 +82,7 @@ def ask(process: subprocess.Popen[str], question: str) -> str:
     return process.stdout.readline().strip()
 
 
-@pytest.mark.slow  # it waits for what does not come
+@pytest.mark.slow  # waits for timeouts
 def test_two_way_and_one_way_partitions_drop_traffic_until_healed() -> None:
     with (
         Network() as network,
@@ -93,7 +93,7 @@ def test_two_way_and_one_way_partitions_drop_traffic_until_healed() -> None:
         assert echo.stdout is not None
         assert echo.stdout.readline() == "ready\n"
         assert ask(asker, "packet") == "from 127.0.0.2"
-        assert ask(asker, "connect") == "127.0.0.2"  # not 127.0.0.1, though the asker did not bind it
+        assert ask(asker, "connect") == "127.0.0.2"  # source NAT has replaced 127.0.0.1
         assert ask(asker, "stream") == "x"
 
         network.count_packets_to(3)
@@ -107,7 +107,7 @@ def test_two_way_and_one_way_partitions_drop_traffic_until_healed() -> None:
         assert ask(asker, "packet") == "from 127.0.0.2"
         assert ask(asker, "connect") == "127.0.0.2"
 
-        network.cut_one_way([3], [2])  # questions pass, answers do not: also those of a stream that was open before
+        network.cut_one_way([3], [2])  # drops only the responses, also on a connection that is already open
         assert [ask(asker, what) for what in ("packet", "stream", "connect")] == ["silence"] * 3
         network.heal()
         network.cut_one_way([3], [4])

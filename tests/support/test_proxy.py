@@ -18,7 +18,7 @@ PATTERN = bytes(range(256)) * 4096
 
 
 class Echo:
-    """Accepts connections, one after the other, and lets a test speak on the far end of each."""
+    """The proxy's target: a listener that hands the server side of each connection to the test."""
 
     def __init__(self) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -26,7 +26,7 @@ class Echo:
         self._ends = [self._listener]
 
     def dial(self, proxy: Proxy) -> tuple[socket.socket, socket.socket]:
-        """(Near end, far end) of a new connection through the proxy."""
+        """Connect through the proxy. Return the client's and the server's socket."""
         before = proxy.accepted
         near = socket.create_connection(("127.0.0.1", proxy.port), timeout=5)
         self._ends.append(near)
@@ -56,7 +56,7 @@ def proxy(echo: Echo) -> Iterator[Proxy]:
 
 
 def receive(end: socket.socket, count: int) -> bytes:
-    """Exactly `count` bytes, or what came before the end."""
+    """Receive `count` bytes, or fewer at EOF."""
     parts = bytearray()
     while len(parts) < count:
         part = end.recv(count - len(parts))
@@ -68,10 +68,10 @@ def receive(end: socket.socket, count: int) -> bytes:
 
 @contextmanager
 def sending(end: socket.socket, data: bytes) -> Iterator[None]:
-    """Send `data` beside the block; the block reads at least so much of it that the sender ends."""
+    """Send `data` in a thread during the block, which must read enough for the send to finish."""
 
     def send() -> None:
-        with suppress(OSError):  # cut: the test looks at the other end
+        with suppress(OSError):  # the test detects a cut at the receiver
             end.sendall(data)
 
     thread = threading.Thread(target=send)
@@ -124,7 +124,7 @@ def test_delay_and_jitter_preserve_byte_order(echo: Echo, proxy: Proxy) -> None:
 
 
 def test_added_latency_does_not_block_the_sender(echo: Echo, proxy: Proxy) -> None:
-    """The proxy reads on while the first block waits: far more than the kernel's buffers hold."""
+    """While the first block is delayed, the proxy keeps reading far more than the kernel's buffers hold."""
     _, far = echo.dial(proxy)
     proxy.down.delay_s = 3600
     far.settimeout(30)
@@ -132,7 +132,7 @@ def test_added_latency_does_not_block_the_sender(echo: Echo, proxy: Proxy) -> No
     assert proxy.down.bytes == 0
 
 
-@pytest.mark.slow  # a rate takes time to see
+@pytest.mark.slow  # measures bandwidth
 def test_bandwidth_limit_is_shared_by_all_connections_in_one_direction(echo: Echo, proxy: Proxy) -> None:
     ends = [echo.dial(proxy) for _ in range(2)]
     proxy.down.bytes_per_s = 4 * MIB
@@ -152,7 +152,7 @@ def test_connection_is_cut_after_exactly_the_configured_byte_count(
     if not count:
         try:
             near = socket.create_connection(("127.0.0.1", proxy.port), timeout=5)
-        except ConnectionResetError:  # the reset may come before the connection is seen to stand
+        except ConnectionResetError:  # the reset may arrive during connection setup
             assert resets
             return
         with near:
@@ -163,12 +163,12 @@ def test_connection_is_cut_after_exactly_the_configured_byte_count(
         got, reset = ends_of(near, 2 * len(PATTERN))
     assert reset == resets
     wait_until(lambda: proxy.down.bytes == count, 5, "all bytes are counted")
-    if not resets:  # a reset may overtake what the kernel has not handed out
+    if not resets:  # a reset may discard unread data
         assert got == (PATTERN * 2)[:count]
 
 
 def ends_of(end: socket.socket, count: int) -> tuple[bytes, bool]:
-    """What comes before the end, and whether the end was a reset."""
+    """Return the bytes received before the connection closes, and whether it was reset."""
     parts = bytearray()
     try:
         while part := end.recv(count):
@@ -194,7 +194,7 @@ def test_cut_closes_open_connections_and_allows_new_ones(echo: Echo, proxy: Prox
 def test_black_hole_mode_accepts_connections_but_forwards_nothing(echo: Echo, proxy: Proxy) -> None:
     proxy.black_hole = True
     near, far = echo.dial(proxy)
-    with sending(near, PATTERN * 16):  # ends: it is thrown away, and nobody is held back
+    with sending(near, PATTERN * 16):  # the send finishes because the proxy discards the data
         pass
     far.settimeout(0.05)
     with pytest.raises(TimeoutError):
@@ -262,7 +262,7 @@ def test_pausing_open_connections_lets_new_ones_pass(echo: Echo, proxy: Proxy) -
 
 
 def flipped(seed: int, every: float, skip: int, sizes: tuple[int, ...]) -> tuple[bytes, int]:
-    """What arrives of zeros that are sent in pieces of these sizes, and how many flips the proxy counted."""
+    """Send zeros in pieces of `sizes`. Return the received bytes and the proxy's flip count."""
     echo = Echo()
     try:
         with Proxy(echo.address, seed=seed) as proxy:

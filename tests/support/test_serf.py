@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.skipif(not installed(), reason="serf is not installed"),
-    pytest.mark.slow,  # Serf starts, leaves and looks for failures at its own pace
+    pytest.mark.slow,  # waits for Serf's real timers
 ]
 
 

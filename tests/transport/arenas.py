@@ -10,12 +10,12 @@ from kvmesh.transport.limits import MIB
 from tests.transport.ends import Chunks, CountedLease
 
 ARENA_BYTES = 512 * MIB
-"""More than any test lends; pages cost memory once they are written."""
+"""Large enough for every test. Pages use memory only once they are written."""
 
 
 @dataclass
 class ArenaLease:
-    """A loan of the chunks behind, whose bytes lie in the arena."""
+    """Wraps a `CountedLease` with the chunk's location in the arena."""
 
     behind: CountedLease
     buffer: memoryview
@@ -30,7 +30,7 @@ class ArenaLease:
 
 
 class MappedChunks:
-    """The chunks of a `Chunks`, each put into the arena when it is first lent."""
+    """Wraps a `Chunks` source, and copies each chunk into an arena on first use."""
 
     def __init__(self, behind: Chunks, size_bytes: int = ARENA_BYTES) -> None:
         self.behind = behind
@@ -42,7 +42,7 @@ class MappedChunks:
             self.bring = behind.bring
 
     def view(self, key: bytes) -> memoryview:
-        """The chunk in the arena."""
+        """A view of the chunk `key` in the arena, where it is copied on first use."""
         if key not in self._placed:
             content = self.behind.held[key]
             self._placed[key] = self._next, len(content)
@@ -51,10 +51,10 @@ class MappedChunks:
         return self.arena.view(*self._placed[key])
 
     def lend(self, key: bytes) -> ArenaLease | None:
-        loan = self.behind.lend(key)
-        if loan is None:
+        lease = self.behind.lend(key)
+        if lease is None:
             return None
-        return ArenaLease(loan, self.view(key), self._placed[key][0])
+        return ArenaLease(lease, self.view(key), self._placed[key][0])
 
     def suspect(self, key: bytes) -> None:
         self.behind.suspect(key)

@@ -11,13 +11,13 @@ from tests.transport.ends import BACKENDS
 
 @pytest.fixture(params=BACKENDS)
 def backend(request: pytest.FixtureRequest) -> str:
-    """Each backend that keeps the contract (interface.py)."""
+    """The name of each backend that implements the contract in interface.py."""
     return str(request.param)
 
 
 @pytest.fixture(params=["loop", "thread"])
 def receiver(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Who receives the small reads of a test: the loop, as it does, or the thread that receives large ones."""
+    """Where small reads are received: on the event loop (the default), or on the thread for large reads."""
     if request.param == "thread":
         monkeypatch.setattr(zmq_transport, "is_small", lambda *_: False)
     else:

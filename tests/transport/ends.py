@@ -1,4 +1,4 @@
-"""What the tests of transports share: a source of chunks that counts its loans, and ends of either backend."""
+"""Shared helpers of the transport tests: a chunk source that counts its leases, and transports of each backend."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from kvmesh.transport.memory import MemoryNetwork
 from kvmesh.transport.zmq.transport import open_zmq
 
 BACKENDS = ("memory", "zmq", "lanes", "mesh", "shm")
-"""`lanes`: zmq with four threads for bulk in each direction; `mesh`: all that an agent opens, when the nodes do not
-know each other yet; `shm`: the same, when they do."""
+"""`lanes` is zmq with four data threads per direction. `mesh` is an agent's full transport before the peers have set up
+shared-memory links, and `shm` is the same afterwards."""
 LONG_S = 20.0
 """A deadline that no test should reach."""
 
 
 def key(number: int) -> bytes:
-    """A key like no other number's."""
+    """A distinct chunk key for each number."""
     return number.to_bytes(32, "big")
 
 
 @dataclass
 class CountedLease:
-    """A loan that knows whether it is out."""
+    """A lease that counts in its source's `out` until it is released."""
 
     source: Chunks
     buffer: memoryview
@@ -46,7 +46,7 @@ class CountedLease:
 
 @dataclass
 class Chunks:
-    """A source: chunks by key, and how many are lent."""
+    """A chunk source that counts its leases: `out` are outstanding, and `lent` is the total."""
 
     held: dict[bytes, bytearray | memoryview] = field(default_factory=dict)
     sums: dict[bytes, int] = field(default_factory=dict)
@@ -88,13 +88,13 @@ class Chunks:
 
 
 def pattern(number: int, size_bytes: int) -> bytes:
-    """Bytes that differ from chunk to chunk and from place to place."""
+    """Chunk content that varies with the chunk's number and the offset."""
     words = np.arange(-(-size_bytes // 8), dtype=np.uint64) * np.uint64(2 * number + 0x9E3779B97F4A7C15)
     return words.tobytes()[:size_bytes]
 
 
 def wants(numbers: Sequence[int], sizes: int | Sequence[int]) -> list[Want]:
-    """One buffer for each number."""
+    """A `Want` with a new buffer for each chunk number."""
     each = [sizes] * len(numbers) if isinstance(sizes, int) else sizes
     return [
         Want(key(number), memoryview(bytearray(b"\xa5" * size))) for number, size in zip(numbers, each, strict=True)
@@ -102,12 +102,12 @@ def wants(numbers: Sequence[int], sizes: int | Sequence[int]) -> list[Want]:
 
 
 def part_of(number: int, chunk_bytes: int, part: Slice) -> Want:
-    """A want of a part, with its buffer."""
+    """A `Want` with a new buffer for a slice of a chunk."""
     return Want(key(number), memoryview(bytearray(b"\xa5" * part.bytes)), part, chunk_bytes)
 
 
 def bytes_of(chunk: bytes | bytearray | memoryview, part: Slice) -> bytes:
-    """What a part of a chunk is, run by run: slow and plain."""
+    """Extract a slice from a chunk, run by run. A slow reference implementation."""
     starts = range(
         part.offset_bytes, part.offset_bytes + part.count * max(part.stride_bytes, 1), part.stride_bytes or 1
     )
@@ -115,7 +115,7 @@ def bytes_of(chunk: bytes | bytearray | memoryview, part: Slice) -> bytes:
 
 
 async def collect(reading: Reading) -> dict[int, Landing]:
-    """All landings until the read ends, by index; then close."""
+    """Run a read to its end and close it. Return its `Landing` results by index."""
     landings = {}
     async for landed in reading:
         assert landed
@@ -127,15 +127,16 @@ async def collect(reading: Reading) -> dict[int, Landing]:
 
 
 def outcomes(landings: dict[int, Landing]) -> dict[int, Outcome]:
-    """Only what became of each."""
+    """The outcome of each chunk, by index."""
     return {index: landing.outcome for index, landing in landings.items()}
 
 
 class HangingHandler:
-    """A handler that never answers, and says when it began and when it was ended."""
+    """A call handler that never returns. It sets `began` when called and `ended` when cancelled."""
 
     def __init__(self) -> None:
-        self.began, self.ended = asyncio.Event(), asyncio.Event()
+        self.began = asyncio.Event()
+        self.ended = asyncio.Event()
 
     async def __call__(self, _: bytes) -> bytes:
         self.began.set()
@@ -147,12 +148,12 @@ class HangingHandler:
 
 
 async def echo(request: bytes) -> bytes:
-    """The simplest handler."""
+    """A call handler that returns the request."""
     return request
 
 
 class Ends:
-    """Opens transports of one backend, and the peers that misbehave."""
+    """Opens transports of one backend, including stalled and unreachable peers, and closes them on exit."""
 
     def __init__(self, backend: str) -> None:
         self.backend = backend
@@ -160,7 +161,7 @@ class Ends:
         self._stack = contextlib.AsyncExitStack()
         self._count = 0
         self._meshes: list[tuple[MeshTransport, bool]] = []
-        """Those that were opened, and whether they lend."""
+        """The open mesh transports, each with whether it has a chunk source."""
 
     async def __aenter__(self) -> Ends:
         return self
@@ -169,7 +170,7 @@ class Ends:
         await self._stack.aclose()
 
     async def open(self, source: Chunks | None = None, handler: CallHandler = echo) -> Transport:
-        """A transport that is closed at the end."""
+        """Open a transport, which is closed on exit."""
         self._count += 1
         transport: Transport
         if self.backend == "memory":
@@ -182,14 +183,16 @@ class Ends:
         return transport
 
     async def _open_mesh(self, source: Chunks | None, handler: CallHandler) -> MeshTransport:
-        from tests.transport.arenas import MappedChunks  # it builds on this module
+        from tests.transport.arenas import MappedChunks  # avoids a circular import
 
         mapped = None
         if source is not None:
             mapped = MappedChunks(source)
             self._stack.callback(mapped.close)
+
         opened = await open_transport("127.0.0.1", 0, mapped, handler, transports=("shm", "zmq"))
         self._stack.push_async_callback(opened.close)
+
         if self.backend == "shm":
             for other, lends in [*self._meshes, (opened, source is not None)]:
                 if lends:
@@ -219,7 +222,7 @@ class Ends:
 
 @contextlib.asynccontextmanager
 async def two(backend: str, source: Chunks) -> AsyncIterator[tuple[Transport, Transport]]:
-    """A holder with `source`, and a reader. At the end every loan is back."""
+    """Yield a holder with `source`, and a reader. On exit, assert that every lease was released."""
     async with Ends(backend) as ends:
         yield await ends.open(source), await ends.open()
     assert source.out == 0

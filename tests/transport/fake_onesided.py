@@ -1,4 +1,4 @@
-"""A mover that does as it is told, and a reader and a holder in one loop around it, for tests of one-sided reads."""
+"""A scriptable one-sided backend, and a reader and a holder that use it on one event loop."""
 
 from __future__ import annotations
 
@@ -23,81 +23,84 @@ ADDRESS = "holder:1"
 
 
 class FakeTransfer:
-    """Copies when it is let; and when it is told to write late, after it was asked to stop as well."""
+    """A transfer that copies once `go` is set. A test can call `write` to simulate a late write during `stop`."""
 
     def __init__(self, remote: FakeRemoteArena, pieces: Sequence[CopyRun]) -> None:
-        self._mover = remote
+        self._remote = remote
         self.pieces = list(pieces)
         self.stopping = asyncio.Event()
         self.stopped = False
 
     async def wait(self) -> None:
-        await self._mover.go.wait()
-        if self._mover.fails:
-            raise UnreachableError("the fake mover fails")
+        await self._remote.go.wait()
+        if self._remote.fails:
+            raise UnreachableError("the fake transfer fails")
         self.write()
 
     async def stop(self) -> None:
         self.stopping.set()
-        await self._mover.let_stop.wait()
+        await self._remote.let_stop.wait()
         self.stopped = True
 
     def write(self) -> None:
-        """All bytes, at once."""
+        """Copy all pieces into the reader's buffers."""
         assert not self.stopped, "it writes to a buffer that is not the reader's any more"
         for piece in self.pieces:
             size_bytes = piece.into.nbytes
-            piece.into[:] = self._mover.arena.view(piece.remote_offset, size_bytes)
+            piece.into[:] = self._remote.arena.view(piece.remote_offset, size_bytes)
 
 
 class FakeRemoteArena:
-    """A `RemoteArena` of one process. `go`: moves may copy; `let_stop`: a stop may end."""
+    """An in-process `RemoteArena`. Transfers wait for `go` before they copy, and for `let_stop` before they stop."""
 
     hashes = False
 
-    def __init__(self, end: FakeBackend) -> None:
-        self.arena = end.source.arena
-        self.go, self.let_stop = end.go, end.let_stop
-        self._end = end
-        self.moves: list[FakeTransfer] = []
+    def __init__(self, backend: FakeBackend) -> None:
+        self.arena = backend.source.arena
+        self.go = backend.go
+        self.let_stop = backend.let_stop
+        self._backend = backend
+        self.transfers: list[FakeTransfer] = []
         self.closed = False
 
     @property
     def fails(self) -> bool:
-        return self._end.fails
+        return self._backend.fails
 
     def start_transfer(self, pieces: Sequence[CopyRun]) -> FakeTransfer:
-        if self._end.refuses:
-            raise UnreachableError("the fake mover does not start")
-        self.moves.append(FakeTransfer(self, pieces))
-        return self.moves[-1]
+        if self._backend.refuses:
+            raise UnreachableError("the fake transfer does not start")
+        self.transfers.append(FakeTransfer(self, pieces))
+        return self.transfers[-1]
 
     async def close(self) -> None:
         self.closed = True
 
 
 class FakeBackend:
-    """A `OneSidedBackend`."""
+    """A `OneSidedBackend` that can fail on opening an arena (`unreachable`), on starting a transfer (`refuses`) or
+    during one (`fails`)."""
 
     def __init__(self, source: MappedChunks) -> None:
         self.source = source
-        self.go, self.let_stop = asyncio.Event(), asyncio.Event()
+        self.go = asyncio.Event()
+        self.let_stop = asyncio.Event()
         self.go.set()
         self.let_stop.set()
         self.fails = self.refuses = self.unreachable = False
         self.remotes: list[FakeRemoteArena] = []
 
     @property
-    def moves(self) -> list[FakeTransfer]:
-        """All that were ever started."""
-        return [move for remote in self.remotes for move in remote.moves]
+    def transfers(self) -> list[FakeTransfer]:
+        """All transfers started so far."""
+        return [transfer for remote in self.remotes for transfer in remote.transfers]
 
     def offer(self) -> bytes:
         return b"fake"
 
     async def open_arena(self, peer_offer: bytes, peer_address: str, reader: bytes) -> FakeRemoteArena:
         if self.unreachable:
-            raise UnreachableError("the fake end reaches nobody")
+            raise UnreachableError("the fake backend reaches nobody")
         self.remotes.append(FakeRemoteArena(self))
         return self.remotes[-1]
 
@@ -106,12 +109,13 @@ class FakeBackend:
 
 
 class ReaderAndHolder:
-    """A holder with `source`, and a reader that has nothing but fake ends, named as the real ones."""
+    """A holder with `source`, and a reader that has only fake backends, under the names of real ones."""
 
     def __init__(self, source: Chunks, *backends: str) -> None:
         self.source = source
         self.mapped = MappedChunks(source)
-        self.counters, self.served = Counters(), Counters()
+        self.counters = Counters()
+        self.served = Counters()
         threads = ThreadPoolExecutor(1)
         self.context = ReadContext(threads, self.counters, LeaseReleaser())
         self.fakes = {backend: FakeBackend(self.mapped) for backend in backends or ("shm",)}
@@ -126,7 +130,7 @@ class ReaderAndHolder:
 
     @property
     def fake(self) -> FakeBackend:
-        """The best end."""
+        """The first fake backend."""
         return next(iter(self.fakes.values()))
 
     def _start_server(self) -> None:
@@ -134,7 +138,7 @@ class ReaderAndHolder:
         self.server.offer(self.ends)
 
     def restart(self, instance: bytes = b"j" * 16) -> None:
-        """The holder's process starts anew."""
+        """Simulate a restart of the holder's process."""
         self.server.close()
         self.instance = instance
         self._start_server()

@@ -1,4 +1,4 @@
-"""A mesh port alone, without what it serves, and peers of it that say any bytes and read when they like."""
+"""A bare `RouterSocket` without a transport, and raw TCP peers whose reads and writes the test controls."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PONG = b"\x04PONGabcd"
 
 
 class Node:
-    """A port, and what it told."""
+    """A `RouterSocket` that records received messages in `heard` and disconnected peers in `gone`."""
 
     def __init__(
         self, *, echoes: bool = True, made: Callable[[socket.socket], socket.socket] = lambda listening: listening
@@ -63,7 +63,7 @@ class Node:
         return self.port._peers[peer].outbox
 
     async def has(self, count: int) -> list[bytes]:
-        """Wait until so many are connected: their names."""
+        """Wait until exactly `count` peers are connected, and return their identities."""
         await wait_until_async(lambda: len(self.peers) == count, LONG_S, f"{count} are connected")
         return self.peers
 
@@ -77,7 +77,7 @@ class Node:
 
 
 class RawPeer:
-    """A peer that says any bytes, and reads when it likes."""
+    """A TCP peer that sends arbitrary bytes, and reads only on request."""
 
     def __init__(self, address: str, *, receive_bytes: int | None = None) -> None:
         self.socket = socket.socket()
@@ -89,21 +89,21 @@ class RawPeer:
         self.commands: list[bytes] = []
         self._greeted = False
 
-    async def say(self, *wire: Buffer) -> None:
+    async def send(self, *wire: Buffer) -> None:
         async with asyncio.timeout(LONG_S):
             await asyncio.get_running_loop().sock_sendall(self.socket, b"".join(wire))
 
     async def exactly(self, count: int) -> bytes:
-        heard = bytearray()
-        while len(heard) < count:
-            got = await asyncio.get_running_loop().sock_recv(self.socket, min(count - len(heard), MIB))
-            if not got:
+        received = bytearray()
+        while len(received) < count:
+            data = await asyncio.get_running_loop().sock_recv(self.socket, min(count - len(received), MIB))
+            if not data:
                 raise EOFError
-            heard += got
-        return bytes(heard)
+            received += data
+        return bytes(received)
 
-    async def hear(self) -> list[bytes]:
-        """The next message; commands that come before it are noted. Raises `EOFError`."""
+    async def receive(self) -> list[bytes]:
+        """Receive the next message, and record preceding ZMTP commands in `commands`. Raises `EOFError` at EOF."""
         parts: list[bytes] = []
         async with asyncio.timeout(LONG_S):
             if not self._greeted:
@@ -121,9 +121,9 @@ class RawPeer:
                 if not flags & 1:
                     return parts
 
-    async def hear_commands_until_the_end(self) -> None:
+    async def receive_commands_until_the_end(self) -> None:
         with pytest.raises(EOFError):
-            await self.hear()
+            await self.receive()
 
     async def ended(self) -> None:
         """Read until the port has closed this connection."""
@@ -145,7 +145,7 @@ class RawPeer:
 
 
 class Clock:
-    """The time of `zmq_port`."""
+    """A manual clock that replaces `time` in the module `zmq_port`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 1000.0
@@ -157,7 +157,7 @@ class Clock:
 
 
 class TrackedBuffer:
-    """A buffer, and whether somebody still refers to it."""
+    """A buffer whose `is_back` is true once all other references to it are dropped."""
 
     def __init__(self, size_bytes: int) -> None:
         array = np.zeros(size_bytes, np.uint8)
@@ -176,7 +176,7 @@ class TrackedBuffer:
 
 
 class ShortReadSocket(socket.socket):
-    """A connection of which each system call brings only so many bytes."""
+    """A socket that limits each read to the next value of `sizes`."""
 
     sizes: Iterator[int]
 
@@ -185,7 +185,7 @@ class ShortReadSocket(socket.socket):
 
 
 class ShortReadListener(socket.socket):
-    """Accepts narrow connections."""
+    """A listener whose accepted connections are `ShortReadSocket` objects."""
 
     sizes: Callable[[], Iterator[int]]
 

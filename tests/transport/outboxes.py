@@ -1,4 +1,4 @@
-"""A sender and connections out of it, and ways to hold its thread at one place."""
+"""Helpers for the `Sender` tests: loopback connections with small buffers, and a gate that blocks the send thread."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def in_thread() -> bool:
 
 
 class SenderWithOutboxes:
-    """A sender, and connections out of it."""
+    """A `Sender` and its connections. On exit, asserts that all sockets are closed and all queues empty."""
 
     def __init__(self) -> None:
         self.sender = Sender()
@@ -31,16 +31,17 @@ class SenderWithOutboxes:
         self._stopped = False
 
     def connect(self, *, receive_bytes: int = 4 * KIB) -> tuple[Outbox, socket.socket]:
-        """A connection with small buffers: the outbox, and the end that reads."""
+        """Open a connection with small buffers. Return its outbox and the receiving socket."""
         with socket.create_server(("127.0.0.1", 0)) as listening:
             reading = self._stack.enter_context(contextlib.closing(socket.socket()))
             reading.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
             reading.connect(listening.getsockname())
             sending, _ = listening.accept()
+
         sending.setblocking(False)
         sending.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * KIB)
         reading.setblocking(False)
-        self._stack.callback(sending.close)  # should the test fail
+        self._stack.callback(sending.close)  # in case the test fails
         outbox = Outbox(sending)
         self._open.append(outbox)
         return outbox, reading
@@ -50,14 +51,16 @@ class SenderWithOutboxes:
         self.sender.close(outbox)
 
     async def stop(self) -> None:
-        """End all that is open, and the thread."""
+        """Close all outboxes and stop the send thread."""
         if self._stopped:
             return
         self._stopped = True
+
         for outbox in self._open:
             self.sender.close(outbox)
         async with asyncio.timeout(LONG_S):
             await self.sender.stop()
+
         for outbox in self._open:
             assert outbox.socket.fileno() == -1
             assert outbox.waiting == 0
@@ -71,26 +74,26 @@ class SenderWithOutboxes:
             await self.stop()
 
 
-async def hear(reading: socket.socket, count: int) -> bytes:
-    """So many bytes, or fewer when that is the end."""
-    heard = bytearray()
+async def receive(reading: socket.socket, count: int) -> bytes:
+    """Receive `count` bytes, or fewer at EOF."""
+    received = bytearray()
     async with asyncio.timeout(LONG_S):
-        while len(heard) < count:
-            got = await asyncio.get_running_loop().sock_recv(reading, min(count - len(heard), 1 << 20))
-            if not got:
+        while len(received) < count:
+            data = await asyncio.get_running_loop().sock_recv(reading, min(count - len(received), 1 << 20))
+            if not data:
                 break
-            heard += got
-    return bytes(heard)
+            received += data
+    return bytes(received)
 
 
 async def end_of(reading: socket.socket) -> bytes:
-    """All that comes until the connection ends, however it does."""
-    heard = bytearray()
+    """Receive until the connection is closed or reset."""
+    received = bytearray()
     async with asyncio.timeout(LONG_S):
         with contextlib.suppress(ConnectionError):
-            while got := await asyncio.get_running_loop().sock_recv(reading, 1 << 16):
-                heard += got
-    return bytes(heard)
+            while data := await asyncio.get_running_loop().sock_recv(reading, 1 << 16):
+                received += data
+    return bytes(received)
 
 
 async def until_closed(*outboxes: Outbox) -> None:
@@ -102,7 +105,7 @@ async def until_closed(*outboxes: Outbox) -> None:
 
 
 class Gate:
-    """Holds the thread at one place until the loop opens it."""
+    """Blocks a thread in `hold` until the test calls `open`."""
 
     def __init__(self) -> None:
         self.reached = threading.Event()

@@ -1,4 +1,4 @@
-"""Peers of the ZeroMQ transport that say whatever a test wants."""
+"""Scripted peers that send the ZeroMQ transport arbitrary messages or bytes."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ async def transport(source: Chunks | None = None) -> AsyncIterator[ZmqTransport]
 
 
 def bulk_links(reader: ZmqTransport) -> list[PeerConnection[ActiveRead]]:
-    """The connections over which a transport reads, whoever receives."""
+    """A transport's read connections, both the bulk thread's and the event loop's."""
     return [*reader._bulk._pool, *reader._small._pool]
 
 
 class ScriptedPeer:
-    """A socket that speaks ZeroMQ and says what a test wants."""
+    """A pyzmq socket that the test drives. It connects to `address`, or else binds a free port."""
 
     def __init__(self, kind: int, address: str = "") -> None:
         self.context = zmq.asyncio.Context()
@@ -50,10 +50,10 @@ class ScriptedPeer:
         else:
             self.address = f"127.0.0.1:{self.socket.bind_to_random_port('tcp://127.0.0.1')}"
 
-    async def say(self, *parts: bytes | Message) -> None:
+    async def send(self, *parts: bytes | Message) -> None:
         await self.socket.send_multipart([encode(part) if isinstance(part, Message) else part for part in parts])
 
-    async def hear(self) -> list[bytes]:
+    async def receive(self) -> list[bytes]:
         async with asyncio.timeout(LONG_S):
             parts: list[bytes] = await self.socket.recv_multipart()
             return parts
@@ -68,18 +68,18 @@ class ScriptedPeer:
 
 @contextlib.asynccontextmanager
 async def peer(reply: Reply) -> AsyncIterator[str]:
-    """The address of a peer that answers each message with what `reply` makes of it."""
+    """Yield the address of a peer that responds to each message with the messages that `reply` returns."""
 
-    async def serve(stranger: ScriptedPeer) -> None:
+    async def serve(router: ScriptedPeer) -> None:
         while True:
-            identity, *parts = await stranger.socket.recv_multipart()
+            identity, *parts = await router.socket.recv_multipart()
             for answer in reply(parts):
-                await stranger.socket.send_multipart([identity, *answer])
+                await router.socket.send_multipart([identity, *answer])
 
-    with ScriptedPeer(zmq.ROUTER) as stranger:
-        task = asyncio.create_task(serve(stranger))
+    with ScriptedPeer(zmq.ROUTER) as router:
+        task = asyncio.create_task(serve(router))
         try:
-            yield stranger.address
+            yield router.address
         finally:
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
@@ -101,7 +101,7 @@ def frames(*parts: bytes | Message) -> bytes:
 
 @contextlib.asynccontextmanager
 async def plain_peer(say: Callable[[asyncio.StreamWriter], Awaitable[None]]) -> AsyncIterator[str]:
-    """The address of a peer that shakes hands over TCP, waits for the first message, and then says any bytes."""
+    """Yield the address of a raw TCP peer that does the ZMTP handshake, waits for a message, and then calls `say`."""
     tasks: list[asyncio.Task[None]] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -111,7 +111,7 @@ async def plain_peer(say: Callable[[asyncio.StreamWriter], Awaitable[None]]) -> 
         try:
             writer.write(GREETING + READY)
             await reader.readexactly(len(GREETING))
-            await reader.readexactly(2 + (await reader.readexactly(2))[1])  # its READY, and the next frame's flags
+            await reader.readexactly(2 + (await reader.readexactly(2))[1])  # READY, and 2 bytes of the next frame
             await say(writer)
             await reader.read()
         except (ConnectionError, asyncio.IncompleteReadError, asyncio.CancelledError):

@@ -1,6 +1,6 @@
 """A process of its own for the tests of shared memory: ``python -m tests.transport.shm_peer ROLE [ADDRESS]``.
 
-``holder``: lends 256 chunks of 256 KiB; prints its address; stops itself (SIGSTOP) when the chunk 200 is asked for.
+``holder``: serves 256 chunks of 256 KiB, prints its address, and stops itself (SIGSTOP) when chunk 200 is requested.
 ``reader``: leases the chunks 0 to 7 of the holder at ADDRESS, copies none, prints a line, and waits.
 """
 
@@ -19,7 +19,7 @@ from tests.transport.ends import LONG_S, Chunks, echo, key, wants
 
 
 class Stopping(MappedChunks):
-    """Stops its process in mid-read."""
+    """A chunk source that sends its own process SIGSTOP when chunk 200 is requested."""
 
     def lend(self, key_: bytes) -> object:
         if key_ == key(200):
@@ -36,7 +36,7 @@ async def holder() -> None:
 
 
 async def reader(address: str) -> None:
-    """Lease, and wait until killed."""
+    """Lease eight chunks, and wait until killed."""
     transport = await open_transport("127.0.0.1", 0, None, echo, transports=("shm",))
     link = await transport.routes.wait_for_link(address, LONG_S)
     assert link is not None

@@ -19,7 +19,7 @@ SUM = checksum(CONTENT)
 
 
 def piece(index: int, start: int, end: int, sum_: int = SUM, part: Slice | None = None, of: int | None = None) -> Item:
-    """Of the chunk ``key(index)``, or of `of`."""
+    """An item for bytes `start` to `end` of chunk `index`. With `of`, its checksum is masked for that chunk instead."""
     return Item(index, HELD, mask_checksum(sum_, key(index if of is None else of), part), start, end - start)
 
 
@@ -28,7 +28,7 @@ def from_socket(opened: socket.socket) -> Fill:
 
 
 def fill(assembly: Assembly, content: bytes, at_once: int = 1 << 30) -> list[Landing]:
-    """Give `content` to the assembly, so many bytes at once."""
+    """Feed `content` to the assembly, at most `at_once` bytes at a time."""
     landings = []
     for at in range(0, len(content), at_once):
         landings += assembly.take(memoryview(content)[at : at + at_once])
@@ -36,7 +36,7 @@ def fill(assembly: Assembly, content: bytes, at_once: int = 1 << 30) -> list[Lan
 
 
 def accept(assembly: Assembly, item: Item, content: bytes) -> list[Landing]:
-    """One item, and its bytes."""
+    """Announce an item to the assembly, and feed it the item's bytes."""
     return assembly.announce([item]) + fill(assembly, content)
 
 
@@ -119,17 +119,17 @@ def test_receive_takes_available_bytes_up_to_the_limit() -> None:
 
 
 LIES = [
-    piece(5, 0, 10),  # not wanted
+    piece(5, 0, 10),  # a chunk that was not requested
     piece(0, 50, 60),  # a gap
-    piece(0, 30, 60),  # again
-    piece(0, 0, 40),  # from the start
-    piece(0, 40, 50, sum_=1),  # another chunk's
+    piece(0, 30, 60),  # overlaps the bytes already received
+    piece(0, 0, 40),  # repeats the first piece
+    piece(0, 40, 50, sum_=1),  # a different checksum
     piece(0, 40, 40),  # no bytes
     piece(0, 40, 101),  # beyond the end
-    Item(0, NOT_HELD, 0, 0, 0),  # after all, not held
+    Item(0, NOT_HELD, 0, 0, 0),  # not held, although a piece has arrived
     Item(1, NOT_HELD, 0, 0, 5),  # not held, with bytes
-    Item(1, CORRUPT_AT_HOLDER, 0, 3, 0),  # nor is nothing anywhere
-    piece(1, 5, 10),  # not from the start
+    Item(1, CORRUPT_AT_HOLDER, 0, 3, 0),  # corrupt, with an offset
+    piece(1, 5, 10),  # a first piece that is not at offset 0
 ]
 
 

@@ -35,7 +35,7 @@ SHM = ("shm", "zmq")
 
 
 class Nodes:
-    """Transports on loopback, closed at the end."""
+    """Opens mesh transports on loopback, which `stack` closes."""
 
     def __init__(self, stack: contextlib.AsyncExitStack) -> None:
         self._stack = stack
@@ -65,7 +65,7 @@ async def nodes() -> AsyncIterator[Nodes]:
 
 
 async def read(reader: MeshTransport, holder: MeshTransport, source: Chunks, *numbers: int) -> None:
-    """All of them land, and are right."""
+    """Read the chunks `numbers`, and assert that all arrive intact."""
     wanted = wants(numbers, [len(source.held[key(number)]) for number in numbers])
     landings = await collect(reader.read(holder.address, wanted, deadline_s=LONG_S))
     assert outcomes(landings) == dict.fromkeys(range(len(numbers)), Outcome.LANDED)
@@ -73,14 +73,14 @@ async def read(reader: MeshTransport, holder: MeshTransport, source: Chunks, *nu
 
 
 async def settled(reader: MeshTransport, holder: MeshTransport) -> str:
-    """The backend, once the peer has answered."""
+    """Wait for the holder's offer, and return the name of the backend that the reader selects."""
     await reader.routes.wait_for_link(holder.address, LONG_S)
     return reader.backend(holder.address)
 
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """The calls about lending that holders answered, by their tags."""
+    """Records the first four bytes, which include the message tag, of each request to a `LeaseServer`."""
     seen: list[bytes] = []
     real = LeaseServer.handle
 
@@ -92,7 +92,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     return seen
 
 
-# --- what is learned -------------------------------------------------------------------------------------------------
+# --- backend selection -----------------------------------------------------------------------------------------------
 def test_small_first_read_uses_tcp_and_later_reads_use_shared_memory() -> None:
     async def main() -> None:
         source = Chunks.filled()
@@ -175,7 +175,7 @@ def test_reads_use_tcp_when_shared_memory_is_unavailable(monkeypatch: pytest.Mon
                 holder = await opened.open(source, ("zmq",) if why == "holder" else SHM)
             if why == "host":
                 monkeypatch.setattr(shm, "boot_id", lambda: "another")
-            if why == "container":  # a network namespace of its own: no such name there
+            if why == "container":  # the socket's name does not exist in another network namespace
                 monkeypatch.setattr(shm, "_SOCKET", shm._SOCKET | (1 << 20))
             reader = await opened.open(transports=("zmq",) if why == "reader" else SHM)
             await read(reader, holder, source, 0)
@@ -225,7 +225,7 @@ def test_shm_only_transport_does_not_fall_back_to_tcp() -> None:
     asyncio.run(main())
 
 
-# --- what changes ----------------------------------------------------------------------------------------------------
+# --- failures and changing peers -------------------------------------------------------------------------------------
 def test_read_falls_back_when_its_backend_fails_midway(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         count, size, batch_bytes = 24, 256 * KIB, MIB
@@ -440,7 +440,7 @@ def test_closing_during_a_read_leaks_nothing(closing: str) -> None:
             await settled(reader, holder)
             wanted = wants(range(24), MIB)
             reading = reader.read(holder.address, wanted, deadline_s=1000)
-            for first in await reading.__anext__():  # any of them: several batches are on their way (interface.py)
+            for first in await reading.__anext__():  # batches may arrive in any order (interface.py)
                 assert first.outcome is Outcome.LANDED
                 assert bytes(wanted[first.index].into) == source.held[key(first.index)]
             await {"holder": holder, "reader": reader}[closing].close()

@@ -14,7 +14,7 @@ from tests.transport.ends import LONG_S, Chunks, collect, key, outcomes, part_of
 
 
 class Shelved(Chunks):
-    """Its chunks are elsewhere until they are brought."""
+    """A chunk source whose chunks are not in memory until `bring` loads them."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -53,7 +53,7 @@ def test_bulk_thread_commands_run_in_submission_order() -> None:
         bulk = BulkThread(Counters(), lambda: ZmtpConnection(Null()))
         ran: list[str] = []
         await wait_until_async(lambda: not bulk._at_work.locked(), LONG_S, "the thread rests")
-        bulk._commands.append(lambda: ran.append("start"))  # the thread was at work, and has not looked yet
+        bulk._commands.append(lambda: ran.append("start"))  # as if queued while the thread was busy
         assert bulk._run_command(lambda: ran.append("cancel"))
         assert ran == ["start", "cancel"]
         await bulk.stop()

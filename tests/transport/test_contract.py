@@ -69,7 +69,7 @@ def test_read_reports_missing_corrupt_and_wrong_size_chunks(backend: str) -> Non
     async def main() -> None:
         source = Chunks.filled(6, 3 * MIB)
         source.add(6, pattern(6, 1000))
-        source.held[key(1)][2 * MIB] ^= 1  # no longer what its checksum says
+        source.held[key(1)][2 * MIB] ^= 1  # corrupt the chunk
         source.sums[key(6)] ^= 1
         async with two(backend, source) as (holder, reader):
             wanted = wants([0, 1, 99, 3, 4, 6], [3 * MIB, 3 * MIB, 10, 5, 3 * MIB, 1000])
@@ -92,7 +92,7 @@ def test_read_reports_missing_corrupt_and_wrong_size_chunks(backend: str) -> Non
 
 
 KV = (4, 2, 8, 64, 16)
-"""Layers, K and V, heads, tokens, head_dim: a chunk of 64 KiB, a byte an element."""
+"""The shape (layers, K and V, heads, tokens, head_dim) of a 64 KiB chunk with one byte per element."""
 ROW = KV[3] * KV[4]
 CHUNK = 4 * 2 * 8 * ROW
 PARTS = {
@@ -127,7 +127,7 @@ def test_slices_arrive_byte_for_byte(backend: str, scale: int) -> None:
                 expected = bytes_of(chunk, want.part) if want.part else chunk
                 assert bytes(want.into) == expected
                 assert landings[index] == Landing(index, Outcome.LANDED, checksum(expected))
-            assert source.lent == 4  # each chunk once for wants that stand next to each other
+            assert source.lent == 4  # consecutive requests for a chunk share one lease
             read_bytes = sum(want.into.nbytes for want in wanted)
             assert (reader.stats().bytes_read, holder.stats().bytes_served) == (read_bytes, read_bytes)
             assert (reader.stats().chunks_read, holder.stats().chunks_served) == (len(wanted), len(wanted))
@@ -138,10 +138,10 @@ def test_slices_arrive_byte_for_byte(backend: str, scale: int) -> None:
 def test_slice_read_reports_missing_corrupt_and_wrong_size_chunks(backend: str) -> None:
     async def main() -> None:
         source = Chunks.filled(4, 1000)
-        source.held[key(1)][999] ^= 1  # far from the part
+        source.held[key(1)][999] ^= 1  # outside the requested slice
         async with two(backend, source) as (holder, reader):
             part = Slice(10, 5, 20, 3)
-            beyond = Slice(990, 20)  # in a chunk of 2000 bytes, which the holder's is not
+            beyond = Slice(990, 20)  # fits a 2000-byte chunk, but not the holder's
             wanted = [
                 part_of(0, 1000, part),
                 part_of(0, 1001, part),
@@ -243,7 +243,7 @@ def test_cancelled_read_calls_the_ended_callback_and_releases_its_chunks(backend
             cancel()
             cancel()
             await asyncio.wait_for(ended.wait(), LONG_S)
-            await wait_until_async(lambda: source.out == 0, LONG_S, "its loans are back")
+            await wait_until_async(lambda: source.out == 0, LONG_S, "its leases are released")
 
     asyncio.run(main())
 
@@ -280,7 +280,7 @@ def test_invalid_read_raises_caller_error(backend: str) -> None:
             ):
                 with pytest.raises(CallerError):
                     reader.read(holder.address, wanted, deadline_s=0.0)
-                for _ in range(3):  # a timer that was left behind would fire, and what it calls would run
+                for _ in range(3):  # give any leaked timer the chance to fire
                     await asyncio.sleep(0)
         assert errors == []
 
@@ -309,7 +309,7 @@ def test_read_from_an_unused_address_ends_without_waiting_for_the_deadline(backe
 
 
 def until_cut_off(attempt: Callable[[], Awaitable[bool]]) -> None:
-    """Try until a read was cut off in the middle: on a busy machine it may be complete before."""
+    """Repeat `attempt` until it interrupts a read midway. On a busy machine, the read may finish first."""
 
     async def main() -> None:
         for _ in range(10):
@@ -333,13 +333,13 @@ def test_destination_buffers_are_not_written_after_the_read_is_closed(backend: s
             with pytest.raises(StopAsyncIteration):
                 await reading.__anext__()
             await reading.close()
-            # A later read over the same connections says that whatever was under way has come by.
+            # Once a later read on the same connections finishes, all data that was in flight has arrived.
             assert len(await collect(reader.read(holder.address, wants([0], size), deadline_s=LONG_S))) == 1
             assert [bytes(want.into) for want in wanted] == after
             cut_off = any(content != source.held[want.key] for content, want in zip(after, wanted, strict=True))
             for want in wanted:
-                want.into.release()  # nobody refers to the buffers any more
-            await wait_until_async(lambda: source.out == 0, LONG_S, "every loan is back")
+                want.into.release()  # fails if the transport still has the buffer exported
+            await wait_until_async(lambda: source.out == 0, LONG_S, "every lease is released")
         return cut_off
 
     until_cut_off(attempt)
@@ -354,7 +354,7 @@ def test_deadline_keeps_the_chunks_already_received(backend: str) -> None:
             for index, outcome in outcomes(landings).items():
                 assert outcome is Outcome.LANDED
                 assert bytes(wanted[index].into) == source.held[key(index)]
-            await wait_until_async(lambda: source.out == 0, LONG_S, "every loan is back")
+            await wait_until_async(lambda: source.out == 0, LONG_S, "every lease is released")
 
     asyncio.run(main())
 
@@ -376,7 +376,7 @@ def test_read_ends_when_either_transport_is_closed_mid_transfer(backend: str, cl
                 await reading.close()
             cut_off = len(landings) < 60
             assert all(bytes(wanted[landing.index].into) == source.held[key(landing.index)] for landing in landings)
-            await wait_until_async(lambda: source.out == 0, LONG_S, "every loan is back")
+            await wait_until_async(lambda: source.out == 0, LONG_S, "every lease is released")
             if cut_off and closing == "holder":
                 assert reader.stats().peers_lost == 1
         return cut_off
@@ -398,7 +398,7 @@ def test_holder_serves_concurrent_readers(backend: str) -> None:
             for landings in await asyncio.gather(*reads):
                 assert outcomes(landings) == dict.fromkeys(range(12), Outcome.LANDED)
             assert all(bytes(want.into) == source.held[want.key] for each in wanted for want in each)
-            await wait_until_async(lambda: source.out == 0, LONG_S, "every loan is back")
+            await wait_until_async(lambda: source.out == 0, LONG_S, "every lease is released")
 
     asyncio.run(main())
 
@@ -425,7 +425,7 @@ def test_32_concurrent_readers_get_all_chunks_and_calls_succeed(backend: str) ->
             assert await reader.call(holder.address, b"meanwhile", timeout_s=LONG_S) == b"meanwhile"
             for number, landings in enumerate(await asyncio.gather(*reads)):
                 assert len(landings) == len(kinds[number % 4])
-            await wait_until_async(lambda: source.out == 0, LONG_S, "every loan is back")
+            await wait_until_async(lambda: source.out == 0, LONG_S, "every lease is released")
 
     asyncio.run(main())
 

@@ -88,7 +88,7 @@ def test_handler_error_is_returned_to_the_caller(
 ) -> None:
     async def main() -> None:
         async def handler(_: bytes) -> bytes:
-            raise type(error)(*error.args)  # pytest keeps `error`, and with it all that its traceback would refer to
+            raise type(error)(*error.args)  # a copy: pytest keeps `error`, and so its traceback, alive
 
         async with Ends(backend) as ends:
             a, b = await ends.open(), await ends.open(handler=handler)

@@ -30,7 +30,7 @@ from tests.transport.scripted_peers import transport
 
 @contextlib.contextmanager
 def no_descriptor(but: int = 0) -> Iterator[None]:
-    """Whoever opens something in here gets EMFILE, once `but` descriptors are taken."""
+    """Within the block, only `but` more descriptors can be opened before EMFILE."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     free = [os.dup(0) for _ in range(but + 1)]
     for descriptor in free:
@@ -45,7 +45,8 @@ def no_descriptor(but: int = 0) -> Iterator[None]:
 def test_read_without_a_free_descriptor_misses_and_the_next_succeeds(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(zmq_links, "numeric", lambda host, port: (socket.AF_INET, (host, port)))  # glibc opens one, too
+    # Bypass glibc's address lookup, which also opens a descriptor.
+    monkeypatch.setattr(zmq_links, "numeric", lambda host, port: (socket.AF_INET, (host, port)))
 
     async def main() -> None:
         source = Chunks.filled(1, 100)
@@ -64,7 +65,7 @@ def test_shm_connect_without_free_descriptors_raises_only_peer_error(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Covers each descriptor that can be unavailable: the connection's, at either end, and the arena's."""
-    monkeypatch.setattr(shm, "HANDSHAKE_TIMEOUT_S", 0.02)  # a holder that has none tries again for so long
+    monkeypatch.setattr(shm, "HANDSHAKE_TIMEOUT_S", 0.02)  # how long a holder without descriptors retries
 
     async def main() -> None:
         source = Chunks.filled(1, 100)
@@ -125,9 +126,9 @@ def test_nixl_supervisor_restarts_child_after_emfile_or_a_malformed_message(
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     def start(self: ProcessSupervisor, theirs: socket.socket) -> subprocess.Popen[bytes]:
-        body = b"\x93\x07\x01\xa1\xff"  # `PeerUnreachable`, for a reason that is no text
+        body = b"\x93\x07\x01\xa1\xff"  # a `PeerUnreachable` whose reason is invalid UTF-8
         theirs.sendall(LENGTH.pack(len(body)) + body)
-        return subprocess.Popen(["sleep", "1000"])  # it lives; but its end of the socket is closed
+        return subprocess.Popen(["sleep", "1000"])  # stays alive, but does not inherit the socket
 
     async def main() -> None:
         started, ended = 0, 0

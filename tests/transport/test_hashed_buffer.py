@@ -20,7 +20,7 @@ from tests.transport.ends import pattern
 
 Make = Callable[[memoryview], HashedBuffer]
 SO_SNDBUFFORCE = 32
-# Where XXH3 changes its ways (240 bytes), and around stripes (64) and blocks (1024).
+# Sizes around XXH3's boundaries: its short-input limit (240 bytes), stripes (64) and blocks (1024).
 SIZES = [1, 63, 240, 241, 256, 1023, 1024, 1025, 1088, 1089, 2048, 2049, 5000, 65_536, MIB + 7]
 
 
@@ -48,11 +48,11 @@ def test_copy_fills_buffer_and_hashes_it(make: Make, size: int, past_cache: bool
     if size // at_once > 10_000:
         at_once = 1000
     content, into = pattern(3, size), bytearray(size)
-    one = make(memoryview(into))
+    hashed = make(memoryview(into))
     for at in range(0, size, at_once):
-        one.copy(memoryview(content)[at : at + at_once], past_cache)
+        hashed.copy(memoryview(content)[at : at + at_once], past_cache)
     assert into == content
-    assert one.digest() == xxhash.xxh3_64_intdigest(content)
+    assert hashed.digest() == xxhash.xxh3_64_intdigest(content)
 
 
 @pytest.mark.long  # thousands of draws
@@ -62,42 +62,42 @@ def test_any_mix_of_copies_and_in_place_writes_gives_the_same_checksum(data: st.
     content = memoryview(os.urandom(size))
     for make in (PlainHashedBuffer, COMPILED or PlainHashedBuffer):
         into = memoryview(bytearray(size + 64))[data.draw(st.integers(0, 64)) :][:size]
-        one, at = make(into), 0
+        hashed, at = make(into), 0
         while at < size:
             piece = content[at : at + data.draw(st.integers(1, size))]
             if data.draw(st.booleans()):
-                one.copy(piece, data.draw(st.booleans()))
+                hashed.copy(piece, data.draw(st.booleans()))
             else:
                 into[at : at + len(piece)] = piece
-                one.written(len(piece))
+                hashed.written(len(piece))
             at += len(piece)
         assert into == content
-        assert one.digest() == xxhash.xxh3_64_intdigest(content)
+        assert hashed.digest() == xxhash.xxh3_64_intdigest(content)
 
 
 def test_receive_fills_buffer_and_hashes_it(make: Make, pair: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = pair
     content, into = pattern(4, 3 * MIB), memoryview(bytearray(3 * MIB))
-    one, at = make(into), 0
+    hashed, at = make(into), 0
     with pytest.raises(BlockingIOError):
-        one.receive(ours.fileno(), 10)
+        hashed.receive(ours.fileno(), 10)
     sending = threading.Thread(target=theirs.sendall, args=(content,))
     sending.start()
     while at < len(into):
         try:
-            at += one.receive(ours.fileno(), min(MIB + 5, len(into) - at))
+            at += hashed.receive(ours.fileno(), min(MIB + 5, len(into) - at))
         except BlockingIOError:
             continue
     sending.join()
     assert into == content
-    assert one.digest() == xxhash.xxh3_64_intdigest(content)
+    assert hashed.digest() == xxhash.xxh3_64_intdigest(content)
 
 
 def test_receive_takes_no_more_than_requested(make: Make, pair: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = pair
     theirs.send(b"abcdef")
-    one = make(memoryview(bytearray(5)))
-    assert one.receive(ours.fileno(), 4) == 4
+    hashed = make(memoryview(bytearray(5)))
+    assert hashed.receive(ours.fileno(), 4) == 4
     assert ours.recv(10) == b"ef"
 
 
@@ -125,27 +125,27 @@ def test_receive_returns_remaining_bytes_before_reporting_the_close(
     ours, theirs = pair
     theirs.send(b"abc")
     theirs.close()
-    one = make(memoryview(bytearray(10)))
-    assert one.receive(ours.fileno(), 10) == 3
+    hashed = make(memoryview(bytearray(10)))
+    assert hashed.receive(ours.fileno(), 10) == 3
     with pytest.raises(ConnectionResetError):
-        one.receive(ours.fileno(), 7)
+        hashed.receive(ours.fileno(), 7)
 
 
 def test_out_of_bounds_writes_are_rejected(make: Make, pair: tuple[socket.socket, socket.socket]) -> None:
     around = bytearray(30)
-    one = make(memoryview(around)[10:20])
+    hashed = make(memoryview(around)[10:20])
     for act in (
-        lambda: one.copy(memoryview(bytes(11))),
-        lambda: one.written(11),
-        lambda: one.written(-1),
-        lambda: one.receive(pair[0].fileno(), 11),
-        one.digest,
+        lambda: hashed.copy(memoryview(bytes(11))),
+        lambda: hashed.written(11),
+        lambda: hashed.written(-1),
+        lambda: hashed.receive(pair[0].fileno(), 11),
+        hashed.digest,
     ):
         with pytest.raises(ValueError):
             act()
-    one.copy(memoryview(b"x" * 10))
+    hashed.copy(memoryview(b"x" * 10))
     with pytest.raises(ValueError):
-        one.copy(memoryview(b"y"))
+        hashed.copy(memoryview(b"y"))
     assert around == bytes(10) + b"x" * 10 + bytes(10)
 
 
@@ -156,11 +156,11 @@ def test_hashed_buffer_requires_writable_memory(make: Make) -> None:
 
 def test_underlying_memory_is_released_on_close_or_garbage_collection(make: Make) -> None:
     into = bytearray(10)
-    one = make(memoryview(into))
-    one.close()
+    hashed = make(memoryview(into))
+    hashed.close()
     with pytest.raises(ValueError):
-        one.written(1)
-    into.append(1)  # which an exported buffer forbids
+        hashed.written(1)
+    into.append(1)  # resizing fails while a buffer is exported
     another = make(memoryview(into))
     del another
     into.append(1)
@@ -171,13 +171,13 @@ def test_concurrent_use_by_two_threads_is_refused() -> None:
     if COMPILED is None:
         pytest.skip("the C one was not compiled here")
     size = 256 * MIB
-    one = COMPILED(memoryview(bytearray(size)))
+    hashed = COMPILED(memoryview(bytearray(size)))
     refused = 0
 
     def hash_all() -> None:
         nonlocal refused
         try:
-            one.written(size)
+            hashed.written(size)
         except ValueError:
             refused += 1
 

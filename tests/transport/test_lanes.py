@@ -38,7 +38,7 @@ def test_read_is_split_round_robin_across_lanes_without_splitting_a_chunk() -> N
     large = wants(range(5), LANE_BYTES_MIN)
     assert module._deal(large, 2) == [[0, 2, 4], [1, 3]]
     assert module._deal(large, 8) == [[0], [1], [2], [3], [4]]
-    assert module._deal(wants(range(5), MIB), 8) == [[0, 1, 2, 3, 4]]  # too little for more lanes
+    assert module._deal(wants(range(5), MIB), 8) == [[0, 1, 2, 3, 4]]  # too few bytes to split
     half = [Slice(0, LANE_BYTES_MIN), Slice(LANE_BYTES_MIN, LANE_BYTES_MIN)]
     parts = [part_of(number, 2 * LANE_BYTES_MIN, part) for number in range(3) for part in half]
     assert module._deal(parts, 2) == [[0, 1, 4, 5], [2, 3]]
@@ -59,8 +59,11 @@ def test_read_continues_on_other_lanes_when_one_connection_is_lost() -> None:
             await wait_until_async(lambda: bool(ended), LONG_S, "the read has ended")
             assert ended == [len(landed)]
             assert 48 <= len(landed) < 64
-            assert len({one.index % 4 for one in landed if one.index >= 60}) == 3  # the others came to their end
-            assert all(bytes(wanted[one.index].into) == source.held[wanted[one.index].key] for one in landed)
+            # The other three lanes finished.
+            assert len({landing.index % 4 for landing in landed if landing.index >= 60}) == 3
+            assert all(
+                bytes(wanted[landing.index].into) == source.held[wanted[landing.index].key] for landing in landed
+            )
             assert reader.stats().peers_lost == 1
             assert lanes._reads == [0] * 4
 
@@ -68,15 +71,15 @@ def test_read_continues_on_other_lanes_when_one_connection_is_lost() -> None:
 
 
 def lost_at(port: Any, message: int) -> Any:
-    """`port.send`, which loses the connection of that message."""
+    """Wrap `port.send` to drop the connection after message number `message`."""
     send, number = port.send, itertools.count(1)
 
-    def one(name: bytes, *rest: Any) -> None:
+    def send_then_drop(name: bytes, *rest: Any) -> None:
         send(name, *rest)
         if next(number) == message:
             asyncio.get_running_loop().call_soon(port._lose, port._peers[name])
 
-    return one
+    return send_then_drop
 
 
 def item(index: int) -> Item:
@@ -99,7 +102,7 @@ def test_blocked_receiver_still_reports_finished_chunks_and_can_be_cancelled(mon
             cancel()
             await asyncio.wait_for(ended.wait(), LONG_S)
             after = bytes(wanted[1].into)
-            assert outcomes({one.index: one for one in landed}) == {0: Outcome.LANDED}
+            assert outcomes({landing.index: landing for landing in landed}) == {0: Outcome.LANDED}
             assert after == bytes(wanted[1].into)
 
     asyncio.run(main())
@@ -115,7 +118,7 @@ def test_node_gets_one_bandwidth_share_across_its_connections() -> None:
         while sent_bytes(wire, b"alone") < 12 * MIB:
             await asyncio.sleep(0)
             wire.kept.clear()
-        # Message by message: one turn of the loop may go on after the narrow node has used up its credit.
+        # Count per message: a loop iteration may keep sending after the `narrow` node has used up its credit.
         sent, narrow, wide = iter(wire.sent), 0, 0
         while narrow < 12 * MIB:
             name, message = next(sent)
@@ -131,7 +134,7 @@ def test_frame_size_scales_with_connection_throughput() -> None:
         source.fill(4, 16 * MIB)
 
         def largest() -> int:
-            found = max(one.bytes for _, message in wire.sent for one in message.items)
+            found = max(item.bytes for _, message in wire.sent for item in message.items)
             wire.sent.clear()
             wire.kept.clear()
             return found

@@ -56,7 +56,7 @@ from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, outcomes, pattern
 
 A, B = b"a" * 16, b"b" * 16
-"""Two readers."""
+"""The ids of two readers."""
 HOLDER = b"h" * 16
 
 
@@ -81,7 +81,7 @@ def test_releasing_a_lease_frees_its_chunks_and_is_idempotent() -> None:
     assert table.release(A, 1)
     assert (source.out, len(table._leases), lease.live) == (0, 0, False)
     assert not table.release(A, 1)
-    assert lent(table, A, 1, 0)  # the number is free again
+    assert lent(table, A, 1, 0)  # the lease id can be reused
     table.clear()
     assert source.out == 0
 
@@ -260,7 +260,7 @@ def test_leased_chunk_outside_arena_is_rejected() -> None:
 
 # --- the server ------------------------------------------------------------------------------------------------------
 class Served:
-    """A server of `source`, asked as a reader would."""
+    """A `LeaseServer` for `source`, with methods that send it a reader's requests."""
 
     def __init__(self, source: Chunks) -> None:
         self.counters = Counters()
@@ -316,7 +316,7 @@ def test_leased_slice_has_its_own_checksum() -> None:
 def test_slice_of_a_corrupt_chunk_is_refused_and_reported() -> None:
     async def main() -> None:
         source = Chunks.filled()
-        source.held[key(1)][99] ^= 1  # outside the part that is wanted
+        source.held[key(1)][99] ^= 1  # outside the requested slice
         async with Served(source) as served:
             items = await served.lend([part(0, Slice(0, 10)), part(1, Slice(0, 10)), part(1, Slice(20, 10))])
             assert [item.state for item in items] == [HELD, CORRUPT_AT_HOLDER, CORRUPT_AT_HOLDER]
@@ -404,7 +404,7 @@ def test_lease_that_ends_during_verification_is_refused() -> None:
             lending_call = asyncio.create_task(served.lend([part(0, Slice(0, 10))]))
             await wait_until_async(lambda: served.source.out == 1, LONG_S, "it is lent")
             served.server.reader_gone(A)
-            served.source.held[key(0)][0] ^= 1  # evicted meanwhile, and written anew
+            served.source.held[key(0)][0] ^= 1  # as if evicted and overwritten
             held.set()
             with pytest.raises(ProtocolError, match="the lease ended"):
                 await lending_call

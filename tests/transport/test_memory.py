@@ -95,7 +95,7 @@ def test_stopped_node_is_unreachable_and_can_reopen() -> None:
             await reader.call(holder.address, b"", timeout_s=LONG_S)
         again = network.open("holder", source, echo)
         assert again.address == holder.address
-        await holder.close()  # the old one's end takes nothing from the new one
+        await holder.close()  # closing the old transport must not affect its replacement
         assert len(await collect(reader.read(again.address, wants(range(2), MIB), deadline_s=LONG_S))) == 2
         for end in (again, reader):
             await end.close()

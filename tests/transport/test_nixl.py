@@ -48,13 +48,13 @@ needs_nixl = pytest.mark.skipif(nixl.nixl_missing_reason() is not None, reason=s
 
 
 def slow(test: Callable[[], None]) -> Callable[[], None]:
-    """A test with NIXL itself. Each of its processes takes half a second to start."""
+    """Mark a test that runs real NIXL, whose processes each take half a second to start."""
     marked: Callable[[], None] = pytest.mark.slow(pytest.mark.cluster(needs_nixl(test)))
     return marked
 
 
 class Side:
-    """A node: an arena, and its end when NIXL runs."""
+    """One side of a transfer: an arena and its `NixlBackend`."""
 
     def __init__(self, size_bytes: int = SIZE) -> None:
         self.arena = Arena.create(size_bytes)
@@ -68,13 +68,13 @@ class Side:
         self.arena.close()
 
     def pieces(self, *runs: tuple[int, int, int]) -> list[CopyRun]:
-        """(there, here, length) each."""
+        """Build a `CopyRun` from each (remote offset, local offset, length)."""
         return [CopyRun(there, self.bytes[here : here + length]) for there, here, length in runs]
 
 
 @contextlib.asynccontextmanager
 async def side(*, pattern: int | None = None, served: bool = False) -> AsyncIterator[Side]:
-    """A node, with `pattern` as the seed of its bytes."""
+    """Yield a `Side`. `pattern` seeds its arena's content, and `served` starts its backend."""
     made = Side()
     if pattern is not None:
         made.bytes[:] = np.random.default_rng(pattern).bytes(SIZE)
@@ -88,11 +88,11 @@ async def side(*, pattern: int | None = None, served: bool = False) -> AsyncIter
 
 
 async def reads(remote: nixl.NixlRemoteArena, pieces: list[CopyRun]) -> None:
-    """Read all of them."""
-    move = remote.start_transfer(pieces)
+    """Transfer `pieces` from `remote`, and wait for completion."""
+    transfer = remote.start_transfer(pieces)
     async with asyncio.timeout(LONG_S):
-        await move.wait()
-        await move.stop()
+        await transfer.wait()
+        await transfer.stop()
 
 
 def freeze(pid: int) -> None:
@@ -184,7 +184,7 @@ def test_transfer_outside_the_local_or_remote_arena_is_rejected_immediately() ->
                 with pytest.raises(UnreachableError) as refused:
                     remote.start_transfer(pieces)
                 assert "restarting" not in str(refused.value)
-            with pytest.raises(UnreachableError, match="restarting"):  # it is inside, but no process runs
+            with pytest.raises(UnreachableError, match="restarting"):  # within bounds, but no child process runs
                 remote.start_transfer(here.pieces((SIZE - 10, SIZE - 10, 10)))
             assert here.end.transfers_of(remote) == []
             await remote.close()
@@ -237,7 +237,7 @@ def test_stopped_transfer_no_longer_writes_to_the_arena() -> None:
             with pytest.raises(UnreachableError, match="cancelled"):
                 await waiting
             here.bytes[:] = bytes(SIZE)
-            await reads(remote, here.pieces((0, 0, 100)))  # what UCX still had would come before this
+            await reads(remote, here.pieces((0, 0, 100)))  # flushes any data that UCX still had in flight
             assert here.bytes[:100] == there.bytes[:100]
             assert here.bytes[100:] == bytes(SIZE - 100)
             assert here.end.reading.pid == process
@@ -259,7 +259,7 @@ def test_stopping_a_transfer_from_a_hung_peer_kills_the_reader_process() -> None
             begun = asyncio.get_running_loop().time()
             await move.stop()
             assert asyncio.get_running_loop().time() - begun >= NIXL_STOP_GRACE_S
-            assert not Path(f"/proc/{process}").exists(), "what could write is gone"  # noqa: ASYNC240  # no disk
+            assert not Path(f"/proc/{process}").exists(), "what could write is gone"  # noqa: ASYNC240  # procfs
             before = bytes(here.bytes)
             os.kill(serving, signal.SIGCONT)
             with pytest.raises(UnreachableError, match="stalled"):
@@ -273,7 +273,8 @@ def test_stopping_a_transfer_from_a_hung_peer_kills_the_reader_process() -> None
 
 
 async def offered(node: Side) -> bytes:
-    """The offer of a serving process that answers, now. UCX may end the one whose reader went away."""
+    """Wait until the node's serving process responds, and return its offer. UCX may terminate a serving process whose
+    reader has disappeared."""
     async with side() as other, asyncio.timeout(LONG_S):
         while True:
             with contextlib.suppress(UnreachableError, ProtocolError):
@@ -290,7 +291,7 @@ def test_transfers_fail_fast_while_the_reader_process_restarts() -> None:
             remote = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
             process = here.end.reading.pid
             assert process is not None
-            freeze(process)  # it has the move then, and does nothing of it
+            freeze(process)  # so that the transfer is submitted but never runs
             move = remote.start_transfer(here.pieces((0, 0, SIZE)))
             here.end.reading.kill()
             async with asyncio.timeout(LONG_S):
@@ -356,7 +357,7 @@ def test_peer_that_dies_during_a_transfer_is_readable_after_restart() -> None:
             here.bytes[:] = bytes(SIZE)
             await wait_until_async(lambda: there.end.offer() not in (b"", offer), LONG_S, "it serves again")
             with pytest.raises(UnreachableError):
-                await here.end.open_arena(offer, ADDRESS, b"r")  # the offer of the process that is gone
+                await here.end.open_arena(offer, ADDRESS, b"r")  # the dead process's stale offer
             again = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
             await reads(again, here.pieces((7, 9, MIB)))
             assert here.bytes[9 : 9 + MIB] == there.bytes[7 : 7 + MIB]
@@ -413,7 +414,7 @@ def test_repeated_reads_do_not_leak_descriptors_or_threads() -> None:
 
 
 def held(pids: Sequence[int | None]) -> list[int]:
-    """How many descriptors and threads each has."""
+    """The descriptor count and thread count of each process, in one flat list."""
     return [len(list(Path(f"/proc/{pid}/{what}").iterdir())) for pid in pids for what in ("fd", "task")]
 
 
@@ -423,21 +424,21 @@ def test_idle_serving_process_uses_no_cpu() -> None:
     async def main() -> None:
         async with side(served=True) as there:
             before = ticks(there.end.serving.pid)
-            await asyncio.sleep(0.5)  # what is measured
+            await asyncio.sleep(0.5)  # the measurement interval
             assert (ticks(there.end.serving.pid) - before) / os.sysconf("SC_CLK_TCK") < 0.1
 
     asyncio.run(main())
 
 
 def ticks(pid: int | None) -> int:
-    """The processor time of a process, of its threads as well."""
+    """The CPU time of all threads of a process, in clock ticks."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
     return int(fields[11]) + int(fields[12])
 
 
 @contextlib.contextmanager
 def node_process() -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
-    """A process of its own with an end that serves and reads from itself; and the ids of NIXL's two."""
+    """Yield a process whose NIXL backend is connected to itself, and the pids of its serving and reading children."""
     program = (
         "import asyncio\n"
         "from tests.transport.test_nixl import ADDRESS, Side\n"
@@ -470,7 +471,7 @@ def test_nixl_child_processes_exit_when_the_agent_is_killed() -> None:
 
 
 def alive(pid: int) -> bool:
-    """Whether it runs; one that nobody reaps does not."""
+    """Whether a process exists and is not a zombie."""
     try:
         return state(Path(f"/proc/{pid}")) != "Z"
     except FileNotFoundError:

@@ -90,7 +90,9 @@ async def opened():
 
 async def wait_for_state(backend, state):
     processes = (backend.serving, backend.reading)
-    await wait_until_async(lambda: all(one.status.state == state for one in processes), LONG_S, f"RDMA is {state}")
+    await wait_until_async(
+        lambda: all(process.status.state == state for process in processes), LONG_S, f"RDMA is {state}"
+    )
     assert backend.status().state == state
 
 
@@ -202,7 +204,7 @@ def test_an_agent_without_nixl_says_why(fake, monkeypatch):
     assert status_without_nixl().state == "no_nic"
 
 
-@pytest.mark.parametrize(("fault", "says"), [("unreachable", "reaches nobody"), ("fails", "the fake mover fails")])
+@pytest.mark.parametrize(("fault", "says"), [("unreachable", "reaches nobody"), ("fails", "the fake transfer fails")])
 def test_a_peer_that_nixl_cannot_read_is_reported_until_it_can(fault, says, caplog):
     async def main():
         async with ReaderAndHolder(Chunks.filled(), "nixl") as stage:

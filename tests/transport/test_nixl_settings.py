@@ -28,7 +28,7 @@ from tests.support.waiting import wait_until, wait_until_async
 from tests.transport.test_nixl import LONG_S, slow
 
 OTHER_HOST = "192.0.2.1"
-"""Only compared with loopback: nothing is started with it."""
+"""A non-loopback address. It is only compared, never bound or contacted."""
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ def test_device_and_plugin_settings_are_ignored_on_loopback(monkeypatch: pytest.
     def told(address: str, chosen: NixlSettings) -> tuple[str, str | None]:
         backend = NixlBackend(Region(-1, 0, 1), address, chosen)
         with socket.socket(socket.AF_UNIX) as theirs:
-            [both] = {one._spawn(theirs) for one in (backend.serving, backend.reading)}
+            [both] = {supervisor._spawn(theirs) for supervisor in (backend.serving, backend.reading)}
         return both
 
     monkeypatch.setattr(subprocess, "Popen", lambda command, env, **_: (command[-1], env.get("UCX_NET_DEVICES")))

@@ -36,7 +36,7 @@ SCRATCH, BASE = 7, 1 << 40
 
 
 class FakeEngine:
-    """Completes what it is let complete."""
+    """A NIXL engine whose requests complete only when the test allows it."""
 
     def __init__(self) -> None:
         self.known: set[str] = set()
@@ -77,17 +77,17 @@ class FakeEngine:
 
 
 class Bench:
-    """Transfers with one peer that is met."""
+    """A `TransferScheduler` on a `FakeEngine`, with one connected peer."""
 
     def __init__(self) -> None:
         self.engine = FakeEngine()
-        self.told: list[FromChild] = []
-        self.transfers = TransferScheduler(self.engine, MEMORY, SCRATCH, self.told.append)
+        self.events: list[FromChild] = []
+        self.transfers = TransferScheduler(self.engine, MEMORY, SCRATCH, self.events.append)
         self.transfers.handle(ConnectPeer(1, "a", b"good", BASE, 1 << 30))
         self.engine.let_all()
         assert self.transfers.turn()
-        assert self.told == [PeerConnected(1)]
-        self.told.clear()
+        assert self.events == [PeerConnected(1)]
+        self.events.clear()
 
     def copy(self, move: int, *runs: tuple[int, int, int], last: bool = True) -> None:
         self.transfers.handle(QueueRuns(move, 1, list(runs), last))
@@ -105,16 +105,16 @@ class Bench:
 
 
 def test_connect_probes_the_peer_with_a_read_into_scratch_memory() -> None:
-    engine, told = FakeEngine(), []
-    transfers = TransferScheduler(engine, MEMORY, SCRATCH, told.append)
+    engine, events = FakeEngine(), []
+    transfers = TransferScheduler(engine, MEMORY, SCRATCH, events.append)
     transfers.handle(ConnectPeer(1, "a", b"good", BASE, 1 << 30))
     assert engine.under_way == {1: ([(BASE, NIXL_PROBE_BYTES)], [SCRATCH])}
     assert transfers.busy
     assert not transfers.turn()
-    assert told == []
+    assert events == []
     engine.let_all()
     assert transfers.turn()
-    assert told == [PeerConnected(1)]
+    assert events == [PeerConnected(1)]
     assert not transfers.busy
 
 
@@ -130,16 +130,16 @@ def test_failed_probe_marks_the_peer_unreachable_without_a_fatal_error(failing: 
     bench.engine.failing = failing
     bench.transfers.handle(ConnectPeer(2, "b", b"good", BASE, 1 << 30))
     bench.transfers.turn()
-    assert bench.told == [PeerUnreachable(2, "disconnected")]
+    assert bench.events == [PeerUnreachable(2, "disconnected")]
     assert bench.engine.known == {"a"}
 
 
 def test_peer_whose_metadata_nixl_rejects_is_marked_unreachable() -> None:
     bench = Bench()
     bench.transfers.handle(ConnectPeer(2, "b", b"bad", BASE, 1 << 30))
-    assert bench.told == [PeerUnreachable(2, "NIXL rejected its metadata: no metadata")]
+    assert bench.events == [PeerUnreachable(2, "NIXL rejected its metadata: no metadata")]
     bench.transfers.handle(QueueRuns(9, 2, [(0, 0, 1)], True))
-    assert bench.told[1:] == [TransferEnded(9, False)]
+    assert bench.events[1:] == [TransferEnded(9, False)]
 
 
 def test_large_transfer_is_split_into_requests_within_the_in_flight_limit() -> None:
@@ -148,7 +148,7 @@ def test_large_transfer_is_split_into_requests_within_the_in_flight_limit() -> N
     bench.copy(1, (100, 200, size))
     assert len(bench.engine.under_way) == NIXL_WINDOW_BYTES // NIXL_TRANSFER_BYTES_MAX
     runs = bench.finish()
-    assert bench.told == [TransferEnded(1, True)]
+    assert bench.events == [TransferEnded(1, True)]
     assert bench.engine.peak_bytes == NIXL_WINDOW_BYTES
     at = 0
     for there, here, length in runs:
@@ -162,10 +162,10 @@ def test_transfer_queued_in_several_messages_ends_after_the_last() -> None:
     bench = Bench()
     bench.copy(1, (0, 0, 10), last=False)
     bench.finish()
-    assert bench.told == []
+    assert bench.events == []
     bench.copy(1, (10, 10, 10))
     bench.finish()
-    assert bench.told == [TransferEnded(1, True)]
+    assert bench.events == [TransferEnded(1, True)]
 
 
 def test_stop_completes_when_no_request_is_in_flight() -> None:
@@ -174,21 +174,21 @@ def test_stop_completes_when_no_request_is_in_flight() -> None:
     bench.copy(2, (0, 0, MIB))
     started = len(bench.engine.log)
     bench.transfers.handle(StopTransfer(1))
-    assert bench.told == []
+    assert bench.events == []
     bench.transfers.turn()
-    assert bench.told == []
+    assert bench.events == []
     bench.engine.let_all()
     bench.transfers.turn()
-    assert bench.told == [TransferEnded(1, False)]
+    assert bench.events == [TransferEnded(1, False)]
     bench.finish()
-    assert bench.told == [TransferEnded(1, False), TransferEnded(2, True)]
+    assert bench.events == [TransferEnded(1, False), TransferEnded(2, True)]
     assert len(bench.engine.log) == started + 1, "of the first move nothing more was started"
 
 
 def test_stop_of_an_unknown_transfer_is_acknowledged() -> None:
     bench = Bench()
     bench.transfers.handle(StopTransfer(5))
-    assert bench.told == [TransferEnded(5, False)]
+    assert bench.events == [TransferEnded(5, False)]
 
 
 @pytest.mark.parametrize("failing", ["read", "done"])
@@ -199,7 +199,7 @@ def test_failed_transfer_into_the_arena_is_fatal_to_the_reader_process(failing: 
     steps = {"read": lambda: bench.copy(2, (0, 0, 10)), "done": bench.transfers.turn}
     with pytest.raises(UncertainError):
         steps[failing]()
-    assert bench.told == [PeerUnreachable(1, "disconnected")]
+    assert bench.events == [PeerUnreachable(1, "disconnected")]
 
 
 def test_forget_peer_removes_it_from_nixl_and_fails_later_transfers() -> None:
@@ -208,7 +208,7 @@ def test_forget_peer_removes_it_from_nixl_and_fails_later_transfers() -> None:
     bench.transfers.handle(ForgetPeer(1))
     assert bench.engine.known == set()
     bench.copy(1, (0, 0, 10))
-    assert bench.told == [TransferEnded(1, False)]
+    assert bench.events == [TransferEnded(1, False)]
 
 
 @settings(max_examples=25)
@@ -234,15 +234,15 @@ def test_every_byte_of_every_transfer_is_copied_once(moves: list[list[int]], dat
             got += piece[2]
         assert got == length
     assert next(whole, None) is None
-    assert sorted(bench.told, key=repr) == [TransferEnded(number, True) for number in range(len(moves))]
+    assert sorted(bench.events, key=repr) == [TransferEnded(number, True) for number in range(len(moves))]
 
 
 def test_progress_is_reported_within_a_request_and_only_when_bytes_arrive() -> None:
     def has_progressed() -> bool:
-        bench.told.clear()
+        bench.events.clear()
         bench.transfers.turn()
         bench.transfers.report_progress()
-        return PeerProgressed(1) in bench.told
+        return PeerProgressed(1) in bench.events
 
     bench = Bench()
     assert has_progressed(), "the probe"

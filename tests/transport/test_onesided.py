@@ -103,7 +103,7 @@ def test_number_of_concurrently_leased_batches_is_limited(monkeypatch: pytest.Mo
         async with ReaderAndHolder(source) as stage:
             stage.fake.go.clear()
             reading = stage.read(wants(range(40), MIB), LONG_S)
-            await wait_until_async(lambda: len(stage.fake.moves) == BATCHES_AT_ONCE, LONG_S, "moves are under way")
+            await wait_until_async(lambda: len(stage.fake.transfers) == BATCHES_AT_ONCE, LONG_S, "moves are under way")
             assert source.out * MIB == BATCHES_AT_ONCE * BATCH_BYTES_MIN
             stage.fake.go.set()
             assert len(await collect(reading)) == 40
@@ -117,7 +117,7 @@ def test_concurrent_shard_reads_stay_within_the_holders_lease_limit() -> None:
         async with ReaderAndHolder(Chunks.filled(count, 1000)) as stage:
             stage.fake.go.clear()
             readings = [stage.read(wants([number], 1000), LONG_S) for number in range(count)]
-            await wait_until_async(lambda: len(stage.fake.moves) >= BATCHES_PER_LINK, LONG_S, "moves are under way")
+            await wait_until_async(lambda: len(stage.fake.transfers) >= BATCHES_PER_LINK, LONG_S, "moves are under way")
             stage.fake.go.set()
 
             assert [len(await collect(reading)) for reading in readings] == [1] * count
@@ -162,8 +162,8 @@ def test_buffer_is_not_handed_back_until_its_transfer_has_stopped(ending: str) -
             fake.let_stop.clear()
             wanted = wants([0], 100)
             reading = stage.read(wanted, 0.05 if ending == "deadline" else LONG_S)
-            await wait_until_async(lambda: fake.moves, LONG_S, "it moves")
-            [move] = fake.moves
+            await wait_until_async(lambda: fake.transfers, LONG_S, "it moves")
+            [move] = fake.transfers
             if ending == "deadline":
                 assert [landings async for landings in reading] == []
             closing = asyncio.create_task(reading.close())
@@ -193,7 +193,7 @@ def test_read_cancelled_repeatedly_still_waits_for_its_transfers_to_stop(monkeyp
             fake.go.clear()
             fake.let_stop.clear()
             reading = stage.read(wants(range(30), MIB), LONG_S)
-            await wait_until_async(lambda: len(fake.moves) == BATCHES_AT_ONCE, LONG_S, "it moves")
+            await wait_until_async(lambda: len(fake.transfers) == BATCHES_AT_ONCE, LONG_S, "it moves")
             for _ in range(3):
                 stage.reads[-1].task.cancel()
                 await asyncio.sleep(0)
@@ -201,7 +201,7 @@ def test_read_cancelled_repeatedly_still_waits_for_its_transfers_to_stop(monkeyp
             assert not stage.reads[-1].task.done()
             fake.let_stop.set()
             await asyncio.wait_for(reading.close(), LONG_S)
-            assert all(move.stopped for move in fake.moves)
+            assert all(move.stopped for move in fake.transfers)
 
     asyncio.run(main())
 
@@ -218,7 +218,7 @@ def test_read_falls_back_to_the_next_backend_and_later_reads_skip_the_failed_one
             assert (stage.counters.bytes_read_shm, stage.counters.bytes_read_nixl) == (0, 20 * MIB)
             assert stage.routes.backend(ADDRESS) == "nixl"
             await wait_until_async(lambda: stage.fakes["shm"].remotes[0].closed, LONG_S, "the failed mover is closed")
-            assert all(move.stopped for move in stage.fakes["shm"].moves)
+            assert all(move.stopped for move in stage.fakes["shm"].transfers)
             assert len(await collect(stage.read(wanted, LONG_S))) == 20
             assert len(stage.fakes["shm"].remotes) == 1, "it is not tried again so soon"
 
@@ -231,7 +231,7 @@ def test_received_chunks_are_reported_even_if_the_rest_miss_the_deadline(monkeyp
             wait = FakeTransfer.wait
 
             async def wait_for_the_first(self: FakeTransfer) -> None:
-                if self is not stage.fake.moves[0]:
+                if self is not stage.fake.transfers[0]:
                     await asyncio.Event().wait()
                 await wait(self)
 
@@ -317,7 +317,7 @@ def test_reconnects_per_read_are_limited_when_the_holder_keeps_disconnecting(
             async def hang_up(move: FakeTransfer) -> None:
                 if instances > 1:
                     stage.restart(b"%016d" % next(numbers))
-                stage.routes.lost(move._mover)
+                stage.routes.lost(move._remote)
                 raise UnreachableError("it is gone")
 
             monkeypatch.setattr(FakeTransfer, "wait", hang_up)
@@ -352,9 +352,9 @@ def test_transfer_is_aborted_if_its_lease_cannot_be_renewed(monkeypatch: pytest.
         async with ReaderAndHolder(source) as stage:
             stage.fake.go.clear()
             reading = stage.read(wants([0], 100), LONG_S)
-            await wait_until_async(lambda: stage.fake.moves, LONG_S, "it moves")
-            stage.server.table.clear()  # as if its time had been over there
-            await wait_until_async(lambda: stage.fake.moves[0].stopped, LONG_S, "the move is stopped")
+            await wait_until_async(lambda: stage.fake.transfers, LONG_S, "it moves")
+            stage.server.table.clear()  # as if the lease had expired at the holder
+            await wait_until_async(lambda: stage.fake.transfers[0].stopped, LONG_S, "the move is stopped")
             stage.fake.go.set()
             await collect(reading)
 
@@ -362,7 +362,7 @@ def test_transfer_is_aborted_if_its_lease_cannot_be_renewed(monkeypatch: pytest.
 
 
 def test_checksum_mismatch_after_lease_expiry_is_not_counted_as_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(taking, "LEASE_MARGIN_S", taking.LEASE_S_MAX)  # to the reader each lease has just ended
+    monkeypatch.setattr(taking, "LEASE_MARGIN_S", taking.LEASE_S_MAX)  # the reader sees every lease as expired
 
     async def main() -> None:
         source = Chunks.filled(2, 100)
@@ -391,7 +391,7 @@ def test_invalid_chunk_offset_from_the_holder_is_rejected() -> None:
             assert await collect(stage.read(wants([0], 100), LONG_S)) == {}
             assert stage.counters.malformed == 1
             assert stage.routes.backend(ADDRESS) == "zmq"
-            assert stage.fake.moves == []
+            assert stage.fake.transfers == []
 
     asyncio.run(main())
 

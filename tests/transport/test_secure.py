@@ -54,7 +54,7 @@ async def end(access: Access | None, source: Chunks | None = None) -> AsyncItera
 
 # --- the handshake ---------------------------------------------------------------------------------------------------
 def shake(client: CurveClient, server: CurveServer) -> None:
-    """Carry commands between both until neither has more to say."""
+    """Relay handshake commands between client and server until neither sends more."""
     to_server, to_client = list(client.begin()), list(server.begin())
     while to_server or to_client:
         for sent, receiver, answers in ((to_server, server, to_client), (to_client, client, to_server)):
@@ -154,7 +154,7 @@ class Wire:
             encrypted += self.holder.encrypt(sending)
         return encrypted
 
-    def hear(self, encrypted: bytes, room: int = 1 << 20) -> bytes:
+    def receive(self, encrypted: bytes, room: int = 1 << 20) -> bytes:
         heard, into, at = b"", memoryview(bytearray(room)), 0
         while True:
             try:
@@ -184,7 +184,7 @@ def test_records_decrypt_into_buffers_of_any_size(wire: Wire, room: int) -> None
     parts = [b"head", pattern(1, size), b"", pattern(2, 5)]
     encrypted = wire.send(*parts)
     assert pattern(1, size)[:16] not in encrypted
-    assert wire.hear(encrypted, room) == b"".join(parts)
+    assert wire.receive(encrypted, room) == b"".join(parts)
     assert not wire.reader.has_buffered
 
 
@@ -192,7 +192,7 @@ def test_record_key_rotates_at_the_record_limit(wire: Wire, monkeypatch: pytest.
     monkeypatch.setattr(ciphers, "RECORDS_PER_KEY", 3)
     encrypted = [wire.send(b"same") for _ in range(10)]
     assert len(set(encrypted)) == 10, "a nonce was used twice with one key"
-    assert wire.hear(b"".join(encrypted)) == b"same" * 10
+    assert wire.receive(b"".join(encrypted)) == b"same" * 10
 
 
 @pytest.mark.parametrize(("record_bytes", "keys"), [(ciphers.RECORD_BYTES_MAX, 4), (ciphers.OLD_RECORD_BYTES_MAX, 1)])
@@ -203,7 +203,7 @@ def test_record_key_rotates_by_bytes_unless_the_peer_is_of_an_older_release(monk
     secrets = set()
     with closing(wire):
         for size in (600, 400, 1, 900, 100, 1000):
-            assert wire.hear(wire.send(pattern(size, size))) == pattern(size, size)
+            assert wire.receive(wire.send(pattern(size, size))) == pattern(size, size)
             secrets.add(wire.holder._out._secret)
     assert len(secrets) == keys
 
@@ -217,10 +217,10 @@ def test_bytes_of_a_modified_record_are_never_returned(wire: Wire) -> None:
 
 
 def test_modified_replayed_dropped_or_reordered_record_is_refused() -> None:
-    def records(hear: Callable[[list[bytes]], Sequence[bytes]]) -> None:
+    def records(tamper: Callable[[list[bytes]], Sequence[bytes]]) -> None:
         wire = Wire(lambda as_server: AesGcmRecordCipher(b"s" * 32, as_server=as_server))
         try:
-            wire.hear(b"".join(hear([wire.send(text) for text in (b"one", b"two", b"three")])))
+            wire.receive(b"".join(tamper([wire.send(text) for text in (b"one", b"two", b"three")])))
         finally:
             wire.close()
 
@@ -244,23 +244,23 @@ def test_modified_replayed_reordered_or_reflected_curve_frame_is_refused() -> No
         return CurveFrameCipher(b"s" * 32, as_server=as_server, peer_nonce=2)
 
     holder, caller = end_of(True), end_of(False)
-    one, two = (holder.encrypt(flags, text)[2:] for flags, text in ((MORE, b"one"), (COMMAND, b"two")))
-    assert caller.decrypt(0, one) == (MORE, b"one")
-    assert caller.decrypt(0, two) == (COMMAND, b"two")
+    first, second = (holder.encrypt(flags, text)[2:] for flags, text in ((MORE, b"one"), (COMMAND, b"two")))
+    assert caller.decrypt(0, first) == (MORE, b"one")
+    assert caller.decrypt(0, second) == (COMMAND, b"two")
     for flags, wrong in (
-        (0, one),
-        (0, two),
-        (0, one[:-1] + b"x"),
+        (0, first),
+        (0, second),
+        (0, first[:-1] + b"x"),
         (MORE, end_of(True).encrypt(0, b"three")[2:]),
         (0, b""),
     ):
         with pytest.raises(ZmtpError, match="message"):
             caller.decrypt(flags, wrong)
-    for cut in range(len(two)):
+    for cut in range(len(second)):
         with pytest.raises(ZmtpError):
-            end_of(False).decrypt(0, two[:cut])
+            end_of(False).decrypt(0, second[:cut])
     with pytest.raises(ZmtpError, match="failed authentication"):
-        end_of(True).decrypt(0, one)
+        end_of(True).decrypt(0, first)
 
 
 # --- whole transports ------------------------------------------------------------------------------------------------
@@ -413,8 +413,14 @@ def test_chunk_read_over_an_encrypted_rpc_connection_is_refused() -> None:
 
 def test_larger_records_are_sent_only_to_peers_that_advertise_them() -> None:
     """Earlier releases do not advertise a record size, and reject larger records."""
-    told = {None: RECORD_BYTES, b"": RECORD_BYTES, b"x": RECORD_BYTES, b"9" * 99: RECORD_BYTES, b"262144": 256 * KIB}
-    for value, most in told.items():
+    expected = {
+        None: RECORD_BYTES,
+        b"": RECORD_BYTES,
+        b"x": RECORD_BYTES,
+        b"9" * 99: RECORD_BYTES,
+        b"262144": 256 * KIB,
+    }
+    for value, most in expected.items():
         record_bytes = secure._record_bytes({} if value is None else {b"x-kvmesh-record": value})
         cipher = AesGcmRecordCipher(bytes(32), as_server=True, record_bytes=record_bytes)
         record = cipher.encrypt(deque([bytes(MIB)]))

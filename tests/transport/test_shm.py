@@ -40,7 +40,7 @@ ARENA_BYTES = 4 * MIB
 
 
 class Pair:
-    """A holder's end with an arena, and a reader's end; in one process."""
+    """A holder's `ShmBackend` with an arena, and a reader's, in one process."""
 
     def __init__(self) -> None:
         self.mapped = MappedChunks(Chunks(), ARENA_BYTES)
@@ -62,7 +62,7 @@ class Pair:
         )
 
     def connect(self) -> socket.socket:
-        """A stranger's connection."""
+        """Open a raw connection to the holder, without a handshake."""
         stranger = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         stranger.connect(b"\0" + msgspec.msgpack.decode(self.holder.offer(), type=ShmOffer).socket_name)
         return stranger
@@ -97,12 +97,12 @@ def test_byte_ranges_are_copied_from_the_peers_arena_and_checksummed(size_bytes:
         async with pair() as made:
             remote = await made.remote()
             whole = memoryview(pattern(1, ARENA_BYTES))
-            one, other = memoryview(bytearray(size_bytes + 10)), memoryview(bytearray(size_bytes))
-            fillings = [hashed_buffer(one), hashed_buffer(other)]
+            first, second = memoryview(bytearray(size_bytes + 10)), memoryview(bytearray(size_bytes))
+            fillings = [hashed_buffer(first), hashed_buffer(second)]
             pieces = [
-                CopyRun(5, one[:size_bytes], fillings[0]),
-                CopyRun(ARENA_BYTES - 10, one[size_bytes:], fillings[0]),
-                CopyRun(MIB, other, fillings[1]),
+                CopyRun(5, first[:size_bytes], fillings[0]),
+                CopyRun(ARENA_BYTES - 10, first[size_bytes:], fillings[0]),
+                CopyRun(MIB, second, fillings[1]),
                 piece(0, 3),
             ]
             move = remote.start_transfer(pieces)
@@ -111,7 +111,7 @@ def test_byte_ranges_are_copied_from_the_peers_arena_and_checksummed(size_bytes:
             await move.stop()
             for each in pieces:
                 assert each.into == whole[each.remote_offset : each.remote_offset + each.into.nbytes]
-            assert [each.digest() for each in fillings] == [checksum(one), checksum(other)]
+            assert [each.digest() for each in fillings] == [checksum(first), checksum(second)]
             await remote.close()
 
     asyncio.run(main())
@@ -167,7 +167,7 @@ def test_transfer_wait_can_be_cancelled_and_repeated() -> None:
     asyncio.run(main())
 
 
-# --- who is let in ---------------------------------------------------------------------------------------------------
+# --- access control --------------------------------------------------------------------------------------------------
 def test_peer_arena_is_mapped_read_only() -> None:
     async def main() -> None:
         async with pair() as made:
@@ -211,7 +211,7 @@ def test_each_shm_connection_failure_has_its_own_error() -> None:
                 await made.reader.open_arena(b"\xc1", "holder:1", READER)
             first = await made.remote()
             with pytest.raises(UnreachableError, match="with this process"):
-                await made.remote()  # the name of a reader that is there already
+                await made.remote()  # this reader id is already connected
             assert made.counters.malformed == 2
             await first.close()
 
@@ -289,7 +289,7 @@ def test_unsealed_memfd_is_rejected(how: str) -> None:
         os.close(fd)
 
 
-# --- the end of either ------------------------------------------------------------------------------------------------
+# --- disconnects and crashes ------------------------------------------------------------------------------------------
 def test_holder_disconnect_stops_copies_and_is_reported() -> None:
     async def main() -> None:
         async with pair() as made:
@@ -324,7 +324,7 @@ def test_transfer_outside_peer_arena_is_refused() -> None:
 
 @contextlib.contextmanager
 def process(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """A process of shm_peer.py, and the line that it printed; killed at the end."""
+    """Run shm_peer.py during the block. Yield the process and its first line of output."""
     command = [sys.executable, "-m", "tests.transport.shm_peer", *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None

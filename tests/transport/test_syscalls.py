@@ -20,7 +20,7 @@ MPOL_LOCAL = 4
 
 
 def thread_mode() -> int | None:
-    """The NUMA policy of this thread; None where the kernel or a sandbox does not tell."""
+    """The NUMA policy of this thread, or None if the kernel or a sandbox refuses the query."""
     mode = ctypes.c_int()
     try:
         syscalls._call("get_mempolicy", ctypes.addressof(mode), 0, 0, 0, 0)

@@ -38,7 +38,7 @@ def test_error_names_the_port_in_use() -> None:
         with pytest.raises(SettingsError, match=f"port {port} on 127.0.0.1 is in use"):
             await open_zmq("127.0.0.1", port, None, echo)
         await first.close()
-        again = await open_zmq("localhost", port, None, echo)  # it is free after the close
+        again = await open_zmq("localhost", port, None, echo)  # closing has freed the port
         assert again.address == f"127.0.0.1:{port}"
         await again.close()
 
@@ -77,7 +77,7 @@ def test_invalid_peer_address_fails_calls_and_reads(address: str) -> None:
 # --- connections -------------------------------------------------------------------------------------------------
 @contextlib.contextmanager
 def mute() -> Iterator[str]:
-    """A listener that accepts connections (the kernel does) and never says a word of ZeroMQ."""
+    """A listener whose connections the kernel accepts, but which never sends a ZeroMQ greeting."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
@@ -140,7 +140,7 @@ def test_response_that_arrives_while_the_event_loop_is_blocked_does_not_time_out
                 assert await first == b"first"
                 second = asyncio.create_task(caller.call(address, b"second", timeout_s=0.01))
                 await asyncio.sleep(0)
-                serve(peer, 0.05)  # the loop stands still: for it, the answer and the timeout come at once
+                serve(peer, 0.05)  # blocks the loop, which then sees the response and the timeout together
                 assert await second == b"second"
 
     asyncio.run(main())
@@ -195,7 +195,7 @@ def test_internal_receiver_error_fails_reads_but_calls_keep_working(
     assert (
         "the data plane thread failed" if receiver == "thread" else "internal error: closing a connection"
     ) in caplog.text
-    caplog.clear()  # its tracebacks refer to buffers
+    caplog.clear()  # the logged tracebacks keep buffers alive
 
 
 def test_opening_and_closing_leaks_nothing() -> None:
@@ -205,7 +205,7 @@ def test_opening_and_closing_leaks_nothing() -> None:
         gc.collect()
         return [thing for thing in gc.get_objects() if isinstance(thing, ZmqTransport)]
 
-    before = transports()  # of other tests
+    before = transports()  # left over from other tests
 
     async def main() -> None:
         for _ in range(5):
@@ -217,7 +217,7 @@ def test_opening_and_closing_leaks_nothing() -> None:
                 await reading.close()
 
     asyncio.run(main())
-    assert all(one in before for one in transports())
+    assert all(instance in before for instance in transports())
 
 
 def test_close_returns_promptly_during_a_read() -> None:

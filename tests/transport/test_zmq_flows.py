@@ -10,7 +10,7 @@ import pytest
 from kvmesh.transport.zmq import sender as zmq_sending
 from kvmesh.transport.zmq.sender import CATCH_UP_BYTES, OLDEST_FLOW_EVERY, FairQueue, Outbox
 from kvmesh.transport.zmq.zmtp import Buffer
-from tests.transport.outboxes import LARGE, Gate, SenderWithOutboxes, hear, in_thread, really_send
+from tests.transport.outboxes import LARGE, Gate, SenderWithOutboxes, in_thread, really_send, receive
 
 
 def test_flows_on_one_connection_are_interleaved_and_each_stays_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,14 +26,14 @@ def test_flows_on_one_connection_are_interleaved_and_each_stays_in_order(monkeyp
             async with SenderWithOutboxes() as made:
                 outbox, reading = made.connect()
                 made.sender.send(outbox, [bytes(LARGE)], flow=1)
-                await gate.is_reached()  # from here on all waits
+                await gate.is_reached()  # the thread is blocked, so further messages queue up
                 for flow, names in ((1, "abcd"), (2, "vw"), (3, "x")):
                     for name in names:
                         made.sender.send(outbox, [name.encode(), b"(", b")"], flow=flow)
                 made.sender.send(outbox, [b"!"])
                 gate.open()
                 said = b"!a()v()x()b()w()c()d()"
-                assert (await hear(reading, LARGE + len(said)))[LARGE:] == said
+                assert (await receive(reading, LARGE + len(said)))[LARGE:] == said
 
     asyncio.run(main())
 

@@ -25,12 +25,12 @@ from tests.transport.scripted_peers import frames, transport
 ends = pytest.mark.parametrize("resets", [False, True], ids=["FIN", "RST"])
 
 
-# --- what goes ---------------------------------------------------------------------------------------------------
+# --- outgoing messages -------------------------------------------------------------------------------------------
 def test_messages_to_a_slow_reader_keep_their_order() -> None:
     async def main() -> None:
         async with Node(echoes=False) as node:
             with RawPeer(node.address, receive_bytes=4 * KIB) as plain:
-                await plain.say(HELLO)
+                await plain.send(HELLO)
                 (name,) = await node.has(1)
                 assert plain.socket.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) < 64 * KIB
                 said: list[list[Buffer]] = [
@@ -43,11 +43,11 @@ def test_messages_to_a_slow_reader_keep_their_order() -> None:
                 for parts in said:
                     node.port.send(name, parts)
                 assert node.outbox(name).in_thread
-                for head, *payload in said:  # which lay in several places, and is one part
-                    assert await plain.hear() == [head, *([b"".join(payload)] if payload else [])]
+                for head, *payload in said:  # the payload's buffers arrive as one frame
+                    assert await plain.receive() == [head, *([b"".join(payload)] if payload else [])]
                 await wait_until_async(lambda: not node.outbox(name).in_thread, LONG_S, "the loop has it back")
                 node.port.send(name, [b"small, alone"])
-                assert await plain.hear() == [b"small, alone"]
+                assert await plain.receive() == [b"small, alone"]
 
     asyncio.run(main())
 
@@ -58,7 +58,7 @@ def test_queue_for_a_stalled_peer_is_bounded_and_freed_on_disconnect(resets: boo
         async with Node(echoes=False) as node:
             with RawPeer(node.address, receive_bytes=4 * KIB) as plain, RawPeer(node.address) as good:
                 (name, other) = await node.has(2)
-                await good.say(HELLO)
+                await good.send(HELLO)
                 lent = TrackedBuffer(4 * MIB)
                 outbox = node.outbox(name)
                 with contextlib.suppress(FullError):
@@ -73,7 +73,7 @@ def test_queue_for_a_stalled_peer_is_bounded_and_freed_on_disconnect(resets: boo
                 assert own_bytes < 64 * SEND_QUEUE_BUFFERS
                 await wait_until_async(lambda: node.port._peers[other].connection.ready, LONG_S, "hands are shaken")
                 node.port.send(other, [b"to another"])
-                assert await good.hear() == [b"to another"]
+                assert await good.receive() == [b"to another"]
                 assert not lent.is_back
                 plain.end(resets=resets)
                 await wait_until_async(lambda: lent.is_back, LONG_S, "what was lent is let go of")
@@ -85,13 +85,13 @@ def test_queue_for_a_stalled_peer_is_bounded_and_freed_on_disconnect(resets: boo
 
 @contextlib.asynccontextmanager
 async def stuck_reader() -> AsyncIterator[tuple[Chunks, RawPeer]]:
-    """A reader that reads nothing of what it has asked for, as read 1, when its window is used up."""
+    """A reader that has requested chunks as read 1 and receives nothing. Yields once its credit window is used up."""
     source = Chunks.filled(60, MIB)
     async with transport(source) as node:
         with RawPeer(node.address, receive_bytes=4 * KIB) as plain:
-            await plain.say(HELLO, frames(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB))))
+            await plain.send(HELLO, frames(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB))))
             await wait_until_async(lambda: node.stats().bytes_served == 15 * MIB, LONG_S, "the window is used up")
-            assert source.out > 5  # a part of them is in the kernel's buffers
+            assert source.out > 5  # some chunks are already in the kernel's buffers
             yield source, plain
         assert node.stats().malformed == 0
 
@@ -101,7 +101,7 @@ def test_chunks_leased_to_a_stalled_reader_are_released_on_disconnect(resets: bo
     async def main() -> None:
         async with stuck_reader() as (source, plain):
             plain.end(resets=resets)
-            await wait_until_async(lambda: source.out == 0, LONG_S, "its loans are back")
+            await wait_until_async(lambda: source.out == 0, LONG_S, "its leases are released")
 
     asyncio.run(main())
 
@@ -109,12 +109,12 @@ def test_chunks_leased_to_a_stalled_reader_are_released_on_disconnect(resets: bo
 def test_cancelling_a_read_drops_its_chunks_from_the_send_queue() -> None:
     async def main() -> None:
         async with stuck_reader() as (source, plain):
-            await plain.say(frames(encode(Cancel(MESH_PROTOCOL_VERSION, 1))))
+            await plain.send(frames(encode(Cancel(MESH_PROTOCOL_VERSION, 1))))
             await wait_until_async(lambda: source.out <= 3, LONG_S, "only what is begun is on its way")
-            await plain.say(frames(*encode_read(2, READ_WINDOW_BYTES, LONG_S, wants([59], MIB))))
-            heard = [decode_at_reader((await plain.hear())[0]).id]
+            await plain.send(frames(*encode_read(2, READ_WINDOW_BYTES, LONG_S, wants([59], MIB))))
+            heard = [decode_at_reader((await plain.receive())[0]).id]
             while heard[-1] == 1:
-                heard.append(decode_at_reader((await plain.hear())[0]).id)
+                heard.append(decode_at_reader((await plain.receive())[0]).id)
             assert heard.pop() == 2
             assert len(heard) < 12  # some are in the kernel's buffers; without a cancel it is 15
 
@@ -131,12 +131,12 @@ def test_peer_that_disconnects_during_a_send_leaks_nothing(resets: bool) -> None
                 outboxes, lents = [], []
                 for round_ in range(10):
                     with RawPeer(node.address, receive_bytes=4 * KIB << round_ % 5) as plain:
-                        await plain.say(HELLO)
+                        await plain.send(HELLO)
                         (name,) = await node.has(1)
                         lent = TrackedBuffer(MIB)
                         lents.append(lent)
                         outboxes.append(node.outbox(name))
-                        stack.callback(outboxes[-1].socket.close)  # should the test fail
+                        stack.callback(outboxes[-1].socket.close)  # in case the test fails
                         for _ in range(32):
                             node.port.send(name, [b"head", lent.take()])
                         await plain.exactly(1 + 50_000 * round_)
@@ -175,7 +175,7 @@ def test_close_does_not_wait_for_unsent_data() -> None:
     asyncio.run(main())
 
 
-# --- a failure of our own ----------------------------------------------------------------------------------------
+# --- internal errors ---------------------------------------------------------------------------------------------
 def test_internal_send_error_closes_connections_but_not_the_node(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -193,9 +193,9 @@ def test_internal_send_error_closes_connections_but_not_the_node(
         source = Chunks.filled(8, MIB)
         async with transport(source) as node, transport() as caller, transport() as other:
             reading = caller.read(node.address, wants(range(8), MIB), deadline_s=LONG_S)
-            assert [landed async for landed in reading] == []  # and not at the deadline
+            assert [landed async for landed in reading] == []  # ends without waiting for the deadline
             await reading.close()
-            await wait_until_async(lambda: source.out == 0, LONG_S, "its loans are back")
+            await wait_until_async(lambda: source.out == 0, LONG_S, "its leases are released")
             assert await caller.call(node.address, b"small", timeout_s=LONG_S) == b"small"
             with pytest.raises(KVMeshError):
                 await caller.call(node.address, bytes(65 * KIB), timeout_s=0.02)

@@ -51,7 +51,7 @@ from tests.transport.ends import LONG_S, Chunks, CountedLease, bytes_of, key, pa
 
 @dataclass
 class Wire:
-    """Takes the place of the socket: keeps what was sent, and fails when told to."""
+    """A fake socket that records sent messages and dropped reads. Sending raises `fails` if that is set."""
 
     sent: list[tuple[bytes, Bulk]] = field(default_factory=list)
     kept: list[Sequence[Buffer]] = field(default_factory=list)
@@ -74,13 +74,13 @@ class Wire:
 
 
 async def settled(turns: int = 50) -> None:
-    """Enough turns of the loop for all that can be sent without more credit."""
+    """Run enough loop iterations for the scheduler to send all that its credit allows."""
     for _ in range(turns):
         await asyncio.sleep(0)
 
 
 async def sent_all(scheduler: ReadScheduler) -> None:
-    """Until no read is open."""
+    """Wait until the scheduler has no open reads."""
     await wait_until_async(lambda: not scheduler.readers, LONG_S, "all is sent")
 
 
@@ -169,12 +169,13 @@ def test_readers_get_equal_bandwidth_regardless_of_request_pattern() -> None:
             assert read(scheduler, b"several reads", id_, range(16), MIB, window // 4) is None
         assert read(scheduler, b"tiny chunks", 1, [100] * 6000, 3000, window) is None
         parts = [part_of(number, MIB, Slice(0, KIB, 2 * KIB, 512)) for number in range(16)]
-        assert ask(scheduler, b"parts", 1, parts, window) is None  # they are verified beside the others' turns
+        # Slices are verified while the other readers are served.
+        assert ask(scheduler, b"parts", 1, parts, window) is None
         served = [0]
         while min(served) < 12 * MIB:
             await asyncio.sleep(0)
             served = [sent_bytes(wire, reader) for reader in (b"large frames", b"several reads", b"tiny chunks")]
-            # A turn, and the message that it ends with. Tiny chunks cost more than their bytes.
+            # Readers may differ by one turn plus one frame. The factor allows for the overhead of tiny chunks.
             assert max(served) * 0.9 - min(served) < TURN_BYTES + FRAME_BYTES_DEFAULT
             wire.kept.clear()
         assert sent_bytes(wire, b"parts") <= 8 * MIB
@@ -225,15 +226,20 @@ def test_checksum_verification_does_not_block_the_event_loop() -> None:
 def test_only_consecutive_slices_of_a_chunk_share_one_checksum_verification() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, counters: Counters) -> None:
         source.fill(2, 300 * KIB)
-        one, two = Slice(0, 1000), Slice(10, 7, 100, 500)
+        contiguous, strided = Slice(0, 1000), Slice(10, 7, 100, 500)
         size = 300 * KIB
-        near = [part_of(0, size, one), part_of(0, size, two), part_of(0, size, one), *wants([0], size)]
-        assert ask(scheduler, b"r", 1, [*near, part_of(1, size, two), part_of(0, size, two)]) is None
+        near = [
+            part_of(0, size, contiguous),
+            part_of(0, size, strided),
+            part_of(0, size, contiguous),
+            *wants([0], size),
+        ]
+        assert ask(scheduler, b"r", 1, [*near, part_of(1, size, strided), part_of(0, size, strided)]) is None
         await sent_all(scheduler)
         assert source.lent == 3
         items = [item for _, message in wire.sent for item in message.items]
         chunk = bytes(source.held[key(0)])
-        assert items[0].checksum == mask_checksum(checksum(bytes_of(chunk, one)), key(0), one)
+        assert items[0].checksum == mask_checksum(checksum(bytes_of(chunk, contiguous)), key(0), contiguous)
         sums = [item.checksum for item in items if item.index == 3]
         assert sums == [mask_checksum(checksum(chunk), key(0), None)] * (size // (64 * KIB) + 1)
         assert payload_of(wire)[:1000] == chunk[:1000]
@@ -301,7 +307,7 @@ def test_first_message_is_sent_at_once_and_a_single_chunk_uses_large_frames() ->
         assert read(scheduler, b"alone", 1, [0], 5 * MIB, 16 * MIB) is None
         assert [cost(message.items) - ITEM_COST_BYTES for _, message in wire.sent] == [FRAME_BYTES_DEFAULT]
         assert read(scheduler, b"second", 1, [0, 1], 5 * MIB, 16 * MIB) is None
-        assert len(wire.sent) == 1  # the loop goes on first
+        assert len(wire.sent) == 1  # the second read waits for the next loop iteration
         await sent_all(scheduler)
         assert [item.bytes for reader, m in wire.sent for item in m.items if reader == b"alone"] == [4 * MIB, MIB]
         assert {item.bytes for reader, m in wire.sent for item in m.items if reader == b"second"} == {MIB}
@@ -315,7 +321,7 @@ def test_served_read_expires_with_its_lease() -> None:
         assert read(scheduler, b"r", 1, range(4), MIB, MIB, lease_s=1e-6) is None
         assert read(scheduler, b"r", 2, range(4), MIB, MIB) is None
         await settled()
-        assert [message.id for _, message in wire.sent] == [2] * len(wire.sent)  # it was over before its first turn
+        assert [message.id for _, message in wire.sent] == [2] * len(wire.sent)  # read 1 expired before its first turn
         assert wire.dropped == [(b"r", 1, "the lease expired after 1e-06 s")]
         assert read(scheduler, b"r", 3, range(4), MIB, MIB, lease_s=0.03) is None
         await settled()
@@ -334,7 +340,7 @@ def test_chunks_are_leased_lazily_just_before_they_are_sent() -> None:
         assert read(scheduler, b"r", 1, range(100), MIB) is None
         await settled()
         assert source.lent <= 2
-        wire.kept.clear()  # libzmq has sent them
+        wire.kept.clear()  # as if the socket had sent the buffers
         scheduler.end(b"r", 1)
         await wait_until_async(lambda: source.out == 0, LONG_S, "what was sent is given back")
 
@@ -399,7 +405,7 @@ def test_credit_over_the_limit_ends_the_read() -> None:
         await settled()
         assert not scheduler.grant(b"r", 1, READ_WINDOW_BYTES_MAX + 1)
         assert scheduler.readers == []
-        assert scheduler.grant(b"r", 1, 1)  # late, and of no harm
+        assert scheduler.grant(b"r", 1, 1)  # credit for a finished read is ignored
 
     run(test)
 

@@ -51,7 +51,7 @@ def whole(index: int, sum_: int = SUM) -> Item:
     return Item(index, HELD, mask_checksum(sum_, key(index), None), 0, 3000)
 
 
-# --- bodies ------------------------------------------------------------------------------------------------------
+# --- payload frames ----------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("turn_bytes", [1, 999, 1 << 20])
 @pytest.mark.parametrize("at_once", [1, 7, 1000, 100_000])
 def test_payload_frames_need_not_align_with_chunk_boundaries(
@@ -68,7 +68,7 @@ def test_payload_frames_need_not_align_with_chunk_boundaries(
         for at in range(0, len(said), at_once):
             writer.write(said[at : at + at_once])
             if at_once < 1000:
-                continue  # these would be too many packets: the system joins them as it likes
+                continue  # too many packets, which the kernel would coalesce anyway
             await writer.drain()
             await asyncio.sleep(0)
 
@@ -117,12 +117,12 @@ def test_corrupt_chunk_is_reported_to_holder() -> None:
             assert outcomes(landings) == {0: Outcome.CORRUPT, 1: Outcome.CORRUPT}
             assert reader.stats().corrupt == 2
             await wait_until_async(lambda: len(heard) == 2, LONG_S, "the holder was told")
-            assert heard[1] == [encode(CorruptChunkReport(V, 1)), key(0)]  # of its own finding it needs no telling
+            assert heard[1] == [encode(CorruptChunkReport(V, 1)), key(0)]  # the holder itself reported chunk 1
 
     asyncio.run(main())
 
 
-# --- peers that stop in the middle, or go on too long --------------------------------------------------------------
+# --- truncated and overlong responses ------------------------------------------------------------------------------
 def test_disconnect_mid_frame_ends_the_read() -> None:
     async def say(writer: asyncio.StreamWriter) -> None:
         writer.write(frames(bulk(whole(1), whole(0)), CONTENT + CONTENT)[:-1500])
@@ -172,7 +172,7 @@ def test_peer_that_stalls_mid_frame_is_dropped_by_the_heartbeat_timeout(monkeypa
     asyncio.run(main())
 
 
-@pytest.mark.slow  # longer than a time-out that is long enough for a busy machine
+@pytest.mark.slow  # must outlast a timeout that is sized for a busy machine
 def test_slow_connection_is_not_mistaken_for_a_silent_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """The receiver waits for large amounts of data at a time, but a trickle must still count as activity."""
     monkeypatch.setattr(zmtp, "HEARTBEAT_TIMEOUT_S", 0.5)
@@ -292,7 +292,7 @@ def test_unexpected_payload_is_counted_and_dropped() -> None:
     asyncio.run(main())
 
 
-# --- both ways: heartbeats, and peers that do not read -------------------------------------------------------------
+# --- heartbeats and backpressure -----------------------------------------------------------------------------------
 def test_concurrent_reads_exceeding_the_per_connection_limit_all_succeed(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (zmq_links, read_scheduler):
         monkeypatch.setattr(module, "READS_PER_CONNECTION_MAX", 4)
@@ -304,12 +304,12 @@ def test_concurrent_reads_exceeding_the_per_connection_limit_all_succeed(monkeyp
             found = await asyncio.gather(
                 *(collect(reader.read(holder.address, wants([0], size), deadline_s=LONG_S)) for _ in range(20))
             )
-            assert [outcomes(one) for one in found] == [{0: Outcome.LANDED}] * 20
+            assert [outcomes(landings) for landings in found] == [{0: Outcome.LANDED}] * 20
 
     asyncio.run(main())
 
 
-@pytest.mark.slow  # two time-outs must pass that are long enough for a busy machine
+@pytest.mark.slow  # must outlast two timeouts that are sized for a busy machine
 def test_heartbeats_keep_an_idle_connection_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both the reader and the peer, a real libzmq ROUTER socket, enforce a heartbeat timeout."""
     monkeypatch.setattr(zmtp, "HEARTBEAT_TIMEOUT_S", 1.0)
@@ -324,7 +324,7 @@ def test_heartbeats_keep_an_idle_connection_alive(monkeypatch: pytest.MonkeyPatc
             address = f"127.0.0.1:{holder.socket.bind_to_random_port('tcp://127.0.0.1')}"
             async with transport() as reader:
                 task = asyncio.create_task(collect(reader.read(address, wants([0], 3000), deadline_s=LONG_S)))
-                identity, *_ = await holder.hear()
+                identity, *_ = await holder.receive()
                 (link,) = bulk_links(reader)
                 began_s = link.zmtp.received_s
                 await wait_until_async(
@@ -348,7 +348,7 @@ def test_large_requests_survive_partial_sends(monkeypatch: pytest.MonkeyPatch) -
 
     async def main() -> None:
         into = memoryview(bytearray(1))
-        many = [Want(key(number), into) for number in range(6000)]  # a list of 240 KB
+        many = [Want(key(number), into) for number in range(6000)]  # a 240 KB request
         async with peer(reply) as address, transport() as reader:
             reads = [reader.read(address, many, deadline_s=1000) for _ in range(3)]
             for read in reads:
@@ -417,7 +417,7 @@ def test_receiver_limits_the_bytes_per_connection_in_each_round_robin_turn(monke
 
     asyncio.run(main())
     assert sum(turns) == 160 * KIB
-    assert max(turns) <= 24 * KIB  # the share, the call that goes beyond it, and what the stage held
+    assert max(turns) <= 24 * KIB  # the budget, one receive that overshoots it, and the staging buffer
 
 
 @pytest.mark.parametrize("said", [frames(b"") * 40_000, b"\x04\x02\x01x" * 40_000], ids=["messages", "commands"])
@@ -442,11 +442,11 @@ def test_tiny_frames_count_against_the_per_turn_receive_budget(said: bytes, monk
             assert len(await collect(reader.read(address, wants([0], 3000), deadline_s=LONG_S))) == 1
 
     asyncio.run(main())
-    assert sum(turns) == 40_000 + 1 + 2  # READY; a message of two
+    assert sum(turns) == 40_000 + 1 + 2  # plus READY and a message of two frames
     assert max(turns) <= zmq_reads.TURN_BYTES // zmq_reads.FRAME_COST_BYTES + STAGE_BYTES // 4
 
 
-# --- names -------------------------------------------------------------------------------------------------------
+# --- host names --------------------------------------------------------------------------------------------------
 def test_peer_address_may_be_a_host_name() -> None:
     async def main() -> None:
         source = Chunks.filled(1, 10)

@@ -35,9 +35,9 @@ from tests.transport.mesh_ports import HELLO, PING, PONG, Clock, Node, RawPeer, 
 from tests.transport.scripted_peers import GREETING, ScriptedPeer, frames
 
 
-# --- what comes, however it is cut -------------------------------------------------------------------------------
+# --- fragmented input --------------------------------------------------------------------------------------------
 def messages_of(rng: random.Random, count: int, payload_bytes: int) -> list[list[bytes]]:
-    """Any messages that are allowed: a header, and at most one payload."""
+    """Random valid messages, each with a header and at most one payload."""
     heads = (0, 1, 40, 255, 256, HEADER_BYTES_MAX - 1, HEADER_BYTES_MAX)
     payloads = (0, 1, 255, 256, STAGE_BYTES - 1, STAGE_BYTES, STAGE_BYTES + 1, payload_bytes)
     return [
@@ -53,10 +53,10 @@ def test_messages_sent_byte_by_byte_are_reassembled(at_once: int, rng: random.Ra
     async def main() -> None:
         async with Node(made=narrowed(lambda: always(at_once))) as node:
             with RawPeer(node.address) as plain:
-                await plain.say(HELLO, *(frames(*parts) + PING for parts in said))
-                assert [await plain.hear() for _ in said] == said
-                await plain.say(frames(b"last"))
-                assert await plain.hear() == [b"last"]
+                await plain.send(HELLO, *(frames(*parts) + PING for parts in said))
+                assert [await plain.receive() for _ in said] == said
+                await plain.send(frames(b"last"))
+                assert await plain.receive() == [b"last"]
                 assert plain.commands[1:] == [PONG] * len(said)
             assert [parts for _, parts in node.heard[:-1]] == said
 
@@ -82,7 +82,7 @@ def test_randomly_fragmented_messages_are_delivered_intact_and_in_order(largest:
                     (name,) = set(await node.has(len(said) + 1)) - said.keys()
                     said[name] = messages_of(rng, 12, min(20 * largest, 200 * KIB))
                     wires = [b"".join(rng.choice((frames(*parts), *_short(parts))) for parts in said[name])]
-                    saying.append(plain.say(HELLO, *wires))
+                    saying.append(plain.send(HELLO, *wires))
                 await asyncio.gather(*saying)
                 count = sum(map(len, said.values()))
                 await wait_until_async(lambda: len(node.heard) >= count, LONG_S, "all are heard")
@@ -102,8 +102,8 @@ def test_message_sent_with_greeting_is_answered_after_handshake() -> None:
     async def main() -> None:
         async with Node() as node:
             with RawPeer(node.address) as plain:
-                await plain.say(HELLO, frames(b"early", b"bird"))
-                assert await plain.hear() == [b"early", b"bird"]
+                await plain.send(HELLO, frames(b"early", b"bird"))
+                assert await plain.receive() == [b"early", b"bird"]
                 assert [command[:6] for command in plain.commands] == [b"\x05READY"]
 
     asyncio.run(main())
@@ -124,7 +124,7 @@ def test_garbage_after_a_burst_of_messages_closes_the_connection() -> None:
         async with Node() as node:
             with RawPeer(node.address) as plain:
                 said = [[b"%d" % number] for number in range(3 * EVENTS_PER_TURN)]
-                await plain.say(HELLO, *(b"".join(message(*parts)) for parts in said), b"\x08\0")
+                await plain.send(HELLO, *(b"".join(message(*parts)) for parts in said), b"\x08\0")
                 await plain.ended()
                 await node.has(0)
                 assert [parts for _, parts in node.heard] == said
@@ -137,13 +137,13 @@ def test_complete_messages_before_disconnect_are_delivered() -> None:
     async def main() -> None:
         async with Node(echoes=False) as node:
             with RawPeer(node.address) as plain:
-                await plain.say(
+                await plain.send(
                     HELLO, frames(b"head", bytes(100 * KIB)), frames(b"last words"), frames(b"x", b"yz")[:-1]
                 )
             await wait_until_async(lambda: node.gone, LONG_S, "it is gone")
             assert [parts for _, parts in node.heard] == [[b"head", bytes(100 * KIB)], [b"last words"]]
             assert node.gone == [node.heard[0][0]]
-            assert node.counters == Counters()  # to go is no offence
+            assert node.counters == Counters()  # a disconnect is not counted as an error
 
     asyncio.run(main())
 
@@ -154,15 +154,15 @@ def test_burst_from_one_peer_does_not_starve_others() -> None:
             with RawPeer(node.address) as busy, RawPeer(node.address) as brief:
                 (first, second) = await node.has(2)
                 for plain in (busy, brief):
-                    await plain.say(HELLO)
+                    await plain.send(HELLO)
                 await wait_until_async(
                     lambda: all(node.port._peers[name].connection.ready for name in (first, second)), LONG_S, "both are"
                 )
                 numbers = [[b"%d" % number] for number in range(2000)]
-                # The loop has no turn before all is said: what both said lies in their sockets.
-                await busy.say(*(b"".join(message(*parts)) for parts in numbers), b"\x00\x09cut off")
+                # The loop does not run between these sends, so both peers' data is waiting in their sockets.
+                await busy.send(*(b"".join(message(*parts)) for parts in numbers), b"\x00\x09cut off")
                 busy.end()
-                await brief.say(frames(b"one word"))
+                await brief.send(frames(b"one word"))
                 await wait_until_async(lambda: node.gone == [first], LONG_S, "all is heard, and then the end")
                 assert [parts for name, parts in node.heard if name == first] == numbers
                 assert node.heard.index((second, [b"one word"])) <= 2 * EVENTS_PER_TURN
@@ -170,7 +170,7 @@ def test_burst_from_one_peer_does_not_starve_others() -> None:
     asyncio.run(main())
 
 
-# --- bounds ------------------------------------------------------------------------------------------------------
+# --- limits ------------------------------------------------------------------------------------------------------
 def test_connections_over_limit_are_closed_until_slot_frees(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq_port, "CONNECTIONS_SERVED_MAX", 2)
 
@@ -182,21 +182,21 @@ def test_connections_over_limit_are_closed_until_slot_frees(monkeypatch: pytest.
                     with RawPeer(node.address) as third:
                         await third.ended()
                 assert node.counters == Counters(refused=3)
-                assert node.gone == []  # it was never told of
+                assert node.gone == []  # a rejected connection is not reported as a lost peer
                 first.end()
                 await node.has(1)
                 with RawPeer(node.address) as third:
-                    await third.say(HELLO, frames(b"there is room"))
-                    assert await third.hear() == [b"there is room"]
-                    await second.say(HELLO, frames(b"as before"))
-                    assert await second.hear() == [b"as before"]
+                    await third.send(HELLO, frames(b"there is room"))
+                    assert await third.receive() == [b"there is room"]
+                    await second.send(HELLO, frames(b"as before"))
+                    assert await second.receive() == [b"as before"]
             assert node.counters.refused == 3
 
     asyncio.run(main())
 
 
 class Scarce(socket.socket):
-    """Accepts nobody, for want of descriptors, until there are some."""
+    """A listener whose `accept` fails for lack of descriptors until the test allows it."""
 
     free = False
     tries = 0
@@ -228,7 +228,7 @@ def test_accept_is_retried_when_no_descriptor_is_free(closes: bool, monkeypatch:
                 await wait_until_async(lambda: ports[0].tries, LONG_S, "it was tried")
                 for _ in range(20):
                     await asyncio.sleep(0)
-                assert ports[0].tries == 1  # not again and again
+                assert ports[0].tries == 1  # no busy retry loop
                 assert node.port._acceptor._retry is not None
                 retry = node.port._acceptor._retry
                 if closes:
@@ -239,8 +239,8 @@ def test_accept_is_retried_when_no_descriptor_is_free(closes: bool, monkeypatch:
                 node.port._acceptor._listen()
                 await wait_until_async(lambda: ports[0].tries >= 4, LONG_S, "it is tried again, and again")
                 ports[0].free = True
-                await plain.say(HELLO, frames(b"at last"))
-                assert await plain.hear() == [b"at last"]
+                await plain.send(HELLO, frames(b"at last"))
+                assert await plain.receive() == [b"at last"]
 
     asyncio.run(main())
 
@@ -254,10 +254,10 @@ def test_ping_from_a_peer_with_a_long_send_queue_is_answered_without_disconnect(
     async def main() -> None:
         async with Node() as node:
             with RawPeer(node.address) as peer:
-                await peer.say(HELLO)
+                await peer.send(HELLO)
                 [name] = await node.has(1)
                 monkeypatch.setattr(type(node.outbox(name)), "waiting", property(lambda _: 100))
-                await peer.say(PING)
+                await peer.send(PING)
                 heard = b""
                 while PONG not in heard:
                     heard += await peer.exactly(1)
@@ -278,16 +278,16 @@ def test_peer_that_pings_without_reading_is_closed(bound: str, monkeypatch: pyte
                 (name, _) = await node.has(2)
                 node.outbox(name).socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * KIB)
                 with contextlib.suppress(ConnectionError):
-                    await asking.say(HELLO, PING * 100_000)
+                    await asking.send(HELLO, PING * 100_000)
                 await wait_until_async(lambda: node.gone == [name], LONG_S, "it is closed")
                 assert node.counters == Counters(malformed=1)
-                await good.say(HELLO, PING * 1000, frames(b"who reads is answered"))
-                assert await good.hear() == [b"who reads is answered"]
+                await good.send(HELLO, PING * 1000, frames(b"who reads is answered"))
+                assert await good.receive() == [b"who reads is answered"]
 
     asyncio.run(main())
 
 
-# --- time --------------------------------------------------------------------------------------------------------
+# --- timeouts and heartbeats -------------------------------------------------------------------------------------
 @pytest.mark.parametrize("said", [b"", GREETING[:1], GREETING[:40], GREETING, HELLO[:-1], GREETING + b"\x04"])
 def test_handshake_timeout_closes_the_connection(said: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
@@ -296,17 +296,17 @@ def test_handshake_timeout_closes_the_connection(said: bytes, monkeypatch: pytes
         async with Node() as node:
             with RawPeer(node.address) as slow, RawPeer(node.address) as good:
                 (name, _) = await node.has(2)
-                await good.say(HELLO, frames(b"in time"))
-                assert await good.hear() == [b"in time"]
-                await slow.say(said)
+                await good.send(HELLO, frames(b"in time"))
+                assert await good.receive() == [b"in time"]
+                await slow.send(said)
                 clock.now += HANDSHAKE_TIMEOUT_S - 0.01
-                await asyncio.sleep(0.01)  # some ticks
+                await asyncio.sleep(0.01)  # let the port's timer fire a few times
                 assert not node.gone
                 clock.now += 0.02
                 await slow.ended()
                 await wait_until_async(lambda: node.gone == [name], LONG_S, "that it is gone is told")
-                await good.say(frames(b"as before"))
-                assert await good.hear() == [b"as before"]
+                await good.send(frames(b"as before"))
+                assert await good.receive() == [b"as before"]
 
     asyncio.run(main())
 
@@ -329,26 +329,26 @@ def test_server_pings_a_silent_peer_and_then_disconnects_it(
             with RawPeer(node.address) as silent, RawPeer(node.address) as good:
                 (name, other) = await node.has(2)
                 for plain in (silent, good):
-                    await plain.say(HELLO, frames(b"hello"))
-                    assert await plain.hear() == [b"hello"]
-                await silent.say(unfinished)
+                    await plain.send(HELLO, frames(b"hello"))
+                    assert await plain.receive() == [b"hello"]
+                await silent.send(unfinished)
                 peer = node.port._peers[name]
                 await wait_until_async(lambda: peer.connection._high == taken_bytes, LONG_S, "what it said is taken in")
                 for step in range(round(HEARTBEAT_TIMEOUT_S / HEARTBEAT_INTERVAL_S)):
                     assert not node.gone
                     clock.now += HEARTBEAT_INTERVAL_S
-                    await good.say(b"\x04\x05\x04PONG", frames(b"%d" % step))
-                    assert await good.hear() == [b"%d" % step]
+                    await good.send(b"\x04\x05\x04PONG", frames(b"%d" % step))
+                    assert await good.receive() == [b"%d" % step]
                     await wait_until_async(
                         lambda: node.gone or peer.connection._pinged_s == clock.now, LONG_S, "it is asked, or lost"
                     )
                 assert node.gone == [name]
-                await silent.hear_commands_until_the_end()
+                await silent.receive_commands_until_the_end()
                 assert silent.commands[1:] == [b"\x04PING\0\x3c"] * 2
                 assert node.peers == [other]
-                await good.say(frames(b"the end"))
-                assert await good.hear() == [b"the end"]
-                assert good.commands[1:] == [b"\x04PING\0\x3c"] * 3  # who talks is told that we live
+                await good.send(frames(b"the end"))
+                assert await good.receive() == [b"the end"]
+                assert good.commands[1:] == [b"\x04PING\0\x3c"] * 3  # an active peer gets heartbeats too
 
     asyncio.run(main())
 
@@ -358,13 +358,13 @@ def test_server_accepts_libzmq_dealer_and_raw_tcp_clients(rng: random.Random) ->
     async def zmq_dealer(address: str, said: list[list[bytes]]) -> None:
         with ScriptedPeer(zmq.DEALER, address) as dealer:
             for parts in said:
-                await dealer.say(*parts)
-            assert [await dealer.hear() for _ in said] == said
+                await dealer.send(*parts)
+            assert [await dealer.receive() for _ in said] == said
 
     async def plain_dealer(address: str, said: list[list[bytes]]) -> None:
         with RawPeer(address, receive_bytes=16 * KIB) as plain:
-            saying = asyncio.create_task(plain.say(HELLO, *(frames(*parts) for parts in said)))
-            assert [await plain.hear() for _ in said] == said
+            saying = asyncio.create_task(plain.send(HELLO, *(frames(*parts) for parts in said)))
+            assert [await plain.receive() for _ in said] == said
             await saying
 
     async def main() -> None:

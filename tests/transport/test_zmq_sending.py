@@ -27,7 +27,16 @@ from kvmesh.transport.zmq.sender import BUFFERS_PER_CALL, DIRECT_SEND_BYTES_MAX,
 from kvmesh.transport.zmq.zmtp import JOINED_BYTES_MAX, Buffer, message
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, pattern
-from tests.transport.outboxes import LARGE, Gate, SenderWithOutboxes, end_of, hear, in_thread, really_send, until_closed
+from tests.transport.outboxes import (
+    LARGE,
+    Gate,
+    SenderWithOutboxes,
+    end_of,
+    in_thread,
+    really_send,
+    receive,
+    until_closed,
+)
 
 
 # --- order -------------------------------------------------------------------------------------------------------
@@ -42,12 +51,12 @@ def test_byte_order_is_kept_across_handoffs_between_event_loop_and_sender_thread
             made.sender.send(outbox, [b"small, behind it"])
             handed.append(outbox.in_thread)
             said = b"first" + b"head of the large one" + large + b"small, behind it"
-            assert await hear(reading, len(said)) == said
+            assert await receive(reading, len(said)) == said
             await wait_until_async(lambda: not outbox.in_thread, LONG_S, "the loop has it back")
             made.sender.send(outbox, [b"small, alone"])
             handed.append(outbox.in_thread)
             assert handed == [False, True, False]
-            assert await hear(reading, 12) == b"small, alone"
+            assert await receive(reading, 12) == b"small, alone"
 
     asyncio.run(main())
 
@@ -64,10 +73,10 @@ def test_messages_of_mixed_sizes_are_sent_in_order(rng: random.Random) -> None:
                 buffers: list[Buffer] = [pattern(number, rng.choice(sizes) + rng.randrange(8)) for _ in range(count)]
                 made.sender.send(outbox, buffers)
                 said += b"".join(buffers)
-                if rng.random() < 0.5:  # sometimes it runs empty, sometimes in the middle of a buffer
+                if rng.random() < 0.5:  # so that the queue is sometimes empty and sometimes mid-buffer
                     count = len(said) - len(heard)
-                    heard += await hear(reading, rng.choice((count, count // 2)))
-            heard += await hear(reading, len(said) - len(heard))
+                    heard += await receive(reading, rng.choice((count, count // 2)))
+            heard += await receive(reading, len(said) - len(heard))
             assert heard == said
 
     asyncio.run(main())
@@ -125,8 +134,8 @@ def test_blocked_send_waits_for_writable_socket(monkeypatch: pytest.MonkeyPatch)
             outbox.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MIB)
             large = pattern(1, LARGE)
             made.sender.send(outbox, [large])
-            assert await hear(reading, LARGE) == large
-            assert outbox.registered  # and was not tried again and again
+            assert await receive(reading, LARGE) == large
+            assert outbox.registered  # the sender polled the socket instead of retrying in a loop
 
     asyncio.run(main())
 
@@ -155,7 +164,7 @@ def test_sender_thread_never_sends_from_a_queue_that_the_event_loop_owns(monkeyp
     really_push = Sender._push
 
     def push(sender: Sender, outbox: Outbox) -> bool:
-        pushes.append(outbox.in_thread or outbox.closed)  # one that is closed is the thread's to drop
+        pushes.append(outbox.in_thread or outbox.closed)  # the thread also owns a closed outbox
         return really_push(sender, outbox)
 
     async def main() -> None:
@@ -166,13 +175,13 @@ def test_sender_thread_never_sends_from_a_queue_that_the_event_loop_owns(monkeyp
             outbox.lock = lock  # type: ignore[assignment]
             with lock.gate as gate:
                 made.sender.send(outbox, [bytes(LARGE)])
-                reader = asyncio.create_task(hear(reading, 2 * LARGE))
+                reader = asyncio.create_task(receive(reading, 2 * LARGE))
                 await gate.is_reached()
                 made.sender.send(outbox, [bytes(LARGE)])
             await reader
             await wait_until_async(lambda: not outbox.in_thread, LONG_S, "all has gone out")
             made.close(outbox)
-            await made.stop()  # the thread has had its last turn
+            await made.stop()  # wait for the thread to finish
             assert all(pushes)
 
     monkeypatch.setattr(Sender, "_push", push)
@@ -188,7 +197,7 @@ def test_sender_serves_connections_round_robin(buffer_bytes: int, monkeypatch: p
         with Gate() as gate:
 
             def send(outbox: Outbox, *_: int) -> None:
-                """As if the sockets took all."""
+                """Simulate sockets that accept all data."""
                 if not in_thread():
                     raise BlockingIOError
                 gate.hold()
@@ -197,21 +206,21 @@ def test_sender_serves_connections_round_robin(buffer_bytes: int, monkeypatch: p
 
             monkeypatch.setattr(zmq_sending, "_send", send)
             async with SenderWithOutboxes() as made:
-                one, another = made.connect()[0], made.connect()[0]
+                first, second = made.connect()[0], made.connect()[0]
                 buffers = [bytes(buffer_bytes)] * 3 * BUFFERS_PER_CALL
-                for outbox in (one, another):
+                for outbox in (first, second):
                     made.sender.send(outbox, [b"first"])
                     for buffer in buffers:
                         made.sender.send(outbox, [buffer], flow=1)
                 await gate.is_reached()
                 gate.open()
-                await wait_until_async(lambda: not one.in_thread and not another.in_thread, LONG_S, "all is sent")
+                await wait_until_async(lambda: not first.in_thread and not second.in_thread, LONG_S, "all is sent")
 
                 order = [outbox for outbox, _ in turns]
-                order = order[order.index(another) :]  # it may have been told of later than `one`
-                assert order[:4] == [another, one] * 2
-                assert abs(order.count(one) - order.count(another)) <= 2
-                for outbox in (one, another):
+                order = order[order.index(second) :]  # the thread may get `second` later than `first`
+                assert order[:4] == [second, first] * 2
+                assert abs(order.count(first) - order.count(second)) <= 2
+                for outbox in (first, second):
                     sent = [turn for sender, turn in turns if sender is outbox]
                     assert sum(map(len, sent)) == 1 + len(buffers)
                     assert all(len(turn) <= BUFFERS_PER_CALL for turn in sent)
@@ -229,13 +238,13 @@ def test_stalled_connection_blocks_no_other() -> None:
             await wait_until_async(lambda: stuck.registered, LONG_S, "it takes no more")
             large = pattern(2, MIB)
             made.sender.send(good, [large])
-            assert await hear(reading, len(large)) == large
+            assert await receive(reading, len(large)) == large
             assert stuck.in_thread
 
     asyncio.run(main())
 
 
-# --- connections that end ----------------------------------------------------------------------------------------
+# --- closing connections -----------------------------------------------------------------------------------------
 def test_queued_buffers_are_held_by_reference_until_close() -> None:
     async def main() -> None:
         async with SenderWithOutboxes() as made:
@@ -269,7 +278,7 @@ def test_socket_close_is_deferred_until_the_sender_threads_send_returns(
             with Gate() as gate:
 
                 def send(outbox: Outbox, *_: int) -> None:
-                    """The system call, in which the thread is when the loop hears that the connection is over."""
+                    """Simulate a send call that is still running when the loop closes the connection."""
                     if not in_thread():
                         really_send(outbox)
                         return
@@ -298,7 +307,7 @@ def test_disconnected_peer_leaks_nothing(resets: bool) -> None:
             for size_bytes in (100, 100 * KIB, 8 * MIB):
                 outbox, reading = made.connect()
                 made.sender.send(outbox, [bytes(size_bytes)])
-                await hear(reading, 100)
+                await receive(reading, 100)
                 if resets:
                     reading.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
                 reading.close()
@@ -333,7 +342,7 @@ def test_nothing_is_sent_after_an_error_in_mid_frame(who: str, monkeypatch: pyte
             made.sender.send(outbox, [bytes(LARGE if who == "thread" else 10)])
             await wait_until_async(lambda: failed.is_set() and not outbox.in_thread, LONG_S, "it has failed")
             made.sender.send(outbox, [b"the next frame"])
-            if await hear(reading, 7) != b"half of" or b"next" in await hear(reading, 14):
+            if await receive(reading, 7) != b"half of" or b"next" in await receive(reading, 14):
                 pytest.fail("the next frame was said as if all before it had been")
 
     asyncio.run(main())
@@ -347,7 +356,7 @@ def test_new_connection_that_reuses_a_file_descriptor_sends_correctly() -> None:
                 large = pattern(round_, 256 * KIB)
                 made.sender.send(outbox, [large, large])
                 await wait_until_async(lambda box=outbox: box.registered, LONG_S, "the thread waits for room")  # type: ignore[misc]
-                assert await hear(reading, 2 * len(large)) == large + large
+                assert await receive(reading, 2 * len(large)) == large + large
                 if round_ % 2:
                     await wait_until_async(lambda box=outbox: not box.in_thread, LONG_S, "the loop has it")  # type: ignore[misc]
                 made.close(outbox)
@@ -360,7 +369,7 @@ def test_new_connection_that_reuses_a_file_descriptor_sends_correctly() -> None:
 def test_stop_does_not_wait_for_unsent_data() -> None:
     async def main() -> None:
         async with SenderWithOutboxes() as made:
-            made.connect()  # to which nothing was said
+            made.connect()  # an idle connection
             readings = []
             for number in range(8):
                 outbox, reading = made.connect()
@@ -374,7 +383,7 @@ def test_stop_does_not_wait_for_unsent_data() -> None:
     asyncio.run(main())
 
 
-# --- a failure of our own ----------------------------------------------------------------------------------------
+# --- internal errors ---------------------------------------------------------------------------------------------
 def test_internal_error_closes_only_one_connection(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -395,7 +404,7 @@ def test_internal_error_closes_only_one_connection(
             assert not outbox.waiting
             large = pattern(1, MIB)
             made.sender.send(other, [large])
-            assert await hear(hearing, len(large)) == large
+            assert await receive(hearing, len(large)) == large
             made.close(outbox)
             await until_closed(outbox)
 
@@ -423,7 +432,7 @@ def test_event_loop_can_still_send_and_shut_down_after_sender_thread_crashes(
             made.sender.send(outbox, [bytes(8 * MIB)])
             await wait_until_async(lambda: not made.sender._thread.is_alive(), LONG_S, "the thread has failed")
             made.sender.send(other, [b"small"])
-            assert await hear(reading, 5) == b"small"
+            assert await receive(reading, 5) == b"small"
             made.sender.send(outbox, [b"into the queue"])
             made.sender.send(unheard, [bytes(LARGE)])
             if closes_first:
@@ -436,21 +445,21 @@ def test_event_loop_can_still_send_and_shut_down_after_sender_thread_crashes(
     assert "the sender thread failed" in caplog.text
 
 
-# --- one message as bytes ----------------------------------------------------------------------------------------
+# --- message framing ---------------------------------------------------------------------------------------------
 SIZES = st.sampled_from(
     [0, 1, 2, 254, 255, 256, 257, JOINED_BYTES_MAX - 1, JOINED_BYTES_MAX, JOINED_BYTES_MAX + 1, 70_000]
 ) | st.integers(0, 2 * JOINED_BYTES_MAX)
 
 
 def parts_of(wire: bytes) -> list[bytes]:
-    """The one message that `wire` is: by RFC 23, and nothing of ours."""
+    """Parse `wire` as one message according to ZeroMQ RFC 23, without using the product's code."""
     parts, more = [], True
     while more:
         flags, wire = wire[0], wire[1:]
         assert flags in (0, 1, 2, 3)
         width = 8 if flags & 2 else 1
         size, wire = int.from_bytes(wire[:width], "big"), wire[width:]
-        assert (size > 255) == bool(flags & 2)  # else it is right, but longer than need be
+        assert (size > 255) == bool(flags & 2)  # a long size field on a short frame is valid but wasteful
         assert len(wire) >= size
         parts.append(wire[:size])
         wire, more = wire[size:], bool(flags & 1)

@@ -49,7 +49,7 @@ from tests.transport.scripted_peers import GREETING, READY, ScriptedPeer, frames
 V = MESH_PROTOCOL_VERSION
 
 
-# --- strangers at the port ----------------------------------------------------------------------------------------
+# --- misbehaving clients ------------------------------------------------------------------------------------------
 def test_malformed_messages_are_counted_and_node_survives() -> None:
     async def main() -> None:
         source = Chunks.filled(1, 10)
@@ -69,11 +69,11 @@ def test_malformed_messages_are_counted_and_node_survives() -> None:
         async with transport(source) as node:
             with ScriptedPeer(zmq.DEALER, node.address) as stranger:
                 for parts in bad:
-                    await stranger.say(*parts)
-                await stranger.say(CreditGrant(V, 77, 5))  # of a read that is over, for all we know: no harm, no count
-                await stranger.say(Cancel(V, 77))
-                await stranger.say(Call(V, 9), b"still there?")
-                assert decode_at_caller(await stranger.hear()) == (Answer(V, 9), b"still there?")
+                    await stranger.send(*parts)
+                await stranger.send(CreditGrant(V, 77, 5))  # may belong to a finished read, so it is not counted
+                await stranger.send(Cancel(V, 77))
+                await stranger.send(Call(V, 9), b"still there?")
+                assert decode_at_caller(await stranger.receive()) == (Answer(V, 9), b"still there?")
             assert node.stats().malformed == len(bad)
 
     asyncio.run(main())
@@ -95,7 +95,7 @@ def test_oversized_message_closes_connection(parts: list[bytes]) -> None:
             async with asyncio.timeout(LONG_S):
                 with contextlib.suppress(ConnectionError):
                     while await reader.read(1000):
-                        pass  # its greeting
+                        pass  # discard the node's greeting
             writer.close()
             assert node.stats().malformed == 1
             async with transport() as other:
@@ -109,16 +109,16 @@ def test_peer_cannot_cancel_another_peers_read() -> None:
         source = Chunks.filled(3, 64 * KIB)
         async with transport(source) as node:
             with ScriptedPeer(zmq.DEALER, node.address) as reader, ScriptedPeer(zmq.DEALER, node.address) as thief:
-                await reader.say(*encode_read(1, READ_WINDOW_BYTES_MIN, LONG_S, wants(range(3), 64 * KIB)))
-                first = await reader.hear()
-                await thief.say(Cancel(V, 1))
-                await thief.say(CreditGrant(V, 1, READ_WINDOW_BYTES_MIN))
-                await thief.say(Call(V, 1), b"seen")
-                assert decode_at_caller(await thief.hear()) == (Answer(V, 1), b"seen")
-                await reader.say(CreditGrant(V, 1, len(first[1])))
-                while (await reader.hear())[0] == b"":
+                await reader.send(*encode_read(1, READ_WINDOW_BYTES_MIN, LONG_S, wants(range(3), 64 * KIB)))
+                first = await reader.receive()
+                await thief.send(Cancel(V, 1))
+                await thief.send(CreditGrant(V, 1, READ_WINDOW_BYTES_MIN))
+                await thief.send(Call(V, 1), b"seen")
+                assert decode_at_caller(await thief.receive()) == (Answer(V, 1), b"seen")
+                await reader.send(CreditGrant(V, 1, len(first[1])))
+                while (await reader.receive())[0] == b"":
                     pass
-                await reader.say(Cancel(V, 1))
+                await reader.send(Cancel(V, 1))
 
     asyncio.run(main())
 
@@ -144,9 +144,9 @@ def test_node_survives_random_messages(rng: random.Random) -> None:
         async with transport(source) as node:
             with ScriptedPeer(zmq.DEALER, node.address) as stranger:
                 for _ in range(500):
-                    await stranger.say(*(part() for _ in range(rng.randrange(1, 3))))
-                await stranger.say(Call(V, 2**40), b"all heard?")
-                while (await stranger.hear())[-1] != b"all heard?":
+                    await stranger.send(*(part() for _ in range(rng.randrange(1, 3))))
+                await stranger.send(Call(V, 2**40), b"all heard?")
+                while (await stranger.receive())[-1] != b"all heard?":
                     pass
                 with contextlib.closing(socket.create_connection(("127.0.0.1", int(node.address[10:])))) as plain:
                     plain.sendall(rng.randbytes(4096))  # not even ZeroMQ
@@ -163,11 +163,11 @@ def test_caller_with_another_protocol_version_gets_a_refusal() -> None:
         async with transport() as node:
             with ScriptedPeer(zmq.DEALER, node.address) as stranger:
                 for tag in (1, 2):
-                    await stranger.say(msgspec.msgpack.encode([tag, V + 1, 5, "what", "we", "know not"]), b"")
-                    answer, _ = decode_at_caller(await stranger.hear())
+                    await stranger.send(msgspec.msgpack.encode([tag, V + 1, 5, "what", "we", "know not"]), b"")
+                    answer, _ = decode_at_caller(await stranger.receive())
                     why = f"one side speaks mesh protocol {V + 1} and the other {V}: upgrade kvmesh where it is {V}"
                     assert answer == Refusal(V, 5, why)
-                await stranger.say(msgspec.msgpack.encode([3, V + 1, 5]))
+                await stranger.send(msgspec.msgpack.encode([3, V + 1, 5]))
             await wait_until_async(lambda: node.stats().malformed == 3, LONG_S, "all three are counted")
 
     asyncio.run(main())
@@ -220,11 +220,11 @@ def test_call_that_arrives_during_shutdown_does_not_reach_the_handler() -> None:
 
         node = await open_zmq("127.0.0.1", 0, None, handler)
         with ScriptedPeer(zmq.DEALER, node.address) as stranger:
-            await stranger.say(Call(V, 1), b"first")
+            await stranger.send(Call(V, 1), b"first")
             await asyncio.wait_for(began.wait(), LONG_S)
             closing = asyncio.create_task(node.close())
             await asyncio.wait_for(asked_to_end.wait(), LONG_S)
-            await stranger.say(Call(V, 2), b"second")
+            await stranger.send(Call(V, 2), b"second")
             await wait_until_async(lambda: calls[1:] or nobody_listens(), LONG_S, "it is heard, or the port is closed")
             may_end.set()
             await asyncio.wait_for(closing, LONG_S)
@@ -243,15 +243,15 @@ def test_corruption_reports_reach_the_chunk_source_and_are_rate_limited_per_peer
         async with transport(source) as node:
             with ScriptedPeer(zmq.DEALER, node.address) as liar, ScriptedPeer(zmq.DEALER, node.address) as other:
                 for number in range(5):
-                    await liar.say(CorruptChunkReport(V, 0), key(number))
-                await liar.say(Call(V, 1), b"heard")
-                assert decode_at_caller(await liar.hear()) == (Answer(V, 1), b"heard")
+                    await liar.send(CorruptChunkReport(V, 0), key(number))
+                await liar.send(Call(V, 1), b"heard")
+                assert decode_at_caller(await liar.receive()) == (Answer(V, 1), b"heard")
                 assert source.suspected == [key(0), key(1), key(2)]
                 assert (node.stats().refused, node.stats().malformed) == (2, 0)
-                await other.say(CorruptChunkReport(V, 0), key(7))
+                await other.send(CorruptChunkReport(V, 0), key(7))
                 await wait_until_async(lambda: source.suspected[3:] == [key(7)], LONG_S, "each has a bound of its own")
                 node._server._sweep()
-                await liar.say(CorruptChunkReport(V, 0), key(8))
+                await liar.send(CorruptChunkReport(V, 0), key(8))
                 await wait_until_async(lambda: source.suspected[4:] == [key(8)], LONG_S, "it is heard again")
 
     asyncio.run(main())
@@ -265,23 +265,23 @@ def test_chunk_source_error_is_logged_and_the_connection_survives(caplog: pytest
     async def main() -> None:
         async with transport(Broken()) as node:
             with ScriptedPeer(zmq.DEALER, node.address) as stranger:
-                await stranger.say(CorruptChunkReport(V, 0), key(1))
-                await stranger.say(Call(V, 1), b"alive?")
-                assert decode_at_caller(await stranger.hear()) == (Answer(V, 1), b"alive?")
+                await stranger.send(CorruptChunkReport(V, 0), key(1))
+                await stranger.send(Call(V, 1), b"alive?")
+                assert decode_at_caller(await stranger.receive()) == (Answer(V, 1), b"alive?")
 
     asyncio.run(main())
     assert "internal error in the chunk source" in caplog.text
 
 
-# --- readers that are of no use -----------------------------------------------------------------------------------
+# --- stalled readers ----------------------------------------------------------------------------------------------
 def test_reader_that_grants_no_credit_receives_only_its_initial_window() -> None:
     async def main() -> None:
         source = Chunks.filled(60, MIB)
         async with transport(source) as node:
             with ScriptedPeer(zmq.DEALER, node.address) as greedy:
-                await greedy.say(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB)))
+                await greedy.send(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB)))
                 for _ in range(15):
-                    assert len((await greedy.hear())[1]) == MIB
+                    assert len((await greedy.receive())[1]) == MIB
                 async with transport() as good:
                     landings = await collect(good.read(node.address, wants(range(60), MIB), deadline_s=LONG_S))
                     assert len(landings) == 60
@@ -299,12 +299,12 @@ def test_reader_that_grants_no_credit_is_dropped_with_a_refusal(monkeypatch: pyt
         source = Chunks.filled(3, MIB)
         async with transport(source) as node:
             with ScriptedPeer(zmq.DEALER, node.address) as idle:
-                await idle.say(*encode_read(1, READ_WINDOW_BYTES_MIN, LONG_S, wants(range(3), MIB)))
-                while len(parts := await idle.hear()) == 2:
+                await idle.send(*encode_read(1, READ_WINDOW_BYTES_MIN, LONG_S, wants(range(3), MIB)))
+                while len(parts := await idle.receive()) == 2:
                     pass
                 assert decode_at_caller(parts)[0] == Refusal(V, 1, "no credit for 0.05 s")
                 assert node.stats().refused == 1
-                await wait_until_async(lambda: source.out == 0, LONG_S, "its loans are back")
+                await wait_until_async(lambda: source.out == 0, LONG_S, "its leases are released")
 
     asyncio.run(main())
 
@@ -316,12 +316,12 @@ def test_holder_aborts_a_read_when_its_lease_expires(monkeypatch: pytest.MonkeyP
         source = Chunks.filled(3, MIB)
         async with transport(source) as node:
             with ScriptedPeer(zmq.DEALER, node.address) as late:
-                await late.say(*encode_read(1, READ_WINDOW_BYTES_MIN, 0.05, wants(range(3), MIB)))
-                while len(parts := await late.hear()) == 2:
+                await late.send(*encode_read(1, READ_WINDOW_BYTES_MIN, 0.05, wants(range(3), MIB)))
+                while len(parts := await late.receive()) == 2:
                     pass
                 assert decode_at_caller(parts)[0] == Refusal(V, 1, "the lease expired after 0.05 s")
                 assert (node.stats().expired, node.stats().refused) == (1, 0)
-                await wait_until_async(lambda: source.out == 0, LONG_S, "its loans are back")
+                await wait_until_async(lambda: source.out == 0, LONG_S, "its leases are released")
 
     asyncio.run(main())
 
@@ -333,13 +333,13 @@ def test_disconnected_readers_state_and_leased_chunks_are_released() -> None:
         node = await open_zmq("127.0.0.1", 0, source, handler)
         with ScriptedPeer(zmq.DEALER, node.address) as reader:
             reader.socket.rcvhwm = 1
-            await reader.say(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB)))
-            await reader.say(Call(V, 2), b"")
+            await reader.send(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB)))
+            await reader.send(Call(V, 2), b"")
             await asyncio.wait_for(handler.began.wait(), LONG_S)
             await wait_until_async(lambda: node.stats().bytes_served == 15 * MIB, LONG_S, "the window is used up")
             assert node._server.scheduler.readers
         await asyncio.wait_for(handler.ended.wait(), LONG_S)
-        await wait_until_async(lambda: source.out == 0, LONG_S, "its loans are back")
+        await wait_until_async(lambda: source.out == 0, LONG_S, "its leases are released")
         assert not node._server.scheduler.readers
         await node.close()
 

@@ -35,7 +35,7 @@ PING = b"\x04\x07\x04PING\0\x3c"
 
 
 def frame(flags: int, body: bytes, size: int | None = None) -> bytes:
-    """A frame as the peer sends it; `size` is what it claims, if that is a lie."""
+    """Encode a frame as the peer would. `size` overrides its length field."""
     size = len(body) if size is None else size
     if size < 256:
         return bytes((flags, size)) + body
@@ -43,16 +43,16 @@ def frame(flags: int, body: bytes, size: int | None = None) -> bytes:
 
 
 class Receiver:
-    """What a socket's owner does: bytes go into the stage, or past it into the part that is due."""
+    """Feeds a `ZmtpConnection` as a socket reader would: into its staging buffer, or directly into a frame's body."""
 
     def __init__(self, connection: ZmtpConnection) -> None:
         self.connection = connection
         self.seen: list[FirstFrame | bytes] = []
-        """Heads, and the bodies of parts."""
+        """The first frame of each message, and the bodies of its other frames."""
         self._body = bytearray()
 
     def feed(self, data: bytes, at_once: int = 1 << 30) -> None:
-        """Receive `data`, so many bytes at once at most."""
+        """Receive `data`, at most `at_once` bytes at a time."""
         connection = self.connection
         while True:
             if connection.left:
@@ -84,7 +84,7 @@ class Receiver:
 
 
 def drain(connection: ZmtpConnection, data: bytes, at_once: int = 1 << 30) -> list[FirstFrame | bytes]:
-    """What comes of `data`."""
+    """Feed `data` to `connection`, and return the parsed frames."""
     receiver = Receiver(connection)
     receiver.feed(data, at_once)
     return receiver.seen
@@ -141,12 +141,12 @@ def test_pong_echoes_the_context_bytes_of_the_ping() -> None:
     assert not connection.outgoing
 
 
-# --- frames, however they are cut --------------------------------------------------------------------------------
+# --- fragmentation -----------------------------------------------------------------------------------------------
 STREAM = (
     WELCOME
     + frame(1, b"head one")
     + frame(1, b"p" * 300)
-    + frame(4, b"\x04PING\0\0c")  # commands stand between any two frames
+    + frame(4, b"\x04PING\0\0c")  # a command may come between any two frames
     + frame(1, b"")
     + frame(0, b"last")
     + frame(0, b"alone")
@@ -198,7 +198,7 @@ def test_random_messages_parse_in_random_fragments(
     assert drain(connection, stream, data.draw(st.integers(1, 10_000))) == expected
 
 
-# --- liars -------------------------------------------------------------------------------------------------------
+# --- malformed input ---------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     "said",
     [
@@ -211,7 +211,7 @@ def test_random_messages_parse_in_random_fragments(
         GREETING + frame(4, b"\x05ERROR\x09not today"),
         GREETING + frame(4, b"\x05HELLO"),
         GREETING + frame(4, b"\x05READY"),
-        GREETING + OUR_READY,  # a DEALER, or this very connection come back
+        GREETING + OUR_READY,  # a DEALER, or a TCP self-connection
         GREETING + frame(4, b"\x05READY\x0bSocket-Type\0\0\0\x07ROUTER"),
         GREETING + frame(4, b"\x05READY\x0bSocket-Type\0\0"),
         GREETING + frame(4, b"\x05READY\xff"),
@@ -257,7 +257,7 @@ def test_peer_that_pings_without_reading_raises_zmtp_error() -> None:
         drain(connection, b"\x04\x07\x04PING\0\0")
 
 
-# --- time --------------------------------------------------------------------------------------------------------
+# --- timeouts and heartbeats -------------------------------------------------------------------------------------
 def test_handshake_times_out() -> None:
     connection = ZmtpConnection(Null())
     connection.open(100.0)
@@ -277,12 +277,12 @@ def test_silent_peer_is_pinged_and_then_times_out() -> None:
     assert not connection.outgoing
     now = 50.0 + HEARTBEAT_INTERVAL_S
     connection.tick(now)
-    connection.tick(now)  # once is enough
+    connection.tick(now)  # sends no second ping
     assert bytes(connection.outgoing) == PING
     assert connection.due_s == now + HEARTBEAT_INTERVAL_S
     with pytest.raises(ZmtpError, match="no heartbeat"):
         connection.tick(50.0 + HEARTBEAT_TIMEOUT_S)
-    connection.received_s = 55.0  # whatever it said
+    connection.received_s = 55.0  # any received data counts as activity
     connection.tick(50.0 + HEARTBEAT_TIMEOUT_S)
 
 

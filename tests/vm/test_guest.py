@@ -35,7 +35,7 @@ def run_check(machine, check):
 
 @pytest.fixture(scope="module")
 def failures(request, tmp_path_factory):
-    """Runs the selected checks. They run here because a guest that a test had booted would count as its leak."""
+    """Run the selected checks. A fixture runs them because a guest booted by a test would count as that test's leak."""
     selected = [item.callspec.params["check"] for item in request.session.items if item.path == request.path]
     machine = Machine(Path(os.environ["KVMESH_VM"]), tmp_path_factory.mktemp("vm"))
     try:

@@ -14,7 +14,7 @@ def run(name):
     module, function = name.split(".")
     try:
         getattr(importlib.import_module(f".{module}", __package__), function)()
-    except Exception:  # noqa: BLE001  # the test on the host fails with it
+    except Exception:  # noqa: BLE001  # reported to the test on the host
         logs = [f"--- {log.name}\n{log.read_text()[-4000:]}" for log in sorted(LOGS.glob("*.log"))]
         return "\n".join([traceback.format_exc(), *logs])
     return "passed"

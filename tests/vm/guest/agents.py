@@ -11,11 +11,11 @@ from kvmesh.transport.checksum import checksum
 from .hosts import LOGS, create_hosts, nic_bytes, start_kvmesh, wait_until
 
 SYSTEM_VERBS = {"LD_PRELOAD": "libibverbs.so.1"}
-"""Without this, NIXL's wheel finds only NVIDIA's NICs."""
+"""Preloads the system's libibverbs. Without it, NIXL's wheel finds only NVIDIA's NICs."""
 
 
 def namespace(tenant):
-    """Its chunks have 256 KiB."""
+    """A namespace of `tenant` with 256 KiB chunks."""
     return kvmesh.Namespace("m", "r", "float32", 64, kv_heads=2, head_dim=16, chunk_tokens=16, tenant=tenant)
 
 
@@ -55,7 +55,7 @@ class Client:
         return keys
 
     def get(self, keys, space=SPACE, deadline_s=10, meanwhile=lambda: None):
-        """The number of chunks that arrived. Their bytes are compared."""
+        """Get chunks and verify their content. Return the number that arrived."""
         with self.mesh.get(space, keys, deadline_s=deadline_s) as hit:
             meanwhile()
             for key, offset in zip(keys[: hit.count], hit._offsets, strict=False):
@@ -119,7 +119,7 @@ class Agent(Client):
 
     def kill(self):
         for first in self._process.children():
-            first.kill()  # the rest of its namespace ends with it
+            first.kill()  # killing PID 1 ends the whole PID namespace
         self._process.wait(20)
         self.mesh.close()
 

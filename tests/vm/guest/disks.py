@@ -24,7 +24,7 @@ def _find_drive():
 
 
 def _start_agent(device, name):
-    """An agent that is a cluster by itself. It has other ports and another state than earlier agents of its host."""
+    """Mount `device` and start a single-node cluster on it, with its own ports and state folder."""
     shell(f"mount {device} /mnt; chown h3 /mnt")
     alone = f"--mesh-port 0 --gossip-port 0 --state-dir /home/h3/{name}"
     agent = Agent(3, f"{alone} --transports zmq --disk /mnt:16MiB --disk-write all")
@@ -58,7 +58,7 @@ def _load_table(table):
 
 
 def _break_data_file():
-    """Only the data file's blocks fail, so that the file system stays mounted."""
+    """Make I/O fail on the data file's blocks only, so that the file system stays mounted."""
     first = 8 * int(shell("""filefrag -v /mnt/kvmesh/data | awk '$1 == "0:" {print $4 + 0}'"""))
     end = first + BROKEN_SECTORS
     _load_table(

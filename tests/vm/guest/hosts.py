@@ -42,7 +42,8 @@ def wait_until(condition, what, within_s=90, interval_s=0.2):
 
 @functools.cache
 def create_hosts():
-    """Soft-RoCE knows no network namespaces, so routing rules force its packets through the switch."""
+    """Create the three hosts. Soft-RoCE ignores network namespaces, so routing rules force its packets through the
+    switch."""
     main(["keygen", "/tmp/key"])
     shell("""
         modprobe -a rdma_rxe ib_uverbs
@@ -113,7 +114,7 @@ def start_kvmesh(host, words, output, variables, memlock_bytes=resource.RLIM_INF
 
 
 def _enter_host(host):
-    """Returns in the first process of new namespaces. Its parent passes its exit code on."""
+    """Fork into new namespaces as the host's user. Only the child returns; the parent exits with the child's code."""
     libc = ctypes.CDLL(None)
     assert libc.unshare(NEW_PID_IPC_AND_MOUNT_NAMESPACES) == 0
     if pid := os.fork():
@@ -128,4 +129,4 @@ def _enter_host(host):
     os.setgid(user.pw_gid)
     os.setuid(user.pw_uid)
     os.chdir("/")
-    libc.prctl(PR_SET_DUMPABLE, 1)  # as after an exec
+    libc.prctl(PR_SET_DUMPABLE, 1)  # setuid cleared this flag, and no exec follows to restore it

@@ -1,4 +1,4 @@
-"""Doctor and the metrics say what the agent reports about RDMA, whatever doctor's own shell could do."""
+"""`kvmesh doctor` and the metrics show the agent's RDMA status, regardless of doctor's own access to the NICs."""
 
 import json
 from dataclasses import asdict
