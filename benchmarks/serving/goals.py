@@ -1,4 +1,4 @@
-"""What kvmesh is to reach under load, in the mean of the seeds. A goal whose runs are missing or saturated says so."""
+"""kvmesh's goals under load, as means over the seeds. A goal with missing or saturated runs is not measured."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from benchmarks.serving.results import DISAGGREGATING, SYSTEMS, Row
 from benchmarks.serving.workloads import AGENT_LOADS, DISAGGREGATED, DRAIN
 from benchmarks.support.figures import Figure
 
-ROUND_ROBIN, ROUTER, TWO_ROUTERS = "kvmesh", "kvmesh-router", "kvmesh-routers"
+ROUND_ROBIN = "kvmesh"
+ROUTER = "kvmesh-router"
+TWO_ROUTERS = "kvmesh-routers"
 RIVALS = tuple(name for name in SYSTEMS if name.startswith(("local", "lmcache", "mooncake")) and "disk" not in name)
 MEASURES = {
     "cached_percent": ("hit rate", "%"),
@@ -29,11 +31,11 @@ COUNTS = (
     "cached_percent", "computed_tokens", "ideal_computed_tokens", "later_computed_tokens", "failed",
     "killed_node_percent",
 )  # fmt: skip
-"""These hold also if the cores were saturated."""
+"""The fields that stay valid if the cores were saturated, since they are not times."""
 
 
 class Goal(NamedTuple):
-    """`system` has at least `times` the figure of the best of `others`; of a time or a cost, at most."""
+    """`system` reaches at least `times` the value of the best of `others`; for a time or a cost, at most that."""
 
     workload: str
     field: str
@@ -88,7 +90,7 @@ class Results:
         return min(values), max(values)
 
     def label(self, system: str) -> str:
-        """A system's name for people. Failed requests have no TTFT, so a comparison must name them."""
+        """A system's display name, with its number of failed requests: those have no TTFT, and so bias a comparison."""
         return SYSTEMS[system] + self._failures(system)
 
     def on_seeds_of(self, system: str) -> Results:
@@ -97,7 +99,7 @@ class Results:
         return Results([row for row in self._rows if row["seed"] in seeds], self._workload)
 
     def against(self, goal: Goal) -> Figure:
-        """A goal's figure."""
+        """Compare the goal's system with the best of the goal's other systems."""
         name, unit = MEASURES[goal.field]
         figure = Figure(f"{name}, {goal.system}{self._failures(goal.system)}", None, unit)
 
@@ -106,7 +108,7 @@ class Results:
         known = {other: value for other, value in theirs.items() if not isinstance(value, str)}
         best = (min if figure.less_is_better else max)(known, key=known.__getitem__, default=goal.others[-1])
 
-        figure = replace(figure, baseline=f"{self.label(best)}, times {goal.times:g}")
+        figure = replace(figure, baseline=self.label(best))
         if isinstance(own, str) or not known:
             return replace(figure, skipped=own if isinstance(own, str) else str(theirs[best]))
         return replace(figure, value=own, baseline_value=known[best], goal=round(goal.times * known[best], 2))
@@ -136,7 +138,8 @@ def goal_figures(rows: Sequence[Row]) -> list[Figure]:
 
 
 def _goals(rows: Sequence[Row], workload: str) -> Iterator[Figure]:
-    results, system = Results(rows, workload), DISAGGREGATING[0]
+    results = Results(rows, workload)
+    system = DISAGGREGATING[0]
     for goal in GOALS:
         if goal.workload == workload:
             yield (results.on_seeds_of(goal.system) if goal.on_own_seeds else results).against(goal)
@@ -155,7 +158,7 @@ def _goals(rows: Sequence[Row], workload: str) -> Iterator[Figure]:
         yield results.alone("failed requests", system, "failed", "lost", goal=0)
         figure = results.alone("p99 TTFT of first turns", system, "ttft_p99_ms", "ms")
         if isinstance(usual := Results(rows, DISAGGREGATED).value(system, "ttft_p99_ms"), float):
-            figure = replace(figure, baseline=f"{DISAGGREGATED}, times 3", baseline_value=usual, goal=round(3 * usual))
+            figure = replace(figure, baseline=DISAGGREGATED, baseline_value=usual, goal=round(3 * usual))
         yield figure
 
 
@@ -189,12 +192,15 @@ def _disk_against_unbounded(results: Results) -> Figure:
     ideal = results.value("kvmesh-disk", "ideal_computed_tokens")
     if isinstance(ideal, str):
         return figure
-    return replace(figure, baseline="an unbounded cache, times 1.2", baseline_value=ideal, goal=round(1.2 * ideal))
+    return replace(figure, baseline="an unbounded cache", baseline_value=ideal, goal=round(1.2 * ideal))
 
 
 def _top_error(rows: Sequence[Row]) -> Figure:
-    """The run in which ``top`` is farthest from the client. A killed agent takes its counts along, and a
-    disaggregated prompt is counted at two engines."""
+    """The largest difference between the hit rates of ``kvmesh top`` and of the client in any run.
+
+    Runs with a kill or with disaggregation are omitted: a killed agent loses its counts, and a disaggregated prompt is
+    counted at two engines.
+    """
     name = "any: error of top per 100 prompt tokens"
     counted = [
         row

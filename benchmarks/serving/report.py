@@ -111,6 +111,7 @@ def _run_text(row: Row) -> str:
     )
     words = cells.format_map(row).split()
     words[5] = words[5] if WORKLOADS[row["workload"]].concurrency else "-"  # only two tokens are streamed
+
     notes = [f"at scale {row['scale']:g}"] * (row["scale"] != 1)
     notes += ["the cores were saturated: its times do not count"] * row["is_saturated"]
     return LAYOUT.format(name, *words) + "".join(f"\n{'':<{NAME_COLUMNS}} ({note})" for note in notes)
@@ -119,12 +120,17 @@ def _run_text(row: Row) -> str:
 def _goal_text(figure: Row) -> str:
     if figure["skipped"]:
         return _wrap(f"{'':<7}{figure['name']}", 9) + "\n" + _wrap(f"{'':<9}not measured: {figure['skipped']}", 9)
+
     verdict = {True: "met", False: "missed", None: ""}[figure["met"]]
     goal = "goal " + goal_text({**figure, "met": None})
+    if figure["goal"] is not None and figure["baseline_value"]:
+        factor = round(figure["goal"] / figure["baseline_value"], 2)
+        goal += f" ({factor:g} times the baseline)"
+
     parts = [value_text(figure), ratio_text(figure) if figure["goal_ratio"] else "", goal]
     lines = [_wrap(f"{verdict:<7}{figure['name']}", 9), f"{'':<9}{', '.join(filter(None, parts))}"]
     if figure["baseline"]:
-        lines.append(f"{'':<9}against {figure['baseline']}: {value_text(figure, 'baseline_value')}".rstrip(": "))
+        lines.append(f"{'':<9}baseline: {figure['baseline']}: {value_text(figure, 'baseline_value')}".rstrip(": "))
     return "\n".join(lines)
 
 

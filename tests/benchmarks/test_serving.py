@@ -188,14 +188,16 @@ def test_truncated_response_stream_counts_as_failed_request() -> None:
 
 
 def test_run_summary_has_hit_rate_latency_and_cpu_time() -> None:
-    one = run("kvmesh", "queue", cpu_s={"engine0": 6.0, "agent0": 0.5, "agent1": 1.0, "router2": 2.0, "master": 3.0})
-    one.requests.append(Request("n0", 1.0, error="status 502"))
+    measured = run(
+        "kvmesh", "queue", cpu_s={"engine0": 6.0, "agent0": 0.5, "agent1": 1.0, "router2": 2.0, "master": 3.0}
+    )
+    measured.requests.append(Request("n0", 1.0, error="status 502"))
     expected = {
         "ok": 2, "failed": 1, "cached_percent": 25.6, "ideal_percent": 30, "ideal_blocks_percent": 25.6,
         "requests_per_s": 1, "ttft_p50_ms": 200, "ttft_p99_ms": 500, "itl_p50_ms": 100, "itl_p99_ms": 800,
         "engines_cpu_s": 6, "agents_cpu_s": 1.5, "routers_cpu_s": 2, "masters_cpu_s": 3,
     }  # fmt: skip
-    assert {name: one.summary()[name] for name in expected} == pytest.approx(expected)
+    assert {name: measured.summary()[name] for name in expected} == pytest.approx(expected)
 
 
 def test_goals_compare_with_best_competing_system() -> None:
@@ -206,6 +208,18 @@ def test_goals_compare_with_best_competing_system() -> None:
     assert verdicts(*ours, *slow, of="throughput")[0] is True
     assert verdicts(*ours, *slow, *seeds("local-sticky", 1.6, 1.6), of="throughput")[0] is False
     assert verdicts(ours[0], *slow, of="throughput")[0] is None, "a seed is missing"
+
+
+def test_report_prints_the_factor_with_the_goal_and_the_baseline_unscaled() -> None:
+    runs = [
+        run(system, "agents", requests=[Request("n0", 0.0, [ttft_s], 1000)])
+        for system, ttft_s in [("kvmesh-router", 1.0), ("mooncake-sticky", 2.0)]
+    ]
+    lines = [line.strip() for line in report.text(report.document(runs)).splitlines()]
+
+    heading = lines.index("met    agents: mean TTFT, kvmesh-router")
+    assert lines[heading + 1] == "1000 ms, goal ≤ 1600 ms (0.8 times the baseline)"
+    assert lines[heading + 2] == "baseline: Mooncake, sticky: 2000 ms"
 
 
 def test_two_routers_are_compared_with_one_router_on_same_seed() -> None:
@@ -348,8 +362,8 @@ def test_agent_kill_goal_counts_only_requests_sent_after_the_kill() -> None:
 
 @pytest.mark.parametrize(("engine", "met"), [(270, True), (280, False), (230, False)])
 def test_kvmesh_top_goal_uses_counter_deltas_over_the_run(engine: int, met: bool) -> None:
-    one = run("kvmesh", "queue", top_before=top(7, 900), top=top(7 + engine, 1900 - engine))
-    assert verdicts(one, of="top") == [met]
+    measured = run("kvmesh", "queue", top_before=top(7, 900), top=top(7 + engine, 1900 - engine))
+    assert verdicts(measured, of="top") == [met]
     assert top_tokens({"nodes": [{}]}, {"nodes": [{}]}) is None
 
 
@@ -357,7 +371,7 @@ def test_unrunnable_benchmark_is_reported_as_skipped(tmp_path: Path) -> None:
     run("mooncake", "agents").save(tmp_path)
     runs = plan_runs(["lmcache", "mooncake"], ["queue", "agents", "kill"], [1], 1.0, PACED)
     assert run_all(runs, Installation(Path(sys.executable), tmp_path, tmp_path), None, tmp_path)
-    assert [one.skipped for one in load_runs(tmp_path)] == [
+    assert [saved.skipped for saved in load_runs(tmp_path)] == [
         "it needs --pace and --trace FILE",
         None,  # a measurement is not overwritten
         "lmcache is not installed: make bench-serving",
@@ -461,7 +475,7 @@ def test_disk_is_compared_with_an_unbounded_cache(cached, met):
     assert verdicts(run("kvmesh-disk", "agents-tight", cached), of="kvmesh-disk") == [met]
 
 
-@pytest.mark.slow  # two processes
+@pytest.mark.slow  # starts two processes
 def test_prediction_counts_only_the_requests_after_the_warm_up(tmp_path):
     common = {"kvmesh_trace": 1, "model": "m", "chunk_tokens": 256, "output_length": 0}
     lines = [
