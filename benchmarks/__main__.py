@@ -1,11 +1,12 @@
-"""Every benchmark, one after the other: ``python -m benchmarks``. Each runs in a process of its own, as alone.
+"""Runs the benchmarks of `SECTIONS` in sequence, each in its own process.
 
 python -m benchmarks                             a table for each
 python -m benchmarks --json                      one document with all figures, each with its benchmark's name
 python -m benchmarks --markdown [--from FILE]    the table of benchmarks/README.md, from a run or a saved document
-python -m benchmarks --write benchmarks/README.md [--from FILE]      … put where that page has it
+python -m benchmarks --write benchmarks/README.md [--from FILE]      replace the table in that page
 
-`benchmarks.serving` (``make bench-serving``), `benchmarks.cluster.pooling` and `.capacity` take too long to be among them.
+The other benchmarks, such as `benchmarks.serving` (``make bench-serving``), `benchmarks.cluster.pooling` and
+`benchmarks.storage.cache_node`, take too long or need a GPU or a trace. Run them by their module names.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ SECTIONS = {
 """The benchmarks of ``make bench``, by the heading of their results: each one's name for ``--only``, and its module."""
 MODULES = {name: module for section in SECTIONS.values() for name, module in section.items()}
 SPLICING = ("matching next tokens", "KL", "of ", "TTFT of MeshModel")
-"""How the rows of splicing begin: docs/rag.md has them."""
+"""Name prefixes of the figures on non-prefix KV reuse. The table omits them, since docs/rag.md has them."""
 
 
 def subjects() -> list[str]:
@@ -52,24 +53,26 @@ def subjects() -> list[str]:
 
 
 def run_all(names: Sequence[str], rounds: int) -> tuple[dict[str, Any], bool]:
-    """All figures as one document, and whether every benchmark ran. What they say on stderr passes through."""
+    """Run the benchmarks. Returns one document with all figures, and whether all succeeded. Stderr passes through."""
     rows: list[dict[str, Any]] = []
-    here, whole = machine(), True
+    host = machine()
+    succeeded = True
     for name in names:
         print(f"benchmarks: {name}", file=sys.stderr, flush=True)
         command = [sys.executable, "-m", MODULES[name], "--json", "--rounds", str(rounds)]
-        ran = subprocess.run(command, check=False, stdout=subprocess.PIPE, text=True)
-        whole = whole and ran.returncode == 0
-        if ran.stdout.strip():
-            rows += [{"benchmark": name, **row} for row in json.loads(ran.stdout)["figures"]]
-    return {"machine": here, "rounds": rounds, "figures": rows}, whole
+        process = subprocess.run(command, check=False, stdout=subprocess.PIPE, text=True)
+        succeeded = succeeded and process.returncode == 0
+        if process.stdout.strip():
+            rows += [{"benchmark": name, **row} for row in json.loads(process.stdout)["figures"]]
+    return {"machine": host, "rounds": rounds, "figures": rows}, succeeded
 
 
 def markdown(document: Mapping[str, Any]) -> str:
     """The tables of benchmarks/README.md: each main result once, beside its baseline. Goals are left out."""
-    here = document["machine"]
-    where = f"{here['cpu']}, {here['cores']} cores, {here['memory_bytes'] / 2**30:.0f} GiB, Python {here['python']}"
+    host = document["machine"]
+    where = f"{host['cpu']}, {host['cores']} cores, {host['memory_bytes'] / 2**30:.0f} GiB, Python {host['python']}"
     lines = [f"{where}, no GPU; medians of up to {document['rounds']} interleaved rounds."]
+
     for heading, names in SECTIONS.items():
         found = [row for name in names for row in document["figures"] if row["benchmark"] == name and _is_shown(row)]
         if rows := {(row["name"], row["baseline"]): _markdown_row(row) for row in found}:
@@ -78,7 +81,7 @@ def markdown(document: Mapping[str, Any]) -> str:
 
 
 def write(page: Path, text: str) -> None:
-    """Put the table between the marks of a page."""
+    """Replace the text between the page's `BEGIN` and `END` markers."""
     before, begin, rest = page.read_text().partition(BEGIN)
     _, end, after = rest.partition(END)
     if not begin or not end:
@@ -101,33 +104,40 @@ def _markdown_row(row: Mapping[str, Any]) -> str:
 
 
 def _rounded(value: float | None, unit: str) -> str:
-    """Three significant digits, without an exponent."""
+    """Format a value with three significant digits and its unit, without an exponent."""
     return "" if value is None else f"{float(f'{value:.3g}'):,.10g} {unit}"
 
 
 def main() -> int:
-    """Run them all; the exit code is 1 if one of them failed to run."""
-    parser = arguments("every benchmark, one after the other")
+    """Run the chosen benchmarks. The exit code is 1 if any failed to run."""
+    parser = arguments("Run the benchmarks in sequence.")
     parser.add_argument("--only", action="append", metavar="NAME", choices=subjects(), help=", ".join(subjects()))
     parser.add_argument("--markdown", action="store_true", help="print a markdown table")
-    parser.add_argument("--from", dest="saved", type=Path, metavar="FILE", help="run nothing: a saved --json document")
+    parser.add_argument("--from", dest="saved", type=Path, metavar="FILE", help="run nothing: read saved --json output")
     parser.add_argument("--write", type=Path, metavar="PAGE", help="put the markdown table into this page")
-    told = parser.parse_args()
-    names = told.only or subjects()
-    if not (told.json or told.markdown or told.write or told.saved):
-        rounds = ["--rounds", str(told.rounds)]
+    options = parser.parse_args()
+
+    names = options.only or subjects()
+    if not (options.json or options.markdown or options.write or options.saved):
+        rounds = ["--rounds", str(options.rounds)]
         codes = [
             subprocess.run([sys.executable, "-m", MODULES[name], *rounds], check=False).returncode for name in names
         ]
         return int(any(codes))
-    document, whole = (json.loads(told.saved.read_text()), True) if told.saved else run_all(names, told.rounds)
-    if told.write:
-        write(told.write, markdown(document))
-    if told.json:
+
+    if options.saved:
+        document = json.loads(options.saved.read_text())
+        succeeded = True
+    else:
+        document, succeeded = run_all(names, options.rounds)
+
+    if options.write:
+        write(options.write, markdown(document))
+    if options.json:
         print(json.dumps(document, indent=2))
-    elif told.markdown or not told.write:
+    elif options.markdown or not options.write:
         print(markdown(document))
-    return int(not whole)
+    return int(not succeeded)
 
 
 if __name__ == "__main__":

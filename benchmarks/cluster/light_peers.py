@@ -1,7 +1,7 @@
 """Hundreds of light peers in one process, which put one real agent into a large mesh on a small machine.
 
-Each has kvmesh's own transport, gossip port and journal, but no store. They ignore each other, so only the agent pays
-for the size of the mesh, and they send it the packets of heads that a busy mesh would.
+Each peer has kvmesh's real transport, gossip port and journal, but no store. The peers ignore each other, so only the
+agent pays for the size of the mesh. They gossip journal heads to it at the rate of a busy mesh.
 """
 
 # ruff: noqa: SLF001 - the peers are made light by replacing parts of discovery
@@ -37,11 +37,15 @@ from kvmesh.node.process import epoch_now
 from kvmesh.transport import open_zmq
 
 SPACE = Namespace("benchmark", "1", "float32", layers=1, kv_heads=2, head_dim=16, chunk_tokens=16)
-PUTS_PER_S, PUT_CHUNKS = 40, 2
-"""Of a busy peer, which evicts as many."""
+PUTS_PER_S = 40
+"""The put rate of a busy peer, which evicts as many chunks as it adds."""
+PUT_CHUNKS = 2
 PAGE_CHUNKS = 16_384
-HEAD_COPIES, HEADS_PER_PACKET, PACKETS_PER_S = 18, 25, 30
-"""What gossip brings a node of a few hundred."""
+# The gossip traffic that one node receives in a mesh of a few hundred nodes.
+HEAD_COPIES = 18
+HEADS_PER_PACKET = 25
+PACKETS_PER_S = 30
+
 PROBING_PEERS = 2
 QUIET = replace(
     KVMESH_LAN, probe_interval_s=1e6, gossip_interval_s=1e6, push_pull_interval_s=1e6, reconnect_interval_s=1e6
@@ -50,30 +54,33 @@ TIERS = (TIER_BITS["ram"], TIER_BITS["disk"])
 
 
 def prompt_of(peer: int) -> list[bytes]:
-    """A chain that only this peer has in its stock."""
+    """The chunk keys of a prompt that only this peer holds."""
     return SPACE.chain([peer] * (32 * SPACE.chunk_tokens))
 
 
 @contextmanager
-def crowd(peers: int, stock: int, *, is_old: bool) -> Iterator[Callable[[str], None]]:
-    """`peers` with `stock` chunks each. Tell them a gossip address to join, and then "busy". `is_old`: they behave as
-    agents of the baseline."""
-    command = [sys.executable, "-m", __name__, str(peers), str(stock), str(int(is_old))]
+def running(peers: int, chunk_count: int, *, is_old: bool) -> Iterator[Callable[[str], None]]:
+    """Start a process with `peers` peers that hold `chunk_count` chunks each.
+
+    Yields a function that sends the process a command: first a gossip address to join, then "busy" to start the puts.
+    With `is_old`, the peers behave like agents of the baseline release.
+    """
+    command = [sys.executable, "-m", __name__, str(peers), str(chunk_count), str(int(is_old))]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
 
-        def tell(line: str) -> None:
+        def send_command(line: str) -> None:
             assert process.stdout is not None
             print(line, file=process.stdin, flush=True)
             if not process.stdout.readline():
                 raise RuntimeError("the peers have ended")
 
         try:
-            yield tell
+            yield send_command
         finally:
             process.kill()
 
 
-class Stock:
+class PreloadedChunks:
     """The chunks of a journal as an array, a fifth in memory and the rest on disk. 25 million fit into a GiB."""
 
     def __init__(self, journal: Journal, count: int, prompt: list[bytes]) -> None:
@@ -83,6 +90,7 @@ class Stock:
         self._tiers = (np.random.default_rng().random(count) < 0.8).astype("<u2")
         self._headers = pack([(EntryHeader(HELD, tier, SPACE.id_bytes, 4096), bytes(32)) for tier in TIERS]).headers
         self._buckets = self._keys.view(np.uint8)[::32]
+
         seeds = np.array(TIERS)[self._tiers].tolist()
         hashes = np.fromiter(map(xxhash.xxh3_64_intdigest, self._keys.view("V32").tolist(), seeds), np.uint64, count)
         holdings: Any = journal.holdings
@@ -92,22 +100,24 @@ class Stock:
         holdings.count = journal.seq = count
 
     def page(self, request: SnapshotRequest, _now: float) -> SnapshotPage:
-        """As `Publisher`, for a follower that has nothing of this journal."""
+        """Replaces `Publisher._page`: a snapshot page for a follower that has no entry of this journal yet."""
         first = int(self._keys.searchsorted(np.array(request.after, "S32"), "right")) if request.after else 0
-        some = slice(first, first + PAGE_CHUNKS)
-        keys = self._keys[some].tobytes()
-        entries = PackedEntries(self._headers, self._tiers[some].tobytes(), keys)
-        return SnapshotPage(self._journal.head.to_bytes(), keys[-32:] if some.stop < len(self._keys) else b"", entries)
+        indices = slice(first, first + PAGE_CHUNKS)
+        keys = self._keys[indices].tobytes()
+        entries = PackedEntries(self._headers, self._tiers[indices].tobytes(), keys)
+        return SnapshotPage(
+            self._journal.head.to_bytes(), keys[-32:] if indices.stop < len(self._keys) else b"", entries
+        )
 
 
 class Peer:
-    """One of them."""
+    """One light peer: a journal and a gossip member."""
 
-    def __init__(self, number: int, stock: int) -> None:
+    def __init__(self, number: int, chunk_count: int) -> None:
         self.number = number
         self.journal = Journal(f"p{number:04}", epoch_now())
         self.core: Any = None
-        self._stock = Stock(self.journal, stock, prompt_of(number)) if stock else None
+        self._preloaded = PreloadedChunks(self.journal, chunk_count, prompt_of(number)) if chunk_count else None
         self._recent: deque[list[bytes]] = deque()
 
     async def join(self, address: str, meta: dict[str, str]) -> None:
@@ -117,29 +127,34 @@ class Peer:
         self.network = await open_network(
             "127.0.0.1", 0, name=name, advertise=None, keyring=None, label="", members_file=None
         )
+
         gossip = Gossip(self.network, KVMESH_LAN if self.number < PROBING_PEERS else QUIET)
         identity = Identity(name, "agent", self.journal.epoch, transport.address, meta=meta)
         discovery: Discovery = Discovery(identity, transport.call, self.journal, [address], gossip=gossip)
         self.core = discovery._core
+
         swim = self.core.membership.swim
         on_alive = swim._merger.on_alive
         swim._merger.on_alive = lambda alive, *a, **k: None if alive.node[0] == "p" else on_alive(alive, *a, **k)
-        swim._resume = lambda *_: None  # this process is slow, but its nodes would not be
-        if self._stock is not None:
-            self.core.publisher._page = self._stock.page
+        swim._resume = lambda *_: None  # ignore pauses of this shared process; real nodes would have none
+        if self._preloaded is not None:
+            self.core.publisher._page = self._preloaded.page
+
         await discovery.start()
 
     def put(self) -> None:
-        """As a full store does."""
+        """Add new chunks to the journal and evict the oldest ones, as a full store does."""
         for key in self._recent.popleft() if len(self._recent) >= 8 else ():
             self.journal.evict(key, "ram")
         self._recent.append([random.randbytes(32) for _ in range(PUT_CHUNKS)])
         self.journal.admit_all(self._recent[-1], SPACE.id_bytes, 4096, "ram")
 
 
-async def _be_busy(peers: list[Peer], head_s: float) -> None:
+async def _put_and_gossip(peers: list[Peer], head_s: float) -> None:
     loop = asyncio.get_running_loop()
-    began, puts, told_at = loop.time(), 0, 0.0
+    began = loop.time()
+    puts = 0
+    gossiped_at = 0.0
     heads: list[UserMessage] = []
     while True:
         await asyncio.sleep(1 / PACKETS_PER_S)
@@ -147,32 +162,36 @@ async def _be_busy(peers: list[Peer], head_s: float) -> None:
         while puts < (now - began) * PUTS_PER_S * len(peers):
             peers[puts % len(peers)].put()
             puts += 1
-        if now - told_at >= head_s:
-            told_at, heads = now, [UserMessage(b"KH" + peer.journal.head.to_bytes()) for peer in peers] * HEAD_COPIES
+
+        if now - gossiped_at >= head_s:
+            gossiped_at = now
+            heads = [UserMessage(b"KH" + peer.journal.head.to_bytes()) for peer in peers] * HEAD_COPIES
             random.shuffle(heads)
-        some, heads = heads[:HEADS_PER_PACKET], heads[HEADS_PER_PACKET:]
-        for node in peers[0].core.membership.swim.table if some else ():
+
+        packet, heads = heads[:HEADS_PER_PACKET], heads[HEADS_PER_PACKET:]
+        for node in peers[0].core.membership.swim.table if packet else ():
             if node.name[0] != "p":
-                peers[0].network.perform(SendPacket(node.endpoint, tuple(some)))
+                peers[0].network.perform(SendPacket(node.endpoint, tuple(packet)))
 
 
-async def _serve(count: int, stock: int, is_old: int) -> None:
-    peers = [Peer(number, stock) for number in range(count)]
+async def _serve(count: int, chunk_count: int, is_old: int) -> None:
+    peers = [Peer(number, chunk_count) for number in range(count)]
     address = (await asyncio.to_thread(sys.stdin.readline)).strip()
     for peer in peers:
         await peer.join(address, {} if is_old else {FEATURES: SLOW_POLL_FEATURE})
         await asyncio.sleep(0.01)
     gc.freeze()
     print(flush=True)
+
     if await asyncio.to_thread(sys.stdin.readline):
         print(flush=True)
-        busy = asyncio.create_task(_be_busy(peers, HEAD_INTERVAL_S if is_old else head_interval_s(count)))
+        busy = asyncio.create_task(_put_and_gossip(peers, HEAD_INTERVAL_S if is_old else head_interval_s(count)))
         await asyncio.to_thread(sys.stdin.read)
         busy.cancel()
 
 
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    logging.disable(logging.WARNING)  # an agent that stalls is taken for dead
+    logging.disable(logging.WARNING)  # the peers would warn that a stalled agent is dead
     gc.set_threshold(50_000, 20, 20)
     asyncio.run(_serve(*map(int, sys.argv[1:])))

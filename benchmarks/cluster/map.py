@@ -1,4 +1,4 @@
-"""The map of a large cluster: 10 million entries, each chunk on three of 64 nodes."""
+"""The cluster index of a large cluster: 10 million entries, each chunk on three of 64 nodes."""
 
 from __future__ import annotations
 
@@ -31,26 +31,31 @@ from kvmesh.protocol.blobs import pack_keys
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.transport import Transport, codec, open_zmq
 
-NODES, HOLDERS = 64, 3
+NODES = 64
+HOLDERS = 3
 ENTRIES = 10_000_000
 CHAIN = 100
-"""Chunks in a lookup."""
+"""The number of chunks in one lookup."""
 SAMPLE = 2_000
-"""Chains that are looked up."""
+"""The number of prompts that a round looks up."""
 AT_ONCE = 32
 JOURNAL_ENTRIES = 50_000
-SPACE, SIZE, RAM = b"s" * 16, 1 << 20, 2
+SPACE = b"s" * 16
+SIZE = 1 << 20
+RAM = 2
 
 Chains = Sequence[Sequence[bytes]]
 
 
 @cache
 def filled(entries: int = ENTRIES) -> tuple[Discovery, Chains, float]:
-    """A process's discovery that has so many entries, some chains of them, and the bytes of memory that each took."""
+    """A `Discovery` whose index has `entries` entries, a sample of its key chains, and its bytes per entry."""
     node = Discovery(Identity("looker", "controller", 1, "127.0.0.1:1"), _no_call, None, [])
-    before, random = _memory(), Random(1)
+    before = _memory()
+    random = Random(1)
     names = [f"node-{number}" for number in range(NODES)]
     tables = [node.map.open(name) for name in names]
+
     sample = []
     for number in range(entries // CHAIN // HOLDERS):
         chain = [os.urandom(32) for _ in range(CHAIN)]
@@ -62,12 +67,12 @@ def filled(entries: int = ENTRIES) -> tuple[Discovery, Chains, float]:
 
 
 def memory(rounds: int) -> list[Figure]:
-    """What the map takes of the process's memory."""
+    """The resident memory per entry of the cluster index."""
     return [Figure("memory per cluster index entry, with 10 million", filled()[2], "bytes", goal=48)]
 
 
 def lookup(rounds: int) -> list[Figure]:
-    """Who holds the front of a chain."""
+    """The time to find the nodes that hold a prompt's prefix, compared with a plain dict."""
     node, sample, _ = filled()
     plain = {key: 7 for bucket in node.map.index.buckets for key in bucket}
 
@@ -92,18 +97,18 @@ def lookup(rounds: int) -> list[Figure]:
 
 
 def over_the_socket(rounds: int) -> list[Figure]:
-    """The same question from another process, as a router asks it."""
+    """The throughput of prefix lookups that another process sends over a socket."""
     node, sample, _ = filled()
-    asked = [queries.CALL_PREFIX + queries.encode(queries.LocateQuery(pack_keys(chain))) for chain in sample]
+    requests = [queries.CALL_PREFIX + queries.encode(queries.LocateQuery(pack_keys(chain))) for chain in sample]
     with _served(node) as address, on(READING), asyncio.Runner() as runner:
         client = runner.run(open_zmq("127.0.0.1", 0, None, _no_answer))
 
         async def ask_all() -> None:
-            waiting = iter(asked)
+            waiting = iter(requests)
 
             async def ask_in_turn() -> None:
-                for question in waiting:
-                    await client.call(address, question, timeout_s=30)
+                for request in waiting:
+                    await client.call(address, request, timeout_s=30)
 
             await asyncio.gather(*(ask_in_turn() for _ in range(AT_ONCE)))
 
@@ -113,9 +118,10 @@ def over_the_socket(rounds: int) -> list[Figure]:
 
 
 def lost_node(rounds: int) -> list[Figure]:
-    """A node dies: the longest time that the loop stands still, until nothing of it is left."""
+    """The longest stall of the event loop while a dead node's entries are removed from the index."""
     node, sample, _ = filled()
-    cluster, longest = node.map, []
+    cluster = node.map
+    longest = []
     writer = cluster.open("writer")
     for number in range(min(rounds, NODES // 2)):
         steps = [_seconds(partial(cluster.drop, f"node-{number}"))]
@@ -126,18 +132,21 @@ def lost_node(rounds: int) -> list[Figure]:
 
 
 def journals(rounds: int) -> list[Figure]:
-    """What a node admits, as its followers take it in."""
+    """The rate at which a follower applies a node's journal entries."""
     journal = Journal("a", 1)
     for number in range(JOURNAL_ENTRIES):
         journal.admit(number.to_bytes(4, "little") + bytes(28), SPACE, SIZE, "ram")
-    publisher, answers = Publisher(journal), []
+
+    publisher = Publisher(journal)
+    answers = []
     seq = 0
     while seq < journal.seq:
         answer = publisher.answer(EntriesRequest("b", 1, seq, 8192), 0.0)
         assert isinstance(answer, Entries)
         answers.append(codec.encode(answer))
         seq = min(seq + 8192, journal.seq)
-    made: list[tuple[Follower, list[Action]]] = []
+
+    prepared: list[tuple[Follower, list[Action]]] = []
 
     def begin() -> None:
         follower = Follower(
@@ -148,14 +157,14 @@ def journals(rounds: int) -> list[Figure]:
             random=lambda: 0.5,
             batch_entries=JOURNAL_ENTRIES,
         )
-        made[:] = [(follower, follower.handle(HeadReceived("a", journal.head), 0.0))]
+        prepared[:] = [(follower, follower.handle(HeadReceived("a", journal.head), 0.0))]
 
     def apply() -> None:
-        follower, actions = made[0]
+        follower, actions = prepared[0]
         for answer in answers:
-            asked = actions[0]
-            assert isinstance(asked, CallFollowedNode)
-            actions = follower.handle(CallAnswered(asked.tag, decode_answer(answer)), 0.0)
+            call = actions[0]
+            assert isinstance(call, CallFollowedNode)
+            actions = follower.handle(CallAnswered(call.tag, decode_answer(answer)), 0.0)
         assert follower.counters.entries == JOURNAL_ENTRIES
 
     (seconds,) = in_turns(Prepared(apply, begin), rounds=rounds)
@@ -164,7 +173,7 @@ def journals(rounds: int) -> list[Figure]:
 
 @contextmanager
 def _served(node: Discovery) -> Iterator[str]:
-    """The map, answered by a process of its own on one core."""
+    """Serve queries of the index from a forked process on the `SERVING` cores. Yields its address."""
     forked = multiprocessing.get_context("fork")
     ours, theirs = forked.Pipe()
     with on(SERVING):
@@ -209,11 +218,11 @@ def _memory() -> int:
 
 
 async def _no_call(*_: object, **__: object) -> bytes:
-    raise AssertionError("nobody is called")
+    raise AssertionError("this node must make no calls")
 
 
 async def _no_answer(_: bytes) -> bytes:
-    raise AssertionError("nobody calls")
+    raise AssertionError("the client must receive no calls")
 
 
 TITLE = "map: the cluster index of a large cluster"

@@ -26,7 +26,7 @@ import psutil  # type: ignore[import-untyped]
 import kvmesh
 from benchmarks.cluster import light_peers
 from benchmarks.cluster.tenants import tenant_hits, tenants
-from benchmarks.support.agents import ZMQ_ONLY, Agent, agents, chunks, space, wait_until_known
+from benchmarks.support.agents import ZMQ_ONLY, Agent, agents, chunks, node_flags, space, wait_until_known
 from benchmarks.support.figures import Figure, Skip, main
 from benchmarks.support.throttled_link import throttled
 from kvmesh.cli.bench import GBIT_BYTES, MODELS
@@ -43,10 +43,12 @@ LINK_BYTES_PER_S = 25e6
 
 
 def replayed(_rounds: int) -> list[Figure]:
-    """8 nodes of 3,000 chunks beside one cache of 24,000, and beside themselves if duplicates were evicted by age."""
+    """Replay a trace on 8 nodes of 3,000 chunks. The baselines are one pooled cache of 24,000 chunks, and the same
+    nodes with plain LRU eviction, which does not prefer duplicates."""
     if not (trace := os.environ.get("KVMESH_TRACE")):
         raise Skip("set KVMESH_TRACE")
-    requests, tokens = read_trace(Path(trace)), 1024
+    requests = read_trace(Path(trace))
+    tokens = 1024
 
     def run(policy: str, gbit: int, nodes: int = 8, *, evicts_duplicates: bool = True) -> tuple[float, float]:
         machine = Machine(
@@ -58,9 +60,11 @@ def replayed(_rounds: int) -> list[Figure]:
         document = replay.document()
         return 100 * (1 - document["hit_rate"]), document["ttft_s"]["mean"]
 
-    rows, (pooled, _) = [], run("kvmesh", 100, nodes=1)
+    rows = []
+    pooled, _ = run("kvmesh", 100, nodes=1)
     for policy, gbit, goal in (("round-robin", 400, 1 / 1.5), ("round-robin", 100, None), ("kvmesh", 100, 1 / 1.22)):
-        (missed, ttft_s), (_, by_age_s) = run(policy, gbit), run(policy, gbit, evicts_duplicates=False)
+        missed, ttft_s = run(policy, gbit)
+        _, by_age_s = run(policy, gbit, evicts_duplicates=False)
         name = f"{policy}, {gbit} Gbit/s"
         rows.append(Figure(f"{name}: recomputed", missed, "% missed", "one pooled cache", pooled, goal_ratio=goal))
         rows.append(Figure(f"{name}: mean TTFT", ttft_s, "s", "plain LRU", by_age_s, goal_ratio=1 / 1.1))
@@ -68,38 +72,44 @@ def replayed(_rounds: int) -> list[Figure]:
 
 
 def hot(_rounds: int, readers: int = 8) -> list[Figure]:
-    """All readers ask at once for a new prefix of 64 chunks. Each node sends 25 MB/s."""
-    names, of = [f"n{number}" for number in range(readers + 1)], space(256 << 10)
+    """All readers fetch a new prefix of 64 chunks at once. Each node's link sends 25 MB/s."""
+    names = [f"n{number}" for number in range(readers + 1)]
+    namespace = space(256 << 10)
     with ExitStack() as stack:
         ports = {name: (port := free_port(), stack.enter_context(throttled(port, LINK_BYTES_PER_S))) for name in names}
         holder, *others = stack.enter_context(agents(names, memory="64MiB", transports=ZMQ_ONLY, mesh_ports=ports))
         pool = stack.enter_context(ThreadPoolExecutor(readers))
 
-        def read(number: int, at: Sequence[Agent], *, kills: bool = False) -> tuple[float, float, int]:
-            """Copies that the holder has sent, the slowest reader's time, and chunks that did not come."""
-            holder.mesh.put(of, held := chunks(of, 64, first=number << 20))
-            for agent in at:
+        def read(number: int, reading: Sequence[Agent], *, kills: bool = False) -> tuple[float, float, int]:
+            """Returns the copies that the holder sent, the slowest reader's seconds, and the missed chunks."""
+            holder.mesh.put(namespace, held := chunks(namespace, 64, first=number << 20))
+            for agent in reading:
                 wait_until_known(agent.mesh, list(held))
-            before, began = _served(holder), time.monotonic()
+            before = _served(holder)
+            began = time.monotonic()
 
             def get(agent: Agent) -> tuple[float, int]:
-                with agent.mesh.get(of, list(held), deadline_s=60, verify=False) as hit:
+                with agent.mesh.get(namespace, list(held), deadline_s=60, verify=False) as hit:
                     missed = len(held) - len(hit)
                     return time.monotonic() - began, missed
 
-            sent = {agent.name: _served(agent) for agent in at} if kills else {}
-            gets = {agent.name: pool.submit(get, agent) for agent in at}
-            while kills and not all(one.done() for one in gets.values()):
-                if relays := [agent for agent in at if _served(agent) - sent[agent.name] > 16 * of.chunk_bytes]:
+            sent = {agent.name: _served(agent) for agent in reading} if kills else {}
+            gets = {agent.name: pool.submit(get, agent) for agent in reading}
+            while kills and not all(future.done() for future in gets.values()):
+                if relays := [
+                    agent for agent in reading if _served(agent) - sent[agent.name] > 16 * namespace.chunk_bytes
+                ]:
                     os.kill(relays[0].pid, signal.SIGKILL)
                     del gets[relays[0].name]
                     break
-            if kills and len(gets) == len(at):
+            if kills and len(gets) == len(reading):
                 raise RuntimeError("no reader was a relay")
-            times, missed = zip(*(one.result() for one in gets.values()), strict=True)
-            return (_served(holder) - before) / of.chunk_bytes / len(held), max(times), sum(missed)
 
-        (_, alone_s, _), (copies, slowest_s, _) = read(1, others[:1]), read(2, others)
+            times, missed = zip(*(future.result() for future in gets.values()), strict=True)
+            return (_served(holder) - before) / namespace.chunk_bytes / len(held), max(times), sum(missed)
+
+        _, alone_s, _ = read(1, others[:1])
+        copies, slowest_s, _ = read(2, others)
         return [
             Figure(f"{readers} readers: sent by the holder", copies, "copies", goal=2),
             Figure(f"{readers} readers: the slowest", slowest_s, "s", "a lone reader", alone_s, goal_ratio=0.5),
@@ -108,16 +118,16 @@ def hot(_rounds: int, readers: int = 8) -> list[Figure]:
 
 
 def rolling(_rounds: int, nodes: int = 4) -> list[Figure]:
-    """Agents without disks, half full, are restarted one after the other."""
-    of = space(256 << 10)
+    """The prompts and pins that survive a rolling restart of half-full agents without disks."""
+    namespace = space(256 << 10)
     with ExitStack() as stack:
-        running: list[Process] = []
+        running: list[AgentProcess] = []
 
         def start(name: str) -> None:
-            joins = [word for one in running[-1:] for word in ("--join", one.ready["gossip_address"])]
+            joins = [word for agent in running[-1:] for word in ("--join", agent.ready["gossip_address"])]
             running.append(stack.enter_context(_agent(name, "--memory", "64MiB", *joins)))
-            for one in running:
-                with kvmesh.connect(one.ready["socket"]) as mesh:
+            for agent in running:
+                with kvmesh.connect(agent.ready["socket"]) as mesh:
                     while sum(node["state"] == "alive" for node in mesh.nodes()["nodes"]) < len(running):
                         time.sleep(0.05)
 
@@ -126,38 +136,51 @@ def rolling(_rounds: int, nodes: int = 4) -> list[Figure]:
             start(f"n{node}")
             with kvmesh.connect(running[-1].ready["socket"]) as mesh:
                 for number in range(8):
-                    mesh.put(of, held := chunks(of, 16, first=(8 * node + number) << 20), pin=not number)
+                    mesh.put(namespace, held := chunks(namespace, 16, first=(8 * node + number) << 20), pin=not number)
                     prompts.append(list(held))
+
         for node in range(nodes):
-            (old := running.pop(0)).process.terminate()
+            old = running.pop(0)
+            old.process.terminate()
             old.process.wait()
             start(f"n{node}")
-        meshes = [stack.enter_context(kvmesh.connect(one.ready["socket"])) for one in running]
+
+        meshes = [stack.enter_context(kvmesh.connect(agent.ready["socket"])) for agent in running]
         rows = [row for mesh in meshes for keys in prompts for row in mesh.inspect(keys)["chunks"] if row["tier"]]
-        held_keys, pins = {row["key"] for row in rows}, {row["key"] for row in rows if row["pinned"]}
-    whole = sum(all(key.hex() in held_keys for key in keys) for keys in prompts)
+        held_keys = {row["key"] for row in rows}
+        pins = {row["key"] for row in rows if row["pinned"]}
+
+    complete_prompts = sum(all(key.hex() in held_keys for key in keys) for keys in prompts)
     return [
-        Figure("prompts left after a rolling restart", 100 * whole / len(prompts), "%", goal=90),
+        Figure("prompts left after a rolling restart", 100 * complete_prompts / len(prompts), "%", goal=90),
         Figure("pinned chunks left", 100 * len(pins) / (16 * nodes), "%", goal=100),
     ]
 
 
 def join(_rounds: int, peers: int = 100, stock: int = 250_000) -> list[Figure]:
-    """An agent joins a warm mesh. Its map has room for 40 % of it."""
+    """An agent joins `peers` peers with `stock` chunks each. Its cluster index has capacity for 40 % of the chunks."""
 
     def run(python: str | None) -> tuple[float, float]:
-        """The most CPU time that the agent used before it answered a request, and the prompts that it finds."""
-        with light_peers.crowd(peers, stock, is_old=bool(python)) as tell, _agent("seed", "--map-entries", "1") as seed:
-            tell(seed.ready["gossip_address"])
+        """Returns the agent's longest CPU time during one stats request, and the percentage of prompts it finds."""
+        with (
+            light_peers.running(peers, stock, is_old=bool(python)) as send_command,
+            _agent("seed", "--map-entries", "1") as seed,
+        ):
+            send_command(seed.ready["gossip_address"])
             flags = ("--join", seed.ready["gossip_address"], "--map-entries", str(int(0.4 * peers * stock)))
             with _agent("agent", *flags, python=python) as agent:
-                longest_s, entries, changed_at = 0.0, 0, time.monotonic()
+                longest_s = 0.0
+                entries = 0
+                changed_at = time.monotonic()
                 while time.monotonic() - changed_at < 5:
                     before_s = agent.cpu_s()
-                    now = agent.ask("stats")["discovery"]["following"]["snapshot_chunks"]
+                    received = agent.query("stats")["discovery"]["following"]["snapshot_chunks"]
                     longest_s = max(longest_s, agent.cpu_s() - before_s)
-                    entries, changed_at = now, changed_at if now == entries else time.monotonic()
+                    if received != entries:
+                        entries = received
+                        changed_at = time.monotonic()
                     time.sleep(0.02)
+
                 if python:
                     return longest_s, 0.0
                 with kvmesh.connect(agent.ready["socket"]) as mesh:
@@ -165,9 +188,10 @@ def join(_rounds: int, peers: int = 100, stock: int = 250_000) -> list[Figure]:
                         mesh.lookup(light_peers.SPACE, light_peers.prompt_of(peer), deadline_s=5)
                         for peer in range(peers)
                     ]
-                return longest_s, 100 * sum(one.chunks == len(light_peers.prompt_of(0)) for one in found) / peers
+                return longest_s, 100 * sum(lookup.chunks == len(light_peers.prompt_of(0)) for lookup in found) / peers
 
-    (stall_s, found), python = run(None), os.environ.get("KVMESH_BASELINE")
+    stall_s, found = run(None)
+    python = os.environ.get("KVMESH_BASELINE")
     name = f"longest stall, joining {peers} x {stock:,} chunks"
     return [
         Figure(name, stall_s, "s", BASELINE, run(python)[0] if python else None, goal_ratio=20),
@@ -179,19 +203,23 @@ def journals(_rounds: int, peers: int = 256, seconds: float = 30) -> list[Figure
     """The CPU time of one agent among idle peers, and among peers that each change 160 chunks a second."""
 
     def run(python: str | None) -> list[float]:
-        with light_peers.crowd(peers, 0, is_old=bool(python)) as tell, _agent("agent", python=python) as agent:
+        with (
+            light_peers.running(peers, 0, is_old=bool(python)) as send_command,
+            _agent("agent", python=python) as agent,
+        ):
             used = []
             for line in (agent.ready["gossip_address"], "busy"):
-                tell(line)
+                send_command(line)
                 time.sleep(seconds / 2)
                 before_s = agent.cpu_s()
                 time.sleep(seconds)
                 used.append(100 * (agent.cpu_s() - before_s) / seconds)
-                if (followers := agent.ask("stats")["discovery"]["followers"]) < 0.95 * peers:
+                if (followers := agent.query("stats")["discovery"]["followers"]) < 0.95 * peers:
                     raise RuntimeError(f"the agent follows only {followers} peers: this machine is too slow")
             return used
 
-    ours, python = run(None), os.environ.get("KVMESH_BASELINE")
+    ours = run(None)
+    python = os.environ.get("KVMESH_BASELINE")
     base: Sequence[float | None] = run(python) if python else (None, None)
     return [
         Figure(f"CPU at {peers} nodes, {what}", value, "% time", BASELINE, theirs, goal_ratio=goal)
@@ -199,33 +227,32 @@ def journals(_rounds: int, peers: int = 256, seconds: float = 30) -> list[Figure
     ]
 
 
-class Process(NamedTuple):
-    """An agent of any release. `ready`: what it has printed."""
+class AgentProcess(NamedTuple):
+    """An agent of any release. `ready` is the JSON line that it printed at startup."""
 
     process: subprocess.Popen[str]
     ready: dict[str, Any]
 
     def cpu_s(self) -> float:
-        """Of all its threads."""
+        """The CPU time of all the agent's threads."""
         return float(sum(psutil.Process(self.process.pid).cpu_times()[:2]))
 
-    def ask(self, what: str) -> Any:
-        """Over HTTP, which does not depend on the release."""
+    def query(self, path: str) -> Any:
+        """GET a JSON document from the agent's HTTP API, which does not depend on the release."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{self.ready['http_address']}/api/v1/{what}", timeout=300) as answer:
-            return json.load(answer)
+        with opener.open(f"http://{self.ready['http_address']}/api/v1/{path}", timeout=300) as response:
+            return json.load(response)
 
 
 @contextmanager
-def _agent(name: str, *flags: str, python: str | None = None) -> Iterator[Process]:
+def _agent(name: str, *flags: str, python: str | None = None) -> Iterator[AgentProcess]:
     with tempfile.TemporaryDirectory(prefix="kvmesh-bench-") as folder:
-        command = [python or sys.executable, "-P", "-m", "kvmesh.cli", "agent", "--json", "--name", name]
-        command += ["--mesh-port", "0", "--gossip-port", "0", "--http-port", "0", "--log-level", "error"]
-        command += ["--state-dir", folder, "--socket", f"{folder}/a.sock", "--memory", "1MiB", *flags]
+        command = [python or sys.executable, "-P", "-m", "kvmesh.cli", "agent", "--json", *node_flags(name, folder)]
+        command += ["--http-port", "0", "--socket", f"{folder}/a.sock", "--memory", "1MiB", *flags]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             try:
-                yield Process(process, json.loads(process.stdout.readline()))
+                yield AgentProcess(process, json.loads(process.stdout.readline()))
             finally:
                 process.kill()
 
@@ -245,4 +272,4 @@ SECTIONS = {
 }
 
 if __name__ == "__main__":
-    main(SECTIONS, title=TITLE)  # it takes too long for `python -m benchmarks`
+    main(SECTIONS, TITLE)

@@ -1,4 +1,4 @@
-"""The sections ``tenants`` and ``tenant-hits`` of `benchmarks.cluster.pooling`: TP 8 with a ``cache_salt`` for each user.
+"""The sections ``tenants`` and ``tenant-hits`` of `benchmarks.cluster.pooling`: TP 8 with a ``cache_salt`` per user.
 
 Agents are real. Engines are the tests' simulated vLLM around the real connector.
 """
@@ -24,15 +24,23 @@ from kvmesh.keys.namespace import salted
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
-TP, NAMESPACES, SALTS, TURNS = 8, 100_000, 5000, 3
-TURN_TOKENS, TOKEN_BYTES, BATCH = 16, 4096, 8
+TP = 8
+NAMESPACES = 100_000
+SALTS = 5000
+TURNS = 3
+TURN_TOKENS = 16
+TOKEN_BYTES = 4096
+BATCH = 8
 POLLED = ("api/v1/map", "api/v1/nodes", "api/v1/top", "metrics", "api/v1/overview")
-POLL_S, NEW_SALTS, REQUESTS = 20.0, 200, 100_000
+POLL_S = 20.0
+NEW_SALTS = 200
+REQUESTS = 100_000
 
 
 def tenants(_rounds: int) -> list[Figure]:
-    """What other users' namespaces cost an agent, which holds half of them itself."""
-    port, flags = free_port(), ["--quota-by", "salt"]
+    """An agent's CPU time and stalls in a cluster with 100,000 namespaces, of which it holds half."""
+    port = free_port()
+    flags = ["--quota-by", "salt"]
     with (
         agents(["alone"], memory="256MiB", flags=flags) as (alone,),
         agents("ab", memory="256MiB", flags=flags, own_flags={"a": ["--http-port", str(port)]}) as pair,
@@ -40,12 +48,15 @@ def tenants(_rounds: int) -> list[Figure]:
         closing(_engine(pair[0], TP)) as second,
     ):
         for number in range(NAMESPACES):
-            own = replace(space(4096), shard=(number % TP, TP), tenant=salted("", f"user {number // TP}"))
-            pair[number // TP % 2].mesh.put(own, dict.fromkeys(own.chain([0] * 16), lambda _: None))
-        costs = [(_new_salt_ms(alone, first, one), _new_salt_ms(pair[0], second, one)) for one in range(NEW_SALTS)]
+            tenant_space = replace(space(4096), shard=(number % TP, TP), tenant=salted("", f"user {number // TP}"))
+            pair[number // TP % 2].mesh.put(tenant_space, dict.fromkeys(tenant_space.chain([0] * 16), lambda _: None))
+
+        costs = [(_new_salt_ms(alone, first, user), _new_salt_ms(pair[0], second, user)) for user in range(NEW_SALTS)]
         empty_ms, crowded_ms = map(median, zip(*costs, strict=True))
         stall_ms = _stall_ms(pair[0], port)
-    many, few = _provenance_bytes(REQUESTS), _provenance_bytes(1000)
+
+    many = _provenance_bytes(REQUESTS)
+    few = _provenance_bytes(1000)
     return [
         Figure("agent CPU for a new salt", crowded_ms, "ms", "in an empty cluster", empty_ms, goal_ratio=1 / 1.5),
         Figure("longest stall while polled", stall_ms, "ms", goal=50),
@@ -54,14 +65,14 @@ def tenants(_rounds: int) -> list[Figure]:
 
 
 def tenant_hits(_rounds: int) -> list[Figure]:
-    """Conversations in random order, whose KV cache is twice the memory of two agents."""
+    """The hit rate of conversations in random order, whose KV cache is twice the memory of two agents."""
     return [Figure("hit rate, 5,000 salts, TP 8", _hit_rate(TP), "%", "TP 1", _hit_rate(1), goal_ratio=0.95)]
 
 
 def _engine(agent: Agent, tp: int) -> Any:
-    """A shard's chunk fills one page at TP 8, so all sizes take the same memory."""
-    world = importlib.import_module("tests.mesh.engines.vllm.simulated_vllm")  # it is not type-checked
-    return world.Engine(
+    """A simulated vLLM on `agent`. A shard's chunk fills one page at TP 8, so every `tp` takes the same memory."""
+    harness = importlib.import_module("tests.mesh.engines.vllm.simulated_vllm")  # hides this untyped module from mypy
+    return harness.SimulatedVllm(
         kvmesh.connect(agent.mesh.socket), tp=tp, heads=TP, head_dim=32, shares=False, blocks=256, deadline_s=10.0
     )
 
@@ -77,7 +88,8 @@ def _new_salt_ms(agent: Agent, engine: Any, number: int) -> float:
 
 def _stall_ms(agent: Agent, port: int) -> float:
     def poll() -> None:
-        until, opener = time.monotonic() + POLL_S, urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        until = time.monotonic() + POLL_S
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         while time.monotonic() < until:
             for path in POLLED:
                 with opener.open(f"http://127.0.0.1:{port}/{path}") as response:
@@ -109,17 +121,24 @@ def _provenance_bytes(requests: int) -> int:
 
 
 def _hit_rate(tp: int) -> float:
-    users, turns, loaded, asked = Random(1).sample([*range(SALTS)] * TURNS, SALTS * TURNS), [0] * SALTS, 0, 0
+    users = Random(1).sample([*range(SALTS)] * TURNS, SALTS * TURNS)
+    turns = [0] * SALTS
+    loaded_tokens = 0
+    prompt_tokens = 0
+
     with ExitStack() as stack:
         pair = stack.enter_context(agents("ab", memory=str(SALTS * TURNS * TURN_TOKENS * TOKEN_BYTES // 4)))
         engines = [stack.enter_context(closing(_engine(agent, tp))) for agent in pair]
         for start in range(0, len(users), BATCH):
-            engine, requests = engines[start // BATCH % 2], []
+            engine = engines[start // BATCH % 2]
+            requests = []
             for user in users[start : start + BATCH]:
                 turns[user] += 1
-                asked += (tokens := turns[user] * TURN_TOKENS + 1)
+                tokens = turns[user] * TURN_TOKENS + 1
+                prompt_tokens += tokens
                 requests.append(engine.ask([user] * tokens, 1, salted("", f"user {user}")))
+
             engine.wait_lookups()
             engine.run()
-            loaded += sum(request.loaded_tokens for request in requests)
-    return 100 * loaded / asked
+            loaded_tokens += sum(request.loaded_tokens for request in requests)
+    return 100 * loaded_tokens / prompt_tokens

@@ -1,9 +1,10 @@
-"""From which prefix length on fetching beats computing, with a real model: ``python -m benchmarks.engines.crossover [--json]``.
+"""The prefix length from which fetching beats prefill: ``python -m benchmarks.engines.crossover [--json]``.
 
-Computing is one forward pass of SmolLM2-135M (float32, on this machine's cores) over n tokens. Fetching is a get of the
-same n tokens' chunks from another agent, copied into a buffer like the one that the engine hands to its cache. Both end
-with n tokens of KV in the engine. The other node stands behind links of several rates (`benchmarks.support.throttled_link`), and once
-behind none. ``kvmesh bench crossover`` works the same out for other models and links.
+Prefill is one forward pass of SmolLM2-135M (float32, on this machine's cores) over n tokens. Fetching is a get of the
+same tokens' chunks from another agent, copied into a buffer like the one that the engine hands to its cache. Both end
+with n tokens of KV cache in the engine. The peer is reached over links of several bandwidths
+(`benchmarks.support.throttled_link`) and over plain loopback. ``kvmesh bench crossover`` calculates the crossover for
+other models and links.
 """
 
 from __future__ import annotations
@@ -40,20 +41,22 @@ def measured(
     folder: Path | None = None,
     chunk_tokens: int = CHUNK_TOKENS,
 ) -> list[Figure]:
-    """For each link a row for each length, and one that says where the curves cross."""
+    """For each link, one figure per prefix length and one for the crossover."""
     model = load(folder or model_folder())
     tokens = torch.tensor([range_of(FIRST_TOKEN, max(lengths))])
     cache = compute(model, tokens)
     space = space_of(cache, chunk_tokens)
     chain = space.chain(tokens[0])
+
     with ExitStack() as stack:
         links = {f"a link of {rate} Mbit/s": rate * 1e6 / 8 for rate in links_mbit}
-        own = {name: free_port() for name in links}
+        listen_ports = {name: free_port() for name in links}
         ports = {
-            f"holder-{index}": (own[name], stack.enter_context(throttled(own[name], rate)))
+            f"holder-{index}": (listen_ports[name], stack.enter_context(throttled(listen_ports[name], rate)))
             for index, (name, rate) in enumerate(links.items())
         }
-        # Two agents a link, strangers to all others: who holds what must not be a matter of choice here.
+
+        # Each link has its own mesh of two agents, so that a reader cannot choose another source.
         readers = {}
         for index, name in enumerate([*links, "loopback"]):
             pair = agents(
@@ -64,6 +67,7 @@ def measured(
             holder.mesh.put(space, chunks_of(cache, space, chain), pin=True)
             wait_until_known(reader.mesh, chain)
             readers[name] = reader.mesh
+
         rows: dict[str, list[tuple[int, float, float]]] = {name: [] for name in readers}
         for length in lengths:
             part = chain[: length // chunk_tokens]
@@ -72,11 +76,12 @@ def measured(
             computed_s, *fetched_s = (statistics.median(times) for times in taken)
             for name, seconds in zip(readers, fetched_s, strict=True):
                 rows[name].append((length, seconds, computed_s))
+
     return [figure for name, measured in rows.items() for figure in figures_of(name, measured, space)]
 
 
 def model_folder() -> Path:
-    """The demo's model, downloaded first where it is missing."""
+    """The folder of the demo's model, which is downloaded if it is missing."""
     try:
         return download_model()
     except SettingsError as error:
@@ -112,7 +117,7 @@ def chunks_of(cache: Any, space: kvmesh.Namespace, chain: list[bytes]) -> dict[b
     """The cache cut into chunks: [layers, K and V, kv_heads, tokens, head_dim]."""
     whole = torch.stack([torch.stack((layer.keys[0], layer.values[0])) for layer in cache.layers])
     size = space.chunk_tokens
-    return {key: whole[..., at * size : (at + 1) * size, :].contiguous() for at, key in enumerate(chain)}
+    return {key: whole[..., index * size : (index + 1) * size, :].contiguous() for index, key in enumerate(chain)}
 
 
 def fetch(mesh: kvmesh.Mesh, space: kvmesh.Namespace, chain: list[bytes]) -> Prepared:
@@ -125,28 +130,31 @@ def fetch(mesh: kvmesh.Mesh, space: kvmesh.Namespace, chain: list[bytes]) -> Pre
     def get() -> None:
         buffer = torch.empty(shape, dtype=dtype)
         with mesh.get(space, chain, deadline_s=60) as hit:
-            for at, view in enumerate(hit):
+            for index, view in enumerate(hit):
                 assert isinstance(view, torch.Tensor)
-                buffer[..., at * size : (at + 1) * size, :].copy_(view)
+                buffer[..., index * size : (index + 1) * size, :].copy_(view)
             assert hit.fetched == len(chain), f"{hit.fetched} of {len(chain)} chunks were received: {hit.reason}"
 
     return Prepared(get, lambda: mesh.delete(chain))
 
 
 def figures_of(link: str, measured: list[tuple[int, float, float]], space: kvmesh.Namespace) -> list[Figure]:
-    """The rows of one link, and the shortest length from which on all that were measured are fetched faster."""
+    """The figures of one link. The last is the shortest measured length from which fetching always beats prefill."""
     rows = [
         Figure(f"{length} tokens over {link}", fetched_s * 1e3, "ms", "prefill", computed_s * 1e3)
         for length, fetched_s, computed_s in measured
     ]
+
     lost = [length for length, fetched_s, computed_s in measured if fetched_s >= computed_s]
     won = [length for length, _, _ in measured if length > max(lost, default=0)]
-    name, against = f"over {link} fetching wins from", "the formula, with the rates of the longest prefix"
+    name = f"over {link} fetching wins from"
+    against = "the formula, with the rates of the longest prefix"
     length, fetched_s, computed_s = measured[-1]
     bytes_per_token = space.chunk_bytes / space.chunk_tokens
     formula = crossover_tokens(
         bytes_per_token, length * bytes_per_token / fetched_s, 0.0, length / computed_s, space.chunk_tokens
     )
+
     if not won:
         return [*rows, Figure(name, None, "tokens", skipped=f"prefill won at every length up to {length}")]
     return [*rows, Figure(name, won[0], "tokens", against if formula else None, formula)]

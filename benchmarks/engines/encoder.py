@@ -1,7 +1,7 @@
-"""What shared encoder outputs gain and cost: ``python -m benchmarks.engines.encoder [--json] [--rounds N] [--only SECTION]``.
+"""Sharing multimodal encoder outputs: ``python -m benchmarks.engines.encoder [--json] [--rounds N] [--only SECTION]``.
 
 - *served*: two vLLM servers with SmolVLM-256M, a core each, and the encoder connector alone.
-- *hooks*: what vLLM's scheduler calls between two steps, with real agents and without vLLM.
+- *hooks*: the connector calls that vLLM's scheduler makes between two steps, with real agents and without vLLM.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from tests.vllm.servers import PYTHON, Servers
 TITLE = "encoder: sharing multimodal encoder outputs"
 ROUNDS_MAX = 5
 PIXELS, OUTPUT = (4096, 1176), (1024, 3584)
-"""An image of 896 by 896 pixels, as the encoder of Qwen2.5-VL-7B gets it and puts it out."""
-TOLD_S = 1.0
-"""An agent tells others four times a second what it has."""
+"""The input and output shapes of Qwen2.5-VL-7B's encoder for an image of 896 by 896 pixels."""
+PROPAGATION_S = 1.0
+"""The wait until peers know of new chunks. An agent advertises them four times a second."""
 
 
 def served(rounds: int) -> list[Figure]:
-    """One server is asked about a new image, then the other one."""
+    """TTFT for a new image on the server that encodes it, and then on the server that loads the encoder output."""
     if not PYTHON:
         raise Skip("vLLM is not installed: run make test-vllm, and set KVMESH_VLLM to its interpreter")
     with (
@@ -49,20 +49,22 @@ def served(rounds: int) -> list[Figure]:
         )
         wait_sharing(first)
         wait_sharing(second)
+
         times = []
         for number in range(1 + min(rounds, ROUNDS_MAX)):
             answer, encoding_s = ask(first, number)
-            time.sleep(TOLD_S)
+            time.sleep(PROPAGATION_S)
             again, loading_s = ask(second, number)
             assert (again, encoded(second)) == (answer, 0)
             times.append((loading_s, encoding_s))
+
     value, base = map(statistics.median, zip(*times[1:], strict=True))
     name = "TTFT with an image that a peer has encoded"
     return [Figure(name, value, "s", "encoding it locally", base, goal_ratio=4)]
 
 
 def hooks(rounds: int, images: int = 8) -> list[Figure]:
-    """Requests with several images whose outputs another node has. Then the agent hangs."""
+    """The scheduler's waits for the encoder outputs of several images that a peer holds, and while the agent hangs."""
     inputs = {"pixel_values": SimpleNamespace(data=torch.rand(PIXELS).bfloat16())}
     output = torch.rand(OUTPUT).bfloat16()
     with (
@@ -75,14 +77,16 @@ def hooks(rounds: int, images: int = 8) -> list[Figure]:
         for turn in range(1 + rounds):
             media = [Medium(f"{turn} {number}", len(output), len(output), inputs) for number in range(images)]
             assert all(saved.save("1", medium.digest(), output, "") for medium in media)
-            time.sleep(TOLD_S)
+            time.sleep(PROPAGATION_S)
             times.append(_schedule(lookups, media))
         assert reader.mesh.stats()["store"]["chunk_bytes"] >= output.nbytes, "no encoder output was received"
+
         os.kill(reader.pid, signal.SIGSTOP)
         try:
             hanging_s, _ = _schedule(lookups, [Medium("new", len(output), len(output), inputs)])
         finally:
             os.kill(reader.pid, signal.SIGCONT)
+
     waited_s, longest_s = zip(*times[1:], strict=True)
     return [
         Figure(f"wait for the encoder outputs of {images} images", 1000 * statistics.median(waited_s), "ms"),
@@ -98,8 +102,10 @@ def _outputs(agent: Agent) -> Iterator[EncoderOutputs]:
 
 
 def _schedule(lookups: OutputLookups, media: Sequence[Medium]) -> tuple[float, float]:
-    """Ask as vLLM does, each millisecond. Returns how long the request waited, and how long the longest call took."""
-    start, longest_s, plan = time.perf_counter(), 0.0, list[object]()
+    """Poll `lookups` each millisecond, as vLLM does. Returns the request's wait and the longest call, in seconds."""
+    start = time.perf_counter()
+    longest_s = 0.0
+    plan = list[object]()
     while not plan:
         time.sleep(0.001)
         called = time.perf_counter()

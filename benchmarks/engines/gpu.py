@@ -1,10 +1,11 @@
-"""kvmesh beside an NVIDIA GPU: ``python -m benchmarks.engines.gpu [--json] [--rounds N] [--only SECTION]``.
+"""The vLLM connector on an NVIDIA GPU: ``python -m benchmarks.engines.gpu [--json] [--rounds N] [--only SECTION]``.
 
-An agent, and the worker side of vLLM's connector with caches as large models have them, without a model. `bytes` saves
-and loads while the GPU is busy, and compares: it fails at the first wrong byte, and the exit status is then 1. `speed`
-and `harm` need torch alone; where vLLM is installed, its own way to copy is measured, too. `engine` starts vLLM servers
-with a small model: ``KVMESH_VLLM`` names the interpreter that has vLLM. `counts` needs no GPU: it counts a load's work
-on the simulated one.
+Runs an agent and the connector's worker, with the KV cache shapes of large models but without a model.
+
+- `bytes` saves, loads and compares while the GPU is busy. A wrong byte fails it, with exit status 1.
+- `speed` and `harm` need only torch. If vLLM is installed, `speed` also measures vLLM's own copy routine.
+- `engine` starts vLLM servers with a small model. ``KVMESH_VLLM`` names the interpreter that has vLLM.
+- `counts` needs no GPU: it counts a load's kernels, waits and Python calls on a simulated GPU.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from tests.vllm.servers import PYTHON, Server, Servers
 TITLE = "gpu: copies between the host memory cache and a GPU"
 DTYPES = (torch.uint8, torch.bfloat16, torch.float8_e4m3fn)
 KERNELS = 300
-"""A step of a small model launches about as many."""
+"""About the number of kernels that one step of a small model launches."""
 PROMPT_TOKENS = 3000
 OFFLOADING = ("--kv-offloading-size", "4")
 
@@ -51,7 +52,7 @@ SHAPES = (
 
 @contextmanager
 def client(memory: str) -> Iterator[Mesh]:
-    """A client of a new agent. The last GPU is used, so that memory taken on the first one shows."""
+    """A client of a new agent. Selects the last GPU, so that a stray allocation on the first one can be detected."""
     if not torch.cuda.is_available():
         raise Skip("torch sees no GPU here")
     used_before()
@@ -61,7 +62,7 @@ def client(memory: str) -> Iterator[Mesh]:
 
 
 def right_bytes(rounds: int) -> list[Figure]:
-    """Blocks that the GPU still has to write are saved, and blocks that it still has to clear are loaded."""
+    """Check saves of blocks that the GPU has yet to write, and loads into blocks that it has yet to clear."""
     cases = list(itertools.product((1, 4), ORDERS, DTYPES))
     with client("256MiB") as mesh:
         for heads, order, dtype in cases:
@@ -71,30 +72,36 @@ def right_bytes(rounds: int) -> list[Figure]:
 
 
 def counts(rounds: int) -> list[Figure]:
-    """A local hit of 50,000 tokens in one worker."""
+    """The kernels, waits and Python calls of one worker for a local hit of 50,000 tokens."""
     with pytest.MonkeyPatch.context() as patch:
         late_gpu.install(patch)
         with agents(["gpu"], memory="3200MiB") as (agent,):
-            found = {shape.name: gpu_counts.load_counts(agent.mesh, shape, 195) for shape in gpu_counts.MODELS}
+            by_model = {shape.name: gpu_counts.load_counts(agent.mesh, shape, 195) for shape in gpu_counts.MODELS}
         del agent
         late_gpu.wait_until_unregistered()
     return [
-        Figure(f"{name}, {own['batches']} batches: {what}", own[what], "calls", goal=goal)
-        for name, own in found.items()
-        for what, goal in {"kernels": 2 * own["batches"], "waits": own["batches"], "Python calls": 6000}.items()
+        Figure(f"{name}, {counted['batches']} batches: {counter}", counted[counter], "calls", goal=goal)
+        for name, counted in by_model.items()
+        for counter, goal in {
+            "kernels": 2 * counted["batches"],
+            "waits": counted["batches"],
+            "Python calls": 6000,
+        }.items()
     ]
 
 
 def speed(rounds: int) -> list[Figure]:
-    """Chunks of large models, from the GPU into the agent's memory and back, with their checksums."""
+    """The bandwidth of saves and loads, with checksums, for the KV cache shapes of large models."""
     with client("4GiB") as mesh:
         return [row for shape in SHAPES for row in copies(mesh, shape, rounds)]
 
 
 def copies(mesh: Mesh, shape: Shape, rounds: int, chunks: int = 8) -> list[Figure]:
-    """Down, up and both ways, beside a plain copy and vLLM's own way."""
+    """The bandwidth of loads, saves and both at once, compared with a plain pinned copy and with vLLM's routine."""
     pair = CopyPair(mesh, shape, chunks)
-    size, save, load = pair.size_bytes, Prepared(pair.save, pair.renew), pair.load
+    size = pair.size_bytes
+    save = Prepared(pair.save, pair.renew)
+    load = pair.load
 
     def both() -> None:
         loading = threading.Thread(target=in_thread, args=(pair.load,))
@@ -102,13 +109,16 @@ def copies(mesh: Mesh, shape: Shape, rounds: int, chunks: int = 8) -> list[Figur
         pair.save()
         loading.join()
 
-    base, goal = "one plain pinned copy", 0.8 if shape is SHAPES[0] else None
+    base = "one plain pinned copy"
+    goal = 0.8 if shape is SHAPES[0] else None
     rows = [
         rated(f"{shape.name}: load", load, base, pair.plain_up, bytes_moved=size, goal_ratio=goal, rounds=rounds),
         rated(f"{shape.name}: save", save, base, pair.plain_down, bytes_moved=size, goal_ratio=goal, rounds=rounds),
     ]
+
     seconds = in_turns(Prepared(both, pair.renew), rounds=rounds)[0]
     rows.append(Figure(f"{shape.name}: both at once", 2 * size / seconds / 1e9, "GB/s"))
+
     goal = 1.0 if shape is SHAPES[2] else None
     for name, ours, loads in ((f"{shape.name}: load", load, True), (f"{shape.name}: save", save, False)):
         try:
@@ -118,12 +128,13 @@ def copies(mesh: Mesh, shape: Shape, rounds: int, chunks: int = 8) -> list[Figur
         else:
             base = "vLLM's swap_blocks_batch"
             rows.append(rated(name, ours, base, theirs, bytes_moved=size, goal_ratio=goal, rounds=rounds))
+
     pair.close()
     return rows
 
 
 def swap_blocks(cache: torch.Tensor, memory: torch.Tensor, *, loads: bool) -> Call:
-    """What vLLM's own offloading does for as many blocks. Raises `ImportError` without vLLM."""
+    """A call that copies the cache's blocks as vLLM's own offloading does. Raises `ImportError` without vLLM."""
     from vllm import _custom_ops as ops
 
     page = cache[0, 0].nbytes
@@ -141,8 +152,10 @@ def swap_blocks(cache: torch.Tensor, memory: torch.Tensor, *, loads: bool) -> Ca
 
 
 def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
-    """What copies cost the model beside them."""
-    copying, ended, idle = threading.Event(), threading.Event(), threading.Lock()
+    """How much loads and memory registration slow down a model's steps on the same GPU."""
+    copying = threading.Event()
+    ended = threading.Event()
+    idle = threading.Lock()
 
     def step() -> None:
         for _ in range(KERNELS):
@@ -153,6 +166,7 @@ def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
         small = torch.zeros(1 << 16, device="cuda")
         with mesh._connection() as connection:  # noqa: SLF001 - to time the registration alone
             cuda.wait_until_allocated(connection.arenas)
+
         start = time.monotonic()
         slowest = 0.0
         registering = threading.Thread(target=in_thread, args=(lambda: mesh.start_pinning(wait=True),))
@@ -162,6 +176,7 @@ def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
             step()
             slowest = max(slowest, time.monotonic() - before)
         pinned_s = time.monotonic() - start
+
         worker = BareWorker(mesh, shape, 4)
         prompt = worker.prompt(0)
         worker.save(prompt)
@@ -181,16 +196,17 @@ def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
         thread.start()
         try:
             name = f"a step of {KERNELS} small kernels, while chunks are loaded"
-            beside = timed(
+            while_loading = timed(
                 name, Prepared(step, copying.set), "alone", Prepared(step, rest), goal_ratio=0.97, rounds=rounds
             )
         finally:
             ended.set()
             thread.join()
             worker.close()
+
     taken_bytes = used_on_other_gpus() - used_before()
     return [
-        beside,
+        while_loading,
         Figure("registering a 2 GiB host memory cache", pinned_s, "s"),
         Figure("the slowest such step meanwhile", slowest * 1000, "ms"),
         Figure("memory used on other GPUs", taken_bytes / 2**20, "MiB", goal=64),
@@ -212,14 +228,14 @@ def used_on_other_gpus() -> int:
     return sum(pynvml.nvmlDeviceGetMemoryInfo(gpu).used for gpu in gpus)
 
 
-def in_thread(what: Callable[[], object]) -> None:
-    """Run `what` in a new thread, with the GPU that is used here."""
+def in_thread(work: Callable[[], object]) -> None:
+    """A thread's target: select the benchmark's GPU for this thread, and call `work`."""
     torch.cuda.set_device(torch.cuda.device_count() - 1)
-    what()
+    work()
 
 
 def engine(rounds: int) -> list[Figure]:
-    """A small model in vLLM: equal answers, and the time to the first token of a prompt that its own cache has lost."""
+    """A small model's TTFT in vLLM after its prefix cache was reset. Also checks that all outputs are equal."""
     if not PYTHON:
         raise Skip("KVMESH_VLLM does not name an interpreter that has vLLM")
     flags = ("--gpu-memory-utilization", "0.2", "--max-model-len", "4096")
@@ -233,6 +249,7 @@ def engine(rounds: int) -> list[Figure]:
         if torch.cuda.is_available():  # vLLM offloads from GPUs alone
             started["offloading"] = servers.start("offloading", None, flags=(*flags, *OFFLOADING))
         times = first_tokens(started, min(rounds, 5))
+
     name = f"TTFT, {PROMPT_TOKENS}-token prompt, with kvmesh"
     return [
         Figure(name, times["kvmesh"], "s", {"neither": "full prefill"}.get(other, "vLLM's own offloading"), seconds)
@@ -242,16 +259,17 @@ def engine(rounds: int) -> list[Figure]:
 
 
 def first_tokens(servers: dict[str, Server], rounds: int) -> dict[str, float]:
-    """The median time of each server to the first token of a prompt that it has computed before."""
+    """Each server's median TTFT for a prompt that it prefilled before a reset of its prefix cache."""
     times: dict[str, list[float]] = {name: [] for name in servers}
     for turn in range(rounds + 1):
         prompt = [(turn * 7919 + index * 31) % 40_000 + 1000 for index in range(PROMPT_TOKENS)]
         answers: list[Sequence[int]] = []
         for name, server in servers.items():
             answers.append(server.ask(prompt, max_tokens=16).tokens)
-            time.sleep(2.0)  # it is saved meanwhile
+            time.sleep(2.0)  # let the server save the prompt's KV cache
             with server.post("/reset_prefix_cache") as response:
                 json.load(response)
+
             again = server.ask(prompt, max_tokens=16)
             answers.append(again.tokens)
             if turn:

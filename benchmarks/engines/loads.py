@@ -1,4 +1,4 @@
-"""What local loads and saves cost an engine: ``python -m benchmarks.engines.loads [--json] [--rounds N] [--only SECTION]``.
+"""An engine's local loads and saves: ``python -m benchmarks.engines.loads [--json] [--rounds N] [--only SECTION]``.
 
 A real agent, chunks of their real sizes, and the eight checksum threads of a large host. No GPU or engine is needed.
 
@@ -98,7 +98,7 @@ def virtual_checksums(clock: null_gpu.Clock) -> Iterator[None]:
 
 
 def bus(rounds: int, models: Sequence[str] = tuple(MODELS)) -> list[Figure]:
-    """The virtual time of a load, which is the same in every round. One piece's chunks stand for those of all."""
+    """The virtual time of a load, which is the same in every round. A load repeats the chunks of a single piece."""
     rows = []
     with client(PIECE_BYTES_MAX) as mesh, null_gpu.installed() as clock, virtual_checksums(clock):
         for model in models:

@@ -48,7 +48,7 @@ class Layers(NamedTuple):
 
 @dataclass
 class Clock:
-    """Virtual seconds."""
+    """Virtual time, in seconds: the present, and the end of the last copy on the bus."""
 
     now_s: float = 0.0
     bus_free_s: float = 0.0
@@ -155,7 +155,7 @@ class Worker:
             for kind, part in self._parts.items()
         ]
         self._worker.start_kv_transfers(StepPlan(saves=saves))
-        self._worker._savers.submit(time.monotonic).result()  # its one thread takes jobs in order
+        self._worker._savers.submit(time.monotonic).result()  # waits for the saves: the one thread runs jobs in order
 
         report = self._worker.take_report()
         assert report is not None

@@ -1,9 +1,9 @@
-"""What it is worth to see KV as state: ``python -m benchmarks.engines.state [--json] [--rounds N] [--only SECTION]``.
+"""KV cache reuse for RAG: ``python -m benchmarks.engines.state [--json] [--rounds N] [--only SECTION]``.
 
-- *order*: prompts of retrieved documents, which people ask for by Zipf's law. How many of their tokens need no
-  computing, as the retriever returned them and in the order that `Mesh.order` finds? No model: only what is cached.
-- *served*: the same for real vLLM servers behind the router: the time to the first token.
-- *splice*: state that is taken over from other places, beside computing it, with ``--model`` (state_splice.py).
+- *order*: the token hit rate of prompts whose documents follow Zipf's law, in the retriever's order and in the order of
+  `Mesh.order`. No model runs.
+- *served*: the TTFT of both orders on real vLLM servers behind the router.
+- *splice*: the accuracy and TTFT of non-prefix KV reuse with ``--model``, against a full prefill (state_splice.py).
 """
 
 from __future__ import annotations
@@ -32,54 +32,62 @@ from tests.support.waiting import wait_until
 from tests.vllm.servers import PYTHON, Server, Servers
 
 TITLE = "state: document reordering for RAG, and non-prefix KV reuse"
-DOCUMENTS, DOCUMENT_TOKENS = 300, (300, 700)
-REQUESTS, ASKED = 400, 5
-FRONT = [7] * 120
+DOCUMENTS = 300
+DOCUMENT_TOKENS = (300, 700)
+REQUESTS = 400
+PROMPT_DOCUMENTS = 5
+SYSTEM_PROMPT = [7] * 120
 CHUNKS = (256, 64)
-SERVED_TEXTS, SERVED_ASKED, SERVED_REQUESTS = 12, 4, 16
+SERVED_TEXTS = 12
+SERVED_PROMPT_TEXTS = 4
+SERVED_REQUESTS = 16
 
 
 def order(rounds: int, requests: int = REQUESTS) -> list[Figure]:
-    """The shares, and how long a call takes for 8 documents."""
+    """The hit rate with and without reordering, and the time of `Mesh.order` for 8 documents."""
     rows = []
     with agents(["a"], memory="64MiB") as (agent,):
         for chunk_tokens in CHUNKS:
-            ordered, plain = (_spared(agent.mesh, chunk_tokens, requests, is_ordered) for is_ordered in (True, False))
+            ordered, plain = (_hit_rate(agent.mesh, chunk_tokens, requests, is_ordered) for is_ordered in (True, False))
             name = f"token hit rate, reordered, chunks of {chunk_tokens}"
             rows.append(Figure(name, 100 * ordered, "%", "as retrieved", 100 * plain, goal_ratio=1.8))
+
         rng = random.Random(5)
         space = _space(CHUNKS[0], "ordered")
         times = []
         for _ in range(10 * rounds):
             texts = [[rng.randrange(40_000) for _ in range(500)] for _ in range(8)]
-            agent.mesh.put(space, dict.fromkeys(space.chain([*FRONT, *texts[3], *texts[5]]), _leave))
+            agent.mesh.put(space, dict.fromkeys(space.chain([*SYSTEM_PROMPT, *texts[3], *texts[5]]), _write_nothing))
             start = time.perf_counter()
-            found = agent.mesh.order(space, FRONT, texts)
+            found = agent.mesh.order(space, SYSTEM_PROMPT, texts)
             times.append(time.perf_counter() - start)
             assert found[0] == 3
     return [*rows, Figure("reordering 8 documents of 500 tokens", 1000 * statistics.median(times), "ms", goal=5)]
 
 
-def _spared(mesh: kvmesh.Mesh, chunk_tokens: int, requests: int, is_ordered: bool) -> float:
-    """The share of all tokens that are cached when their prompt comes."""
-    rng, space = random.Random(3), _space(chunk_tokens, "ordered" if is_ordered else "as retrieved")
+def _hit_rate(mesh: kvmesh.Mesh, chunk_tokens: int, requests: int, is_ordered: bool) -> float:
+    """The share of all prompt tokens that are cached when their request arrives."""
+    rng = random.Random(3)
+    space = _space(chunk_tokens, "ordered" if is_ordered else "as retrieved")
     texts = [[rng.randrange(40_000) for _ in range(rng.randrange(*DOCUMENT_TOKENS))] for _ in range(DOCUMENTS)]
     weights = list(accumulate(1 / (rank + 1) for rank in range(DOCUMENTS)))
-    spared = total = 0
+
+    cached = total = 0
     for _ in range(requests):
         wanted: list[int] = []
-        while len(wanted) < ASKED:
+        while len(wanted) < PROMPT_DOCUMENTS:
             [text] = rng.choices(range(DOCUMENTS), cum_weights=weights)
             if text not in wanted:
                 wanted.append(text)
         if is_ordered:
-            wanted = [wanted[index] for index in mesh.order(space, FRONT, [texts[text] for text in wanted])]
-        tokens = [*FRONT, *(token for text in wanted for token in texts[text])]
+            wanted = [wanted[index] for index in mesh.order(space, SYSTEM_PROMPT, [texts[text] for text in wanted])]
+
+        tokens = [*SYSTEM_PROMPT, *(token for text in wanted for token in texts[text])]
         chain = space.chain(tokens)
-        spared += mesh.lookup(space, chain).chunks * chunk_tokens
+        cached += mesh.lookup(space, chain).chunks * chunk_tokens
         total += len(tokens)
-        mesh.put(space, dict.fromkeys(chain, _leave))
-    return spared / total
+        mesh.put(space, dict.fromkeys(chain, _write_nothing))
+    return cached / total
 
 
 def _space(chunk_tokens: int, name: str) -> kvmesh.Namespace:
@@ -88,12 +96,12 @@ def _space(chunk_tokens: int, name: str) -> kvmesh.Namespace:
     )
 
 
-def _leave(_: object) -> None:
-    """The content does not matter."""
+def _write_nothing(_: object) -> None:
+    """A chunk writer for puts whose content does not matter."""
 
 
 def served(_: int) -> list[Figure]:
-    """Two servers, asked about four of twelve documents. Each way has documents of its own."""
+    """TTFT on two servers for prompts with four of twelve documents. The two orders use different documents."""
     if not PYTHON:
         raise Skip("vLLM is not installed: run make test-vllm, and set KVMESH_VLLM to its interpreter")
     with (
@@ -104,25 +112,29 @@ def served(_: int) -> list[Figure]:
         started: list[Server] = []
         gossip: list[str] = []
         for core, node in enumerate("ab"):
-            agent, port = cluster.agent(node, memory="1GiB", join=gossip), free_port()
+            agent = cluster.agent(node, memory="1GiB", join=gossip)
+            port = free_port()
             gossip = [agent.gossip_address]
             extra = {"engine_url": f"http://127.0.0.1:{port}/v1"}
             started.append(servers.start(node, agent.socket, core=core, port=port, extra=extra, wait=False))
         for server in started:
             server.wait_ready()
+
         router = cluster.router("r", join=gossip, flags=["--port", "0"])
         url = f"http://{router.ready['proxy_address']}/v1"
-        wait_until(lambda: _answers(f"{url}/models"), 30, "the router has discovered the engines")
+        wait_until(lambda: _responds(f"{url}/models"), 30, "the router has discovered the engines")
+
         times: dict[bool, list[float]] = {True: [], False: []}
         for number in range(SERVED_REQUESTS):
             for is_ordered, taken in times.items():
-                taken.append(_first_s(f"{url}/chat/completions", number, is_ordered))
+                taken.append(_ttft_s(f"{url}/chat/completions", number, is_ordered))
+
     ordered, plain = (statistics.median(times[is_ordered]) for is_ordered in (True, False))
-    name = f"TTFT behind the router, {SERVED_ASKED} of {SERVED_TEXTS} documents, reordered"
+    name = f"TTFT behind the router, {SERVED_PROMPT_TEXTS} of {SERVED_TEXTS} documents, reordered"
     return [Figure(name, ordered, "s", "as retrieved", plain)]
 
 
-def _answers(url: str) -> bool:
+def _responds(url: str) -> bool:
     try:
         with urllib.request.urlopen(url, timeout=5):
             return True
@@ -130,20 +142,22 @@ def _answers(url: str) -> bool:
         return False
 
 
-def _first_s(url: str, number: int, is_ordered: bool) -> float:
-    """The time to the first token of a request. Both ways ask for the same numbers of documents."""
+def _ttft_s(url: str, number: int, is_ordered: bool) -> float:
+    """The TTFT of request `number`, which draws the same document ranks with and without reordering."""
     rng = random.Random(number)
     weights = [1 / (rank + 1) for rank in range(SERVED_TEXTS)]
     wanted = sorted(range(SERVED_TEXTS), key=lambda text: rng.random() ** (1 / weights[text]), reverse=True)
+
     parts: list[dict[str, str]] = []
-    for text in wanted[:SERVED_ASKED]:
+    for text in wanted[:SERVED_PROMPT_TEXTS]:
         words = random.Random(f"{text} {is_ordered}").choices(" ".join(TEXTS.values()).split(), k=250)
         parts.append({"type": "text", "text": " ".join(words)} | ({"order": "any"} if is_ordered else {}))
-    said = [{"role": "user", "content": [*parts, {"type": "text", "text": f"Question {number}?"}]}]
-    body = json.dumps({"messages": said, "max_tokens": 2, "stream": True}).encode()
+    messages = [{"role": "user", "content": [*parts, {"type": "text", "text": f"Question {number}?"}]}]
+    body = json.dumps({"messages": messages, "max_tokens": 2, "stream": True}).encode()
+
     start = time.perf_counter()
-    with urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"})) as answer:
-        for line in answer:
+    with urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"})) as response:
+        for line in response:
             if line.startswith(b"data: {") and json.loads(line[6:])["choices"][0]["delta"].get("content"):
                 return time.perf_counter() - start
     raise RuntimeError("the engine returned no token")
@@ -154,6 +168,6 @@ SECTIONS: dict[str, Section] = {"order": order, "served": served, "splice": spli
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--model", default=MODEL)
-    told, sys.argv[1:] = parser.parse_known_args()
-    SECTIONS["splice"] = partial(splice, name=told.model)
+    options, sys.argv[1:] = parser.parse_known_args()
+    SECTIONS["splice"] = partial(splice, name=options.model)
     main(SECTIONS, TITLE)

@@ -1,18 +1,18 @@
-"""The section *splice* of ``python -m benchmarks.engines.state``: what state that is taken over costs a model's answers.
+"""The section *splice* of ``python -m benchmarks.engines.state``: a model's accuracy with non-prefix KV reuse.
 
-Each question has a prompt of four documents. It is computed as always, and compared with these ways:
+Each question has a prompt of four documents. Its full prefill is compared with these variants:
 
 - *composed* of documents that were computed ahead of time;
 - *alike*: the same with documents of one form, which differ only in a name and two numbers;
-- *borrowed*: the same, but the base model has computed them, from which the model was tuned;
+- *borrowed*: as *composed*, but with the KV cache of the base model from which the model was fine-tuned;
 - *a fact changed* and *a text cut out*: the new prompt is spliced from the old one;
-- *in reverse order*, all computed. Nothing is approximate here: it shows how firm the model's answers are;
+- *in reverse order*, with a full prefill. Nothing is approximate here: it shows how stable the model's answers are;
 - *errata*: the old documents stay, and a correction follows behind them. Does the model follow it?
 
-The ways share the computed prompts, which take most of the time. A model that gives short answers is asked again, with
-the documents in another order, until each way has `POSITIONS_MIN` tokens to compare.
+The variants share the full prefills, which take most of the time. If a model's answers are short, the questions repeat
+with the documents in another order, until each variant has `POSITIONS_MIN` tokens to compare.
 
-The first token is timed as users get it: by `MeshModel.generate`, with documents that an agent holds.
+TTFT is measured through the public `MeshModel.generate`, with documents that an agent holds.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from kvmesh.engines.transformers.splice.verdicts import Verdict, save_verdict
 
 MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TUNED = "-Instruct"
-"""The end of a model's name that its base model does not have."""
+"""The suffix that distinguishes a fine-tuned model's name from its base model's."""
 POSITIONS_MIN = 200
 TIME_GOAL = 12
 TIMED_ROUNDS_MAX = 7
@@ -63,21 +63,24 @@ GOALS: dict[str, dict[str, float]] = {
 
 
 def splice(rounds: int, name: str = MODEL) -> list[Figure]:
-    """All ways. A model that is not tuned borrows nothing."""
+    """Measure all variants. *borrowed* is omitted unless the model's name ends with `TUNED`."""
     from transformers import AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(name)
     model = _load(name)
-    ways = {what: Comparison(model, tokenizer) for what in GOALS}
-    exact = ways["composed"]
-    prompts, splicer = Prompts(exact, DOCUMENTS), Splicer(model, exact.geometry)
-    short = name.split("/")[-1]
-    times = _first_tokens(model, prompts, min(rounds, TIMED_ROUNDS_MAX), short)
+    variants = {label: Comparison(model, tokenizer) for label in GOALS}
+    exact = variants["composed"]
+    prompts = Prompts(exact, DOCUMENTS)
+    splicer = Splicer(model, exact.geometry)
+
+    short_name = name.split("/")[-1]
+    times = _first_tokens(model, prompts, min(rounds, TIMED_ROUNDS_MAX), short_name)
+
     known = {"composed": prompts.known(exact.compute)}
     if name.endswith(TUNED):
         known["borrowed"] = prompts.known(Comparison(_load(name.removesuffix(TUNED)), tokenizer).compute)
     else:
-        del ways["borrowed"]
+        del variants["borrowed"]
 
     def spliced(tokens: Sequence[int], known: Sequence[KnownText], prefix: torch.Tensor | None = None) -> torch.Tensor:
         return splicer.splice(tokens, known, prefix)[0]
@@ -87,46 +90,51 @@ def splice(rounds: int, name: str = MODEL) -> list[Figure]:
 
     followed = 0
     for number in count():
-        if number >= len(QUESTIONS) and all(way.positions >= POSITIONS_MIN for way in ways.values()):
+        if number >= len(QUESTIONS) and all(variant.positions >= POSITIONS_MIN for variant in variants.values()):
             break
+
         document, question, fact, changed = QUESTIONS[number % len(QUESTIONS)]
         names = prompt_documents(list(DOCUMENTS), document, number + number // len(QUESTIONS))
         old = exact.reference(prompts.prompt(names, question), fact)
-        for what, texts in known.items():
-            prefix = prompts.prefix(names, old) if what == "composed" else None
-            ways[what].add(old, partial(spliced, known=texts, prefix=prefix))
-        ways[REVERSED].add(old, partial(computed, prompt=prompts.prompt(names[::-1], question)))
+        for label, texts in known.items():
+            prefix = prompts.prefix(names, old) if label == "composed" else None
+            variants[label].add(old, partial(spliced, known=texts, prefix=prefix))
+        variants[REVERSED].add(old, partial(computed, prompt=prompts.prompt(names[::-1], question)))
         from_old = partial(spliced, known=[KnownText(old.prompt[:-1], old.state)])
 
-        cut = next(one for one in names if one != document)
-        shorter = exact.reference(prompts.prompt([one for one in names if one != cut], question), fact)
-        ways["a text cut out"].add(shorter, from_old)
+        cut = next(title for title in names if title != document)
+        shorter = exact.reference(prompts.prompt([title for title in names if title != cut], question), fact)
+        variants["a text cut out"].add(shorter, from_old)
 
         prompts.documents["changed"] = exact.ids(_changed(DOCUMENTS[document], fact, changed) + "\n\n")
-        edited = ["changed" if one == document else one for one in names]
+        edited = ["changed" if title == document else title for title in names]
         new = exact.reference(prompts.prompt(edited, question), changed)
-        ways["a fact changed"].add(new, from_old)
+        variants["a fact changed"].add(new, from_old)
 
         if new.fact:
             prompts.documents["correction"] = exact.ids(_correction(DOCUMENTS[document], fact, changed))
             corrected = prompts.prompt([*names, "correction"], question)
-            cached = len(prompts.front) + sum(len(prompts.documents[one]) for one in names)
-            state = spliced(corrected[:-1], [], old.state[..., :cached, :])  # exact: all the rest is computed
+            cached = len(prompts.front) + sum(len(prompts.documents[title]) for title in names)
+            state = spliced(corrected[:-1], [], old.state[..., :cached, :])  # exact: a prefix is reused
             followed += has_fact(exact.answer(corrected, state), changed)
-    errata = f"changed facts in the output, with a correction after the documents, {short}"
+
+    errata = f"changed facts in the output, with a correction after the documents, {short_name}"
     return [
         *times,
-        *_rows(alike(model, tokenizer), f"alike, {short}", {}),
-        *(row for what, way in ways.items() for row in _rows(way, f"{what}, {short}", GOALS[what])),
-        Figure(errata, followed, "facts", "with the changed document", ways["a fact changed"].answers),
+        *_rows(alike(model, tokenizer), f"alike, {short_name}", {}),
+        *(row for label, variant in variants.items() for row in _rows(variant, f"{label}, {short_name}", GOALS[label])),
+        Figure(errata, followed, "facts", "with the changed document", variants["a fact changed"].answers),
     ]
 
 
 def alike(model: Any, tokenizer: Any) -> Comparison:
     """``kvmesh check`` on product sheets, of which only the first sentence names the product."""
-    random, documents, questions = Random(1), {}, []
+    random = Random(1)
+    documents = {}
+    questions = []
     for name in ("Alder", "Birch", "Cedar", "Hazel", "Larch", "Maple", "Rowan", "Willow"):
-        price, code = random.randrange(100, 1000), random.randrange(1000, 10_000)
+        price = random.randrange(100, 1000)
+        code = random.randrange(1000, 10_000)
         documents[name] = (
             f"The {name} desk. It has a steel frame and two drawers, and is delivered within a week. "
             f"It costs {price} euros. Its order code is {code}."
@@ -136,31 +144,33 @@ def alike(model: Any, tokenizer: Any) -> Comparison:
     return check(model, tokenizer, documents, questions)
 
 
-def _first_tokens(model: Any, prompts: Prompts, rounds: int, short: str) -> list[Figure]:
-    """The time to the first token of composed prompts. An engine without a `revision` also reads all weights, to see
-    whether they have changed."""
+def _first_tokens(model: Any, prompts: Prompts, rounds: int, short_name: str) -> list[Figure]:
+    """The TTFT of composed prompts, relative to a full prefill. An engine without a `revision` also reads all weights,
+    to see whether they have changed."""
     names = list(prompts.documents)[:PROMPT_DOCUMENTS]
-    documents = [prompts.documents[one] for one in names]
+    documents = [prompts.documents[title] for title in names]
     with (
         agents(["a"], memory="2GiB") as (agent,),
         TemporaryDirectory(prefix="kvmesh-bench-") as folder,
-        patch.dict(os.environ, XDG_STATE_HOME=folder),  # the user's verdicts stay as they are
+        patch.dict(os.environ, XDG_STATE_HOME=folder),  # do not overwrite the user's saved `kvmesh check` verdicts
     ):
         plain = MeshModel(model, agent.mesh)
         engines = {"with a revision": MeshModel(model, agent.mesh, revision="1"), "without a revision": plain}
         for engine in engines.values():
             save_verdict(engine.space, Verdict(passed=True, equal=0, kl=0, positions=0, answers=1, lost=0))
             engine.warm(documents, front=prompts.front)
-        shares: dict[str, list[float]] = {what: [] for what in engines}
+
+        shares: dict[str, list[float]] = {label: [] for label in engines}
         for turn in range(rounds + 1):
             document, question, _, _ = QUESTIONS[turn % len(names)]
             ids = torch.tensor([prompts.prompt(prompt_documents(names, document, turn), question)])
-            asked: dict[str, Any] = {"attention_mask": torch.ones_like(ids), "max_new_tokens": 1}
-            computed_s = plain.generate(ids, use_mesh=False, **asked).ttft_s
-            for what, engine in engines.items():
-                shares[what].append(100 * engine.generate(ids, near=documents, **asked).ttft_s / computed_s)
-    name = "TTFT of MeshModel {}, relative to a full prefill, composed, " + short
-    return [Figure(name.format(what), median(found[1:]), "% time", goal=TIME_GOAL) for what, found in shares.items()]
+            options: dict[str, Any] = {"attention_mask": torch.ones_like(ids), "max_new_tokens": 1}
+            computed_s = plain.generate(ids, use_mesh=False, **options).ttft_s
+            for label, engine in engines.items():
+                shares[label].append(100 * engine.generate(ids, near=documents, **options).ttft_s / computed_s)
+
+    name = "TTFT of MeshModel {}, relative to a full prefill, composed, " + short_name
+    return [Figure(name.format(label), median(found[1:]), "% time", goal=TIME_GOAL) for label, found in shares.items()]
 
 
 def _load(name: str) -> Any:
@@ -179,7 +189,8 @@ def _correction(text: str, fact: str, changed: str) -> str:
 
 
 def _rows(found: Comparison, about: str, goals: dict[str, float]) -> list[Figure]:
-    verdict, goal = found.verdict(), goals.get
+    verdict = found.verdict()
+    goal = goals.get
     return [
         Figure(f"matching next tokens of {verdict.positions}, {about}", 100 * verdict.equal, "%", goal=goal("equal")),
         Figure(f"KL, {about}", verdict.kl, "nats", goal=goal("kl")),

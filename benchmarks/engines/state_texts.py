@@ -1,5 +1,8 @@
-"""Eight notes about places of a town that does not exist, and three questions about each. A question has the fact of
-its answer, and another number to which that fact changes."""
+"""Eight documents about a fictional town, and three questions about each.
+
+An entry of `QUESTIONS` has the document's name, the question, the correct answer, and the number that replaces that
+answer when the document is edited.
+"""
 
 from __future__ import annotations
 

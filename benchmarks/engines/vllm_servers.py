@@ -1,7 +1,7 @@
-"""What the connector does for real vLLM servers, and what it costs them: ``python -m benchmarks.engines.vllm_servers``.
+"""The connector's gain and overhead on real vLLM servers: ``python -m benchmarks.engines.vllm_servers``.
 
-Servers with SmolLM2-135M in float32 on one core of this machine, asked in turns. The agents have the other ones, as a
-machine with a GPU has cores to spare. ``make test-vllm`` installs vLLM; ``KVMESH_VLLM`` names its interpreter.
+The servers run SmolLM2-135M in float32 on one core, and get requests in turns. The agents run on other cores, since a
+GPU host has cores to spare. ``make test-vllm`` installs vLLM; ``KVMESH_VLLM`` names its interpreter.
 """
 
 from __future__ import annotations
@@ -34,16 +34,18 @@ LONG_TOKENS = 2600
 LONG_CACHE = ("--num-gpu-blocks-override", "200", "--max-model-len", "4096", "--skip-tokenizer-init")
 SAVED_S = 60.0
 FILLING = 6
-"""Rounds until all memory was used once."""
-PROMPTS, SHORT_TOKENS = 32, 300
+"""The warm-up rounds that it takes to touch all cache memory once."""
+PROMPTS = 32
+SHORT_TOKENS = 300
 ROUNDS_MAX = 5
 """A round takes half a minute."""
-DECODING, STEP_SHARE_MAX = 256, 0.08
+DECODING = 256
+STEP_SHARE_MAX = 0.08
 TITLE = "engines: vLLM with the connector"
 
 
 def sharing(rounds: int) -> list[Figure]:
-    """A prompt that another node has computed, and one that nobody has."""
+    """TTFT with a remote cache hit, compared with a full prefill."""
     computed, loaded, loading = _shared(rounds, PROMPT_TOKENS)
     name = f"TTFT, {PROMPT_TOKENS}-token prompt, remote cache hit"
     hidden = "of which loading: the most that layer-wise loading could hide"
@@ -54,7 +56,7 @@ def sharing(rounds: int) -> list[Figure]:
 
 
 def windows(rounds: int) -> list[Figure]:
-    """The same for Gemma 3 270M, in which five layers of six see the last 512 tokens only."""
+    """TTFT with a remote cache hit for Gemma 3 270M, in which five layers of six have a 512-token sliding window."""
     computed, loaded, _ = _shared(rounds, LONG_TOKENS, LONG_CACHE, lambda: gemma(PYTHON))
     name = f"TTFT, {LONG_TOKENS}-token prompt, Gemma 3, remote cache hit"
     return [Figure(name, loaded, "s", "full prefill", computed, goal_ratio=5)]
@@ -79,19 +81,20 @@ def steps(_rounds: int) -> list[Figure]:
 def _shared(
     rounds: int, tokens: int, flags: Sequence[str] = SMALL_CACHE, model: Callable[[], Path] = model_folder
 ) -> tuple[float, float, float]:
-    """The median time to the first token of new prompts, that of the same ones on another node, and how much of that
-    is loading.
+    """Three medians: the TTFT of new prompts, their TTFT on another node afterwards, and the load's part of that.
 
-    Both caches are small, and were filled before: memory that is touched for the first time would cost more than all
-    else that a load does.
+    Both caches are small, and are filled first: page faults on untouched memory would dominate a load's time.
     """
-    computed, loaded, loading = [], [], []
+    computed = []
+    loaded = []
+    loading = []
     with _servers("ab", memory="512MiB", flags=flags, model=model) as (servers, _):
         for turn in range(FILLING + min(rounds, ROUNDS_MAX)):
             prompt = _prompt(tokens)
             first = servers["a"].ask(prompt, max_tokens=1)
             wait_until(servers["a"].idle, SAVED_S, "the first node has stored its engine's KV cache")
-            time.sleep(1.0)  # it tells others four times a second
+            time.sleep(1.0)  # an agent advertises new chunks four times a second
+
             before = servers["b"].metric(LOAD_US)
             second = servers["b"].ask(prompt, max_tokens=1)
             assert second.cached == tokens // 256 * 256, f"{second.cached} tokens came from the peer"
@@ -103,14 +106,15 @@ def _shared(
 
 
 def overhead(rounds: int) -> list[Figure]:
-    """Prompts that nobody has: all of them are computed, and stored."""
+    """Throughput with and without the connector, for uncached prompts that are all prefilled and saved."""
     with _servers("a", memory="3GiB", plain=True) as (servers, _):
 
         def ask_all(server: Server) -> None:
             with ThreadPoolExecutor(PROMPTS) as pool:
                 list(pool.map(lambda _: server.ask(_prompt(SHORT_TOKENS), max_tokens=8), range(PROMPTS)))
 
-        connected, plain = servers["a"], servers["plain"]
+        connected = servers["a"]
+        plain = servers["plain"]
         times = samples(lambda: ask_all(connected), lambda: ask_all(plain), rounds=min(rounds, ROUNDS_MAX))
     rates = [PROMPTS * SHORT_TOKENS / statistics.median(taken) for taken in times]
     name = f"throughput of {PROMPTS} new prompts of {SHORT_TOKENS} tokens"
@@ -126,9 +130,10 @@ def _servers(
     plain: bool = False,
     model: Callable[[], Path] = model_folder,
 ) -> Iterator[tuple[dict[str, Server], list[Agent]]]:
-    """Servers with an agent each, and one without the connector if it is `plain`."""
+    """Start a server and an agent for each name. `plain` adds a server without the connector."""
     if not PYTHON:
         raise Skip("vLLM is not installed: run make test-vllm, and set KVMESH_VLLM to its interpreter")
+
     cores = dict.fromkeys(names, READING)
     with (
         tempfile.TemporaryDirectory(prefix="kvmesh-bench-") as folder,
@@ -146,7 +151,7 @@ def _servers(
 
 
 def _grown(server: Server, name: str, before: float) -> float:
-    """A counter, once vLLM has published that it grew: it does so with a later step."""
+    """Wait until a server's counter exceeds `before`, and return it. vLLM publishes counters with a later step."""
     for _ in range(300):
         if (now := server.metric(name)) > before:
             return now

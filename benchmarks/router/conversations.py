@@ -1,6 +1,6 @@
 """What long conversations cost `kvmesh router`: ``python -m benchmarks.router.conversations [--json]``.
 
-Real routers and agents stand before 2 hosts of 4 engines with tensor parallelism 8, which compute nothing
+Real routers and agents serve 2 hosts of 4 engines with tensor parallelism 8, which compute nothing
 (`reporting_engine`). A conversation is a coding agent's: 20 tools, and a tool call of 1,000 tokens in each turn.
 Conversations take turns, one request at a time.
 """
@@ -24,7 +24,7 @@ import msgspec
 import psutil  # type: ignore[import-untyped]
 
 import kvmesh
-from benchmarks.support.agents import agents
+from benchmarks.support.agents import agents, node_flags
 from benchmarks.support.figures import Figure, Section, Skip, main
 from kvmesh.transport.limits import MIB
 from tests.support.ports import free_port
@@ -36,7 +36,7 @@ ENGINES_PER_HOST: Final = 4
 START_TIMEOUT_S: Final = 60.0
 IDLE_S: Final = 10.0
 PAUSE_S: Final = 0.7
-"""Between two turns of a conversation, as for its tool call."""
+"""The pause between two turns of a conversation, which stands for its tool call."""
 VLLM_PYTHON: Final = Path(sys.prefix, "vllm/bin/python")
 
 _random: Final = Random(0)
@@ -46,7 +46,7 @@ _SCHEMA: Final = {"type": "object", "properties": {name: {"type": "string"} for 
 
 
 def _text(tokens: int) -> str:
-    """With line breaks and quotes, as source code has."""
+    """Random text of about `tokens` tokens, with line breaks and quotes as in source code."""
     first = _random.randrange(len(_CODE) - 4 * tokens)
     return f"{_random.getrandbits(64):x}{_CODE[first : first + 4 * tokens]}"
 
@@ -67,11 +67,11 @@ _TOOLS: Final = [
 ]
 _SYSTEM: Final = _encoded({"role": "system", "content": _text(3000)})
 _CALLS: Final = [_tool_call() for _ in range(1000)]
-"""Conversations share these objects, but not their order."""
+"""Tool calls from which each conversation draws its history, in an order of its own."""
 
 
 class Conversation:
-    """One client."""
+    """One client's message history, which starts at about `TOKENS` tokens."""
 
     def __init__(self) -> None:
         self._messages = _SYSTEM + _encoded({"role": "user", "content": _text(1000)})
@@ -79,19 +79,19 @@ class Conversation:
             self._messages += call
 
     def turn(self) -> bytes:
-        """The body of its next request."""
+        """Append a tool call, and return the body of the next request."""
         self._messages += _tool_call()
         return msgspec.json.encode({"model": "m", "stream": True, "messages": self._messages, "tools": _TOOLS})
 
 
-class Front(NamedTuple):
+class RouterProcess(NamedTuple):
     """A router's process."""
 
     url: str
     process: psutil.Process
 
     def cpu_s(self) -> float:
-        """Of all its threads."""
+        """The CPU time of all the router's threads."""
         return time.clock_gettime(~self.process.pid << 3 | 2)  # clock_getcpuclockid(3); /proc has only ticks
 
 
@@ -100,7 +100,7 @@ class Site:
 
     def __init__(self, stack: AsyncExitStack, mesh: kvmesh.Mesh) -> None:
         self.engines: list[str] = []
-        """Their URLs."""
+        """The engines' URLs."""
         self._stack = stack
         self._mesh = mesh
         self._folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kvmesh-bench-"))
@@ -109,51 +109,54 @@ class Site:
 
     async def add_engine(self, mesh: kvmesh.Mesh, *, stores: bool) -> None:
         """Start an engine at the agent of `mesh`."""
-        url = f"http://127.0.0.1:{(port := free_port())}"
+        port = free_port()
+        url = f"http://127.0.0.1:{port}"
         arguments = [str(mesh.socket), str(port), "stores" if stores else "forgets"]
         await self._start([sys.executable, "-m", "benchmarks.router.reporting_engine", *arguments], f"{url}/health")
         self.engines.append(url)
 
-    async def router(self, *more_flags: str, module: str = "kvmesh.cli") -> Front:
-        """A new ``kvmesh router`` that is ready. `module` is started in place of the command."""
-        port, http_port = free_port(), free_port()
-        flags = ["--join", str(self._mesh.nodes()["nodes"][0]["gossip_address"]), "--state-dir", self._folder]
-        flags += ["--port", str(port), "--http-port", str(http_port), "--mesh-port", "0", "--gossip-port", "0"]
-        flags += ["--name", f"r{port}", "--log-level", "error", "--shutdown-s", "0"]
+    async def router(self, *more_flags: str, module: str = "kvmesh.cli") -> RouterProcess:
+        """Start ``kvmesh router`` through `module`, and wait until it is ready."""
+        port = free_port()
+        http_port = free_port()
+        flags = node_flags(f"r{port}", self._folder)
+        flags += ["--join", str(self._mesh.nodes()["nodes"][0]["gossip_address"])]
+        flags += ["--port", str(port), "--http-port", str(http_port), "--shutdown-s", "0"]
         process = await self._start(
             [sys.executable, "-m", module, "router", *flags, *more_flags], f"http://127.0.0.1:{http_port}/readyz"
         )
-        return Front(f"http://127.0.0.1:{port}", process)
+        return RouterProcess(f"http://127.0.0.1:{port}", process)
 
-    async def vllm_router(self) -> Front:
+    async def vllm_router(self) -> RouterProcess:
         """A vllm-router with its cache-aware policy."""
         if not VLLM_PYTHON.exists():
             raise Skip("there is no vllm-router: make test-vllm installs it")
 
-        url = f"http://127.0.0.1:{(port := free_port())}"
+        port = free_port()
+        url = f"http://127.0.0.1:{port}"
         flags = ["--host", "127.0.0.1", "--port", str(port), "--policy", "cache_aware", "--log-level", "error"]
         flags += ["--prometheus-host", "127.0.0.1", "--prometheus-port", str(free_port())]
         flags += ["--worker-urls", *self.engines]
         command = [str(VLLM_PYTHON), "-m", "vllm_router.launch_router", *flags]
-        return Front(url, await self._start(command, f"{url}/v1/models"))
+        return RouterProcess(url, await self._start(command, f"{url}/v1/models"))
 
-    async def ask(self, front: Front, body: bytes) -> str:
-        """One request, to the end of its response. Returns its engine."""
+    async def ask(self, router: RouterProcess, body: bytes) -> str:
+        """Send a request and read its whole response. Returns the port of the engine that served it."""
         headers = {"Content-Type": "application/json"}
-        async with self._client.post(f"{front.url}/v1/chat/completions", data=body, headers=headers) as response:
+        async with self._client.post(f"{router.url}/v1/chat/completions", data=body, headers=headers) as response:
             if not (answer := await response.read()).endswith(b"[DONE]\n\n"):
                 raise RuntimeError(f"status {response.status}: {answer[:200]!r}")
             return response.headers["X-Engine"]
 
-    async def open_stream(self, front: Front, body: bytes) -> None:
-        """One request, whose response begins and stays open."""
+    async def open_stream(self, router: RouterProcess, body: bytes) -> None:
+        """Send a request whose streamed response stays open."""
         headers = {"Content-Type": "application/json", "X-Hold": "1"}
-        response = await self._client.post(f"{front.url}/v1/chat/completions", data=body, headers=headers)
+        response = await self._client.post(f"{router.url}/v1/chat/completions", data=body, headers=headers)
         self._stack.callback(response.close)
         response.raise_for_status()
 
     async def tokenized(self) -> int:
-        """The prompts that all engines have tokenized."""
+        """The number of ``/tokenize`` requests that the engines have served."""
         count = 0
         for url in self.engines:
             async with self._client.get(f"{url}/health") as response:
@@ -176,33 +179,34 @@ class Site:
 
 @asynccontextmanager
 async def site(*, stores: bool) -> AsyncIterator[Site]:
-    """Two agents with their engines. `stores`: see `reporting_engine`."""
+    """Start two agents with their engines. With `stores`, the engines put the chunks of their prompts."""
     async with AsyncExitStack() as stack:
         nodes = stack.enter_context(agents("ab", memory="1GiB"))
-        run = Site(stack, nodes[0].mesh)
+        deployment = Site(stack, nodes[0].mesh)
         for node in nodes * ENGINES_PER_HOST:
-            await run.add_engine(node.mesh, stores=stores)
-        yield run
+            await deployment.add_engine(node.mesh, stores=stores)
+        yield deployment
 
 
 async def _cpu(rounds: int) -> list[Figure]:
-    """With what follows a turn, such as the index's updates, but without what a router uses while it is idle."""
-    async with site(stores=True) as run:
-        fronts = [await run.router(), await run.vllm_router()]
-        chats = [[Conversation() for _ in range(8)] for _ in fronts]
-        before = [front.cpu_s() for front in fronts]
+    """A router's CPU time per turn, including later work such as index updates, and excluding its idle CPU time."""
+    async with site(stores=True) as deployment:
+        routers = [await deployment.router(), await deployment.vllm_router()]
+        chats = [[Conversation() for _ in range(8)] for _ in routers]
+        before = [router.cpu_s() for router in routers]
         await asyncio.sleep(IDLE_S)
-        idle_shares = [(front.cpu_s() - cpu_s) / IDLE_S for front, cpu_s in zip(fronts, before, strict=True)]
+        idle_shares = [(router.cpu_s() - cpu_s) / IDLE_S for router, cpu_s in zip(routers, before, strict=True)]
 
         used_s = [0.0, 0.0]
         for turn in range(rounds + 1):
-            for index, front in enumerate(fronts):
-                before_s, began = front.cpu_s(), time.monotonic()
+            for index, router in enumerate(routers):
+                before_s = router.cpu_s()
+                began = time.monotonic()
                 for chat in chats[index]:
-                    await run.ask(front, chat.turn())
+                    await deployment.ask(router, chat.turn())
                 await asyncio.sleep(PAUSE_S)
                 if turn > 0:
-                    used_s[index] += front.cpu_s() - before_s - idle_shares[index] * (time.monotonic() - began)
+                    used_s[index] += router.cpu_s() - before_s - idle_shares[index] * (time.monotonic() - began)
 
     ours, theirs = (1000 * seconds / (8 * rounds) for seconds in used_s)
     idle = [100 * share for share in idle_shares]
@@ -213,18 +217,22 @@ async def _cpu(rounds: int) -> list[Figure]:
 
 
 async def _many(_rounds: int) -> list[Figure]:
-    """Once. Their chunks would not fit the agents, so none are stored."""
-    async with site(stores=False) as run:
-        front, chats = await run.router(), [Conversation() for _ in range(MANY)]
-        empty_bytes = front.process.memory_info().rss
-        for chat in chats:
-            await run.ask(front, chat.turn())
+    """Tokenizer requests and router memory for `MANY` conversations, in one run.
 
-        before = await run.tokenized()
+    The engines store no chunks, since those would not fit the agents.
+    """
+    async with site(stores=False) as deployment:
+        router = await deployment.router()
+        chats = [Conversation() for _ in range(MANY)]
+        empty_bytes = router.process.memory_info().rss
         for chat in chats:
-            await run.ask(front, chat.turn())
-        share = 100 * (await run.tokenized() - before) / MANY
-        grown_mib = (front.process.memory_info().rss - empty_bytes) / MIB
+            await deployment.ask(router, chat.turn())
+
+        before = await deployment.tokenized()
+        for chat in chats:
+            await deployment.ask(router, chat.turn())
+        share = 100 * (await deployment.tokenized() - before) / MANY
+        grown_mib = (router.process.memory_info().rss - empty_bytes) / MIB
 
     return [
         Figure(f"later turns of {MANY:,} conversations that wait for a tokenizer", share, "% missed", goal=5.0),
@@ -233,33 +241,37 @@ async def _many(_rounds: int) -> list[Figure]:
 
 
 async def _streams(_rounds: int) -> list[Figure]:
-    """Once. All streams have one prompt, so that no table grows."""
+    """The router's memory per open stream, in one run. All streams share one prompt, so that no table grows."""
     counts = (20, 220)
-    async with site(stores=True) as run:
-        front, body = await run.router(), Conversation().turn()
+    async with site(stores=True) as deployment:
+        router = await deployment.router()
+        body = Conversation().turn()
         sizes = []
         for opened in range(1, counts[-1] + 1):
-            await run.open_stream(front, body)
+            await deployment.open_stream(router, body)
             if opened in counts:
                 await asyncio.sleep(PAUSE_S)
-                sizes.append(front.process.memory_info().rss)
+                sizes.append(router.process.memory_info().rss)
 
     each_mib = (sizes[1] - sizes[0]) / (counts[1] - counts[0]) / MIB
     return [Figure("memory for an open stream", each_mib, "MiB", goal=0.19)]
 
 
 async def _replicas(rounds: int) -> list[Figure]:
-    """16 conversations. Each request takes a random one of four routers; the last turn takes a new router."""
-    async with site(stores=True) as run:
-        fronts = [await run.router() for _ in range(4)]
+    """How often 16 conversations keep their engine if each request goes to a random one of four routers.
+
+    The last turn goes to a newly started router.
+    """
+    async with site(stores=True) as deployment:
+        routers = [await deployment.router() for _ in range(4)]
         served: dict[Conversation, list[str]] = {Conversation(): [] for _ in range(16)}
         for turn in range(rounds + 2):
-            fronts = [await run.router()] if turn > rounds else fronts
+            routers = [await deployment.router()] if turn > rounds else routers
             for chat, engines in served.items():
-                engines.append(await run.ask(_random.choice(fronts), chat.turn()))
+                engines.append(await deployment.ask(_random.choice(routers), chat.turn()))
             await asyncio.sleep(PAUSE_S)
 
-    stays = [[one == other for one, other in pairwise(engines)] for engines in served.values()]
+    stays = [[previous == following for previous, following in pairwise(engines)] for engines in served.values()]
     shared = 100 * sum(sum(turns[:-1]) for turns in stays) / (rounds * len(stays))
     restarted = 100 * sum(turns[-1] for turns in stays) / len(stays)
     return [

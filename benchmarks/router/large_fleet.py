@@ -1,4 +1,4 @@
-"""The sections of ``python -m benchmarks.router.overhead`` for large fleets: streamed events, decisions and idle stalls."""
+"""The sections of `benchmarks.router.overhead` for large fleets: streamed events, decisions and idle stalls."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import msgspec
 from yarl import URL
 
 import kvmesh
-from benchmarks.router.conversations import Front, Site
+from benchmarks.router.conversations import RouterProcess, Site
 from benchmarks.router.reporting_engine import EVENT, REPORT_INTERVAL_S, SPACES
 from benchmarks.router.stub_engine import PIECE, STREAM, whole_response
 from benchmarks.support import stall_probe
@@ -44,10 +44,10 @@ STEPS: Final = 10
 """Events for each stream in a round."""
 TOKENS: Final = 100_000
 OPEN_REQUESTS: Final = 16
-"""At each engine, during the decisions."""
+"""The open requests of each engine while decisions are timed."""
 DECISIONS_PER_REPORT: Final = 10
 IDLE_S: Final = 20.0
-"""Four rounds of health checks."""
+"""How long the idle router is observed: four rounds of health checks."""
 
 
 class HeldStreams:
@@ -85,10 +85,10 @@ class HeldStreams:
         writer.close()
 
 
-async def _open_stream(stack: AsyncExitStack, front: Front) -> asyncio.StreamReader:
+async def _open_stream(stack: AsyncExitStack, router: RouterProcess) -> asyncio.StreamReader:
     body = msgspec.json.encode({"model": "m", "stream": True, "messages": [{"role": "user", "content": "word"}]})
     head = b"POST /v1/chat/completions HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\nContent-Length: %d"
-    reader, writer = await asyncio.open_connection("127.0.0.1", URL(front.url).port)
+    reader, writer = await asyncio.open_connection("127.0.0.1", URL(router.url).port)
     stack.callback(writer.close)
 
     writer.write(head % len(body) + b"\r\n\r\n" + body)
@@ -97,36 +97,39 @@ async def _open_stream(stack: AsyncExitStack, front: Front) -> asyncio.StreamRea
 
 
 async def _events(rounds: int) -> list[Figure]:
-    """In lockstep: each stream gets one event, and the next when all have arrived. A proxy that falls behind would read
-    several at once, and look cheap."""
+    """A router's CPU time per streamed event.
+
+    Streams advance in lockstep: each gets its next event when all have arrived. Otherwise a proxy that falls behind
+    would read several events at once, and look cheap.
+    """
     async with AsyncExitStack() as stack:
         engine = HeldStreams(stack)
         url = await engine.listen()
         site = Site(stack, stack.enter_context(agents("a", memory="64MiB"))[0].mesh)
         site.engines.append(url)
 
-        fronts = []
-        for front in (await site.router("--backend", f"a={url}"), await site.vllm_router()):
-            readers = [await _open_stream(stack, front) for _ in range(STREAMS)]
-            fronts.append((front, readers, engine.streams[-STREAMS:]))
+        routers = []
+        for router in (await site.router("--backend", f"a={url}"), await site.vllm_router()):
+            readers = [await _open_stream(stack, router) for _ in range(STREAMS)]
+            routers.append((router, readers, engine.streams[-STREAMS:]))
 
         times_us: list[list[float]] = [[], []]
         for _ in range(rounds + 1):
-            for (front, readers, writers), times in zip(fronts, times_us, strict=True):
-                before_s = front.cpu_s()
+            for (router, readers, writers), times in zip(routers, times_us, strict=True):
+                before_s = router.cpu_s()
                 for _ in range(STEPS):
                     for writer in writers:
                         writer.write(PIECE)
                     for reader in readers:
                         await reader.readuntil(EVENT)
-                times.append(1e6 * (front.cpu_s() - before_s) / STEPS / STREAMS)
+                times.append(1e6 * (router.cpu_s() - before_s) / STEPS / STREAMS)
 
     ours, theirs = (statistics.median(times[1:]) for times in times_us)
     return [Figure("CPU time for a streamed event", ours, "µs", "vllm-router", theirs, goal_ratio=round(1 / 1.3, 2))]
 
 
 class BusyFleet:
-    """A router's classes, with hosts that all hold a system prompt. Two of them hold each session."""
+    """A router's decision logic in this process. All its hosts hold the system prompt, and two hold each session."""
 
     def __init__(self, hosts: int, engines_per_host: int) -> None:
         self._random = Random(0)
@@ -146,7 +149,7 @@ class BusyFleet:
                 attempt.feed(b"{}")
 
     def decision_s(self) -> float:
-        """The mean CPU time of the decisions between two load reports, without that of the chunks' keys."""
+        """The mean CPU time of the decisions between two load reports, excluding the hashing of chunk keys."""
         self._report()
         total_s = 0.0
         for _ in range(DECISIONS_PER_REPORT):
@@ -169,10 +172,12 @@ class BusyFleet:
         self._pool.update_from_agents({name: self._load_of(name) for name in self._replicas})
 
     def _load_of(self, host: str) -> NodeLoad:
-        """Half of its engines are prefilling."""
-        table, serves = EngineLoads(), {"m": namespace_to_json(SPACE).decode()}
+        """A load report for `host`, in which about half of the engines are prefilling."""
+        table = EngineLoads()
+        serves = {"m": namespace_to_json(SPACE).decode()}
         for number in range(self._engines_per_host):
-            url, queue = f"http://{host}:{8000 + number}", self._random.choice([0, self._random.randrange(30_000)])
+            url = f"http://{host}:{8000 + number}"
+            queue = self._random.choice([0, self._random.randrange(30_000)])
             report = msgspec.json.encode(EngineReport(queue, OPEN_REQUESTS, 256, prefill_tokens_per_s=5000))
             process = ProcessId(number, url)
             table.tell(
@@ -187,9 +192,10 @@ class BusyFleet:
 def _decisions(rounds: int) -> list[Figure]:
     fleets = [BusyFleet(1, 8), BusyFleet(ENGINES // 8, 8), BusyFleet(8, 1), BusyFleet(ENGINES, 1)]
     times = [[fleet.decision_s() for fleet in fleets] for _ in range(rounds + 1)]
-    few, many, few_hosts, many_hosts = (1e3 * statistics.median(one) for one in zip(*times[1:], strict=True))
+    few, many, few_hosts, many_hosts = (1e3 * statistics.median(samples) for samples in zip(*times[1:], strict=True))
 
-    name, goal = f"a decision among {ENGINES} engines", round(1 / 3, 2)
+    name = f"a decision among {ENGINES} engines"
+    goal = round(1 / 3, 2)
     return [
         Figure(f"{name}, 8 a host", many, "ms", "among 8", few, goal_ratio=goal),
         Figure(f"{name}, one a host", many_hosts, "ms", "among 8", few_hosts, goal_ratio=goal),
@@ -197,9 +203,10 @@ def _decisions(rounds: int) -> list[Figure]:
 
 
 async def _idle(_rounds: int) -> list[Figure]:
-    """Once. The engines are on eight agents, since this may be a small machine."""
+    """The stalls and CPU time of an idle router, in one run. The engines share eight agents, to fit a small machine."""
     async with AsyncExitStack() as stack:
-        nodes, engine = stack.enter_context(agents("abcdefgh", memory="64MiB")), HeldStreams(stack)
+        nodes = stack.enter_context(agents("abcdefgh", memory="64MiB"))
+        engine = HeldStreams(stack)
         clients = {}
         for node in nodes * (ENGINES // len(nodes)):
             with mock.patch("kvmesh.client.connection._process_id", uuid.uuid4().hex):  # as if in a process of its own
@@ -216,17 +223,17 @@ async def _idle(_rounds: int) -> list[Figure]:
         stack.callback(asyncio.create_task(report()).cancel)
         stalls = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvmesh-bench-")), "stalls")
         os.environ[stall_probe.VARIABLE] = str(stalls)
-        front = await Site(stack, nodes[0].mesh).router(module=stall_probe.__name__)
+        router = await Site(stack, nodes[0].mesh).router(module=stall_probe.__name__)
         await asyncio.sleep(IDLE_S / 4)
 
         await asyncio.to_thread(stalls.write_text, f"{stall_probe.STALL_S}\n")
         engine.checked.clear()
-        before_s = front.cpu_s()
+        before_s = router.cpu_s()
         await asyncio.sleep(IDLE_S)
         if len(engine.checked) < ENGINES:
             raise RuntimeError(f"the router has checked only {len(engine.checked)} engines")
 
-        share = (front.cpu_s() - before_s) / IDLE_S
+        share = (router.cpu_s() - before_s) / IDLE_S
         longest_s = max(map(float, (await asyncio.to_thread(stalls.read_text)).split()))
 
     return [

@@ -1,8 +1,8 @@
 """What `kvmesh router` adds to a request: ``python -m benchmarks.router.overhead [--json]``.
 
-It stands in front of an engine that costs next to nothing, beside nginx, which passes the same requests on. The router
-does all that it does for a real engine: it asks for the prompt's tokens, names its chunks, and chooses between two
-nodes. Client, engine, router and nginx share this machine's cores. `router_fleet` has the sections for large fleets.
+The router and nginx proxy the same requests to a stub engine. The router does all its usual work: it has the prompt
+tokenized, computes the chunk keys, and chooses between two nodes. Client, engine, router and nginx share this machine's
+cores. `large_fleet` has the sections for large fleets.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import psutil  # type: ignore[import-untyped]
 
 from benchmarks.router import large_fleet
 from benchmarks.router.stub_engine import END
-from benchmarks.support.agents import Agent, agents, space
+from benchmarks.support.agents import Agent, agents, node_flags, space
 from benchmarks.support.figures import Figure, Skip, in_turns, main, percentile
 from benchmarks.transfer.wire_baselines import FOLDER
 from kvmesh.discovery import ClusterMap
@@ -46,11 +46,11 @@ from tests.support.ports import free_port
 TITLE: Final = "router: requests through kvmesh router and through nginx, to an engine that responds at once"
 SPACE: Final = replace(space(64 << 10), chunk_tokens=256, tensors={})
 TOKENS: Final = 1024
-"""Of each prompt."""
+"""The length of each prompt."""
 REQUESTS_PER_S: Final = 200
 STREAMS: Final = 1000
 PAUSE_S: Final = 0.5
-"""Between two pieces of a long stream."""
+"""The pause between two events of a long stream."""
 MANY: Final = 100_000
 WARM: Final = 10_000
 AT_ONCE: Final = 16
@@ -75,29 +75,31 @@ http {{
 
 @dataclass
 class Client:
-    """Sends requests to one port. A connection is used again."""
+    """Sends requests to one port, over keep-alive connections."""
 
     port: int
     times: list[float] = field(default_factory=list)
     _idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = field(default_factory=list)
 
     async def ask(self, query: str = "", body: str = "") -> bytes:
-        """One stream, to its end; notes how long it took."""
+        """Send a request, read its whole stream, and append its duration to `times`."""
         body = body or json.dumps({"model": "m", "messages": [{"role": "user", "content": "word " * TOKENS}]})
         head = f"POST /v1/chat/completions{query} HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
         request = f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode()
+
         started = asyncio.get_running_loop().time()
         reader, writer = self._idle.pop() if self._idle else await asyncio.open_connection("127.0.0.1", self.port)
         writer.write(request)
         answer = await reader.readuntil(b"\r\n" + END)
         if not answer.startswith(b"HTTP/1.1 200"):
             raise RuntimeError(answer[:200].decode())
+
         self.times.append(asyncio.get_running_loop().time() - started)
         self._idle.append((reader, writer))
         return answer
 
     def close(self) -> None:
-        """End the connections, with the loop that they are of."""
+        """Close the connections. Call this before their event loop ends."""
         for _, writer in self._idle:
             writer.close()
         self._idle = []
@@ -105,25 +107,26 @@ class Client:
 
 @dataclass(frozen=True)
 class Deployment:
-    """What runs: the ports to send requests to, the router's process, and the agents."""
+    """The running servers: the ports of the router and of nginx, the router's process, and the agents."""
 
     router: int
     nginx: int
     process: psutil.Process
     nodes: list[Agent]
 
-    def tell(self) -> None:
-        """Each agent hears from its engine, as it does twice a second from vLLM."""
+    def report_load(self) -> None:
+        """Send each agent a load report, as vLLM's connector does twice a second."""
         for node in self.nodes:
             node.mesh.tell_load(0, 10_000.0, serves={"m": SPACE})
 
 
 @contextmanager
-def world(*router_flags: str, tokens: int = TOKENS) -> Iterator[Deployment]:
-    """An engine, two agents that it belongs to, the router and nginx."""
+def deployed(*router_flags: str, tokens: int = TOKENS) -> Iterator[Deployment]:
+    """Start a stub engine, two agents that share it, the router and nginx."""
     nginx = shutil.which("nginx") or shutil.which("nginx", path=FOLDER / "debian" / "usr" / "sbin")
     if nginx is None:
         raise Skip("there is no nginx: make bench unpacks one where apt has it")
+
     folder = Path(tempfile.mkdtemp(prefix="kvmesh-bench-"))
     libraries = ":".join(map(str, (FOLDER / "debian").glob("**/*-linux-gnu")))
     processes: list[subprocess.Popen[bytes]] = []
@@ -141,18 +144,20 @@ def world(*router_flags: str, tokens: int = TOKENS) -> Iterator[Deployment]:
     try:
         engine = ready(start(sys.executable, "-m", "benchmarks.router.stub_engine", str(tokens)))["port"]
         with agents("ab", memory="64MiB") as nodes:
-            flags = ["--join", str(nodes[0].mesh.nodes()["nodes"][0]["gossip_address"]), "--state-dir", str(folder)]
+            flags = [*node_flags("r", folder), "--port", "0"]
+            flags += ["--join", str(nodes[0].mesh.nodes()["nodes"][0]["gossip_address"])]
             flags += [word for name in "ab" for word in ("--backend", f"{name}=http://127.0.0.1:{engine}")]
-            flags += ["--port", "0", "--mesh-port", "0", "--gossip-port", "0", "--log-level", "error"]
-            router = start(sys.executable, "-m", "kvmesh.cli", "router", "--json", "--name", "r", *flags, *router_flags)
+            router = start(sys.executable, "-m", "kvmesh.cli", "router", "--json", *flags, *router_flags)
             port = int(ready(router)["proxy_address"].rpartition(":")[2])
-            other = free_port()
-            (folder / "nginx.conf").write_text(NGINX_CONF.format(folder=folder, engine=engine, port=other))
+
+            nginx_port = free_port()
+            (folder / "nginx.conf").write_text(NGINX_CONF.format(folder=folder, engine=engine, port=nginx_port))
             start(nginx, "-c", str(folder / "nginx.conf"))
-            found = Deployment(port, other, psutil.Process(router.pid), nodes)
-            found.tell()
-            asyncio.run(_settle(found))
-            yield found
+
+            deployment = Deployment(port, nginx_port, psutil.Process(router.pid), nodes)
+            deployment.report_load()
+            asyncio.run(_wait_until_ready(deployment))
+            yield deployment
     finally:
         for process in reversed(processes):
             process.terminate()
@@ -160,125 +165,141 @@ def world(*router_flags: str, tokens: int = TOKENS) -> Iterator[Deployment]:
         shutil.rmtree(folder)
 
 
-async def _settle(run: Deployment) -> None:
-    """Until nginx answers, and the router knows what its agents say."""
-    client, other = Client(run.router), Client(run.nginx)
+async def _wait_until_ready(deployment: Deployment) -> None:
+    """Wait until nginx responds and the router has its agents' load reports."""
+    router = Client(deployment.router)
+    nginx = Client(deployment.nginx)
     until = time.monotonic() + START_TIMEOUT_S
     while True:
         try:
-            await other.ask()
-            if b"by load" not in await client.ask():
+            await nginx.ask()
+            if b"by load" not in await router.ask():
                 break
         except ConnectionRefusedError:
             pass
         if time.monotonic() > until:
             raise TimeoutError("the router gets no load reports from its agents")
         await asyncio.sleep(0.1)
-    client.close()
-    other.close()
+
+    router.close()
+    nginx.close()
 
 
 def breaks(rounds: int) -> list[Figure]:
-    """The turns of an agent: 200 messages of 2,000 bytes, and 20 tools. Its tokens are known from the turn before."""
+    """The router's CPU time per request, with and without its detection of cache breaks.
+
+    The request is a coding agent's turn: about 200 messages of 2,000 bytes, and 20 tools. The router knows its tokens
+    from the previous request.
+    """
     random = Random(0)
-    messages = [{"role": ("user", "assistant")[at % 2], "content": random.randbytes(1000).hex()} for at in range(199)]
+    messages = [
+        {"role": ("user", "assistant")[index % 2], "content": random.randbytes(1000).hex()} for index in range(199)
+    ]
     schema = {"type": "object", "properties": {name: {"type": "string"} for name in "abcde"}}
-    tools = [{"type": "function", "function": {"name": f"tool{at}", "parameters": schema}} for at in range(20)]
+    tools = [{"type": "function", "function": {"name": f"tool{index}", "parameters": schema}} for index in range(20)]
     body = json.dumps({"model": "m", "messages": messages, "tools": tools})
 
-    async def cpu_ms(run: Deployment) -> float:
-        run.tell()
-        await (client := Client(run.router)).ask(body=body)
-        before_s = sum(run.process.cpu_times()[:2])
+    async def cpu_ms(deployment: Deployment) -> float:
+        deployment.report_load()
+        client = Client(deployment.router)
+        await client.ask(body=body)
+
+        before_s = sum(deployment.process.cpu_times()[:2])
         for _ in range(50):
             await client.ask(body=body)
         client.close()
-        return float(sum(run.process.cpu_times()[:2]) - before_s) * 1000 / 50
+        return float(sum(deployment.process.cpu_times()[:2]) - before_s) * 1000 / 50
 
-    with world(tokens=100_000) as on, world("--no-breaks", tokens=100_000) as off:
-        times = [[asyncio.run(cpu_ms(run)) for run in (on, off)] for _ in range(rounds)]
+    with deployed(tokens=100_000) as on, deployed("--no-breaks", tokens=100_000) as off:
+        times = [[asyncio.run(cpu_ms(deployment)) for deployment in (on, off)] for _ in range(rounds)]
     ours, without = map(statistics.median, zip(*times, strict=True))
     return [Figure("CPU time for a request of 400 KB", ours, "ms", "with --no-breaks", without, goal_ratio=0.8)]
 
 
 def latency(rounds: int) -> list[Figure]:
-    """A steady stream of requests, a second through one and a second through the other."""
+    """Latency at a steady request rate, through the router and through nginx in alternate seconds."""
 
-    async def measure(run: Deployment) -> list[Client]:
-        clients = [Client(run.router), Client(run.nginx)]
+    async def measure(deployment: Deployment) -> list[Client]:
+        clients = [Client(deployment.router), Client(deployment.nginx)]
         for turn in range(rounds + 1):
             for client in clients:
-                run.tell()
+                deployment.report_load()
                 if turn == 1:
                     client.times.clear()  # the first round warms up
+
                 loop = asyncio.get_running_loop()
                 begin = loop.time()
-                asking = []
+                requests = []
                 for number in range(REQUESTS_PER_S):
                     await asyncio.sleep(begin + number / REQUESTS_PER_S - loop.time())
-                    asking.append(asyncio.ensure_future(client.ask()))
-                await asyncio.gather(*asking)
+                    requests.append(asyncio.ensure_future(client.ask()))
+                await asyncio.gather(*requests)
         for client in clients:
             client.close()
         return clients
 
-    with world() as run:
-        ours, theirs = asyncio.run(measure(run))
+    with deployed() as deployment:
+        ours, theirs = asyncio.run(measure(deployment))
+
     rows = []
     for name, share, more_ms in (("median", 0.5, 2.0), ("p99", 0.99, 10.0)):
         value, base = (1e3 * percentile(client.times, share) for client in (ours, theirs))
-        what = f"a short stream at {REQUESTS_PER_S} requests/s, {name}"
-        rows.append(Figure(what, value, "ms", "through nginx", base, goal=base + more_ms))
+        label = f"a short stream at {REQUESTS_PER_S} requests/s, {name}"
+        rows.append(Figure(label, value, "ms", "through nginx", base, goal=base + more_ms))
     return rows
 
 
 def streams(_rounds: int) -> list[Figure]:
-    """Many long streams at the same time, once."""
+    """How many of `STREAMS` concurrent long streams complete, in one run."""
 
     async def measure(port: int) -> int:
         client = Client(port)
-        done = await asyncio.gather(*(client.ask(f"?pause={PAUSE_S}") for _ in range(STREAMS)), return_exceptions=True)
+        outcomes = await asyncio.gather(
+            *(client.ask(f"?pause={PAUSE_S}") for _ in range(STREAMS)), return_exceptions=True
+        )
         client.close()
-        return sum(isinstance(one, bytes) for one in done)
+        return sum(isinstance(outcome, bytes) for outcome in outcomes)
 
-    with world() as run:
-        whole = [asyncio.run(measure(port)) for port in (run.router, run.nginx)]
+    with deployed() as deployment:
+        completed = [asyncio.run(measure(port)) for port in (deployment.router, deployment.nginx)]
     name = f"{STREAMS:,} concurrent streams that complete"
-    return [Figure(name, whole[0], "streams", "through nginx", whole[1], goal=STREAMS)]
+    return [Figure(name, completed[0], "streams", "through nginx", completed[1], goal=STREAMS)]
 
 
 def memory(_rounds: int) -> list[Figure]:
-    """What the router's process grows by, once."""
+    """The growth of the router's resident memory over `MANY` requests, in one run."""
 
-    async def ask(run: Deployment, count: int) -> None:
-        client = Client(run.router)
+    async def ask(deployment: Deployment, count: int) -> None:
+        client = Client(deployment.router)
         left = iter(range(count))
 
         async def work() -> None:
             for number in left:
                 if number % 1000 == 0:
-                    run.tell()
+                    deployment.report_load()
                 await client.ask()
 
         await asyncio.gather(*(work() for _ in range(AT_ONCE)))
         client.close()
 
-    with world() as run:
-        asyncio.run(ask(run, WARM))
-        before = run.process.memory_info().rss
-        asyncio.run(ask(run, MANY))
-        grown = (run.process.memory_info().rss - before) / MIB
+    with deployed() as deployment:
+        asyncio.run(ask(deployment, WARM))
+        before = deployment.process.memory_info().rss
+        asyncio.run(ask(deployment, MANY))
+        grown = (deployment.process.memory_info().rss - before) / MIB
     return [Figure(f"memory growth after {MANY:,} requests", max(grown, 0.0), "MiB", goal=GROWTH_MIB)]
 
 
 def decisions(rounds: int) -> list[Figure]:
-    """What the router computes for a prompt, beyond the keys of its chunks: others need these as well."""
+    """The time of a routing decision, excluding the hashing of chunk keys."""
     random = Random(0)
     tokens = [random.randrange(100_000) for _ in range(CHUNKS * SPACE.chunk_tokens)]
-    keys, names = SPACE.chain(tokens), [f"n{number}" for number in range(NODES)]
+    keys = SPACE.chain(tokens)
+    names = [f"n{number}" for number in range(NODES)]
     cluster = ClusterMap(random=random)
     for number, name in enumerate(names[::2]):
         cluster.open(name).admit(keys[: CHUNKS - number // 4], bytes(16), 1 << 20, TIER_BITS["ram"])
+
     paths = {name: random.uniform(1e9, 1e10) for name in names}
     serves = {"m": descriptions.namespace_to_json(SPACE).decode()}
     no_session: Any = None  # a decision does no I/O
@@ -287,10 +308,11 @@ def decisions(rounds: int) -> list[Figure]:
     for engine in engines.all():
         engine.models = {"m"}
         Attempt(engine, "m")
+
     proxy = Proxy(engines, PromptRouter(cluster), lambda *_: None, no_session, RouterSettings())
     request = InferenceRequest("m", "", tokens)
-    whole, chain = in_turns(lambda: proxy.select(request, ()), lambda: SPACE.chain(tokens), rounds=20 * rounds)
-    return [Figure(f"routing decision, {NODES} nodes, {CHUNKS} chunks", 1e6 * (whole - chain), "µs", goal=GOAL_US)]
+    total, chain = in_turns(lambda: proxy.select(request, ()), lambda: SPACE.chain(tokens), rounds=20 * rounds)
+    return [Figure(f"routing decision, {NODES} nodes, {CHUNKS} chunks", 1e6 * (total - chain), "µs", goal=GOAL_US)]
 
 
 if __name__ == "__main__":

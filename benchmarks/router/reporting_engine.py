@@ -1,6 +1,6 @@
 """An engine that computes nothing: ``python -m benchmarks.router.reporting_engine SOCKET PORT stores|forgets``.
 
-It tells its agent what a vLLM with the connector tells it: its load, and the keys of tagged requests in all shards.
+It reports to its agent as vLLM's connector does: its load, and the keys of tagged requests in all shards.
 With ``stores`` it also puts its chunks, so that the cluster index has them. A token is four bytes of the messages'
 JSON. A response to a request with ``X-Hold`` stays open after its first event.
 """
@@ -39,7 +39,7 @@ class _Request(msgspec.Struct):
 
 
 class ReportingEngine:
-    """The server."""
+    """An OpenAI-style HTTP server that responds at once, and reports to the agent behind `mesh`."""
 
     def __init__(self, mesh: kvmesh.Mesh, port: int, *, stores: bool) -> None:
         self._mesh = mesh
@@ -59,7 +59,8 @@ class ReportingEngine:
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", self._port).start()
 
-        blocks, url = GPU_TOKENS // 16, f"http://127.0.0.1:{self._port}"
+        blocks = GPU_TOKENS // 16
+        url = f"http://127.0.0.1:{self._port}"
         report = EngineReport(slots=1024, blocks=blocks, free_blocks=blocks, block_tokens=16, tag_header=VLLM_HEADER)
         while True:
             self._mesh.tell_load(

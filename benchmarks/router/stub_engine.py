@@ -1,6 +1,6 @@
 """An engine that costs next to nothing: ``python -m benchmarks.router.stub_engine TOKENS``.
 
-It says its port as one JSON line, and serves until its stdin ends. Each prompt has TOKENS tokens; each answer is a
+It prints its port as one JSON line, and serves until its stdin ends. Each prompt has TOKENS tokens; each response is a
 stream of `PIECES` events, with ``?pause=SECONDS`` between them.
 """
 

@@ -1,6 +1,6 @@
 """vLLM servers under load: without a connector, with local offloading, with kvmesh, LMCache and Mooncake.
 
-python -m benchmarks.serving --pace --workload queue --seed 1 2 --out DIR    run, and report all that DIR has
+python -m benchmarks.serving --pace --workload queue --seed 1 2 --out DIR    run, and report all runs in DIR
 python -m benchmarks.serving --model FOLDER --engines 8                      on real GPUs (untried)
 python -m benchmarks.serving --from DIR --chart chart.svg                    only report
 """
@@ -40,15 +40,15 @@ def _pace(text: str) -> Pace:
         raise argparse.ArgumentTypeError(f"{text!r}: write two positive numbers, such as 20,5000") from None
 
 
-def _testbed(parser: argparse.ArgumentParser, told: argparse.Namespace) -> Testbed:
-    engines = told.engines if told.engines is not None else 4 if told.pace else 2
+def _testbed(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Testbed:
+    engines = options.engines if options.engines is not None else 4 if options.pace else 2
     if not 2 <= engines <= ENGINES_MAX:
         parser.error(f"--engines: from 2 to {ENGINES_MAX}")
     try:
         return (
-            Testbed(engines, None, told.model.name, token_bytes(told.model))
-            if told.model
-            else Testbed(engines, told.pace, long_prefill_tokens=told.long_prefill)
+            Testbed(engines, None, options.model.name, token_bytes(options.model))
+            if options.model
+            else Testbed(engines, options.pace, long_prefill_tokens=options.long_prefill)
         )
     except ValueError as error:
         parser.error(f"--model: {error}")
@@ -71,9 +71,9 @@ def _parser() -> argparse.ArgumentParser:
         help="simulate GPUs by their step time and prefill rate (default 20,5000)",
     )  # fmt: skip
     engines.add_argument("--model", type=Path, metavar="FOLDER", help="serve this model, on one GPU for each engine")
-    add("--engines", type=int, metavar="N", help="default 4 with --pace, else 2")
+    add("--engines", type=int, metavar="N", help="number of vLLM servers (default 4 with --pace, else 2)")
     add("--long-prefill", type=int, default=2048, metavar="TOKENS", help="with --pace: long_prefill_token_threshold")
-    add("--trace", type=Path, metavar="FILE", help="for agents: what benchmarks.support.agent_trace writes")
+    add("--trace", type=Path, metavar="FILE", help="for agents: the output of benchmarks.support.agent_trace")
     folders = parser.add_mutually_exclusive_group()
     folders.add_argument("--out", type=Path, metavar="DIR", help="for results and logs (default: a new one)")
     folders.add_argument("--from", dest="saved", type=Path, metavar="DIR", help="run nothing: report saved results")
@@ -82,61 +82,68 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _run(parser: argparse.ArgumentParser, told: argparse.Namespace) -> tuple[Path, bool]:
-    """The folder of the results, and whether no run broke."""
-    if not 0 < told.scale <= 1:
+def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[Path, bool]:
+    """Validate the options and make the runs. Returns the folder of the results, and whether no run failed."""
+    if not 0 < options.scale <= 1:
         parser.error("--scale: more than 0, and at most 1")
     try:
-        if told.trace:
-            read_sessions(told.trace)
+        if options.trace:
+            read_sessions(options.trace)
     except ValueError as error:
         parser.error(f"--trace: {error}")
-    systems, workloads = [*dict.fromkeys(told.system or SYSTEMS)], [*dict.fromkeys(told.workload or WORKLOADS)]
-    seeds = [*dict.fromkeys(told.seed or [1])]
-    testbed = _testbed(parser, told)
-    if told.out and any(run.testbed != testbed for run in load_runs(told.out)):
-        parser.error(f"--out: {told.out} has runs with other engines, or another pace or model: use a new folder")
-    if told.out and any(
-        run.machine[name] != machine()[name] for run in load_runs(told.out) for name in ("cpu", "cores")
+
+    systems = [*dict.fromkeys(options.system or SYSTEMS)]
+    workloads = [*dict.fromkeys(options.workload or WORKLOADS)]
+    seeds = [*dict.fromkeys(options.seed or [1])]
+    testbed = _testbed(parser, options)
+    if options.out and any(run.testbed != testbed for run in load_runs(options.out)):
+        parser.error(f"--out: {options.out} has runs with other engines, or another pace or model: use a new folder")
+    if options.out and any(
+        run.machine[name] != machine()[name] for run in load_runs(options.out) for name in ("cpu", "cores")
     ):
-        parser.error(f"--out: {told.out} has runs of another machine: use a new folder")
-    if not (runs := plan_runs(systems, workloads, seeds, told.scale, testbed)):
+        parser.error(f"--out: {options.out} has runs of another machine: use a new folder")
+    if not (runs := plan_runs(systems, workloads, seeds, options.scale, testbed)):
         parser.error("the workload kill needs kvmesh-router, drain kvmesh-pd, and disaggregated kvmesh-pd or nixl-pd")
+
     python = Path(os.environ.get("KVMESH_VLLM") or Path(sys.prefix, "vllm/bin/python")).absolute()
     model = long_model = Path()
     if python.is_file():
-        model = told.model.absolute() if told.model else small_model()  # while there is a network
-        long_model = tiny_model() if told.pace else model
+        model = options.model.absolute() if options.model else small_model()  # before isolate() cuts the network
+        long_model = tiny_model() if options.pace else model
         isolate()
-    out = (told.out or cache_folder() / "serving" / time.strftime("%Y%m%d-%H%M%S")).absolute()
+
+    out = (options.out or cache_folder() / "serving" / time.strftime("%Y%m%d-%H%M%S")).absolute()
     out.mkdir(parents=True, exist_ok=True)
     print(f"serving: results and logs are in {out}", file=sys.stderr)
+
     hosts = Hosts()
     if testbed.pace is not None and python.is_file():
         try:
-            hosts = LinkedHosts(testbed.engines + 1, out / "logs")  # and a spare
+            hosts = LinkedHosts(testbed.engines + 1, out / "logs")  # one more for the spare host
         except RunError as error:
             parser.error(str(error))
+
     with contextlib.closing(hosts):
         installation = Installation(python, Path(sys.prefix, "serving"), model, testbed, hosts, long_model)
-        return out, run_all(runs, installation, told.trace, out)
+        return out, run_all(runs, installation, options.trace, out)
 
 
-def main(words: list[str] | None = None) -> int:
-    """The exit code is 1 if a system failed to run. A missed goal does not change it."""
+def main(argv: list[str] | None = None) -> int:
+    """Run and report. The exit code is 1 if a system failed to run; a missed goal does not change it."""
     parser = _parser()
-    told = parser.parse_args(words)
-    folder, is_whole = (told.saved, True) if told.saved else _run(parser, told)
+    options = parser.parse_args(argv)
+    folder, succeeded = (options.saved, True) if options.saved else _run(parser, options)
     if not (runs := load_runs(folder)):
         parser.error(f"{folder} has no results")
+
     document = report.document(runs)
-    print(json.dumps(document, indent=2) if told.json else report.text(document))
-    if told.chart:
-        told.chart.write_text(chart(document))
-    return int(not is_whole)
+    print(json.dumps(document, indent=2) if options.json else report.text(document))
+    if options.chart:
+        options.chart.write_text(chart(document))
+    return int(not succeeded)
 
 
 if __name__ == "__main__":
-    for number in (signal.SIGTERM, signal.SIGHUP):  # end the servers then, too
+    for number in (signal.SIGTERM, signal.SIGHUP):  # raise KeyboardInterrupt, so that the servers are stopped
         signal.signal(number, signal.default_int_handler)
     sys.exit(main())

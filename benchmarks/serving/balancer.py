@@ -8,7 +8,7 @@ from collections.abc import Hashable
 from typing import Final
 
 LOAD_FACTORS: Final = {"sticky": math.inf, "bound125": 1.25, "bound150": 1.5}
-"""A session leaves its target while that has more than so many times the mean of the open requests: consistent hashing
+"""A session leaves its target while the target's open requests exceed the mean by this factor: consistent hashing
 with bounded loads, as in HAProxy's ``hash-balance-factor`` and Envoy's ``hash_balance_factor``."""
 
 
@@ -19,27 +19,27 @@ class Balancer:
     def __init__(self, policy: str, count: int) -> None:
         self._policy = policy
         self._targets = tuple(range(count))
-        """Those that are up. Another thread may replace it."""
+        """The targets that are up. Another thread may replace the tuple."""
         self._open: Counter[int] = Counter()
         self._homes: dict[Hashable, int] = {}
         self._turns = 0
 
     def add(self, target: int) -> None:
-        """A target has come up. It gets new sessions, and those that others pass on."""
+        """Add a target. It gets new sessions, and requests that overflow from other targets."""
         self._targets = (*self._targets, target)
 
     def remove(self, target: int) -> None:
-        """A target is down. Its sessions spread over the others."""
+        """Remove a target. Its sessions spread over the others."""
         self._targets = tuple(other for other in self._targets if other != target)
 
     def begin(self, session: Hashable) -> int:
-        """The target of a request, which is open there until `end`."""
+        """Choose a request's target, and count the request as open there until `end`."""
         target = self._choose(session, self._targets)
         self._open[target] += 1
         return target
 
     def end(self, target: int) -> None:
-        """A request has ended."""
+        """Count one of the target's open requests as finished."""
         self._open[target] -= 1
 
     def _choose(self, session: Hashable, targets: tuple[int, ...]) -> int:

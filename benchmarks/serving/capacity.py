@@ -14,9 +14,10 @@ TARGET_MS: Final = 10_000
 
 
 def conversations_at_target(rows: Sequence[Row], system: str, seed: int) -> float | str:
-    """The load between the steps below and above the target, or why it is unknown. Nothing is extrapolated.
+    """The number of conversations at which p90 TTFT reaches `TARGET_MS`, or the reason why it is unknown.
 
-    TTFT grows faster than the load, so its logarithm is interpolated.
+    It is interpolated between two measured loads, and never extrapolated. TTFT grows faster than the load, so its
+    logarithm is interpolated.
     """
     steps = [row for row in rows if (row["system"], row["seed"]) == (system, seed) and row["workload"] in AGENT_LOADS]
     steps.sort(key=lambda row: AGENT_LOADS.index(row["workload"]))

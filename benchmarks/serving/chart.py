@@ -16,9 +16,16 @@ from benchmarks.serving.goals import RIVALS, ROUTER, Results
 MEASURES = {"ttft_p50_ms": "median", "ttft_mean_ms": "mean", "ttft_p90_ms": "p90"}
 TITLE = "TTFT of coding agents, in seconds; lower is better"
 LEGEND = "Bars are the mean of the seeds, and lines their range. Memory starts full."
-TEXT, OUR_BAR, OTHER_BAR = "#747d87", "#2f81f7", "#8b949e"
-LABELS_WIDTH, VALUE_WIDTH, BAR_WIDTH, PANEL_WIDTH = 220, 38, 140, 190
-TOP, ROW_HEIGHT, CAPTION_CHARS = 46, 29, 120
+TEXT = "#747d87"
+OUR_BAR = "#2f81f7"
+OTHER_BAR = "#8b949e"
+LABELS_WIDTH = 220
+VALUE_WIDTH = 38
+BAR_WIDTH = 140
+PANEL_WIDTH = 190
+TOP = 46
+ROW_HEIGHT = 29
+CAPTION_CHARS = 120
 
 
 def chart(report: Mapping[str, Any]) -> str:

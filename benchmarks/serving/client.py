@@ -13,7 +13,7 @@ from typing import Any
 
 
 def _as_texts(get_samples: Any, flags: Any, tokenizer: Any, *more: Any, **named: Any) -> Any:
-    """A trace's prompts are token ids. Real clients send text, and vllm-router finds prefixes only in text."""
+    """Decode a trace's token ids to text. Real clients send text, and vllm-router finds prefixes only in text."""
     samples = get_samples(flags, tokenizer, *more, **named)
     for sample in samples:
         if isinstance(sample.prompt, list):

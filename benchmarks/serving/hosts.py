@@ -1,6 +1,6 @@
 """Where each engine and its cache run: on loopback, or in a network namespace with a link of limited bandwidth.
 
-The namespaces hang on a bridge in the benchmark's own namespace (`processes.isolate`), so no packet leaves the machine.
+The namespaces share a bridge in the benchmark's own namespace (`processes.isolate`), so no packet leaves the machine.
 Each ends with the process that holds it. Only the KV cache is shrunk, and requests keep their size. So each host
 reaches the hub over a second link, which has no limit.
 """
@@ -13,7 +13,8 @@ from pathlib import Path
 
 from benchmarks.serving.processes import HOST, ISOLATED, Processes, RunError
 
-BRIDGE, SUBNET = "serving", "10.79.50"
+BRIDGE = "serving"
+SUBNET = "10.79.50"
 MTU_BYTES = 65_000
 """Large packets: a real NIC segments them itself, and here that would take the engines' CPU."""
 SLOW_MTU_BYTES = 9000
@@ -24,7 +25,7 @@ QUEUE_MS = 20
 
 
 class Hosts:
-    """All on loopback."""
+    """Hosts that all use loopback, without a bandwidth limit."""
 
     hub = HOST
     """The address of the client, of routers and of a rival's central service."""
@@ -34,7 +35,7 @@ class Hosts:
         return HOST
 
     def enter(self, node: int) -> list[object]:
-        """The start of a command that runs on a host."""
+        """The command prefix that runs a program on a host."""
         return []
 
     def limit_links(self, bits_per_s: float) -> None:
@@ -45,7 +46,7 @@ class Hosts:
 
 
 class LinkedHosts(Hosts):
-    """`count` hosts. Raises `RunError`."""
+    """`count` hosts in network namespaces, with links of limited bandwidth. Raises `RunError` if the setup fails."""
 
     hub = f"{SUBNET}.1"
 
@@ -59,7 +60,7 @@ class LinkedHosts(Hosts):
             _run(f"ip address add {self.hub}/24 dev {BRIDGE}")
             for node in range(count):
                 self._add(node)
-            self.limit_links(SLOW_LINK_BITS_PER_S)  # fails early on a kernel that cannot
+            self.limit_links(SLOW_LINK_BITS_PER_S)  # fails early if the kernel lacks tbf
         except BaseException:
             self.close()
             raise
@@ -86,10 +87,12 @@ class LinkedHosts(Hosts):
         return f"/proc/{self._holders.running[f'host{node}'].pid}/ns/net"
 
     def _add(self, node: int) -> None:
-        name, ours = f"host{node}", os.readlink("/proc/self/ns/net")
+        name = f"host{node}"
+        ours = os.readlink("/proc/self/ns/net")
         self._holders.start(name, ["unshare", "--net", "sleep", "infinity"])
         self._holders.wait_until(lambda: os.readlink(self._namespace(node)) != ours, "a host has its namespace")
-        pid, address = self._holders.running[name].pid, self.address(node)
+        pid = self._holders.running[name].pid
+        address = self.address(node)
 
         peer = f"peer name eth0 mtu {MTU_BYTES} netns {pid}"
         _run(f"ip link add name {name} mtu {MTU_BYTES} master {BRIDGE} up type veth {peer}")

@@ -23,7 +23,7 @@ def tiny_model() -> Path:
 
 
 def _random_llama(*, layers: int, hidden_size: int, heads: int, context_tokens: int) -> Path:
-    """The first call makes the model, and downloads the tokenizer."""
+    """The folder of a Llama with random weights. The first call creates it, and downloads the tokenizer."""
     folder = cache_folder() / f"random-llama-{layers}x{hidden_size}"
     if folder.is_dir():
         return folder
@@ -32,23 +32,25 @@ def _random_llama(*, layers: int, hidden_size: int, heads: int, context_tokens: 
     import torch
     import transformers
 
-    library: Any = transformers  # it has few types
+    library: Any = transformers  # transformers is mostly untyped
     try:
         tokenizer = library.AutoTokenizer.from_pretrained(REPOSITORY, cache_dir=cache_folder() / "huggingface/hub")
     finally:
         huggingface_hub.close_session()
+
     config = library.LlamaConfig(
         vocab_size=len(tokenizer), hidden_size=hidden_size, intermediate_size=4 * hidden_size,
         num_hidden_layers=layers, num_attention_heads=heads, num_key_value_heads=heads,
         max_position_embeddings=context_tokens, initializer_range=0.1,
         bos_token_id=tokenizer.bos_token_id, eos_token_id=tokenizer.eos_token_id,
     )  # fmt: skip
+
     with tempfile.TemporaryDirectory(dir=folder.parent) as scratch, torch.random.fork_rng():
         torch.manual_seed(1)
         made = Path(scratch) / "model"
         library.LlamaForCausalLM(config).save_pretrained(made)
         tokenizer.save_pretrained(made)
-        made.rename(folder)  # an interrupted call leaves no half of a model
+        made.rename(folder)  # atomic, so an interrupted call leaves no partial model
     return folder
 
 

@@ -1,4 +1,4 @@
-"""The benchmark's child processes, their ports, and the network namespace around them. Knows no system."""
+"""The serving benchmark's child processes, their ports, and the network namespace around them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ START_TIMEOUT_S = 400.0
 STOP_TIMEOUT_S = 5.0
 POLL_INTERVAL_S = 0.1
 ISOLATED = "SERVING_BENCHMARK_ISOLATED"
-SIOCSIFFLAGS, IFF_UP = 0x8914, 1
+SIOCSIFFLAGS = 0x8914
+IFF_UP = 1
 ENVIRONMENT = {
     "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "LMCACHE_TRACK_USAGE": "false", "HF_HUB_OFFLINE": "1",
     "VLLM_HOST_IP": HOST, "GLOO_SOCKET_IFNAME": "lo", "MC_TCP_BIND_ADDRESS": HOST, "no_proxy": "*",
@@ -45,6 +46,7 @@ def isolate() -> None:
         with socket.socket() as handle:
             fcntl.ioctl(handle, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
         return
+
     for unshare in (["unshare", "--net"], ["unshare", "--net", "--map-root-user"]):
         if shutil.which("unshare") and not subprocess.run([*unshare, "true"], capture_output=True).returncode:
             os.execvpe("unshare", [*unshare, sys.executable, *sys.orig_argv[1:]], os.environ | {ISOLATED: "1"})
@@ -60,7 +62,7 @@ def free_port() -> int:
 
 
 def child_environment() -> dict[str, str]:
-    """Ours, without settings that would change a system or reach another cluster."""
+    """This process's environment, without variables that would configure a server or reach another cluster."""
     foreign = ("KVMESH_", "VLLM_", "LMCACHE_", "MOONCAKE_", "OPENAI_", "PYTHONPATH")
     return {name: value for name, value in os.environ.items() if not name.startswith(foreign)} | ENVIRONMENT
 
@@ -74,7 +76,7 @@ class Processes:
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self._killed_cpu_s: dict[str, float] = {}
         self.ending: set[str] = set()
-        """Those that were told to end. They are not polled: that would discard the CPU time of one that has ended."""
+        """The processes that are being terminated. They are not polled, since reaping one discards its CPU time."""
 
     def start(self, name: str, command: Sequence[object], **environment: str) -> None:
         """Start a process, and do not wait for it."""
@@ -87,7 +89,7 @@ class Processes:
             )  # fmt: skip
 
     def wait_until(self, condition: Callable[[], object], what: str, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Poll `condition`, whose `OSError` means not yet. Raises `RunError` if a process ends, or after the time."""
+        """Poll `condition`, treating `OSError` as false. Raises `RunError` on a timeout, or if a process exits."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             for name, process in [*self.running.items()]:
@@ -109,34 +111,36 @@ class Processes:
         return found
 
     def kill(self, name: str) -> None:
-        """SIGKILL. The process's CPU time is remembered until the next `stop`."""
+        """Kill a process with SIGKILL. Its CPU time is remembered until the next `stop`."""
         self._killed_cpu_s[name] = self.cpu_s()[name]
         _kill(self.running.pop(name))
 
     def terminate(self, name: str) -> None:
-        """SIGTERM, without waiting. `wait_until` accepts that the process ends, and `stop` collects it."""
+        """Send SIGTERM without waiting. `wait_until` tolerates the process's exit, and `stop` reaps it."""
         self.running[name].terminate()
         self.ending.add(name)
 
     def terminate_after(self, name: str, first: str) -> None:
-        """As `terminate`, once the process `first` has exited."""
-        process, first_pid = self.running[name], self.running[first].pid
+        """Terminate the process `name` once the process `first` has exited."""
+        process = self.running[name]
+        first_pid = self.running[first].pid
         self.ending.add(name)
 
         def wait_and_terminate() -> None:
-            with contextlib.suppress(ChildProcessError):  # `stop` has collected it
+            with contextlib.suppress(ChildProcessError):  # `stop` has already reaped the process
                 os.waitid(os.P_PID, first_pid, os.WEXITED | os.WNOWAIT)
             process.terminate()
 
         threading.Thread(target=wait_and_terminate, daemon=True).start()
 
     def stop(self, *names: str) -> None:
-        """SIGTERM to those of these processes that run, then SIGKILL to what is left of them."""
+        """Send SIGTERM to the named processes, wait up to `STOP_TIMEOUT_S`, and kill their process groups."""
         self._killed_cpu_s.clear()
         self.ending.difference_update(names)
         stopping = [self.running.pop(name) for name in names if name in self.running]
         for process in stopping:
             process.terminate()
+
         deadline = time.monotonic() + STOP_TIMEOUT_S
         for process in stopping:
             with contextlib.suppress(subprocess.TimeoutExpired):

@@ -1,6 +1,6 @@
 """The proxy in front of every system: it balances requests, and records each response.
 
-The client reports neither cached tokens nor who served a request, and cannot wait for a conversation's previous turn.
+The client reports neither cached tokens nor a request's node, and cannot wait for a conversation's previous turn.
 Streams are parsed after the run, so that the proxy takes little CPU from the engines. Runs on one event loop.
 """
 
@@ -36,15 +36,15 @@ class Exchange:
     reason: str = ""
     error: str = ""
     pieces: list[tuple[float, bytes]] = field(default_factory=list)
-    """Of the response, each with its time."""
+    """The pieces of the response, each with its arrival time."""
     prompt: Sequence[int] = ()
-    """Its ids in the trace, if the response does not have its tokens."""
+    """The prompt's ids in the trace, used if the response lacks the prompt's token ids."""
     expected_ttft_s: float = 0.0
 
 
 class Proxy:
     """Sends completions to the one of `targets` that `balancer` chooses, and all else to `engine`. A session is a
-    conversation, or prompts that begin alike. `on_request` gets the number of requests that were sent before.
+    conversation, or prompts with a common prefix. `on_request` gets the number of requests that were sent before.
     `first_turns`: see `ClientPlan`."""
 
     def __init__(
@@ -68,10 +68,11 @@ class Proxy:
 
     @contextlib.asynccontextmanager
     async def serving(self) -> AsyncIterator[str]:
-        """Listen, and give the URL."""
+        """Serve within the block. Yields the proxy's URL."""
         app = web.Application(client_max_size=BODY_BYTES_MAX)
         app.add_routes([web.post("/v1/completions", self._complete), web.route("*", "/{path:.*}", self._pass_on)])
-        runner, port = web.AppRunner(app, shutdown_timeout=1), free_port()
+        runner = web.AppRunner(app, shutdown_timeout=1)
+        port = free_port()
         # A connection that an engine closes as it is reused would be a failed request that no system caused.
         connector = aiohttp.TCPConnector(limit=0, force_close=True)
         async with aiohttp.ClientSession(connector=connector, timeout=RESPONSE_TIMEOUT) as self._session:
@@ -83,7 +84,8 @@ class Proxy:
                 await runner.cleanup()
 
     async def _pass_on(self, request: web.Request) -> web.Response:
-        url, body = self._engine + request.path_qs, await request.read()
+        url = self._engine + request.path_qs
+        body = await request.read()
         async with self._session.request(request.method, url, data=body, headers=JSON) as response:
             return web.Response(status=response.status, body=await response.read(), content_type=response.content_type)
 
@@ -99,6 +101,7 @@ class Proxy:
             await self._ended[self._previous_turns[index]].wait()
         for first in range(self._first_turns if index >= self._first_turns else 0):
             await self._ended[first].wait()
+
         stream = web.StreamResponse()
         await stream.prepare(request)
         try:

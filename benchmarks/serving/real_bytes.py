@@ -12,11 +12,11 @@ from typing import Final
 THREADS: Final = 8
 """With 64 cores, an agent has this many transfer threads in each direction, and a worker as many for checksums."""
 ENCRYPTED_CPU_S_PER_GB: Final = 1.3
-"""At the holder, which needs more than the reader."""
+"""The sending agent's CPU time for encrypted transfers, which exceeds the receiver's."""
 ENCRYPTED_GIL_S_PER_GB: Final = 1 / 7.0
-"""At the reader, which holds the GIL for longer than the holder."""
+"""The receiving agent's GIL time for encrypted transfers, which exceeds the sender's."""
 GIL_SHARE: Final = 0.75
-"""The agent's event loop needs the rest."""
+"""The share of the GIL that transfers can use. The agent's event loop needs the rest."""
 LOAD_CPU_S_PER_GB: Final = 0.15
 LOAD_BUS_FACTOR: Final = 1.04
 """A load takes this much longer than its copies, since not all checksums overlap them."""

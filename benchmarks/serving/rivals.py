@@ -37,11 +37,12 @@ evicts only once a second, and a fetch that finds no room is a miss. So it must 
 
 
 class BehindVllmRouter(Deployment):
-    """Engines that vllm-router can stand in front of."""
+    """A deployment whose engines can run behind vllm-router."""
 
     def _start_router(self, *flags: str) -> str:
         self.processes.stop("router")
-        hub, port = self._hosts.hub, free_port()
+        hub = self._hosts.hub
+        port = free_port()
         command = [self._installation.python, "-m", "vllm_router.launch_router", *flags, "--host", hub, "--port", port]
         self.processes.start("router", [*command, "--prometheus-host", hub, "--prometheus-port", free_port()])
         return f"http://{hub}:{port}"
@@ -60,7 +61,7 @@ class NixlDeployment(BehindVllmRouter):
             complete(router, new_prompt())
             return self.counters().get(TRANSFERRED, 0.0) > before
 
-        self.processes.wait_until(transfers, "it disaggregates", WARM_UP_TIMEOUT_S)
+        self.processes.wait_until(transfers, "the router disaggregates", WARM_UP_TIMEOUT_S)
         return [router]
 
     def _start_cache(self, node: int) -> Connector:
@@ -89,6 +90,7 @@ class RivalDeployment(BehindVllmRouter):
         self._wait_until_sharing()
         if not system.endswith("-router"):
             return self.engines
+
         router = self._start_router("--policy=cache_aware", "--worker-urls", *self.engines)
         self.processes.wait_until(lambda: complete(router, new_prompt()), "the router responds", WARM_UP_TIMEOUT_S)
         check_routes_by_cache(lambda prompt: complete(router, prompt), self._served)
@@ -116,14 +118,16 @@ class RivalDeployment(BehindVllmRouter):
 def check_routes_by_cache(send: Callable[[str], object], served: Callable[[], Counter[str]]) -> None:
     """Raises `RunError` unless prompts return to their engines. `served`: each engine's requests so far."""
     prompts = [" ".join(map(str, new_prompt()[:100])) for _ in range(8)]
-    with ThreadPoolExecutor(len(prompts)) as pool:  # at once, so that they spread
+    with ThreadPoolExecutor(len(prompts)) as pool:  # concurrently, so that the prompts spread over the engines
         list(pool.map(send, prompts))
+
     homes = set()
     for prompt in prompts:
         before = served()
         for _ in range(2):
             send(prompt)
         homes.add(tuple(served() - before))
+
     if len(homes) < 2 or any(len(engines) != 1 for engines in homes):
         raise RunError("the router does not route by cache: repeated prompts did not return to their engines")
 
@@ -132,7 +136,7 @@ class LMCacheDeployment(RivalDeployment):
     """An LMCache server for each engine. They find each other through a coordinator, and transfer peer-to-peer."""
 
     def shut_down_host(self) -> None:
-        """The server outlasts its engine's open requests. At SIGTERM it deregisters, and moves nothing to its peers."""
+        """Also stop the host's LMCache server, after its engine. It deregisters, and moves nothing to its peers."""
         super().shut_down_host()
         self.processes.terminate_after(f"lmcache{LEAVING_NODE}", f"engine{LEAVING_NODE}")
 
@@ -149,7 +153,8 @@ class LMCacheDeployment(RivalDeployment):
 
     def _start_cache(self, node: int) -> Connector:
         environment = self._installation.rival_environment()
-        host, port = self._hosts.address(node), free_port()
+        host = self._hosts.address(node)
+        port = free_port()
         coordinator = f"http://{self._hosts.hub}:{self._coordinator_port}"
 
         command = [*self._lmcache, "server", "--host", host, "--port", port, "--http-host", host]
@@ -173,8 +178,8 @@ class LMCacheDeployment(RivalDeployment):
 
 
 class LMCacheDiskDeployment(LMCacheDeployment):
-    """With LMCache's own simulated second tier, of the size and bandwidth of kvmesh's disk. It takes every chunk, and
-    concurrent reads each get the whole bandwidth."""
+    """LMCache with its own simulated second tier, of the size and bandwidth of kvmesh's disk. The tier admits every
+    chunk, and concurrent reads each get the whole bandwidth."""
 
     serves_one_run = True
 
@@ -192,12 +197,14 @@ class MooncakeDeployment(RivalDeployment):
     """Mooncake Store over TCP: a master, and the pools inside the engines. Paced engines save to their own pool."""
 
     def fill(self) -> None:
-        """Also lets the dead conversations' leases end. Until then, Mooncake would evict live conversations instead."""
+        """Fill the caches, and wait for their leases to expire, or Mooncake would evict live conversations."""
         super().fill()
         time.sleep(LEASE_MS / 1000)
 
     def _start_services(self) -> None:
-        hub, port, http_port = self._hosts.hub, free_port(), free_port()
+        hub = self._hosts.hub
+        port = free_port()
+        http_port = free_port()
         self._master = f"http://{hub}:{http_port}"
 
         settings = {
@@ -218,7 +225,7 @@ class MooncakeDeployment(RivalDeployment):
         }
 
     def _drain(self) -> None:
-        """With the master's drain job. The spare's pool is mounted already, but is no target: it has not joined."""
+        """Run the master's drain job. The spare host's pool is mounted, but is no target until that host has joined."""
         segments = [call_worker(url, "mooncake_segment") for url in self.engines]
         leaving = segments.pop(LEAVING_NODE)
 

@@ -54,7 +54,7 @@ def plan_runs(
 
 
 def run_all(runs: Sequence[Run], installation: Installation, trace: Path | None, out: Path) -> bool:
-    """Measure and save the runs. Returns whether no run broke; one that did ends no other deployment."""
+    """Measure and save the runs. Returns whether none failed. A failure does not stop other deployments."""
     groups: dict[tuple[type[Deployment], Profile, int | None], list[Run]] = {}
     for index, run in enumerate(runs):
         workload = WORKLOADS[run.workload]
@@ -66,6 +66,7 @@ def run_all(runs: Sequence[Run], installation: Installation, trace: Path | None,
             groups.setdefault((deployment, profile, index if deployment.serves_one_run else None), []).append(run)
         elif not run.path(out).exists():
             run.save(out)
+
     if not groups:
         return True
     with contextlib.closing(Client(installation, out / "client.log")) as client:
@@ -83,8 +84,9 @@ def deployment_of(system: str) -> type[Deployment]:
 def _run_group(
     runs: list[Run], profile: Profile, installation: Installation, client: Client, trace: Path | None, out: Path
 ) -> bool:
-    """The runs of one deployment."""
-    first, done = runs[0], 0
+    """Measure and save the runs that share one deployment. Returns whether all succeeded."""
+    first = runs[0]
+    done = 0
     with tempfile.TemporaryDirectory(prefix="serving") as name:  # a short path, for sockets
         deployment = deployment_of(first.system)(installation, profile, Path(name), out / "logs" / first.system)
         try:
@@ -96,10 +98,10 @@ def _run_group(
                 run.wall_s = time.monotonic() - started_s
 
                 run.save(out)
-                _say(_outcome(run))
+                _log(_outcome(run))
                 done += 1
         except (RunError, KVMeshError, OSError, subprocess.CalledProcessError) as error:
-            _say(f"{first.system}: {error}")
+            _log(f"{first.system}: {error}")
             for run in runs[done:]:
                 replace(run, skipped=f"it failed: {error}").save(out)
         finally:
@@ -108,7 +110,8 @@ def _run_group(
 
 
 def _plan(run: Run, model: Path, trace: Path | None, scratch: Path) -> ClientPlan | AgentReplay:
-    workload, engines = WORKLOADS[run.workload], run.testbed.engines
+    workload = WORKLOADS[run.workload]
+    engines = run.testbed.engines
     if workload.concurrency or trace is None:
         return client_plan(workload, run.seed, run.scale, scratch, engines=engines)
 
@@ -124,12 +127,10 @@ def _outcome(run: Run) -> str:
     figures = (
         "{cached_percent:.1f} % cached, {requests_per_s:.1f} req/s, mean TTFT {ttft_mean_ms:.0f} ms, {failed} failed"
     )
-    name, saturated = (
-        f"{run.system}, {run.workload}, seed {run.seed}",
-        "; the cores were saturated" * row["is_saturated"],
-    )
+    name = f"{run.system}, {run.workload}, seed {run.seed}"
+    saturated = "; the cores were saturated" * row["is_saturated"]
     return f"{name}: {row['skipped'] or figures.format_map(row)}, in {run.wall_s:.0f} s{saturated}"
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     print(f"serving: {text}", file=sys.stderr, flush=True)

@@ -1,4 +1,4 @@
-"""What a run's engines are: how many, with which model and caches, and at what pace."""
+"""The setup of a run: the number of engines, their model and caches, and the speed of simulated GPUs and links."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ REFERENCE_TOKENS_PER_S: Final = 5000.0
 REFERENCE_LINK_BITS_PER_S: Final = 25e9
 """A paced run stands for Llama 3.1 8B in bfloat16, on hosts with this link."""
 TRANSFER_SHARE: Final = REFERENCE_TOKEN_BYTES * 8 / REFERENCE_LINK_BITS_PER_S * REFERENCE_TOKENS_PER_S
-"""There, a token's transfer takes this share of its prefill time."""
+"""A token's transfer time on the reference hosts, as a share of its prefill time."""
 REFERENCE_BUS_BYTES_PER_S: Final = 25e9
-"""From the host's memory to the GPU."""
+"""The bandwidth from the host's memory to the GPU."""
 REFERENCE_DISK_BYTES_PER_S: Final = 3e9
 DISK_TOKENS: Final = 4 << 20
 """The size of a host's disk, in the systems that have one: 512 GiB."""
@@ -37,10 +37,10 @@ class Profile(NamedTuple):
     host_tokens: int = 65_536
     """The size of a host's part of the shared cache."""
     speed: float = 1.0
-    """Of the GPUs and the links."""
+    """A factor on the speed of the GPUs and the links."""
     has_long_prompts: bool = False
-    """Then the model is the tiny one, prefill slows down with the position, and only the first and the last token of a
-    response are streamed: all of them would take both cores."""
+    """If true, the tiny model runs, prefill slows down with the position, and only the first and the last token of a
+    response are streamed: streaming all would saturate two cores."""
 
 
 class Pace(NamedTuple):
@@ -51,7 +51,7 @@ class Pace(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Pace:
-        """From ``STEP_MS,TOKENS_PER_S``. Raises `ValueError`."""
+        """Parse ``STEP_MS,TOKENS_PER_S``. Raises `ValueError`."""
         step_ms, tokens_per_s = map(float, text.split(","))
         if not (0 < step_ms < math.inf and 0 < tokens_per_s < math.inf):
             raise ValueError(text)
@@ -60,14 +60,14 @@ class Pace(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Testbed:
-    """Runs can be compared only if this is equal."""
+    """The engines and the model of a run. Only runs with equal testbeds can be compared."""
 
     engines: int = 2
     pace: Pace | None = None
     model: str = ""
     """The name of the user's model, which runs on GPUs. Empty: the benchmark's own, on the CPU."""
     token_bytes: int = 8 << 10
-    """Of the model's KV cache, for short prompts."""
+    """The size of one token's KV cache in the model for short prompts."""
     long_prefill_tokens: int = 0
     """vLLM's ``long_prefill_token_threshold`` in a paced run; 0 is none."""
 

@@ -25,7 +25,7 @@ class Trace:
                 "timestamp": 0,
                 "input_length": len(ids) * self.tokens_per_id,
                 "output_length": self.output_tokens,
-                "hash_ids": [(seed << 64) + one for one in ids],
+                "hash_ids": [(seed << 64) + block_id for block_id in ids],
             }
             for ids in self.prompts
         )
@@ -45,7 +45,8 @@ class Trace:
 def chat_trace(chats: int, turns: int, *, first_ids: int = 1, output_tokens: int = OUTPUT_TOKENS) -> Trace:
     """Conversations that grow by a message and a response in each turn. The first is `first_ids` times as long."""
     ids = turns + first_ids - 1
-    random, prompts = Random(0), []
+    random = Random(0)
+    prompts = []
     for turn in range(turns):
         # In a fixed order, round robin would send all turns of a chat to one engine. No chat moves far in the order,
         # so that its last turn has mostly ended.

@@ -18,12 +18,14 @@ from benchmarks.support.agents import ZMQ_ONLY, Agent, agents, range_of, space
 from benchmarks.support.figures import Figure, main
 
 SPACE = space(4 << 20)
-MEMORY_CHUNKS, PROMPT_CHUNKS = 64, 4
+MEMORY_CHUNKS = 64
+PROMPT_CHUNKS = 4
 PROMPTS = 3 * 2 * MEMORY_CHUNKS // PROMPT_CHUNKS
-"""Three times the memory of both agents."""
+"""The working set: three times the memory of both agents."""
 PUT_BYTES_PER_S = 400e6
-"""Of both together. An engine with Llama 3.1 8B writes as much at 3,000 tokens a second."""
-DEADLINE_S, DEADLINE_SLACK_S = 0.5, 0.1
+"""The put rate of both agents together. An engine with Llama 3.1 8B writes as much at 3,000 tokens a second."""
+DEADLINE_S = 0.5
+DEADLINE_SLACK_S = 0.1
 
 
 @contextmanager
@@ -44,10 +46,12 @@ def _content(key: bytes) -> torch.Tensor:
 
 
 def _put(started: Sequence[Agent], numbers: range, *, is_paced: bool = True) -> float:
-    """Returns the time that the puts took."""
-    began_s, putting_s = time.monotonic(), 0.0
+    """Put the numbered prompts, alternating between the two agents. Returns the seconds spent in puts."""
+    began_s = time.monotonic()
+    putting_s = 0.0
     for count, number in enumerate(numbers, 1):
-        tensors, now = {key: _content(key) for key in _chain(number)}, time.monotonic()
+        tensors = {key: _content(key) for key in _chain(number)}
+        now = time.monotonic()
         if started[number % 2].mesh.put(SPACE, tensors).stored != PROMPT_CHUNKS:
             raise RuntimeError("a put was refused")
         putting_s += time.monotonic() - now
@@ -60,7 +64,8 @@ def _get(started: Sequence[Agent], numbers: range) -> tuple[float, int]:
     """The percentage of the chunks that were served, and the gets that outlasted their deadline."""
     found = late = 0
     for number in numbers:
-        keys, began_s = _chain(number), time.monotonic()
+        keys = _chain(number)
+        began_s = time.monotonic()
         with started[number % 2].mesh.get(SPACE, keys, deadline_s=DEADLINE_S) as hit:
             found += hit.count
             late += time.monotonic() - began_s > DEADLINE_S + DEADLINE_SLACK_S
@@ -78,7 +83,8 @@ def second_pass(_rounds: int) -> list[Figure]:
             _put(started, range(PROMPTS), is_paced=is_paced)
             return _get(started, range(PROMPTS))[0]
 
-    without, name = served(has_cache_node=False), "second pass served from the mesh"
+    without = served(has_cache_node=False)
+    name = "second pass served from the mesh"
     return [
         Figure(f"{name}, puts at 0.4 GB/s", served(has_cache_node=True), "%", "no cache node", without, goal=90),
         Figure(f"{name}, unpaced puts", served(has_cache_node=True, is_paced=False), "%", "no cache node", without),
@@ -86,29 +92,35 @@ def second_pass(_rounds: int) -> list[Figure]:
 
 
 def failure(rounds: int) -> list[Figure]:
-    """The cache node gets a signal after half of the puts."""
+    """Put throughput and late gets if the cache node is killed or stopped after half of the working set is put."""
     rates: dict[signal.Signals | None, list[float]] = {None: [], signal.SIGKILL: [], signal.SIGSTOP: []}
     late = 0
     for turn in range(min(rounds, 3)):
-        for fault, found in rates.items():
+        for fault, fault_rates in rates.items():
             with _cluster(has_cache_node=fault is not None) as started:
                 _put(started, range(PROMPTS // 2))
                 try:
                     if fault is not None:
                         os.kill(started[2].pid, fault)
                     took_s = _put(started, range(PROMPTS // 2, 2 * PROMPTS))
-                    found.append(1.5 * PROMPTS * PROMPT_CHUNKS * SPACE.chunk_bytes / took_s / 1e9)
+                    fault_rates.append(1.5 * PROMPTS * PROMPT_CHUNKS * SPACE.chunk_bytes / took_s / 1e9)
                     late += _get(started, range(turn, 2 * PROMPTS, 7))[1]
                 finally:
                     if fault is not None:
                         os.kill(started[2].pid, signal.SIGKILL)
+
     usual = statistics.median(rates[None])
     return [
         *(
             Figure(
-                f"put after its {fault.name}", statistics.median(found), "GB/s", "no cache node", usual, goal_ratio=0.9
+                f"put after the cache node's {fault.name}",
+                statistics.median(fault_rates),
+                "GB/s",
+                "no cache node",
+                usual,
+                goal_ratio=0.9,
             )
-            for fault, found in rates.items()
+            for fault, fault_rates in rates.items()
             if fault is not None
         ),
         Figure("gets that failed or outlasted their deadline", late, "lost", goal=0),
@@ -116,4 +128,7 @@ def failure(rounds: int) -> list[Figure]:
 
 
 if __name__ == "__main__":
-    main({"second-pass": second_pass, "failure": failure}, "A cache node")
+    main(
+        {"second-pass": second_pass, "failure": failure},
+        "cache node: hit rate beyond the agents' memory, and its failure",
+    )

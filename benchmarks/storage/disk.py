@@ -1,6 +1,6 @@
-"""An agent's disk beside what fio reads from the same device: ``python -m benchmarks.storage.disk [--json] [--rounds N]``.
+"""An agent's disk, compared with fio on the same device: ``python -m benchmarks.storage.disk [--json] [--rounds N]``.
 
-Memory has room for one of three prompts, which are got in turn. So each get reads all of its prompt from disk, through
+Memory has room for one of three prompts, which are read in turn. So each get reads its whole prompt from disk, through
 the same fetch as from a peer, and verifies it. The folder is that of temporary files: set ``TMPDIR`` to measure another
 device. The section ``writes`` compares with an agent of release 0.4.0, which does not sync.
 """
@@ -34,7 +34,7 @@ from tests.compat import old
 TITLE = "disk: KV cache offloading to disk"
 TOTAL = 256 * MIB
 PROMPTS = (0, 10_000_000, 20_000_000)
-"""The first tokens of those that are on disk."""
+"""The first token id of each prompt on disk."""
 GETS = 200
 CPU_S_A_GB = 0.35
 START_CPU_S = 2.0
@@ -47,34 +47,34 @@ WRITTEN_CHUNKS = 24
 @contextmanager
 def with_disk(memory: int, disk: int, folder: Path | None = None) -> Iterator[tuple[Agent, Path]]:
     """An agent that writes all chunks to a disk in `folder`, by default a new one."""
-    made = Path(tempfile.mkdtemp(prefix="kvmesh-disk-")) if folder is None else folder
-    flags = ("--disk", f"{made}:{disk // MIB}MiB", "--disk-write", "all", "--shutdown-s", "0")
+    disk_folder = Path(tempfile.mkdtemp(prefix="kvmesh-disk-")) if folder is None else folder
+    flags = ("--disk", f"{disk_folder}:{disk // MIB}MiB", "--disk-write", "all", "--shutdown-s", "0")
     try:
         with agents(["a"], memory=f"{memory // MIB}MiB", flags=flags) as (agent,):
-            yield agent, made
+            yield agent, disk_folder
     finally:
-        shutil.rmtree(made)
+        shutil.rmtree(disk_folder)
 
 
-def put(agent: Agent, of: kvmesh.Namespace, count: int, first: int) -> list[bytes]:
+def put(agent: Agent, namespace: kvmesh.Namespace, count: int, first: int) -> list[bytes]:
     """Put a prompt, and wait until it is on disk."""
-    values = chunks(of, count, first)
-    assert agent.mesh.put(of, values).stored == count
+    values = chunks(namespace, count, first)
+    assert agent.mesh.put(namespace, values).stored == count
     _wait_until_written(agent)
     return list(values)
 
 
 def _wait_until_written(agent: Agent) -> None:
-    ends = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + WAIT_S
     while agent.mesh.stats()["disk"]["unwritten_chunks"]:
-        assert time.monotonic() < ends, "the disk does not keep up"
+        assert time.monotonic() < deadline, "the disk does not keep up"
         time.sleep(0.002)
 
 
 def writes(rounds: int) -> list[Figure]:
-    """Chunks from memory to an empty disk, and to a full one that evicts for each.
+    """Write throughput to an empty disk, and to a full one that evicts for each chunk.
 
-    The release confirms a write while it is in the drive's volatile cache, which on a virtual disk can hold a whole
+    Release 0.4.0 confirms a write while it is in the drive's volatile cache, which on a virtual disk can hold a whole
     prompt. So a second row ends the time of both agents with a sync.
     """
     if subprocess.run(["git", "-C", old.ROOT, "cat-file", "-e", UNSYNCED_RELEASE], check=False).returncode:
@@ -112,16 +112,16 @@ def _writer(disk_bytes: int, environment: Mapping[str, str]) -> Iterator[tuple[P
 
     A pin starts the write, so that the put is not part of the time.
     """
-    of = space(WRITTEN_CHUNK_BYTES)
-    values = list(chunks(of, WRITTEN_CHUNKS).values())
+    namespace = space(WRITTEN_CHUNK_BYTES)
+    values = list(chunks(namespace, WRITTEN_CHUNKS).values())
     firsts = itertools.count()
     keys: list[bytes] = []
     times: list[float] = []
 
     def prepare() -> None:
         agent.mesh.unpin(keys)
-        keys[:] = of.chain(range_of(next(firsts), WRITTEN_CHUNKS * of.chunk_tokens))
-        assert agent.mesh.put(of, dict(zip(keys, values, strict=True))).stored == WRITTEN_CHUNKS
+        keys[:] = namespace.chain(range_of(next(firsts), WRITTEN_CHUNKS * namespace.chunk_tokens))
+        assert agent.mesh.put(namespace, dict(zip(keys, values, strict=True))).stored == WRITTEN_CHUNKS
         os.sync()  # so that the timed syncs cover only this prompt
 
     def write() -> None:
@@ -143,31 +143,40 @@ def _writer(disk_bytes: int, environment: Mapping[str, str]) -> Iterator[tuple[P
 
 
 def reads(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """Chunks from disk into memory, beside fio with a thread for each read in flight."""
+    """Read throughput from disk into memory, compared with fio with a thread for each read in flight."""
     return [
-        row for size, flying, goal in ((4, 16, 0.8), (32, 4, 1.0)) for row in _reads(rounds, total, size, flying, goal)
+        row
+        for size, in_flight, goal in ((4, 16, 0.8), (32, 4, 1.0))
+        for row in _reads(rounds, total, size, in_flight, goal)
     ]
 
 
 def _reads(rounds: int, total: int, chunk_mib: int, in_flight: int, goal: float) -> list[Figure]:
-    of, count = space(chunk_mib * MIB), total // (chunk_mib * MIB)
+    namespace = space(chunk_mib * MIB)
+    count = total // (chunk_mib * MIB)
     name = f"get from disk, chunks of {size_words(chunk_mib * MIB)}"
     with with_disk(total * 5 // 4, 5 * total) as (agent, folder):
-        prompts = [put(agent, of, count, first) for first in PROMPTS]
-        ours, theirs = [], []
+        prompts = [put(agent, namespace, count, first) for first in PROMPTS]
+        ours = []
+        theirs = []
         process = psutil.Process(agent.pid)
-        used_s, read_before = 0.0, agent.mesh.stats()["disk"]["read"]
+        used_s = 0.0
+        read_before = agent.mesh.stats()["disk"]["read"]
+
         for turn in range(2 * rounds + 1):
-            before, start = sum(process.cpu_times()[:2]), time.perf_counter()
-            with agent.mesh.get(of, prompts[turn % 3], deadline_s=WAIT_S) as hit:
+            before = sum(process.cpu_times()[:2])
+            start = time.perf_counter()
+            with agent.mesh.get(namespace, prompts[turn % 3], deadline_s=WAIT_S) as hit:
                 assert hit.count == count, f"{hit.count} of {count} chunks were received: {hit.reason}"
                 took_s = time.perf_counter() - start
-            if turn:  # the first one warms up
+            if turn:  # the first turn warms up
                 ours.append(took_s)
                 used_s += sum(process.cpu_times()[:2]) - before
                 theirs.append(_fio(folder, total, chunk_mib * MIB, in_flight))
+
         read = agent.mesh.stats()["disk"]["read"] - read_before
         assert read >= 2 * rounds * count, f"only {read} chunks came from disk"
+
     rate = total / statistics.median(ours) / 1e9
     return [
         Figure(
@@ -179,10 +188,10 @@ def _reads(rounds: int, total: int, chunk_mib: int, in_flight: int, goal: float)
 
 
 def _fio(folder: Path, total: int, size: int, in_flight: int) -> float:
-    """GB a second."""
+    """Run fio, and return its read bandwidth in GB/s."""
     command = [*_fio_command(folder, total, size, in_flight), f"--io_size={total // in_flight}"]
-    ran = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    return float(json.loads(ran[ran.index("{") :])["jobs"][0]["read"]["bw_bytes"]) / 1e9
+    output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    return float(json.loads(output[output.index("{") :])["jobs"][0]["read"]["bw_bytes"]) / 1e9
 
 
 def _fio_command(folder: Path, total: int, size: int, in_flight: int) -> list[str]:
@@ -195,24 +204,27 @@ def _fio_command(folder: Path, total: int, size: int, in_flight: int) -> list[st
 
 
 def memory(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """Gets of chunks in memory, while the disk is read and written. On few cores any reader of the device slows them
-    down: a second row has fio read it, while the agent does nothing with it."""
-    of, hot_of = space(4 * MIB), space(4096)
+    """The latency of gets from memory while the agent reads and writes its disk.
+
+    On few cores, any reader of the device slows gets down. So in a second row fio reads it, and the agent does not.
+    """
+    namespace = space(4 * MIB)
+    hot_namespace = space(4096)
     count = total // (4 * MIB)
     with with_disk(total * 5 // 4, 8 * total) as (agent, folder):
-        hot = chunks(hot_of, 64)
-        assert agent.mesh.put(hot_of, hot, pin=True).stored == 64
+        hot = chunks(hot_namespace, 64)
+        assert agent.mesh.put(hot_namespace, hot, pin=True).stored == 64
         for first in PROMPTS:
-            put(agent, of, count, first)
+            put(agent, namespace, count, first)
         keys = list(hot)
 
         def get() -> None:
             for _ in range(GETS):
-                with agent.mesh.get(hot_of, keys) as hit:
+                with agent.mesh.get(hot_namespace, keys) as hit:
                     assert hit.count == len(keys)
 
         def beside(command: list[str], what: str, goal: float | None = None) -> Figure:
-            with _Busy(command) as busy:
+            with _DiskLoad(command) as busy:
                 times = in_turns(Prepared(get, busy.start), Prepared(get, busy.pause), rounds=rounds)
             value, base = (seconds / GETS * 1e6 for seconds in times)
             name = f"get of 64 chunks in memory while {what}"
@@ -226,7 +238,7 @@ def memory(rounds: int, total: int = TOTAL) -> list[Figure]:
     return rows
 
 
-class _Busy:
+class _DiskLoad:
     """A process that uses the disk, and can be paused."""
 
     def __init__(self, command: list[str]) -> None:
@@ -241,9 +253,9 @@ class _Busy:
         self._process.send_signal(signal.SIGSTOP)
         time.sleep(0.5)
 
-    def __enter__(self) -> _Busy:
+    def __enter__(self) -> _DiskLoad:
         self._process = subprocess.Popen(self._command, stdout=subprocess.DEVNULL)
-        time.sleep(3)  # it imports torch, or writes its file
+        time.sleep(3)  # let the process import torch, or fio write its file
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -252,44 +264,46 @@ class _Busy:
 
 
 def keep_busy(socket: str, count: int) -> None:
-    """Run in a process of its own. `count`: the chunks of each of the `PROMPTS` that are on disk."""
-    of, new = space(4 * MIB), 0
-    prompts = [of.chain(range_of(first, count * of.chunk_tokens)) for first in PROMPTS]
-    values = list(chunks(of, 4).values())
+    """Write and read an agent's disk until killed. `count` is the number of chunks in each of the `PROMPTS`."""
+    namespace = space(4 * MIB)
+    new = 0
+    prompts = [namespace.chain(range_of(first, count * namespace.chunk_tokens)) for first in PROMPTS]
+    values = list(chunks(namespace, 4).values())
     with kvmesh.connect(socket) as mesh:
         while True:
             new += 1
-            chain = of.chain(range_of(1_000_000_000 + 1000 * new, len(values) * of.chunk_tokens))
-            mesh.put(of, dict(zip(chain, values, strict=True)))
-            mesh.prefetch(of, prompts[new % len(prompts)])
+            chain = namespace.chain(range_of(1_000_000_000 + 1000 * new, len(values) * namespace.chunk_tokens))
+            mesh.put(namespace, dict(zip(chain, values, strict=True)))
+            mesh.prefetch(namespace, prompts[new % len(prompts)])
             time.sleep(0.1)
 
 
 def start(rounds: int, count: int = 100_000) -> list[Figure]:
-    """What a start takes more where so many chunks are on disk."""
+    """The extra CPU time of an agent's start with `count` chunks on disk."""
     times: list[list[float]] = [[], []]
     for _ in range(rounds):
-        for chunks_there, took in zip((count, 0), times, strict=True):
+        for chunks_on_disk, took in zip((count, 0), times, strict=True):
             folder = Path(tempfile.mkdtemp(prefix="kvmesh-disk-"))
-            _write_records(folder / "kvmesh", chunks_there)
+            _write_records(folder / "kvmesh", chunks_on_disk)
             with with_disk(64 * MIB, (count * 4096 // MIB + 1) * MIB, folder) as (agent, _):
-                ends = time.monotonic() + WAIT_S
-                while _told(agent) < chunks_there:
-                    assert time.monotonic() < ends
+                deadline = time.monotonic() + WAIT_S
+                while _indexed_chunks(agent) < chunks_on_disk:
+                    assert time.monotonic() < deadline
                     time.sleep(0.05)
                 took.append(sum(psutil.Process(agent.pid).cpu_times()[:2]))
+
     value, base = map(statistics.median, times)
     name = f"CPU time to index {count:,} chunks on disk"
     return [Figure(name, max(0.0, value - base), "s", goal=START_CPU_S)]
 
 
-def _told(agent: Agent) -> int:
+def _indexed_chunks(agent: Agent) -> int:
     (node,) = agent.mesh.nodes()["nodes"]
     return int(node["chunks"])
 
 
 def _write_records(folder: Path, count: int) -> None:
-    """What an agent would have left: chunks of 4 KiB."""
+    """Write the disk files that an agent would leave for `count` chunks of 4 KiB."""
     folder.mkdir(mode=0o700)
     (folder / "head").write_bytes(HEAD)
     with (folder / "data").open("wb") as file:

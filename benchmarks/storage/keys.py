@@ -1,4 +1,4 @@
-"""How fast a prompt's keys are made: ``python -m benchmarks.storage.keys [--json]``.
+"""The time to hash a prompt into chunk keys: ``python -m benchmarks.storage.keys [--json]``.
 
 The baseline is one plain BLAKE2b-256 over the same bytes: the least that any hash of the prompt costs here.
 """

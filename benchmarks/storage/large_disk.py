@@ -28,7 +28,7 @@ PAGE: Final = 4096
 SPACE: Final = space(PAGE)
 CHUNKS: Final = 1_000_000
 SESSION_CHUNKS: Final = 400
-"""100,000 tokens."""
+"""The chunks of one session: about 100,000 tokens at the usual 256 tokens a chunk."""
 LABEL: Final = "customer"
 STALL_GOAL_S: Final = 0.25
 WAIT_S: Final = 600.0
@@ -70,7 +70,7 @@ class _Probed:
         self._stalls = stalls
 
     def longest_stall_s(self) -> float:
-        """Since the last call."""
+        """The longest stall of the agent's event loop since the last call."""
         longest_s = max(map(float, self._stalls.read_text().split()), default=0.0)
         self._stalls.write_text("")
         return longest_s

@@ -1,8 +1,8 @@
 """How fast an engine stores and reads through its own agent: ``python -m benchmarks.storage.local [--json]``.
 
-Put copies into the arena and takes the checksum; get gives views, and the engine copies from them. The baseline is what
-an engine could not do with less: one copy of the same bytes, chunk by chunk, into memory of its own. The arena is full
-before the first round, so each put also evicts what it replaces.
+A put copies into the arena and computes the checksum; a get returns views, from which the engine copies. The baseline
+is the least that an engine has to do: one copy of the same bytes, chunk by chunk, into its own memory. The arena is
+full before the first round, so each put also evicts.
 """
 
 from __future__ import annotations
@@ -31,34 +31,35 @@ TITLE = "local: an engine and its own agent; 128 chunks of 1 MiB through shared 
 
 
 def copies(rounds: int, count: int = 128) -> list[Figure]:
-    """Put, and get with a copy out."""
-    of = space(MIB)
-    values = list(chunks(of, count).values())
-    own = [torch.zeros_like(value) for value in values]
+    """The throughput of puts, and of gets that copy their chunks out."""
+    namespace = space(MIB)
+    values = list(chunks(namespace, count).values())
+    targets = [torch.zeros_like(value) for value in values]
     numbers = itertools.count(1)
     with agents(["a"], memory=f"{4 * count}MiB") as (agent,):
         mesh = agent.mesh
 
         def put() -> None:
-            chain = _chain(of, next(numbers), count)
-            assert mesh.put(of, dict(zip(chain, values, strict=True))).stored == count
+            chain = _chain(namespace, next(numbers), count)
+            assert mesh.put(namespace, dict(zip(chain, values, strict=True))).stored == count
 
         def copy() -> None:
-            for target, value in zip(own, values, strict=True):
+            for target, value in zip(targets, values, strict=True):
                 target.copy_(value)
 
         for _ in range(5):
             put()
-        held = _chain(of, 0, count)
-        assert mesh.put(of, dict(zip(held, values, strict=True)), pin=True).stored == count
+        held = _chain(namespace, 0, count)
+        assert mesh.put(namespace, dict(zip(held, values, strict=True)), pin=True).stored == count
 
         def get() -> None:
-            with mesh.get(of, held) as hit:
-                for target, view in zip(own, hit, strict=True):
+            with mesh.get(namespace, held) as hit:
+                for target, view in zip(targets, hit, strict=True):
                     assert isinstance(view, torch.Tensor)
                     target.copy_(view)
 
-        size, against = count * MIB, "a copy of the same bytes"
+        size = count * MIB
+        against = "a copy of the same bytes"
         return [
             rated("put: copy in, checksum, commit", put, against, copy, bytes_moved=size, rounds=rounds),
             rated("get: lease, copy out, release", get, against, copy, bytes_moved=size, rounds=rounds),
@@ -66,36 +67,36 @@ def copies(rounds: int, count: int = 128) -> list[Figure]:
 
 
 def leases(rounds: int, count: int = 64) -> list[Figure]:
-    """How long a get of chunks that are here takes, at the median and at the 99th percentile of all gets; and the same
-    where every core is busy, as with an engine that computes on them."""
+    """The median and p99 latency of a get of local chunks, with idle cores and with every core busy."""
     idle = _leases(rounds, count, "")
     with computing():
         return idle + _leases(rounds, count, ", every core busy")
 
 
 def _leases(rounds: int, count: int, when: str) -> list[Figure]:
-    of = space(4096)
-    values = chunks(of, count)
+    namespace = space(4096)
+    values = chunks(namespace, count)
     chain = list(values)
     with agents(["a"], memory="64MiB") as (agent,), Echo() as echo:
         mesh = agent.mesh
-        assert mesh.put(of, values, pin=True).stored == count
+        assert mesh.put(namespace, values, pin=True).stored == count
 
         def get() -> None:
-            with mesh.get(of, chain) as hit:
+            with mesh.get(namespace, chain) as hit:
                 assert hit.count == count
 
-        got, echoed = samples(get, echo.round_trip, rounds=rounds * GETS_A_ROUND)
+        get_times, echo_times = samples(get, echo.round_trip, rounds=rounds * GETS_A_ROUND)
+
     against = "a round trip on a bare unix socket"
     name = f"get of {count} local chunks, no bytes moved{when}"
     median_goal, p99_goal = (None, None) if when else (MEDIAN_GOAL_US, P99_GOAL_US)
     return [
         Figure(
-            f"{name}, median", statistics.median(got) * 1e6, "µs", against, statistics.median(echoed) * 1e6,
+            f"{name}, median", statistics.median(get_times) * 1e6, "µs", against, statistics.median(echo_times) * 1e6,
             goal=median_goal,
         ),
         Figure(
-            f"{name}, p99", percentile(got, 0.99) * 1e6, "µs", against, percentile(echoed, 0.99) * 1e6,
+            f"{name}, p99", percentile(get_times, 0.99) * 1e6, "µs", against, percentile(echo_times, 0.99) * 1e6,
             goal=p99_goal,
         ),
     ]  # fmt: skip
@@ -103,7 +104,7 @@ def _leases(rounds: int, count: int, when: str) -> list[Figure]:
 
 @contextmanager
 def computing() -> Iterator[None]:
-    """A process for each core that does nothing but compute."""
+    """Keep every core busy within the block, with one spinning process each."""
     busy = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in ALL]
     try:
         yield
@@ -137,8 +138,8 @@ class Echo:
         self._near.recv(4096)
 
 
-def _chain(of: kvmesh.Namespace, number: int, count: int) -> list[bytes]:
-    return of.chain(range_of(number * count * of.chunk_tokens, count * of.chunk_tokens))
+def _chain(namespace: kvmesh.Namespace, number: int, count: int) -> list[bytes]:
+    return namespace.chain(range_of(number * count * namespace.chunk_tokens, count * namespace.chunk_tokens))
 
 
 if __name__ == "__main__":

@@ -25,7 +25,8 @@ LEFT_OUT = {5, 25, 31, 203, 241, 285, 379, 383, 385, 391, 395, 401, 405, 407, 42
 
 def interleave(folder: Path, half: int = 0) -> list[dict[str, Any]]:
     """The requests of the sessions with odd numbers, or for `half` 1 with even ones, by time."""
-    random, ids = Random(half), dict[object, int]()
+    random = Random(half)
+    ids = dict[object, int]()
     requests: list[dict[str, Any]] = []
     for path in sorted(folder.glob("trace_*.json")):
         if (number := int(path.stem.removeprefix("trace_"))) % 2 != half and number not in LEFT_OUT:
@@ -40,11 +41,13 @@ def _session(path: Path, start_s: float, ids: dict[object, int]) -> Iterator[dic
         blocks = request.get("hash_ids", [])
         if len(blocks) < CHUNK_BLOCKS or not 0 <= start_s + request["t"] < HOUR_S:
             continue
+
         chain: list[int] = []
         for end in range(CHUNK_BLOCKS, len(blocks) + 1, CHUNK_BLOCKS):
             own = tuple(blocks[end - CHUNK_BLOCKS : end])
             is_shared = len(chain) < shared_chunks and own == tuple(range(end - CHUNK_BLOCKS + 1, end + 1))
             chain.append(ids.setdefault((*chain[-1:], request["model"], is_shared or path.name, own), len(ids)))
+
         rest = max(request["in"] - len(chain) * CHUNK_TOKENS, 0)
         yield {
             "timestamp": round((start_s + request["t"]) * 1000),
@@ -61,6 +64,7 @@ def main() -> None:
     parser.add_argument("output", type=Path)
     parser.add_argument("--half", type=int, choices=(0, 1), default=0, help="1 takes the other sessions")
     flags = parser.parse_args()
+
     if not (requests := interleave(flags.folder, flags.half)):
         parser.error(f"{flags.folder} has no trace_NNNN.json with requests")
     flags.output.write_text("".join(json.dumps(request, separators=(",", ":")) + "\n" for request in requests))

@@ -1,4 +1,4 @@
-"""Agent processes for benchmarks: started like a user would, ended with the block."""
+"""Agent processes for benchmarks, started through the command line, and chunks to put into them."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from benchmarks.support.cores import ALL, on
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 
 JOIN_TIMEOUT_S = 60.0
-"""Thirty agents on two cores need a while."""
+"""How long agents may take to discover each other. It allows for thirty agents on two cores."""
 KNOWN_TIMEOUT_S = 30.0
 ZMQ_ONLY = "zmq"
-"""`--transports`: what goes over TCP even between two agents of one host."""
+"""The value of ``--transports`` that forces TCP, even between two agents of one host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,16 +44,22 @@ def space(chunk_bytes: int) -> kvmesh.Namespace:
     )  # fmt: skip
 
 
-def chunks(of: kvmesh.Namespace, count: int, first: int = 0) -> dict[bytes, torch.Tensor]:
-    """`count` chunks with their keys; `first` makes another chain."""
-    chain = of.chain(range_of(first, count * of.chunk_tokens))
-    shape = next(iter(of.tensors.values())).shape
+def chunks(namespace: kvmesh.Namespace, count: int, first: int = 0) -> dict[bytes, torch.Tensor]:
+    """`count` random chunks by key, for the prompt whose token ids start at `first`."""
+    chain = namespace.chain(range_of(first, count * namespace.chunk_tokens))
+    shape = next(iter(namespace.tensors.values())).shape
     return {key: torch.rand(shape) for key in chain}
 
 
 def range_of(first: int, count: int) -> list[int]:
     """Token ids that start at `first`."""
     return list(range(first, first + count))
+
+
+def node_flags(name: str, state_dir: Path | str, *, mesh_port: int = 0) -> list[str]:
+    """The flags that the benchmarks' agents and routers share. Port 0 selects a free port."""
+    ports = ["--mesh-port", str(mesh_port), "--gossip-port", "0"]
+    return ["--name", name, "--state-dir", str(state_dir), "--log-level", "error", *ports]
 
 
 @contextmanager
@@ -70,36 +76,40 @@ def agents(
     flags: Sequence[str] = (),
     own_flags: Mapping[str, Sequence[str]] = {},
 ) -> Iterator[list[Agent]]:
-    """Agents on this host that know each other, and a client of each. `bulk`: they have a key, and this is the flag's
-    value.
+    """Run a mesh of agents on this host within the block. Yields them, each with a client, once they know each other.
 
-    `transports` is the flag's value. `mesh_ports` has, by name, the port that an agent listens on and the one that it
-    tells others, where something stands in between; `cores` those of an agent that is not to run on all of them.
-    `module` is started in place of the command, with these variables more. `flags`: more of each agent;
-    `own_flags`: of some, by name.
+    - `memory`, `transports`, `bulk`: the values of those flags. With `bulk`, the agents also get a cluster key.
+    - `mesh_ports`: by name, the listening port and the advertised port of an agent behind a proxy.
+    - `cores`: by name, the cores to which an agent is pinned.
+    - `module`: the module that runs the ``kvmesh`` command, with the additional variables of `environment`.
+    - `flags`: more flags for every agent. `own_flags`: more flags for single agents, by name.
     """
     folder = Path(tempfile.mkdtemp(prefix="kvmesh-bench-"))
     processes: list[subprocess.Popen[str]] = []
     started: list[Agent] = []
     try:
         joins: list[str] = []
-        closed: list[str] = []
+        key_flags: list[str] = []
         if bulk is not None:
             key_file = folder / "cluster.key"
             Keyring([generate_key()]).save(key_file)
-            closed = ["--key-file", str(key_file), "--bulk", bulk]
+            key_flags = ["--key-file", str(key_file), "--bulk", bulk]
+
         for name in names:
             socket = folder / f"{name}.sock"
-            own, told = mesh_ports.get(name, (0, 0))
-            command = [sys.executable, "-m", module, "agent", "--json", "--name", name, "--mesh-port", str(own)]
-            command += ["--gossip-port", "0", "--http-port", "off", "--state-dir", str(folder), "--socket", str(socket)]
-            command += ["--memory", memory, "--log-level", "error", "--shutdown-s", "0", *joins, *closed, *flags]
+            listen_port, advertised_port = mesh_ports.get(name, (0, 0))
+            command = [sys.executable, "-m", module, "agent", "--json"]
+            command += node_flags(name, folder, mesh_port=listen_port)
+            command += ["--http-port", "off", "--socket", str(socket), "--memory", memory, "--shutdown-s", "0"]
+            command += [*joins, *key_flags, *flags]
             command += own_flags.get(name, ())
             command += ["--transports", transports] if transports else []
-            command += ["--advertise-mesh-port", str(told)] if told else []
+            command += ["--advertise-mesh-port", str(advertised_port)] if advertised_port else []
+
             with on(cores.get(name, ALL)):
                 process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | environment)
             processes.append(process)
+
             assert process.stdout is not None
             line = process.stdout.readline()
             if not line:
@@ -107,6 +117,7 @@ def agents(
             ready = json.loads(line)
             joins = joins or ["--join", ready["gossip_address"]]
             started.append(Agent(name, kvmesh.connect(socket), process.pid))
+
         _wait_for_each_other(started, set(names))
         yield started
     finally:
@@ -121,19 +132,19 @@ def agents(
         shutil.rmtree(folder)
 
 
-def wait_until_known(at: kvmesh.Mesh, chain: Sequence[bytes], *, holders: int = 1) -> None:
-    """Until the agent behind `at` knows that so many nodes hold all of `chain`."""
-    ends = time.monotonic() + KNOWN_TIMEOUT_S
-    while sum(one["run_chunks"] >= len(chain) for one in at.locate(chain)["holders"]) < holders:
-        if time.monotonic() > ends:
-            raise TimeoutError(f"agent {at.node} did not learn that its peers hold {len(chain)} chunks")
+def wait_until_known(mesh: kvmesh.Mesh, chain: Sequence[bytes], *, holders: int = 1) -> None:
+    """Wait until the agent behind `mesh` knows of `holders` nodes that hold all of `chain`."""
+    deadline = time.monotonic() + KNOWN_TIMEOUT_S
+    while sum(holder["run_chunks"] >= len(chain) for holder in mesh.locate(chain)["holders"]) < holders:
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"agent {mesh.node} did not learn that its peers hold {len(chain)} chunks")
         time.sleep(0.02)
 
 
 def _wait_for_each_other(started: Sequence[Agent], names: set[str]) -> None:
-    ends = time.monotonic() + JOIN_TIMEOUT_S
+    deadline = time.monotonic() + JOIN_TIMEOUT_S
     for agent in started:
         while not names <= {node["name"] for node in agent.mesh.nodes()["nodes"]}:
-            if time.monotonic() > ends:
+            if time.monotonic() > deadline:
                 raise TimeoutError("the agents did not find each other")
             time.sleep(0.05)

@@ -1,6 +1,6 @@
-"""Two nodes on one machine, each with half of its cores, as if it had a machine of its own.
+"""Splits this machine's cores between the two ends of a transfer, as if each had its own machine.
 
-Else both ends of a transfer meet on one core now and then, while another one rests: ours, and those of a baseline.
+Unpinned, both ends sometimes share one core while another is idle, with kvmesh and with the baselines.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ READING: Final = ALL[-_HALF:]
 
 @contextmanager
 def on(cores: Collection[int]) -> Iterator[None]:
-    """This thread runs on `cores` within the block; what it starts there goes on to."""
+    """Pin this thread to `cores` within the block. Threads and processes that it starts there stay pinned."""
     before = os.sched_getaffinity(0)
     os.sched_setaffinity(0, cores)
     try:

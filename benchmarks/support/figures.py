@@ -2,18 +2,19 @@
 
 The rules that make a figure honest:
 
-1. Subject and baseline run in the same run, in turns, on the same bytes: what else the machine does hits both.
+1. Subject and baseline run in the same run, in turns, on the same bytes: other load on the machine affects both.
 2. One round to warm up is thrown away; a figure is the median of the rounds that follow.
-3. What has to be undone between two rounds is a `prepare` step of its own, and no clock runs meanwhile.
+3. Cleanup between two rounds is a separate `prepare` step, which is not timed.
 4. `ratio` is better when larger, whatever the unit, and 1 is the baseline.
 5. A goal is of the value (`goal`) or of the ratio (`goal_ratio`), and is shown with whether it was met. A missed goal
    is printed like any other figure, and changes no exit code.
 6. A row that could not be measured stays, and says why.
 
-A benchmark is a module of this folder that ends in ``main(sections, title)``. A section is a name and a function that
-takes the number of rounds and returns its rows; each section runs on its own, and one that fails ends no other:
+A benchmark is a module that calls ``main(sections, title)``; `benchmarks.__main__` lists those of ``make bench``. A
+section is a name and a function that takes the number of rounds and returns its rows. A section that fails does not
+stop the others:
 
-    python -m benchmarks.NAME [--json] [--rounds N] [--only SECTION]…
+    python -m benchmarks.FOLDER.NAME [--json] [--rounds N] [--only SECTION]…
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ ROUNDS = 15
 TIME_UNITS = {"s": 1.0, "ms": 1e3, "µs": 1e6, "ns": 1e9}
 LESS_IS_BETTER = (*TIME_UNITS, "bytes", "MiB", "tokens", "nats", "lost", "% time", "% missed", "copies", "calls")
 COLUMNS = 100
-"""What a table takes at most."""
+"""The width of a table if stdout is not a terminal."""
 
 Call = Callable[[], object]
 Section = Callable[[int], "list[Figure]"]
 
 
-class Skip(Exception):  # noqa: N818 - nobody erred
-    """What a section needs is not on this machine; the message says what."""
+class Skip(Exception):  # noqa: N818 - a skip is not an error
+    """A section cannot run on this machine. The message names what is missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,15 +62,15 @@ class Figure:
     """What the baseline does, in words."""
     baseline_value: float | None = None
     goal: float | None = None
-    """In `unit`: at most so much time or memory, or at least so much of a rate."""
+    """The goal in `unit`: an upper bound if `less_is_better`, else a lower bound."""
     goal_ratio: float | None = None
-    """At least so many times as good as the baseline."""
+    """The lowest `ratio` that meets the goal."""
     skipped: str | None = None
     """Why there is no value."""
 
     @property
     def less_is_better(self) -> bool:
-        """Times and sizes shrink, rates grow."""
+        """Whether smaller values are better, as for times and sizes."""
         return self.unit in LESS_IS_BETTER
 
     @property
@@ -82,7 +83,7 @@ class Figure:
 
     @property
     def met(self) -> bool | None:
-        """Whether all that is a goal was reached; None without a goal, or without a value."""
+        """Whether both `goal` and `goal_ratio` are met, where set. None without a goal or without a value."""
         met = []
         if self.goal is not None and self.value is not None:
             met.append(self.value <= self.goal if self.less_is_better else self.value >= self.goal)
@@ -91,7 +92,7 @@ class Figure:
         return all(met) if met else None
 
     def document(self) -> dict[str, Any]:
-        """The row as programs read it."""
+        """The figure as a JSON object."""
         row = asdict(self)
         goals = {name: row.pop(name) for name in ("goal", "goal_ratio", "skipped")}
         return {**row, "ratio": self.ratio, **goals, "met": self.met}
@@ -104,7 +105,7 @@ def skipped(name: str, unit: str, baseline: str, why: object, *, goal_ratio: flo
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """An action that needs something done before each of its turns, outside of its time."""
+    """A timed action, with an untimed `prepare` call before each of its turns."""
 
     action: Call
     prepare: Call
@@ -112,8 +113,9 @@ class Prepared:
 
 def samples(*actions: Call | Prepared, rounds: int = ROUNDS) -> list[list[float]]:
     """The seconds of each action in each round, all of them run once a round, in an order that alternates."""
-    turns = [one if isinstance(one, Prepared) else Prepared(one, _nothing) for one in actions]
+    turns = [action if isinstance(action, Prepared) else Prepared(action, _nothing) for action in actions]
     times: list[list[float]] = [[] for _ in turns]
+
     collecting = gc.isenabled()
     gc.collect()
     gc.disable()
@@ -177,8 +179,7 @@ def rated(
 
 
 def machine() -> dict[str, Any]:
-    """Where the figures come from: a figure without its machine means nothing. Asked before the first of them: `load`
-    is how many threads wanted a core in the minute before, so a machine that did something else says so."""
+    """Describe this machine. Call it before measuring, so that `load`, the 1-minute load average, shows other work."""
     return {
         "cpu": _cpu(),
         "cores": len(os.sched_getaffinity(0)),
@@ -215,20 +216,21 @@ def ratio_text(row: Mapping[str, Any]) -> str:
     return "" if row["ratio"] is None else f"{row['ratio']:.2f} x"
 
 
-def where_text(here: Mapping[str, Any]) -> str:
-    """A machine's document in a line."""
+def where_text(host: Mapping[str, Any]) -> str:
+    """The result of `machine` as one line of text."""
     return (
-        f"{here['cpu']}, {here['cores']} cores, {here['memory_bytes'] / 2**30:.0f} GiB, Python {here['python']}; "
-        f"load before: {here['load']:g}"
+        f"{host['cpu']}, {host['cores']} cores, {host['memory_bytes'] / 2**30:.0f} GiB, Python {host['python']}; "
+        f"load before: {host['load']:g}"
     )
 
 
-def show(figures: Sequence[Figure], title: str, here: Mapping[str, Any]) -> None:
-    """The table for people, on stdout."""
+def show(figures: Sequence[Figure], title: str, host: Mapping[str, Any]) -> None:
+    """Print the figures as a table."""
     table = Table(title=title, title_justify="left")
     table.add_column("benchmark")
     for heading in ("value", "baseline", "ratio", "goal"):
         table.add_column(heading, justify="right", no_wrap=True)
+
     for figure in figures:
         row = figure.document()
         lines = [figure.name]
@@ -239,55 +241,58 @@ def show(figures: Sequence[Figure], title: str, here: Mapping[str, Any]) -> None
         table.add_row(
             "\n".join(lines), value_text(row), value_text(row, "baseline_value"), ratio_text(row), goal_text(row)
         )
+
     console = Console(width=None if sys.stdout.isatty() else COLUMNS, highlight=False, markup=False)
     console.print(table)
-    console.print(f"{where_text(here)}; medians of interleaved rounds\n")
+    console.print(f"{where_text(host)}; medians of interleaved rounds\n")
 
 
 def arguments(description: str) -> argparse.ArgumentParser:
-    """What every benchmark can be told."""
+    """A parser with the flags that all benchmarks share."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--json", action="store_true", help="print one JSON document instead of a table")
-    parser.add_argument("--rounds", type=int, default=ROUNDS, metavar="N", help=f"per result (default {ROUNDS})")
+    parser.add_argument("--rounds", type=int, default=ROUNDS, metavar="N", help=f"timed rounds (default {ROUNDS})")
     return parser
 
 
 def measure(sections: Mapping[str, Section], rounds: int) -> tuple[list[Figure], bool]:
-    """The rows of the sections in turn, and whether all of them ran: what failed is a row that says so."""
+    """Run the sections. Returns their rows, and whether none failed. A failed section gets a row with its error."""
     rows: list[Figure] = []
-    whole = True
+    succeeded = True
     for name, section in sections.items():
         try:
             rows += section(rounds)
         except Skip as reason:
             rows.append(Figure(name, None, "", skipped=str(reason)))
-        except Exception as error:  # noqa: BLE001 - one broken section must not take the figures of the others along
+        except Exception as error:  # noqa: BLE001 - a failed section must not stop the others
             traceback.print_exc()
             rows.append(Figure(name, None, "", skipped=f"it failed: {type(error).__name__}: {error}"))
-            whole = False
-    return rows, whole
+            succeeded = False
+    return rows, succeeded
 
 
 def main(sections: Mapping[str, Section], title: str, *, file: Path | None = None) -> None:
-    """The command line of one benchmark. Exits with 1 when a section failed. `file`: where the JSON document also goes,
-    for figures that somebody is to send."""
+    """The command line of one benchmark. Exits with 1 if a section failed. The JSON also goes to `file`, if given."""
     parser = arguments(title)
     parser.add_argument("--only", action="append", metavar="SECTION", choices=list(sections), help=", ".join(sections))
-    told = parser.parse_args()
-    if told.rounds < 1:
+    options = parser.parse_args()
+    if options.rounds < 1:
         parser.error("--rounds: at least 1")
-    chosen = {name: section for name, section in sections.items() if not told.only or name in told.only}
-    here = machine()
-    rows, whole = measure(chosen, told.rounds)
-    document = json.dumps({"machine": here, "figures": [row.document() for row in rows]}, indent=2)
-    if told.json:
+
+    chosen = {name: section for name, section in sections.items() if not options.only or name in options.only}
+    host = machine()
+    rows, succeeded = measure(chosen, options.rounds)
+
+    document = json.dumps({"machine": host, "figures": [row.document() for row in rows]}, indent=2)
+    if options.json:
         print(document)
     else:
-        show(rows, title, here)
+        show(rows, title, host)
     if file is not None:
         file.write_text(f"{document}\n")
         print(f"The same results as JSON: {file}", file=sys.stderr)
-    if not whole:
+
+    if not succeeded:
         sys.exit(1)
 
 
@@ -296,7 +301,7 @@ def _nothing() -> None:
 
 
 def _cpu() -> str:
-    """The processor's name, as Linux tells it."""
+    """The CPU's model name from /proc/cpuinfo, or else its architecture."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
     return names[0] if names else platform.machine()

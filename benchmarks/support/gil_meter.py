@@ -1,4 +1,4 @@
-"""Measures how long a process holds the GIL, with ``gil_meter.c``. No number of cores moves bytes faster than that."""
+"""Measures a process's GIL time with ``gil_meter.c``. That time bounds its throughput on any number of cores."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""A link with a rate: ``python -m benchmarks.support.throttled_link PORT BYTES_PER_S`` forwards TCP to 127.0.0.1:PORT at that rate.
+"""A TCP proxy with limited bandwidth: ``python -m benchmarks.support.throttled_link PORT BYTES_PER_S``.
 
-It stands in front of an agent's mesh port, where a network would be. What the agent sends takes turns at one token
-bucket for all connections, as on a wire; what others send to it (questions and credit) is passed on at once. A process
-of its own, one thread: it says its port as one JSON line, and serves until its stdin ends.
+It forwards to an agent's mesh port at 127.0.0.1:PORT, in place of a network. The agent's outgoing bytes share one token
+bucket across all connections; incoming bytes (requests and credit) pass at once. The process has one thread, prints its
+port as one JSON line, and serves until its stdin ends.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from contextlib import contextmanager, suppress
 
 PIECE_BYTES = 64 << 10
 BURST_S = 0.01
-"""What an idle link has ahead: without it a timer of a millisecond would lower the rate."""
+"""The sending time that an idle link saves up. Without a burst, the timers' 1 ms resolution would lower the rate."""
 
 
 @contextmanager
 def throttled(port: int, bytes_per_s: float) -> Iterator[int]:
-    """The port in front of `port` whose link gives `bytes_per_s`."""
+    """Run a proxy for `port` that is limited to `bytes_per_s`. Yields the proxy's port."""
     command = [sys.executable, "-m", "benchmarks.support.throttled_link", str(port), str(bytes_per_s)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -32,7 +32,7 @@ def throttled(port: int, bytes_per_s: float) -> Iterator[int]:
 
 
 class Link:
-    """A token bucket: when the next bytes may go. Turns are taken in the order of asking."""
+    """A token bucket that serves senders in the order of their arrival."""
 
     def __init__(self, bytes_per_s: float) -> None:
         self._bytes_per_s = bytes_per_s
@@ -72,7 +72,7 @@ async def _serve(port: int, bytes_per_s: float) -> None:
 
 
 async def _pass_on(source: asyncio.StreamReader, target: asyncio.StreamWriter, link: Link | None) -> None:
-    """Everything from `source` to `target`, and then its end."""
+    """Forward `source` to `target`, at the rate of `link` if there is one, and close `target` at the end."""
     loop = asyncio.get_running_loop()
     with suppress(ConnectionError):
         while piece := await source.read(PIECE_BYTES):

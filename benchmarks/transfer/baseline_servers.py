@@ -1,7 +1,9 @@
-"""The far ends of the baselines: ``python -m benchmarks.transfer.baseline_servers KIND CHUNK_BYTES COUNT [BENCH_FOLDER]``, a process each.
+"""The server and reader processes of the baselines in `wire_baselines`. They do not use kvmesh.
 
-Each prints one JSON line with what the near end needs to reach it, serves until its stdin ends, and knows nothing of
-kvmesh. Every chunk is filled with the same pattern (`pattern`), so that a near end can see that bytes really came.
+    python -m benchmarks.transfer.baseline_servers KIND CHUNK_BYTES COUNT [BENCH_FOLDER]
+
+Each prints one JSON line when it is ready, a server with its address. Payloads are filled with `pattern`, so that a
+reader can check the bytes that it has received.
 """
 
 from __future__ import annotations
@@ -18,26 +20,26 @@ import numpy as np
 
 PATTERN_STEP = 1 << 16
 TRANSFER_TIMEOUT_S = 30.0
-"""A peer that was killed answers nothing, and waiting for it takes a core."""
+"""Bounds the busy wait for a NIXL transfer, which would never end if the peer was killed."""
 
 
 def pattern(size: int) -> np.ndarray[Any, Any]:
-    """`size` bytes in memory that is there: no two neighbours of 64 KiB are equal, and none is zero."""
+    """`size` nonzero bytes in resident memory. Adjacent blocks of 64 KiB differ."""
     steps = np.arange(-(-size // PATTERN_STEP)) % 251 + 1
     return np.repeat(steps.astype(np.uint8), PATTERN_STEP)[:size]
 
 
 def raw(chunk_bytes: int, count: int, _: str) -> None:
-    """One TCP connection: a byte asks for everything, in one sendall a chunk."""
+    """Serve one TCP connection: for each byte received, send all chunks, with one sendall per chunk."""
     payload = pattern(chunk_bytes * count).data
     with socket.create_server(("127.0.0.1", 0)) as server:
-        _say({"port": server.getsockname()[1]})
+        _print_json({"port": server.getsockname()[1]})
         connection, _peer = server.accept()
         with connection:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while connection.recv(1):
-                for at in range(0, chunk_bytes * count, chunk_bytes):
-                    connection.sendall(payload[at : at + chunk_bytes])
+                for offset in range(0, chunk_bytes * count, chunk_bytes):
+                    connection.sendall(payload[offset : offset + chunk_bytes])
 
 
 def zmq_echo(chunk_bytes: int, count: int, _: str, *, curve: bool = False) -> None:
@@ -51,16 +53,16 @@ def zmq_echo(chunk_bytes: int, count: int, _: str, *, curve: bool = False) -> No
             key, router.curve_secretkey = zmq.curve_keypair()
             router.curve_server = True
         port = router.bind_to_random_port("tcp://127.0.0.1")
-        _say({"port": port, "key": key.decode()})
+        _print_json({"port": port, "key": key.decode()})
         while True:
-            who, request = router.recv_multipart()
+            identity, request = router.recv_multipart()
             if not request:
                 return
-            router.send_multipart([who, *[payload] * count], copy=False)
+            router.send_multipart([identity, *[payload] * count], copy=False)
 
 
 def zmq_curve(chunk_bytes: int, count: int, folder: str) -> None:
-    """The same, with libzmq's CURVE."""
+    """Serve as `zmq_echo` does, encrypted with libzmq's CURVE."""
     zmq_echo(chunk_bytes, count, folder, curve=True)
 
 
@@ -70,23 +72,26 @@ def mooncake_serve(chunk_bytes: int, count: int, folder: str) -> None:
     payload = pattern(chunk_bytes * count)
     if engine.register_memory(payload.ctypes.data, payload.nbytes):
         raise SystemExit("mooncake did not register the memory")
-    _say({"target": f"127.0.0.1:{engine.get_rpc_port()}", "address": payload.ctypes.data})
+    _print_json({"target": f"127.0.0.1:{engine.get_rpc_port()}", "address": payload.ctypes.data})
     sys.stdin.read()
 
 
 def mooncake_read(chunk_bytes: int, count: int, folder: str) -> None:
-    """Mooncake's transfer engine that reads all chunks of the other one, each time that it gets a line."""
+    """Mooncake's transfer engine, which reads all chunks of `mooncake_serve` for each line on stdin."""
     engine = _mooncake(folder)
     into = np.ones(chunk_bytes * count, np.uint8)
     if engine.register_memory(into.ctypes.data, into.nbytes):
         raise SystemExit("mooncake did not register the memory")
-    _say({})
+    _print_json({})
+
     peer = json.loads(sys.stdin.readline())
-    at = range(0, chunk_bytes * count, chunk_bytes)
-    here, there = [into.ctypes.data + start for start in at], [peer["address"] + start for start in at]
+    offsets = range(0, chunk_bytes * count, chunk_bytes)
+    local = [into.ctypes.data + start for start in offsets]
+    remote = [peer["address"] + start for start in offsets]
+
     for _ in sys.stdin:
-        failed = engine.batch_transfer_sync_read(peer["target"], here, there, [chunk_bytes] * count)
-        _say({"failed": failed, "sample": into[:: max(1, into.nbytes // 64)].tolist()})
+        failed = engine.batch_transfer_sync_read(peer["target"], local, remote, [chunk_bytes] * count)
+        _print_json({"failed": failed, "sample": into[:: max(1, into.nbytes // 64)].tolist()})
 
 
 def nixl_serve(chunk_bytes: int, count: int, _: str) -> None:
@@ -94,31 +99,34 @@ def nixl_serve(chunk_bytes: int, count: int, _: str) -> None:
     agent = _nixl("serve", own_thread=True)
     payload = pattern(chunk_bytes * count)
     agent.register_memory([(payload.ctypes.data, payload.nbytes, 0, "")], "DRAM")
-    _say({"metadata": agent.get_agent_metadata().hex(), "address": payload.ctypes.data})
+    _print_json({"metadata": agent.get_agent_metadata().hex(), "address": payload.ctypes.data})
     sys.stdin.read()
     os._exit(0)  # UCX's destructors wait for a peer that may be gone
 
 
 def nixl_read(chunk_bytes: int, count: int, _: str) -> None:
-    """A NIXL agent that reads all chunks of the other one, in one transfer, each time that it gets a line."""
-    agent = _nixl("read", own_thread=False)  # asking for the state makes progress: a thread would only take a core
+    """A NIXL agent that reads all chunks of `nixl_serve` in one transfer, for each line on stdin."""
+    agent = _nixl("read", own_thread=False)  # polling drives the transfer; a progress thread would only take a core
     into = np.ones(chunk_bytes * count, np.uint8)
     agent.register_memory([(into.ctypes.data, into.nbytes, 0, "")], "DRAM")
-    _say({})
+    _print_json({})
+
     peer = json.loads(sys.stdin.readline())
     name = agent.add_remote_agent(bytes.fromhex(peer["metadata"])).decode()
-    at = range(0, chunk_bytes * count, chunk_bytes)
-    here, there = (
-        agent.get_xfer_descs([(base + start, chunk_bytes, 0) for start in at], "DRAM")
+    offsets = range(0, chunk_bytes * count, chunk_bytes)
+    local, remote = (
+        agent.get_xfer_descs([(base + start, chunk_bytes, 0) for start in offsets], "DRAM")
         for base in (into.ctypes.data, peer["address"])
     )
+
     for _line in sys.stdin:
-        transfer = agent.initialize_xfer("READ", here, there, name)
-        state, ends = agent.transfer(transfer), time.monotonic() + TRANSFER_TIMEOUT_S
-        while state == "PROC" and time.monotonic() < ends:
+        transfer = agent.initialize_xfer("READ", local, remote, name)
+        state = agent.transfer(transfer)
+        deadline = time.monotonic() + TRANSFER_TIMEOUT_S
+        while state == "PROC" and time.monotonic() < deadline:
             state = agent.check_xfer_state(transfer)
         agent.release_xfer_handle(transfer)
-        _say({"failed": state != "DONE", "sample": into[:: max(1, into.nbytes // 64)].tolist()})
+        _print_json({"failed": state != "DONE", "sample": into[:: max(1, into.nbytes // 64)].tolist()})
     os._exit(0)
 
 
@@ -138,8 +146,8 @@ def _mooncake(folder: str) -> Any:
     return engine
 
 
-def _say(facts: dict[str, Any]) -> None:
-    print(json.dumps(facts), flush=True)
+def _print_json(document: dict[str, Any]) -> None:
+    print(json.dumps(document), flush=True)
 
 
 KINDS = {
@@ -154,7 +162,7 @@ KINDS = {
 
 
 def main() -> None:
-    """Run the end that was asked for."""
+    """Run the process that the argument KIND names."""
     kind, chunk_bytes, count, *folder = sys.argv[1:]
     KINDS[kind](int(chunk_bytes), int(count), folder[0] if folder else "")
 

@@ -1,7 +1,7 @@
-"""How far an agent gets with more cores than this machine has: ``python -m benchmarks.transfer.core_scaling [--json] [--rounds N]``.
+"""How transfers scale with cores: ``python -m benchmarks.transfer.core_scaling [--json] [--rounds N]``.
 
-With 8 cores or more, several threads move bulk, each with connections of its own (lanes). What that gains shows only
-there. What it costs shows on any machine: the time that Python's lock is held, and whether lanes slow each other down.
+With 8 cores or more, an agent has several transfer threads (lanes), each with its own connections. Their gain shows
+only on such a host. Their cost shows on any machine: the GIL time, and whether lanes slow each other down.
 """
 
 from __future__ import annotations
@@ -17,15 +17,17 @@ from benchmarks.transfer.wire_bulk import MIB, fetched, size_words
 TITLE = "wide: the data plane on several threads"
 TOTAL = 256 * MIB
 CHUNKS = (32 * MIB, 4 * MIB)
-COPY_NS, COLD_NS = 0.3, 0.03
-"""What copying a byte takes at each end, and how much longer Python then takes. Measured on 2 cores."""
+COPY_NS = 0.3
+"""The time to copy one byte at each end, measured on 2 cores."""
+COLD_NS = 0.03
+"""Python's extra time per copied byte, since copies flush the CPU's caches. Measured on 2 cores."""
 
 
 @contextmanager
 def pair(
     lanes: int, total: int = TOTAL, bulk: str | None = None, **environment: float
 ) -> Iterator[tuple[Agent, Agent]]:
-    """Two agents with so many lanes."""
+    """A holder and a reader with `lanes` lanes each. `environment` has the variables of `lane_agent`."""
     environment |= {"LANES": lanes}
     with agents(
         ["a", "b"], memory=f"{2 * total // MIB + 64}MiB", transports=ZMQ_ONLY, module="benchmarks.transfer.lane_agent",
@@ -35,20 +37,20 @@ def pair(
 
 
 def lanes(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """Four lanes beside one, with real bytes: more threads than cores must cost nothing."""
+    """The throughput of four lanes and of one, with real bytes: more threads than cores must cost nothing."""
     rows = []
     for chunk in CHUNKS:
-        with pair(4, total, "sealed") as four, pair(1, total, "sealed") as one:
-            gets = [fetched(*each, chunk, total // chunk) for each in (four, one)]
+        with pair(4, total, "sealed") as four_lanes, pair(1, total, "sealed") as one_lane:
+            gets = [fetched(*nodes, chunk, total // chunk) for nodes in (four_lanes, one_lane)]
             value, base = (total / seconds / 1e9 for seconds in in_turns(*gets, rounds=rounds))
         rows.append(Figure(f"4 lanes, encrypted, {size_words(chunk)}", value, "GB/s", "1 lane", base, goal_ratio=0.95))
     return rows
 
 
 def ceiling(rounds: int, total: int = 4 * TOTAL) -> list[Figure]:
-    """How far 8 lanes get when cores are no limit."""
-    with pair(8, total, COPY_NS=COPY_NS, COLD_NS=COLD_NS) as many, pair(1, total, COPY_NS=COPY_NS) as one:
-        gets: list[Prepared] = [fetched(*each, CHUNKS[0], total // CHUNKS[0]) for each in (many, one)]
+    """The throughput of 8 lanes if cores are no limit: copies are replaced by sleeps."""
+    with pair(8, total, COPY_NS=COPY_NS, COLD_NS=COLD_NS) as eight_lanes, pair(1, total, COPY_NS=COPY_NS) as one_lane:
+        gets: list[Prepared] = [fetched(*nodes, CHUNKS[0], total // CHUNKS[0]) for nodes in (eight_lanes, one_lane)]
         value, base = (total / seconds / 1e9 for seconds in in_turns(*gets, rounds=rounds))
     return [Figure("8 lanes, clear, copies replaced by waiting", value, "GB/s", "1 lane", base, goal=12)]
 

@@ -1,4 +1,4 @@
-"""CPU and GIL time per GB on each path of an agent, in turns with release 0.4.0: sections of `benchmarks.transfer.core_scaling`.
+"""Sections of `core_scaling`: CPU and GIL time per GB on each data path of an agent, compared with release 0.4.0.
 
 Agents have the eight lanes of a large host, and real chunk sizes. The client does not read the bytes.
 """
@@ -27,9 +27,9 @@ TOTAL_BYTES = 480 * MIB
 CHUNKS_MAX = 256
 PIECE_CHUNKS = 64
 FRAME_BYTES = 3_125_000
-"""What a holder chooses at 100 Gbit/s for the 16 open reads of one load at TP 8."""
+"""The frame size that a sender chooses at 100 Gbit/s for the 16 open reads of one load at TP 8."""
 SIZES = {"32 MiB": 32 * MIB, "10 MiB": 10 * MIB, "1.1 MiB": 1152 * KIB, "248 KiB": 248 * KIB}
-"""Llama 8B; Llama 70B at TP 8; gpt-oss; DeepSeek V4."""
+"""The chunk sizes of Llama 8B, Llama 70B at TP 8, gpt-oss and DeepSeek V4, in that order."""
 GOALS = {
     "encrypted reader, 32 MiB: GIL": 0.45,
     "encrypted reader, 10 MiB: GIL": 0.45,
@@ -39,7 +39,7 @@ GOALS = {
     "encrypted reader, 1.1 MiB: event loop": 0.7,
     "disk read, 1.1 MiB: event loop": 0.7,
 }
-"""The most time, as a share of the release's."""
+"""The upper bound for each time, as a share of the time of `RELEASE`."""
 
 _prompts = itertools.count()
 
@@ -61,8 +61,8 @@ def disk(rounds: int, total: int = TOTAL_BYTES // 2) -> list[Figure]:
 
 
 def _disk(meter: GilMeter, environments: list[dict[str, str]], size: str, rounds: int, total: int) -> list[Figure]:
-    of = space(SIZES[size])
-    prompts = [_prompt(of, total) for _ in range(rounds + 1)]
+    namespace = space(SIZES[size])
+    prompts = [_prompt(namespace, total) for _ in range(rounds + 1)]
     writes: list[list[Cost]] = [[], []]
     reads: list[list[Cost]] = [[], []]
 
@@ -75,16 +75,16 @@ def _disk(meter: GilMeter, environments: list[dict[str, str]], size: str, rounds
 
         for keys, (node, costs) in itertools.product(prompts, zip(nodes, writes, strict=True)):
             with meter.measuring(node.pid, costs):
-                _put(node, of, keys)
+                _put(node, namespace, keys)
                 while node.mesh.stats()["disk"]["unwritten_chunks"]:
                     time.sleep(0.3)
 
         # Memory holds one prompt, so the last two evict each other.
         for number, (node, costs) in itertools.product(range(rounds + 1), zip(nodes, reads, strict=True)):
             with meter.measuring(node.pid, costs):
-                _get(node, of, prompts[number % 2 - 2])
+                _get(node, namespace, prompts[number % 2 - 2])
 
-    moved_bytes = len(prompts[0]) * of.chunk_bytes
+    moved_bytes = len(prompts[0]) * namespace.chunk_bytes
     return [*_rows(f"disk read, {size}", reads, moved_bytes), *_rows(f"put and write, {size}", writes, moved_bytes)]
 
 
@@ -93,17 +93,17 @@ def _fetches(path: str, bulk: str, sizes: Sequence[str], rounds: int, total: int
     with _metered() as (meter, environments), ExitStack() as stack:
         pairs = [stack.enter_context(_agents("ab", total, environment, bulk=bulk)) for environment in environments]
         for size in sizes:
-            of = space(SIZES[size])
-            keys = _prompt(of, total)
+            namespace = space(SIZES[size])
+            keys = _prompt(namespace, total)
             for holder, reader in pairs:
-                _put(holder, of, keys)
+                _put(holder, namespace, keys)
                 wait_until_known(reader.mesh, keys)
 
             sending: list[list[Cost]] = [[], []]
             receiving: list[list[Cost]] = [[], []]
             for _, (side, (holder, reader)) in itertools.product(range(rounds + 1), enumerate(pairs)):
                 with meter.measuring(holder.pid, sending[side]), meter.measuring(reader.pid, receiving[side]):
-                    _get(reader, of, keys)
+                    _get(reader, namespace, keys)
                 reader.mesh.delete(keys)
 
             for holder, _ in pairs:
@@ -111,15 +111,15 @@ def _fetches(path: str, bulk: str, sizes: Sequence[str], rounds: int, total: int
                 while holder.mesh.stats()["store"]["leases"]:
                     time.sleep(0.01)
 
-            rows += _rows(f"{path} reader, {size}", receiving, len(keys) * of.chunk_bytes)
-            rows += _rows(f"{path} holder, {size}", sending, len(keys) * of.chunk_bytes)
+            rows += _rows(f"{path} reader, {size}", receiving, len(keys) * namespace.chunk_bytes)
+            rows += _rows(f"{path} holder, {size}", sending, len(keys) * namespace.chunk_bytes)
     return rows
 
 
 def _rows(subject: str, costs: Sequence[list[Cost]], moved_bytes: int) -> Iterator[Figure]:
     ms_per_gb = 1e12 / moved_bytes
-    for what, our_s, their_s in zip(("CPU", "GIL", "event loop"), *map(median, costs), strict=True):
-        name = f"{subject}: {what}"
+    for resource, our_s, their_s in zip(("CPU", "GIL", "event loop"), *map(median, costs), strict=True):
+        name = f"{subject}: {resource}"
         goal_ratio = round(1 / GOALS[name], 2) if name in GOALS else None
         yield Figure(f"{name} per GB", our_s * ms_per_gb, "ms", RELEASE, their_s * ms_per_gb, goal_ratio=goal_ratio)
 
@@ -146,26 +146,26 @@ def _compile(file: Path) -> None:
 
 
 @contextmanager
-def _agents(names: str, memory_bytes: int, environment: Mapping[str, str], **how: Any) -> Iterator[list[Agent]]:
-    how |= {"transports": ZMQ_ONLY, "module": "benchmarks.transfer.lane_agent", "environment": environment}
-    with agents(names, memory=f"{memory_bytes // MIB}MiB", **how) as started:
+def _agents(names: str, memory_bytes: int, environment: Mapping[str, str], **options: Any) -> Iterator[list[Agent]]:
+    options |= {"transports": ZMQ_ONLY, "module": "benchmarks.transfer.lane_agent", "environment": environment}
+    with agents(names, memory=f"{memory_bytes // MIB}MiB", **options) as started:
         yield started
 
 
-def _prompt(of: kvmesh.Namespace, total: int) -> Sequence[bytes]:
-    chunks = min(CHUNKS_MAX, total // of.chunk_bytes)
-    return of.chain(range_of(next(_prompts), chunks * of.chunk_tokens))
+def _prompt(namespace: kvmesh.Namespace, total: int) -> Sequence[bytes]:
+    chunks = min(CHUNKS_MAX, total // namespace.chunk_bytes)
+    return namespace.chain(range_of(next(_prompts), chunks * namespace.chunk_tokens))
 
 
-def _put(agent: Agent, of: kvmesh.Namespace, keys: Sequence[bytes]) -> None:
+def _put(agent: Agent, namespace: kvmesh.Namespace, keys: Sequence[bytes]) -> None:
     for first in range(0, len(keys), PIECE_CHUNKS):
-        assert not agent.mesh.put(of, dict.fromkeys(keys[first : first + PIECE_CHUNKS], lambda _: None)).refused
+        assert not agent.mesh.put(namespace, dict.fromkeys(keys[first : first + PIECE_CHUNKS], lambda _: None)).refused
 
 
-def _get(agent: Agent, of: kvmesh.Namespace, keys: Sequence[bytes]) -> None:
+def _get(agent: Agent, namespace: kvmesh.Namespace, keys: Sequence[bytes]) -> None:
     """Get a prompt in pieces, two at a time, as a vLLM worker does."""
     pieces = (keys[first : first + PIECE_CHUNKS] for first in range(0, len(keys), PIECE_CHUNKS))
-    hits = (agent.mesh.get(of, piece, deadline_s=200) for piece in pieces)
+    hits = (agent.mesh.get(namespace, piece, deadline_s=200) for piece in pieces)
     for hit, _ in itertools.pairwise(itertools.chain(hits, [None])):
         assert hit is not None
         with hit:

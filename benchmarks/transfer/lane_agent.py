@@ -1,8 +1,9 @@
-"""An agent for `benchmarks.transfer.core_scaling`, with as many lanes as it is told: ``python -m benchmarks.transfer.lane_agent agent …``.
+"""An agent with a fixed number of lanes, for `core_scaling`: ``python -m benchmarks.transfer.lane_agent agent …``.
 
-LANES is their number. With COPY_NS, the bytes of chunks are not moved: both ends sleep for so many nanoseconds a byte,
-as if further cores did that, and hold Python's lock for COLD_NS more, since real copies empty the processor's caches.
-What lands is then no chunk, so its checksum counts as right. Everything else is the product's own code.
+The environment variable LANES sets the number of lanes (transfer threads). With COPY_NS, payloads are not transferred:
+both ends sleep for that many nanoseconds a byte, as if further cores copied, and hold the GIL for COLD_NS more, since
+real copies flush the CPU's caches. No payload arrives then, so every checksum is accepted. Everything else is the
+product's own code.
 
 FRAME_BYTES fixes the frame size, which a holder otherwise chooses by the link's bandwidth.
 """
@@ -24,7 +25,7 @@ COLD_NS = float(os.environ.get("COLD_NS", "0"))
 FRAME_BYTES = int(os.environ.get("FRAME_BYTES", "0"))
 
 
-class Right(int):
+class MatchingChecksum(int):
     """A checksum that is equal to any other one."""
 
     def __eq__(self, other: object) -> bool:
@@ -33,8 +34,8 @@ class Right(int):
     __hash__ = int.__hash__
 
 
-class SleptBuffer:
-    """Takes the place of `HashedBuffer`: bytes take their time, and nothing comes."""
+class SleepingBuffer:
+    """Replaces `HashedBuffer`: a receive takes the time of a copy, but reads no bytes."""
 
     def __init__(self, view: memoryview) -> None:
         self._view = view
@@ -44,11 +45,11 @@ class SleptBuffer:
         return size_bytes
 
     def digest(self) -> int:
-        return Right()
+        return MatchingChecksum()
 
 
 def pass_time(size_bytes: int) -> None:
-    """As long as a copy of so many bytes takes."""
+    """Simulate a copy of `size_bytes`: sleep for COPY_NS a byte, then hold the GIL for COLD_NS a byte."""
     time.sleep(size_bytes * COPY_NS * 1e-9)
     until_s = time.thread_time() + size_bytes * COLD_NS * 1e-9
     while time.thread_time() < until_s:
@@ -56,7 +57,7 @@ def pass_time(size_bytes: int) -> None:
 
 
 def send(fd: int, buffers: Iterable[Any], *_: int) -> int:
-    """Takes the place of the compiled function: what comes from the arena is not sent."""
+    """Replaces the compiled send function: headers are sent, and payloads from the arena only take time."""
     total = 0
     for buffer in buffers:
         if isinstance(buffer, memoryview):
@@ -68,7 +69,7 @@ def send(fd: int, buffers: Iterable[Any], *_: int) -> int:
 
 
 def take(_connection: zmtp.ZmtpConnection, _most: int) -> memoryview:
-    """Of a chunk nothing came with its header."""
+    """Replaces `ZmtpConnection.take`: no payload bytes are buffered after a header."""
     return memoryview(b"")
 
 
@@ -79,9 +80,9 @@ def fixed_frame_bytes(_scheduler: object, _connection: bytes, window_bytes: int)
 
 if FRAME_BYTES:
     setattr(read_scheduler.ReadScheduler, "_fast_frame_bytes", fixed_frame_bytes)  # noqa: B010
-setattr(transport, "lane_count", lambda: LANES)  # noqa: B010 - it is imported there
+setattr(transport, "lane_count", lambda: LANES)  # noqa: B010 - the module does not export this name
 if COPY_NS:
-    setattr(assembly, "hashed_buffer", SleptBuffer)  # noqa: B010 - it is final
+    setattr(assembly, "hashed_buffer", SleepingBuffer)  # noqa: B010 - the name is Final
     setattr(sender, "SEND", send)  # noqa: B010
     setattr(zmtp.ZmtpConnection, "take", take)  # noqa: B010
     # A short last piece of a chunk would be copied behind its header and sent. The reader would take it for a frame.

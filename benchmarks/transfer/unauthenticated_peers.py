@@ -1,8 +1,10 @@
-"""Peers without the cluster's key, at somebody's mesh port: ``python -m benchmarks.transfer.unauthenticated_peers HOST:PORT``.
+"""Connections without the cluster key, as load on the mesh port of a benchmark's agent.
 
-Raw sockets, none of our client's code. A hundred times a second one connects: it says nothing, half a handshake, a
-whole one with a wrong key, that it wants no key, or bytes at random. `SILENT` connections stay open, as long as the
-node lets them. Prints a line when all of them were there, and goes on until it is ended.
+    python -m benchmarks.transfer.unauthenticated_peers HOST:PORT
+
+Uses raw sockets, not kvmesh's client. Opens `SILENT` idle connections and prints a line. Then, until it is terminated,
+it replaces the oldest connection a hundred times a second. A new connection sends nothing, half a handshake, a
+handshake with a wrong key, a greeting without encryption, or random bytes.
 """
 
 from __future__ import annotations
@@ -24,8 +26,8 @@ PAUSE_S: Final = 0.01
 
 
 @contextmanager
-def strangers(address: str) -> Iterator[None]:
-    """Have them there within the block."""
+def unauthenticated_connections(address: str) -> Iterator[None]:
+    """Keep unauthenticated connections open to `address` within the block."""
     command = [sys.executable, "-m", "benchmarks.transfer.unauthenticated_peers", address]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -37,25 +39,25 @@ def strangers(address: str) -> Iterator[None]:
 
 
 def main() -> None:
-    """Be all of them."""
+    """Open the connections, and keep replacing the oldest one."""
     host, _, port = sys.argv[1].rpartition(":")
     silent = deque(socket.create_connection((host, int(port))) for _ in range(SILENT))
-    print("all are there", flush=True)
-    for words in itertools.cycle((b"", _greeting(b"CURVE")[:30], _wrong_key(), _greeting(b"NULL"), os.urandom(3000))):
+    print("connected", flush=True)
+    for payload in itertools.cycle((b"", _greeting(b"CURVE")[:30], _wrong_key(), _greeting(b"NULL"), os.urandom(3000))):
         with contextlib.suppress(OSError):
             silent.append(socket.create_connection((host, int(port))))
-            silent[-1].sendall(words)
+            silent[-1].sendall(payload)
         silent.popleft().close()
         time.sleep(PAUSE_S)
 
 
 def _greeting(mechanism: bytes) -> bytes:
-    """Of ZMTP 3.1."""
+    """A ZMTP 3.1 greeting that offers this security mechanism."""
     return b"\xff" + bytes(8) + b"\x7f\x03\x01" + mechanism.ljust(20, b"\0") + bytes(32)
 
 
 def _wrong_key() -> bytes:
-    """A CURVE HELLO that no key opens."""
+    """A greeting and a CURVE HELLO that no key decrypts."""
     hello = b"\x05HELLO\1\0" + bytes(72) + os.urandom(32) + (1).to_bytes(8, "big") + os.urandom(80)
     return _greeting(b"CURVE") + b"\x04" + bytes((len(hello),)) + hello
 

@@ -1,7 +1,7 @@
-"""How fast chunks come from other nodes: ``python -m benchmarks.transfer.wire [--json] [--rounds N] [--only SECTION]…``.
+"""Fetching chunks from peers: ``python -m benchmarks.transfer.wire [--json] [--rounds N] [--only SECTION]…``.
 
-Every figure of the data plane, each beside its baseline in the same run; benchmarks/README.md says what they mean. All
-of it is on one machine: agents are processes, and the network is loopback.
+The data plane's figures, each with a baseline from the same run; benchmarks/README.md explains them. Everything runs on
+one machine: agents are processes, and the network is loopback.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ SECTIONS: dict[str, Section] = {
     "tcp": wire_bulk.tcp,
     "shm": wire_bulk.shm,
     "sealed-calls": wire_encrypted.calls,
-    "strangers": wire_encrypted.beside_strangers,
+    "strangers": wire_encrypted.with_unauthenticated_peers,
     "latency": wire_cost.latency,
     "two-holders": wire_many.two_holders,
     "readers": wire_many.readers,

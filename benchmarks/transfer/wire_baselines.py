@@ -1,8 +1,8 @@
-"""What agent to agent is measured against: other ways of getting the same bytes from another process on this host.
+"""The baselines for transfers between agents: other ways to get the same bytes from another process on this host.
 
-Each is a context manager that yields a call, which moves everything once; the far ends are processes of their own
-(`benchmarks.transfer.baseline_servers`). Targets are memory that was written before, so no baseline pays for page faults that a warm arena
-does not. What is not installed raises `Skip` with what to do: `make bench` installs all of it where it can.
+Each is a context manager that yields a call, which transfers all bytes once. The servers are separate processes
+(`baseline_servers`). Target buffers are written beforehand, so that no baseline pays for page faults that a warm arena
+avoids. A baseline that is not installed raises `Skip`; ``make bench`` installs all that it can.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from benchmarks.transfer.baseline_servers import pattern
 from tests.support.ports import free_port
 
 FOLDER = Path(__file__).parents[2] / ".venv" / "bench"
-"""Where `make bench` puts the packages of the baselines: beside our own environment, not into it."""
+"""Where ``make bench`` installs the baselines' packages, apart from those of the project's environment."""
 START_TIMEOUT_S = 20.0
 REDIS_BUFFER_BYTES = 1 << 20
 
@@ -37,17 +37,17 @@ REDIS_BUFFER_BYTES = 1 << 20
 @contextmanager
 def raw_tcp(chunk_bytes: int, count: int) -> Iterator[Call]:
     """One TCP connection, recv_into of one chunk after the other. It checks nothing and keeps nothing."""
-    with _far_end("raw", chunk_bytes, count) as (_, facts):
+    with _baseline_process("raw", chunk_bytes, count) as (_, ready):
         into = np.ones(chunk_bytes * count, np.uint8).data
-        with socket.create_connection(("127.0.0.1", facts["port"])) as connection:
+        with socket.create_connection(("127.0.0.1", ready["port"])) as connection:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
             def receive() -> None:
                 connection.sendall(b"x")
-                at = 0
-                while at < len(into):
-                    ends = at - at % chunk_bytes + chunk_bytes
-                    at += connection.recv_into(into[at:ends])
+                offset = 0
+                while offset < len(into):
+                    chunk_end = offset - offset % chunk_bytes + chunk_bytes
+                    offset += connection.recv_into(into[offset:chunk_end])
 
             yield receive
         _check(np.frombuffer(into, np.uint8))
@@ -55,7 +55,7 @@ def raw_tcp(chunk_bytes: int, count: int) -> Iterator[Call]:
 
 @contextmanager
 def redis_mget(chunk_bytes: int, count: int) -> Iterator[Call]:
-    """A redis-server of our own that keeps nothing on disk, asked by one MGET, whose answer hiredis parses.
+    """One MGET from a new redis-server without persistence. hiredis parses the reply.
 
     The socket is read a MiB at a time straight into hiredis: faster than redis-py, which reads 64 KiB.
     """
@@ -64,13 +64,15 @@ def redis_mget(chunk_bytes: int, count: int) -> Iterator[Call]:
         raise Skip("there is no redis-server: make bench unpacks one where apt has it")
     need_package("hiredis")
     hiredis = import_module("hiredis")
+
     port = free_port()
     command = [server, "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
     with _process([*command, "--loglevel", "warning"], SERVING, stdout=subprocess.DEVNULL) as process:
         connection = _connect(port, process)
         with connection:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            reader, buffer = hiredis.Reader(), bytearray(REDIS_BUFFER_BYTES)
+            reader = hiredis.Reader()
+            buffer = bytearray(REDIS_BUFFER_BYTES)
 
             def ask(*words: bytes) -> Any:
                 connection.sendall(hiredis.pack_command(words))
@@ -112,13 +114,13 @@ def nixl(chunk_bytes: int, count: int) -> Iterator[Call]:
 
 @contextmanager
 def _one_sided(kind: str, chunk_bytes: int, count: int) -> Iterator[Call]:
-    """A process that reads what another one has registered, each time that it is told to."""
+    """Start a server that registers memory, and a reader process. Yields a call that has the reader read all of it."""
     with (
-        _far_end(f"{kind}-serve", chunk_bytes, count) as (_, facts),
-        _far_end(f"{kind}-read", chunk_bytes, count, READING) as (reader, _),
+        _baseline_process(f"{kind}-serve", chunk_bytes, count) as (_, ready),
+        _baseline_process(f"{kind}-read", chunk_bytes, count, READING) as (reader, _),
     ):
         stdin, stdout = _pipes(reader)
-        stdin.write(json.dumps(facts) + "\n")
+        stdin.write(json.dumps(ready) + "\n")
         stdin.flush()
 
         def read() -> dict[str, Any]:
@@ -136,28 +138,33 @@ def _one_sided(kind: str, chunk_bytes: int, count: int) -> Iterator[Call]:
 @contextmanager
 def memcpy(chunk_bytes: int, count: int) -> Iterator[Call]:
     """One copy of the bytes, chunk by chunk, from memory to memory, both written before."""
-    source, target = pattern(chunk_bytes * count), np.ones(chunk_bytes * count, np.uint8)
+    source = pattern(chunk_bytes * count)
+    target = np.ones(chunk_bytes * count, np.uint8)
 
     def copy() -> None:
-        for at in range(0, chunk_bytes * count, chunk_bytes):
-            np.copyto(target[at : at + chunk_bytes], source[at : at + chunk_bytes])
+        for offset in range(0, chunk_bytes * count, chunk_bytes):
+            np.copyto(target[offset : offset + chunk_bytes], source[offset : offset + chunk_bytes])
 
     yield copy
 
 
 @contextmanager
 def zmq_round_trip(size: int, count: int = 1, *, curve: bool = False) -> Iterator[Call]:
-    """A DEALER that asks a ROUTER of another process, which answers with `count` frames of `size` bytes. `curve`: over
-    a connection that libzmq seals."""
+    """A DEALER's request to a ROUTER in another process, which replies with `count` frames of `size` bytes. With
+    `curve`, libzmq encrypts the connection."""
     import zmq
 
     kind = "zmq-curve" if curve else "zmq"
-    with _far_end(kind, size, count) as (_, facts), zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
+    with (
+        _baseline_process(kind, size, count) as (_, ready),
+        zmq.Context() as context,
+        context.socket(zmq.DEALER) as dealer,
+    ):
         dealer.linger = 0
         if curve:
             dealer.curve_publickey, dealer.curve_secretkey = zmq.curve_keypair()
-            dealer.curve_serverkey = facts["key"].encode()
-        dealer.connect(f"tcp://127.0.0.1:{facts['port']}")
+            dealer.curve_serverkey = ready["key"].encode()
+        dealer.connect(f"tcp://127.0.0.1:{ready['port']}")
 
         def ask() -> None:
             dealer.send(b"x" * 64)
@@ -169,19 +176,12 @@ def zmq_round_trip(size: int, count: int = 1, *, curve: bool = False) -> Iterato
 
 
 @contextmanager
-def _far_end(
+def _baseline_process(
     kind: str, chunk_bytes: int, count: int, cores: Collection[int] = SERVING
 ) -> Iterator[tuple[subprocess.Popen[str], dict[str, Any]]]:
-    """A process of `benchmarks.transfer.baseline_servers`, and what it said when it was ready. What it logs is shown only if it fails."""
-    command = [
-        sys.executable,
-        "-m",
-        "benchmarks.transfer.baseline_servers",
-        kind,
-        str(chunk_bytes),
-        str(count),
-        str(FOLDER),
-    ]
+    """Start a process of `baseline_servers`. Yields it and its first JSON line. Its stderr is discarded."""
+    command = [sys.executable, "-m", "benchmarks.transfer.baseline_servers"]
+    command += [kind, str(chunk_bytes), str(count), str(FOLDER)]
     with _process(command, cores, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         yield process, _line(_pipes(process)[1], kind)
 
@@ -216,8 +216,11 @@ def _line(stdout: IO[str], kind: str) -> dict[str, Any]:
 
 
 def need_package(name: str) -> None:
-    """A package of the baselines is there, and can be imported. It is looked for last: nothing of it stands before our
-    own. Whether it is imported here is the caller's to say: Mooncake starts threads when it is."""
+    """Make a baseline's package importable, or raise `Skip`.
+
+    `FOLDER` goes last on the path, so that it shadows none of the project's packages. The package is not imported here,
+    since importing Mooncake starts threads.
+    """
     if str(FOLDER) not in sys.path:
         sys.path.append(str(FOLDER))
     if find_spec(name) is None:
@@ -226,12 +229,12 @@ def need_package(name: str) -> None:
 
 def _connect(port: int, process: subprocess.Popen[str]) -> socket.socket:
     """A connection to a server that has just been started."""
-    ends = time.monotonic() + START_TIMEOUT_S
+    deadline = time.monotonic() + START_TIMEOUT_S
     while True:
         try:
             return socket.create_connection(("127.0.0.1", port))
         except ConnectionRefusedError:
-            if process.poll() is not None or time.monotonic() > ends:
+            if process.poll() is not None or time.monotonic() > deadline:
                 raise Skip(f"redis-server does not respond on port {port}") from None
             time.sleep(0.02)
 

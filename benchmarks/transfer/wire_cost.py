@@ -1,4 +1,4 @@
-"""What a read costs beside its bytes: the time of a single chunk, and the memory of a large read."""
+"""The overhead of remote reads: the latency of a single chunk, and the memory of a large read."""
 
 from __future__ import annotations
 
@@ -10,24 +10,25 @@ from benchmarks.support.figures import Figure, percentile, samples
 from benchmarks.transfer.wire_baselines import zmq_round_trip
 from benchmarks.transfer.wire_bulk import CHUNK, fetching, size_words
 
-KIB, MIB = 1 << 10, 1 << 20
+KIB = 1 << 10
+MIB = 1 << 20
 GETS_A_ROUND = 32
 LATENCY_RATIO_GOAL = 0.8
 MEMORY_GOAL_MIB = 64.0
 MEMORY_TOTALS = (256 * MIB, 1024 * MIB)
 MEMORY_READS = 3
-LOOK_INTERVAL_S = 0.001
+SAMPLE_INTERVAL_S = 0.001
 
 
 def latency(rounds: int, chunk_bytes: int = CHUNK) -> list[Figure]:
-    """A get of one chunk from another node, from the engine's call until it can be used, beside ZeroMQ alone."""
+    """The latency of a get of one remote chunk, compared with a bare ZeroMQ round trip."""
     against = "a bare ZeroMQ round trip of the same bytes"
     with fetching(chunk_bytes, 1, ZMQ_ONLY, apart=True) as get, zmq_round_trip(chunk_bytes) as ask:
         times = samples(get, ask, rounds=rounds * GETS_A_ROUND)
 
-    def figure(word: str, share: float, goal: float | None = None) -> Figure:
-        ours, bare = (percentile(each, share) * 1e6 for each in times)
-        name = f"get of one remote chunk of {size_words(chunk_bytes)}, {word}"
+    def figure(statistic: str, share: float, goal: float | None = None) -> Figure:
+        ours, bare = (percentile(seconds, share) * 1e6 for seconds in times)
+        name = f"get of one remote chunk of {size_words(chunk_bytes)}, {statistic}"
         return Figure(name, ours, "µs", against, bare, goal_ratio=goal)
 
     return [figure("median", 0.5, LATENCY_RATIO_GOAL), figure("p99", 0.99)]
@@ -39,25 +40,28 @@ def memory(rounds: int, totals: tuple[int, ...] = MEMORY_TOTALS) -> list[Figure]
 
 
 def _memory_of(total: int, reads: int) -> Figure:
-    """The peak of both agents over some reads, above what they had before the first."""
-    of, count = space(MIB), total // MIB
+    """The peak growth of both agents' memory during `reads` reads of `total` bytes."""
+    namespace = space(MIB)
+    count = total // MIB
     with agents(["a", "b"], memory=f"{total // MIB + 64}MiB", transports=ZMQ_ONLY) as (holder, reader):
-        values = chunks(of, count)
+        values = chunks(namespace, count)
         chain = list(values)
-        assert holder.mesh.put(of, values, pin=True).stored == count
+        assert holder.mesh.put(namespace, values, pin=True).stored == count
         del values
         wait_until_known(reader.mesh, chain)
-        with Watch([holder.pid, reader.pid]) as watch:
+
+        with MemorySampler([holder.pid, reader.pid]) as sampler:
             for _ in range(reads):
-                with reader.mesh.get(of, chain, deadline_s=60) as hit:
+                with reader.mesh.get(namespace, chain, deadline_s=60) as hit:
                     assert hit.fetched == count, f"{hit.fetched} of {count} chunks were received: {hit.reason}"
                 reader.mesh.delete(chain)
+
     name = f"memory overhead, both ends, of a read of {total // MIB} MiB"
-    return Figure(name, watch.grown_bytes / MIB, "MiB", goal=MEMORY_GOAL_MIB)
+    return Figure(name, sampler.grown_bytes / MIB, "MiB", goal=MEMORY_GOAL_MIB)
 
 
-class Watch:
-    """A thread that looks at what processes have beside shared memory, as often as it can."""
+class MemorySampler:
+    """A thread that samples the total `private_bytes` of some processes every millisecond, and keeps the peak."""
 
     def __init__(self, pids: list[int]) -> None:
         self._pids = pids
@@ -67,11 +71,11 @@ class Watch:
 
     @property
     def grown_bytes(self) -> int:
-        """The peak, less what was there before."""
+        """The peak memory, minus the memory at the start of the block."""
         return self._peak - self._before
 
-    def __enter__(self) -> Watch:
-        self._before = self._peak = self._now()
+    def __enter__(self) -> MemorySampler:
+        self._before = self._peak = self._sample()
         self._thread.start()
         return self
 
@@ -80,17 +84,17 @@ class Watch:
         self._thread.join()
 
     def _run(self) -> None:
-        while not self._done.wait(LOOK_INTERVAL_S):
-            self._peak = max(self._peak, self._now())
+        while not self._done.wait(SAMPLE_INTERVAL_S):
+            self._peak = max(self._peak, self._sample())
 
-    def _now(self) -> int:
+    def _sample(self) -> int:
         return sum(private_bytes(pid) for pid in self._pids)
 
 
 def private_bytes(pid: int) -> int:
-    """What a process has in RAM beside shared memory, which is where its arena is.
+    """A process's resident memory, excluding shared memory and thus its arena.
 
-    The kernel keeps these counters, so looking costs the process nothing; smaps_rollup walks all its pages.
+    The kernel keeps these counters, so reading them costs the process nothing; smaps_rollup walks all its pages.
     """
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     kib = {name: int(rest.split()[0]) for name, _, rest in (line.partition(":") for line in lines) if "kB" in rest}

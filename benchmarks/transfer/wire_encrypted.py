@@ -1,4 +1,4 @@
-"""What a key costs: chunks and calls between two agents of a cluster that has one, beside two that have none."""
+"""The cost of encryption: transfers and calls between two nodes with a cluster key, and between two without."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from contextlib import contextmanager
 
 from benchmarks.support.agents import ZMQ_ONLY, agents
 from benchmarks.support.figures import Call, Figure, percentile, rated, samples, timed
-from benchmarks.transfer.unauthenticated_peers import strangers
+from benchmarks.transfer.unauthenticated_peers import unauthenticated_connections
 from benchmarks.transfer.wire_baselines import zmq_round_trip
 from benchmarks.transfer.wire_bulk import CHUNK, MIB, TOTAL, fetched, fetching
-from benchmarks.transfer.wire_cost import MEMORY_GOAL_MIB, Watch
+from benchmarks.transfer.wire_cost import MEMORY_GOAL_MIB, MemorySampler
 from kvmesh.transport import open_zmq
 from kvmesh.transport.access import ClusterKeys
 
@@ -21,46 +21,50 @@ KEY = bytes(range(32))
 
 
 def bulk(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """Chunks of 4 MiB, sealed and in the clear."""
+    """The throughput of 4 MiB chunks, encrypted and with ``--bulk clear``."""
     count = total // CHUNK
     rows = []
-    with fetching(CHUNK, count, ZMQ_ONLY, apart=True) as bare:
-        with fetching(CHUNK, count, ZMQ_ONLY, apart=True, bulk="sealed") as sealed:
-            name, size = f"encrypted chunks, {total >> 20} MiB", {"bytes_moved": total, "rounds": rounds}
-            rows.append(rated(name, sealed, "unencrypted, no cluster key", bare, goal_ratio=0.4, **size))
+    with fetching(CHUNK, count, ZMQ_ONLY, apart=True) as keyless:
+        with fetching(CHUNK, count, ZMQ_ONLY, apart=True, bulk="sealed") as encrypted:
+            name = f"encrypted chunks, {total >> 20} MiB"
+            options = {"bytes_moved": total, "rounds": rounds}
+            rows.append(rated(name, encrypted, "unencrypted, no cluster key", keyless, goal_ratio=0.4, **options))
             with zmq_round_trip(CHUNK, count, curve=True) as curve:
-                rows.append(rated(name, sealed, "a CURVE connection of libzmq", curve, goal_ratio=3.0, **size))
+                rows.append(rated(name, encrypted, "a CURVE connection of libzmq", curve, goal_ratio=3.0, **options))
         with fetching(CHUNK, count, ZMQ_ONLY, apart=True, bulk="clear") as clear:
             name = f"chunks with --bulk clear, {total >> 20} MiB"
-            rows.append(rated(name, clear, "unencrypted, no cluster key", bare, goal_ratio=0.95, **size))
+            rows.append(rated(name, clear, "unencrypted, no cluster key", keyless, goal_ratio=0.95, **options))
     return rows
 
 
-def beside_strangers(rounds: int, blocks: int = BLOCKS) -> list[Figure]:
-    """A get of one chunk while peers without a key crowd the holder's port, and what they cost it."""
+def with_unauthenticated_peers(rounds: int, blocks: int = BLOCKS) -> list[Figure]:
+    """A get's latency and the holder's memory while unauthenticated connections load the holder's mesh port."""
     times: tuple[list[float], list[float]] = ([], [])
     with agents(["a", "b"], memory="64MiB", transports=ZMQ_ONLY, bulk="sealed") as (holder, reader):
         get = fetched(holder, reader, CHUNK, 1)
         address = next(node["address"] for node in holder.mesh.nodes()["nodes"] if node["name"] == "a")
-        with Watch([holder.pid]) as watch:
+
+        with MemorySampler([holder.pid]) as sampler:
             for _ in range(blocks):
                 times[1].extend(samples(get, rounds=rounds * GETS_A_ROUND)[0])
-                with strangers(address):
+                with unauthenticated_connections(address):
                     times[0].extend(samples(get, rounds=rounds * GETS_A_ROUND)[0])
-    name, against = "get of one remote chunk with 2,000 unauthenticated connections", "without them"
-    both = [[percentile(each, share) * 1e3 for each in times] for share in (0.5, 0.99)]
+
+    name = "get of one remote chunk with 2,000 unauthenticated connections"
+    against = "without them"
+    both = [[percentile(seconds, share) * 1e3 for seconds in times] for share in (0.5, 0.99)]
     return [
         Figure(f"{name}, median", both[0][0], "ms", against, both[0][1]),
         Figure(f"{name}, p99", both[1][0], "ms", against, both[1][1], goal_ratio=1 / 1.2),
-        Figure("their memory cost on the source node", watch.grown_bytes / MIB, "MiB", goal=MEMORY_GOAL_MIB),
+        Figure("their memory cost on the source node", sampler.grown_bytes / MIB, "MiB", goal=MEMORY_GOAL_MIB),
     ]
 
 
 def calls(rounds: int) -> list[Figure]:
-    """Small calls, one after the other."""
-    with _calling(ClusterKeys(lambda: (KEY,))) as sealed, _calling(None) as bare:
+    """The time of small sequential calls, with and without encryption."""
+    with _calling(ClusterKeys(lambda: (KEY,))) as encrypted, _calling(None) as keyless:
         name = f"{CALLS_A_ROUND} calls over an encrypted connection"
-        return [timed(name, sealed, "over an unencrypted one", bare, goal_ratio=1 / 1.3, rounds=rounds)]
+        return [timed(name, encrypted, "over an unencrypted one", keyless, goal_ratio=1 / 1.3, rounds=rounds)]
 
 
 @contextmanager

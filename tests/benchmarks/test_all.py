@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import __main__ as all_of_them
+from benchmarks import __main__ as runner
 from benchmarks.__main__ import BEGIN, END, MODULES, SECTIONS, main, markdown, subjects, write
 from benchmarks.support.figures import Figure, machine, skipped
 
@@ -73,7 +73,7 @@ def test_results_table_replaces_text_between_markers(tmp_path: Path) -> None:
 def test_from_option_renders_saved_results_without_running_benchmarks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(all_of_them, "run_all", None)
+    monkeypatch.setattr(runner, "run_all", None)
     saved = tmp_path / "figures.json"
     saved.write_text(json.dumps(DOCUMENT))
     monkeypatch.setattr(sys, "argv", ["benchmarks", "--markdown", "--from", str(saved)])

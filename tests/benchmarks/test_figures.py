@@ -109,17 +109,17 @@ def test_skipped_section_reports_reason_and_others_still_run(
 
     sections = {"absent": absent, "fine": lambda _: [Figure("f", 1.0, "s")]}
     monkeypatch.setattr(sys, "argv", ["benchmark", "--json"])
-    main(sections, "title")  # what is absent is no failure
+    main(sections, "title")  # a skipped section does not cause an exit
     assert [row["skipped"] for row in json.loads(capsys.readouterr().out)["figures"]] == [
         "there is no such thing here",
         None,
     ]
     with pytest.raises(SystemExit) as left:
         main({"broken": broken, **sections}, "title")
-    told = capsys.readouterr()
+    output = capsys.readouterr()
     assert left.value.code == 1
-    assert [row["name"] for row in json.loads(told.out)["figures"]] == ["broken", "absent", "f"]
-    assert "ValueError: a bug" in told.err
+    assert [row["name"] for row in json.loads(output.out)["figures"]] == ["broken", "absent", "f"]
+    assert "ValueError: a bug" in output.err
 
 
 def test_only_option_selects_sections_and_rejects_unknown_names(

@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.engines import loads
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # each starts an agent
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # each test starts an agent
 
 
 def test_load_keeps_the_bus_busy_in_virtual_time():

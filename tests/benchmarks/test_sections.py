@@ -58,7 +58,7 @@ def test_key_benchmark_has_values_and_baselines() -> None:
         (lambda rounds: local.leases(rounds, count=4), 4),
         (lambda rounds: wire_cost.latency(rounds), 2),
         (lambda rounds: wire_cost.memory(rounds, totals=(8 * MIB,)), 1),
-        (lambda rounds: wire_encrypted.beside_strangers(rounds, blocks=1), 3),
+        (lambda rounds: wire_encrypted.with_unauthenticated_peers(rounds, blocks=1), 3),
         (lambda rounds: core_scaling.lanes(rounds, total=32 * MIB), 2),
         (lambda rounds: core_scaling.ceiling(rounds, total=64 * MIB), 1),
         (lambda rounds: disk.memory(rounds, total=32 * MIB), 2 if shutil.which("fio") else 1),
@@ -108,7 +108,7 @@ def test_shm_benchmark_yields_a_value_or_skips_if_shm_was_not_used() -> None:
     assert row.skipped is None or "bytes went through shared memory" in row.skipped
 
 
-@pytest.mark.slow  # starts agents, and what is installed of redis and Mooncake
+@pytest.mark.slow  # starts agents, and the baselines that are installed
 @pytest.mark.cluster
 def test_tcp_benchmark_compares_with_baselines() -> None:
     rows = wire_bulk.tcp(1, total=4 * MIB)
@@ -139,7 +139,7 @@ def test_gpu_benchmark_detects_corrupt_byte(monkeypatch: pytest.MonkeyPatch) -> 
         gpu.right_bytes(1)
 
 
-@pytest.mark.slow  # a model and six agents
+@pytest.mark.slow  # loads a model and starts four agents
 @pytest.mark.cluster
 @pytest.mark.model
 def test_crossover_benchmark_runs_on_tiny_model(tmp_path: Path) -> None:
@@ -155,7 +155,7 @@ def test_crossover_benchmark_runs_on_tiny_model(tmp_path: Path) -> None:
     assert rows[2].value is None, "a link of 1 Mbit/s won against a model of two tiny layers"
 
 
-@pytest.mark.slow  # two models and an agent
+@pytest.mark.slow  # loads two models and starts an agent
 @pytest.mark.cluster
 @pytest.mark.model
 def test_non_prefix_reuse_benchmark_runs_on_tiny_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,7 +181,7 @@ def test_missing_baseline_is_skipped_with_reason(monkeypatch: pytest.MonkeyPatch
         wire_baselines.need_package("no-such-package")
 
 
-@pytest.mark.slow  # a process of its own
+@pytest.mark.slow  # starts a process
 def test_baseline_is_skipped_if_its_server_exits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire_baselines, "need_package", lambda _: None)
     monkeypatch.setattr(wire_baselines, "FOLDER", Path("/nonexistent"))
@@ -189,7 +189,7 @@ def test_baseline_is_skipped_if_its_server_exits(monkeypatch: pytest.MonkeyPatch
         pass
 
 
-@pytest.mark.slow  # processes of their own
+@pytest.mark.slow  # starts a server process
 @pytest.mark.parametrize("baseline", [wire_baselines.raw_tcp, wire_baselines.memcpy])
 def test_baseline_transfer_runs_without_error(baseline: wire_bulk.Baseline) -> None:
     with baseline(MIB // 16, 3) as call:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class GpuTiming(NamedTuple):
-    """See `Testbed.timing`."""
+    """The durations of a simulated GPU's work. `Testbed.timing` computes them."""
 
     step_s: float
     """The fixed cost of a step."""
@@ -14,7 +14,7 @@ class GpuTiming(NamedTuple):
     first_token_s: float
     """The prefill of a token at the start of a prompt."""
     slowdown: float
-    """See `testbed.REFERENCE_SLOWDOWN`."""
+    """The token at position p takes 1 + p times this as long as the first: see `testbed.REFERENCE_SLOWDOWN`."""
     copy_token_s: float
     """A token's copy from the host's memory to the GPU."""
 

@@ -1,4 +1,4 @@
-"""The limit of any connector: one unbounded cache for all engines, whose lookups, loads and saves take no time.
+"""The upper bound for any connector: one unbounded cache for all engines, whose lookups, loads and saves take no time.
 
 Engines mark the hashes of their computed blocks in a file that all of them map. A hit copies nothing, since a paced
 worker never reads its KV cache.
@@ -14,7 +14,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
 
 class OracleConnector(base.KVConnectorBase_V1):  # type: ignore[misc]
-    """Its setting `table` names the file."""
+    """A connector whose cache is a shared table of block hashes. The setting `table` names the table's file."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
@@ -23,17 +23,18 @@ class OracleConnector(base.KVConnectorBase_V1):  # type: ignore[misc]
         self._marked: dict[Any, int] = {}
 
     def get_num_new_matched_tokens(self, request: Any, computed: int) -> tuple[int, bool]:
-        """All that any engine has computed, at once."""
+        """Report the longest prefix that any engine has computed as a hit that needs no load."""
         hashes = request.block_hashes[: (request.num_tokens - 1) // self._block_tokens]
-        known = self._marked[request] = len([*itertools.takewhile(lambda one: self._table[self._slot(one)], hashes)])
+        known = len([*itertools.takewhile(lambda block_hash: self._table[self._slot(block_hash)], hashes)])
+        self._marked[request] = known
         return max(0, known * self._block_tokens - computed), False
 
     def build_connector_meta(self, _step: Any) -> Any:
         """Mark the blocks that are complete."""
         for request, marked in [*self._marked.items()]:
             done = max((request.num_computed_tokens - request.num_in_flight_tokens) // self._block_tokens, marked)
-            for one in request.block_hashes[marked:done]:
-                self._table[self._slot(one)] = 1
+            for block_hash in request.block_hashes[marked:done]:
+                self._table[self._slot(block_hash)] = 1
             self._marked[request] = done
             if request.is_finished():
                 del self._marked[request]

@@ -30,34 +30,36 @@ from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.kv_connector_model_runner_mixin import KVConnectorModelRunnerMixin
 
 TOKEN = 1000
-"""The one that is always sampled."""
+"""The token id that every step samples."""
 PREFILL_SHARES = {"fill": 0.01, "warm-up": 0.15}
 """The share of its real time that prefill takes before the run. A faster warm-up would outrun LMCache's eviction, which
 runs once a second, and so lose live conversations."""
-MADV_POPULATE_READ, MADV_POPULATE_WRITE = 22, 23
+MADV_POPULATE_READ = 22
+MADV_POPULATE_WRITE = 23
 PACE = GpuTiming(**json.loads(os.environ["PACE"]))
 STREAMS_ALL_TOKENS = not os.environ.get("FIRST_AND_LAST_TOKENS")
 GPU = SimpleNamespace(busy_until=0.0, bus_until=0.0, lock=threading.Lock(), is_warming=False, prefill_share=1.0)
 
 
 class Event:
-    """``torch.cuda.Event``."""
+    """Replaces ``torch.cuda.Event`` on the simulated GPU."""
 
     def __init__(self, *_: Any, **__: Any) -> None:
         self.record()
 
     def record(self, *_: Any) -> None:
-        """Stand for all that was launched so far."""
+        """Capture all GPU work that was launched so far."""
         self._end = GPU.busy_until
 
     def synchronize(self) -> None:
-        """Wait for that."""
+        """Wait until the captured work has ended."""
         _sleep_until(self._end)
 
 
 class _Launched(AsyncModelRunnerOutput):  # type: ignore[misc]
     def __init__(self, output: Any) -> None:
-        self._output, self._done = output, Event()
+        self._output = output
+        self._done = Event()
 
     def get_output(self) -> Any:
         self._done.synchronize()
@@ -65,10 +67,10 @@ class _Launched(AsyncModelRunnerOutput):  # type: ignore[misc]
 
 
 class PacedWorker(CPUWorker):  # type: ignore[misc]
-    """Runs in the scheduler's process."""
+    """A worker that simulates a GPU's timing instead of running the model. It runs in the scheduler's process."""
 
     def load_model(self, *args: Any, **kwargs: Any) -> None:
-        """Called by vLLM."""
+        """Load the model, and find vLLM's engine core among the callers."""
         super().load_model(*args, **kwargs)
         callers = (frame.frame.f_locals.get("self") for frame in inspect.stack(0))
         self._core: Any = next(caller for caller in callers if hasattr(type(caller), "preprocess_add_request"))
@@ -76,7 +78,8 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
 
     def execute_model(self, step: Any) -> Any:
         """Launch a step."""
-        scheduled, requests = step.num_scheduled_tokens, self._core.scheduler.requests
+        scheduled = step.num_scheduled_tokens
+        requests = self._core.scheduler.requests
         if has_kv_transfer_group():
             get_kv_transfer_group().handle_preemptions(step.kv_connector_metadata)
 
@@ -95,7 +98,10 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
         return None
 
     def _occupy_gpu(self, scheduled: dict[str, int], requests: dict[str, Any]) -> None:
-        """`scheduled`: the tokens of each request in this step. The scheduler counts them as computed already."""
+        """Queue a step on the simulated GPU.
+
+        `scheduled` has each request's tokens in this step, which the scheduler already counts as computed.
+        """
         tokens_s = sum(
             PACE.tokens_s(requests[request_id].num_computed_tokens - count, count)
             for request_id, count in scheduled.items()
@@ -114,7 +120,7 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
         return self._launched
 
     def pace(self, phase: str, long_prefill_tokens: str) -> None:
-        """Called through ``/collective_rpc`` while no request is open. Prefill is fast before the run."""
+        """Begin a phase, which sets the prefill speed. Called through ``/collective_rpc`` while no request is open."""
         if self._core.batch_queue is None:
             _schedule_as_on_gpu(self._core)
             _pace_connectors(self.vllm_config.cache_config.block_size)
@@ -128,7 +134,7 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
             _map_shared_memory()
 
     def take_timelines(self) -> Any:
-        """Called through ``/collective_rpc``: see `Timelines.take`."""
+        """The request timelines that were recorded since the last call. Called through ``/collective_rpc``."""
         return self._timelines.take()
 
     def mooncake_segment(self) -> str:
@@ -137,12 +143,19 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
 
 
 def _schedule_as_on_gpu(core: Any) -> None:
-    """vLLM's CPU platform turns asynchronous scheduling off, whatever the flags say."""
+    """Turn asynchronous scheduling on. vLLM's CPU platform turns it off regardless of the flags."""
     scheduler = core.scheduler
-    scheduler.__class__, scheduler.defer_block_free = AsyncScheduler, scheduler.connector is not None
-    scheduler._spec_token_placeholders, scheduler.pp_size, scheduler.decode_stagger = [], 1, 1  # noqa: SLF001
-    core.batch_queue, core.batch_queue_size, core.step_fn = deque(maxlen=2), 2, core.step_with_batch_queue
-    torch.cuda.Event, update = Event, scheduler.update_from_output  # type: ignore[misc,assignment]
+    scheduler.__class__ = AsyncScheduler
+    scheduler.defer_block_free = scheduler.connector is not None
+    scheduler._spec_token_placeholders = []  # noqa: SLF001
+    scheduler.pp_size = 1
+    scheduler.decode_stagger = 1
+
+    core.batch_queue = deque(maxlen=2)
+    core.batch_queue_size = 2
+    core.step_fn = core.step_with_batch_queue
+    torch.cuda.Event = Event  # type: ignore[misc,assignment]
+    update = scheduler.update_from_output
 
     def first_and_last_tokens(*args: Any) -> Any:
         batches = update(*args)
@@ -197,7 +210,7 @@ def _pace_connectors(block_tokens: int) -> None:
 
 
 def _pace_lmcache(scheduler_side: Any) -> None:
-    """Its lookup has brought the chunks to this host, so a load is only the copy to the GPU."""
+    """Delay LMCache's loads by their copy to the GPU. Its lookup has already brought the chunks to this host."""
     if type(scheduler_side).__name__ != "LMCacheMPConnector":
         return
 
@@ -222,7 +235,7 @@ def _pace_lmcache(scheduler_side: Any) -> None:
 
 
 def _reserve_bus(tokens: int) -> float:
-    """When a copy to the GPU ends. A thread that has overslept by a millisecond leaves no gap."""
+    """Queue a copy to the GPU, and return its end time. A thread that is up to 1 ms late leaves no gap on the bus."""
     with GPU.lock:
         GPU.bus_until = max(GPU.bus_until, time.monotonic() - 0.001) + tokens * PACE.copy_token_s * (not GPU.is_warming)
         return float(GPU.bus_until)
