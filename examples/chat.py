@@ -21,7 +21,7 @@ if len(sys.argv) < 3:
 name, *sockets = sys.argv[1:]
 tokenizer: Any = AutoTokenizer.from_pretrained(name)
 model = AutoModelForCausalLM.from_pretrained(name, dtype="float32")
-# A chat is short, so small chunks: what is left after the last whole one is computed again.
+# Small chunks suit a short chat, since the tokens after the last whole chunk are prefilled again.
 engines = [MeshModel(model, socket, chunk_tokens=32) for socket in sockets]
 
 messages = []

@@ -1,4 +1,4 @@
-# Envoy in front of engines. `kvmesh router --gateway-port 9002` tells it where each request goes: docs/routing.md
+# Envoy in front of engines. `kvmesh router --gateway-port 9002` tells it where each request goes: docs/gateways.md
 static_resources:
   listeners:
     - address: {socket_address: {address: 0.0.0.0, port_value: 8080}}
@@ -25,7 +25,7 @@ static_resources:
                         request_body_mode: FULL_DUPLEX_STREAMED
                         request_trailer_mode: SEND
                         response_body_mode: FULL_DUPLEX_STREAMED # so the router sees output, and errors in streams
-                        response_trailer_mode: SEND # so the router knows when an answer ends
+                        response_trailer_mode: SEND # so the router knows when a response ends
                   - name: envoy.filters.http.router
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
@@ -43,7 +43,7 @@ static_resources:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
           explicit_http_config: {http2_protocol_options: {}}
-    - name: engines # the address is that of a header, which the router sets
+    - name: engines # Envoy takes the engine's address from a header that the router sets
       type: ORIGINAL_DST
       circuit_breakers: *many_streams
       lb_policy: CLUSTER_PROVIDED

@@ -21,9 +21,9 @@ model = AutoModelForImageTextToText.from_pretrained(name)
 
 with MeshModel(model) as engine:
     for question in questions:
-        said = [{"role": "user", "content": [{"type": "image", "path": photo}, {"type": "text", "text": question}]}]
+        messages = [{"role": "user", "content": [{"type": "image", "path": photo}, {"type": "text", "text": question}]}]
         inputs = processor.apply_chat_template(
-            said, add_generation_prompt=True, tokenize=True, return_dict=True, return_tensors="pt"
+            messages, add_generation_prompt=True, tokenize=True, return_dict=True, return_tensors="pt"
         )
         result = engine.generate(**inputs, max_new_tokens=24, do_sample=False)
         how = "encoder output from the mesh" if result.encoder_outputs_reused else "encoded"

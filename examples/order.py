@@ -26,12 +26,16 @@ def ids(text: str) -> list[int]:
     return list(tokenizer(text, add_special_tokens=False)["input_ids"])
 
 
-front = ids("Answer from these documents.\n\n")
+prefix = ids("Answer from these documents.\n\n")
 documents = [ids(Path(file).read_text() + "\n\n") for file in files]
 with kvmesh.connect() as mesh, MeshModel(model, mesh, chunk_tokens=64) as engine:
-    order = mesh.order(engine.space, front, documents)
+    order = mesh.order(engine.space, prefix, documents)
     print("order:", ", ".join(files[index] for index in order))
-    prompt = [*front, *(token for index in order for token in documents[index]), *ids(f"Question: {question}\nAnswer:")]
+    prompt = [
+        *prefix,
+        *(token for index in order for token in documents[index]),
+        *ids(f"Question: {question}\nAnswer:"),
+    ]
     result = engine.generate(torch.tensor([prompt]), max_new_tokens=24, do_sample=False)
 print(f"reused {result.tokens_reused} of {result.prompt_tokens} tokens")
 print(" ".join(tokenizer.decode(result.answers[0], skip_special_tokens=True).split()))

@@ -12,7 +12,7 @@ import torch
 
 import kvmesh
 
-# What a chunk is: everything that its content depends on. Here 16 tokens of a model with 2 layers.
+# The namespace has everything but the tokens that a chunk depends on. Here a chunk is 16 tokens of a 2-layer model.
 space = kvmesh.Namespace(
     model="example", revision="1", dtype="float32", layers=2, kv_heads=2, head_dim=8, chunk_tokens=16
 )
@@ -21,7 +21,7 @@ chain = space.chain(tokens)  # one key for each chunk; a key stands for all toke
 
 
 def compute(index: int) -> torch.Tensor:
-    """In place of a model: [layers, K and V, kv_heads, chunk_tokens, head_dim]."""
+    """A stand-in for a chunk's KV cache: [layers, K and V, kv_heads, chunk_tokens, head_dim]."""
     return torch.full(space.tensors["kv"].shape, float(index))
 
 

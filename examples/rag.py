@@ -1,11 +1,12 @@
-"""RAG on two nodes: several questions about one long document, which only the first node prefills.
+r"""RAG on two nodes: several questions about one long document, which only the first node prefills.
 
     kvmesh agent --name a --socket a.sock &
     kvmesh agent --name b --socket b.sock --mesh-port 0 --gossip-port 0 --join 127.0.0.1:7951 &
-    python examples/rag.py HuggingFaceTB/SmolLM2-135M-Instruct a.sock b.sock [DOCUMENT.txt "A question?" …]
+    python examples/rag.py HuggingFaceTB/SmolLM2-135M-Instruct a.sock b.sock docs/life-of-a-prompt.md \
+        "What is a chunk?" "What is a namespace?" "Which chunks are evicted first?"
 
 Retrieval is left out: the document stands for its result. It comes before the question, so that all prompts share a
-prefix. Node a answers the first question, and node b all others in one batch.
+prefix. Node a answers the first question, and node b all others in one batch, so give at least two.
 """
 
 import sys
@@ -14,14 +15,12 @@ from typing import Any
 
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from kvmesh.demo import document as demo
 from kvmesh.engines.transformers import Generation, MeshModel
 
-if len(sys.argv) < 4:
+if len(sys.argv) < 7:
     sys.exit(__doc__)
-name, a, b, *given = sys.argv[1:]
-document = Path(given[0]).read_text() if given else demo.DOCUMENT
-questions = given[1:] or [demo.QUESTION_FIRST, demo.QUESTION_OTHER_NODE, demo.QUESTION_AGAIN]
+name, socket_a, socket_b, file, *questions = sys.argv[1:]
+document = Path(file).read_text()
 
 tokenizer: Any = AutoTokenizer.from_pretrained(name)
 model = AutoModelForCausalLM.from_pretrained(name, dtype="float32")
@@ -47,7 +46,7 @@ def ask(engine: MeshModel, questions: list[str], *, use_mesh: bool = True) -> Ge
     return result
 
 
-with MeshModel(model, a, chunk_tokens=128) as node_a, MeshModel(model, b, chunk_tokens=128) as node_b:
+with MeshModel(model, socket_a, chunk_tokens=128) as node_a, MeshModel(model, socket_b, chunk_tokens=128) as node_b:
     print("Node a, one question: the document is not cached yet")
     answers = tokenizer.batch_decode(ask(node_a, questions[:1]).answers, skip_special_tokens=True)
     print(f"Node b, {len(questions) - 1} questions in one batch")

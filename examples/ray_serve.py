@@ -1,6 +1,6 @@
 """Starts a kvmesh agent on each node of a Ray cluster, and Ray Serve replicas that share their KV cache through them.
 
-    pip install 'ray[serve]' 'kvmesh[transformers]'     # on each node
+    pip install 'ray[serve]' '.[transformers]'     # on each node, in a clone
     python examples/ray_serve.py HuggingFaceTB/SmolLM2-135M-Instruct "$(cat README.md)"
 
 One replica prefills the prompt, and one on another node loads it. The agents end with this job. For vLLM, give each
@@ -35,7 +35,7 @@ class Agent:
     """Runs the agent of one node."""
 
     def start(self, key: str, join: list[str]) -> str:
-        """Returns its gossip address."""
+        """Start the agent, and return its gossip address."""
         socket = socket_of_node()
         socket.parent.mkdir(mode=0o700, exist_ok=True)
         (key_file := socket.with_name("cluster.key")).touch(mode=0o600)
@@ -48,16 +48,16 @@ class Agent:
         return str(json.loads(self.process.stdout.readline())["gossip_address"])
 
     def stop(self) -> None:
-        """It leaves the mesh."""
+        """Stop the agent, which then leaves the mesh."""
         self.process.terminate()
         self.process.wait()
 
 
 def start_agents() -> list[Any]:
-    """One on each node that is alive, joined to the first. Keep the result: the agents live as long as it does."""
+    """Start an agent on each live node. Keep the returned actor handles: Ray stops an actor that has none."""
     key = subprocess.run([*KVMESH, "keygen"], check=True, capture_output=True, text=True).stdout
-    places = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in ray.nodes() if node["Alive"]]
-    first, *others = agents = [Agent.options(scheduling_strategy=place).remote() for place in places]
+    placements = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in ray.nodes() if node["Alive"]]
+    first, *others = agents = [Agent.options(scheduling_strategy=placement).remote() for placement in placements]
     seed = ray.get(first.start.remote(key, []))
     ray.get([agent.start.remote(key, ["--join", seed]) for agent in others])
     return agents
@@ -85,7 +85,7 @@ class Replica:
 
 
 def main(name: str, prompt: str) -> None:
-    """Ask until each replica has answered, and print its first response."""
+    """Send the prompt until each replica has served it, and print each replica's first response."""
     ray.init(address="auto")
     agents = start_agents()
     try:
@@ -93,11 +93,11 @@ def main(name: str, prompt: str) -> None:
         replicas = serve.run(Replica.options(num_replicas=len(agents)).bind(name))
         seen: set[str] = set()
         while len(seen) < len(agents):
-            answer = replicas.remote(prompt).result()
-            if answer["node"] not in seen:
-                seen.add(answer["node"])
-                print(json.dumps(answer))
-                time.sleep(1)  # gossip tells the other nodes
+            response = replicas.remote(prompt).result()
+            if response["node"] not in seen:
+                seen.add(response["node"])
+                print(json.dumps(response))
+                time.sleep(1)  # let the other nodes learn of the saved chunks
     finally:
         serve.shutdown()
         ray.get([agent.stop.remote() for agent in agents])

@@ -34,25 +34,28 @@ def ids(text: str) -> list[int]:
     return list(tokenizer(text, add_special_tokens=False)["input_ids"])
 
 
-# The prompts have the form that ``kvmesh check`` tries. In another one, a splice may cost more right answers.
+# The prompts have the format that ``kvmesh check`` tests. With another format, reuse may cost more accuracy.
 system = "Answer only from the documents, in one short sentence, and give numbers and names as they stand there."
 text = f"{system}\n\nPLACE"
 if tokenizer.chat_template:
     messages = [{"role": "system", "content": system}, {"role": "user", "content": "PLACE"}]
     text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
 before, after = text.split("PLACE")
-front, question = ids(f"{before}Documents:\n\n"), ids(f"Question: {arguments.question}{after}")
+prefix = ids(f"{before}Documents:\n\n")
+question = ids(f"Question: {arguments.question}{after}")
 documents = [ids(f"{file.read_text().strip()}\n\n") for file in arguments.files]
 
 try:
     with MeshModel(AutoModelForCausalLM.from_pretrained(arguments.sibling) if arguments.sibling else model) as warmer:
-        print(f"prefilled {warmer.warm(documents, front=front)} tokens ahead of time")
+        print(f"prefilled {warmer.warm(documents, front=prefix)} tokens ahead of time")
         sibling = warmer.space if arguments.sibling else None
     with MeshModel(model) as engine:
-        for turned in (documents, documents[::-1]):
-            prompt = torch.tensor([[*front, *(token for document in turned for token in document), *question]])
-            done = engine.generate(prompt, near=documents, sibling=sibling, max_new_tokens=24, do_sample=False)
-            print(f"prefilled {done.tokens_computed} of {done.prompt_tokens} tokens, spliced {done.tokens_spliced}")
-            print(" ", " ".join(tokenizer.decode(done.answers[0], skip_special_tokens=True).split()))
+        for ordered in (documents, documents[::-1]):
+            prompt = torch.tensor([[*prefix, *(token for document in ordered for token in document), *question]])
+            result = engine.generate(prompt, near=documents, sibling=sibling, max_new_tokens=24, do_sample=False)
+            print(
+                f"prefilled {result.tokens_computed} of {result.prompt_tokens} tokens, spliced {result.tokens_spliced}"
+            )
+            print(" ", " ".join(tokenizer.decode(result.answers[0], skip_special_tokens=True).split()))
 except KVMeshError as error:  # no agent runs, or the model has not passed its check
     sys.exit(str(error))

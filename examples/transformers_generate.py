@@ -19,7 +19,7 @@ name, prompt = sys.argv[1:]
 tokenizer = AutoTokenizer.from_pretrained(name)
 model = AutoModelForCausalLM.from_pretrained(name, dtype="float32")
 
-# The line that makes the difference. It finds the local agent by KVMESH_SOCKET or at the default path.
+# MeshModel adds the shared cache. It finds the local agent by KVMESH_SOCKET or at the default path.
 engine = MeshModel(model)
 
 inputs = tokenizer(prompt, return_tensors="pt")
