@@ -17,30 +17,38 @@ validation:
 
 nav:
   - Home: index.md
-  - Quick start: project/README.md
-  - Guides:
+  - Get started:
+      - Quick start: quick-start.md # the README's section, copied by tests/docs/site.py
       - Try it, and run a pilot: pilot.md
+  - "Guides: engines":
       - vLLM: vllm.md
       - SGLang: sglang.md
       - transformers: transformers.md
-      - Deploy: deployment.md
-      - RDMA: rdma.md
-      - Security: security.md
+      - RL weight updates: weight-updates.md
+  - "Guides: routing":
       - Route requests: routing.md
+      - Gateways and other routers: gateways.md
       - Coding agents: coding-agents.md
       - Disaggregate prefill and decode: disaggregation.md
+  - "Guides: hit rate":
       - Find prefix breaks: hit-rate.md
       - Offload to disk: disk.md
       - Retain and warm up: retention.md
       - RAG: rag.md
       - Cache nodes and quotas: capacity.md
-      - Scale up and down: cluster.md
+  - "Guides: operations":
+      - Deploy: deployment.md
+      - Security: security.md
+      - RDMA: rdma.md
       - Size a cluster: sizing.md
+      - Scale up and down: cluster.md
       - Monitor: monitoring.md
       - Delete data: purge.md
       - Troubleshoot: troubleshooting.md
   - Concepts:
       - The life of a prompt: life-of-a-prompt.md
+      - How vLLM loads and saves: vllm-concepts.md
+      - How routing works: routing-concepts.md
       - Architecture: architecture.md
       - Discovery: discovery.md
       - Benchmarks: performance.md
@@ -48,6 +56,10 @@ nav:
   - Reference:
       - Commands and flags: cli.md
       - Connector settings: connector-settings.md
+      - vLLM models and features: vllm-models.md
+      - vLLM constants and failures: vllm-reference.md
+      - SGLang features and failures: sglang-reference.md
+      - Router: routing-reference.md
       - Python API: python-api.md
       - HTTP API: http.md
       - Metrics: metrics.md

@@ -1,13 +1,13 @@
-"""Finds what the documentation says and the project does not have: ``python -m tests.docs``, a step of ``make check``.
+"""Checks the documentation's links and names against the project: ``python -m tests.docs``, a step of ``make check``.
 
 | where | what is reported |
 |---|---|
 | Markdown pages | links to a file or heading that does not exist; lines of more than 120 characters |
-| code in these pages | modules, files, and commands of make and kvmesh that do not exist |
+| code in these pages | modules, files, tests, and commands of make and kvmesh that do not exist |
 | docs/architecture.md | packages that it does not describe with the first line of their docstring |
 | mesh/, transport/, discovery/ | modules and files that a docstring or a comment names and that do not exist |
 
-It reads files, and asks the command line for its commands. Links to other sites are not followed.
+Links to other sites are not followed.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from kvmesh.cli.app import app
 ROOT = Path(__file__).parents[2]
 PACKAGE_FOLDERS = ("mesh", "transport", "discovery")
 FOLDERS = (*PACKAGE_FOLDERS, "tests", "benchmarks", "examples", "deploy", "docs")
-COMMANDS = {one.name for one in app.registered_commands} | {one.name for one in app.registered_groups}
+COMMANDS = {command.name for command in (*app.registered_commands, *app.registered_groups)}
 FOREIGN = ("vllm/", "sglang/")
-"""Our docstrings also name files of the engines."""
+"""Prefixes of paths in the engines' repositories, which docstrings may name and which are not checked."""
 
 LONG_LINE = re.compile(r"^.{121,}$", re.MULTILINE)
 GENERATED = re.compile(r"<!-- Generated.*?(<!-- end|\Z)", re.DOTALL)
@@ -35,14 +35,16 @@ CODE = re.compile(r"^```.*?^```|`[^`]+`", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^`?(make|kvmesh|python -m) +([a-z][\w.-]*)", re.MULTILINE)
 MODULE = re.compile(r"\bkvmesh(?:\.[A-Za-z_]\w*)+")
 FILE = re.compile(rf"(?<![\w/.<-])(?:(?:{'|'.join(FOLDERS)})/[\w./*-]*\w|(?:\w+/)*\w+\.py)\b")
+TEST_NAME = re.compile(r"`(test_\w+)`")
+TEST_DEFINITION = re.compile(r"^ *(?:async )?def (test_\w+)", re.MULTILINE)
 PACKAGE_ROW = re.compile(r"^\| `([\w/]+)` \| (.+?) \|", re.MULTILINE)
 
 Fault = tuple[int, str]
-"""Where in a text, and what is wrong there."""
+"""An error's offset in the text, and its message."""
 
 
 class Project:
-    """The files below a root, and what has to be known of them."""
+    """The files, packages, make targets and test functions of a source tree."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -55,24 +57,27 @@ class Project:
         )
         self.targets = set(re.findall(r"^([a-z][\w-]*):", (root / "Makefile").read_text(), re.MULTILINE))
 
+        test_modules = root.glob("tests/**/test_*.py")
+        self.tests = {name for module in test_modules for name in TEST_DEFINITION.findall(module.read_text())}
+
     def has_file(self, name: str) -> bool:
-        """Whether the path of a file or folder ends like this."""
+        """Whether the path of a file or folder ends with `name`, which may be a glob."""
         return any(path.match(name) for path in self.files)
 
     def has_module(self, name: str) -> bool:
         """Whether ``kvmesh.x.y`` is a module, or a name that one defines or exports."""
         _, *parts = name.split(".")
-        place = self.root if parts[0] in PACKAGE_FOLDERS else self.root / "mesh"
+        path = self.root if parts[0] in PACKAGE_FOLDERS else self.root / "mesh"
         for part in parts:
-            if (place / part).is_dir() or (place / f"{part}.py").exists():
-                place /= part
+            if (path / part).is_dir() or (path / f"{part}.py").exists():
+                path /= part
                 continue
-            text = (place / "__init__.py" if place.is_dir() else place.with_suffix(".py")).read_text()
+            text = (path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text()
             return re.search(rf'^(?:(?:async )?def |class )?{part}\b|"{part}"', text, re.MULTILINE) is not None
         return True
 
     def has_command(self, program: str, name: str) -> bool:
-        """Whether ``make name``, ``kvmesh name`` or ``python -m name`` can run. Modules of others always can."""
+        """Whether ``make name``, ``kvmesh name`` or ``python -m name`` exists. Third-party modules always pass."""
         if program == "python -m":
             path = name.replace(".", "/")
             return name.split(".")[0] not in FOLDERS or self.has_file(path) or self.has_file(f"{path}.py")
@@ -86,7 +91,7 @@ def anchors(page: Path) -> set[str]:
 
 
 def wrong_names(project: Project, text: str) -> Iterator[Fault]:
-    """Modules and files that do not exist."""
+    """The modules and files that `text` names and that do not exist."""
     for found in MODULE.finditer(text):
         if not project.has_module(found[0]):
             yield found.start(), f"there is no {found[0]}"
@@ -96,14 +101,20 @@ def wrong_names(project: Project, text: str) -> Iterator[Fault]:
 
 
 def wrong_in_page(project: Project, page: Path, text: str) -> Iterator[Fault]:
-    """Whatever can be wrong in any page."""
+    """The long lines, unknown names and broken links of a Markdown page."""
     written = GENERATED.sub(lambda part: "\n" * len(part[0]), text)  # a generated table cannot be made narrower
     yield from ((line.start(), f"a line of {len(line[0])} characters") for line in LONG_LINE.finditer(written))
+
+    for test in TEST_NAME.finditer(text):
+        if test[1] not in project.tests:
+            yield test.start(), f"there is no {test[1]}"
+
     for code in CODE.finditer(text):
-        yield from ((code.start() + at, what) for at, what in wrong_names(project, code[0]))
+        yield from ((code.start() + offset, message) for offset, message in wrong_names(project, code[0]))
         for found in COMMAND.finditer(code[0]):
             if not project.has_command(found[1], found[2]):
                 yield code.start() + found.start(), f"there is no {found[1]} {found[2]}"
+
     for link in LINK.finditer(CODE.sub(lambda code: " " * len(code[0]), text)):
         path, _, anchor = link[1].partition("#")
         target = page.parent / path if path else page
@@ -112,28 +123,31 @@ def wrong_in_page(project: Project, page: Path, text: str) -> Iterator[Fault]:
 
 
 def wrong_packages(project: Project, text: str) -> Iterator[Fault]:
-    """Packages that the page describes in other words than they do themselves, or not at all."""
+    """The packages whose row in the architecture page is missing, or differs from their docstring's first line."""
     rows = {row[1]: row for row in PACKAGE_ROW.finditer(text)}
     for package in project.packages:
         docstring = ast.get_docstring(ast.parse((project.root / package / "__init__.py").read_text())) or ""
-        line, row = docstring.partition("\n")[0], rows.get(package)
+        line = docstring.partition("\n")[0]
+        row = rows.get(package)
         if row is None or not line or row[2].rstrip(".") != line.rstrip("."):
             yield row.start() if row else 0, f"{package} is not described as in its docstring: {line!r}"
 
 
 def faults(root: Path) -> list[str]:
-    """Everything that is wrong below a root, a line each."""
-    project, lines = Project(root), []
+    """All documentation errors of a source tree, each as ``file:line: message``."""
+    project = Project(root)
+    lines = []
     for path in sorted(project.files):
         name = path.relative_to(root).as_posix()
         is_source = path.suffix == ".py" and name.startswith(PACKAGE_FOLDERS)
         if path.suffix != ".md" and not is_source:
             continue
+
         text = path.read_text()
         found = list(wrong_names(project, text) if is_source else wrong_in_page(project, path, text))
         if name == "docs/architecture.md":
             found += wrong_packages(project, text)
-        lines += [f"{name}:{text.count(chr(10), 0, at) + 1}: {what}" for at, what in sorted(found)]
+        lines += [f"{name}:{text.count(chr(10), 0, offset) + 1}: {message}" for offset, message in sorted(found)]
     return lines
 
 

@@ -67,7 +67,7 @@ def cli_page() -> Iterator[str]:
     flags_of = dict(pair for names in COMMAND_GROUPS.values() for name in names for pair in flags_below(name, commands))
     uses = Counter(tuple(row.values()) for _, rows in flags_of.values() for row in rows)
 
-    # A flag is listed once if several commands have it alike. Of its meanings, only the commonest one is.
+    # A flag that is identical in several commands goes under "Common flags": in its most frequent variant only.
     common: dict[str, dict[str, str]] = {}
     rows = [row for _, rows in flags_of.values() for row in rows if row["flag"].startswith("`--")]
     for row in sorted(rows, key=lambda row: -uses[tuple(row.values())]):
@@ -142,7 +142,9 @@ def prose(text: str) -> str:
             paragraphs.append("```\n" + textwrap.dedent(paragraph.lstrip("\b\n")) + "\n```")
         else:
             pieces = re.split(r"(`[^`]+`)", paragraph.replace("``", "`"))
-            paragraphs.append("".join(one if one[:1] == "`" else re.sub(r"([<*])", r"\\\1", one) for one in pieces))
+            paragraphs.append(
+                "".join(piece if piece[:1] == "`" else re.sub(r"([<*])", r"\\\1", piece) for piece in pieces)
+            )
     return "\n\n".join(paragraphs)
 
 
@@ -169,28 +171,33 @@ def api_page() -> Iterator[str]:
 
     yield "## Exceptions"
     yield table(
-        {"class": f"`{one.__name__}`", "base": f"`{one.__base__.__name__}`", "meaning": prose(one.__doc__)}
-        for one in errors
+        {"class": f"`{error.__name__}`", "base": f"`{error.__base__.__name__}`", "meaning": prose(error.__doc__)}
+        for error in errors
     )
 
 
 def object_section(name: str, value: Any) -> Iterator[str]:
-    """A function, or a class with its attributes and methods."""
+    """The paragraphs for a function, or for a class with its attributes and methods."""
     yield f"## {name}"
     if not inspect.isclass(value):
         yield from (signature(name, value), prose(value.__doc__))
         return
+
     yield prose(value.__doc__)
-    if is_constructed := value.__name__ in ("Namespace", "TensorSpec", "MeshModel"):  # the others are returned
+    if is_constructed := value.__name__ in ("Namespace", "TensorSpec", "MeshModel"):  # users create only these
         yield signature(value.__name__, value.__init__)
         if not dataclasses.is_dataclass(value) and value.__init__.__doc__:
             yield prose(value.__init__.__doc__)
-    classes = [one for one in value.__mro__ if one.__module__.startswith("kvmesh")]
-    members = {key: inspect.getattr_static(value, key) for one in classes for key in vars(one) if key[0] != "_"}
-    attributes = {key: text for one in classes for key, text in attribute_docstrings(one)}
-    attributes |= {key: one.__doc__ for key, one in members.items() if hasattr(one, "fget") or hasattr(one, "attrname")}
+
+    classes = [cls for cls in value.__mro__ if cls.__module__.startswith("kvmesh")]
+    members = {key: inspect.getattr_static(value, key) for cls in classes for key in vars(cls) if key[0] != "_"}
+    attributes = {key: text for cls in classes for key, text in attribute_docstrings(cls)}
+    attributes |= {
+        key: member.__doc__ for key, member in members.items() if hasattr(member, "fget") or hasattr(member, "attrname")
+    }
     if shown := {key: text for key, text in attributes.items() if text or not is_constructed}:
         yield table({"attribute": f"`{key}`", "meaning": prose(text or "")} for key, text in shown.items())
+
     for key in members:
         is_for_connectors = value is kvmesh.Mesh and key in CONNECTOR_METHODS
         method = getattr(value, key)
@@ -206,7 +213,7 @@ def method_section(cls: type, name: str) -> Iterator[str]:
 def attribute_docstrings(cls: type) -> Iterator[tuple[str, str]]:
     """The public attributes that a class declares or its constructor sets, each with the string below it."""
     (tree,) = ast.parse(inspect.getsource(cls)).body
-    constructors = [one.body for one in tree.body if getattr(one, "name", "") == "__init__"]
+    constructors = [node.body for node in tree.body if getattr(node, "name", "") == "__init__"]
     for body in (tree.body, *constructors):
         for statement, below in pairwise([*body, None]):
             target = getattr(statement, "target", None) or getattr(statement, "targets", [None])[0]
@@ -223,15 +230,17 @@ class Verbatim(str):
 
 
 def signature(name: str, function: Any) -> str:
-    """A block of code, with a line for each parameter if it is long."""
+    """A function's signature as a code block, with a line for each parameter if it is long."""
     found = inspect.signature(function)
     parts = []
-    for one in found.parameters.values():
-        if one.kind is one.KEYWORD_ONLY and not any(part[0] == "*" for part in parts):
+    for parameter in found.parameters.values():
+        if parameter.kind is parameter.KEYWORD_ONLY and not any(part[0] == "*" for part in parts):
             parts.append("*")
-        if one.name != "self":
-            default = Verbatim("...") if inspect.isfunction(one.default) else one.default  # its repr has an address
-            parts.append(str(one.replace(annotation=Verbatim(one.annotation), default=default)))
+        if parameter.name != "self":
+            # The repr of a function has its address, which differs between runs.
+            default = Verbatim("...") if inspect.isfunction(parameter.default) else parameter.default
+            parts.append(str(parameter.replace(annotation=Verbatim(parameter.annotation), default=default)))
+
     result = "" if function.__name__ == "__init__" else f" -> {found.return_annotation}"
     text = f"{name}({', '.join(parts)}){result}"
     if len(text) > SIGNATURE_CHARS_MAX:

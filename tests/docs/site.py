@@ -1,5 +1,9 @@
-"""MkDocs hooks. The manual links to files outside docs/, as it may in the repository; the site has those in
-project/."""
+"""MkDocs hooks that turn the repository's pages into the site.
+
+- Files outside docs/ that the manual links to are added under project/.
+- The quick start is a page of its own, copied from the README's section.
+- Command-line flags are marked, so that docs/site.css can keep each on one line.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +16,30 @@ from mkdocs.structure.files import File, InclusionLevel
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 OUTSIDE = "project/"
-LINK = re.compile(r"(?<=\]\()[^)\s#:]+(?=[)#])")
+README = ROOT / "README.md"
+QUICK_START = "quick-start.md"
+
+LINK = re.compile(r"(?<=\]\()([^)\s#:]+)(#[^)\s]*)?(?=\))")
+"""The path and the anchor of a relative link."""
+HEADING = re.compile(r"^#(#+ )(.+)", re.MULTILINE)
+"""A heading below the title."""
+MARKUP_OR_FLAG = re.compile(r"<pre\b.*?</pre>|<[^>]*>|(?<![\w-])(?P<flag>--[a-z][\w-]*)", re.DOTALL)
+"""Code blocks and HTML tags match as a whole, so that the flags inside them are skipped."""
 
 
 def on_config(config):
     """Name headings as GitHub does, so that one link works in both places."""
-    config.mdx_configs["toc"] = {"slugify": lambda text, _: re.sub(r"[^\w -]", "", text.lower()).replace(" ", "-")}
+    config.mdx_configs["toc"] = {"slugify": lambda heading, _: anchor_of(heading)}
 
 
 def on_files(files, config):
-    """Add the files that pages link to, and those that these link to in turn."""
+    """Add the quick start, and all files that the pages link to, directly or through other pages."""
+    files.append(File.generated(config, QUICK_START, content=HEADING.sub(r"\1\2", quick_start())))
+
     pages = sorted(DOCS.glob("*.md"))
     for page in pages:
-        for target in map(page_or_file, (page.parent / link for link in LINK.findall(page.read_text()))):
+        for path, _ in LINK.findall(page.read_text()):
+            target = page_or_file(page.parent / path)
             if not target.is_file() or site_path(target) in files.src_uris:
                 continue
 
@@ -36,9 +51,35 @@ def on_files(files, config):
 
 def on_page_markdown(markdown, page, **_):
     """Point each relative link at the place that its target has in the site."""
-    source = Path(page.file.abs_src_path)
-    here = os.path.dirname(page.file.src_uri)
-    return LINK.sub(lambda link: os.path.relpath(site_path(page_or_file(source.parent / link[0])), here), markdown)
+    source = README if page.file.src_uri == QUICK_START else Path(page.file.abs_src_path)
+    folder = os.path.dirname(page.file.src_uri)
+    quick_start_anchors = {f"#{anchor_of(heading)}" for _, heading in HEADING.findall(quick_start())}
+
+    def site_link(link: re.Match[str]) -> str:
+        path, anchor = link.groups("")
+        target = page_or_file(source.parent / path)
+        is_quick_start = target == README and anchor in quick_start_anchors
+        return os.path.relpath(QUICK_START if is_quick_start else site_path(target), folder) + anchor
+
+    return LINK.sub(site_link, markdown)
+
+
+def on_page_content(html, **_):
+    """Mark the flags outside code blocks, since browsers would break a line at their hyphens."""
+    return MARKUP_OR_FLAG.sub(
+        lambda match: f'<span class="flag">{match[0]}</span>' if match["flag"] else match[0], html
+    )
+
+
+def quick_start() -> str:
+    """The README's section "Quick start", with its heading and its subsections."""
+    readme = README.read_text()
+    start = readme.index("## Quick start")
+    return readme[start : readme.index("\n## ", start)]
+
+
+def anchor_of(heading: str) -> str:
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
 def page_or_file(target: Path) -> Path:

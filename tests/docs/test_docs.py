@@ -15,12 +15,13 @@ PROJECT = {
     "`kvmesh.store.disk`, `kvmesh.connect()`, `kvmesh.transport.Want`, `mesh/store/*.py`, `T.json`, `/metrics`\n"
     f"<!-- Generated -->\n{'x' * 121}\n<!-- end -->\n",
     "docs/architecture.md": "# The parts, of it\n| `mesh` | The node |\n| `mesh/store` | What is kept |\n"
-    "| `transport` | Moves bytes |\n",
+    "| `transport` | Moves bytes |\n`test_eviction`\n",
     "benchmarks/wire.py": "",
     "mesh/__init__.py": '"""The node.\n\nMore.\n"""\n__all__ = ["connect"]\n',
     "mesh/store/__init__.py": '"""What is kept."""\n',
     "mesh/store/disk.py": '"""See `kvmesh.transport.Want`, disk.py and vllm/v1/base.py."""\nclass Disk: ...\n',
     "mesh/store/plan.py": "",
+    "tests/store/test_store.py": "def test_eviction(): ...\n",
     "transport/__init__.py": '"""Moves bytes."""\nclass Want: ...\n',
 }
 
@@ -51,6 +52,7 @@ def test_docs_checker_reports_nothing_for_correct_docs(root: Path) -> None:
         ("README.md", "`mesh/store/gone.py`", "there is no mesh/store/gone.py"),
         ("README.md", "`mesh/gone`", "there is no mesh/gone"),
         ("README.md", "`gone.py`", "there is no gone.py"),
+        ("docs/architecture.md", "`test_gone`", "there is no test_gone"),
         ("README.md", "`make gone`", "there is no make gone"),
         ("README.md", "```\nmake test\nkvmesh gone --json\n```", "there is no kvmesh gone"),
         ("README.md", "`python -m benchmarks.gone`", "there is no python -m benchmarks.gone"),
