@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import kvmesh.transport.syscalls  # noqa: F401 - pytester unloads modules that a nested run imports first
 from tests.support import leaks
 
 LEAKS = {
@@ -22,8 +23,9 @@ LEAKS = {
     """,
     "fd": """
         import os
+        from kvmesh.transport.syscalls import memfd_create
         kept = []
-        def test(): kept.append(os.memfd_create("forgotten"))
+        def test(): kept.append(memfd_create("forgotten"))
         def test_after(): os.close(kept.pop())
     """,
     "socket": """
@@ -75,8 +77,9 @@ LEAKS = {
     """,
     "the module fixture 'owner'": """
         import os, pytest
+        from kvmesh.transport.syscalls import memfd_create
         @pytest.fixture(scope="module")
-        def owner(): kept.append(os.memfd_create("forgotten"))
+        def owner(): kept.append(memfd_create("forgotten"))
         kept = []
         def test(owner): pass
         @pytest.fixture(scope="session", autouse=True)
@@ -107,27 +110,29 @@ CLEAN = {
     """,
     "garbage": """
         import os, weakref
+        from kvmesh.transport.syscalls import memfd_create
         class Holder:
             def __init__(self):
                 self.itself = self
-                weakref.finalize(self, os.close, os.memfd_create("held"))
+                weakref.finalize(self, os.close, memfd_create("held"))
         def test(): Holder()
     """,
     "a wider fixture's, first asked for by a later test and inside it": """
         import os, pytest
+        from kvmesh.transport.syscalls import memfd_create
         @pytest.fixture(scope="module")
         def asked():
-            fd = os.memfd_create("asked")
+            fd = memfd_create("asked")
             yield
             os.close(fd)
         @pytest.fixture(scope="session")
         def later():
-            fd = os.memfd_create("later")
+            fd = memfd_create("later")
             yield
             os.close(fd)
         @pytest.fixture
         def own():
-            fd = os.memfd_create("own")
+            fd = memfd_create("own")
             yield
             os.close(fd)
         def test_first(own): pass
@@ -177,9 +182,10 @@ def test_orphan_process_is_detected_even_in_the_middle_of_an_exec() -> None:
 def test_leak_is_not_reported_for_a_test_that_already_failed(inner: pytest.Pytester) -> None:
     inner.makepyfile("""
         import os
+        from kvmesh.transport.syscalls import memfd_create
         kept = []
         def test():
-            kept.append(os.memfd_create("cut short"))
+            kept.append(memfd_create("cut short"))
             assert not kept
         def test_after(): os.close(kept.pop())
     """)

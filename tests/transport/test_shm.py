@@ -19,6 +19,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from kvmesh.transport import syscalls
 from kvmesh.transport.backends import open_transport
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.counters import Counters
@@ -279,9 +280,9 @@ def test_unsealed_memfd_is_rejected(how: str) -> None:
         fd, other = os.pipe()
         os.close(other)
     else:
-        fd = os.memfd_create("test", os.MFD_ALLOW_SEALING)
+        fd = syscalls.memfd_create("test", syscalls.MFD_ALLOW_SEALING)
         os.ftruncate(fd, 4096)
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK if how == "size" else fcntl.F_SEAL_GROW)
+        fcntl.fcntl(fd, syscalls.F_ADD_SEALS, syscalls.F_SEAL_SHRINK if how == "size" else syscalls.F_SEAL_GROW)
     try:
         with pytest.raises(ProtocolError):
             shm._map(fd, 8192 if how == "size" else 4096)
