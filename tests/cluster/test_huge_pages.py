@@ -21,7 +21,7 @@ from kvmesh.settings import AgentSettings
 from kvmesh.store.arena import Arena
 from kvmesh.transport import syscalls
 from kvmesh.transport.errors import SettingsError
-from tests.cluster.test_arena_mappings import BACKENDS, mappings, share
+from tests.cluster.arena_sharing import BACKENDS, mappings, share
 from tests.support.cluster import Cluster
 
 MIB = 1 << 20

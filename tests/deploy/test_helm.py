@@ -15,8 +15,8 @@ from kvmesh.engines.vllm import identity
 from kvmesh.node import prefault
 from kvmesh.node.memory import Memory
 from tests.compat import old
+from tests.deploy.pods import settings
 from tests.deploy.support import DEPLOY
-from tests.deploy.test_kubernetes import settings
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 

@@ -10,9 +10,10 @@ import pytest
 
 from kvmesh.engines.sglang import identity as sglang_identity
 from kvmesh.engines.vllm import identity
-from kvmesh.settings import HTTP_PORT_DEFAULT, AgentSettings, NodeSettings, RouterSettings, parse_size
+from kvmesh.settings import HTTP_PORT_DEFAULT, AgentSettings, RouterSettings, parse_size
 from kvmesh.web.guard import OPEN_PATH, READY_PATH
-from tests.deploy.support import DEPLOY, environment_of, settings_of
+from tests.deploy.pods import FIELDS, settings
+from tests.deploy.support import DEPLOY, environment_of
 
 yaml = pytest.importorskip("yaml", reason="PyYAML is not installed: run `make setup`")
 MESH = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
@@ -20,25 +21,12 @@ SERVICE, AGENTS, CONTROLLERS = MESH
 FRONT, ROUTERS = yaml.safe_load_all((DEPLOY / "router.yaml").read_text())
 ENGINE = yaml.safe_load((DEPLOY / "engine-pod.yaml").read_text())
 SGLANG = yaml.safe_load((DEPLOY / "sglang-pod.yaml").read_text())
-FIELDS = {"status.podIP": "10.1.0.5", "spec.nodeName": "node-1.example"}
 
 
 @pytest.mark.parametrize("manifest", [*MESH, FRONT, ROUTERS, ENGINE, SGLANG], ids=lambda manifest: manifest["kind"])
 def test_manifests_match_kubernetes_schemas(manifest: dict[str, Any]) -> None:
     schemas = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate is not installed")
     schemas.validate(manifest, schemas.latest_version(), strict=True)
-
-
-def settings(monkeypatch: pytest.MonkeyPatch, pod: dict[str, Any]) -> NodeSettings:
-    """The settings with which a pod's only container would start."""
-    (container,) = pod["containers"]
-    values = {
-        variable["name"]: variable["value"]
-        if "value" in variable
-        else FIELDS[variable["valueFrom"]["fieldRef"]["fieldPath"]]
-        for variable in container["env"]
-    }
-    return settings_of(monkeypatch, container["args"], environment_of("image") | values)
 
 
 @pytest.mark.parametrize("workload", [AGENTS, CONTROLLERS, ROUTERS], ids=["agents", "controllers", "routers"])

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from kvmesh.transport.frames import is_small
+from kvmesh.transport.nixl import settings
 from kvmesh.transport.zmq import transport as zmq_transport
 from tests.transport.ends import BACKENDS
 
@@ -24,3 +27,18 @@ def receiver(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
         assert vars(zmq_transport)["is_small"] is is_small
         assert is_small(1, 1)
     return str(request.param)
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """/sys/class and /dev/infiniband in one folder, with a usable card. The files are those of the kernel's
+    Documentation/ABI/stable/sysfs-class-infiniband."""
+    for name, text in (("infiniband/mlx5_0/ports/1/state", "4: ACTIVE"), ("infiniband_verbs/uverbs3/ibdev", "mlx5_0")):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    (tmp_path / "uverbs3").symlink_to("/dev/null")
+    monkeypatch.setattr(settings, "SYS_CLASS", tmp_path)
+    monkeypatch.setattr(settings, "VERBS_DEVICES", tmp_path)
+    for name in ("UCX_TLS", "UCX_NET_DEVICES", "UCX_MAX_RMA_RAILS"):
+        monkeypatch.delenv(name, raising=False)
+    return tmp_path

@@ -6,8 +6,6 @@ Covers when a peer is asked for its offers (the backends that it supports), fall
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
@@ -15,7 +13,7 @@ from kvmesh.transport import backends
 from kvmesh.transport import route_table as peers
 from kvmesh.transport.backends import OFFER_WAIT_BYTES_MIN, MeshTransport, open_transport
 from kvmesh.transport.errors import ProtocolError, SettingsError, UnreachableError
-from kvmesh.transport.interface import CallHandler, Outcome, Region
+from kvmesh.transport.interface import Outcome, Region
 from kvmesh.transport.limits import KIB, MESH_PROTOCOL_VERSION, MIB
 from kvmesh.transport.nixl import nixl_backend as nixl
 from kvmesh.transport.onesided import reader as taking
@@ -30,38 +28,7 @@ from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, outcomes, wants
 from tests.transport.fake_onesided import FakeBackend
-
-SHM = ("shm", "zmq")
-
-
-class Nodes:
-    """Opens mesh transports on loopback, which `stack` closes."""
-
-    def __init__(self, stack: contextlib.AsyncExitStack) -> None:
-        self._stack = stack
-
-    async def open(
-        self,
-        source: Chunks | MappedChunks | None = None,
-        transports: Sequence[str] = SHM,
-        port: int = 0,
-        handler: CallHandler = echo,
-    ) -> MeshTransport:
-        if isinstance(source, Chunks):
-            source = MappedChunks(source)
-            self._stack.callback(source.close)
-        transport = await open_transport("127.0.0.1", port, source, handler, transports=transports)
-        self._stack.push_async_callback(transport.close)
-        return transport
-
-    async def two(self, source: Chunks) -> tuple[MeshTransport, MeshTransport]:
-        return await self.open(source), await self.open()
-
-
-@contextlib.asynccontextmanager
-async def nodes() -> AsyncIterator[Nodes]:
-    async with contextlib.AsyncExitStack() as stack:
-        yield Nodes(stack)
+from tests.transport.mesh_transports import SHM, nodes
 
 
 async def read(reader: MeshTransport, holder: MeshTransport, source: Chunks, *numbers: int) -> None:

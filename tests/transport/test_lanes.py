@@ -21,8 +21,8 @@ from kvmesh.transport.zmq.lanes import LANE_BYTES_MIN, lane_count
 from kvmesh.transport.zmq.read_scheduler import TURN_BYTES, ReadScheduler
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, Ends, key, outcomes, part_of, pattern, wants
+from tests.transport.read_scheduler_driver import Wire, ask, run, sent_bytes, settled
 from tests.transport.scripted_peers import frames, plain_peer, transport
-from tests.transport.test_zmq_read_scheduler import Wire, ask, run, sent_bytes, settled
 
 CHUNK = 1 * MIB
 CONTENT = pattern(1, CHUNK)

@@ -14,15 +14,13 @@ import random
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from importlib import util
 from pathlib import Path
 
 import msgspec
-import numpy as np
 import pytest
 
-from kvmesh.store.arena import Arena
 from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.interface import Region
 from kvmesh.transport.limits import MIB
@@ -32,82 +30,12 @@ from kvmesh.transport.nixl.offer import (
     NIXL_METADATA_BYTES_MAX,
     NIXL_OFFER_BYTES_MAX,
     OFFER_VERSION,
-    NixlOffer,
     parse_offer,
 )
 from kvmesh.transport.nixl.process_supervisor import environment
 from kvmesh.transport.onesided.contract import CopyRun
 from tests.support.waiting import wait_until, wait_until_async
-
-ADDRESS = "holder:1"
-SIZE = 32 * MIB
-LONG_S = 20.0
-GOOD = NixlOffer(OFFER_VERSION, "1.5.1", "0a1b", b"nixlSerDes|Agent\4\0\0\0\0\0\0\0000a1b|Conns", 1 << 40, SIZE)
-
-needs_nixl = pytest.mark.skipif(nixl.nixl_missing_reason() is not None, reason=str(nixl.nixl_missing_reason()))
-
-
-def slow(test: Callable[[], None]) -> Callable[[], None]:
-    """Mark a test that runs real NIXL, whose processes each take half a second to start."""
-    marked: Callable[[], None] = pytest.mark.slow(pytest.mark.cluster(needs_nixl(test)))
-    return marked
-
-
-class Side:
-    """One side of a transfer: an arena and its `NixlBackend`."""
-
-    def __init__(self, size_bytes: int = SIZE) -> None:
-        self.arena = Arena.create(size_bytes)
-        self.region = Region(self.arena.fileno(), self.arena.address, size_bytes)
-        self.bytes = self.arena.view(0, size_bytes)
-        self.end = nixl.NixlBackend(self.region, "127.0.0.1")
-
-    async def close(self) -> None:
-        await self.end.close()
-        self.bytes.release()
-        self.arena.close()
-
-    def pieces(self, *runs: tuple[int, int, int]) -> list[CopyRun]:
-        """Build a `CopyRun` from each (remote offset, local offset, length)."""
-        return [CopyRun(there, self.bytes[here : here + length]) for there, here, length in runs]
-
-
-@contextlib.asynccontextmanager
-async def side(*, pattern: int | None = None, served: bool = False) -> AsyncIterator[Side]:
-    """Yield a `Side`. `pattern` seeds its arena's content, and `served` starts its backend."""
-    made = Side()
-    if pattern is not None:
-        made.bytes[:] = np.random.default_rng(pattern).bytes(SIZE)
-    try:
-        if served:
-            assert await made.end.open()
-            await wait_until_async(made.end.offer, LONG_S, "it serves")
-        yield made
-    finally:
-        await made.close()
-
-
-async def reads(remote: nixl.NixlRemoteArena, pieces: list[CopyRun]) -> None:
-    """Transfer `pieces` from `remote`, and wait for completion."""
-    transfer = remote.start_transfer(pieces)
-    async with asyncio.timeout(LONG_S):
-        await transfer.wait()
-        await transfer.stop()
-
-
-def freeze(pid: int) -> None:
-    """Stop a process; when this returns, none of its threads runs."""
-    os.kill(pid, signal.SIGSTOP)
-
-    def stopped() -> bool:
-        return all(state(thread) == "T" for thread in Path(f"/proc/{pid}/task").iterdir())
-
-    wait_until(stopped, LONG_S, "all threads are stopped")
-
-
-def state(task: Path) -> str:
-    """The state of a process or thread: one letter."""
-    return (task / "stat").read_text().rpartition(") ")[2][0]
+from tests.transport.nixl_peers import ADDRESS, GOOD, LONG_S, SIZE, Side, freeze, reads, side, slow, state
 
 
 # --- without NIXL ----------------------------------------------------------------------------------------------------
@@ -441,7 +369,7 @@ def node_process() -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
     """Yield a process whose NIXL backend is connected to itself, and the pids of its serving and reading children."""
     program = (
         "import asyncio\n"
-        "from tests.transport.test_nixl import ADDRESS, Side\n"
+        "from tests.transport.nixl_peers import ADDRESS, Side\n"
         "async def main():\n"
         "    side = Side()\n"
         "    assert await side.end.open()\n"

@@ -35,9 +35,8 @@ from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import Chunks, collect, key, outcomes, wants
 from tests.transport.fake_onesided import ReaderAndHolder
-from tests.transport.test_backends import nodes
-from tests.transport.test_nixl import ADDRESS, GOOD, LONG_S, freeze, reads, side, slow
-from tests.transport.test_nixl_settings import OTHER_HOST, host  # noqa: F401
+from tests.transport.mesh_transports import nodes
+from tests.transport.nixl_peers import ADDRESS, GOOD, LONG_S, OTHER_HOST, freeze, reads, side, slow
 
 READY = ChildReady("a", b"", 0, "1.5.1", ("mlx5_0",))
 WITHOUT_NIC = ChildReady("a", b"", 0, "1.5.1")
@@ -70,7 +69,7 @@ class FakeHost:
 
 
 @pytest.fixture
-def fake(host, monkeypatch):  # noqa: F811
+def fake(host, monkeypatch):
     fake = FakeHost(host)
     monkeypatch.setattr(ProcessSupervisor, "_spawn", fake.spawn)
     monkeypatch.setattr(process_supervisor, "NIXL_PORT_POLL_S", 0.01)

@@ -25,25 +25,7 @@ from kvmesh.transport.nixl.process_supervisor import ChildReady, ProcessSupervis
 from kvmesh.transport.nixl.settings import NixlSettings, rdma_cards
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until, wait_until_async
-from tests.transport.test_nixl import LONG_S, slow
-
-OTHER_HOST = "192.0.2.1"
-"""A non-loopback address. It is only compared, never bound or contacted."""
-
-
-@pytest.fixture
-def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """/sys/class and /dev/infiniband in one folder, with a usable card. The files are those of the kernel's
-    Documentation/ABI/stable/sysfs-class-infiniband."""
-    for name, text in (("infiniband/mlx5_0/ports/1/state", "4: ACTIVE"), ("infiniband_verbs/uverbs3/ibdev", "mlx5_0")):
-        (tmp_path / name).parent.mkdir(parents=True)
-        (tmp_path / name).write_text(f"{text}\n")
-    (tmp_path / "uverbs3").symlink_to("/dev/null")
-    monkeypatch.setattr(settings, "SYS_CLASS", tmp_path)
-    monkeypatch.setattr(settings, "VERBS_DEVICES", tmp_path)
-    for name in ("UCX_TLS", "UCX_NET_DEVICES", "UCX_MAX_RMA_RAILS"):
-        monkeypatch.delenv(name, raising=False)
-    return tmp_path
+from tests.transport.nixl_peers import LONG_S, OTHER_HOST, slow
 
 
 @pytest.mark.usefixtures("host")

@@ -15,7 +15,7 @@ from kvmesh.web.metrics import exposition_text
 from tests.mesh.cli.fakes import findings_of
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
-from tests.transport.test_nixl import LONG_S, slow
+from tests.transport.nixl_peers import LONG_S, slow
 
 CARDS = {"mlx5_0": "", "mlx5_1": "no port is active"}
 REMEDIES = RDMA_REMEDIES | {"no_nic": "restart the agent"}
