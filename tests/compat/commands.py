@@ -1,4 +1,4 @@
-"""What the checks share: their findings, and kvmesh's commands on free ports and in a folder of their own."""
+"""Records the results of the compatibility checks, and runs kvmesh's commands with a temporary state directory."""
 
 import atexit
 import contextlib
@@ -20,24 +20,24 @@ failures = []
 checks = 0
 
 
-def check(good, sentence):
+def check(passed, message):
     global checks
     checks += 1
-    if not good:
-        failures.append(sentence)
-        print("NOT KEPT:", sentence, flush=True)
-    return good
+    if not passed:
+        failures.append(message)
+        print("NOT KEPT:", message, flush=True)
+    return passed
 
 
 FOLDER = tempfile.mkdtemp(prefix="kvmesh-compat-")
 atexit.register(shutil.rmtree, FOLDER, ignore_errors=True)
-CLEAN = {name: value for name, value in os.environ.items() if not name.startswith("KVMESH_")}
-CLEAN["XDG_STATE_HOME"] = f"{FOLDER}/home"  # `kvmesh check` writes there
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("KVMESH_")}
+ENVIRONMENT["XDG_STATE_HOME"] = f"{FOLDER}/home"  # `kvmesh check` stores its results here
 SCRIPT = Path(sys.executable).with_name("kvmesh")
 
 
 command_tree = functools.cache(typer.main.get_command)
-"""Made once: that takes longer than most commands."""
+"""Building the command tree takes longer than running most commands."""
 
 
 @functools.cache
@@ -46,26 +46,26 @@ def entry_point():
 
 
 def kvmesh_command(*arguments, env=None):
-    """One that ends by itself. It runs in this process, by the function that the script calls: that is quicker."""
+    """Run a short-lived command through the script's entry point, in this process, which is faster than a new one."""
     out, err = io.StringIO(), io.StringIO()
     with (
-        mock.patch.dict(os.environ, {**CLEAN, **(env or {})}, clear=True),
+        mock.patch.dict(os.environ, {**ENVIRONMENT, **(env or {})}, clear=True),
         mock.patch("typer.main.get_command", command_tree),
         contextlib.redirect_stdout(out),
         contextlib.redirect_stderr(err),
     ):
-        code = entry_point()([str(one) for one in arguments])
+        code = entry_point()([str(argument) for argument in arguments])
     return subprocess.CompletedProcess(arguments, code, out.getvalue(), err.getvalue())
 
 
 def document(*arguments, exits=0, **kwargs):
-    """What a command prints with --json."""
-    done = kvmesh_command(*arguments, "--json", **kwargs)
-    words = f"`kvmesh {' '.join(map(str, arguments))} --json`"
-    check(done.returncode == exits, f"{words} exits {done.returncode}, not {exits}: {done.stderr.strip()}")
+    """Run a command with --json, check its exit code, and return the parsed output."""
+    result = kvmesh_command(*arguments, "--json", **kwargs)
+    command = f"`kvmesh {' '.join(map(str, arguments))} --json`"
+    check(result.returncode == exits, f"{command} exits {result.returncode}, not {exits}: {result.stderr.strip()}")
     with contextlib.suppress(ValueError):
-        return json.loads(done.stdout)
-    check(False, f"{words} prints no JSON document: {done.stdout[:100]!r}")
+        return json.loads(result.stdout)
+    check(False, f"{command} prints no JSON document: {result.stdout[:100]!r}")
     return {}
 
 
@@ -73,7 +73,7 @@ running = []
 
 
 @atexit.register
-def end_all():
+def stop_all():
     for process in running:
         process.terminate()
     for process in running:
@@ -81,17 +81,17 @@ def end_all():
 
 
 def start(kind, *arguments, env=None):
-    """A long-running command. Returns its ready line, and what ends it."""
+    """Start a long-running command. Returns its parsed ready line, and a function that stops it."""
     log = Path(tempfile.mkstemp(dir=FOLDER, suffix=f".{kind}.log")[1])
     process = subprocess.Popen(
         [SCRIPT, kind, *map(str, arguments), "--json"],
         stdout=subprocess.PIPE,
         stderr=log.open("a"),
         text=True,
-        env={**CLEAN, **(env or {})},
+        env={**ENVIRONMENT, **(env or {})},
     )
 
-    def end():
+    def stop():
         process.terminate()
         process.wait(20)
 
@@ -99,7 +99,7 @@ def start(kind, *arguments, env=None):
     line = process.stdout.readline()
     if not line:
         sys.exit(f"NOT KEPT: `kvmesh {kind} {' '.join(map(str, arguments))}` does not start:\n{log.read_text()}")
-    return json.loads(line), end
+    return json.loads(line), stop
 
 
 def has(found, fields, what):

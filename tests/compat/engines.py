@@ -1,7 +1,7 @@
-"""What users write into the flags of vLLM and SGLang, and the counters that vLLM shows.
+"""The settings that users pass to kvmesh through vLLM and SGLang, and kvmesh's counters in vLLM's metrics.
 
-Both engines name a class of ours in their flags, and make it with their own objects. Here their modules are stand-ins
-that have every name, so this works on every machine. They stay in the process: these sources come last.
+Both engines load a kvmesh class by name and construct it with their own objects. Their modules are replaced by
+stand-ins here, so neither engine has to be installed. The stand-ins stay imported, so read these sources last.
 """
 
 import logging
@@ -34,7 +34,7 @@ ANYTHING = mock.MagicMock()
 
 
 class StandInType(ABCMeta):
-    """Of classes that have every attribute."""
+    """A metaclass whose classes return a mock for any attribute."""
 
     def __getattr__(cls, name):
         if name.startswith("__"):
@@ -43,7 +43,7 @@ class StandInType(ABCMeta):
 
 
 class StandIn(ModuleType):
-    """A module with every class. Names in small letters are modules."""
+    """A module that creates a class for any capitalized name. Lowercase names are imported as submodules."""
 
     __path__ = ()
     __version__ = "0"
@@ -57,7 +57,7 @@ class StandIn(ModuleType):
 
 
 class StandIns:
-    """Makes the modules of both engines."""
+    """An import hook that provides a `StandIn` for every module of vLLM and SGLang."""
 
     @staticmethod
     def find_spec(name, *_):
@@ -73,18 +73,18 @@ class StandIns:
 
 
 def sources():
-    """For `fields.compare_sources`."""
+    """The sources of the engines' settings, hints and counters, in the format of `fields.compare_sources`."""
     return [
-        ("kv_connector_extra_config", "vLLM", partial(taken, connect_vllm)),
-        ("hicache-storage-backend-extra-config", "SGLang", partial(taken, connect_sglang)),
-        ("ec_connector_extra_config", "vLLM", partial(taken, connect_encoder)),
+        ("kv_connector_extra_config", "vLLM", partial(accepted_settings, connect_vllm)),
+        ("hicache-storage-backend-extra-config", "SGLang", partial(accepted_settings, connect_sglang)),
+        ("ec_connector_extra_config", "vLLM", partial(accepted_settings, connect_encoder)),
         ("kv_transfer_params.kvmesh", "a request to vLLM", hints),
         ("metrics of vLLM", "its connector", partial(counters, "MeshConnector")),
         ("metrics of vLLM's encoder", "its connector", partial(counters, "MeshEncoderConnector")),
     ]
 
 
-def our_class(engine, name):
+def import_from_engine(engine, name):
     if StandIns not in sys.meta_path:
         sys.meta_path.insert(0, StandIns)
     return getattr(import_module(f"kvmesh.engines.{engine}"), name)
@@ -92,23 +92,23 @@ def our_class(engine, name):
 
 def connect_vllm(config):
     transfer = SimpleNamespace(kv_connector_extra_config=config)
-    our_class("vllm", "MeshConnector")(SimpleNamespace(kv_transfer_config=transfer), "worker", None)
+    import_from_engine("vllm", "MeshConnector")(SimpleNamespace(kv_transfer_config=transfer), "worker", None)
 
 
 def connect_encoder(config):
     transfer = SimpleNamespace(ec_connector_extra_config=config)
-    worker = ANYTHING  # as every attribute of vLLM's class of roles
-    our_class("vllm", "MeshEncoderConnector")(mock.MagicMock(ec_transfer_config=transfer), worker)
+    worker = ANYTHING  # the stand-in for vLLM's role enum returns this mock for every member
+    import_from_engine("vllm", "MeshEncoderConnector")(mock.MagicMock(ec_transfer_config=transfer), worker)
 
 
 def connect_sglang(config):
     ranks = {"tp_rank": 0, "pp_rank": 0, "attn_cp_rank": 0, "pp_size": 1}
-    our_class("sglang", "MeshStorage")(SimpleNamespace(extra_config=config, **ranks))
+    import_from_engine("sglang", "MeshStorage")(SimpleNamespace(extra_config=config, **ranks))
 
 
-def taken(connect):
-    """{name: kind} of the settings. Others are refused."""
-    logging.disable()  # they complain of the stand-ins
+def accepted_settings(connect):
+    """{name: kind} of the `SETTINGS` that a connector accepts."""
+    logging.disable()  # the stand-ins make the connectors log problems
     found = {}
     for name, value in SETTINGS.items():
         with suppress(ValueError):
@@ -119,16 +119,19 @@ def taken(connect):
 
 
 def hints():
-    """{name: kind} of the hints that arrive. No public name shows that without a running vLLM."""
+    """{name: kind} of the request hints that the connector reads.
+
+    This calls an internal function, because the public interface needs a running vLLM.
+    """
     try:
-        hint_of = our_class("vllm.hints", "hint_of")  # where the released commits have it, for --record
+        hint_of = import_from_engine("vllm.hints", "hint_of")  # its module in earlier releases, for --record
     except ModuleNotFoundError:
-        hint_of = our_class("vllm.scheduler.request_tracker", "hint_of")
+        hint_of = import_from_engine("vllm.scheduler.request_tracker", "hint_of")
     found = {name: hint_of(SimpleNamespace(kv_transfer_params={"kvmesh": {name: HINTS[name]}})) for name in HINTS}
     return {name: kind_of(value) for name, value in HINTS.items() if getattr(found[name], name, None) == value}
 
 
 def counters(connector):
     ANYTHING.reset_mock()
-    our_class("vllm", connector).build_prom_metrics(None, {}, ["engine"], {})
+    import_from_engine("vllm", connector).build_prom_metrics(None, {}, ["engine"], {})
     return {call.args[0]: "counter" for call in ANYTHING.call_args_list if call.args}

@@ -1,4 +1,4 @@
-"""A small mesh that has something to tell: agents, a controller, a router, and an engine that they know."""
+"""The cluster for the compatibility checks: agents with a cached prompt, a controller, a router and a stub engine."""
 
 import asyncio
 import json
@@ -47,32 +47,35 @@ class JsonEngine(StubEngine):
 
 
 def open_mesh():
-    """{name: ready line} of the processes. `MEMBERS` are in one mesh; two more agents are by themselves."""
+    """Start the nodes, and return {name: ready line}. `MEMBERS` form one cluster; two more agents run alone."""
     kvmesh_command("keygen", f"{FOLDER}/gossip.key")
     files = {"space.json": [SPACE], "tokens.json": [TOKENS], "trace": [REQUEST] * 9, "requests": CHAT_WITH_A_CLOCK}
     for name, content in files.items():
         Path(FOLDER, name).write_text("\n".join(map(json.dumps, content)))
     Path(FOLDER, "text.txt").write_text(TEXT)
-    ready = {"one": begin("agent", "one", "--engine", open_engine())}
-    for name in ("two", "d", "f", "v"):  # the others are for `shell.py`
+
+    ready = {"one": start_node("agent", "one", "--engine", open_engine())}
+    for name in ("two", "d", "f", "v"):  # `shell.py` uses d, f and v
         Path(FOLDER, f"{name}.disk").mkdir()
+
     disk = ("--disk", f"{FOLDER}/two.disk:16MiB")
     join = ("--join", ready["one"]["gossip_address"])
     events = ("--engine-events", f"ipc://{FOLDER}/events", "--engine-space", f"{FOLDER}/space.json")
     with ThreadPoolExecutor() as pool:
         starting = {
-            "two": pool.submit(begin, "agent", "two", *join, *events, *disk),
-            "controller": pool.submit(begin, "controller", "controller", *join),
-            "router": pool.submit(begin, "router", "router", *join, "--port", 0, "--gateway-port", 0),
-            "sealed": pool.submit(begin, "agent", "sealed", "--key-file", f"{FOLDER}/gossip.key", "--label", "l"),
-            "static": pool.submit(begin, "agent", "static", "--membership", "static"),
+            "two": pool.submit(start_node, "agent", "two", *join, *events, *disk),
+            "controller": pool.submit(start_node, "controller", "controller", *join),
+            "router": pool.submit(start_node, "router", "router", *join, "--port", 0, "--gateway-port", 0),
+            "sealed": pool.submit(start_node, "agent", "sealed", "--key-file", f"{FOLDER}/gossip.key", "--label", "l"),
+            "static": pool.submit(start_node, "agent", "static", "--membership", "static"),
         }
-        ready |= {name: one.result() for name, one in starting.items()}
+        ready |= {name: future.result() for name, future in starting.items()}
+
     share_prompt(ready["one"]["socket"], ready["two"]["socket"])
     return ready
 
 
-def begin(kind, name, *flags):
+def start_node(kind, name, *flags):
     ports = ("--mesh-port", 0, "--gossip-port", 0, "--http-port", 0)
     if kind == "agent":
         flags = ("--memory", "64MiB", "--socket", f"{FOLDER}/{name}.sock", *flags)
@@ -80,7 +83,7 @@ def begin(kind, name, *flags):
 
 
 def open_engine(kind=StubEngine):
-    """The URL of an engine that serves "chat"."""
+    """Start a stub engine named "chat", and return its URL."""
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, daemon=True).start()
     engine = kind("chat")
@@ -90,28 +93,30 @@ def open_engine(kind=StubEngine):
 
 @cache
 def tiny_model():
-    """The folder of a model that knows the words of `TEXT`."""
+    """The directory of a tiny model whose vocabulary has the words of `TEXT`."""
     return save_tiny_model(Path(FOLDER, "tiny"), TEXT)
 
 
 def share_prompt(holder, reader):
-    """The engine of the one agent has stored most of a prompt, and that of the other one gets it. One chunk is gone."""
+    """Fill the agents' statistics: `holder` stores five chunks and deletes one, and both agents get the other four."""
     import torch
 
     space = kvmesh.Namespace(**SPACE)
     chain = space.chain(TOKENS)
-    with kvmesh.connect(holder) as one, kvmesh.connect(reader) as two:
+    with kvmesh.connect(holder) as source, kvmesh.connect(reader) as target:
 
         def held():
-            return [holder["run_chunks"] for holder in two.locate(chain)["holders"]]
+            return [holder["run_chunks"] for holder in target.locate(chain)["holders"]]
 
-        one.tell_load(0, 10.0, serves={"chat": space})
-        two.tell_load(0, 10.0, serves={"chat": space})
-        one.put(space, {key: torch.zeros(space.tensors["kv"].shape) for key in chain[:5]})
-        wait_until(lambda: {node["name"] for node in two.nodes()["nodes"]} == MEMBERS, 30, "all know each other")
+        source.tell_load(0, 10.0, serves={"chat": space})
+        target.tell_load(0, 10.0, serves={"chat": space})
+        source.put(space, {key: torch.zeros(space.tensors["kv"].shape) for key in chain[:5]})
+        wait_until(lambda: {node["name"] for node in target.nodes()["nodes"]} == MEMBERS, 30, "all know each other")
         wait_until(lambda: held() == [5], 30, "the map has the prompt")
-        one.delete(chain[4:5])
+
+        source.delete(chain[4:5])
         wait_until(lambda: held() == [4], 30, "it knows what is gone")
-        for mesh in (one, two, two):
+
+        for mesh in (source, target, target):
             with mesh.get(space, chain, deadline_s=30.0, prefill_tokens_per_s=10.0) as hit:
                 assert hit.count == 4, hit

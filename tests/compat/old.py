@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def extract(folder: Path, *paths: str, commit: str = "50b9dfe") -> Path:
-    """These paths of a released commit, in `folder`. Skips the test in a clone that lacks it."""
+    """Extract `paths` of a released commit into `folder`. Skips the test if the clone lacks the commit."""
     ran = subprocess.run(["git", "-C", ROOT, "archive", commit, *paths], capture_output=True)
     if ran.returncode:
         pytest.skip(f"this clone lacks the commit {commit}")
@@ -23,7 +23,10 @@ def extract(folder: Path, *paths: str, commit: str = "50b9dfe") -> Path:
 
 
 def environment(folder: Path, commit: str = "50b9dfe") -> dict[str, str]:
-    """The variables with which Python imports the released kvmesh, if it does not run in this repository's root."""
+    """Extract a released kvmesh, and return the environment variables with which Python imports it.
+
+    The process must run outside this repository's root.
+    """
     extract(folder, "mesh", "transport", "discovery", commit=commit)
     for old, new in (("mesh", "kvmesh"), ("transport", "kvmesh/transport"), ("discovery", "kvmesh/discovery")):
         (folder / old).rename(folder / new)

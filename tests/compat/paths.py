@@ -1,4 +1,4 @@
-"""The paths of HTTP: the fields of their answers and of what they take, and the metrics."""
+"""The HTTP endpoints: the fields of their requests and responses, and the metrics."""
 
 import json
 import re
@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 from tests.compat.fields import fields_of, joined, kind_of
 from tests.compat.mesh import SPACE, TOKENS
 
-ABOUT = {"model": "chat", "token_ids": TOKENS, "cache_salt": "", "space": SPACE}
+PROMPT_QUERY = {"model": "chat", "token_ids": TOKENS, "cache_salt": "", "space": SPACE}
 WORKER = {
     "worker_id": 1,
     "endpoint": "http://127.0.0.1:9",
@@ -29,15 +29,15 @@ SELECTION = {
     "cache_salt": "",
     "allowed_worker_ids": [1],
     "pinned_worker": {"worker_id": 1, "dp_rank": 0},
-    "router_config_override": {},  # of Dynamo's: it changes nothing
+    "router_config_override": {},  # a field of Dynamo's API that has no effect here
 }
 RESERVATION = {"selection_id": "c", "worker_id": 1, "dp_rank": 0, "effective_prefill_tokens": 96, "isl_tokens": 96}
 REQUESTS = (
     *(("GET", path, None) for path in ("/", "/healthz", "/readyz", "/metrics", "/nothing")),
     *(("GET", f"/api/v1/{name}", None) for name in ("nodes", "map", "stats", "top", "models", "overview")),
     ("GET", "/api/v1/openapi.json", None),
-    ("POST", "/api/v1/locate", ABOUT),
-    ("POST", "/api/v1/explain", ABOUT),
+    ("POST", "/api/v1/locate", PROMPT_QUERY),
+    ("POST", "/api/v1/explain", PROMPT_QUERY),
     ("POST", "/workers", WORKER),
     ("GET", "/workers", None),
     ("POST", "/select", SELECTION),
@@ -49,12 +49,12 @@ REQUESTS = (
     ("POST", "/reservations", RESERVATION),
     ("DELETE", "/workers/1", None),
 )
-INSPECT = ("POST", "/api/v1/inspect", ABOUT | {"label": ""})
-"""Only agents answer it."""
+INSPECT = ("POST", "/api/v1/inspect", PROMPT_QUERY | {"label": ""})
+"""The request that only agents serve."""
 
 
 def chat_about(*documents):
-    """A request whose documents may change places."""
+    """A chat request whose documents the router may reorder."""
     parts = [{"type": "text", "text": text, "order": "any"} for text in documents]
     return {"model": "chat", "messages": [{"role": "user", "content": parts}]}
 
@@ -67,7 +67,7 @@ PROXIED = (
 
 
 def sources(ready):
-    """For `fields.compare_sources`."""
+    """The sources of all HTTP endpoints, in the format of `fields.compare_sources`."""
     two, controller, router = (ready[name] for name in ("two", "controller", "router"))
     found = []
     for host, address, requests in (
@@ -76,35 +76,36 @@ def sources(ready):
         ("routers", router["http_address"], REQUESTS),
         ("routers, for engines", router["proxy_address"], PROXIED),
     ):
-        answers = {}
+        summaries = {}
         for request in requests:
             what = " ".join(request[:2]).removeprefix("GET /api/v1/").removeprefix("POST /api/v1/")
             if what in ("stats", "GET /metrics") and host == "agents":
-                what += " of agents"  # they have more
+                what += " of agents"  # agents report more fields than other nodes
             elif what == "inspect":
-                what += " of agents"  # this one does not hold the prompt, so it has fewer fields than the command
-            found.append((what, f"HTTP of {host}", partial(answered, answers, address, *request)))
+                what += " of agents"  # this agent lacks the prompt, so it returns fewer fields than the command
+            found.append((what, f"HTTP of {host}", partial(response_fields, summaries, address, *request)))
             if host == "agents" and len(request[2] or ()) > 1:
-                found.append((f"request of {' '.join(request[:2])}", host, partial(taken, address, *request)))
-        found.append((f"HTTP of {host}", "status and type", lambda answers=answers: answers))
+                found.append((f"request of {' '.join(request[:2])}", host, partial(request_fields, address, *request)))
+        found.append((f"HTTP of {host}", "status and type", lambda summaries=summaries: summaries))
     return found
 
 
 def ask(address, method, path, body=None):
     connection = HTTPConnection(address, timeout=30)
     connection.request(method, path, None if body is None else json.dumps(body))
-    answer = connection.getresponse()
-    text = answer.read().decode()
+    response = connection.getresponse()
+    text = response.read().decode()
     connection.close()
-    return answer, text
+    return response, text
 
 
-def answered(answers, address, method, path, body):
-    """The fields of a document. What else there is to say goes into `answers`."""
-    answer, text = ask(address, method, path, body)
-    kind = answer.headers["Content-Type"].partition(";")[0]
-    ours = [name for name in answer.headers if name.lower().startswith("x-kvmesh-")]
-    answers[f"{method} {path}"] = "|".join([str(answer.status), kind, *ours])
+def response_fields(summaries, address, method, path, body):
+    """Return the fields of a response, and record its status, content type and kvmesh headers in `summaries`."""
+    response, text = ask(address, method, path, body)
+    kind = response.headers["Content-Type"].partition(";")[0]
+    kvmesh_headers = [name for name in response.headers if name.lower().startswith("x-kvmesh-")]
+    summaries[f"{method} {path}"] = "|".join([str(response.status), kind, *kvmesh_headers])
+
     if path == "/metrics":
         return metrics_in(text)
     if kind != "application/json":
@@ -113,7 +114,7 @@ def answered(answers, address, method, path, body):
 
 
 def metrics_in(text):
-    """{name with its label: type}"""
+    """Parse Prometheus text into {metric name with labels: metric type}."""
     text = re.sub(r'(kvmesh_build_info\{version=)"[^"]*"', r'\1"*"', text)
     kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE))
     for name in [name for name, kind in kinds.items() if kind == "histogram"]:
@@ -121,19 +122,19 @@ def metrics_in(text):
     return {name + labels: kinds[name] for name, labels in re.findall(r"^(\w+)(\{.*?\})? ", text, re.MULTILINE)}
 
 
-def taken(address, method, path, body):
-    """Fields that nobody reads may have any value. Those that count are refused with one of another kind."""
+def request_fields(address, method, path, body):
+    """{name: kind} of the request fields that an endpoint reads: those for which a wrong type gives status 400."""
     wrong = {name: [] if isinstance(value, dict) else {} for name, value in body.items()}
     refused = [name for name in body if ask(address, method, path, body | {name: wrong[name]})[0].status == 400]
     return {name: kind_of(body[name]) for name in refused}
 
 
 def declared_in(api):
-    """{field: kind} of what a description says of requests and answers."""
+    """{field: kind} of the requests and responses that an OpenAPI document declares."""
 
     def fields(schema, field):
         schema = api["components"]["schemas"][schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema
-        kinds = [one.get("type", "object") for one in schema.get("anyOf", [schema])]
+        kinds = [variant.get("type", "object") for variant in schema.get("anyOf", [schema])]
         found = {field: joined(*("|".join(kind) if isinstance(kind, list) else kind for kind in kinds))}
         for name, inner in schema.get("properties", {}).items():
             found |= fields(inner, f"{field}.{name}")

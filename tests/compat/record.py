@@ -1,8 +1,8 @@
-"""released.json: what has been released. It only grows.
+"""Reads and writes released.json, the record of the released interface. Entries are only ever added.
 
-- `names` of Python, as `names.py` describes them;
-- `flags` of each command, as `flags.py` does;
-- `fields` of documents, requests, settings and metrics: {what: {path: kind}}.
+- `names`: the Python API, in the format of `names.py`;
+- `flags`: each command's flags, in the format of `flags.py`;
+- `fields`: the fields of documents, requests, settings and metrics, as {document name: {path: kind}}.
 """
 
 import json
@@ -19,21 +19,23 @@ def load():
 
 
 def save(old, new):
-    """`new` has all of `old`, but for what cannot be seen on this machine, or had no value this time."""
+    """Write the current interface, `new`. Keep from `old` the names, flags and kinds that this run did not see."""
     flags = {command: old["flags"].get(command, {}) | found for command, found in new["flags"].items()}
     fields = {}
     for what, found in new["fields"].items():
         known = old["fields"].get(what, {})
         fields[what] = {name: joined(kind, known.get(name, "null")) for name, kind in sorted(found.items())}
+
     tables = {"names": old["names"] | new["names"], "flags": old["flags"] | flags, "fields": fields}
     FILE.write_text(f"{lines(tables)}\n")
 
 
 def lines(value, depth=0):
-    """JSON in which an object that is too long for a line has a line for each name."""
+    """Format `value` as JSON. An object that is too long for one line gets a line for each key."""
     text = json.dumps(value, ensure_ascii=False)
     if not isinstance(value, dict) or (depth > 0 and depth + len(text) < COLUMNS):
         return text
+
     start = "\n" + " " * depth
     rows = (f"{json.dumps(name, ensure_ascii=False)}: {lines(inner, depth + 1)}" for name, inner in value.items())
     return f"{{{start} {f',{start} '.join(rows)}{start}}}"

@@ -1,7 +1,7 @@
-"""The names in the TOML file, with the kinds of their values, and the values of the flags that have a few.
+"""The settings of the TOML file with their types, and the valid choices of enumerated flags.
 
-No process starts here. Each setting gets a value that is refused, and what kvmesh says then names it. So a setting that
-is read but forgotten on its way is found, too. What is not refused meets a key file that is not there.
+No node starts here. Each setting gets an invalid value, which kvmesh must reject. This also detects a setting that is
+parsed but never passed on. A command whose settings are all accepted stops at a missing key file.
 """
 
 import json
@@ -15,8 +15,8 @@ from tests.compat.flags import flags_in, help_of
 
 COMMANDS = ("agent", "controller", "router")
 FILE = Path(FOLDER, "settings.toml")
-STOP = ("--key-file", f"{FOLDER}/none.key")
-REFUSED = {
+MISSING_KEY_FILE = ("--key-file", f"{FOLDER}/none.key")
+INVALID = {
     "name": ["a b"],
     "bind": ["no such interface"],
     "mesh-port": [99999],
@@ -55,8 +55,8 @@ REFUSED = {
     "quota-by": ["x"],
     "stall-timeout": [-1, -1.5],
 }
-TAKEN = {"key-file": ["x"], "state-dir": ["x"], "socket-group": ["x", 1]}
-"""Their values are used too late for this. `shell.use_settings` sees what they do."""
+USED_LATE = {"key-file": ["x"], "state-dir": ["x"], "socket-group": ["x", 1]}
+"""Settings that are used too late to be rejected here. `shell.use_settings` checks their effects."""
 SWITCHES = {
     name: [True]
     for name in (
@@ -64,7 +64,7 @@ SWITCHES = {
         "no-breaks", "no-second-copies", "sort-tools", "ephemeral-disks",
     )
 }  # fmt: skip
-"""Help tells what they are in the file."""
+"""Boolean settings. `--help` shows their values from the file as the flags' defaults."""
 VALUES = {
     "profile": "lan wan local memberlist-lan",
     "membership": "gossip static",
@@ -80,42 +80,42 @@ VALUES = {
 
 
 def sources():
-    """For `fields.compare_sources`."""
+    """The sources of the TOML settings and flag choices, in the format of `fields.compare_sources`."""
     found = [(f"TOML: [{name}]", f"kvmesh {name} --config", partial(names_in, name)) for name in COMMANDS]
-    return [*found, ("values of flags", "kvmesh agent", values_taken)]
+    return [*found, ("values of flags", "kvmesh agent", accepted_choices)]
 
 
 def names_in(command):
-    """{name: kind} of the command's table in the file."""
+    """{name: kind} of the settings that a command reads from its TOML table."""
     found = {}
-    for name, values in (REFUSED | TAKEN | SWITCHES).items():
-        if taken := [value for value in values if arrives(command, name, value)]:
-            found[name] = joined(*map(kind_of, taken))
+    for name, values in (INVALID | USED_LATE | SWITCHES).items():
+        if applied := [value for value in values if is_applied(command, name, value)]:
+            found[name] = joined(*map(kind_of, applied))
     return found
 
 
-def values_taken():
+def accepted_choices():
     flags = [(f"--{name}", value) for name, values in VALUES.items() for value in values.split()]
-    return {" ".join(flag): "string" for flag in flags if refused("agent", *flag) == "key-file"}
+    return {" ".join(flag): "string" for flag in flags if rejected_flag("agent", *flag) == "key-file"}
 
 
-def forgotten(flags):
-    """Flags with a variable that are not in the tables above. ``--agent`` is another name of ``--socket``."""
+def uncovered(flags):
+    """Flags with an environment variable that no table here covers. ``--agent`` is an alias of ``--socket``."""
     found = {flag for command in COMMANDS for flag, (_, variable, *_) in flags[command].items() if variable}
-    return found - {f"--{name}" for name in ("config", "agent", *REFUSED, *TAKEN, *SWITCHES)}
+    return found - {f"--{name}" for name in ("config", "agent", *INVALID, *USED_LATE, *SWITCHES)}
 
 
-def arrives(command, name, value):
-    """Whether `value` gets from the file to where it is used."""
+def is_applied(command, name, value):
+    """Whether a value in the TOML file reaches the code that uses the setting."""
     FILE.write_text(f"[{command}]\n{name} = {json.dumps(value)}\n")
     if name in SWITCHES:
         return flags_in(help_of(command, "--config", FILE) or "").get(f"--{name}", [None] * 3)[2] == "True"
-    flag = refused(command, "--config", FILE)
-    return flag not in (None, "config") and (flag == "key-file") == (name in TAKEN)
+    flag = rejected_flag(command, "--config", FILE)
+    return flag not in (None, "config") and (flag == "key-file") == (name in USED_LATE)
 
 
-def refused(command, *flags):
-    """The flag that the error is about."""
-    errors = kvmesh_command(command, *flags, *STOP).stderr  # a log record under --log-format json
-    said = re.search(r'(?:^kvmesh: |"message": ")--([a-z-]+)', errors, re.MULTILINE)
-    return said and said[1]
+def rejected_flag(command, *flags):
+    """Run a command that must fail, and return the flag that its error message names."""
+    errors = kvmesh_command(command, *flags, *MISSING_KEY_FILE).stderr  # a log record under --log-format json
+    match = re.search(r'(?:^kvmesh: |"message": ")--([a-z-]+)', errors, re.MULTILINE)
+    return match and match[1]

@@ -1,4 +1,4 @@
-"""What people and scripts do in a shell: each function is one script, written against what was released before."""
+"""Uses the CLI as shell scripts do. Each `use_*` function is a script written for an earlier release."""
 
 import json
 import os
@@ -100,6 +100,7 @@ def use_commands(socket, controller):
             },
             file,
         )
+
     prompt = ["--tokens", f"{FOLDER}/t.json", "--space", f"{FOLDER}/s.json"]
     here = ["--agent", socket]
     out = f"{FOLDER}/out.safetensors"
@@ -110,20 +111,25 @@ def use_commands(socket, controller):
     same = all(torch.equal(load_file(out)[name], tensor) for name, tensor in tensors.items())
     check(same, "the file of `kvmesh get` has not what was put")
     document("locate", *prompt, *here)
+
     keys = load_metadata(out)["keys"].split()
     check(document("pin", *prompt, *here).get("pinned") == 2, "`kvmesh pin`")
     check(document("unpin", "--key", keys[0], "--key", keys[1], *here).get("unpinned") == 2, "`kvmesh unpin --key`")
     kept = document("pin", *prompt, "--keep", "10m", "--label", "handbook", *here).get("pinned")
     rows = document("inspect", "--label", "handbook", *here).get("chunks", [])
     check(kept == 2 and [row["kept"] for row in rows] == [True] * 2, f"`kvmesh pin --keep --label` gives {rows}")
+
     check(document("evict", *prompt, *here).get("evicted") == 2, "`kvmesh evict`")
     document("locate", *prompt, *here, exits=1)
+
     for where in (here, ["--controller", controller]):
         wait_until(lambda: names_of(document("nodes", *where)) == MEMBERS, 30, "`kvmesh nodes` has all")  # noqa: B023
+
     document("bench", "crossover", "--model", "Llama-3.1-8B", "--link", "10", "--prefill", "5000")
     for policy in ("kvmesh", "round-robin", "least-loaded", "longest-prefix", "dynamo", "sglang"):
         document("replay", f"{FOLDER}/trace", "--policy", policy)
     document("replay", f"{FOLDER}/trace", "--disk", "100", "--disk-rate", "3", "--disk-write", "all")
+
     found = kvmesh_command("nodes", env={"KVMESH_SOCKET": socket})
     check(found.returncode == 0, f"`kvmesh nodes` does not read KVMESH_SOCKET: {found.stderr}")
     check(kvmesh_command("nodes", "--agent", f"{FOLDER}/none.sock").returncode == 2, "an error does not exit 2")
@@ -131,25 +137,27 @@ def use_commands(socket, controller):
 
 
 def use_disk():
-    """Chunks outlast their agent. The files are those of `use_commands`."""
+    """Chunks on disk survive a restart of the agent. Needs the files that `use_commands` writes."""
     flags = ["--mesh-port", 0, "--gossip-port", 0, "--http-port", "off", "--memory", "16MiB", "--state-dir", FOLDER]
     flags += ["--socket", f"{FOLDER}/d.sock", "--disk", f"{FOLDER}/d.disk:1MiB", "--disk-write", "all"]
     prompt = ["--tokens", f"{FOLDER}/t.json", "--space", f"{FOLDER}/s.json", "--agent", f"{FOLDER}/d.sock"]
-    _, end = start("agent", *flags, "--shutdown-s", 10)
+
+    _, stop = start("agent", *flags, "--shutdown-s", 10)
     document("put", f"{FOLDER}/in.safetensors", *prompt)
     with kvmesh.connect(f"{FOLDER}/d.sock") as mesh:
         wait_until(lambda: mesh.stats()["disk"]["written"] == 2, 20, "the chunks are written")
-    end()
-    _, end = start("agent", *flags)
+    stop()
+
+    _, stop = start("agent", *flags)
     wait_until(lambda: kvmesh_command("inspect", *prompt).returncode == 0, 20, "the agent has opened its disk")
     tiers = [row["tier"] for row in document("inspect", *prompt)["chunks"]]
     found = document("get", *prompt, "--out", f"{FOLDER}/d.safetensors", "--deadline", 10).get("found")
-    end()
+    stop()
     check(tiers == ["disk"] * 2 and found == 2, f"after a restart, chunks are in {tiers}, and a get finds {found}")
 
 
 def names_of(nodes):
-    return {one["name"] for one in nodes["nodes"]}
+    return {node["name"] for node in nodes["nodes"]}
 
 
 def load_metadata(path):
@@ -160,33 +168,38 @@ def load_metadata(path):
 
 
 def use_settings(peer):
-    """Every name of the TOML file, and what wins over what. `peer`: of the mesh that the file is about."""
+    """Start agents from a TOML file, environment variables and flags, and check their precedence.
+
+    `peer` is the gossip address that the TOML file joins.
+    """
     Path(FOLDER, "all.toml").write_text(TOML.format(folder=FOLDER, peer=peer, group=os.getgid()))
-    ready, end = start("agent", "--config", f"{FOLDER}/all.toml")
+    ready, stop = start("agent", "--config", f"{FOLDER}/all.toml")
     check(ready["name"] == "from-file" and ready["memory_bytes"] == 32 << 20, f"the TOML file's values: {ready}")
     check(os.stat(ready["socket"]).st_mode & 0o060, "socket-group in the TOML file does nothing")
     wait_until(Path(FOLDER, "f.disk/kvmesh").exists, 20, "the agent opens the disk of the TOML file")
     kept = Path(FOLDER, "state")
     wait_until(lambda: kept.exists() and list(kept.iterdir()), 20, "the agent joins with its key, and keeps its peers")
-    end()
-    ready, end = start(
+    stop()
+
+    ready, stop = start(
         "agent",
         "--name",
         "from-flag",
         env={"KVMESH_CONFIG": f"{FOLDER}/all.toml", "KVMESH_NAME": "from-variable", "KVMESH_MEMORY": "48MiB"},
     )
-    end()
+    stop()
     check(ready["name"] == "from-flag", "a flag does not win over its variable")
     check(ready["memory_bytes"] == 48 << 20, "a variable does not win over the file")
+
     variables = {f"KVMESH_{name}": value.format(folder=FOLDER) for name, value in VARIABLES.items()}
-    ready, end = start("agent", env=variables)
+    ready, stop = start("agent", env=variables)
     wait_until(Path(FOLDER, "v.disk/kvmesh").exists, 20, "the agent opens the disk of KVMESH_DISK")
-    end()
+    stop()
     check(ready["name"] == "from-variable" and ready["socket"] == f"{FOLDER}/v.sock", f"the variables' values: {ready}")
 
 
 def use_gossip_keys(socket):
-    """A rotation, on a mesh whose gossip is encrypted."""
+    """Rotate the cluster key of a cluster with encrypted gossip."""
     old, new = Path(f"{FOLDER}/gossip.key").read_text().strip(), document("keygen")["key"]
     for step in (["install", new], ["use", new], ["remove", old], ["list"]):
         found = document("keys", *step, "--agent", socket)

@@ -15,7 +15,7 @@ def test_moved_names_keep_their_old_import_paths() -> None:
     assert host_facts().cpus >= 1
 
 
-@pytest.mark.slow  # a process
+@pytest.mark.slow  # starts a process
 def test_cli_runs_as_python_m_kvmesh_cli() -> None:
     done = subprocess.run([sys.executable, "-m", "kvmesh.cli", "--version"], capture_output=True, text=True)
     assert done.stdout.startswith("kvmesh "), done.stderr

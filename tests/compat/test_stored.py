@@ -40,7 +40,7 @@ def node(agents, request):
 def test_state_directory_from_old_release_loads_with_all_labels(agents, commit):
     shutil.copytree(Path(__file__).with_name(f"state-{commit}"), agents.directory, dirs_exist_ok=True)
     node = Node(agents, disks=())
-    assert {one["label"] for one in node.mesh.map()["labels"]} == {"handbook", "ticket 7", "late"}
+    assert {row["label"] for row in node.mesh.map()["labels"]} == {"handbook", "ticket 7", "late"}
     node.put(chain(9, 2))
     assert node.mesh.purge(label="late")["chunks"] == 2
 

@@ -1,4 +1,4 @@
-"""What programs in Python do: each function is one, written against what was released before."""
+"""Uses the Python API as programs do. Each `use_*` function is a program written for an earlier release."""
 
 import asyncio
 import os
@@ -21,15 +21,15 @@ KEYS = {
     "key_of": "998ba6c4a43e6e17b2670e5c7e213484a7e21ffa3f2115cb886659cd81235eec",
     "chunk_bytes": 2048,
 }
-"""Of the namespace in `use_keys`."""
+"""The released ID, keys and chunk size of the namespace in `use_keys`."""
 CHECKS = Path(__file__).with_name("checks-1.json")
-"""What the first release with ``kvmesh check`` wrote for `tiny_model`, alone and as its own sibling."""
+"""The results that the first release with ``kvmesh check`` wrote for `tiny_model`, alone and as its own `sibling`."""
 CHECKED_REVISION = "20d12ab83c1036ba54958fd0c16fc80e"
-"""The model's revision in it. That depends on the releases of torch and transformers, so the current one is put in."""
+"""The model's revision in `CHECKS`. It depends on the versions of torch and transformers, so `use_near` replaces it."""
 
 
 def use_keys():
-    """Nodes of two releases share only if the bytes of keys are the same."""
+    """Nodes of two releases share chunks only if they compute the same keys."""
     import kvmesh
 
     space = kvmesh.Namespace(
@@ -58,6 +58,7 @@ def use_api(socket):
     )
     chain = space.chain(list(range(64)))
     tensor = torch.arange(2 * 2 * 2 * 16 * 8, dtype=torch.float32).reshape(space.tensors["kv"].shape)
+
     with kvmesh.connect(socket, timeout_s=5.0, lease_s=30.0) as mesh:
         check(mesh.node == "one" and str(mesh.socket) == socket and mesh.arena_bytes == 64 << 20, "Mesh's attributes")
         put = mesh.put(space, {key: tensor + index for index, key in enumerate(chain[:3])}, pin=False, ttl_s=None)
@@ -67,6 +68,7 @@ def use_api(socket):
         check((again.stored, again.existed) == (0, 1), f"put of a chunk that is there gives {again}")
         filled = mesh.put(space, {chain[3]: lambda view: view.copy_(tensor + 3)})
         check(filled.stored == 1, "a put with a function that fills the view stores nothing")
+
         with mesh.get(space, chain, deadline_s=0.5, prefill_tokens_per_s=1.0, verify=True) as hit:
             check((hit.count, len(hit), hit.wanted, hit.tokens) == (4, 4, 4, 64), f"get of 4 chunks gives {hit}")
             check((hit.fetched, hit.bytes_moved, hit.reason) == (0, 0, "complete"), f"get's reason is {hit.reason!r}")
@@ -74,6 +76,7 @@ def use_api(socket):
             check(good and torch.equal(hit[1], tensor + 1), "the tensors of a get are not those of the put")
         with mesh.get(space, space.chain(range(900, 932)), deadline_s=0.1) as hit:
             check(hit.count == 0 and hit.reason == "miss", f"get of what nobody has gives {hit.count}, {hit.reason!r}")
+
         with mesh.get(space, chain[:1], part=space.part(heads=(0, 1))) as hit:
             check(torch.equal(hit[0], tensor[:, :, 0:1]), "a part by heads is not the tensor's")
         for part, shape in (
@@ -88,17 +91,20 @@ def use_api(socket):
             check(False, "a released hit can be used")
         except kvmesh.LeaseError:
             check(True, "")
-        look = mesh.lookup(space, chain, deadline_s=0.5)
-        check((look.local, look.chunks) == (4, 4), f"lookup gives {look}")
+
+        lookup = mesh.lookup(space, chain, deadline_s=0.5)
+        check((lookup.local, lookup.chunks) == (4, 4), f"lookup gives {lookup}")
         check(mesh.prefetch(space, chain) == 0, "prefetch of what is here starts something")
         located = mesh.locate(chain)
         holder = {"node": "one", "run_chunks": 4, "tier": "ram"}
         check({**holder, **located["holders"][0]} == located["holders"][0], f"locate gives {located}")
+
         check(mesh.pin(chain) == 4 and mesh.stats()["store"]["pinned_chunks"] == 4, "pin does not pin 4 chunks")
         check(mesh.unpin(chain) == 4 and mesh.stats()["store"]["pinned_chunks"] == 0, "unpin does not unpin 4 chunks")
         mesh.put(space, {space.chain(range(500, 516))[0]: tensor}, pin=True)
         check(mesh.stats()["store"]["pinned_chunks"] == 1, "put with pin=True does not pin a new chunk")
         check(mesh.delete(chain) == 4 and mesh.lookup(space, chain).local == 0, "delete leaves chunks")
+
         for wrong, error in (
             (lambda: mesh.put(space, {chain[0]: tensor[:1]}), kvmesh.TensorError),
             (lambda: mesh.get(space, chain, deadline_s=-1), kvmesh.CallerError),
@@ -110,6 +116,7 @@ def use_api(socket):
                 check(False, f"a wrong call raises no {error.__name__}")
             except error:
                 check(issubclass(error, kvmesh.KVMeshError), f"{error.__name__} is no KVMeshError")
+
     asyncio.run(use_aio(socket, space, chain, tensor))
 
 
@@ -145,9 +152,11 @@ def use_retention(socket):
         check(mesh.keep(chain, 600, until_used=True, label="a") == 2 and kept() == [True] * 2, "keep does not keep")
         with mesh.get(space, chain) as hit:
             check(hit.count == 2 and kept() == [False] * 2, "a get does not end what is kept until it is used")
+
         check(mesh.pin(chain, keep_s=600, label="b") == 2 and kept() == [True] * 2, "pin with keep_s does not keep")
         check(len(mesh.inspect(label="b")["chunks"]) == 2, "inspect does not find chunks by their label")
         mesh.delete(chain)
+
         done = mesh.warm(open_engine(JsonEngine), {"a": "Why?"}, model="chat", system="Be brief.", keep_s=600)
         check((done.computed, done.skipped, done.failed, done.tokens) == (1, 0, {}, 9), f"warm gives {done}")
         check(done.seconds >= 0 and done.size_bytes >= 0, f"warm gives {done}")
@@ -159,13 +168,14 @@ def use_order(socket, router):
     import kvmesh
 
     space = kvmesh.Namespace(**SPACE | {"model": "ordered"})
-    front, first, second = (list(range(start, start + 16)) for start in (0, 100, 200))
-    chain = space.chain(front + second)
+    prefix, first, second = (list(range(start, start + 16)) for start in (0, 100, 200))
+    chain = space.chain(prefix + second)
     with kvmesh.connect(socket) as mesh:
         mesh.put(space, dict.fromkeys(chain, torch.zeros(space.tensors["kv"].shape)))
-        orders = [mesh.order(space, front, [first, second], keep_last=count) for count in (0, 1)]
+        orders = [mesh.order(space, prefix, [first, second], keep_last=count) for count in (0, 1)]
         check(orders == [[1, 0], [0, 1]], f"order gives {orders}")
         mesh.delete(chain)
+
     wait_until(lambda: ask(router, "POST", "/v1/chat/completions", chat_about("c"))[0].status == 200, 30, "it routes")
     answers = [ask(router, "POST", "/v1/chat/completions", chat_about(*texts))[0] for texts in ("ab", "ba")]
     orders = [answer.headers["x-kvmesh-order"] for answer in answers]
@@ -173,25 +183,29 @@ def use_order(socket, router):
 
 
 def use_near(socket):
-    """Splicing is refused without a passed check, and allowed by one that an earlier release has stored."""
+    """Non-prefix KV reuse is refused without a passed check, and allowed by a check that an earlier release stored."""
     import torch
     from transformers import AutoModelForCausalLM
 
     import kvmesh
     from kvmesh.engines.transformers import MeshModel
 
-    front, first, second = list(range(1, 5)), list(range(5, 53)), list(range(53, 101))
-    ids, file = torch.tensor([[*front, *second, *first, 1, 2]]), Path(FOLDER, "earlier/kvmesh/checks.json")
+    prefix = list(range(1, 5))
+    first = list(range(5, 53))
+    second = list(range(53, 101))
+    ids = torch.tensor([[*prefix, *second, *first, 1, 2]])
+    file = Path(FOLDER, "earlier/kvmesh/checks.json")
     with (
         mock.patch.dict(os.environ, XDG_STATE_HOME=f"{FOLDER}/earlier"),
         MeshModel(AutoModelForCausalLM.from_pretrained(tiny_model()), socket, deadline_s=10.0) as engine,
     ):
-        check(engine.warm([first, second], front=front) > 0, "MeshModel.warm computes nothing")
+        check(engine.warm([first, second], front=prefix) > 0, "MeshModel.warm computes nothing")
         try:
             engine.generate(ids, near=[first, second], max_new_tokens=1)
             check(False, "near= is allowed without a check")
         except kvmesh.UncheckedModelError:
             check(True, "")
+
         file.parent.mkdir(parents=True)
         file.write_text(CHECKS.read_text().replace(CHECKED_REVISION, engine.space.revision))
         result = engine.generate(ids, near=[first, second], max_new_tokens=1)

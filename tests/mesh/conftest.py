@@ -11,7 +11,7 @@ from tests.support.virtual_time import VirtualClock
 
 @pytest.fixture
 def agents(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalAgents]:
-    """Agents of this process, over a network in memory."""
+    """Runs agents in this process, connected by an in-memory network."""
     folder = tmp_path_factory.mktemp("agents")  # short enough for unix sockets
     is_virtual = request.node.get_closest_marker("virtual_time")
     with VirtualClock() if is_virtual else nullcontext() as clock, LocalAgents(folder, clock) as running:

@@ -21,12 +21,13 @@ def tool(name):
 
 
 def edit(habit, body, turn, rng):
-    """Returns the cause, if the edit breaks the prefix of the turn before."""
+    """Apply a client's habit to `body`. Returns the cause of the break, if this breaks the previous turn's prefix."""
     messages = body["messages"]
     match habit:
         case "harmless":
             marked = {"type": "text", "text": messages[-1]["content"], "cache_control": {"type": "ephemeral"}}
-            messages[-1], body["temperature"] = {"content": [marked], "role": "user"}, rng.random()
+            messages[-1] = {"content": [marked], "role": "user"}
+            body["temperature"] = rng.random()
         case "clock":
             messages[0]["content"] = f"It is 09:{turn:02}.\n{messages[0]['content']}"
             return "system_changed"
@@ -39,7 +40,7 @@ def edit(habit, body, turn, rng):
             return "tools_reordered"
         case "retrieval":
             messages[-1]["content"] = f"{text(rng, 300)}\n{messages[-1]['content']}"
-            return "messages_changed" if turn > 1 else None  # before that, the two share nothing
+            return "messages_changed" if turn > 1 else None  # turns 0 and 1 share no user message
         case "window" if turn >= 3:
             del messages[1:-5]
             return "history_truncated"
@@ -70,24 +71,28 @@ def conversation(habit, rng):
 
 
 def log(seed, habits=HABITS):
-    """Interleaved requests, each with its cause."""
+    """The interleaved requests of one conversation per habit, as (body, expected cause of a break or None)."""
     rng = Random(seed)
     running = [conversation(habit, rng) for habit in habits]
-    return [next(one) for one in rng.sample(running * 6, 6 * len(running))]
+    return [next(turns) for turns in rng.sample(running * 6, 6 * len(running))]
 
 
 def in_api(path, body):
     if path == PATHS[0]:
         return body
+
     rest = {name: value for name, value in body.items() if name != "messages"}
-    (system, *messages), functions = body["messages"], [one["function"] for one in body["tools"]]
+    system, *messages = body["messages"]
+    functions = [entry["function"] for entry in body["tools"]]
     if path == PATHS[2]:
-        tools = [{"type": "function", **one} for one in functions]
+        tools = [{"type": "function", **function} for function in functions]
         return rest | {"instructions": system["content"], "input": messages, "tools": tools}
+
     blocks = [
-        {"type": "text", "text": one} for one in (f"x-anthropic-billing-header: {len(messages)}", system["content"])
+        {"type": "text", "text": part} for part in (f"x-anthropic-billing-header: {len(messages)}", system["content"])
     ]
     tools = [
-        {"name": one["name"], "description": one["description"], "input_schema": one["parameters"]} for one in functions
+        {"name": function["name"], "description": function["description"], "input_schema": function["parameters"]}
+        for function in functions
     ]
     return rest | {"system": blocks, "messages": messages, "tools": tools}

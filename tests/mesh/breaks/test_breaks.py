@@ -42,7 +42,7 @@ def add(known, body):
 
 @contextmanager
 def router(agents, **flags):
-    """Gives its node, and a function that sends a request."""
+    """Start a router. Yields its node, and a function that sends it a request."""
 
     async def post(path, body, key):
         async with (
@@ -70,7 +70,7 @@ def router(agents, **flags):
 def test_log_analysis_finds_exactly_the_injected_prefix_breaks_and_causes(breaks, seed, path):
     bodies, causes = zip(*log(seed), strict=True)
     found = json.loads(breaks([in_api(path, body) for body in bodies], "--json").out)["breaks"]
-    assert [(one["request"], one["cause"]) for one in found] == [one for one in enumerate(causes, 1) if one[1]]
+    assert [(row["request"], row["cause"]) for row in found] == [pair for pair in enumerate(causes, 1) if pair[1]]
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -82,7 +82,9 @@ def test_router_counts_and_logs_the_same_prefix_breaks_as_log_analysis(agents, c
         metrics = exposition_text(agents.do(node.queries.stats), {}, "")[0].decode()
     expected = Counter((body["model"], cause) for body, cause in log(1) if cause)
     assert {(row["model"], row["cause"]): row["requests"] for row in rows["causes"]} == expected
-    assert [one.fields.get("break") for one in caplog.records if hasattr(one, "fields")] == [one for _, one in log(1)]
+    assert [record.fields.get("break") for record in caplog.records if hasattr(record, "fields")] == [
+        cause for _, cause in log(1)
+    ]
     assert 'kvmesh_router_breaks_total{cause="system_changed",model="m"} 5.0' in metrics
 
 
@@ -97,7 +99,7 @@ def test_router_counts_no_prefix_break_across_clients_or_when_sorting_tools(agen
 def test_sorting_tools_preserves_the_rest_of_the_request_body():
     body = b'{"seed":1e400,"tools":[{"name":"b","z":1.10,"a":0},{"function":{"name":"a"}}]}'
     assert with_sorted_tools(body) == b'{"seed":1e400,"tools":[{"function":{"name":"a"}},{"name":"b","z":1.10,"a":0}]}'
-    assert all(with_sorted_tools(one) is one for one in (b"", b"{}", b"[]", b'{"tools":[1,2]}', b'{"tools":null}'))
+    assert all(with_sorted_tools(raw) is raw for raw in (b"", b"{}", b"[]", b'{"tools":[1,2]}', b'{"tools":null}'))
 
 
 @pytest.mark.parametrize("seen_share", [1.0, 0.5], ids=["one router", "one of two"])

@@ -30,20 +30,20 @@ def write(tmp_path):
 
 @pytest.fixture
 def found(run):
-    return lambda path: [(one["request"], one["cause"]) for one in json.loads(run(path, "--json").out)["breaks"]]
+    return lambda path: [(row["request"], row["cause"]) for row in json.loads(run(path, "--json").out)["breaks"]]
 
 
 def reordered(path):
-    """The tools change their order in request 4."""
+    """Requests whose tools change their order in request 4."""
     return [body | {"tools": body["tools"][:: 1 if turn < 3 else -1]} for turn, body in enumerate(BY_PATH[path]())]
 
 
 def litellm(path, body):
-    """As LiteLLM 1.108 logs it: for /v1/messages without the system prompt, and with tools in the form of chats."""
+    """A request as LiteLLM 1.108 logs it: for /v1/messages without the system prompt, and with tools in chat format."""
     parameters = {name: body[name] for name in ("tools", "instructions") if name in body}
     if path == MESSAGES:
-        functions = [{"name": one["name"], "parameters": one["input_schema"]} for one in body["tools"]]
-        parameters["tools"] = [{"type": "function", "function": one} for one in functions]
+        functions = [{"name": tool["name"], "parameters": tool["input_schema"]} for tool in body["tools"]]
+        parameters["tools"] = [{"type": "function", "function": function} for function in functions]
 
     call_type = {CHAT: "acompletion", RESPONSES: "aresponses", MESSAGES: "anthropic_messages"}[path]
     payload = {"call_type": call_type, "status": "success", "model": "hosted_vllm/m", "model_group": "m"}

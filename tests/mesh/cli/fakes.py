@@ -34,10 +34,11 @@ class CommandResult:
 
 
 class Cli:
-    """Runs commands in this process, without the variables of its environment."""
+    """Runs commands in this process, with the environment variables for kvmesh, colors and width unset."""
 
     def __init__(self, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-        self._capsys, self._monkeypatch = capsys, monkeypatch
+        self._capsys = capsys
+        self._monkeypatch = monkeypatch
         monkeypatch.setattr(typer.main, "get_command", command_tree)
         for name in [name for name in os.environ if name.startswith("KVMESH_")] + [
             "COLUMNS",
@@ -54,17 +55,17 @@ class Cli:
         return CommandResult(code, captured.out, captured.err)
 
     def answer(self, client: FakeClusterClient) -> None:
-        """Let `client` answer questions about the cluster."""
+        """Make the commands send their cluster queries to `client`."""
         self._monkeypatch.setattr(options, "open_cluster_client", client.open)
 
     def connect(self, mesh: FakeAgentClient) -> None:
-        """Let `mesh` serve the commands that move or mark chunks."""
+        """Make the commands that put, get, pin or evict chunks use `mesh`."""
         self._monkeypatch.setattr(options, "open_mesh", mesh.open)
 
 
 @dataclass
 class FakeClusterClient:
-    """Answers with the given documents."""
+    """A cluster client that returns the canned responses in `documents`."""
 
     documents: Mapping[str, Any]
     asked: list[Any] = field(default_factory=list)
@@ -115,7 +116,7 @@ class FakeClusterClient:
 
 @dataclass(frozen=True)
 class PutResult:
-    """Like `kvmesh.PutResult`."""
+    """A stand-in for `kvmesh.PutResult`."""
 
     stored: int
     existed: int
@@ -124,7 +125,7 @@ class PutResult:
 
 
 class FakeAgentClient:
-    """An agent in this process, with room for `room` chunks."""
+    """A fake `Mesh` that stores up to `room` chunks in a dict, and records the options of calls."""
 
     node = "n1"
 
@@ -132,11 +133,11 @@ class FakeAgentClient:
         self.room = room
         self.chunks: dict[bytes, Any] = {}
         self.pinned: set[bytes] = set()
-        self.told: dict[str, Any] = {}
+        self.call_options: dict[str, Any] = {}
         self.open_count = 0
 
     def open(self, agent: Any) -> FakeAgentClient:
-        self.told["agent"] = agent
+        self.call_options["agent"] = agent
         return self
 
     def __enter__(self) -> FakeAgentClient:
@@ -151,7 +152,7 @@ class FakeAgentClient:
     ) -> PutResult:
         import torch
 
-        self.told |= {"pin": pin, "ttl_s": ttl_s, "label": label}
+        self.call_options |= {"pin": pin, "ttl_s": ttl_s, "label": label}
         stored = existed = refused = 0
         for key, fill in chunks.items():
             if key in self.chunks:
@@ -159,15 +160,18 @@ class FakeAgentClient:
             elif len(self.chunks) >= self.room:
                 refused += 1
             else:
-                views = {n: torch.empty(s.shape, dtype=getattr(torch, s.dtype)) for n, s in space.tensors.items()}
-                made = views if len(views) > 1 else next(iter(views.values()))
-                fill(made)
-                self.chunks[key] = made
+                views = {
+                    name: torch.empty(spec.shape, dtype=getattr(torch, spec.dtype))
+                    for name, spec in space.tensors.items()
+                }
+                chunk = views if len(views) > 1 else next(iter(views.values()))
+                fill(chunk)
+                self.chunks[key] = chunk
                 stored += 1
         return PutResult(stored, existed, refused, stored * space.chunk_bytes)
 
     def get(self, space: Namespace, chain: Sequence[bytes], *, deadline_s: float) -> FakeHit:
-        self.told["deadline_s"] = deadline_s
+        self.call_options["deadline_s"] = deadline_s
         found = []
         for key in chain:
             if key not in self.chunks:
@@ -178,7 +182,7 @@ class FakeAgentClient:
         )
 
     def pin(self, chain: Sequence[bytes], *, keep_s: float | None, label: str) -> int:
-        self.told |= {"keep_s": keep_s, "label": label}
+        self.call_options |= {"keep_s": keep_s, "label": label}
         known = self.chunks.keys() & set(chain)
         self.pinned |= known
         return len(known)
@@ -196,11 +200,14 @@ class FakeAgentClient:
 
 
 class FakeHit:
-    """A hit whose chunks are all there at once."""
+    """A get result whose chunks are all available immediately."""
 
     def __init__(self, chunks: list[Any], reason: str, missing: tuple[str, ...]) -> None:
         self._chunks = chunks
-        self.count, self.fetched, self.bytes_moved, self.reason = len(chunks), 0, 0, reason
+        self.count = len(chunks)
+        self.fetched = 0
+        self.bytes_moved = 0
+        self.reason = reason
         self.missing = missing
 
     def __enter__(self) -> FakeHit:
@@ -214,7 +221,7 @@ class FakeHit:
 
 
 def findings_of(stats: Mapping[str, Any], check: str) -> list[Finding]:
-    """What doctor's `check` finds for a lone agent with these statistics."""
+    """The findings of the doctor check named `check`, for a single agent with these statistics."""
     view = {"nodes": [{"name": "a", "role": "agent", "state": "alive", "address": "a:1", "meta": {}}]}
     findings = check_running(FakeClusterClient({"nodes": view, "stats": stats}))
     return [finding for finding in findings if finding.name == check]

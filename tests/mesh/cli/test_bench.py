@@ -72,7 +72,7 @@ def test_crossover_measure_flag_adds_a_row_for_the_measured_bandwidth(
     assert [(row["link"], row["bytes_per_s"]) for row in rows] == [("1 Gbit/s", 1.25e8), ("measured", 2.5e9)]
 
 
-@pytest.mark.slow  # two agents
+@pytest.mark.slow  # starts two agents
 @pytest.mark.cluster
 def test_loopback_benchmark_completes_and_measures_over_1_mb_per_second() -> None:
     assert bench.loopback_bytes_per_s(chunks=2, rounds=1) > 1e6

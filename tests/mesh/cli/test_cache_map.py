@@ -102,7 +102,9 @@ def test_route_command_shows_the_breakdown_of_each_candidates_score(cli, agents,
         return cli("route", "--tokens", tokens, *flags, *at(agents, "a")).out
 
     wait_until(
-        lambda: [one["queue_s"] for one in json.loads(route("--json"))["candidates"]] == [1, 3], 10, "they report"
+        lambda: [candidate["queue_s"] for candidate in json.loads(route("--json"))["candidates"]] == [1, 3],
+        10,
+        "they report",
     )
     for candidate in json.loads(route("--json"))["candidates"]:
         *terms, total_s = candidate["score"].values()
@@ -121,7 +123,7 @@ def test_node_with_engine_down_is_reported_and_excluded_from_routing(cli, agents
         mesh.tell_load(0, serves={"tiny": CHAT}, url="http://127.0.0.1:1")
         assert "tiny up" in cli("nodes", *at(agents, "b")).out
     wait_until(lambda: "a: engine http://127.0.0.1:1 is down" in cli("nodes", *at(agents, "b")).err, 5, "it is down")
-    assert [one["node"] for one in asker.route(CHAT, [])["candidates"]] == ["b"]
+    assert [candidate["node"] for candidate in asker.route(CHAT, [])["candidates"]] == ["b"]
     assert "engines are down" in asker.route(CHAT, [], nodes=["a"])["reason"]
     [finding] = check_running(agents.mesh("a"))
     assert (finding.name, finding.status) == ("engine", "problem")
@@ -138,7 +140,7 @@ def test_node_serving_another_model_is_excluded_from_routing(cli, agents, tmp_pa
     (tokens := tmp_path / "t.json").write_text(json.dumps(TOKENS))
     for model, nodes in {"tiny": "ac", "alias": "ac", "large": "bc"}.items():
         found = json.loads(cli("route", "--tokens", tokens, "--model", model, "--json", *at(agents, "c")).out)
-        assert {one["node"] for one in found["candidates"]} == set(nodes)
+        assert {candidate["node"] for candidate in found["candidates"]} == set(nodes)
 
 
 def test_engine_health_state_tracks_load_reports_and_process_exit():

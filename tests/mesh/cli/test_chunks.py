@@ -21,7 +21,7 @@ SPACE_OF_TWO = {**SPACE, "layout": "x", "tensors": TENSORS}
 
 @pytest.fixture
 def prompt(tmp_path: Path) -> Callable[..., list[str]]:
-    """The arguments for a prompt with this number of chunks."""
+    """A function that returns the CLI arguments for a prompt with a given number of chunks."""
 
     def write(chunks: int = 3, space: dict[str, Any] = SPACE) -> list[str]:
         (tmp_path / "t.json").write_text(json.dumps(list(range(8 * chunks + 1))))
@@ -42,7 +42,7 @@ def test_put_get_round_trip(cli: Cli, prompt: Callable[..., list[str]], tmp_path
     more = ("--pin", "--ttl", "60", "--label", "handbook", "--agent", "/a.sock")
     ran = cli("put", tmp_path / "in.safetensors", *prompt(), *more)
     assert (ran.code, ran.out) == (0, "3 chunks stored on n1 (768 B), 0 existed, 0 refused\n")
-    assert mesh.told == {"agent": Path("/a.sock"), "pin": True, "ttl_s": 60.0, "label": "handbook"}
+    assert mesh.call_options == {"agent": Path("/a.sock"), "pin": True, "ttl_s": 60.0, "label": "handbook"}
     ran = cli("put", tmp_path / "in.safetensors", *prompt(), "--json")
     assert json.loads(ran.out) == {
         "node": "n1", "namespace": Namespace(**SPACE).id, "chunks": 3,
@@ -52,7 +52,7 @@ def test_put_get_round_trip(cli: Cli, prompt: Callable[..., list[str]], tmp_path
     ran = cli("get", *prompt(), "--out", out, "--deadline", "2")
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.startswith(f"3 of 3 chunks written to {out}")
-    assert mesh.told["deadline_s"] == 2.0
+    assert mesh.call_options["deadline_s"] == 2.0
     with safe_open(out, framework="pt") as file:
         assert {name: file.get_tensor(name).flatten()[0].item() for name in file.keys()} == {  # noqa: SIM118
             "chunk.0.kv": 0.0, "chunk.1.kv": 1.0, "chunk.2.kv": 2.0
@@ -188,7 +188,7 @@ def test_failed_chunk_file_write_preserves_the_existing_file(tmp_path: Path):
     with pytest.raises(SettingsError, match="cannot write"):
         save_chunks(tmp_path / "directory", space, [], [])
     assert path.read_text() == "old"
-    assert sorted(one.name for one in tmp_path.iterdir()) == ["directory", "x.safetensors"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["directory", "x.safetensors"]
 
 
 def test_pin_unpin_and_evict_report_how_many_chunks_they_changed(
@@ -203,7 +203,7 @@ def test_pin_unpin_and_evict_report_how_many_chunks_they_changed(
     ran = cli("pin", *arguments, "--keep", "10m", "--label", "handbook")
     assert ran.code == 2
     assert "only 2 of 3 chunks are retained: the others are not on this node" in ran.err
-    assert (mesh.told["keep_s"], mesh.told["label"]) == (600.0, "handbook")
+    assert (mesh.call_options["keep_s"], mesh.call_options["label"]) == (600.0, "handbook")
     assert "--keep 'soon' is not a duration: write for example 90s" in cli("pin", *arguments, "--keep", "soon").err
     key = next(iter(mesh.chunks)).hex()
     assert json.loads(cli("unpin", "--key", key, "--json").out) == {"node": "n1", "chunks": 1, "unpinned": 1}

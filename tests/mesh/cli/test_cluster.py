@@ -35,7 +35,7 @@ def files(tmp_path: Path) -> Path:
 
 
 def at(process: Process) -> tuple[str, str]:
-    """The flag for the process that answers a question about the cluster."""
+    """The flag that directs a cluster query to `process`."""
     if process.ready["role"] == "agent":
         return "--agent", str(process.socket)
     return "--controller", process.address

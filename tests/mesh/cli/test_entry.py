@@ -20,7 +20,7 @@ COMMANDS = [
 ]  # fmt: skip
 
 
-@pytest.mark.slow  # a fresh interpreter
+@pytest.mark.slow  # starts an interpreter
 def test_help_does_not_import_heavy_dependencies():
     heavy = ("numpy", "torch", "zmq", "transformers", "asyncio", "msgspec", "psutil", "safetensors", "rich")
     program = (
@@ -32,7 +32,7 @@ def test_help_does_not_import_heavy_dependencies():
     assert (ran.returncode, ran.stderr) == (0, "")
 
 
-@pytest.mark.slow  # a fresh interpreter
+@pytest.mark.slow  # starts an interpreter
 def test_cli_module_exits_141_silently_on_broken_pipe():
     read, write = os.pipe()
     os.close(read)

@@ -23,7 +23,7 @@ OURS = kvmesh.Namespace(**SPACE)
 TOKENS = list(range(8 * 5))
 CHAIN = OURS.chain(TOKENS)
 ROOM = {"memory": 4 * 4096}
-"""An agent has room for few chunks, so it soon evicts the end of a prompt."""
+"""Agent settings with so little memory that the end of a prompt is soon evicted."""
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ def test_explain_last_and_top_show_recent_gets(cli: Cli, agents: LocalAgents) ->
             assert (ran.code, "engines on a-node-with-a-long-name" in ran.err) == (0, command is last)
             assert max(map(len, ran.out.splitlines())) <= columns
             if command is not last:
-                assert "3m" in ran.out  # of prefill, less what the get took
+                assert "3m" in ran.out  # the prefill time saved, minus the duration of the get
             if len(command) < 4:
                 assert "evicted" in ran.out
 

@@ -27,7 +27,7 @@ SAVED = {
     "gzip": lambda text: gzip.compress(text.encode("utf-8-sig")),
 }
 FORMS = {
-    "lines": lambda items: "".join(json.dumps(one, ensure_ascii=False) + "\n" for one in items) + "\n",
+    "lines": lambda items: "".join(json.dumps(item, ensure_ascii=False) + "\n" for item in items) + "\n",
     "list": lambda items: json.dumps(items, indent=2),
 }
 
@@ -58,7 +58,9 @@ def test_request_file_format_is_detected_from_content(tmp_path, saved, form, nam
     ],
 )
 def test_single_request_is_detected_in_each_supported_json_wrapper(tmp_path, item):
-    assert [one["messages"] for one in documents(save(tmp_path, "a.json", json.dumps(item, indent=1)))] == [HELLO]
+    assert [document["messages"] for document in documents(save(tmp_path, "a.json", json.dumps(item, indent=1)))] == [
+        HELLO
+    ]
 
 
 @pytest.mark.parametrize(
@@ -172,7 +174,12 @@ def test_check_command_reads_questions_from_eval_datasets_and_spreadsheets(tmp_p
         {"question": "c", "answers": {"text": ["x"], "answer_start": [4]}}, {"question": "d", "answer": " "},
     ]  # fmt: skip
     found = _questions(save(tmp_path, "q", FORMS[form](items)))
-    assert [(one.answer, *one.other_answers) for one in found] == [("38 euros", "38"), ("38",), ("x",), ("",)]
+    assert [(question.answer, *question.other_answers) for question in found] == [
+        ("38 euros", "38"),
+        ("38",),
+        ("x",),
+        ("",),
+    ]
     assert "ignoring 'id'" in capsys.readouterr().err
     with pytest.raises(SettingsError, match="has no questions"):
         _questions(save(tmp_path, "q", "\n"))
@@ -193,7 +200,7 @@ def test_stdin_is_decoded_the_same_way_as_files(monkeypatch, saved):
 def test_keys_command_reads_key_file_format_on_stdin_but_rejects_multiple_keys(monkeypatch):
     def key(*keys):
         text = "# gossip keys of kvmesh, the primary first\n" + "".join(
-            f"{base64.b64encode(one).decode()}\n" for one in keys
+            f"{base64.b64encode(key).decode()}\n" for key in keys
         )
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
         return gossipkeys._key("remove", "-")

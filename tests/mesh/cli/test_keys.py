@@ -100,7 +100,7 @@ def test_keys_command_reports_how_many_nodes_applied_the_change(cli: Cli, operat
 def test_keys_command_reads_key_from_stdin(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     client = FakeClusterClient({"nodes": NODES, "keys": result("use", ok("a"))})
     cli.answer(client)
-    for encoding in ("utf-8", "utf-16"):  # the second one is PowerShell's
+    for encoding in ("utf-8", "utf-16"):  # PowerShell writes UTF-16
         client.asked.clear()
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(f"{key_to_text(NEW)}\n".encode(encoding))))
         assert cli("keys", "use", "-").code == 0

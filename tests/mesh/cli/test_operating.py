@@ -19,7 +19,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.cluster
-@pytest.mark.slow  # a process
+@pytest.mark.slow  # starts a process
 def test_agent_json_log_reports_disk_engine_and_shutdown(tmp_path):
     with Cluster(tmp_path) as cluster:
         flags = ["--log-format", "json", "--log-level", "info", "--disk", f"{tmp_path}:8MiB"]
@@ -46,7 +46,7 @@ def test_log_formatters_prevent_log_injection_through_names():
 
 
 @pytest.mark.cluster
-@pytest.mark.slow  # a process
+@pytest.mark.slow  # starts a process
 def test_http_loopback_flag_serves_on_localhost_despite_other_bind_address(tmp_path):
     with Cluster(tmp_path) as cluster:
         flags = ["--bind", "127.0.0.2", "--http-port", "0", "--http-loopback"]

@@ -22,7 +22,7 @@ Given = list[NodeSettings]
 
 @pytest.fixture
 def given(monkeypatch: pytest.MonkeyPatch) -> Iterator[Given]:
-    """The settings of the processes. Each prints its ready line and ends."""
+    """Records the settings that nodes are started with. Each node only prints its ready line and returns."""
     found: Given = []
 
     def run(settings: NodeSettings, on_ready: Callable[[dict[str, Any]], None]) -> None:
@@ -88,7 +88,7 @@ def test_kubernetes_service_variables_are_ignored(cli: Cli, given: Given):
     ports = [parameter.envvar for command in ("agent", "controller", "router") for parameter in flags_of(command)]
     ports = [name for name in ports if str(name).endswith("_PORT")]
     assert len(set(ports)) == 6
-    for protocol in ("tcp", "udp", "sctp"):  # of a Service called kvmesh-http, and so on
+    for protocol in ("tcp", "udp", "sctp"):  # Kubernetes sets such variables for a Service like kvmesh-http
         env = dict.fromkeys(ports, f"{protocol}://10.0.0.1:80")
         for command in ("agent", "controller", "router"):
             assert cli(command, env=env).code == 0
@@ -99,7 +99,7 @@ def test_kubernetes_service_variables_are_ignored(cli: Cli, given: Given):
 def flags_of(command: str) -> list[Any]:
     group = typer.main.get_command(app)
     assert isinstance(group, TyperGroup)
-    return [one for one in group.commands[command].params if isinstance(one, TyperOption)]
+    return [parameter for parameter in group.commands[command].params if isinstance(parameter, TyperOption)]
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_ready_message_lists_mesh_gossip_and_http_addresses(capsys: pytest.Captu
 
 
 VALUES = [
-    # name, the field in the settings, the values of the flag, the variable and the file, and the results
+    # Columns: setting, its field, its values in (flag, environment variable, file), and the parsed values.
     ("name", "name", ("f", "v", "t"), ("f", "v", "t")),
     ("bind", "bind", ("localhost", "::1", "127.0.0.1"), ("localhost", "::1", "127.0.0.1")),
     ("mesh-port", "mesh_port", (1, 2, 3), (1, 2, 3)),
@@ -278,7 +278,7 @@ def test_invalid_agent_flag_exits_2_with_an_explanation(cli: Cli, given: Given, 
 
 
 def test_logs_go_to_stderr_filtered_by_log_level(cli: Cli, given: Given, capsys: pytest.CaptureFixture[str]):
-    cli("agent", "--log-level", "WARNING")  # as many programs write it
+    cli("agent", "--log-level", "WARNING")  # many programs write log levels in capitals
     logging.getLogger("kvmesh.x").info("quiet")
     logging.getLogger("kvmesh.x").warning("loud")
     captured = capsys.readouterr()

@@ -52,7 +52,7 @@ def test_mesh_client_is_thread_safe(agents: LocalAgents) -> None:
 
 
 def test_asyncio_client_has_every_blocking_client_method_except_start_pinning() -> None:
-    calls = {name for name, one in inspect.getmembers(kvmesh.Mesh, inspect.isfunction) if not name.startswith("_")}
+    calls = {name for name, method in inspect.getmembers(kvmesh.Mesh, inspect.isfunction) if not name.startswith("_")}
     assert {name for name in calls if not hasattr(aio.AsyncMesh, name)} == {"start_pinning"}, "that is for engines"
 
 
@@ -67,7 +67,7 @@ def test_asyncio_client_behaves_like_the_blocking_client(agents: LocalAgents) ->
             async with mesh.get(SPACE, chain) as hit:
                 assert [torch.equal(view, values[key]) for view, key in zip(hit, chain, strict=True)] == [True] * 3
             assert await mesh.pin(chain) == await mesh.keep(chain, 60) == 3
-            assert [one["kept"] for one in (await mesh.inspect(chain))["chunks"]] == [True] * 3
+            assert [row["kept"] for row in (await mesh.inspect(chain))["chunks"]] == [True] * 3
             assert await mesh.unpin(chain) == 3
             assert await mesh.prefetch(SPACE, chain) == 0
             assert await mesh.lookup(SPACE, chain) == kvmesh.Lookup(len(chain), len(chain))
@@ -185,7 +185,7 @@ def test_pending_get_misses_on_agent_shutdown_and_raises_on_disconnect(agents: L
 
 
 class Raw:
-    """A client that says whatever it likes."""
+    """A raw socket client that can violate the protocol."""
 
     def __init__(self, path: Path) -> None:
         self.socket = socket.socket(socket.AF_UNIX)
@@ -196,7 +196,7 @@ class Raw:
         self.socket.sendall(LENGTH.pack(len(body)) + body)
 
     def hear(self) -> list[protocol.Reply]:
-        """All that comes until the agent closes."""
+        """Read all replies until the agent closes the connection."""
         data, reader, found = b"x", FrameReader(), []
         while data:
             data, fds, _, _ = socket.recv_fds(self.socket, 1 << 16, 1)
@@ -247,7 +247,7 @@ def test_client_rejects_agent_with_incompatible_protocol_version(tmp_path: Path)
         listening.listen()
 
         def serve() -> None:
-            for answer in (*[refusal] * 2, *[b"\x05\x00\x00\x00HTTP!"] * 2, b""):  # each of two versions is tried
+            for answer in (*[refusal] * 2, *[b"\x05\x00\x00\x00HTTP!"] * 2, b""):  # two protocol versions are tried
                 connection, _ = listening.accept()
                 connection.recv(1000)
                 connection.sendall(answer)

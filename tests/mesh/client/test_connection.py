@@ -41,14 +41,14 @@ def tensor(value: float) -> torch.Tensor:
 
 
 def fill_up(agents: LocalAgents, name: str) -> None:
-    """Put so much that all goes that may be evicted."""
+    """Put enough chunks to evict everything that is evictable."""
     with kvmesh.connect(agents.directory / f"{name}.sock") as mesh:
         for first in range(10_000, 11_000, 50):
             mesh.put(SPACE, {chain_of(1, first)[0]: tensor(9)})
 
 
 def stalled_peer(agents: LocalAgents, chain: list[bytes]) -> agent.Agent:
-    """A small agent b, whose peer a holds `chain` and gives nothing."""
+    """Start a small agent b, whose peer a holds `chain` but never sends it."""
     agents.start("a")
     b = agents.start("b", memory=8 * SPACE.chunk_bytes, join=("a",))
     agents.wait_alive(b, "a")
@@ -66,7 +66,7 @@ def test_abandoning_a_get_keeps_leases_of_tensor_views_from_earlier_gets(agents:
     with mesh.get(SPACE, near) as hit:
         view = hit[0]
     with mesh.get(SPACE, far, deadline_s=30):
-        pass  # it has the connection that the view's lease hangs on
+        pass  # this get uses the connection that owns the view's lease
     fill_up(agents, "b")
     assert torch.equal(view, tensor(1))
     del view
@@ -171,7 +171,7 @@ def test_get_deadline_includes_time_spent_waiting_for_a_pooled_connection(
     if way == "threads":
         mesh = agents.mesh("a")
         taken = [mesh._pool.take() for _ in range(CLIENT_CONNECTIONS_MAX)]
-        others = threading.Thread(target=lambda: free.wait() and [mesh._pool.put_back(one) for one in taken])
+        others = threading.Thread(target=lambda: free.wait() and [mesh._pool.put_back(pooled) for pooled in taken])
         others.start()
         timer.start()
         mesh.get(SPACE, chain_of(1), deadline_s=5).close()
@@ -260,7 +260,7 @@ def test_view_freed_during_hit_close_releases_its_lease_once() -> None:
     ends = {offset: leases.look_at(offset) for offset in (0, 4096)}
 
     class Collected(list[int]):
-        """As if the garbage collector ran while the offsets are looked through."""
+        """A list of offsets that simulates a garbage collection while it is traversed."""
 
         def __iter__(self) -> Iterator[int]:
             for offset in super().__iter__():
@@ -352,7 +352,7 @@ def test_closing_the_asyncio_client_does_not_block_the_event_loop(agents: LocalA
         getting = asyncio.create_task(mesh.get(SPACE, chain_of(1), deadline_s=10).__aenter__())
         await asyncio.to_thread(agents.wait_for, lambda: b.store.stats().reserved_chunks == 1)
         getting.cancel()
-        # Only this loop's next turn lets the holder go on, so closing must not wait on the loop itself.
+        # The peer resumes only from a callback on this event loop, so `close` must not block the loop.
         asyncio.get_running_loop().call_later(0.02, agents._loop.call_soon_threadsafe, agents.network.resume, "a")
         began = time.monotonic()
         await mesh.close()
@@ -366,7 +366,7 @@ def test_closing_the_asyncio_client_does_not_block_the_event_loop(agents: LocalA
 # --- waiting ---------------------------------------------------------------------------------------------------------
 @pytest.fixture
 def pipe() -> Iterator[tuple[select.poll, socket.socket]]:
-    """What is waited for, and the other end."""
+    """A poll object for one end of a socket pair, and the other end."""
     near, far = socket.socketpair()
     readable = select.poll()
     readable.register(near, select.POLLIN)
@@ -381,7 +381,7 @@ def test_spin_wait_times_out_without_data_and_succeeds_when_readable(pipe: tuple
     assert not lookout.wait(readable, began_s + 0.0002)
     assert time.monotonic() >= began_s + 0.0002
     far.send(b"x")
-    lookout = connection._SpinWait()  # the first one sleeps for a while if others took the processor meanwhile
+    lookout = connection._SpinWait()  # the first instance may have backed off under CPU contention
     assert lookout.wait(readable, time.monotonic() + LONG_S)
 
 

@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 
 @contextmanager
 def controller(state: Path, key_file: Path | None = None, mesh_port: int = 0) -> Iterator[str]:
-    """A controller over zmq, on a loop in a thread; its address."""
+    """Run a controller over ZeroMQ on a thread of its own, and yield its address."""
     loop, address, stop = asyncio.new_event_loop(), list[str](), asyncio.Event()
     ready = threading.Event()
 

@@ -34,7 +34,7 @@ from tests.support.waiting import wait_until
 MIB = 1 << 20
 STEP = 64 * 1024
 COPY_FAULTS = [fault for fault in FAULTS if fault not in ("events do not wait", "kernels over all layers raise")]
-"""Those that a path without events and kernels meets."""
+"""The faults that affect copies without CUDA events and kernels."""
 
 
 @pytest.fixture(autouse=True)
@@ -49,7 +49,7 @@ def runtime(monkeypatch):
 
 @pytest.fixture
 def mesh(agents, monkeypatch):
-    """Of an agent whose arena has 32 registrations."""
+    """A client of an agent whose arena is registered with CUDA in 32 ranges."""
     monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
     agents.start("a", memory=2 * MIB, allocated=True)
     return agents.mesh("a")
@@ -67,10 +67,10 @@ def random_bytes(*shape):
 
 
 def round_trip(mesh, number=0):
-    """Put chunks from a GPU that begin and end within registrations, and copy them back as `MeshModel` does."""
+    """Put GPU chunks that begin and end inside registered ranges, and copy them back as `MeshModel` does."""
     space = space_of(3, 10_000, dtype="float32")
     contents = {key: torch.rand(10_000, 3).T for key in space.chain([number, 1, 2])}
-    assert mesh.put(space, {key: GpuTensor(one, 3) for key, one in contents.items()}).stored == 3
+    assert mesh.put(space, {key: GpuTensor(content, 3) for key, content in contents.items()}).stored == 3
     with mesh.get(space, list(contents)) as hit:
         for view, content in zip(hit, contents.values(), strict=True):
             assert torch.equal(view, content)

@@ -14,7 +14,7 @@ from kvmesh.client import checksums, hashed_copy
 from kvmesh.client.hashed_copy import NO_TARGET, copy_and_hash
 
 MIB = 1 << 20
-# Where XXH3 changes its ways (240 bytes), and around stripes (64) and blocks (1024).
+# Sizes around XXH3's switch of algorithms (240 bytes), its stripes (64) and its blocks (1024).
 SIZES = [1, 240, 241, 1023, 1024, 1025, 1087, 1088, 1089, 2048, 2049, 3072, 3073, 5000, 65_536, MIB + 7]
 
 

@@ -80,15 +80,15 @@ def test_requested_lease_time_is_clamped(asked: float, given: float) -> None:
 
 # --- the client's side -----------------------------------------------------------------------------------------------
 class Leased:
-    """Leases that note what they are told."""
+    """Fake leases that record each expiry time that they are given."""
 
     def __init__(self, epoch: int = 1) -> None:
         self.epoch, self.session, self.get = epoch, 3, 4
         self.begun = True
-        self.told: list[float] = []
+        self.expiries: list[float] = []
 
     def last_until(self, expires_s: float) -> None:
-        self.told.append(expires_s)
+        self.expiries.append(expires_s)
 
 
 def test_renewal_thread_exits_after_the_last_lease() -> None:
@@ -103,14 +103,14 @@ def test_renewal_thread_exits_after_the_last_lease() -> None:
     leases = Leased()
     before = time.monotonic()
     renewals.add(leases)
-    wait_until(lambda: len(leases.told) >= 2, 10, "the leases are renewed twice")
+    wait_until(lambda: len(leases.expiries) >= 2, 10, "the leases are renewed twice")
     assert asked[0] == [(3, 4)]
-    assert all(until > before + 0.03 for until in leases.told)
+    assert all(until > before + 0.03 for until in leases.expiries)
     renewals.discard(leases)
     assert ended.wait(10), "without leases the thread ends"
     renewals.add(leases)
-    told = len(leases.told)
-    wait_until(lambda: len(leases.told) > told, 10, "it starts again with the next lease")
+    told = len(leases.expiries)
+    wait_until(lambda: len(leases.expiries) > told, 10, "it starts again with the next lease")
     renewals.discard(leases)
     renewals.close()
 
@@ -131,13 +131,13 @@ def test_renewal_reply_updates_leases(answer: tuple[int, list[bool]] | None, tol
     leases = Leased()
     renewals.add(leases)
     assert asked.wait(10)
-    wait_until(lambda: len(leases.told) >= len(told), 10, "the leases are told")
+    wait_until(lambda: len(leases.expiries) >= len(told), 10, "the leases are told")
     renewals.discard(leases)
     renewals.close()
-    assert leases.told[:1] == told
+    assert leases.expiries[:1] == told
 
 
-# --- both ------------------------------------------------------------------------------------------------------------
+# --- agent and client together ---------------------------------------------------------------------------------------
 def put(mesh: kvmesh.Mesh) -> None:
     mesh.put(SPACE, {key: torch.full((2, 2, 2, 16, 16), float(number)) for number, key in enumerate(CHAIN)})
 
@@ -159,7 +159,7 @@ def test_paused_client_detects_expired_leases_before_reading(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = agents.start("a")
-    monkeypatch.setattr(LeaseRenewer, "add", lambda *_: None)  # as if this process did not run
+    monkeypatch.setattr(LeaseRenewer, "add", lambda *_: None)  # as if the client were suspended
     with kvmesh.connect(agents.directory / "a.sock", lease_s=0.1) as mesh:
         put(mesh)
         hit = mesh.get(SPACE, CHAIN)
@@ -208,7 +208,7 @@ def test_renewal_sent_before_its_get_request_does_not_expire_the_lease(
     add = LeaseRenewer.add
 
     def at_once(renewals: LeaseRenewer, leases: Any) -> None:
-        """As if the renewing thread had its turn before the request is sent."""
+        """Simulate a renewal thread that runs before the request is sent."""
         add(renewals, leases)
         renewals._renew([leases])
 
@@ -230,7 +230,7 @@ def test_renewal_racing_with_release_does_not_invalidate_the_hit(
     notify, crossed = AgentSocket.notify, []
 
     def then_renew(connection: AgentSocket, message: Any) -> None:
-        """As if the renewing thread had taken its list before the release, and reached the agent after it."""
+        """Simulate a renewal that lists its leases before the release, and reaches the agent after it."""
         notify(connection, message)
         if last != "a view" or message.offsets == hit._offsets[:1]:
             agents.wait_for(lambda: len(a.leases) == 0)
@@ -270,7 +270,7 @@ def test_lease_expiry_error_takes_precedence_over_another_kvmesh_error(
 ) -> None:
     """Otherwise an engine would use the data it has already copied, part of which may belong to another chunk."""
     a = agents.start("a")
-    monkeypatch.setattr(LeaseRenewer, "add", lambda *_: None)  # as if this process did not run
+    monkeypatch.setattr(LeaseRenewer, "add", lambda *_: None)  # as if the client were suspended
     with kvmesh.connect(agents.directory / "a.sock", lease_s=0.05) as mesh:
         put(mesh)
         hit = mesh.get(SPACE, CHAIN)
@@ -287,7 +287,7 @@ def test_lease_expiry_during_fetch_turns_the_get_into_a_miss(
     put(agents.mesh("a"))
     agents.wait(b, lambda: b.node.discovery.map.has("a", CHAIN[-1]))
     agents.do(lambda: agents.network.stall("a"))
-    monkeypatch.setattr(LeaseRenewer, "add", lambda *_: None)  # as if this process did not run
+    monkeypatch.setattr(LeaseRenewer, "add", lambda *_: None)  # as if the client were suspended
     with kvmesh.connect(agents.directory / "b.sock", lease_s=0.05) as mesh:
         hit = mesh.get(SPACE, CHAIN, deadline_s=20)
         agents.wait_for(lambda: b.leases.expire(time.monotonic()) == 1)

@@ -35,7 +35,7 @@ def test_dead_clients_reservation_is_freed_even_if_its_forked_child_is_alive(age
     child = os.fork()
     if child == 0:
         os.close(far)
-        os.read(near, 1)  # until the parent has seen enough
+        os.read(near, 1)  # keep the child alive during the parent's checks
         os._exit(0)
     try:
         with mesh._connection(SPACE) as held:
@@ -111,7 +111,7 @@ def test_connection_returned_after_agent_exit_does_not_keep_the_arena_mapped(
     wait_until(lambda: not connections._arenas, 10, "the end is noticed")
     if is_restarted:
         agents.start("a")
-        late.insert(0, connections.take())  # it comes back last, and lies on top of the dead one
+        late.insert(0, connections.take())  # returned last, so it covers the dead connection in the pool
     while late:
         connections.put_back(late.pop())
     wait_until(lambda: arena() is None, 10, "it is unmapped")
@@ -150,7 +150,7 @@ def test_closing_a_partly_read_hit_releases_all_leases_except_live_views(agents:
     assert torch.equal(view, tensor(SPACE, 0))
     with mesh.get(SPACE, chain) as hit:
         other = hit[1]
-    mesh.get(SPACE, chain).close()  # on the connection that the lease of this view hangs on
+    mesh.get(SPACE, chain).close()  # uses the connection that owns the view's lease
     wait_until(lambda: leases(b, agents) == 2, 10, "nobody has read the report")
     del view, other
     wait_until(lambda: leases(b, agents) == 0, 10, "all leases are back")
@@ -163,7 +163,7 @@ def test_client_without_open_connection_detects_agent_exit(
     agents.start("a")
     mesh = agents.mesh("a")
     mesh.put(SPACE, {chain_of(SPACE, 1)[0]: tensor(SPACE, 1)})
-    mesh.get(SPACE, chain_of(SPACE, 1)).close()  # at once: the only connection is closed with it
+    mesh.get(SPACE, chain_of(SPACE, 1)).close()  # closing a get early also closes the only connection
     time.sleep(0.05)
     assert mesh._pool._arenas, "the agent is there"
     mesh.get(SPACE, chain_of(SPACE, 1)).close()

@@ -68,7 +68,7 @@ def test_new_arena_is_registered_after_the_old_one_and_copies_do_not_wait(
     assert pinned_of(mesh).registered_bytes == 0
 
     may_unregister.set()
-    late_gpu.wait_until_unregistered()  # also for the thread that registers
+    late_gpu.wait_until_unregistered()  # also waits for the registration thread
     assert pinned_of(mesh).registered_bytes == ARENA_BYTES
     assert len(runtime.registered) == ARENA_BYTES // STEP
     assert "Lower --gpu-memory-utilization" not in caplog.text

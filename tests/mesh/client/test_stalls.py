@@ -68,7 +68,8 @@ def test_get_queued_behind_another_shard_does_not_hit_stall_timeout(reader, monk
             other_is_sent.set()
 
     delay_chunks(monkeypatch, one_after_the_other)
-    monkeypatch.setattr(hit_module, "CLIENT_REPLY_GRACE_S", 1.0)  # so the client needs the agent's signs of life
+    # The client must rely on the agent's progress messages.
+    monkeypatch.setattr(hit_module, "CLIENT_REPLY_GRACE_S", 1.0)
 
     with reader.get(SPACE, OTHER, deadline_s=3600), reader.get(SPACE, CHAIN, deadline_s=3600, stall_s=1) as hit:
         assert hit.count == len(CHAIN)

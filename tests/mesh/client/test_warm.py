@@ -30,13 +30,13 @@ from tests.support.waiting import wait_until
 
 
 class TokenCountingEngine(StubEngine):
-    """Answers with the number of tokens, and can be busy."""
+    """A stub engine that responds with the prompt's token count, and can report that it is busy."""
 
     def __init__(self) -> None:
         super().__init__("m")
         self.waiting = 0
         self.refuses = ""
-        """Texts with this are refused."""
+        """The engine rejects prompts that contain this text."""
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         if request.path == "/metrics":
@@ -79,13 +79,13 @@ def mesh(agents: LocalAgents) -> Mesh:
 
 
 def stored(mesh: Mesh, engine: TokenCountingEngine, first: int = 0, space: kvmesh.Namespace = SPACE) -> None:
-    """What an engine with the connector would have stored."""
+    """Store the chunks that an engine with the connector would have stored."""
     for document in engine.requests()[first:]:
         mesh.put(space, dict.fromkeys(space.chain(tokens_of(document)), lambda view: view.zero_()))
 
 
 def connect(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From now on the engine stores and retains each prompt, as with the connector."""
+    """Make the stub engine store and retain each prompt, as an engine with the connector does."""
     ask = warming.Engine.ask
 
     def storing(self: warming.Engine, path: str, body: Any = None, **more: Any) -> bytes:
@@ -100,7 +100,7 @@ def connect(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def join_requests() -> None:
-    """Wait for the threads that ask an engine."""
+    """Wait for the threads that send requests to an engine."""
     for thread in threading.enumerate():
         if thread.name == "kvmesh-warm":
             thread.join(10)
@@ -115,7 +115,7 @@ def test_warm_skips_already_computed_documents(mesh: Mesh, engine: TokenCounting
     sizes = [len(tokens_of(document)) for document in engine.requests()]
     assert (done.computed, done.skipped, done.failed, done.tokens) == (3, 0, {}, sum(sizes))
     assert done.size_bytes == sum(size // SPACE.chunk_tokens for size in sizes) * SPACE.chunk_bytes
-    first = next(one for one in engine.requests() if "document 0" in json.dumps(one))
+    first = next(request for request in engine.requests() if "document 0" in json.dumps(request))
     assert first["messages"][0] == {"role": "system", "content": "You help."}
     assert (first["model"], first["max_tokens"]) == ("m", 1)
     assert first["kv_transfer_params"] == {
@@ -167,14 +167,14 @@ def test_warm_recomputes_documents_for_new_model_revision_while_old_one_runs(
             serves_all=True,
         )
     )
-    mesh.tell_load(0, serves={"m": SPACE})  # the old one reports last
+    mesh.tell_load(0, serves={"m": SPACE})  # the old engine reports last
     assert mesh.warm(engine.url, texts(2)).computed == 2
     stored(mesh, engine, space=new)
     assert mesh.warm(engine.url, texts(2)).skipped == (2 if tells_url else 0)
 
 
 def test_warm_skips_no_document_for_hybrid_model(mesh: Mesh, engine: TokenCountingEngine) -> None:
-    """Its attention layers may have all chunks of a document, while no recurrent state is stored at its end."""
+    """A hybrid model's attention layers may have all chunks of a document, with no recurrent state at its end."""
     mesh.tell_load(0, serves={"m": SPACE}, serves_all=False)
     mesh.warm(engine.url, texts(1))
     stored(mesh, engine)
@@ -258,7 +258,7 @@ def test_warm_handles_edge_case_requests_from_a_request_log(mesh: Mesh, engine: 
     }
     done = mesh.warm(engine.url, requests, system="You help.")
     assert (done.computed, sorted(done.failed)) == (2, ["cut", "negative", "no message"])
-    [first] = [one for one in engine.requests() if len(one.get("messages", ())) == 2]
+    [first] = [request for request in engine.requests() if len(request.get("messages", ())) == 2]
     assert (first["messages"], "top_logprobs" in first) == (own, False)
     mesh.put(SPACE, dict.fromkeys(SPACE.chain(tokens_of({"prompt": "a" * 50})), lambda view: view.zero_()))
     assert mesh.warm(engine.url, {"two": requests["two"]}).computed == 1, "the second of them is not there"
@@ -325,7 +325,7 @@ def test_closing_asyncio_client_does_not_wait_for_cancelled_warm(
 def test_warm_recomputes_chunks_held_only_on_gpu(
     mesh: Mesh, engine: TokenCountingEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No other node can read it there, and the engine drops it when it likes."""
+    """Other nodes cannot read a chunk from GPU memory, and the engine may evict it at any time."""
 
     def locate(chain: Sequence[bytes]) -> dict[str, Any]:
         holder = {"node": "a", "run_chunks": len(chain), "tier": "gpu", "shared_chunks": len(chain) - 1}
@@ -408,8 +408,8 @@ def test_warm_command_prefills_files_and_reports_bad_input(
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.startswith("3 documents prefilled: ")
     assert "; 0 already cached\n" in ran.out
-    assert all(one["kv_transfer_params"]["kvmesh"]["keep_s"] == 86_400 for one in engine.requests())
-    assert not any("stream" in one for one in engine.requests())
+    assert all(request["kv_transfer_params"]["kvmesh"]["keep_s"] == 86_400 for request in engine.requests())
+    assert not any("stream" in request for request in engine.requests())
     stored(mesh, engine)
     document = json.loads(cli(*command, tmp_path / "a.txt", "--json", env=key).out)
     assert (document["documents"], document["skipped"]) == (1, 1)
@@ -449,4 +449,7 @@ def test_model_argument_overrides_only_models_the_engine_does_not_serve(
 ) -> None:
     engine.models = ["m", "adapter"]
     mesh.warm(engine.url, {name: {"model": name, "prompt": name} for name in ("hosted", "adapter")}, model="m")
-    assert {one["prompt"]: one["model"] for one in engine.requests()} == {"hosted": "m", "adapter": "adapter"}
+    assert {request["prompt"]: request["model"] for request in engine.requests()} == {
+        "hosted": "m",
+        "adapter": "adapter",
+    }

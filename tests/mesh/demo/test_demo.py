@@ -35,7 +35,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def nothing_left(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
     """The demo's folder and children must be gone after the test."""
-    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # short: sockets lie in it
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # short enough for Unix socket paths
         monkeypatch.setenv("TMPDIR", folder)
         monkeypatch.setattr(tempfile, "tempdir", folder)
         yield
@@ -67,7 +67,7 @@ def command(tiny: Path, *flags: str) -> list[str]:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_stops_demo_and_all_children(tiny: Path, number: signal.Signals) -> None:
     def listen() -> None:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # a shell has its background jobs ignore it, with all they start
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # a shell's background jobs inherit an ignored SIGINT
 
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(command(tiny), **pipes, preexec_fn=listen) as demo:
@@ -82,7 +82,7 @@ def test_signal_stops_demo_and_all_children(tiny: Path, number: signal.Signals) 
 
 
 def test_children_exit_when_demo_is_killed(tiny: Path, tmp_path: Path) -> None:
-    # Its temporary folder stays: nobody is left to remove it. So it gets one that the test removes.
+    # A killed demo cannot remove its temporary directory, so give it one that the test removes.
     with subprocess.Popen(
         command(tiny), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=os.environ | {"TMPDIR": str(tmp_path)}
     ) as demo:
@@ -92,7 +92,7 @@ def test_children_exit_when_demo_is_killed(tiny: Path, tmp_path: Path) -> None:
 
 
 def _family(pid: int, *, at_least: int) -> list[psutil.Process]:
-    """The demo's children, once there are enough and all of them have become what they are to be."""
+    """The demo's children that have exec'd their programs, or [] while there are fewer than `at_least`."""
     children = psutil.Process(pid).children()
     tied = [child for child in children if "kvmesh.demo.child" not in child.cmdline()]
     return tied if len(tied) >= at_least else []

@@ -148,7 +148,7 @@ def test_failed_model_download_suggests_an_alternative(
         model.download_model()
 
 
-# --- the account ---
+# --- the output ---
 def account_of(width: int, *, terminal: bool = False) -> tuple[Narrator, io.StringIO]:
     out = io.StringIO()
     return Narrator(Console(file=out, width=width, force_terminal=terminal, highlight=False)), out

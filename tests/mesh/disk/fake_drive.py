@@ -48,7 +48,7 @@ class Image(NamedTuple):
 
 
 class FakeDrive:
-    """Takes the place of the module `os` in `kvmesh.disk.volume`."""
+    """Replaces the `os` module in `kvmesh.disk.volume`."""
 
     O_DIRECT = 0
 
@@ -63,7 +63,7 @@ class FakeDrive:
         return getattr(os, name)
 
     def boot(self, image: Image) -> None:
-        """Start with this content, and an empty cache."""
+        """Start with `image` on the drive, and no unsynced writes."""
         self.synced = image
         self._unsynced: list[Write] = []
         self._steps: list[tuple[Image, list[Write]]] = []
@@ -111,7 +111,7 @@ class FakeDrive:
     def fdatasync(self, file: int) -> None:
         name = _name(file)
         writes = [write for write in self._unsynced if write.file == name]
-        self._steps.append((self.synced, self._unsynced))  # its subsets include those of the steps before it
+        self._steps.append((self.synced, self._unsynced))  # covers every power cut since the previous sync
         self._unsynced = [write for write in self._unsynced if write.file != name]
 
         self._call("sync", file)

@@ -1,4 +1,4 @@
-"""An agent with one disk, and prompts of which its memory holds one."""
+"""An agent with one disk, and prompts so large that only one fits into its memory."""
 
 from __future__ import annotations
 
@@ -19,30 +19,31 @@ from tests.support.chunks import SPACE, put
 
 MEMORY = 16 * SPACE.chunk_bytes
 PROMPT = 10
-"""Chunks. Two such prompts do not fit into memory."""
+"""The length of a prompt in chunks. Two such prompts do not fit into memory."""
 
 
 class Node:
     """An agent with a disk, and a client of it."""
 
-    def __init__(self, agents: LocalAgents, folder: Path, name: str = "a", **more: Any) -> None:
-        more = {"disk_write": "all", "disks": (f"{folder}:1MiB",)} | more
-        self._agents, self._name = agents, name
-        self.agent: Agent = agents.start(name, memory=MEMORY, **more)
+    def __init__(self, agents: LocalAgents, folder: Path, name: str = "a", **settings: Any) -> None:
+        settings = {"disk_write": "all", "disks": (f"{folder}:1MiB",)} | settings
+        self._agents = agents
+        self._name = name
+        self.agent: Agent = agents.start(name, memory=MEMORY, **settings)
         self.mesh: Mesh = agents.mesh(name)
 
     def stats(self) -> dict[str, Any]:
         found: dict[str, Any] = self._agents.do(self.agent.stats)["disk"]
         return found
 
-    def wait(self, seen: Callable[[dict[str, Any]], bool]) -> None:
+    def wait(self, condition: Callable[[dict[str, Any]], bool]) -> None:
         end = time.monotonic() + 10
-        while not seen(self.stats()):
+        while not condition(self.stats()):
             assert time.monotonic() < end, self.stats()
             time.sleep(0.005)
 
     def fill(self, chains: list[list[bytes]]) -> list[torch.Tensor]:
-        """Put prompts, and wait for each until it is on disk. All have the same tensors."""
+        """Put each prompt, and wait until it is on disk. Returns the tensors, which are the same for all prompts."""
         for written, chain in enumerate(chains, 1):
             tensors = put(self.mesh, SPACE, chain)
             self.wait_written(written * PROMPT)
@@ -69,7 +70,7 @@ def prompts(count: int) -> list[list[bytes]]:
 
 
 def read(mesh: Mesh, chain: list[bytes], expected: list[torch.Tensor]) -> int:
-    """How many chunks of a prompt there are. All of them are right, and none came from another node."""
+    """Get a prompt and return its number of cached chunks. Checks their content, and that none came from a peer."""
     with mesh.get(SPACE, chain, deadline_s=5) as hit:
         assert all(torch.equal(hit[index], expected[index]) for index in range(hit.count))
         assert (hit.fetched, hit.bytes_moved) == (0, 0)
@@ -77,13 +78,15 @@ def read(mesh: Mesh, chain: list[bytes], expected: list[torch.Tensor]) -> int:
 
 
 def hold(monkeypatch: pytest.MonkeyPatch, method: str) -> tuple[threading.Event, threading.Event]:
-    """Calls of this method of `Volume` set the first event, and wait for the second."""
-    begun, goes_on, call = threading.Event(), threading.Event(), getattr(Volume, method)
+    """Block a method of `Volume`. Returns an event that is set when a call begins, and an event that resumes it."""
+    begun = threading.Event()
+    resume = threading.Event()
+    call = getattr(Volume, method)
 
     def wait(*arguments: Any) -> None:
         begun.set()
-        assert goes_on.wait(10)
+        assert resume.wait(10)
         call(*arguments)
 
     monkeypatch.setattr(Volume, method, wait)
-    return begun, goes_on
+    return begun, resume

@@ -24,7 +24,7 @@ class Node:
         agents.wait_for(lambda: self.agent.disk.usable)
 
     def on_disk(self, prompt):
-        """The chunks that all shards have on disk, from the front, once nothing waits to be written."""
+        """The prefix of `prompt` that all shards have on disk, once all pending writes are done."""
         end = time.monotonic() + 120
         while self._agents.do(lambda: self.agent.disk.offloader.unwritten):
             assert time.monotonic() < end
@@ -60,7 +60,7 @@ def test_saturated_admission_filter_rarely_admits_unseen_prompts(monkeypatch):
     keys = AskedKeys()
     admitted = sum(len(keys.add(chain)) for seed in range(20) for chain in chains(1_000_000, seed))
 
-    assert admitted <= 3  # of 625,000; only the first key of a chain is taken for known on its own
+    assert admitted <= 3  # of 625,000 keys; a single false positive admits only the first key of a chain
 
 
 def test_only_the_shared_prefix_of_two_prompts_is_admitted():
@@ -116,7 +116,7 @@ def test_prompt_saved_after_its_second_request_is_written_to_disk_without_gaps(n
 def test_prompt_requested_in_pieces_is_written_to_disk_without_gaps(node, agents):
     (chain,) = prompt = chains(100_000, ranks=1)
     save(node.mesh, prompt)
-    agents.do(lambda: node.agent.disk.asked(chain[:126] + chain[127:]))  # one key was forgotten
+    agents.do(lambda: node.agent.disk.asked(chain[:126] + chain[127:]))  # as if the filter had lost one key
 
     for first in range(0, len(chain), 128):
         node.mesh.get(shard(0, 1), chain[first : first + 128]).close()

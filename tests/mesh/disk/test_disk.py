@@ -32,7 +32,7 @@ def test_chunks_evicted_from_memory_are_read_from_disk(agents: LocalAgents, fold
 
 
 def test_written_chunks_survive_crash(agents: LocalAgents, folder: Path, tmp_path: Path) -> None:
-    """The files as they are while the agent runs are those that ``kill -9`` leaves."""
+    """A copy of a running agent's files equals the state that ``kill -9`` leaves."""
     node = Node(agents, folder)
     chains = prompts(3)
     tensors = node.fill(chains)
@@ -117,7 +117,7 @@ def test_shutdown_during_disk_write_saves_chunks_and_unmaps_arena(
     monkeypatch.setattr(Volume, "write", write_slowly)
     put(node.mesh, SPACE, prompts(1)[0])
     assert writing.wait(10)
-    node.stop()  # that its arena is unmapped is seen after each test (tests/support/leaks.py)
+    node.stop()  # tests/support/leaks.py checks that the arena is unmapped
     Node(agents, folder, "b").wait(lambda stats: stats["disks"][0]["loaded"] == PROMPT)
 
 

@@ -88,7 +88,7 @@ def test_io_error_in_a_purge_counts_against_the_disk_and_the_next_purge_erases_t
 
 @pytest.fixture
 def hanging(agents, monkeypatch):
-    """Call it with a folder and `read` or `write`, and no such call on this disk returns before the test ends."""
+    """A function that makes every `read` or `write` on the disk in a given folder hang until the test ends."""
     monkeypatch.setattr("kvmesh.disk.health.DISK_HANG_S", 0.2)
     monkeypatch.setattr("kvmesh.disk.disk.DISK_END_S", 0.2)
     answers = threading.Event()
@@ -110,8 +110,8 @@ def hanging(agents, monkeypatch):
     for thread in threading.enumerate():
         if thread.name.startswith("kvmesh-disk"):
             thread.join(10)
-    agents.do(lambda: None)  # what waited for these threads goes on
-    agents.entered.clear()  # nobody else has the agent any more, and with it the files of the disk
+    agents.do(lambda: None)  # run the callbacks that waited for the disk threads
+    agents.entered.clear()  # drop the last reference to the agent and its disk's files
 
 
 def test_hung_disk_blocks_no_request(
@@ -124,7 +124,7 @@ def test_hung_disk_blocks_no_request(
     chains = prompts(3)
     for chain in chains:
         tensors = put(node.mesh, SPACE, chain)
-        node.wait(lambda stats: stats["unwritten_chunks"] == 1)  # the one whose write hangs
+        node.wait(lambda stats: stats["unwritten_chunks"] == 1)  # the chunk whose write hangs
     node.wait(lambda stats: [disk["state"] for disk in stats["disks"]] == ["hangs", "used"])
     assert sum(read(node.mesh, chain, tensors) for chain in chains) >= 3 * PROMPT - 1
     node.stop()
@@ -162,7 +162,7 @@ def test_disk_that_hangs_on_open_does_not_block_agent_startup(agents, folder, ha
 
 def test_injected_bit_flips_on_disk_are_all_detected(folder: Path, rng: Any) -> None:
     """A bit that flips on a disk never reaches a client."""
-    size = 5000  # its end does not fill a page
+    size = 5000  # not a multiple of the page size
 
     async def scene() -> None:
         disk = Disk(folder, 1 << 20, RetentionTable())
@@ -212,7 +212,7 @@ def test_agent_runs_without_unusable_disk_and_leaves_its_files_untouched(
     assert message in caplog.text
     assert "the agent runs without this disk" in caplog.text
     after = sorted((path, path.is_file() and path.read_bytes()) for path in folder.parent.rglob("disk/**/*"))
-    assert [one for one in after if one[1]] == [one for one in before if one[1]]
+    assert [entry for entry in after if entry[1]] == [entry for entry in before if entry[1]]
     put(node.mesh, SPACE, chain_of(SPACE, 2))
 
 
@@ -224,7 +224,7 @@ def head(folder: Path, text: str) -> None:
 def test_agent_waits_for_a_disk_locked_by_another_agent(
     agents: LocalAgents, folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As after a restart: the first one is still saving its memory."""
+    """This happens in a restart, while the old agent is still saving its memory to the disk."""
     first = Node(agents, folder)
     tensors = put(first.mesh, SPACE, prompts(1)[0])
     first.wait_written(PROMPT)

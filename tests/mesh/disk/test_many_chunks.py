@@ -43,7 +43,7 @@ def start(agents, tmp_path):
 
 @pytest.fixture
 def calls_by_turn(monkeypatch):
-    """Call it with a class and a method's name. Its result counts that method's calls in each turn of the loop."""
+    """A function that takes a class and a method name, and counts the method's calls per event loop iteration."""
 
     def watch(owner, name):
         counts = Counter()
@@ -84,7 +84,7 @@ def test_metadata_of_a_chunk_on_disk_takes_at_most_800_bytes_of_memory(agents, s
     tracemalloc.start()
     try:
         agent = start(has_terms=False, disk_write="all")
-        agents.do(agent.journal._ring.clear)  # its size is fixed
+        agents.do(agent.journal._ring.clear)  # the journal's ring has a fixed size
         gc.collect()
         traces = tracemalloc.take_snapshot().statistics("filename")
     finally:
@@ -127,7 +127,7 @@ def test_new_purge_does_not_reuse_stale_scan_of_an_abandoned_purge(agents, start
 
 
 class Uncounted(dict):
-    """A table that nobody may walk."""
+    """A dict that must not be iterated."""
 
     __iter__ = items = values = keys = None
 

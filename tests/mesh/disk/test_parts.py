@@ -29,7 +29,7 @@ def test_torn_metadata_record_is_treated_as_a_free_slot() -> None:
 
 
 def test_disk_format_v1_is_unchanged() -> None:
-    """Later releases must open it."""
+    """Later releases must be able to open a disk in this format."""
     assert json.loads(HEAD) == {"format": "kvmesh disk", "version": 1}
     packed = pack(Record(b"k" * 32, b"p" * 32, b"s" * 16, 8192, 4096, 7, 1.5, 0.0, 1))
     assert packed[:80] == b"k" * 32 + b"p" * 32 + b"s" * 16
@@ -40,7 +40,7 @@ def test_disk_format_v1_is_unchanged() -> None:
 
 
 def test_disk_written_in_format_v1_is_readable(agents: LocalAgents, folder: Path) -> None:
-    """``tests/compat/disk-1`` is what the first release with disks has written, and is never written again."""
+    """The first release with disks wrote ``tests/compat/disk-1``. Never regenerate it."""
     shutil.copytree(Path(__file__).parents[2] / "compat/disk-1", folder / "kvmesh")
     node = Node(agents, folder, disks=(f"{folder}:24KiB",))
     node.wait(lambda stats: stats["disks"][0]["loaded"] == 2)

@@ -26,7 +26,7 @@ def conversation(number: int, turns: int) -> list[bytes]:
 
 
 def talk(node: Node, count: int) -> list[list[bytes]]:
-    """Conversations of three turns, two at a time."""
+    """Store conversations of three turns, two at a time."""
     for first in range(0, count, 2):
         for turns in (1, 2, 3):
             for number in (first, first + 1):
@@ -81,11 +81,12 @@ def test_peer_reads_more_from_disk_than_fits_into_the_holders_memory(tmp_path, t
         holder = cluster.agent("holder", flags=flags, memory="4MiB", join=[peer.gossip_address])
         with kvmesh.connect(peer.socket) as reader, kvmesh.connect(holder.socket) as writer:
             wait_until(lambda: reader.lookup(space, keys, deadline_s=60).chunks == 64, 20, "all are promised")
-            for _ in range(2):  # the second time over the best transport
+            for _ in range(2):  # the second get uses the best transport
                 with reader.get(space, keys, deadline_s=60) as hit:
                     for seed, (key, view) in enumerate(zip(keys, hit, strict=True), 1):
                         assert not content.wrong(key, view)
-                        content.put(writer, space, chain(seed, 8, space))  # the holder stores others meanwhile
+                        # The source node stores other chunks meanwhile.
+                        content.put(writer, space, chain(seed, 8, space))
                         del view
                 reader.delete(keys)
 
@@ -105,7 +106,7 @@ def test_removed_disk_files_disable_the_disk_and_are_reported_by_doctor(agents: 
     agents.wait_for(lambda: node.agent.held.sweep(time.monotonic()) or node.agent.disk.disks[0].is_out)
     assert "its files were removed" in caplog.text
     assert "its files were removed" in check_running(node.mesh)[-1].what
-    assert all("disk" not in one["tiers"] or not one["tiers"]["disk"]["chunks"] for one in node.mesh.map()["nodes"])
+    assert all("disk" not in row["tiers"] or not row["tiers"]["disk"]["chunks"] for row in node.mesh.map()["nodes"])
     node.restart()
     assert (node.disk()["state"], node.disk()["chunks"], node.disk()["corrupt"]) == ("used", 0, 0)
 

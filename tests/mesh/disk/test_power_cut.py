@@ -118,7 +118,7 @@ async def sweep(disk: Disk) -> None:
 
 
 async def check_recovery(drive: FakeDrive, image: Image, survivors: set[str], pages: int = 4) -> None:
-    """After this power cut, every record is right, and a purge of all but the survivors leaves only their bytes."""
+    """Check that `image` recovers with correct records, and that a purge leaves only the bytes of `survivors`."""
     drive.boot(image)
     async with opened(drive, pages) as disk:
         loaded = held(disk)
@@ -195,7 +195,7 @@ async def test_delete_that_a_power_cut_interrupts_is_undone_or_completed(drive):
 @pytest.mark.slow  # opens the disk after each possible power cut
 @in_loop
 async def test_power_cut_while_shrinking_keeps_pinned_chunks(drive, names, pinned, survivors):
-    """The exception is one that lies across the new end, as D does."""
+    """Only a pinned chunk that straddles the new end of the disk, as D does, may be lost."""
     drive.boot(released_image(names, names, pinned))
     async with opened(drive) as disk:
         assert await served(disk, names) == set(pinned)
@@ -208,7 +208,7 @@ async def test_power_cut_while_shrinking_keeps_pinned_chunks(drive, names, pinne
 async def test_power_cut_after_the_restart_of_a_killed_agent(drive):
     drive.boot(released_image("abcd", "abcd"))
     with (drive.folder / "kvmesh/records").open("r+b") as records:
-        drive.pwrite(records.fileno(), memoryview(bytes(256)), 0)  # it had evicted one chunk
+        drive.pwrite(records.fileno(), memoryview(bytes(256)), 0)  # the killed agent had evicted one chunk
 
     async with opened(drive) as disk:
         await write(disk, "e")
@@ -241,7 +241,7 @@ async def test_power_cut_after_an_io_error(drive, call):
 async def test_stale_records_of_an_earlier_release_do_not_count_against_the_drive(drive, caplog):
     drive.boot(released_image("abcd", "xyzd"))
     async with opened(drive):
-        pass  # a clean stop says nothing about chunks that were not read
+        pass  # a clean stop must not vouch for chunks that were never read
 
     async with opened(drive) as disk:
         assert await served(disk, "abcd") == {"d"}

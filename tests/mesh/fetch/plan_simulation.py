@@ -1,7 +1,7 @@
-"""Holders in virtual time, for tests of the read plan: no loop, no bytes, every run the same.
+"""Simulates a `ReadPlan` and the peers that it reads from: deterministic, in virtual time, and without I/O.
 
-A holder serves one chunk after the other, its open reads in turn, at `bytes_per_s`; what it says takes half a round
-trip in each direction.
+A peer serves one chunk at a time at `bytes_per_s`, round-robin over its open reads. Each message takes half a round
+trip.
 """
 
 from __future__ import annotations
@@ -36,28 +36,28 @@ MIB = 1 << 20
 
 @dataclass
 class SimHolder:
-    """A holder as it really is; `told` is what the plan believes of its rate."""
+    """The actual behavior of a simulated peer. `estimate` is the bandwidth that the plan assumes for it."""
 
     bytes_per_s: float
     rtt_s: float = 0.001
-    told: float | None = None
+    estimate: float | None = None
     spans: tuple[range, ...] | None = None
-    """None: the whole chain."""
+    """The ranges of chunks that the peer advertises. None means the whole chain."""
     not_held: frozenset[int] = frozenset()
-    """What it is believed to hold and does not."""
+    """The chunks that the peer advertises but does not hold."""
     dies_at: float = float("inf")
-    """From then on its reads end."""
+    """The time from which the peer's reads fail."""
     stalls_at: float = float("inf")
-    """From then on it says nothing."""
+    """The time from which the peer sends nothing."""
     jitter: Sequence[float] = (1.0,)
-    """Factors of the time of each chunk, in turn."""
+    """Multipliers for the transfer times of successive chunks, used cyclically."""
     open: dict[int, list[int]] = field(default_factory=dict)
     serving: bool = False
     served: int = 0
 
 
 class PlanSimulation:
-    """One plan and its holders. `run` plays it to its end."""
+    """A read plan and its simulated peers. `run` continues until the fetch finishes."""
 
     def __init__(
         self,
@@ -68,27 +68,32 @@ class PlanSimulation:
         size: int = MIB,
         plan: ReadPlan | None = None,
     ) -> None:
-        """`plan`: else a `ReadPlan` that believes of the holders what they are `told`."""
+        """By default, `plan` is a `ReadPlan` that assumes each peer's `estimate` as its bandwidth."""
         self.now = 0.0
         self.chunks = chunks
         self.size = size
         self.holders = holders
         self.deadline = deadline
+
         everything = (range(chunks),)
         self.plan = plan or ReadPlan(
             chunks,
             size,
-            [Holder(everything if h.spans is None else h.spans, h.told, h.rtt_s) for h in holders],
+            [
+                Holder(everything if holder.spans is None else holder.spans, holder.estimate, holder.rtt_s)
+                for holder in holders
+            ],
             deadline,
         )
+
         self.starts: list[tuple[float, StartRead]] = []
         self.cancels: list[tuple[float, StopRead]] = []
         self.commits: dict[int, float] = {}
         self.lost: dict[int, Reason] = {}
         self.failures: Counter[int] = Counter()
-        """Reads that failed a chunk."""
+        """For each chunk, the number of reads that failed to deliver it."""
         self.stopped: Counter[int] = Counter()
-        """Those of them that the plan stopped, for example because their holder was slow."""
+        """The `failures` in which the plan stopped the read, for example because its peer was slow."""
         self.finished_at = -1.0
         self.on_start: Callable[[StartRead], None] = lambda _start: None
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
@@ -97,19 +102,19 @@ class PlanSimulation:
         self._wake_number = 0
 
     @property
-    def front(self) -> list[float]:
-        """When each chunk and all before it had landed."""
-        return list(itertools.accumulate((self.commits[c] for c in range(self.chunks)), max))
+    def prefix_times(self) -> list[float]:
+        """For each chunk, the time at which the prefix that ends with it was complete."""
+        return list(itertools.accumulate((self.commits[chunk] for chunk in range(self.chunks)), max))
 
     def run(self) -> PlanSimulation:
-        self.tell(FetchStarted())
+        self.handle(FetchStarted())
         while self.finished_at < 0:
             assert self._queue, "the plan waits for something that will never come"
             self.now, _, call = heapq.heappop(self._queue)
             call()
         return self
 
-    def tell(self, event: Event) -> None:
+    def handle(self, event: Event) -> None:
         for action in self.plan.handle(event, self.now):
             self._do(action)
 
@@ -130,16 +135,16 @@ class PlanSimulation:
                     self.commits[chunk] = self.now
             case StopRead(read):
                 self.cancels.append((self.now, action))
-                holder, owed = self._reads.pop(read)
+                holder, pending = self._reads.pop(read)
                 for counter in (self.failures, self.stopped):
-                    counter.update(chunk for chunk in owed if chunk not in self.commits)
+                    counter.update(chunk for chunk in pending if chunk not in self.commits)
                 self._at(self.now + self.holders[holder].rtt_s / 2, lambda: self._stop(holder, read))
-            case FailChunks(chunks, fate):
+            case FailChunks(chunks, reason):
                 assert chunks
                 for chunk in chunks:
                     assert chunk not in self.lost
                     assert chunk not in self.commits
-                    self.lost[chunk] = fate
+                    self.lost[chunk] = reason
             case SetTimer(at):
                 self._wake_number = number = next(self._numbers)
                 self._at(at, lambda: self._wake(number))
@@ -157,7 +162,7 @@ class PlanSimulation:
 
     def _wake(self, number: int) -> None:
         if number == self._wake_number:
-            self.tell(TimerFired())
+            self.handle(TimerFired())
 
     def _arrive(self, action: StartRead) -> None:
         holder = self.holders[action.holder]
@@ -170,12 +175,14 @@ class PlanSimulation:
     def _serve(self, holder: SimHolder) -> None:
         if holder.serving or not holder.open or self.now >= min(holder.dies_at, holder.stalls_at):
             return
+
         holder.serving = True
         read, chunks = next(iter(holder.open.items()))
         chunk = chunks.pop(0)
         del holder.open[read]
         if chunks:
-            holder.open[read] = chunks  # behind the others: they take turns
+            holder.open[read] = chunks  # requeue the read at the end, for round-robin order
+
         missing = chunk in holder.not_held
         took_s = 0.0 if missing else self.size / holder.bytes_per_s * holder.jitter[holder.served % len(holder.jitter)]
         holder.served += not missing
@@ -193,10 +200,10 @@ class PlanSimulation:
             chunks = (event.chunk,) if isinstance(event, ChunkFailed) else event.chunks
             self._reads[event.read][1].difference_update(chunks)
             self.failures.update(chunks if isinstance(event, ChunkFailed) else ())
-        self.tell(event)
+        self.handle(event)
 
     def _end(self, read: int) -> None:
         if read in self._reads:
             self.failures.update(self._reads[read][1])
-            self.tell(ReadFinished(read))
+            self.handle(ReadFinished(read))
             self._reads.pop(read, None)

@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvmesh.node.agent import Agent
 from kvmesh.protocol.reasons import Reason
 from kvmesh.web.metrics import FETCH_DURATION, exposition_text
-from tests.mesh.fetch.support import SPACE, ask, content, fetch, reader
+from tests.mesh.fetch.support import SPACE, content, fetch, fetch_request, reader
 from tests.support.agents import LocalAgents
 
 CHAIN = SPACE.chain(list(range(4 * 16)))
@@ -27,8 +27,8 @@ def test_fetch_from_peer_is_counted_once_and_only_by_the_reader(agents: LocalAge
     r = reader(agents, {"a": CHAIN}, peers=peers)
     assert scrape(agents, r)["count"] == 0
 
-    assert fetch(agents, r, CHAIN, ask(SPACE)) == [None] * 4
-    assert fetch(agents, r, SPACE.chain([7] * 16), ask(SPACE)) == [], "no node has it, so no fetch starts"
+    assert fetch(agents, r, CHAIN, fetch_request(SPACE)) == [None] * 4
+    assert fetch(agents, r, SPACE.chain([7] * 16), fetch_request(SPACE)) == [], "no node has it, so no fetch starts"
 
     samples = scrape(agents, r)
     assert samples["count"] == samples["+Inf"] == 1
@@ -45,7 +45,7 @@ def test_fetch_from_own_disk_is_counted(agents: LocalAgents) -> None:
 
     a = agents.start("a", **options)
     agents.wait_for(lambda: a.disk.get(CHAIN[0]) is not None)
-    assert fetch(agents, a, CHAIN[:1], ask(SPACE)) == [None]
+    assert fetch(agents, a, CHAIN[:1], fetch_request(SPACE)) == [None]
     assert scrape(agents, a)["count"] == 1
 
 
@@ -54,12 +54,12 @@ def test_failed_fetch_is_counted_with_the_time_until_its_deadline(agents: LocalA
     r = reader(agents, {"a": CHAIN})
     agents.do(lambda: agents.network.stall("a"))
 
-    assert fetch(agents, r, CHAIN, ask(SPACE, within_s=2)) == [Reason.DEADLINE] * 4
+    assert fetch(agents, r, CHAIN, fetch_request(SPACE, within_s=2)) == [Reason.DEADLINE] * 4
 
     samples = scrape(agents, r)
     assert (samples["1.0"], samples["2.5"], samples["count"]) == (0, 1, 1)
     assert samples["sum"] == pytest.approx(2, abs=0.4)
-    agents.advance(10)  # until the two nodes give each other up, so that neither waits for the other when it stops
+    agents.advance(10)  # let each node time out the other, so that neither waits for the other at shutdown
 
 
 def test_process_without_a_fetcher_has_no_fetch_histogram() -> None:

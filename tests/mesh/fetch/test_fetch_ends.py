@@ -20,16 +20,16 @@ from kvmesh.sessions import gets as getting
 from kvmesh.transport.interface import CancelRead, OnReadEnded, Want
 from tests.mesh.fetch.support import (
     SPACE,
-    after_landings,
-    ask,
-    at_rest,
-    at_rest_soon,
+    after_arrivals,
+    assert_idle,
     content,
     ended,
     fetch,
+    fetch_request,
+    holds_intact,
     reader,
-    right,
-    waiting,
+    wait_until_idle,
+    waiter_count,
 )
 from tests.support.agents import MIB, LocalAgents
 from tests.support.waiting import wait_until
@@ -45,15 +45,15 @@ def test_get_from_an_unresponsive_holder_ends_exactly_at_its_deadline(
     chain = SPACE.chain(list(range(8 * 16)))
     r, mesh = reader(agents, {"a": chain}), agents.mesh("r")
     silence = {"stall": lambda: agents.network.stall("a"), "cut": lambda: agents.network.cut("a", "r")}[fault]
-    after_landings(agents, r, landed, silence) if landed else agents.do(silence)
+    after_arrivals(agents, r, landed, silence) if landed else agents.do(silence)
     with agents.clock.stopped(), mesh.get(SPACE, chain, deadline_s=1) as hit:
         wait_until(lambda: agents.do(r.store.stats).reserved_chunks, 10, "the fetch has begun")
         agents.advance(0.99)
-        assert agents.do(lambda: waiting(r))
+        assert agents.do(lambda: waiter_count(r))
         agents.advance(0.02)
-        assert not agents.do(lambda: waiting(r))
+        assert not agents.do(lambda: waiter_count(r))
         assert (hit.count, hit.reason) == (landed, "deadline")
-    agents.advance(10)  # until the two give each other up: else each would wait for the other when it stops
+    agents.advance(10)  # let each node time out the other, so that neither waits for the other at shutdown
 
 
 @pytest.mark.virtual_time
@@ -69,7 +69,7 @@ def test_memory_quarantined_by_a_cancelled_read_does_not_block_a_new_fetch(
 
     def slow_to_end(address: str, wants: Sequence[Want], *, ended: OnReadEnded, **how: Any) -> CancelRead:
         async def end() -> None:
-            await let_go.wait()  # until then it may write to its buffers
+            await let_go.wait()  # the transfer may write to its buffers until it returns
             ended()
 
         return start(address, wants, ended=lambda: ending.append(asyncio.create_task(end())), **how)
@@ -77,24 +77,24 @@ def test_memory_quarantined_by_a_cancelled_read_does_not_block_a_new_fetch(
     monkeypatch.setattr(r.node.transport, "start", slow_to_end)
     agents.do(lambda: agents.network.stall("a"))
     with agents.clock.stopped():
-        assert fetch(agents, r, chain, ask(SPACE, within_s=0.05)) == [Reason.DEADLINE] * 4
+        assert fetch(agents, r, chain, fetch_request(SPACE, within_s=0.05)) == [Reason.DEADLINE] * 4
     stats = agents.do(r.fetcher.stats)
     assert stats["quarantined_bytes"] == 4 * SPACE.chunk_bytes
     assert agents.do(r.store.stats).reserved_chunks == 4
     agents.do(lambda: agents.network.resume("a"))
-    agents.do(r.fetcher.reads.rates._paths.clear)  # it counts as too slow for anything now
-    again = agents.do(lambda: r.fetcher.fetch(None, chain, ask(SPACE)))
+    agents.do(r.fetcher.reads.rates._paths.clear)  # forget that the peer was measured as too slow
+    again = agents.do(lambda: r.fetcher.fetch(None, chain, fetch_request(SPACE)))
     agents.wait_for(lambda: all(flight.is_done for flight in again.values()))
-    assert right(agents, r, SPACE, chain), "into other extents"
+    assert holds_intact(agents, r, SPACE, chain), "into other extents"
     agents.do(let_go.set)
-    at_rest(agents, r)
+    assert_idle(agents, r)
 
 
 def test_closing_the_fetcher_fails_all_in_flight_fetches(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(4 * 16)))
     r = reader(agents, {"a": chain})
     agents.do(lambda: agents.network.stall("a"))
-    flights = agents.do(lambda: r.fetcher.fetch(None, chain, ask(SPACE)))
+    flights = agents.do(lambda: r.fetcher.fetch(None, chain, fetch_request(SPACE)))
     agents.run(r.fetcher.close())
     assert {flight.reason for flight in flights.values()} == {Reason.HOLDER_GONE}
     assert agents.do(r.store.stats).reserved_chunks == 0
@@ -102,11 +102,11 @@ def test_closing_the_fetcher_fails_all_in_flight_fetches(agents: LocalAgents) ->
 
 
 def test_closed_fetcher_starts_no_fetch(agents: LocalAgents) -> None:
-    """Clients may still be there, with views of chunks that a fetch would replace as soon as they are disconnected."""
+    """Clients may still have views of chunks, which a fetch could overwrite once those clients are disconnected."""
     chain = SPACE.chain(list(range(32)))
     r = reader(agents, {"a": chain})
     agents.run(r.fetcher.close())
-    assert fetch(agents, r, chain, ask(SPACE)) == []
+    assert fetch(agents, r, chain, fetch_request(SPACE)) == []
     with agents.mesh("r").get(SPACE, chain, deadline_s=5) as hit:
         assert (hit.count, hit.reason) == (0, "miss")
 
@@ -121,12 +121,12 @@ def test_internal_error_in_commit_fails_only_that_fetch(
         raise ZeroDivisionError
 
     monkeypatch.setattr(r.store, "commit", broken)
-    assert fetch(agents, r, chain, ask(SPACE)) == [Reason.HOLDER_GONE] * 4
-    at_rest(agents, r)
+    assert fetch(agents, r, chain, fetch_request(SPACE)) == [Reason.HOLDER_GONE] * 4
+    assert_idle(agents, r)
     monkeypatch.undo()
-    assert fetch(agents, r, chain, ask(SPACE)) == [None] * 4
+    assert fetch(agents, r, chain, fetch_request(SPACE)) == [None] * 4
     assert "internal error" in caplog.text
-    caplog.clear()  # its traceback would keep the arenas
+    caplog.clear()  # the logged traceback would keep the arenas mapped
 
 
 @pytest.mark.parametrize("ahead", [False, True], ids=["get", "prefetch"])
@@ -142,13 +142,13 @@ def test_prefix_of_fetched_chain_is_evicted_last(agents: LocalAgents, ahead: boo
             assert (hit.count, hit.fetched) == (6, 4)
     agents.wait_for(lambda: r.store.stats().chunks == 6 and r.store.stats().leases == 0)
     evicted = agents.do(lambda: [chunk.key for chunk in r.store.hottest()[::-1]])
-    if ahead:  # what was here before is used by the get that follows
+    if ahead:  # a prefetch leaves it to the following get to touch the chunks that were already local
         assert [key for key in evicted if key in chain[2:]] == chain[:1:-1]
     else:
         assert evicted == chain[::-1]
 
 
-# --- fetches that meet others ----------------------------------------------------------------------------------------
+# --- concurrent fetches and puts -------------------------------------------------------------------------------------
 def test_concurrent_put_of_one_chunk_does_not_abort_the_rest_of_the_fetch(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(32)))
     r = reader(agents, {"a": chain[:1], "b": chain[1:]})
@@ -156,7 +156,7 @@ def test_concurrent_put_of_one_chunk_does_not_abort_the_rest_of_the_fetch(agents
     async def work() -> list[Reason | None]:
         r.store.add_owner("client")
         assert r.store.reserve("client", chain[0], SPACE.digest[:16], SPACE.chunk_bytes) >= 0
-        flights = r.fetcher.fetch(None, chain, ask(SPACE))
+        flights = r.fetcher.fetch(None, chain, fetch_request(SPACE))
         mine = r.store.commit("client", chain[0], 0)
         assert mine is not None
         fates = [await ended(flight) for flight in flights.values()]
@@ -164,14 +164,14 @@ def test_concurrent_put_of_one_chunk_does_not_abort_the_rest_of_the_fetch(agents
         return fates
 
     assert agents.run(work()) == [None, None]
-    at_rest(agents, r)
+    assert_idle(agents, r)
 
 
 def test_fetch_of_an_already_stored_chunk_succeeds_without_a_transfer(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(32)))
     r = reader(agents, {"a": chain})
     agents.mesh("r").put(SPACE, {chain[0]: torch.zeros(2, 2, 2, 16, 16)})
-    assert fetch(agents, r, chain, ask(SPACE)) == [None, None]
+    assert fetch(agents, r, chain, fetch_request(SPACE)) == [None, None]
     assert agents.do(r.fetcher.stats)["landed"] == 1
 
 
@@ -203,19 +203,19 @@ def test_chunks_that_timed_out_for_another_reader_are_refetched_in_one_batch(
     agents.wait_for(lambda: r.store.stats().leases == 0)  # a release has no reply
 
 
-# --- whoever asked goes away -----------------------------------------------------------------------------------------
+# --- callers that give up --------------------------------------------------------------------------------------------
 def test_fetch_is_cancelled_when_its_last_waiter_leaves(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(20 * 16)))
     r = reader(agents, {"a": chain})
     agents.do(lambda: agents.network.stall("a"))
     mesh = agents.mesh("r")
     hits = [mesh.get(SPACE, chain, deadline_s=1000) for _ in range(2)]
-    agents.wait_for(lambda: waiting(r) == 2 * len(chain))
+    agents.wait_for(lambda: waiter_count(r) == 2 * len(chain))
     hits[0].close()
-    agents.wait_for(lambda: waiting(r) == len(chain))
+    agents.wait_for(lambda: waiter_count(r) == len(chain))
     assert agents.do(r.fetcher.stats)["flights"] == len(chain), "the other one still waits"
     hits[1].close()
-    at_rest_soon(agents, r)
+    wait_until_idle(agents, r)
 
 
 def test_prefetch_continues_when_a_get_that_joined_it_is_cancelled(agents: LocalAgents) -> None:
@@ -225,12 +225,12 @@ def test_prefetch_continues_when_a_get_that_joined_it_is_cancelled(agents: Local
     mesh = agents.mesh("r")
     assert mesh.prefetch(SPACE, chain, deadline_s=20) == len(chain)
     hit = mesh.get(SPACE, chain, deadline_s=20)
-    agents.wait_for(lambda: waiting(r) == len(chain))
+    agents.wait_for(lambda: waiter_count(r) == len(chain))
     hit.close()
-    agents.wait_for(lambda: not waiting(r))
+    agents.wait_for(lambda: not waiter_count(r))
     agents.do(lambda: agents.network.resume("a"))
     agents.wait_for(lambda: r.store.stats().chunks == len(chain))
-    at_rest_soon(agents, r)
+    wait_until_idle(agents, r)
 
 
 @pytest.mark.parametrize("event", ["FetchStarted", "ChunksReceived", "TimerFired"])
@@ -252,16 +252,16 @@ def test_internal_error_in_read_plan_ends_the_fetch_without_leaks(
     monkeypatch.setattr(ReadPlan, "handle", failing)
     if event == "TimerFired":
         agents.do(lambda: agents.network.stall("a"))
-    fates = fetch(agents, r, chain, ask(SPACE, within_s=0.2))
+    fates = fetch(agents, r, chain, fetch_request(SPACE, within_s=0.2))
     assert fates == [Reason.HOLDER_GONE] * len(fates)
-    at_rest_soon(agents, r)
+    wait_until_idle(agents, r)
     said = caplog.text
-    caplog.clear()  # the records have the frames, and these the arena
+    caplog.clear()  # the log records' tracebacks would keep the arena mapped
     assert "internal error" in said
 
 
 def test_prefetch_longer_than_the_arena_keeps_its_prefix(agents: LocalAgents) -> None:
-    """It goes in several reads; what a later one brings must not take the place of what an earlier one brought."""
+    """The prefetch takes several reads. A later read must not evict the chunks of an earlier one."""
     chain = SPACE.chain(list(range(160 * 16)))
     agents.start("a", memory=4 * MIB)
     agents.mesh("a").put(SPACE, {key: content(SPACE, key[0]) for key in chain})
@@ -270,12 +270,12 @@ def test_prefetch_longer_than_the_arena_keeps_its_prefix(agents: LocalAgents) ->
     agents.wait(r, lambda: all(r.node.discovery.map.has("a", key) for key in chain))
     fits = MIB // SPACE.chunk_bytes
     assert PLAN_SHARE_CHUNKS_MAX // 4 <= fits < len(chain)
-    assert fetch(agents, r, chain, ask(SPACE)) == [None] * fits
-    assert right(agents, r, SPACE, chain[:fits])
+    assert fetch(agents, r, chain, fetch_request(SPACE)) == [None] * fits
+    assert holds_intact(agents, r, SPACE, chain[:fits])
 
 
 def test_watchers_are_notified_without_recursion(agents: LocalAgents) -> None:
-    """Each may begin a fetch that ends at once: with hundreds of them the stack would not hold."""
+    """Each watcher may start a fetch that ends immediately, so hundreds of them would overflow the stack."""
     r = reader(agents, {})
     told: list[int] = []
     inside = False
@@ -296,18 +296,18 @@ def test_watchers_are_notified_without_recursion(agents: LocalAgents) -> None:
 
 
 def test_finished_fetch_is_freed_without_gc(agents: LocalAgents) -> None:
-    """It runs seldom in an agent: until then each fetch would keep its views, and new ones would get cold memory."""
+    """Agents seldom collect garbage. Until then, a fetch would keep its views, and new ones would get cold memory."""
     chain = SPACE.chain(list(range(8 * 16)))
     r = reader(agents, {"a": chain})
     gc.collect()
     gc.disable()
     try:
-        assert fetch(agents, r, chain, ask(SPACE)) == [None] * 8
-        at_rest_soon(agents, r)
+        assert fetch(agents, r, chain, fetch_request(SPACE)) == [None] * 8
+        wait_until_idle(agents, r)
         left = [
-            type(one).__name__
-            for one in gc.get_objects()
-            if isinstance(one, (Flight, FetchDriver, HolderRead, ReadPlan, Want))
+            type(instance).__name__
+            for instance in gc.get_objects()
+            if isinstance(instance, (Flight, FetchDriver, HolderRead, ReadPlan, Want))
         ]
     finally:
         gc.enable()
@@ -324,7 +324,7 @@ def test_progress_is_reported_per_chunk_only_on_demand(agents: LocalAgents, monk
     monkeypatch.setattr(
         getting, "progress_message", lambda *args, **how: reports.append(len(args[1])) or report(*args, **how)
     )
-    after_landings(agents, r, 4, lambda: agents.network.stall("a"))
+    after_arrivals(agents, r, 4, lambda: agents.network.stall("a"))
     with agents.mesh("r").get(SPACE, chain, deadline_s=20) as hit:
         assert torch.equal(hit[3], content(SPACE, chain[3][0])), "while the rest does not come"
         assert sum(reports) == 4

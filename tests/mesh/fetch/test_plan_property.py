@@ -18,14 +18,14 @@ SIZES = st.sampled_from([4096, 65536, 1 << 20])
 
 @st.composite
 def unreliable(draw: st.DrawFn) -> SimHolder:
-    """A holder of which anything may be wrong."""
+    """A strategy for a peer with any combination of faults."""
     when = st.just(NEVER) | st.floats(0, 0.3)
     starts = draw(st.lists(st.integers(0, 60), max_size=3, unique=True).map(sorted))
     spans = None if not starts else tuple(range(a, b) for a, b in zip(starts, [*starts[1:], 80], strict=True))
     return SimHolder(
         draw(RATES),
         draw(st.floats(0, 0.1)),
-        told=draw(st.none() | RATES),
+        estimate=draw(st.none() | RATES),
         spans=spans,
         not_held=draw(st.just(frozenset[int]()) | st.frozensets(st.integers(0, 79), max_size=10)),
         dies_at=draw(when),
@@ -44,27 +44,27 @@ def clipped(holder: SimHolder, chunks: int) -> SimHolder:
 @settings(max_examples=150, deadline=None)
 @given(st.integers(1, 80), st.lists(unreliable(), min_size=1, max_size=5), st.floats(0.01, 2.0), SIZES)
 def test_plan_meets_deadline_despite_faults(chunks: int, holders: list[SimHolder], deadline: float, size: int) -> None:
-    world = PlanSimulation(chunks, [clipped(h, chunks) for h in holders], deadline=deadline, size=size).run()
-    assert world.finished_at <= deadline
-    assert world.commits.keys() | world.lost.keys() == set(range(chunks))
-    assert not world.commits.keys() & world.lost.keys()
-    asked = Counter(chunk for _, start in world.starts for chunk in start.chunks)
-    hedged = {chunk for _, start in world.starts if start.hedge for chunk in start.chunks}
-    assert sum(start.hedge for _, start in world.starts) <= 1
+    simulation = PlanSimulation(chunks, [clipped(h, chunks) for h in holders], deadline=deadline, size=size).run()
+    assert simulation.finished_at <= deadline
+    assert simulation.commits.keys() | simulation.lost.keys() == set(range(chunks))
+    assert not simulation.commits.keys() & simulation.lost.keys()
+    asked = Counter(chunk for _, start in simulation.starts for chunk in start.chunks)
+    hedged = {chunk for _, start in simulation.starts if start.hedge for chunk in start.chunks}
+    assert sum(start.hedge for _, start in simulation.starts) <= 1
     assert len(hedged) <= max(1, PLAN_HEDGE_BYTES_MAX // size)
     for chunk, times in asked.items():
-        assert times <= 1 + (chunk in hedged) + world.failures[chunk]
-        assert times <= 1 + (chunk in hedged) + FETCH_FAILED_HOLDERS_MAX + world.stopped[chunk]
-    for _, start in world.starts:
+        assert times <= 1 + (chunk in hedged) + simulation.failures[chunk]
+        assert times <= 1 + (chunk in hedged) + FETCH_FAILED_HOLDERS_MAX + simulation.stopped[chunk]
+    for _, start in simulation.starts:
         spans = holders[start.holder].spans
         assert spans is None or all(any(chunk in span for span in spans) for chunk in start.chunks)
-    # Beyond the chunks themselves, bytes are spent on the hedge, and on what a holder was at when it was left: what is
-    # on its way meanwhile, for half a round trip in each direction and one chunk.
-    again = sum(holder.served for holder in holders) - len(world.commits)
+    # Chunks are sent twice only by a hedge, or by a cancelled read: a peer's data for one round trip, plus one chunk,
+    # is already in flight.
+    again = sum(holder.served for holder in holders) - len(simulation.commits)
     under_way = sum(
         2 + holders[start.holder].rtt_s * holders[start.holder].bytes_per_s / size / min(holders[start.holder].jitter)
-        for _, start in world.starts
-        if any(cancel.read == start.read for _, cancel in world.cancels)
+        for _, start in simulation.starts
+        if any(cancel.read == start.read for _, cancel in simulation.cancels)
     )
     assert again <= len(hedged) + under_way + sum(1 for h in holders if h.dies_at < NEVER or h.stalls_at < NEVER) * (
         2 + max(h.rtt_s * h.bytes_per_s / size / min(h.jitter) for h in holders)
@@ -81,25 +81,29 @@ def test_plan_meets_deadline_despite_faults(chunks: int, holders: list[SimHolder
 def test_plan_is_near_optimal_with_accurate_constant_rates(
     chunks: int, honest: list[tuple[float, float]], size: int
 ) -> None:
-    world = PlanSimulation(chunks, [SimHolder(rate, rtt, told=rate) for rate, rtt in honest], size=size).run()
-    assert len(world.commits) == chunks
-    assert not world.cancels
+    simulation = PlanSimulation(chunks, [SimHolder(rate, rtt, estimate=rate) for rate, rtt in honest], size=size).run()
+    assert len(simulation.commits) == chunks
+    assert not simulation.cancels
     optimum = chunks * size / sum(rate for rate, _ in honest)
     # One chunk cannot be divided, and no read is shorter than its round trip and the shortest share.
     least = max(rtt for _, rtt in honest) + 0.004 + size / max(rate for rate, _ in honest)
-    assert world.finished_at <= 1.3 * optimum + 2 * least
+    assert simulation.finished_at <= 1.3 * optimum + 2 * least
 
 
 @pytest.mark.slow  # a hundred plans and more
 @settings(max_examples=60, deadline=None)
 @given(st.integers(64, 512), st.floats(1e7, 4e9), st.floats(0, 0.005), st.booleans())
 def test_two_equal_holders_give_nearly_twice_the_rate(chunks: int, rate: float, rtt_s: float, known: bool) -> None:
-    told = rate if known else None
+    estimate = rate if known else None
     size = 1 << 20
-    one = PlanSimulation(chunks, [SimHolder(rate, rtt_s, told=told)], size=size).run().finished_at
-    two = PlanSimulation(chunks, [SimHolder(rate, rtt_s, told=told) for _ in range(2)], size=size).run().finished_at
-    if chunks * size / rate > 60 * max(rtt_s, 0.002):  # else the round trips are a part of it that no holder shares
-        assert one / two >= 0.9 * 2
+    one_peer_s = PlanSimulation(chunks, [SimHolder(rate, rtt_s, estimate=estimate)], size=size).run().finished_at
+    two_peers_s = (
+        PlanSimulation(chunks, [SimHolder(rate, rtt_s, estimate=estimate) for _ in range(2)], size=size)
+        .run()
+        .finished_at
+    )
+    if chunks * size / rate > 60 * max(rtt_s, 0.002):  # otherwise round trips dominate, which no second peer shortens
+        assert one_peer_s / two_peers_s >= 0.9 * 2
 
 
 @pytest.mark.slow  # a hundred plans and more
@@ -108,11 +112,11 @@ def test_two_equal_holders_give_nearly_twice_the_rate(chunks: int, rate: float, 
 def test_with_a_healthy_holder_a_chunk_is_lost_only_after_two_failures(
     chunks: int, others: list[SimHolder], place: int
 ) -> None:
-    sound = SimHolder(1e9, 0.001, told=1e9)
+    sound = SimHolder(1e9, 0.001, estimate=1e9)
     holders = [clipped(h, chunks) for h in others]
     holders.insert(min(place, len(holders)), sound)
-    world = PlanSimulation(chunks, holders, deadline=30.0).run()
-    spoilt = [chunk for chunk in range(chunks) if world.failures[chunk] >= FETCH_FAILED_HOLDERS_MAX]
-    assert len(world.commits) == chunks or spoilt
+    simulation = PlanSimulation(chunks, holders, deadline=30.0).run()
+    spoilt = [chunk for chunk in range(chunks) if simulation.failures[chunk] >= FETCH_FAILED_HOLDERS_MAX]
+    assert len(simulation.commits) == chunks or spoilt
     if not spoilt:
-        assert not world.lost
+        assert not simulation.lost

@@ -22,7 +22,7 @@ def test_fetch_time_is_round_trip_plus_transfer_time() -> None:
     ("bytes_per_s", "rtt_s", "prefill", "expected"),
     [
         (1e9, 0.0, 8000, 256),  # any length wins
-        (1e9, 0.1, 8000, 4096),  # each chunk wins 6.4 ms of the 100 that the round trip costs
+        (1e9, 0.1, 8000, 4096),  # each chunk saves 6.4 ms, and the round trip costs 100 ms
         (8e8, 0.1, 8000, None),  # a token takes as long to fetch as to compute
         (1e8, 0.0, 8000, None),
     ],
@@ -95,7 +95,7 @@ def test_slow_chunk_range_is_fetched_only_if_later_fast_chunks_make_up_for_it() 
 
 
 def test_cost_model_excludes_chunks_that_would_arrive_after_the_deadline() -> None:
-    """105 ms a chunk, or half of that with luck: 9 in half a second."""
+    """A chunk takes 105 ms, or half of that in the best case, so at most 9 arrive in half a second."""
     assert ask(Stretch(50, 1e7), prefill=None, left_s=0.5) == 9
     assert ask(Stretch(50, 1e6), prefill=None, left_s=0.5) == 0
     assert ask(Stretch(50, None), prefill=None, rtt_s=0.6, left_s=0.5) == 0

@@ -11,7 +11,7 @@ A = PeerPath("a", "zmq")
 
 
 def read(rates: Rates, bytes_per_s: float, *, start: float, chunks: int = 16, path: PeerPath = A) -> float:
-    """A read of so many MiB at a constant rate; when it ends."""
+    """Record a read of `chunks` MiB at a constant bandwidth. Returns its end time."""
     rates.began(path, start)
     for chunk in range(1, chunks + 1):
         rates.answered(path, MIB, start + chunk * MIB / bytes_per_s)
@@ -83,7 +83,7 @@ def test_few_bytes_in_a_long_time_mark_a_path_as_slow() -> None:
 def test_stall_in_a_small_read_lowers_the_bandwidth_estimate_only_temporarily(
     size_bytes: int, known: float | None
 ) -> None:
-    """As a sample, 4 bytes in 0.15 s would keep all reads from the peer until the rate is stale."""
+    """Taken as a sample, 4 bytes in 0.15 s would prevent all reads from the peer until the estimate expires."""
     rates = Rates()
     start = 1.0 if known is None else read(rates, known, start=1.0)
     rates.began(A, start)
@@ -96,7 +96,7 @@ def test_stall_in_a_small_read_lowers_the_bandwidth_estimate_only_temporarily(
 def test_path_with_repeatedly_slow_small_reads_is_retried_with_growing_backoff() -> None:
     rates, now = Rates(), 1.0
     rates.began(A, now)
-    rates.answered(A, 0, now + 0.001)  # its round trip
+    rates.answered(A, 0, now + 0.001)  # gives the read's round-trip time
     rates.ended(A, now + 0.001)
     for waits_s in (1, 2, 4, 8, 16, RATE_STALE_S):
         rates.began(A, now)
@@ -134,7 +134,7 @@ def test_unconfirmed_low_bandwidth_estimate_expires_quickly(samples, later) -> N
 
 
 def test_read_that_times_out_without_data_marks_the_peer_as_slow() -> None:
-    """Half a second for nothing: less than a chunk in that time."""
+    """A read without data for 0.5 s shows that the peer sends less than one chunk in that time."""
     rates = Rates()
     rates.began(A, 1.0)
     rates.ended(A, 1.5, late_bytes=MIB)
@@ -152,7 +152,7 @@ def test_one_timed_out_read_overrides_many_fast_bandwidth_samples() -> None:
 
 
 def test_timed_out_peer_is_retried_with_backoff() -> None:
-    """Most often it was stopped for a moment: what was known of its bandwidth holds."""
+    """A timeout is usually a short pause of the peer, so its earlier bandwidth estimate stays valid."""
     rates = Rates()
     end = read(rates, 1e9, start=1.0)
     waits_s = RATE_LAPSE_S
@@ -160,7 +160,7 @@ def test_timed_out_peer_is_retried_with_backoff() -> None:
         rates.began(A, end)
         rates.began(A, end)
         rates.ended(A, end + 1.0, late_bytes=MIB)
-        rates.ended(A, end + 1.1, late_bytes=MIB)  # a get of its own: it is the same pause
+        rates.ended(A, end + 1.1, late_bytes=MIB)  # another get times out during the same pause
         assert rates.bytes_per_s(A, end + 0.9 + waits_s) == pytest.approx(MIB, rel=0.01)
         end += 1.0 + waits_s
         assert rates.bytes_per_s(A, end) == pytest.approx(1e9)
@@ -175,7 +175,7 @@ def test_timed_out_peer_is_retried_with_backoff() -> None:
 
 
 def test_stall_does_not_change_the_average_bandwidth() -> None:
-    """Of two reads one is given up after a second of silence; then the peer is back, and the other one goes on."""
+    """One of two reads times out after a second without data. Then the peer resumes, and the other read continues."""
     rates = Rates()
     end = read(rates, 1e9, start=1.0)
     rates.began(A, end)
@@ -261,7 +261,7 @@ def test_rates_document_lists_the_measurements_of_each_path() -> None:
 
 
 def test_reads_cancelled_together_count_as_one_timeout() -> None:
-    """A plan gives up all its reads in one go, microseconds apart: the second one saw no time of its own."""
+    """A plan cancels all its reads microseconds apart, so the second cancellation is no new measurement."""
     rates = Rates()
     for _ in range(2):
         rates.began(A, 1.0)

@@ -88,7 +88,7 @@ def test_read_of_a_chunk_that_the_holder_evicted_corrects_the_stale_index(agents
     agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
 
     def evict_unheard() -> None:
-        a.journal.on_change.clear()  # nobody hears of it, so b's map is stale when it reads
+        a.journal.on_change.clear()  # a publishes no changes, so b reads with a stale index
         a.store.retention.delete({chain[1]})
 
     agents.do(evict_unheard)

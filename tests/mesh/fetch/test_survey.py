@@ -13,7 +13,7 @@ KEYS = [bytes([number]) * 32 for number in range(20)]
 
 
 class Held:
-    """A map: which places of `KEYS` each node holds."""
+    """A fake cluster index, with the positions in `KEYS` that each node holds."""
 
     def __init__(self, places: Mapping[str, Collection[int]], tiers: Mapping[str, str]) -> None:
         self.places = places

@@ -24,7 +24,7 @@ OTHER: dict[str, Any] = {
     "model": "SmolLM2-360M-Instruct", "revision": "v2", "dtype": "float16", "layers": 31, "kv_heads": 4, "head_dim": 65,
     "chunk_tokens": 2, "shard": (0, 2), "tenant": "acme",
 }  # fmt: skip
-"""For each field, another value."""
+"""A different value for each field of a namespace."""
 
 TOKENS = list(range(1, 11))
 SPEC = TensorSpec("bfloat16", (30, 4, 3, 64))
@@ -70,14 +70,16 @@ VECTORS: dict[str, tuple[dict[str, Any], str, list[str]]] = {
         ],
     ),
 }
-"""name: (what differs from FIELDS, the namespace's digest, the keys of TOKENS: two whole chunks of four).
-Never to be changed: another value here means that every cache in the field misses."""
+"""name: (overrides of FIELDS, the namespace's digest, the keys of TOKENS: two whole chunks of four).
+
+Never change these values: different keys would invalidate every deployed cache.
+"""
 
 NAMED = {
     "": "46126cedda58ee04f828707fade6cd95263de9ec4a0d9866a878d4dd27ab448c",
     "acme": "ee86dd42bac84f62a98ea1ba55e399ddf76ff6e3fd6b8d7188d9f0b8c08bf8b3",
 }
-"""tenant: the key of the chunk that an engine calls by the SHA-256 of b"page", in hex. Never to be changed either."""
+"""tenant: the key of the chunk that an engine names by the SHA-256 of b"page", in hex. Never change these values."""
 
 token_lists = st.lists(st.integers(0, 2**32 - 1), max_size=40)
 
@@ -93,7 +95,7 @@ def blake2b(data: bytes, size: int, person: str, key: bytes = b"") -> bytes:
 def by_the_formula(
     fields: dict[str, Any], tokens: list[int], tensors: dict[str, TensorSpec]
 ) -> tuple[bytes, list[bytes]]:
-    """The digest and the keys, from the formula in mesh/keys.py's docstring, one step after the other."""
+    """Compute the digest and the keys step by step, from the formula in the docstring of mesh/keys/namespace.py."""
     n = fields["chunk_tokens"]
     tenant_key = blake2b(fields["tenant"].encode(), 64, "kvmesh-tenant")
     parts = ["kvmesh namespace 1"]
@@ -167,10 +169,10 @@ def test_chain_covers_only_whole_chunks() -> None:
 
 @pytest.mark.parametrize("changed", OTHER)
 def test_changing_any_namespace_field_changes_every_chunk_key(changed: str) -> None:
-    one, other = space(), space(**{changed: OTHER[changed]})
-    assert one.digest != other.digest
-    assert one.id != other.id
-    assert not set(one.chain(TOKENS)) & set(other.chain(TOKENS))
+    first, other = space(), space(**{changed: OTHER[changed]})
+    assert first.digest != other.digest
+    assert first.id != other.id
+    assert not set(first.chain(TOKENS)) & set(other.chain(TOKENS))
 
 
 def test_different_tensor_specs_give_disjoint_chunk_keys() -> None:
@@ -189,24 +191,24 @@ def test_different_tensor_specs_give_disjoint_chunk_keys() -> None:
 
 def test_namespace_is_independent_of_tensor_spec_order() -> None:
     a, b = TensorSpec("float32", (3,)), TensorSpec("uint8", (5, 7))
-    one, other = space(layout="x", tensors={"a": a, "b": b}), space(layout="x", tensors={"b": b, "a": a})
-    assert one == other
-    assert one.digest == other.digest
-    assert one.placements == {"a": (0, a), "b": (64, b)}
-    assert one.chunk_bytes == 64 + 35
+    first, other = space(layout="x", tensors={"a": a, "b": b}), space(layout="x", tensors={"b": b, "a": a})
+    assert first == other
+    assert first.digest == other.digest
+    assert first.placements == {"a": (0, a), "b": (64, b)}
+    assert first.chunk_bytes == 64 + 35
 
 
 names = st.text(min_size=1, max_size=6)
 
 
-@given(one=st.tuples(names, names, names), other=st.tuples(names, names, names))
+@given(first=st.tuples(names, names, names), other=st.tuples(names, names, names))
 def test_different_namespaces_have_different_canonical_bytes(
-    one: tuple[str, str, str], other: tuple[str, str, str]
+    first: tuple[str, str, str], other: tuple[str, str, str]
 ) -> None:
     def named(model: str, revision: str, layout: str) -> bytes:
         return space(model=model, revision=revision, layout=layout, tensors={"kv": space().tensors["kv"]}).canonical
 
-    assert (one == other) == (named(*one) == named(*other))
+    assert (first == other) == (named(*first) == named(*other))
 
 
 @given(tokens=token_lists, tenants=st.lists(st.text(max_size=9), unique=True, max_size=4))
@@ -317,7 +319,7 @@ def test_tensor_spec_rejects_an_unknown_dtype() -> None:
 def test_namespace_has_value_semantics() -> None:
     assert space() == space()
     assert hash(space()) == hash(space())
-    assert space(shard=[0, 1]) == space()  # as it comes from JSON
+    assert space(shard=[0, 1]) == space()  # JSON gives a list
     assert TensorSpec("int8", [2, 3]) == TensorSpec("int8", (2, 3))  # type: ignore[arg-type]
     assert dataclasses.replace(space(), tenant="acme") == space(tenant="acme")
     with pytest.raises(NamespaceError, match="'tensors' has kv as"):

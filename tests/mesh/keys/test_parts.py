@@ -125,7 +125,7 @@ def test_only_requested_part_is_fetched_from_peer(agents: LocalAgents, given_: d
     agents.wait(b, lambda: all(b.node.discovery.map.has("a", key) for key in CHAIN))
     mesh = agents.mesh("b")
     part = SPACE.part(**given_)
-    for fetched in (2, 0):  # the second time it is here
+    for fetched in (2, 0):  # the second get finds the slices locally
         with mesh.get(SPACE, CHAIN, part=part, deadline_s=10) as hit:
             assert (hit.count, hit.fetched) == (2, fetched)
             assert hit.bytes_moved == fetched * part.slice.bytes

@@ -16,12 +16,12 @@ from tests.support.engine_events import CLEARED, batch, removed, stored
 
 TOKENS = list(range(100, 164))
 CHAIN = SPACE.chain(TOKENS)
-"""Four chunks of 16 tokens, so of four blocks each."""
+"""Four chunks, each of 16 tokens or four blocks."""
 BLOCK = 4
 
 
 class TrackedGpuCache:
-    """Its cache, and what a map has by the changes."""
+    """An `EngineCache`, and in `held` the chunks that an index would list after applying its changes."""
 
     def __init__(self, spaces: dict[str, Namespace] | None = None) -> None:
         self.spaces = {"": SPACE} if spaces is None else spaces
@@ -48,7 +48,7 @@ class TrackedGpuCache:
 
 
 def prompt(first: int, end: int, **more: Any) -> dict[str, Any]:
-    """The blocks `first` to `end` of the prompt, named by their numbers."""
+    """The event that stores the blocks `first` to `end` of `TOKENS`. A block's hash is 1000 plus its index."""
     parent = 1000 + first - 1 if first else None
     return stored(range(1000 + first, 1000 + end), TOKENS[first * BLOCK : end * BLOCK], parent, **more)
 
@@ -76,7 +76,7 @@ def test_chunks_are_found_for_any_block_size() -> None:
 
 
 def test_gpu_cache_tracks_random_prompts_with_shared_prefixes(rng: Random) -> None:
-    """Against the plain truth: any order of prompts and removals."""
+    """Compares the tracker with a simple model, for any order of prompts and removals."""
     engine = TrackedGpuCache()
     chunks: dict[bytes, set[int]] = {}
     here: set[int] = set()

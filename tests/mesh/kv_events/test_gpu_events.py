@@ -21,12 +21,12 @@ from tests.support.engine_events import Publisher, removed, stored
 
 CHAIN = chain_of(SPACE, 4)
 BLOCKS = range(8)
-"""Of eight tokens, two a chunk."""
+"""Blocks of eight tokens. Two blocks make a chunk."""
 
 
 @pytest.fixture
 def publish() -> Iterator[Callable[..., Publisher]]:
-    """Makes publishers."""
+    """A function that creates a publisher of KV events."""
     made: list[Publisher] = []
 
     def make(port: int = 0) -> Publisher:
@@ -34,8 +34,8 @@ def publish() -> Iterator[Callable[..., Publisher]]:
         return made[-1]
 
     yield make
-    for one in made:
-        one.close()
+    for publisher in made:
+        publisher.close()
 
 
 @pytest.fixture(autouse=True)
@@ -46,7 +46,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def follow(agents: LocalAgents, urls: str, space: bool = True, **more: Any) -> Agent:
-    """The agent "a", which follows the events at `urls`."""
+    """Start agent "a", subscribed to the KV events at `urls`."""
     path = agents.directory / "space.json"
     path.write_bytes(descriptions.namespace_to_json(SPACE))
     return agents.start("a", engine_events=(urls,), engine_space=path if space else None, **more)
@@ -57,12 +57,12 @@ def blocks(first: int, end: int, **more: Any) -> dict[str, Any]:
 
 
 def in_gpu(agent: Agent) -> set[bytes]:
-    """What others hear that it has there."""
+    """The keys that the agent advertises as being in GPU memory."""
     held = agent.journal.holdings
     return {key for key, record in held.items() if record.tiers & 1}
 
 
-@pytest.mark.slow  # three times a peer has to follow a journal
+@pytest.mark.slow  # waits three times for a peer to replicate a journal
 def test_get_does_not_fetch_chunks_held_only_in_a_gpu(agents: LocalAgents, publish: Callable[..., Publisher]) -> None:
     engine = publish()
     a = follow(agents, engine.url)
@@ -76,7 +76,7 @@ def test_get_does_not_fetch_chunks_held_only_in_a_gpu(agents: LocalAgents, publi
     assert mesh_b.locate(CHAIN) == {"chunks": 4, "holders": [holder]}
     found = mesh_b.route(SPACE, CHAIN, will_send=False)
     assert (found["node"], found["reason"]) == ("a", "4 of 4 chunks cached")
-    assert [one["fetch_chunks"] for one in found["candidates"]] == [0, 0], "b cannot bring them"
+    assert [candidate["fetch_chunks"] for candidate in found["candidates"]] == [0, 0], "b cannot bring them"
     assert mesh_b.changes(CHAIN, (0, 0))["held"] == mesh_a.changes(CHAIN, (0, 0))["held"] == []
 
     def refused() -> int:
@@ -141,18 +141,18 @@ def test_gpu_chunks_are_withdrawn_when_the_engine_exits(
 def test_chunk_stays_indexed_until_both_engines_remove_it(
     agents: LocalAgents, publish: Callable[..., Publisher]
 ) -> None:
-    one, two = publish(), publish()
+    first, second = publish(), publish()
     path = agents.directory / "space.json"
     path.write_bytes(descriptions.namespace_to_json(SPACE))
-    a = agents.start("a", engine_events=(one.url, two.url), engine_space=path)
-    for engine in (one, two):
+    a = agents.start("a", engine_events=(first.url, second.url), engine_space=path)
+    for engine in (first, second):
         engine.wait_for_subscriber()
         engine.send(blocks(0, 2))
     agents.wait_for(lambda: [each["messages"] for each in a.stats()["engine_events"]] == [1, 1])
-    one.send(removed(0), blocks(2, 4, parent_block_hash=1))
+    first.send(removed(0), blocks(2, 4, parent_block_hash=1))
     agents.wait_for(lambda: a.stats()["engine_events"][0]["messages"] == 2)
     assert agents.do(lambda: in_gpu(a)) == set(CHAIN[:2])
-    two.send(removed(0))
+    second.send(removed(0))
     agents.wait_for(lambda: in_gpu(a) == {CHAIN[1]})
 
 
@@ -173,7 +173,7 @@ def test_agent_learns_the_namespace_for_kv_events_from_the_connector(
     engine.send(adapted)
     mesh.tell_load(0, serves={"model": SPACE, "a": lora})
     agents.wait_for(lambda: in_gpu(a) == {CHAIN[0], chain_of(lora, 1)[0]})
-    assert {one["model"] for one in mesh.map()["namespaces"]} == {"m"}, "the map has their descriptions"
+    assert {row["model"] for row in mesh.map()["namespaces"]} == {"m"}, "the map has their descriptions"
 
 
 def test_agent_rejects_invalid_engine_space_file(agents: LocalAgents, tmp_path: Path) -> None:

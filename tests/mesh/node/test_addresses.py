@@ -16,7 +16,7 @@ HERE = {socket.AF_INET: "10.0.0.7", socket.AF_INET6: "fd00::7"}
 
 @pytest.fixture
 def routes(monkeypatch):
-    """Which places are reached, by family; all of them from one address."""
+    """A fake routing table, {address family: reachable hosts}. Each family has one source address."""
     found = {}
     monkeypatch.setattr(
         addresses, "_source_address", lambda family, where: HERE[family] if where[0] in found.get(family, ()) else None
@@ -72,7 +72,7 @@ def test_guessed_address_is_replaced_by_the_one_that_the_first_peer_used(monkeyp
 
 
 def test_lost_advertised_address_is_replaced_by_one_that_routes_to_a_peer(routes, monkeypatch):
-    """And by no other: without a way to any peer the host may be on its way to the next address."""
+    """An address without a route to any peer is not used, since the host may be about to get a new one."""
     monkeypatch.setattr(addresses, "ADDRESS_CHECK_INTERVAL_S", 0.0)
     own, looks, told = ["10.0.0.5", "172.17.0.1"], 0, []
 

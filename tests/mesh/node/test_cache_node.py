@@ -33,7 +33,7 @@ class AgentWithCacheNode:
         agents.wait_for(lambda: self.a.agent.spiller._sizes)
 
     def put(self, seeds, space=SPACE, **terms):
-        """Each prompt is offered before the next one comes."""
+        """Put prompts. Each is offered to the cache node before the next one is put."""
         prompts = [chain(seed, 4, space) for seed in seeds]
         spiller, store = self.a.agent.spiller, self.a.agent.store
         for keys in prompts:
@@ -69,8 +69,8 @@ def test_cache_node_is_marked_in_status_and_metrics_and_excluded_from_routing(ag
     keys = mesh.put(range(8))[0]
     client = mesh.a.mesh
     for nodes in (client.nodes()["nodes"], client.top()["nodes"]):
-        assert {one["name"]: one["cache_node"] for one in nodes} == {"a": False, "cache": True}
-    assert [one["node"] for one in client.route(SPACE, keys)["candidates"]] == ["a"]
+        assert {row["name"]: row["cache_node"] for row in nodes} == {"a": False, "cache": True}
+    assert [candidate["node"] for candidate in client.route(SPACE, keys)["candidates"]] == ["a"]
     text = exposition_text(mesh.cache.mesh.stats(), {}, "")[0].decode()
     assert "kvmesh_cache_node_info 1" in text
     assert f"kvmesh_cache_node_chunks_total {client.stats()['store']['spilled']}" in text
@@ -170,7 +170,7 @@ def test_spill_has_its_labels_although_the_holder_deletes_it_right_after_the_rea
     real = PeerLabels._ask
 
     async def ask_slowly(peers, *arguments):
-        while cache.agent.fetcher.flights:  # noqa: ASYNC110 - the bytes overtake the query
+        while cache.agent.fetcher.flights:  # noqa: ASYNC110 - let the chunks arrive before the label query
             await asyncio.sleep(0.001)
         host.agent.held.delete([key for key in keys if cache.agent.store.get(key)])
         return await real(peers, *arguments)

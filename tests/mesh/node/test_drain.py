@@ -14,7 +14,7 @@ from tests.support.proxied_agents import beside
 
 
 def nodes(agents, disks=(), **memories):
-    """The first one has the disks."""
+    """Start a cluster with a node for each name=memory in chunks. Only the first node gets `disks`."""
     started = []
     for name, memory in memories.items():
         join = tuple(node.name for node in started)
@@ -30,7 +30,7 @@ def put(node, keys, **terms):
 
 
 def held(node, keys):
-    """How many chunks of the chain the node has, which must be right."""
+    """The number of chunks of `keys` that the node holds. Also checks their content."""
     count = node.agents.do(lambda: node.agent.held.prefix_length(keys))
     assert not count or content.get(node.mesh, SPACE, keys[:count], 5)[0] == count
     return count
@@ -55,7 +55,7 @@ def test_drain_moves_chunks_with_their_retention_and_labels(agents):
     assert a.mesh.put(SPACE, {key: content.fill(key) for key in chain(5)}).refused == 4
     a.stop()
     assert [held(b, keys) for keys in (plain, pinned, kept, short)] == [4] * 4
-    assert [one["model"] for one in b.mesh.map()["namespaces"]] == [SPACE.model]
+    assert [row["model"] for row in b.mesh.map()["namespaces"]] == [SPACE.model]
     assert b.mesh.purge(label="report", dry_run=True)["chunks"] == 4
     assert b.mesh.purge(model=SPACE.model, dry_run=True)["chunks"] == 16
 
@@ -64,7 +64,7 @@ def test_drain_transfers_only_the_pin_if_a_peer_already_holds_the_chunk(agents):
     a, b, c = nodes(agents, a=16, b=16, c=64)
     keys = put(a, chain(1), pin=True)
     known(agents, a, b, put(b, keys))
-    assert [(one["name"], one["pinned"]) for one in a.mesh.drain()["nodes"]] == [("b", 4)]
+    assert [(row["name"], row["pinned"]) for row in a.mesh.drain()["nodes"]] == [("b", 4)]
     assert a.mesh.stats()["transport"]["bytes_served"] == 0
     assert (b.agent.store.retention.pinned, held(c, keys)) == (set(keys), 0)
 
@@ -80,14 +80,14 @@ def test_drain_moves_pins_first_and_evicts_no_hotter_chunks(agents):
     assert (lost["chunks"], lost["pinned"]) == (4, 0)
     assert [agents.do(lambda k=keys: b.agent.store.prefix_length(k)) for keys in (pinned, warm, hot)] == [4] * 3
     assert [held(b, keys) for keys in (coldest, *colds)] == [0] * 3
-    agents.wait_for(lambda: b.agent.store.hottest()[-1].key == warm[-1])  # it is as old as it was
+    agents.wait_for(lambda: b.agent.store.hottest()[-1].key == warm[-1])  # a drained chunk keeps its age
 
 
 def test_drain_fills_one_peer_with_a_chains_prefix_and_sends_the_rest_to_the_next(agents):
     a, b, c = nodes(agents, a=16, b=8, c=6)
     keys = put(a, chain(1, 16))
     document = a.mesh.drain()
-    assert ([one["chunks"] for one in document["nodes"]], document["lost"]["chunks"]) == ([8, 6], 2)
+    assert ([row["chunks"] for row in document["nodes"]], document["lost"]["chunks"]) == ([8, 6], 2)
     assert (held(b, keys), held(c, keys[8:])) == (8, 6)
 
 
@@ -144,7 +144,7 @@ def test_drain_resends_chunks_taken_by_failed_peer(agents, monkeypatch, room, lo
 
     b.agent.node.queries.reports.local = local._replace(adopt=adopt_once)
     document = a.mesh.drain()
-    assert [(one["name"], one["pinned"]) for one in document["nodes"]] == [("c", 8 - lost)]
+    assert [(row["name"], row["pinned"]) for row in document["nodes"]] == [("c", 8 - lost)]
     assert (document["lost"]["pinned"], len(c.agent.store.retention.pinned)) == (lost, 8 - lost)
 
 
@@ -158,7 +158,7 @@ def test_drain_moves_all_labels_of_a_shared_prefix(agents):
     a.stop()
     agents.wait_for(lambda: "a" not in b.agent.node.discovery.agents())
     done = [b.mesh.purge(label=label) for label in ("a stranger", "customer 0")]
-    assert [(one["complete"], one["chunks"]) for one in done] == [(True, 0), (True, 4)]
+    assert [(report["complete"], report["chunks"]) for report in done] == [(True, 0), (True, 4)]
 
 
 def test_drain_moves_labels_of_chunks_that_the_node_lacks(agents):
@@ -193,7 +193,7 @@ def test_drain_report_matches_what_the_peer_holds_afterwards(agents, caplog):
     for seed in range(8):
         a.mesh.keep(put(a, chain(seed)), 3600)
     document, store = a.mesh.drain(), b.mesh.stats()["store"]
-    assert [(one["chunks"], one["kept"]) for one in document["nodes"]] == [(store["chunks"], store["kept_chunks"])]
+    assert [(row["chunks"], row["kept"]) for row in document["nodes"]] == [(store["chunks"], store["kept_chunks"])]
     assert (document["lost"]["chunks"], document["lost"]["kept"]) == (16, 24)
 
 
@@ -258,7 +258,9 @@ def test_concurrent_drains_lose_no_chunks_if_the_remaining_nodes_have_capacity(a
     for node in leaving:
         node.stop()
     assert all(d.agent.store.get(key) or e.agent.store.get(key) for keys in chains for key in keys)
-    assert d.agent.store.retention.pinned | e.agent.store.retention.pinned == {key for one in chains[:3] for key in one}
+    assert d.agent.store.retention.pinned | e.agent.store.retention.pinned == {
+        key for keys in chains[:3] for key in keys
+    }
 
 
 @pytest.mark.parametrize(("is_deleted", "lost"), [(False, 1), (True, 0)])

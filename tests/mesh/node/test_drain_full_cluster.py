@@ -21,7 +21,7 @@ SEEDS = itertools.count(1000)
 
 @pytest.fixture
 def start(agents):
-    """Starts a node that meets the earlier ones. Only drains move its chunks."""
+    """A function that starts a node and joins it to the earlier ones. Only drains move its chunks."""
     started = []
 
     def start(name, disks=(), **settings):

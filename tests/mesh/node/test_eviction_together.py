@@ -64,11 +64,11 @@ def test_doctor_warns_when_quota_settings_differ_between_agents(agents, caplog):
     agents.start("other", join=("a",))
     agents.wait_alive(a, "same", "other")
     found = check_running(agents.mesh("a"))
-    assert [one.what for one in found] == ["other: --quota or --quota-by differs from that of a, same"]
+    assert [finding.what for finding in found] == ["other: --quota or --quota-by differs from that of a, same"]
 
 
 def second_copy(agents, taken, idle_s=0.0):
-    """`a` offers a session of 4 chunks to `b`, of whose 16 so many are taken."""
+    """Make `a` offer a session of 4 chunks to `b`, whose memory of 16 chunks already holds `taken`."""
     a, b, answers = Node(agents, "a", disk_write="asked"), Node(agents, "b", (), join=("a",)), []
     a.put(session := chain(0))
     b.put(own := chain(1, taken))

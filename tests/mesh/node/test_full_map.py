@@ -19,10 +19,10 @@ def test_controller_locates_chunks_missing_from_a_full_index(agents: LocalAgents
     agents.wait(b, lambda: b.node.discovery.missing() == 5)
     agents.wait_for(lambda: controller.discovery.map.has("a", chain[-1]))
     mesh = agents.mesh("b")
-    assert [(one["node"], one["run_chunks"]) for one in mesh.locate(chain)["holders"]] == [("a", 5)]
+    assert [(holder["node"], holder["run_chunks"]) for holder in mesh.locate(chain)["holders"]] == [("a", 5)]
     explained = mesh.explain(SPACE, chain)
-    assert [(one["does"], one["holders"]) for one in explained["by_chunk"]] == [("fetch", ["a"])] * 5
-    assert max(one["held_chunks"] for one in mesh.route(SPACE, chain)["candidates"]) == 5
+    assert [(row["does"], row["holders"]) for row in explained["by_chunk"]] == [("fetch", ["a"])] * 5
+    assert max(candidate["held_chunks"] for candidate in mesh.route(SPACE, chain)["candidates"]) == 5
     with mesh.get(SPACE, chain, deadline_s=5) as hit:
         assert hit.count == 5
         assert all(torch.equal(got, want) for got, want in zip(hit, tensors, strict=True))

@@ -34,7 +34,7 @@ def facts(tmp_path: Path, advertise: str = "", port: int = 0, **given: Any) -> t
     return asyncio.run(scene())
 
 
-@pytest.mark.slow  # it leaves the mesh in order
+@pytest.mark.slow  # the node leaves the cluster gracefully
 def test_advertised_address_applies_to_gossip_and_the_mesh_port(tmp_path: Path) -> None:
     said, own_address = facts(tmp_path, "127.0.0.9:7000")
     assert said["gossip_address"] == "127.0.0.9:7000"
@@ -42,7 +42,7 @@ def test_advertised_address_applies_to_gossip_and_the_mesh_port(tmp_path: Path) 
     assert said["mesh_address"] == own_address
 
 
-@pytest.mark.slow  # as above
+@pytest.mark.slow  # the node leaves the cluster gracefully
 def test_advertised_address_defaults_to_listen_address(tmp_path: Path) -> None:
     said, own_address = facts(tmp_path)
     assert str(said["gossip_address"]).startswith("127.0.0.1:")
@@ -50,21 +50,21 @@ def test_advertised_address_defaults_to_listen_address(tmp_path: Path) -> None:
     assert said["mesh_address"] == own_address
 
 
-@pytest.mark.slow  # as above
+@pytest.mark.slow  # the node leaves the cluster gracefully
 @pytest.mark.parametrize("membership", ["gossip", "static"])
 def test_advertised_mesh_port_may_differ_from_the_listening_port(tmp_path: Path, membership: str) -> None:
     said, own_address = facts(tmp_path, port=7777, membership=membership)
     assert said["mesh_address"] == own_address == "127.0.0.1:7777"
 
 
-@pytest.mark.slow  # as above
+@pytest.mark.slow  # the node leaves the cluster gracefully
 def test_address_and_port_are_advertised_together(tmp_path: Path) -> None:
     said, own_address = facts(tmp_path, "127.0.0.9", 7777)
     assert said["mesh_address"] == own_address == "127.0.0.9:7777"
 
 
 def test_call_to_a_node_that_is_still_starting_is_refused() -> None:
-    """Peers know the address of a node that starts again, and call while its transport is all that it has."""
+    """Peers know the address of a restarting node, and may call it when only its transport is running."""
     node = MeshProcess("c", "controller", 1)
     for request in (b"D", queries.CALL_PREFIX + queries.encode(queries.NodesQuery()), b"?"):
         with pytest.raises(ProtocolError, match="this node is starting"):

@@ -1,5 +1,5 @@
 """Detecting host facts (name, CPUs, memory, GPUs), on the real machine and on simulated ones."""
-# ruff: noqa: N802 - a fake has the names of what it stands for
+# ruff: noqa: N802 - the fake uses pynvml's names
 
 import msgspec
 import pytest
@@ -13,7 +13,7 @@ class Nvml:
     """The part of pynvml that is used, for a machine with `gpus`; None is a GPU that has fallen off the bus."""
 
     class NVMLError(Exception):
-        """As pynvml's."""
+        """A stand-in for `pynvml.NVMLError`."""
 
     def __init__(self, *gpus: str | None, loads: bool = True, counts: bool = True) -> None:
         self.gpus, self.loads, self.counts = gpus, loads, counts

@@ -37,7 +37,7 @@ def stop_engine(host):
 
 @pytest.fixture
 def idle(agents):
-    """Gives a host an engine, and takes it away for `seconds`."""
+    """A function that gives a host an engine, and then leaves the host without it for `seconds`."""
     hosts = []
 
     def idle(host, seconds=WITHOUT_ENGINE_S + 3):

@@ -61,7 +61,7 @@ def _router(agents, link):
 def test_routers_know_a_link_after_five_minutes_without_a_fetch(agents, link, times_assumed):
     link.bytes_per_s *= times_assumed
 
-    for _ in range(5):  # each call has a limit in real time
+    for _ in range(5):  # several calls, because each has a real-time timeout
         agents.advance(60)
 
     assert link.reported() == pytest.approx(link.bytes_per_s, rel=0.3)

@@ -66,7 +66,7 @@ def test_cpu_cost_of_requests_and_status_views_does_not_grow_with_salt_count(age
         mesh.peers_prefill_rate(new), mesh._model_spaces("m", "r"), mesh.map(), mesh.nodes(), mesh.top(), mesh.stats()
         agents.run(Overview(agent.node.queries.views, agent.node.queries.health, agent.node.discovery).document())
         agents.do(profile.disable)
-        calls.append(sum(one.callcount for one in profile.getstats()))
+        calls.append(sum(entry.callcount for entry in profile.getstats()))
     assert calls[1] < calls[0] + 3000, "one call for each new namespace would add 3,800"
 
 
@@ -130,7 +130,7 @@ def test_provenance_file_does_not_grow_with_namespaces_that_hold_no_chunks(agent
         sizes.append((node.folders[0] / "kvmesh/provenance").stat().st_size)
     assert sizes[1] < sizes[0] + 100  # the roster may add a line
     node.restart()
-    assert [one["label"] for one in node.mesh.map()["labels"]] == ["customer"]
+    assert [row["label"] for row in node.mesh.map()["labels"]] == ["customer"]
 
 
 @pytest.mark.parametrize("version", [12, 13])

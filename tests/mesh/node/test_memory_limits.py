@@ -36,7 +36,7 @@ def test_host_memory_applies_without_a_cgroup_limit(tree: Path):
 
 @pytest.mark.parametrize("limited", ["", "a.slice", "a.slice/b.service", "a.slice/b.service/c"])
 def test_limits_of_own_cgroup_and_its_ancestors_apply(tree: Path, limited: str):
-    """A container, a systemd service with MemoryMax=, a Slurm job."""
+    """The cases are a container, a systemd service with MemoryMax=, and a Slurm job."""
     group(tree / "a.slice/b.service/c")
     group(tree / limited, memory__max=str(64 * MIB), memory__current=str(24 * MIB))
     assert look(tree, "0::/a.slice/b.service/c") == Memory(64 * MIB, 40 * MIB)

@@ -77,7 +77,7 @@ def test_put_into_a_prefaulted_arena_causes_few_page_faults(agents):
     assert prefault.prefault(agent.arena.fileno(), agent.arena.size_bytes, os.getppid())
     space = kvmesh.Namespace(model="m", revision="r", dtype="uint8", layers=16, kv_heads=8, head_dim=128)
     mesh, faults = agents.mesh("a"), []
-    for token in (1, 2):  # the first one imports
+    for token in (1, 2):  # the first iteration imports modules
         before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
         mesh.put(space, {space.chain([token] * 256)[0]: lambda view: view.numpy().fill(1)})
         faults.append(resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before)

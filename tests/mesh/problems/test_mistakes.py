@@ -24,7 +24,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow  # three agents and a router
 LLAMA_70B = Namespace("llama 80x8192", "r", "bfloat16", 80, 1, 128, shard=(0, 8))
-"""328 kB a token in its eight shards."""
+"""A token takes 328 kB across the eight shards."""
 
 
 @pytest.fixture
@@ -280,7 +280,7 @@ def test_memory_is_compared_with_the_sum_of_a_hosts_engines(site, cli):
 
 @pytest.mark.parametrize(
     ("gbit", "slowdown", "is_slow"),
-    [(25, 0.0, True), (100, 0.0, False), (25, 1 / 20_000, False)],  # the last pays only for long prompts
+    [(25, 0.0, True), (100, 0.0, False), (25, 1 / 20_000, False)],  # the last link pays only for long prompts
 )
 def test_link_on_which_fetches_never_beat_prefill(site, gbit, slowdown, is_slow):
     terms = {"space": LLAMA_70B, "rate": 20_000.0, "prefill_slowdown": slowdown}

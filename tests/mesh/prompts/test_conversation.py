@@ -42,7 +42,7 @@ RESPONSES = {
 
 
 def tokenized(request, number=0):
-    """What ``/tokenize`` gets in the plan's query with this number, and how the plan reads the answer."""
+    """The ``/tokenize`` request of the plan's query `number`, and how the plan reads the response."""
     body = msgspec.convert(request, Body)
     plan = TokenPlan(path_of(body), body, b"")
     query = [query for query in plan.queries() if query.path == TOKENIZE][number]
@@ -83,5 +83,5 @@ def test_namespaced_and_custom_tools_are_converted_to_function_tools():
 
 def test_mid_conversation_system_message_is_merged_only_if_the_template_rejects_it():
     request = {"system": "rules", "messages": [CHAT[1], {"role": "system", "content": ", reminder"}]}
-    assert [one["content"] for one in tokenized(request)[0]["messages"]] == ["rules", "fix it", ", reminder"]
-    assert [one["content"] for one in tokenized(request, 1)[0]["messages"]] == ["rules, reminder", "fix it"]
+    assert [message["content"] for message in tokenized(request)[0]["messages"]] == ["rules", "fix it", ", reminder"]
+    assert [message["content"] for message in tokenized(request, 1)[0]["messages"]] == ["rules, reminder", "fix it"]

@@ -16,15 +16,15 @@ def hashes(body, scope=b"", key=b""):
 @pytest.mark.parametrize("path", PATHS)
 def test_prefix_hashes_of_a_later_turn_include_the_hash_of_every_earlier_turn(path):
     *earlier, last = map(hashes, BY_PATH[path]())
-    assert [one.tag in last.prefixes for one in earlier] == [True] * 4
-    assert len({one.tag for one in (*earlier, last)}) == 5
-    assert len({one.conversation for one in (*earlier, last)}) == 1
+    assert [turn.tag in last.prefixes for turn in earlier] == [True] * 4
+    assert len({turn.tag for turn in (*earlier, last)}) == 5
+    assert len({turn.conversation for turn in (*earlier, last)}) == 1
 
 
 @pytest.mark.parametrize("path", PATHS)
 def test_prompt_hash_matches_no_prefix_hash_of_another_conversation(path):
-    one, other = (hashes(next(BY_PATH[path](seed))) for seed in (1, 2))
-    assert one.tag not in other.prefixes
+    first, other = (hashes(next(BY_PATH[path](seed))) for seed in (1, 2))
+    assert first.tag not in other.prefixes
 
 
 @pytest.mark.parametrize(
@@ -56,9 +56,9 @@ def test_sampling_settings_and_json_key_order_change_no_hash():
 
 def test_two_questions_about_one_document_share_most_hashes():
     document = "a long document " * 1000
-    one, other = (hashes({"messages": [{"role": "user", "content": document + end}]}) for end in ("why?", "how?"))
-    assert (one.prefixes[:-1] == other.prefixes[:-1], one.tag == other.tag) == (True, False)
-    assert len(one.prefixes) > 10
+    first, other = (hashes({"messages": [{"role": "user", "content": document + end}]}) for end in ("why?", "how?"))
+    assert (first.prefixes[:-1] == other.prefixes[:-1], first.tag == other.tag) == (True, False)
+    assert len(first.prefixes) > 10
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ def test_frames_are_reassembled_from_any_split_of_the_stream(cuts: list[int]) ->
 
 def test_oversized_frame_is_rejected_before_its_body_is_read() -> None:
     length = AGENT_FRAME_BYTES_MAX + 1
-    for body in (b"", bytes(length)):  # the second one has come whole
+    for body in (b"", bytes(length)):  # the header alone, and then with its whole body
         with pytest.raises(ProtocolError, match="exceeds the limit"):
             list(FrameReader().feed(LENGTH.pack(length) + body))
     with pytest.raises(CallerError, match="fewer chunks"):

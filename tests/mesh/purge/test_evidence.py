@@ -70,7 +70,7 @@ def test_purge_reports_an_offline_renamed_node_only_under_its_new_name(agents, s
     agents.wait_for(lambda: known["old"].is_gone)
     node.stop()
     agents.wait_for(lambda: peer.agent.node.discovery.agents().keys() == {"a"})
-    assert [one["name"] for one in peer.mesh.purge(all=True)["nodes"] if one["problem"]] == ["new"]
+    assert [row["name"] for row in peer.mesh.purge(all=True)["nodes"] if row["problem"]] == ["new"]
     assert peer.mesh.purge(all=True, gone=["new"])["complete"]
 
 

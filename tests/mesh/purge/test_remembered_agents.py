@@ -62,7 +62,7 @@ def test_router_that_has_restarted_with_the_seed_does_not_end_its_wait_for_agent
 
     seed.stop()
     agents.stop("front")
-    other.stop()  # unseen, so that it does not retry the seed
+    other.stop()  # no node sees b stop; if it ran, it would reconnect to the seed
     (agents.directory / "front.peers").unlink()
     if file:
         (agents.directory / "a.peers").write_text(file)

@@ -16,11 +16,11 @@ FORMER = KnownAgent("former", 1, has_disks=False, is_gone=True)
 
 
 class Peers:
-    """The membership and the transport of a roster. Peers in `broken` give that reply, or none."""
+    """A fake membership and transport for a roster. `broken` maps a peer to its faulty reply, if it replies at all."""
 
     def __init__(self, own, known):
         self.all, self.known = {own.name: own}, known
-        self.broken, self.calls, self.told = {}, Counter(), set()
+        self.broken, self.calls, self.notified = {}, Counter(), set()
 
     def join(self, name, epoch=1):
         self.all[name] = replace(self.members()[0], name=name, address=name, epoch=epoch)
@@ -32,7 +32,7 @@ class Peers:
         self.calls[address] += 1
         if address not in self.broken:
             if FORMER in decode(request[1:]).gone:
-                self.told.add(address)
+                self.notified.add(address)
             return msgspec.json.encode(RosterAnswer([KnownAgent("away", 1, has_disks=True)]))
         if self.broken[address] is None:
             raise UnreachableError(address)
@@ -77,7 +77,7 @@ def test_a_failing_peer_is_logged_once_and_retried_slowly_until_it_answers(peers
 
     peers.run(scenario)
     assert "away" in peers.known.by_name
-    assert (peers.told, peers.known.unannounced) == ({"b", "c"} if is_renamed else set(), set())
+    assert (peers.notified, peers.known.unannounced) == ({"b", "c"} if is_renamed else set(), set())
 
 
 @pytest.mark.parametrize("name", ["0", "new"], ids=["restarted", "joined"])
@@ -94,4 +94,4 @@ def test_failing_peers_do_not_delay_the_roster_exchange_with_a_newly_started_pee
         await asyncio.sleep(1.5)
 
     peers.run(scenario)
-    assert (peers.told, "away" in peers.known.by_name) == ({name}, True)
+    assert (peers.notified, "away" in peers.known.by_name) == ({name}, True)

@@ -16,7 +16,7 @@ CHAIN = [Random(number).randbytes(32) for number in range(20)]
 
 
 def reasons(forgotten: range) -> list[tuple[Reason, int]]:
-    """Of `CHAIN`, when a node has evicted the first 15 and nobody remembers that of those in `forgotten`."""
+    """The miss reasons of `CHAIN` after its first 15 chunks were evicted, without eviction records for `forgotten`."""
     cluster = ClusterMap(random=Random(1), departures=DepartureLog(lambda: 0.0))
     table = cluster.open("a")
     kept = [name for place, name in enumerate(CHAIN[:15]) if place not in forgotten]

@@ -42,7 +42,7 @@ def head(name: str) -> Head:
 
 
 class FakeDiscovery:
-    """What `Queries` asks of discovery."""
+    """The part of discovery that `QueryHandler` uses."""
 
     identity = Identity("a", "agent", EPOCH, "127.0.0.1:1")
     join_refusal = ""

@@ -31,8 +31,10 @@ def missed(
     later: Mapping[str, Any] = MappingProxyType({}),
     **terms: Any,
 ) -> dict[str, Any]:
-    """A get on these terms ends with `reasons`, one a chunk, and all that tells of it agrees. Returns how *explain* has
-    the first; it is asked on the terms `later`, as far as they differ."""
+    """Check that a get with the options `terms` misses with `reasons`, one per chunk, and that all reports agree.
+
+    Returns the row of `explain` for the first missing chunk. `later` overrides `terms` for that query.
+    """
     before = mesh.stats()["gets"]["missed_chunks"]
     with mesh.get(space, chain, **terms) as hit:
         assert (hit.missing, hit.reason) == (tuple(reasons), older)
@@ -60,7 +62,7 @@ def test_never_stored_chunk_has_reason_absent(agents: LocalAgents) -> None:
 
 
 def test_evicted_chunk_has_reason_evicted(agents: LocalAgents) -> None:
-    """By others that needed the room. What was never stored behind it is absent."""
+    """The chunk is evicted to make room. Later chunks that were never stored have the reason `absent`."""
     agents.start("a", memory=4 * SPACE.chunk_bytes)
     b = agents.start("b", join=("a",))
     agents.wait_alive(b, "a")
@@ -77,7 +79,7 @@ def test_evicted_chunk_has_reason_evicted(agents: LocalAgents) -> None:
 
 
 def test_mismatched_settings_give_reason_other_namespace(agents: LocalAgents) -> None:
-    """Both serve the same model; one of them in another dtype and with other chunks."""
+    """Two nodes serve the same model, with different dtypes and chunk sizes."""
     _, b = pair(agents)
     chain = chain_of(SPACE, 2)
     put(agents.mesh("a"), SPACE, chain)
@@ -106,7 +108,7 @@ def test_stopped_holder_gives_reason_holder_gone(agents: LocalAgents) -> None:
 @pytest.mark.cluster
 @pytest.mark.slow  # two processes start
 def test_slow_link_gives_reason_slower_than_computing(tmp_path: Path) -> None:
-    """Over TCP, through a link that a get before has measured."""
+    """The link is a TCP connection whose bandwidth an earlier get has measured."""
     space = content.space_of(MIB)
     chain, before = (content.chain_of(space, seed, 4) for seed in (1, 2))
     with ProxiedAgents(tmp_path) as proxied:
@@ -147,7 +149,7 @@ def test_full_arena_gives_reason_no_room(agents: LocalAgents) -> None:
 
 
 def test_corrupt_chunk_has_reason_damaged(agents: LocalAgents) -> None:
-    """In the memory of the only holder, which takes its copy out."""
+    """The chunk is corrupted in the memory of its only holder, which then removes it."""
     a, b = pair(agents, memory=16 * MIB)
     chain = chain_of(SPACE, 3)
     put(agents.mesh("a"), SPACE, chain)

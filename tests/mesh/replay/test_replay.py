@@ -83,7 +83,7 @@ def test_simulated_link_cuts_off_a_transfer_at_its_deadline() -> None:
 
 
 def test_evicting_duplicate_chunks_first_raises_the_local_hit_rate() -> None:
-    """The one that stays on its node is the oldest there."""
+    """The prompt without a duplicate is the oldest on its node, so plain LRU would evict it."""
     trace = requests((0, [1, 2]), (1, [9]), (2, [3, 4]), (3, [3, 4]), (4, [5, 6]), (5, [9]), (6, [1, 2]))
 
     def local_hit_rate(**changes: bool) -> float:
@@ -170,7 +170,7 @@ def test_kvmesh_policy_balances_load_and_is_within_5_percent_of_best_median_ttft
         found[name] = run.document()
     ours = found["kvmesh"]
     assert ours["load"]["busiest"] <= 1.5 * ours["load"]["mean"]
-    assert ours["ttft_s"]["p50"] <= 1.05 * min(one["ttft_s"]["p50"] for one in found.values())
+    assert ours["ttft_s"]["p50"] <= 1.05 * min(result["ttft_s"]["p50"] for result in found.values())
 
 
 def write(path: Path, trace: list[TracedRequest]) -> Path:
@@ -254,14 +254,14 @@ def test_replayed_quota_protects_a_tenants_hit_rate_from_a_noisy_neighbour(cli: 
 
     def hit_rates(*flags: str) -> dict[str, float]:
         ran = cli("replay", str(trace), "--nodes=1", "--capacity-chunks=20", "--json", *flags)
-        return {one["name"]: one["hit_rate"] for one in json.loads(ran.out)["tenants"]}
+        return {tenant["name"]: tenant["hit_rate"] for tenant in json.loads(ran.out)["tenants"]}
 
     assert (hit_rates(), hit_rates("--quota=7=10%")) == ({"7": 0, "chat": 0}, {"7": 0, "chat": 0.75})
 
 
 def test_prefill_slowdown_on_long_prompts_makes_a_slow_fetch_worthwhile() -> None:
-    trace = requests((0, [*range(1000)]), (5000, [*range(1001)]))  # 100 s at the rate of the start
-    flat = msgspec.structs.replace(MACHINE, link_bytes_per_s=5e6)  # 200 s
+    trace = requests((0, [*range(1000)]), (5000, [*range(1001)]))  # 100 s at the initial prefill throughput
+    flat = msgspec.structs.replace(MACHINE, link_bytes_per_s=5e6)  # the fetch takes 200 s
 
     found = []
     for machine in (flat, msgspec.structs.replace(flat, prefill_slowdown=1 / 10_000)):

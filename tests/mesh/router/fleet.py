@@ -39,8 +39,11 @@ from tests.support.ports import free_port
 from tests.support.virtual_time import run_in_virtual_time
 
 SGLANG_HEALTH_TIMEOUT_S = 20
-CHAT, MESSAGES, RESPONSES = APIS = "/v1/chat/completions", "/v1/messages", "/v1/responses"
-EVENTS = {  # the first one, output, an error, an abort
+CHAT = "/v1/chat/completions"
+MESSAGES = "/v1/messages"
+RESPONSES = "/v1/responses"
+APIS = (CHAT, MESSAGES, RESPONSES)
+EVENTS = {  # for each API: the first event, an output event, an error and an abort
     CHAT: (
         {"choices": [{"delta": {"role": "assistant", "content": ""}}]},
         {"choices": [{"delta": {"content": "word"}}]},
@@ -71,14 +74,18 @@ def event(document):
 
 
 async def listen(app, port):
-    await (runner := web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=0.1)).setup()
+    runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=0.1)
+    await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", port).start()
     return runner
 
 
 class Stub:
-    """`mode`: works, fails, frozen, paused or drains. `reports`: "all", "old" (only its queue), or "" without an
-    agent. `kind`: "vllm", "sglang", or "sglang 0.4.0" with that release's connector, which reports no pause."""
+    """A stub engine that can fail, and the load reports of its agent.
+
+    `mode` is "works", "fails", "frozen", "paused" or "drains". `reports` is "all", "old" (only the queue), or "" (no
+    agent). `kind` is "vllm", "sglang", or "sglang 0.4.0" for the connector of kvmesh 0.4.0, which reports no pause.
+    """
 
     def __init__(self, name, slots=64, reports="all", model="m", context_tokens=None, kind="vllm"):
         self.kind = kind
@@ -87,10 +94,19 @@ class Stub:
         self.reachable.set()
         self.stored_responses = set()
         self.context_tokens = context_tokens
-        self.name, self.slots, self.reports, self.model, self.mode = name, slots, reports, model, "works"
-        self.port, self.runner = free_port(), None
+
+        self.name = name
+        self.slots = slots
+        self.reports = reports
+        self.model = model
+        self.mode = "works"
+        self.port = free_port()
+        self.runner = None
         self.url = f"http://127.0.0.1:{self.port}"
-        self.asked, self.open, self._stepped_at = [], 0, 0.0
+
+        self.asked = []
+        self.open = 0
+        self._stepped_at = 0.0
         self.checked = []
         self.without_output = 0
         """The open requests that have had no output."""
@@ -99,8 +115,10 @@ class Stub:
         self._slots = asyncio.Semaphore(slots)
 
     async def start(self):
-        (app := web.Application()).router.add_route("*", "/{path:.*}", self._handle)
-        self.mode, self.runner = "works", self.runner or await listen(app, self.port)
+        app = web.Application()
+        app.router.add_route("*", "/{path:.*}", self._handle)
+        self.runner = self.runner or await listen(app, self.port)
+        self.mode = "works"
 
     async def stop(self):
         if runner := self.runner:
@@ -109,13 +127,15 @@ class Stub:
             await runner.cleanup()
 
     def load(self):
-        table, now = EngineLoads(), time.monotonic()
+        table = EngineLoads()
+        now = time.monotonic()
         self._stepped_at = self._stepped_at if self.mode in ("frozen", "paused") else now
         report = EngineReport(
             0, self.open, self.slots, since_step_s=now - self._stepped_at, is_leaving=self.mode == "drains"
         )
         if self.kind == "sglang":
             report = msgspec.structs.replace(report, is_paused=self.mode == "paused")
+
         if self.runner:
             text = msgspec.json.encode(report) if self.reports == "all" else b""
             table.tell(ProcessId(1, "id"), now, queue_tokens=0, open_requests=self.open, url=self.url, report=text)
@@ -147,15 +167,19 @@ class Stub:
             )
             response.enable_compression()
             return response
-        body, (first, output, error, abort) = await request.json(), EVENTS[request.path]
+
+        body = await request.json()
+        first, output, error, abort = EVENTS[request.path]
         self.asked.append(time.monotonic())
         if self.context_tokens and body.get("tokens", 0) + body.get("max_tokens", 0) > self.context_tokens:
             return web.json_response({"error": {"message": "maximum context length", "code": 400}}, status=400)
         if body.get("previous_response_id") not in {None, *self.stored_responses}:
             return web.json_response({"error": {"message": "not found", "code": 404}}, status=404)
+
         end = error if self.mode == "fails" or body.get("poison") else abort if self.mode == "drains" else None
         if end and not body["stream"]:
             return web.Response(status=500)
+
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
 
         async def send(document):
@@ -169,6 +193,7 @@ class Stub:
         if end:
             await send(end)
             return response
+
         self.open += 1
         self.without_output += 1
         has_output = False
@@ -192,7 +217,7 @@ BROKEN = -1
 
 class Result(NamedTuple):
     status: int
-    """0: the client has given up. `BROKEN`: the response has broken off."""
+    """The HTTP status, 0 if the client timed out, or `BROKEN` if the response was cut off."""
     body: bytes = b""
     headers: dict = {}  # noqa: RUF012
 
@@ -266,7 +291,10 @@ class Fleet(AsyncExitStack):
             RouterSettings(max_wait_s=max_wait_s),
         )
         self.push_async_callback(proxy.close)
-        self.push_async_callback((await listen(proxy.app(), port := free_port())).cleanup)
+
+        port = free_port()
+        runner = await listen(proxy.app(), port)
+        self.push_async_callback(runner.cleanup)
         proxy.url = f"http://127.0.0.1:{port}"
 
         async def poll():
@@ -307,7 +335,8 @@ class Fleet(AsyncExitStack):
                     received.append(data)
                     yield ProcessingRequest(response_body={"body": data})
 
-        addresses, received = [], []
+        addresses = []
+        received = []
         async for reply in EndpointPicker(proxy).process(parts(), None):
             if "envoy.lb" in reply.dynamic_metadata:
                 addresses += reply.dynamic_metadata["envoy.lb"].values()

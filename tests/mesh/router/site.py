@@ -38,26 +38,33 @@ def put(mesh, space, keys):
 
 
 class Served(NamedTuple):
-    """What an engine knows of a request."""
+    """An engine's record of a request that it has served."""
 
     tokens: int
     cached_chunks: int
-    """In its own agent, before the request."""
+    """The prompt's chunks that this engine had cached before the request."""
     session_id: str | None
-    """As its scheduler gets it."""
+    """The session ID as the engine's scheduler receives it."""
     is_tagged: bool
 
 
 class CachingEngine(StubEngine):
-    """`reports`: False for a connector from before tags. `tp`: its tensor-parallel size."""
+    """A stub engine that stores each prompt's chunks in its agent.
+
+    `reports=False` simulates an old connector without request tags. `tp` is the tensor-parallel size.
+    """
 
     def __init__(self, name, mesh, *, reports=True, tp=1, role="both"):
         super().__init__(name)
-        self.mesh, self.reports, self.tp, self.role = mesh, reports, tp, role
+        self.mesh = mesh
+        self.reports = reports
+        self.tp = tp
+        self.role = role
         self.template = self.tokenize_template = plain_template
         self.refuses_to_tokenize = False
         self.queue_tokens = 0
-        self.served, self.tokenized = [], 0
+        self.served = []
+        self.tokenized = 0
         self.keys = set()
 
     def tell_load(self):
@@ -66,7 +73,7 @@ class CachingEngine(StubEngine):
         self.mesh.tell_load(self.queue_tokens, 100.0, serves=serves, url=self.url, role=self.role, report=report)
 
     def chains(self, path, document):
-        """By namespace, and the prompt's length."""
+        """A request's chunk keys by namespace, and its length in tokens."""
         tokens = self._tokens(path, document, self.template)
         tenant = salted("", document.get("cache_salt", ""))
         spaces = [replace(SPACE, shard=(rank, self.tp), tenant=tenant) for rank in range(self.tp)]
@@ -105,7 +112,9 @@ class CachingEngine(StubEngine):
         if tag is not None:
             by_id = {space.id_bytes: keys for space, keys in chains.items()}
             self.mesh._report_prompt(tag, tokens, by_id, is_prefill=self.role == "prefill")
-        space, engine_tokens = next(iter(chains)), self.served[-1].cached_chunks * CHUNK
+
+        space = next(iter(chains))
+        engine_tokens = self.served[-1].cached_chunks * CHUNK
         self.mesh.report_request(space, [*chains.values()], prompt_tokens=tokens, engine_tokens=engine_tokens)
         for space, keys in chains.items():
             put(self.mesh, space, keys)
@@ -117,7 +126,7 @@ class Answer(NamedTuple):
 
     @property
     def found_chunks(self):
-        """Those that the router has found in the node's cache."""
+        """The number of chunks that the router found in the chosen node's cache."""
         count, _, rest = self.reason.partition(" of ")
         return int(count) if "chunks cached" in rest else 0
 
@@ -125,7 +134,9 @@ class Answer(NamedTuple):
 class Router:
     def __init__(self, site, name, **flags):
         agents = self._agents = site.agents
-        self._site, self.name = site, name
+        self._site = site
+        self.name = name
+
         join = tuple(f"{node}:1" for node in site.nodes)
         flags |= {"membership": "static", "join": join, "http_port": "off"}
         settings = RouterSettings(name, mesh_port=0, port=0, **flags)
@@ -137,7 +148,7 @@ class Router:
         return self._agents.do(self.node.queries.stats)["router"]
 
     def send(self, path, body, **headers):
-        """One request. Afterwards all routers have had time to learn of it, as in a client's pause between turns."""
+        """Send a request, and wait until all routers know its prompt, as they would before a client's next turn."""
 
         async def post():
             async with (
@@ -156,7 +167,7 @@ class Router:
 
 
 class Site(ExitStack):
-    """An agent and an engine for each of `names`. `engine`: the options of `CachingEngine`."""
+    """A cluster with an agent and an engine for each of `names`. `engine` has the options of `CachingEngine`."""
 
     def __init__(self, agents, monkeypatch, names="ab", **engine):
         super().__init__()
@@ -164,7 +175,11 @@ class Site(ExitStack):
         monkeypatch.setattr(process, "LOAD_FRESH_S", 0.01)
         monkeypatch.setattr(loads, "LOAD_TIMEOUT_S", 5.0)  # a garbage collection stops all agents of this process
         monkeypatch.setattr(process, "LOAD_TIMEOUT_S", 5.0)
-        self.agents, self.nodes, self.engines, self.routers = agents, [], {}, {}
+
+        self.agents = agents
+        self.nodes = []
+        self.engines = {}
+        self.routers = {}
         self.proxies = []
         monkeypatch.setattr(process, "Proxy", self._new_proxy)
         self._options = dict.fromkeys(names, engine)
@@ -222,6 +237,6 @@ class Site(ExitStack):
         return sum(engine.tokenized for engine in self.engines.values())
 
     def wait_checked(self, router, requests):
-        """The router's outcomes, once it has checked so many requests."""
+        """Wait until the router's self-check has covered `requests` requests. Returns the count of each outcome."""
         wait_until(lambda: sum(router.stats()["checks"].values()) >= requests, 10, "the requests are checked")
         return {outcome: count for outcome, count in router.stats()["checks"].items() if count}

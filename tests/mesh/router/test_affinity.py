@@ -104,7 +104,7 @@ def test_dp_ranks_are_routed_separately_and_their_reports_are_relayed_verbatim()
     host, chats = Host(), [prompt() for _ in range(30)]
     assert b'{"rank":1,"later field":7}' in ranks(host, b"{}", b'{"rank":1,"later field":7}')
     first = [host.select(chat).engine for chat in chats]
-    assert {(one.name, one.needs_rank) for one in first} == {("url", True), ("url#1", True)}
+    assert {(engine.name, engine.needs_rank) for engine in first} == {("url", True), ("url#1", True)}
     assert ([host.select(chat + prompt()).engine for chat in chats], len(host.pool.servers())) == (first, 1)
 
 
@@ -118,7 +118,7 @@ def test_dp_ranks_that_are_not_individually_addressable_share_one_queue_estimate
 
 @pytest.mark.parametrize(("weight", "stays"), [(DEFAULT.gpu_copy_weight, True), (1, False)])
 def test_session_stays_on_its_gpu_even_if_another_engine_could_load_it_from_ram(weight, stays):
-    """Its engine has a queue of 1 s. The other one would copy it for 0.5 s, and evict as much."""
+    """The session's engine has a queue of 1 s. The other engine would load it in 0.5 s, but evict as much."""
     host, chat = Host(), prompt(40 * SPACE.chunk_tokens)
     bus_bytes_per_s = 40 * SPACE.chunk_bytes / 0.5
     index = SimpleNamespace(runs=lambda keys, **_: [Run("host", 40, "ram", 0)])

@@ -60,7 +60,7 @@ class Decider:
         )
 
     def decide(self, request: InferenceRequest, running: dict[str, int], *, stays_open=False, is_served=False) -> Any:
-        """Select among one engine for each node in `running`, with so many open requests."""
+        """Route a request. `running` maps each node to the number of open requests at its only engine."""
         pool = self._proxy.selector._engines = EnginePool(None, [(node, f"http://{node}") for node in running])
         pool.loads = self.loads
         for engine in pool.all():
@@ -137,7 +137,7 @@ def test_engine_without_its_agent_keeps_its_share_of_requests(dies_at: int, seed
     for number in range(dies_at + 48):
         router.loads = {node: NodeLoad(0, 2400.0, {}, SERVES) for node in ("ab" if number < dies_at else "b")}
         tokens = [*random.choice(prefixes), *range_of(20_000 + 100 * number, 100)]
-        requests = {one: running.count(one) for one in "ab"}
+        requests = {node: running.count(node) for node in "ab"}
         node = router.decide(InferenceRequest("m", "", tokens), requests, is_served=True).engine.node
         running.append(node)
         got[node] += number >= dies_at
@@ -237,7 +237,7 @@ def test_slow_engine_gets_requests_again_once_its_rate_measurement_is_stale(clus
     slow = NodeLoad(0, 50.0, serves=SERVES, report=EngineReport(measured_tokens=tokens, measured_age_s=age_s))
     router = Decider(cluster, a=load(), b=slow)
     assert {
-        router.decide(InferenceRequest("m", tokens=[900 + one] * 64), IDLE).engine.node for one in range(40)
+        router.decide(InferenceRequest("m", tokens=[900 + number] * 64), IDLE).engine.node for number in range(40)
     } == nodes
 
 

@@ -60,7 +60,7 @@ class Routed:
             lambda *_: None,
             self.session,
             RouterSettings(),
-            signal_failure=lambda *one: self.signals.append(one),
+            signal_failure=lambda *arguments: self.signals.append(arguments),
         )
         server = await stack.enter_async_context(TestServer(self.proxy.app(), handler_cancellation=True))
         self.url, self.client = str(server.make_url("")), await stack.enter_async_context(aiohttp.ClientSession())
@@ -99,7 +99,9 @@ def test_prefiller_and_decoder_are_asked_concurrently(roles):
         }  # fmt: skip
         assert (decode["max_tokens"], decode["n"]) == (99, 2)
         assert decode[PARAMS] == {"kvmesh": {"keep_s": 5}, **Handover(1, node="p", wait_s=10, id=name).params()}
-        await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
+        await wait_until_async(
+            lambda: not any(engine.running_requests for engine in r.pool.all()), 10, "both have ended"
+        )
 
     run(work, roles)
 
@@ -174,7 +176,9 @@ def test_prefiller_unfinished_when_decode_ends_counts_as_failed_only_if_overdue(
         r.p.hangs = True
         for _ in range(FAILURES_MAX):
             await r.ask()
-            await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
+            await wait_until_async(
+                lambda: not any(engine.running_requests for engine in r.pool.all()), 10, "both have ended"
+            )
         assert ("x-kvmesh-prefill-node" in (await r.ask())[2]) != is_late
 
     run(work)
@@ -187,7 +191,9 @@ def test_decoder_error_does_not_count_as_success_of_a_hung_prefiller():
         for _ in range(FAILURES_MAX - 1):
             health.failed("m", "", 0.0)
         assert (await r.ask())[0] == 400
-        await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
+        await wait_until_async(
+            lambda: not any(engine.running_requests for engine in r.pool.all()), 10, "both have ended"
+        )
         health.failed("m", "", 0.0)
         assert health.name == "suspect"
 
@@ -243,8 +249,10 @@ def test_client_disconnect_cancels_prefill_and_decode_without_counting_a_failure
         asking = asyncio.create_task(r.ask())
         await wait_until_async(lambda: r.got(r.p) and r.got(r.d), 10, "both have it")
         asking.cancel()
-        await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
-        assert [one.failures for one in r.pool.all()] == [0, 0]
+        await wait_until_async(
+            lambda: not any(engine.running_requests for engine in r.pool.all()), 10, "both have ended"
+        )
+        assert [engine.failures for engine in r.pool.all()] == [0, 0]
 
     run(work)
 
@@ -263,7 +271,7 @@ def test_without_disaggregation_router_strips_only_the_clients_handover_field():
     async def work(r):
         r.p.answer = None
         await r.ask(**{PARAMS: {"do_remote_decode": True, FIELD: {"tp": 1}}})
-        assert [one[PARAMS] for one in r.got(r.p) + r.got(r.d)] == [{"do_remote_decode": True}]
+        assert [body[PARAMS] for body in r.got(r.p) + r.got(r.d)] == [{"do_remote_decode": True}]
 
     run(work, ("both", "both"))
 
@@ -275,8 +283,11 @@ def test_engine_roles_are_keyed_by_url_and_survive_an_agent_restart():
     pool = EnginePool(None, ())
     for loads in ({"n": engines.load(0.0, {})}, {}, {"n": EngineLoads().load(0.0, {})}):
         pool.update_from_agents(loads)
-        assert {one.url: one.role for one in pool.all()} == {"http://prefill": "prefill", "http://decode": "decode"}
-        assert [one.role for one in pool.eligible("m")] == ["decode"]
+        assert {engine.url: engine.role for engine in pool.all()} == {
+            "http://prefill": "prefill",
+            "http://decode": "decode",
+        }
+        assert [engine.role for engine in pool.eligible("m")] == ["decode"]
 
 
 @pytest.mark.parametrize("prompt", ["x" * 600, [1] * 600], ids=["text", "tokens"])
@@ -328,7 +339,9 @@ def test_request_rejected_by_the_prefiller_but_not_the_decoder_is_logged_once(de
         r.p.status, r.d._stream = 400, after_the_prefill
         for _ in range(2):
             assert (await r.ask())[0] == decoder_status
-        await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
+        await wait_until_async(
+            lambda: not any(engine.running_requests for engine in r.pool.all()), 10, "both have ended"
+        )
         assert caplog.text.count("refused a request with status 400") == lines
 
     run(work)

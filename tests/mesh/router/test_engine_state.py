@@ -18,7 +18,7 @@ RESPONSES = "/v1/responses"
 
 @asynccontextmanager
 async def fleet(names="abc", prepare=lambda engine: None, **settings):
-    """A function that asks the router, and its engines."""
+    """A function that sends requests to a new router, and the router's engines."""
     async with AsyncExitStack() as stack:
         engines = [await stack.enter_async_context(StubEngine(name)) for name in names]
         for engine in engines:
@@ -42,7 +42,7 @@ def reached(engines, path):
     return "".join(engine.name for engine in engines if path in engine.paths())
 
 
-@pytest.mark.slow  # the router asks once a second
+@pytest.mark.slow  # the router polls once a second
 @pytest.mark.parametrize("path", ["/is_sleeping", "/is_paused"])
 def test_an_engine_that_sleeps_gets_no_requests_until_it_wakes(path):
     async def nodes(ask):
@@ -51,7 +51,7 @@ def test_an_engine_that_sleeps_gets_no_requests_until_it_wakes(path):
     async def scene():
         async with fleet("ab", lambda engine: setattr(engine, "sleeps", "")) as (ask, (a, b)), asyncio.timeout(10):
             for a.sleeps, b.sleeps, awake in ((path, "", "b"), ("", "", "ab"), (path, path, "ab")):
-                while await nodes(ask) != set(awake):  # noqa: ASYNC110 - nothing tells the test
+                while await nodes(ask) != set(awake):  # noqa: ASYNC110 - there is no event to wait for
                     await asyncio.sleep(0.1)
                 assert await nodes(ask) == set(awake)
 

@@ -80,7 +80,9 @@ def test_headless_ranks_have_the_url_of_rank_0_even_while_its_agent_is_away(urls
     expected = [("n1", HEAD, 0), ("n1", HEAD, 1), ("n2", HEAD, 2), ("n2", HEAD, 3)]
 
     assert poller.poll() == expected
-    assert {(one.needs_rank, one.reports_keys, one.role) for one in poller.pool.all()} == {(True, True, "decode")}
+    assert {(engine.needs_rank, engine.reports_keys, engine.role) for engine in poller.pool.all()} == {
+        (True, True, "decode")
+    }
     assert "told apart" not in caplog.text
 
     del poller.tables["n1"]
@@ -160,7 +162,10 @@ def test_loopback_url_is_used_only_on_its_agents_host(monkeypatch, caplog, url, 
 
 
 class WithoutModels(StubEngine):
-    """As SGLang's further hosts (``launch_dummy_health_check_server`` in ``sglang/srt/entrypoints/engine.py``)."""
+    """A server without a model list, as on the secondary hosts of SGLang.
+
+    See ``launch_dummy_health_check_server`` in ``sglang/srt/entrypoints/engine.py``.
+    """
 
     async def _handle(self, request):
         return web.Response(status=200 if request.path == "/health" else 404)

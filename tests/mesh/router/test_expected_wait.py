@@ -11,7 +11,7 @@ from kvmesh.router.engine import Attempt
 from kvmesh.web import metrics
 from tests.mesh.router.fleet import Fleet, Stub, virtual
 
-pytestmark = pytest.mark.slow  # over HTTP
+pytestmark = pytest.mark.slow  # sends requests over HTTP
 
 
 def exported(router):
@@ -50,7 +50,7 @@ async def test_expected_ttft_of_streams_is_compared_with_the_observed_one(picks)
         (family,) = [family for family in metrics._router_families(router.stats()) if "checked_ttft" in family.name]
         sums_s = {sample.labels["kind"]: sample.value for sample in family.samples}
 
-    assert sums_s["expected"] == pytest.approx(1, abs=0.1)  # the second waits for a response like the earlier one
+    assert sums_s["expected"] == pytest.approx(1, abs=0.1)  # request 2 waits for one response of the known length
     assert sums_s["observed"] >= 8
     assert sums_s["error"] == pytest.approx(sums_s["observed"] - sums_s["expected"], abs=0.1)
     if not picks:

@@ -32,7 +32,7 @@ async def test_engine_that_fails_mid_stream_receives_only_probe_requests(picks, 
     async with Fleet(broken := Stub("a", reports=""), Stub("b", reports=""), Stub("c", reports="")) as fleet:
         router, broken.mode = await fleet.router(), mode
         results = await traffic(lambda: fleet.ask(router, path, picks=picks), 5, 40)
-    assert (len(broken.asked), sum(not one.is_ok for one in results)) == (6, 6 if picks else 0)
+    assert (len(broken.asked), sum(not result.is_ok for result in results)) == (6, 6 if picks else 0)
     assert caplog.text.count("on a is suspect") == router.stats()["state_changes"]["suspect"] == 1
 
 
@@ -45,7 +45,7 @@ async def test_frozen_engine_stays_out_of_rotation_after_its_clients_disconnect(
     async with Fleet(frozen := Stub("a", reports=reports), Stub("b", reports=reports)) as fleet:
         router, frozen.mode = await fleet.router(), "frozen"
         results = await traffic(lambda: fleet.ask(router, path, picks=picks, stream=stream), 5, 42)
-    assert sum(not one.is_ok for one in results[-30:]) <= (reports != "all")
+    assert sum(not result.is_ok for result in results[-30:]) <= (reports != "all")
 
 
 @virtual
@@ -53,7 +53,7 @@ async def test_poison_request_that_fails_on_every_engine_marks_none_unhealthy():
     async with Fleet(Stub("a"), Stub("b")) as fleet:
         router = await fleet.router()
         await traffic(lambda: fleet.ask(router, poison=True), 5, 4)
-    assert [(one["state"], one["failures"]) for one in router.stats()["engines"]] == [("up", 0)] * 2
+    assert [(row["state"], row["failures"]) for row in router.stats()["engines"]] == [("up", 0)] * 2
     assert [len(stub.asked) for stub in fleet.stubs] == [20, 20]
 
 
@@ -72,7 +72,7 @@ async def test_new_router_avoids_an_engine_saturated_by_requests_from_elsewhere(
 async def test_load_is_balanced_by_capacity_across_engines_with_different_slot_counts():
     async with Fleet(Stub("big", 32), Stub("small", 8)) as fleet:
         router = await fleet.router()
-        assert all(one.is_ok for one in await traffic(lambda: fleet.ask(router, seconds=6, patience_s=7), 12, 3))
+        assert all(result.is_ok for result in await traffic(lambda: fleet.ask(router, seconds=6, patience_s=7), 12, 3))
 
 
 @pytest.mark.parametrize(("reports", "patience_s"), [("all", 5), ("old", 12), ("", 12)])
@@ -81,8 +81,8 @@ async def test_router_returns_429_when_the_wait_for_a_batch_slot_exceeds_max_wai
     async with Fleet(Stub("a", 8, reports)) as fleet:
         router = await fleet.router(max_wait_s=2)
         results = await traffic(lambda: fleet.ask(router, MESSAGES, seconds=2, patience_s=patience_s + 2), 16, 6)
-    assert {one.status for one in results} == {200, 429}
-    error = json.loads(next(one.body for one in results if one.status == 429))
+    assert {result.status for result in results} == {200, 429}
+    error = json.loads(next(result.body for result in results if result.status == 429))
     assert (error["type"], error["error"]["type"]) == ("error", "rate_limit_error")
 
 
@@ -110,7 +110,7 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
         routers = [await fleet.router(), await fleet.router()]
 
         async def serve(seconds):
-            """The results of clients that wait, and the requests that each engine got."""
+            """Send traffic. Returns the results of the clients that wait, and the requests that each engine got."""
             before = [len(stub.asked) for stub in fleet.stubs]
 
             async def ask():
@@ -118,48 +118,54 @@ async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
                 result = await fleet.ask(rng.choice(routers), rng.choice(APIS), patience_s=0.5 if leaves else 8, **how)
                 return None if leaves else result
 
-            results = [one for one in await traffic(ask, 2, int(seconds)) if one is not None]
-            assert all(one.is_ok or not one.status for one in results), "a request that could be retried has failed"
+            results = [result for result in await traffic(ask, 2, int(seconds)) if result is not None]
+            assert all(result.is_ok or not result.status for result in results), (
+                "a request that could be retried has failed"
+            )
             return results, {stub: len(stub.asked) - old for stub, old in zip(fleet.stubs, before, strict=True)}
 
         async def wait_patiently(stub):
-            """Clients that wait as long as it takes, while `stub` is the only broken engine."""
+            """Send requests from clients that do not time out, while `stub` is the only broken engine."""
             waiting = [asyncio.create_task(fleet.ask(router, seconds=3, patience_s=1000)) for router in routers * 4]
             await asyncio.sleep(STALL_S + 3)
             if stub.mode != "frozen" or stub.reports == "all":
                 assert not stub.without_output, "a request waits at an engine that is known not to answer"
             await asyncio.sleep(50)
-            assert all(one.result().is_ok for one in waiting if one.done()), "a request was ended without need"
-            for one in waiting:
-                one.cancel()
+            assert all(task.result().is_ok for task in waiting if task.done()), "a request was ended without need"
+            for task in waiting:
+                task.cancel()
             await asyncio.wait(waiting)
 
         for _ in range(3):
             broken = rng.sample(fleet.stubs, rng.choice((1, 2)))
             for stub in broken:
-                for one in fleet.stubs:
-                    one.reports = rng.choice(("all", "all", "old", "")) if one.runner else one.reports
+                for member in fleet.stubs:
+                    member.reports = rng.choice(("all", "all", "old", "")) if member.runner else member.reports
                 stub.mode = rng.choice(("fails", "frozen", "drains", "exits"))
                 if stub.mode == "exits":
                     await stub.stop()
-                print(f"{time.monotonic():.0f}", [(one.name, one.mode, one.reports) for one in fleet.stubs])
+                print(f"{time.monotonic():.0f}", [(stub.name, stub.mode, stub.reports) for stub in fleet.stubs])
                 await asyncio.gather(serve(90), *([wait_patiently(stub)] if stub is broken[0] else []))
             results, asked = await serve(REST_MAX_S)
             assert all(asked[stub] <= 4 * len(routers) for stub in broken), "a broken engine gets more than probes"
-            assert sum(not one.is_ok for one in results) <= sum(asked[one] for one in broken if one.mode == "frozen")
+            assert sum(not result.is_ok for result in results) <= sum(
+                asked[stub] for stub in broken if stub.mode == "frozen"
+            )
             for stub in broken:
                 await stub.start()
             await asyncio.sleep(REST_MAX_S)
             results, asked = await serve(60)
-            assert all(one.is_ok for one in results)
+            assert all(result.is_ok for result in results)
             assert min(asked.values()) >= 10, "a recovered engine does not get its share"
             await asyncio.sleep(1)
             engines = [engine for router in routers for engine in router.engines.all()]
-            assert [(one.running_requests, one.state._streams, one.state.name) for one in engines] == [(0, 0, "up")] * 8
+            assert [(engine.running_requests, engine.state._streams, engine.state.name) for engine in engines] == [
+                (0, 0, "up")
+            ] * 8
 
 
 class PassingFaults:
-    """Faults that a direct request to a suitable engine outlasts, within the router's documented limits."""
+    """Transient faults that a direct request to a suitable engine survives, within the router's documented limits."""
 
     STALL_TIMEOUT_S = 40
 
@@ -225,9 +231,9 @@ async def test_request_that_would_succeed_directly_succeeds_and_none_waits_at_a_
         fleet.spawn(router.engines.watch_sleep())
 
         async def ask():
-            """A request that d would serve: it never hangs, and its context is long enough."""
+            """Send a request that engine d could serve: d never hangs, and its context is long enough."""
             path = rng.choice(APIS)
-            length_field = rng.choice(("max_tokens", "tokens"))  # the router can read only the first
+            length_field = rng.choice(("max_tokens", "tokens"))  # the router can read only max_tokens
             fields = {"stream": rng.random() < 0.7, "seconds": rng.choice((1, 3, 8)), "patience_s": 200}
             fields[length_field] = rng.choice((100, 100, 3000, 6000))
             return await fleet.ask(router, path, **fields)
@@ -238,7 +244,7 @@ async def test_request_that_would_succeed_directly_succeeds_and_none_waits_at_a_
 
         for fault in rng.sample(PassingFaults.ALL, len(PassingFaults.ALL)):
             results, _ = await asyncio.gather(traffic(ask, 4, 12), inject(fault))
-            assert [one[:2] for one in results if not one.is_ok] == [], fault.__name__
+            assert [result[:2] for result in results if not result.is_ok] == [], fault.__name__
 
             await asyncio.sleep(10)
             for engine in router.engines.all():

@@ -36,14 +36,14 @@ A, B = "10.0.0.1:8000", "[fd00::2]:8000"
 
 
 class Context:
-    """The context of a call over gRPC."""
+    """A fake context of a gRPC call."""
 
     async def abort(self, code: grpc.StatusCode, _: str) -> None:
         raise LookupError(code)
 
 
 class PickerWithEngines:
-    """A picker for two engines. b is idle."""
+    """An endpoint picker for the engines a and b, of which b is idle."""
 
     def __init__(self, max_wait_s: float = 1000) -> None:
         self.engines = EnginePool(None, [("a", f"http://{A}"), ("b", f"http://{B}")])  # type: ignore[arg-type]
@@ -52,7 +52,7 @@ class PickerWithEngines:
         self.routes = PromptRouter(ClusterMap(random=Random(1)))
         serves = {"m": descriptions.namespace_to_json(SPACE).decode()}
         self.engines.loads = {"a": NodeLoad(5000, 100.0, serves=serves), "b": NodeLoad(0, 100.0, serves=serves)}
-        self.picker = EndpointPicker(
+        self.service = EndpointPicker(
             Proxy(self.engines, self.routes, lambda *_: None, None, RouterSettings(max_wait_s=max_wait_s))
         )
 
@@ -60,22 +60,22 @@ class PickerWithEngines:
         return [engine.running_requests for engine in self.engines.all()]
 
     def talk(self, *parts: dict[str, Any], mode: str | None = None, **first: Any) -> list[Any]:
-        """The names of the gateway's messages and our answers, in their order."""
-        said: list[Any] = []
+        """Send `parts` as a gateway does. Returns their names and the picker's responses, in chronological order."""
+        exchange: list[Any] = []
         if mode is not None:
             first["protocol_config"] = {"request_body_mode": mode}
 
         async def send() -> AsyncIterator[ProcessingRequest]:
             for part in ({**parts[0], **first}, *parts[1:]):
-                said.append(next(iter(part)))
+                exchange.append(next(iter(part)))
                 yield ProcessingRequest(**part)
 
         async def answer() -> None:
-            async for message in self.picker.process(send(), Context()):
-                said.append(message)  # noqa: PERF401 - in the order of both
+            async for message in self.service.process(send(), Context()):
+                exchange.append(message)  # noqa: PERF401 - `send` appends to the same list
 
         asyncio.run(answer())
-        return said
+        return exchange
 
 
 def headers(*, end: bool = False) -> dict[str, Any]:
@@ -99,7 +99,7 @@ def hint(value: object) -> dict[str, Any]:
 
 
 def named(answer: Any) -> str:
-    """The engine in an answer. The header and the metadata must be the same."""
+    """The engine that a response selects. Checks that its header and its metadata agree."""
     (header,) = getattr(answer, answer.WhichOneof("response")).response.header_mutation.set_headers
     assert header.header.key == "x-gateway-destination-endpoint"
     (address,) = answer.dynamic_metadata["envoy.lb"].values()
@@ -107,19 +107,19 @@ def named(answer: Any) -> str:
     return str(address)
 
 
-def refused(said: list[Any]) -> tuple[int, str]:
-    answer = said[-1].immediate_response
+def refused(exchange: list[Any]) -> tuple[int, str]:
+    answer = exchange[-1].immediate_response
     return answer.status.code, json.loads(answer.body)["error"]["message"]
 
 
 def test_a_streamed_body_is_held_until_an_engine_is_chosen() -> None:
-    world = PickerWithEngines()
-    *heard, first, second, third = world.talk(headers(), body(BODY[:9], end=False), body(BODY[9:]))
+    picker = PickerWithEngines()
+    *heard, first, second, third = picker.talk(headers(), body(BODY[:9], end=False), body(BODY[9:]))
     assert heard == ["request_headers", "request_body", "request_body"]
     assert named(first) == B
     pieces = [answer.request_body.response.body_mutation.streamed_response for answer in (second, third)]
     assert [(piece.body, piece.end_of_stream) for piece in pieces] == [(BODY[:9], False), (BODY[9:], True)]
-    assert world.running() == [0, 0]
+    assert picker.running() == [0, 0]
 
 
 def test_trailers_end_a_streamed_body() -> None:
@@ -132,27 +132,27 @@ def test_trailers_end_a_streamed_body() -> None:
 
 
 def test_picker_replies_to_headers_before_a_buffered_body_arrives() -> None:
-    said = PickerWithEngines().talk(headers(), body(end=False), {"request_trailers": {}}, mode="BUFFERED")
+    exchange = PickerWithEngines().talk(headers(), body(end=False), {"request_trailers": {}}, mode="BUFFERED")
     assert (
-        [one for one in said if isinstance(one, str)]
-        == said[::2]
+        [message for message in exchange if isinstance(message, str)]
+        == exchange[::2]
         == [
             "request_headers",
             "request_body",
             "request_trailers",
         ]
     )
-    assert not said[1].request_headers.response.header_mutation.set_headers
-    assert named(said[3]) == B
-    assert not said[3].request_body.response.HasField("body_mutation")
+    assert not exchange[1].request_headers.response.header_mutation.set_headers
+    assert named(exchange[3]) == B
+    assert not exchange[3].request_body.response.HasField("body_mutation")
 
 
 @pytest.mark.parametrize("mode", ["NONE", "STREAMED"])
 def test_gateway_routes_by_load_if_body_comes_too_late(mode: str) -> None:
-    world = PickerWithEngines()
-    occupy(world.engines.all()[1], 1)
-    said = world.talk(headers(), *[body()] * (mode == "STREAMED"), mode=mode)
-    assert named(said[1]) == B, "a has a long queue"
+    picker = PickerWithEngines()
+    occupy(picker.engines.all()[1], 1)
+    exchange = picker.talk(headers(), *[body()] * (mode == "STREAMED"), mode=mode)
+    assert named(exchange[1]) == B, "a has a long queue"
 
 
 def test_picker_routes_a_request_without_a_body() -> None:
@@ -160,24 +160,25 @@ def test_picker_routes_a_request_without_a_body() -> None:
 
 
 def test_picker_names_the_node_and_counts_the_request_until_its_response_ends() -> None:
-    world, seen = PickerWithEngines(), []
-    world.engines.check_soon = lambda: seen.append(world.running())  # type: ignore[method-assign]
+    picker, seen = PickerWithEngines(), []
+    picker.engines.check_soon = lambda: seen.append(picker.running())  # type: ignore[method-assign]
     status = [{"key": ":status", "raw_value": b"503"}]
     parts = {"response_headers": {"headers": {"headers": status}}}, {"response_body": {"body": b"x"}}
-    said = world.talk(headers(), body(), *parts)
+    exchange = picker.talk(headers(), body(), *parts)
     found = {
-        one.header.key: one.header.raw_value for one in said[-3].response_headers.response.header_mutation.set_headers
+        option.header.key: option.header.raw_value
+        for option in exchange[-3].response_headers.response.header_mutation.set_headers
     }
     assert found["x-kvmesh-node"] == b"b"
     assert b"lowest expected TTFT" in found["x-kvmesh-reason"]
-    assert said[-1].response_body.response.body_mutation.streamed_response.body == b"x"
-    assert (seen, world.running()) == ([[0, 1]], [0, 0])
+    assert exchange[-1].response_body.response.body_mutation.streamed_response.body == b"x"
+    assert (seen, picker.running()) == ([[0, 1]], [0, 0])
 
 
 def test_picker_chooses_only_from_the_gateways_endpoint_subset() -> None:
     for mode in (None, "BUFFERED"):
-        said = PickerWithEngines().talk(headers(), body(), mode=mode, **subset(A, "10.0.0.9:1"))
-        assert named(said[2] if mode is None else said[3]) == A
+        exchange = PickerWithEngines().talk(headers(), body(), mode=mode, **subset(A, "10.0.0.9:1"))
+        assert named(exchange[2] if mode is None else exchange[3]) == A
     assert named(PickerWithEngines().talk(headers(), body(), **hint(f"10.0.0.9:1,{A}"))[2]) == A
     for addresses in ((), ("10.0.0.9:1",)):
         status, why = refused(PickerWithEngines().talk(headers(), body(), **subset(*addresses)))
@@ -185,13 +186,13 @@ def test_picker_chooses_only_from_the_gateways_endpoint_subset() -> None:
 
 
 def test_picker_refuses_requests_without_a_live_engine() -> None:
-    world = PickerWithEngines()
-    for engine in world.engines.all():
+    picker = PickerWithEngines()
+    for engine in picker.engines.all():
         engine.unreachable("gone")
-    assert refused(world.talk(headers(), body()))[0] == 503
-    world.engines = EnginePool(None, [])  # type: ignore[arg-type]
-    world.picker = EndpointPicker(Proxy(world.engines, world.routes, lambda *_: None, None, RouterSettings()))
-    assert "set --backend" in refused(world.talk(headers(), body()))[1]
+    assert refused(picker.talk(headers(), body()))[0] == 503
+    picker.engines = EnginePool(None, [])  # type: ignore[arg-type]
+    picker.service = EndpointPicker(Proxy(picker.engines, picker.routes, lambda *_: None, None, RouterSettings()))
+    assert "set --backend" in refused(picker.talk(headers(), body()))[1]
 
 
 def test_picker_sheds_load_when_every_engine_is_overloaded() -> None:
@@ -201,9 +202,9 @@ def test_picker_sheds_load_when_every_engine_is_overloaded() -> None:
 
 def test_picker_refuses_an_oversized_body(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bodies, "BODY_BYTES_MAX", len(BODY) - 1)
-    world = PickerWithEngines()
-    assert refused(world.talk(headers(), body(BODY[:9], end=False), body(BODY[9:])))[0] == 413
-    assert (world.picker._proxy.stats()["statuses"]["413"], world.picker._proxy.bodies.used_bytes) == (1, 0)
+    picker = PickerWithEngines()
+    assert refused(picker.talk(headers(), body(BODY[:9], end=False), body(BODY[9:])))[0] == 413
+    assert (picker.service._proxy.stats()["statuses"]["413"], picker.service._proxy.bodies.used_bytes) == (1, 0)
 
 
 def test_gateway_handles_sleep_and_stored_responses_like_proxy() -> None:
@@ -211,17 +212,17 @@ def test_gateway_handles_sleep_and_stored_responses_like_proxy() -> None:
         fields = [{"key": ":path", "raw_value": path.encode()}]
         return [{"request_headers": {"headers": {"headers": fields}}}, body(data)]
 
-    def chosen(said: list[Any]) -> str:
-        return named(next(one for one in said if not isinstance(one, str)))
+    def chosen(exchange: list[Any]) -> str:
+        return named(next(message for message in exchange if not isinstance(message, str)))
 
-    world = PickerWithEngines()
-    world.engines.all()[1].state.slept(0, is_asleep=True)
+    picker = PickerWithEngines()
+    picker.engines.all()[1].state.slept(0, is_asleep=True)
     answer = [{"response_headers": {}}, {"response_body": {"body": b'{"id": "resp_1"}'}}]
-    assert chosen(world.talk(*request("/v1/responses", b"{}"), *answer)) == A
-    world.engines.all()[1].state.slept(0, is_asleep=False)
-    assert chosen(world.talk(*request("/v1/responses", b'{"previous_response_id": "resp_1"}'))) == A
-    assert chosen(world.talk(*request("/v1/responses", b'{"previous_response_id": "resp_2"}'))) == B
-    assert refused(world.talk(*request("/sleep?level=1", b"")))[0] == 400
+    assert chosen(picker.talk(*request("/v1/responses", b"{}"), *answer)) == A
+    picker.engines.all()[1].state.slept(0, is_asleep=False)
+    assert chosen(picker.talk(*request("/v1/responses", b'{"previous_response_id": "resp_1"}'))) == A
+    assert chosen(picker.talk(*request("/v1/responses", b'{"previous_response_id": "resp_2"}'))) == B
+    assert refused(picker.talk(*request("/sleep?level=1", b"")))[0] == 400
 
 
 @pytest.mark.parametrize("parts", [[{"observability_mode": True}], [body()], [headers(), {"observability_mode": True}]])
@@ -236,15 +237,15 @@ def test_picker_passes_through_a_gateway_response_sent_before_the_request_body()
 
 
 def test_grpc_readiness_follows_engine_health() -> None:
-    world = PickerWithEngines()
+    picker = PickerWithEngines()
 
     def status(service: str) -> str:
-        answer = asyncio.run(world.picker.check(health_pb2.HealthCheckRequest(service=service), Context()))
+        answer = asyncio.run(picker.service.check(health_pb2.HealthCheckRequest(service=service), Context()))
         return str(health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status))
 
     services = ["", "liveness", "readiness", "envoy.service.ext_proc.v3.ExternalProcessor"]
     assert [*map(status, services)] == ["SERVING"] * 4
-    for engine in world.engines.all():
+    for engine in picker.engines.all():
         engine.unreachable("gone")
     assert [*map(status, services)] == ["SERVING"] * 2 + ["NOT_SERVING"] * 2
     with pytest.raises(LookupError):
@@ -252,43 +253,43 @@ def test_grpc_readiness_follows_engine_health() -> None:
 
 
 def test_picker_tracks_engine_health_like_the_proxy() -> None:
-    """By their models, wherever a request names one, and by their answers."""
-    world = PickerWithEngines()
-    a, b = world.engines.all()
+    """The picker considers the engines' models, wherever a request names one, and the statuses of their responses."""
+    picker = PickerWithEngines()
+    a, b = picker.engines.all()
     a.models, b.models = {"m", "only-a"}, {"m"}
     asked = {"request_headers": {"headers": {"headers": [{"key": ":path", "raw_value": b"/v1/models/only-a"}]}}}
     asked["request_headers"]["end_of_stream"] = True  # type: ignore[assignment]
-    assert named(world.talk(asked)[1]) == A
+    assert named(picker.talk(asked)[1]) == A
     failed = {"response_headers": {"headers": {"headers": [{"key": ":status", "raw_value": b"500"}]}}}
     for _ in range(FAILURES_MAX):
-        assert named(world.talk(headers(), body(), failed)[2]) == B
-    assert named(world.talk(headers(), body())[2]) == A
-    assert world.running() == [0, 0]
+        assert named(picker.talk(headers(), body(), failed)[2]) == B
+    assert named(picker.talk(headers(), body())[2]) == A
+    assert picker.running() == [0, 0]
 
 
 @pytest.mark.parametrize("mode", ["FULL_DUPLEX_STREAMED", "BUFFERED"])
 @pytest.mark.parametrize(("tokens", "allowed", "prefiller"), [(600, (A, B), A), (64, (A, B), None), (600, (B,), None)])
 def test_prefill_engine_header_is_set_by_the_picker_and_never_by_the_client(mode, tokens, allowed, prefiller) -> None:
-    world = PickerWithEngines()
-    world.engines.has_roles, world.engines.loads["a"].queue_tokens = True, 0
-    for engine, role in zip(world.engines.all(), ("prefill", "decode"), strict=True):
+    picker = PickerWithEngines()
+    picker.engines.has_roles, picker.engines.loads["a"].queue_tokens = True, 0
+    for engine, role in zip(picker.engines.all(), ("prefill", "decode"), strict=True):
         engine.role = role
     request = body(json.dumps({"model": "m", "prompt": [*range(tokens)]}).encode())
     seen = dict.fromkeys(("x-prefiller-host-port", "x-encoder-hosts-ports", "x-kv-cache-source-host-port"), "forged")
-    for answer in world.talk(headers(), request, mode=mode, **subset(*allowed)):
+    for answer in picker.talk(headers(), request, mode=mode, **subset(*allowed)):
         if not isinstance(answer, str):
             change = getattr(answer, answer.WhichOneof("response")).response.header_mutation
-            seen |= {one.header.key: one.header.raw_value.decode() for one in change.set_headers}
+            seen |= {option.header.key: option.header.raw_value.decode() for option in change.set_headers}
             seen = {name: value for name, value in seen.items() if name not in change.remove_headers}
     assert seen == {"x-gateway-destination-endpoint": B, **({"x-prefiller-host-port": prefiller} if prefiller else {})}
-    assert world.running() == [0, 0]
+    assert picker.running() == [0, 0]
 
 
 @pytest.mark.parametrize("mode", [None, "BUFFERED"])
 @pytest.mark.parametrize("place", ["header", "body"])
 def test_picker_adds_the_prompt_hash_to_the_session_id_in_header_or_body(mode, place):
-    world = PickerWithEngines()
-    for engine in world.engines.all():
+    picker = PickerWithEngines()
+    for engine in picker.engines.all():
         engine.tag_header = VLLM_HEADER
 
     request = json.dumps(
@@ -298,21 +299,24 @@ def test_picker_adds_the_prompt_hash_to_the_session_id_in_header_or_body(mode, p
     own = {"content-length": str(len(request))} | ({VLLM_HEADER: "own"} if place == "header" else {})
     first["request_headers"]["headers"]["headers"] += [{"key": name, "value": value} for name, value in own.items()]
     pieces = [body(request)] if mode else [body(request[:9], end=False), body(request[9:])]
-    answers = [one for one in world.talk(first, *pieces, mode=mode) if not isinstance(one, str)]
+    answers = [message for message in picker.talk(first, *pieces, mode=mode) if not isinstance(message, str)]
 
-    changes = [getattr(one, one.WhichOneof("response")).response for one in answers]
+    changes = [getattr(answer, answer.WhichOneof("response")).response for answer in answers]
     given = own | {
-        one.header.key: one.header.raw_value.decode()
+        option.header.key: option.header.raw_value.decode()
         for change in changes
-        for one in change.header_mutation.set_headers
+        for option in change.header_mutation.set_headers
     }
-    sent = b"".join(one.body_mutation.body or one.body_mutation.streamed_response.body for one in changes) or request
+    sent = (
+        b"".join(change.body_mutation.body or change.body_mutation.streamed_response.body for change in changes)
+        or request
+    )
     value, tag = split_tag(json.loads(sent).get("session_id") or given[VLLM_HEADER])
     assert (value, tag is not None, given["content-length"]) == ("own", True, str(len(sent)))
 
 
 def test_reason_names_the_missing_connector_of_the_chosen_engine() -> None:
-    world = PickerWithEngines()
-    world.engines.loads["b"] = NodeLoad(0, 100.0)
-    said = world.talk(headers(), body(), {"response_headers": {}})
-    assert "no kvmesh connector" in str(said[-1])
+    picker = PickerWithEngines()
+    picker.engines.loads["b"] = NodeLoad(0, 100.0)
+    exchange = picker.talk(headers(), body(), {"response_headers": {}})
+    assert "no kvmesh connector" in str(exchange[-1])

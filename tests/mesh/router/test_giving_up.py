@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow  # minutes of polling, over HTTP
 
 
 async def started(fleet, router, path=CHAT, **fields):
-    """Four requests, some of which are at the first engine."""
+    """Start four requests, some of which go to the first engine."""
     requests = [asyncio.create_task(fleet.ask(router, path, patience_s=1000, **fields)) for _ in range(4)]
     await asyncio.sleep(1.5)
     assert fleet.stubs[0].open
@@ -33,7 +33,7 @@ async def test_requests_with_no_output_yet_fail_over_when_their_engine_reports_a
         assert frozen.open
         await asyncio.sleep(5)
         assert not frozen.open
-        assert all(one.is_ok for one in await asyncio.gather(*requests))
+        assert all(result.is_ok for result in await asyncio.gather(*requests))
 
 
 @pytest.mark.parametrize("stall_timeout_s", [45, 120])
@@ -46,7 +46,7 @@ async def test_stalled_streams_are_aborted_only_after_the_stall_timeout(stall_ti
         await asyncio.sleep(stall_timeout_s - 3)
         assert frozen.open == streams
         await asyncio.sleep(6)
-        assert [one.result().status for one in requests].count(BROKEN) == streams
+        assert [task.result().status for task in requests].count(BROKEN) == streams
 
 
 @pytest.mark.parametrize("has_output", [False, True])
@@ -62,7 +62,7 @@ async def test_requests_on_a_stalled_engine_are_not_aborted_if_it_is_the_only_en
         assert (refused.status, b"a is suspect: no progress" in refused.body, b"127.0" in refused.body) == (503, 1, 0)
 
         only.mode = "works"
-        assert all(one.is_ok for one in await asyncio.gather(*requests))
+        assert all(result.is_ok for result in await asyncio.gather(*requests))
 
 
 @pytest.mark.parametrize("has_output", [False, True])
@@ -77,7 +77,7 @@ async def test_requests_are_not_aborted_when_an_engine_is_paused_or_only_suspect
 
         await asyncio.sleep(70)
         still.mode = "works"
-        assert all(one.is_ok for one in await asyncio.gather(*requests))
+        assert all(result.is_ok for result in await asyncio.gather(*requests))
         assert len(still.asked) == waiting
         assert len(fleet.stubs[1].asked) == 4 - waiting
 
@@ -85,7 +85,7 @@ async def test_requests_are_not_aborted_when_an_engine_is_paused_or_only_suspect
 @virtual
 async def test_single_slow_health_check_does_not_abort_requests():
     async with Fleet(late := Stub("a", reports="old"), other := Stub("b", reports="old")) as fleet:
-        router, late.mode = await fleet.router(), "frozen"  # a long prefill
+        router, late.mode = await fleet.router(), "frozen"  # simulates a long prefill
         requests = await started(fleet, router, seconds=2)
 
         late.lists_models.clear()
@@ -94,7 +94,7 @@ async def test_single_slow_health_check_does_not_abort_requests():
 
         late.lists_models.set()
         late.mode = "works"
-        assert all(one.is_ok for one in await asyncio.gather(*requests))
+        assert all(result.is_ok for result in await asyncio.gather(*requests))
         assert len(late.asked) + len(other.asked) == 4
 
 
@@ -113,7 +113,7 @@ async def test_short_outage_moves_requests_without_output_and_ends_no_stream(has
 
         far.lists_models.set()
         far.mode = "works"
-        assert all(one.is_ok for one in await asyncio.gather(*requests))
+        assert all(result.is_ok for result in await asyncio.gather(*requests))
 
 
 @pytest.mark.parametrize(
@@ -135,20 +135,20 @@ async def test_sglang_that_is_not_ready_is_paused_unless_its_connector_denies_it
         assert router.engines.all()[0].state.name == state
 
         still.mode = "works"
-        assert all(one.is_ok for one in await asyncio.gather(*requests)) == (state == "asleep")
+        assert all(result.is_ok for result in await asyncio.gather(*requests)) == (state == "asleep")
 
 
 @virtual
 async def test_short_outage_does_not_abort_a_queued_request_whose_response_has_begun():
     async with Fleet(far := Stub("a", reports=""), Stub("b", reports="")) as fleet:
         router = await fleet.router()
-        far.mode = "frozen"  # a long queue
+        far.mode = "frozen"  # simulates a long queue
         requests = await started(fleet, router)
         await asyncio.sleep(HOLD_S)
 
         fleet.cut_off([far], 12)
         far.mode = "works"
-        assert all(one.is_ok for one in await asyncio.gather(*requests))
+        assert all(result.is_ok for result in await asyncio.gather(*requests))
 
 
 @pytest.mark.parametrize("stall_s", [3, 60])
@@ -159,7 +159,7 @@ async def test_request_outlasts_a_stall_of_the_router_during_its_connect(stall_s
         fleet.stall_s = stall_s
 
         results = await asyncio.gather(*(fleet.ask(router, patience_s=100) for _ in range(4)))
-        assert all(one.is_ok for one in results)
+        assert all(result.is_ok for result in results)
         assert router.stats()["retries"]
 
 
@@ -204,7 +204,7 @@ async def test_request_goes_to_a_paused_engine_if_the_outage_of_the_other_lasts(
         for _ in range(4):
             fleet.spawn(fleet.ask(router, patience_s=100))
         await asyncio.sleep(HOST_GONE_S + 2)
-        assert paused.open >= 3  # one may have a pooled connection, which TCP would end
+        assert paused.open >= 3  # one request may use a pooled connection, which TCP would close
 
 
 def test_only_connect_timeout_or_no_route_counts_as_an_unreachable_host():

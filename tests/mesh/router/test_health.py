@@ -50,7 +50,7 @@ def test_health_probe_is_retried_immediately_if_its_client_disconnected_early(wa
     for _ in range(3):
         state.failed("m", "status 500", 0)
 
-    state.sent("m", 4.9, is_stream=False)  # before the rest is over, so no probe
+    state.sent("m", 4.9, is_stream=False)  # sent during the backoff, so it is no probe
     state.sent("m", 5, is_stream=False)
     state.ended(4.9, 5.1, is_stream=False, is_abandoned=True)
     assert not state.admits("m", 5.1)
@@ -175,15 +175,15 @@ def test_engine_with_unknown_models_is_only_a_fallback() -> None:
 
     def chosen(model: str, *engines: Engine) -> list[int]:
         pool = EnginePool(None, [])  # type: ignore[arg-type]
-        pool._known = {(str(place), ""): one for place, one in enumerate(engines)}
-        for place, one in enumerate(engines):
-            one.node = str(place)
+        pool._known = {(str(place), ""): member for place, member in enumerate(engines)}
+        for place, member in enumerate(engines):
+            member.node = str(place)
         return sorted(map(int, nodes(pool, model)))
 
     assert chosen("m", engine("m"), engine(), engine("other")) == [0]
-    assert chosen("m", engine("m", is_up=False), engine(), engine("other")) == [0]  # it may come back
+    assert chosen("m", engine("m", is_up=False), engine(), engine("other")) == [0]  # engine 0 may recover
     assert chosen("m", engine(), engine("other")) == [0]
-    assert chosen("m", engine(is_up=False), engine("other")) == [1]  # it says that there is none
+    assert chosen("m", engine(is_up=False), engine("other")) == [1]  # engine 1 will report the unknown model
     assert chosen("", engine("m"), engine("other")) == [0, 1]
 
 
@@ -201,9 +201,10 @@ def test_models_of_protected_engines_are_read_with_a_clients_api_key() -> None:
         await look(pool)
         assert nodes(pool, "a") == ["a"]
         asked = len(stubs[0].asked)
-        await pool.read_models(KEY, "x")  # they are known
+        await pool.read_models(KEY, "x")  # the models are already known
         assert len(stubs[0].asked) == asked
-        assert stubs[0].paths() == ["/v1/models"] * 5  # twice each without a key, once with a wrong and a right one
+        # Three requests without a key, one with a wrong key, one with KEY.
+        assert stubs[0].paths() == ["/v1/models"] * 5
 
     checked(work)
 

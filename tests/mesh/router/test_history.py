@@ -47,7 +47,9 @@ def unguessable(tools, messages):
 
 def without_old_thinking(tools, messages):
     last = max(index for index, message in enumerate(messages) if message["role"] == "user")
-    thoughtless = [{name: value for name, value in one.items() if "reasoning" not in name} for one in messages[:last]]
+    thoughtless = [
+        {name: value for name, value in message.items() if "reasoning" not in name} for message in messages[:last]
+    ]
     return plain_template(tools, thoughtless + messages[last:])
 
 
@@ -193,7 +195,7 @@ def test_session_affinity_holds_when_engines_do_not_report_chunk_keys(agents, mo
 
     assert [len(nodes) for nodes in homes] == [1] * 10
     assert len(set.union(*homes)) > 1
-    assert {one.session_id for engine in site.engines.values() for one in engine.served} == {"own"}
+    assert {served.session_id for engine in site.engines.values() for served in engine.served} == {"own"}
 
 
 def test_a_conversation_stays_on_its_engine_when_the_agent_dies(site):
@@ -407,7 +409,7 @@ def test_tag_hashing_key_is_derived_from_the_cluster_key():
 
 
 def router_bytes(work):
-    """What kvmesh's code has allocated during `work`, and not freed."""
+    """The bytes that kvmesh's code has allocated during `work`, and not freed."""
     tracemalloc.start()
     try:
         work()
@@ -440,7 +442,7 @@ def test_router_does_not_hold_prompt_tokens_or_text_while_streaming(site, monkey
         assert sum(engine["open_requests"] for engine in router.stats()["engines"]) == 10
     finally:
         site.agents.run(session.close())
-    assert min(one.tokens for engine in site.engines.values() for one in engine.served) > 100_000
+    assert min(served.tokens for engine in site.engines.values() for served in engine.served) > 100_000
     assert size / 5 < 200_000
 
 

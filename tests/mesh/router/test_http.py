@@ -102,7 +102,7 @@ def test_redirect_location_is_rewritten_to_point_at_the_router(place: str, passe
 
 
 async def raw(url: str, *lines: str) -> str:
-    """The answer to a request that is sent as it is."""
+    """Send `lines` verbatim as an HTTP request, and return the response."""
     reader, writer = await asyncio.open_connection(*url.removeprefix("http://").split(":"))
     writer.write("\r\n".join([*lines, "Connection: close", "", ""]).encode())
     answer = (await reader.read()).decode()
@@ -149,7 +149,7 @@ async def test_proxy_relays_websocket(session: aiohttp.ClientSession, url: str, 
         assert (await socket.receive()).type is aiohttp.WSMsgType.CLOSE
         assert socket.close_code == 4000
     async with session.ws_connect(f"{url}/v1/realtime") as socket:
-        pass  # the client leaves
+        pass  # the client disconnects
     engines[0].answer = web.json_response({"detail": "Not Found"}, status=404)
     with pytest.raises(aiohttp.WSServerHandshakeError) as raised:
         await session.ws_connect(f"{url}/v1/other")
@@ -174,7 +174,7 @@ def test_router_that_is_its_own_backend_reports_a_routing_loop() -> None:
 @pytest.mark.parametrize(
     "headers",
     [
-        b"Content-Type: text/plain; charset=utf-8\r\nContent-Disposition: form-data; name=model",  # .NET
+        b"Content-Type: text/plain; charset=utf-8\r\nContent-Disposition: form-data; name=model",  # as .NET sends it
         b'content-disposition:form-data;NAME="model"',
         b'Content-Disposition: form-data; x="a;b";\r\n\tname = model',
     ],

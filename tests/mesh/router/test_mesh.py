@@ -27,12 +27,12 @@ from tests.support.chunks import SPACE, pair, put
 from tests.support.engine import StubEngine
 
 TEXT = "The keeper wrote down the weather, the ships, and what the sea had brought."[:64]
-"""Four chunks: computing them takes long, and fetching them does not."""
+"""A prompt of four chunks, which is slow to prefill and fast to fetch."""
 
 
 @contextmanager
 def engine(agents: LocalAgents, name: str) -> Iterator[StubEngine]:
-    """An engine that the agent `name` knows."""
+    """Run a stub engine on the agents' event loop."""
     stub = StubEngine(name)
     agents.run(stub.__aenter__())
     try:
@@ -73,7 +73,7 @@ def test_prompt_goes_to_its_holder_or_its_chunks_are_prefetched(agents, monkeypa
             assert agents.run(ask()) == ("a", "4 of 4 chunks cached")
             mesh_a.tell_load(100_000)
             while (found := agents.run(ask()))[0] == "a":
-                pass  # nor the new load
+                pass  # until the router has polled a's new load
             assert found[1] == "0 of 4 chunks cached, 4 to fetch from peers"
             agents.wait(b, lambda: all(b.store.get(key) is not None for key in chain))
         finally:

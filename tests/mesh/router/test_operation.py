@@ -29,13 +29,15 @@ DOCS = Path(__file__).parents[3] / "docs"
 
 async def scrape(session, port):
     async with session.get(f"http://127.0.0.1:{port}/metrics") as answer:
-        samples = [one for family in text_string_to_metric_families(await answer.text()) for one in family.samples]
+        samples = [
+            sample for family in text_string_to_metric_families(await answer.text()) for sample in family.samples
+        ]
     return {
         (
-            one.name.removeprefix("kvmesh_router_"),
-            *(value for name, value in sorted(one.labels.items()) if name != "engine"),
-        ): one.value
-        for one in samples
+            sample.name.removeprefix("kvmesh_router_"),
+            *(value for name, value in sorted(sample.labels.items()) if name != "engine"),
+        ): sample.value
+        for sample in samples
     }
 
 
@@ -109,7 +111,7 @@ def test_access_log_line_contains_no_prompt_api_key_or_control_characters(caplog
 
 
 @pytest.mark.cluster
-@pytest.mark.slow  # a process
+@pytest.mark.slow  # starts a process
 def test_draining_router_fails_readiness_and_lets_open_streams_finish(tmp_path):
     def readyz(process):
         try:
@@ -182,7 +184,7 @@ def test_body_memory_is_bounded_and_silent_client_times_out(monkeypatch):
 def test_large_request_bodies_cannot_exhaust_the_memory_for_small_ones():
     memory = bodies.BodyMemory()
     large = [bodies.Body(memory).grow(120 << 20) for _ in range(3)]
-    assert [one and one.status for one in large] == [None, None, 503]
+    assert [response and response.status for response in large] == [None, None, 503]
     assert bodies.Body(memory).grow(1 << 20) is None
 
 

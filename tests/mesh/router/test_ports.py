@@ -1,4 +1,4 @@
-"""A router beside another node replaces only those ports that nobody has chosen."""
+"""A router that shares a host with another node moves off busy ports, unless they were set explicitly."""
 
 import asyncio
 import socket

@@ -27,14 +27,14 @@ HELLO = {"role": "user", "content": "hi"}
 def read(
     *requests: tuple[str, Any], routes: tuple[str, ...] = ("/tokenize",)
 ) -> tuple[list[InferenceRequest], StubEngine]:
-    """Read the requests one after the other. Returns the results and the engine that helped."""
+    """Read the requests in order. Returns the results and the engine that tokenized them."""
 
     async def ask() -> tuple[list[InferenceRequest], StubEngine]:
         async with StubEngine(routes=routes) as engine, aiohttp.ClientSession() as session:
             engines = EnginePool(session, [("gone", f"http://127.0.0.1:{free_port()}"), ("there", engine.url)])
             engines.loads = {"there": NodeLoad()}
             engines.all()[1].reports_keys = True
-            occupy(engines.all()[1])  # so the other one is tried first
+            occupy(engines.all()[1])  # so that the first engine is tried first
 
             histories = PromptHistories()
             prompts = PromptReader(engines, histories, KeyLearner(engines, histories, SelfCheck(), ask_nobody))
@@ -81,7 +81,7 @@ def test_whole_request_goes_to_the_render_endpoint_if_the_engine_has_one() -> No
 def test_completion_prompts_are_tokenized(prompt: object, tokens: list[int]) -> None:
     (request,), engine = read(("/v1/completions", {"prompt": prompt}))
     assert request.tokens == tokens
-    assert bool(engine.asked) == (tokens == [97, 98])  # tokens need no engine
+    assert bool(engine.asked) == (tokens == [97, 98])  # a prompt of token IDs needs no tokenizing
 
 
 def test_responses_api_input_is_converted_to_chat_messages() -> None:
@@ -126,7 +126,7 @@ ANSWER = {"role": "assistant", "content": "x" * 9999}
     [
         (CHAT, {"messages": [HELLO, IMAGE, HELLO]}, 8, 1000),
         (CHAT, {"messages": [IMAGE]}, 0, 1000),
-        (CHAT, {"messages": [HELLO, IMAGE, ANSWER, IMAGE, IMAGE]}, 8, 2000),  # what was answered is in the engine
+        (CHAT, {"messages": [HELLO, IMAGE, ANSWER, IMAGE, IMAGE]}, 8, 2000),  # the first image counts as cached
         (CHAT, {"messages": [HELLO]}, 19, 0),
         ("/v1/responses", {"input": [HELLO, {"type": "computer_call", "input": "x" * 9999},
                                      {"type": "function_call_output", "output": "x" * 8000}]}, 8, 2000),
@@ -143,7 +143,7 @@ def test_token_count_of_untokenized_content_is_estimated(
 def test_missing_tokenizer_route_is_not_queried_for_each_request(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         requests, engine = read(*[(CHAT, {"model": "m", "messages": [HELLO]})] * 3, routes=())
-    assert [(one.tokens, one.fallback) for one in requests] == [(None, "no_tokenizer")] * 3
+    assert [(request.tokens, request.fallback) for request in requests] == [(None, "no_tokenizer")] * 3
     assert engine.paths() == [f"{CHAT}/render", "/tokenize"]
     assert [record.getMessage() for record in caplog.records if "is down" not in record.message] == [
         f"{engine.url} has no /tokenize endpoint: such requests are routed by load only"
@@ -171,7 +171,7 @@ def test_tokenizer_timeout_grows_with_prompt_size_and_is_logged_once(monkeypatch
     monkeypatch.setattr("kvmesh.router.prompt_reader.ANSWER_TIMEOUT_S", 0.02)
     monkeypatch.setattr("kvmesh.prompts.tokenizer_client.BYTES_PER_S_MIN", 1e4)
     requests, _ = read(*[("/v1/completions", {"prompt": "x" * size}) for size in (1, 1, 100_000)])
-    assert [one.fallback for one in requests] == ["tokenizer_timeout", "tokenizer_timeout", ""]
+    assert [request.fallback for request in requests] == ["tokenizer_timeout", "tokenizer_timeout", ""]
     assert caplog.text.count("did not tokenize a prompt in time") == 1
 
 

@@ -1,4 +1,4 @@
-"""A request counts as the work that it is, and goes to an engine whose context is long enough."""
+"""The router weighs a request by its size, and sends it to an engine whose context is long enough."""
 
 import json
 from collections import Counter
@@ -9,7 +9,7 @@ from kvmesh.router.engine import Attempt
 from kvmesh.router.statistics import Record
 from tests.mesh.router.fleet import Fleet, Stub, virtual
 
-pytestmark = pytest.mark.slow  # over HTTP
+pytestmark = pytest.mark.slow  # sends requests over HTTP
 
 
 def mixed():

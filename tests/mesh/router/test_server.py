@@ -31,7 +31,7 @@ ASKED = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "stream"
 
 @asynccontextmanager
 async def router(*backends: str, port: int = 0, **more: Any) -> AsyncIterator[str]:
-    """The URL of a router without a mesh."""
+    """Run a router without agents in front of `backends`, and yield its URL."""
     network = MemoryNetwork()
 
     async def open_transport(_host: str, _port: int, source: ChunkSource | None, handler: CallHandler) -> Transport:
@@ -46,7 +46,7 @@ Work = Callable[[aiohttp.ClientSession, str, list[StubEngine]], Awaitable[None]]
 
 
 def through(engines: int = 1, **options: Any) -> Callable[[Work], Callable[[], None]]:
-    """Run a test as a client of a router with this number of engines."""
+    """A decorator that runs a test as a client of a router with `engines` stub engines."""
 
     def decorate(work: Work) -> Callable[[], None]:
         async def run() -> None:
@@ -98,7 +98,7 @@ async def test_client_disconnect_cancels_the_engine_request(
         answer.close()
     await asyncio.wait_for(engine.cancelled.wait(), 10)
     engine.cancelled.clear()
-    engine.pieces = ["only"]  # nothing yet
+    engine.pieces = ["only"]  # the engine waits before its first output
     asking = asyncio.create_task(session.post(url + CHAT, json=ASKED))
     await wait_until_async(lambda: engine.paths().count(CHAT) == 2, 10, "the engine has it")
     asking.cancel()
@@ -125,9 +125,9 @@ async def test_request_body_is_freed_once_the_response_begins(
 
 
 def _bytes_of_router() -> int:
-    """The memory that the proxy, or what it calls, has taken and not given back."""
+    """The bytes that the proxy and its callees have allocated and not freed."""
     only = tracemalloc.Filter(True, "*/kvmesh/router/server.py", all_frames=True)
-    return sum(one.size for one in tracemalloc.take_snapshot().filter_traces([only]).statistics("filename"))
+    return sum(statistic.size for statistic in tracemalloc.take_snapshot().filter_traces([only]).statistics("filename"))
 
 
 @through()
@@ -156,7 +156,7 @@ async def test_request_is_retried_on_another_engine_before_its_response_begins(
     a, b = engines
     a.drops = b.drops = 1
     async with session.post(url + CHAT, json=ASKED) as answer:
-        assert answer.status == 502  # both were tried, once
+        assert answer.status == 502  # each engine was tried once
         assert [f"{engine.name}: " in (await answer.json())["error"]["message"] for engine in engines] == [True, True]
     a.drops = 1
     for _ in range(5):
@@ -165,7 +165,7 @@ async def test_request_is_retried_on_another_engine_before_its_response_begins(
     a.drops = b.drops = 1
     async with session.post(f"{url}/start_profile", json={}) as answer:
         assert answer.status == 502
-    assert a.drops + b.drops == 1  # the engine may have done it
+    assert a.drops + b.drops == 1  # no retry: the engine may have executed the request
 
 
 @through(2)
@@ -225,7 +225,7 @@ async def test_models_endpoint_lists_the_models_of_all_engines(
 def test_engine_that_refuses_connections_is_logged_as_down_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(EnginePool, "watch", lambda _: asyncio.Event().wait())  # no check finds it first
+    monkeypatch.setattr(EnginePool, "watch", lambda _: asyncio.Event().wait())  # disable health checks
 
     async def run() -> None:
         async with router(f"a=http://127.0.0.1:{free_port()}") as url, aiohttp.ClientSession() as session:
@@ -256,12 +256,12 @@ def test_engine_stays_in_the_pool_after_its_agent_disappears() -> None:
     assert {(engine.node, engine.url[-1]) for engine in engines.all()} == {("a", "1"), ("a", "2"), ("b", "3")}
     busy = engines.all()[1]
     occupy(busy, 1)
-    engines.update_from_agents({"a": NodeLoad()})  # it may have started again, and b does not answer
+    engines.update_from_agents({"a": NodeLoad()})  # a may have restarted, and b does not respond
     assert [engine.url[-1] for engine in engines.all()] == ["1", "2", "3"]
     busy.unreachable("gone")
     engines.update_from_agents({"a": NodeLoad()})
     assert [engine.url for engine in engines.all()] == ["http://1", "http://3"]
-    engines.update_from_agents({"c": NodeLoad(engines=("http://3",))})  # b has started again, and has another name
+    engines.update_from_agents({"c": NodeLoad(engines=("http://3",))})  # b has restarted under the name c
     assert {(engine.node, engine.url) for engine in engines.all()} == {("a", "http://1"), ("c", "http://3")}
     engines.all()[1].unreachable("gone")
     engines.update_from_agents({})
@@ -275,15 +275,17 @@ def test_invalid_engine_url_does_not_stop_the_health_check_loop(url: str) -> Non
             engines = EnginePool(session, [("b", stub.url)])
             engines.update_from_agents({"a": NodeLoad(engines=(url,))})
             watching = asyncio.create_task(engines.watch())
-            await wait_until_async(lambda: all(one.models or not one.is_up for one in engines.all()), 10, "a look")
-            assert {one.node: one.is_up for one in engines.all()} == {"a": False, "b": True}
+            await wait_until_async(
+                lambda: all(engine.models or not engine.is_up for engine in engines.all()), 10, "a look"
+            )
+            assert {engine.node: engine.is_up for engine in engines.all()} == {"a": False, "b": True}
             assert not watching.done()
             watching.cancel()
 
     asyncio.run(scene())
 
 
-@pytest.mark.slow  # it waits for the end of that time
+@pytest.mark.slow  # waits for the shutdown timeout
 def test_stopping_router_lets_responses_finish_within_a_timeout() -> None:
     async def scene() -> None:
         async with StubEngine("a") as stub, AsyncExitStack() as stack:

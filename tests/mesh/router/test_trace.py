@@ -46,7 +46,7 @@ def record(site, name, trace, path, bodies):
     return TraceFiles([trace]).recorded
 
 
-@pytest.mark.slow  # agents and routers
+@pytest.mark.slow  # starts agents and routers
 @pytest.mark.parametrize("path", PATHS)
 def test_trace_has_the_engines_lengths_and_hits_across_a_restart(agents, monkeypatch, trace, path):
     bodies = list(BY_PATH[path]())
@@ -63,7 +63,7 @@ def test_trace_has_the_engines_lengths_and_hits_across_a_restart(agents, monkeyp
         seen.update(line.hash_ids)
 
 
-@pytest.mark.slow  # agents and routers
+@pytest.mark.slow  # starts agents and routers
 @pytest.mark.parametrize("reports", [True, False])
 def test_ids_depend_on_salt_and_cluster_key_and_trace_has_no_text(agents, monkeypatch, trace, reports):
     body = {"model": "m", "prompt": TEXT}
@@ -150,7 +150,7 @@ def test_restart_after_a_cut_line_loses_only_that_line(trace, whole_lines, rest)
 
 def test_recording_resumes_after_a_write_has_failed_halfway(trace, caplog):
     trace.write_bytes(LINE)
-    size_bytes = 1 << 30  # sparse. The limit applies to pytest's files too.
+    size_bytes = 1 << 30  # a sparse file, since the size limit also applies to pytest's files
     with trace.open("ab") as raw:
         raw.truncate(size_bytes)
 

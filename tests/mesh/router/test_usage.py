@@ -35,8 +35,8 @@ def documents(cached):
 @pytest.mark.parametrize(("own", "expected"), [(1024, 256), (0, 0)])
 def test_usage_correction_lowers_cached_tokens_and_changes_nothing_else(piece_bytes, own, expected):
     def stream(cached):
-        events = [json.dumps(one, separators=(",", ":")) for one in documents(cached)]
-        return "".join(f"event: x\r\ndata: {one}\r\n\r\n" for one in (*events, "[DONE]")).encode()
+        events = [json.dumps(document, separators=(",", ":")) for document in documents(cached)]
+        return "".join(f"event: x\r\ndata: {event}\r\n\r\n" for event in (*events, "[DONE]")).encode()
 
     assert corrected(stream(own), piece_bytes, is_stream=True) == stream(expected)
     for given, wanted in zip(documents(own), documents(expected), strict=True):

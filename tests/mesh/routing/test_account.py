@@ -19,21 +19,21 @@ def prompt(name, chunks):
 
 def account(open_requests=0, free_blocks=110):
     report = EngineReport(slots=64, blocks=110, free_blocks=free_blocks, block_tokens=10)
-    (one := EngineAccount()).correct(NodeLoad(0, open_requests=open_requests, report=report), 1000.0)
-    return one
+    (engine := EngineAccount()).correct(NodeLoad(0, open_requests=open_requests, report=report), 1000.0)
+    return engine
 
 
-def send(one, name, chunks, is_stream=True, begun_at=1.0):
-    one.add(request := SentRequest(prompt(name, chunks), 0.0, is_stream, begun_at=begun_at), 1.0)
+def send(engine, name, chunks, is_stream=True, begun_at=1.0):
+    engine.add(request := SentRequest(prompt(name, chunks), 0.0, is_stream, begun_at=begun_at), 1.0)
     return request
 
 
 @pytest.mark.parametrize("is_stream", [True, False])
 def test_prompt_waits_for_free_kv_blocks_unless_it_shares_a_running_prefix(is_stream):
-    request = send(one := account(), "a", 8, is_stream)
-    assert [one.wait_s(2.0, prompt(*new)) > 0 for new in (("b", 2), ("b", 4), ("a", 9))] == [False, True, False]
-    one.end(request, 3.0)
-    assert one.wait_s(3.0, prompt("b", 10)) == one.gpu.used_tokens == 0
+    request = send(engine := account(), "a", 8, is_stream)
+    assert [engine.wait_s(2.0, prompt(*new)) > 0 for new in (("b", 2), ("b", 4), ("a", 9))] == [False, True, False]
+    engine.end(request, 3.0)
+    assert engine.wait_s(3.0, prompt("b", 10)) == engine.gpu.used_tokens == 0
 
 
 def test_kv_blocks_used_by_other_routers_add_to_the_wait():
@@ -41,20 +41,20 @@ def test_kv_blocks_used_by_other_routers_add_to_the_wait():
 
 
 def test_gpu_cache_evicts_the_end_of_the_oldest_prompt_first():
-    one = account()
+    engine = account()
     for name in "abc":
-        one.end(send(one, name, 4), 2.0)
-    assert [one.gpu.cached_chunks(prompt(name, 5).keys) for name in "abc"] == [2, 4, 4]
-    one.end(send(one, "failed", 1, begun_at=float("inf")), 2.0)
-    assert not one.gpu.cached_chunks(prompt("failed", 1).keys)
+        engine.end(send(engine, name, 4), 2.0)
+    assert [engine.gpu.cached_chunks(prompt(name, 5).keys) for name in "abc"] == [2, 4, 4]
+    engine.end(send(engine, "failed", 1, begun_at=float("inf")), 2.0)
+    assert not engine.gpu.cached_chunks(prompt("failed", 1).keys)
 
 
 def test_prompt_leaves_the_gpu_cache_at_its_end_if_others_wait_for_its_blocks():
-    one = account()
-    first = send(one, "a", 8)
-    send(one, "waiting", 7)
-    one.end(first, 2.0)
-    assert one.gpu.cached_chunks(prompt("a", 9).keys) == 3
+    engine = account()
+    first = send(engine, "a", 8)
+    send(engine, "waiting", 7)
+    engine.end(first, 2.0)
+    assert engine.gpu.cached_chunks(prompt("a", 9).keys) == 3
 
 
 def test_expected_ttft_includes_the_copy_of_what_the_gpu_cache_lacks():

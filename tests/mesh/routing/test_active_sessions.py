@@ -17,7 +17,7 @@ CACHE_CHUNKS = 1664
 
 
 def prompt(name, chunks=400):
-    """All share their first 36 chunks, as agents share their tool definitions."""
+    """A prompt that shares its first 36 chunks with all others, as LLM agents share their tool definitions."""
     keys = [f"{name * (index >= 36)} {index}".encode() for index in range(chunks)]
     return ChunkedPrompt(keys, 256 * chunks, 256, 32 << 20)
 

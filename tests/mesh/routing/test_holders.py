@@ -20,7 +20,7 @@ CHUNK_BYTES = 32 << 20
 
 
 def cluster_with(**pieces):
-    """By node: the first chunk, the end and the tier of each of its pieces."""
+    """A cluster index. `pieces` gives each node's ranges of chunks as (first, end, tier)."""
     cluster = ClusterMap(random=Random(1))
     for node, own in pieces.items():
         table = cluster.open(node)

@@ -26,7 +26,7 @@ PROMPT = ChunkedPrompt(KEYS, MILLION, 256, 80 << 20)
 
 
 def report(position=0, slowdown=COST.slowdown, **more):
-    """Of an engine that has last prefilled at `position`."""
+    """The report of an engine whose last prefill was at `position`."""
     rate = COST.tokens_per_s_at(position)
     return EngineReport(prefill_tokens_per_s=rate, measured_position=position, prefill_slowdown=slowdown, **more)
 

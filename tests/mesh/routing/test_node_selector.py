@@ -151,7 +151,9 @@ class Engines:
         self.accounts = {name: EngineAccount() for name in rates}
 
     def weigh(self, prompt):
-        options = [Option(EngineId(name, "", 0), self._loads[name], one, prompt) for name, one in self.accounts.items()]
+        options = [
+            Option(EngineId(name, "", 0), self._loads[name], account, prompt) for name, account in self.accounts.items()
+        ]
         return self._routes.weigh(options, 0.0)
 
     def send(self, prompt):
@@ -176,7 +178,7 @@ def test_burst_sharing_a_prefix_overflows_to_other_nodes_before_queues_grow_long
     got = Counter(engines.send(PROMPT._replace(tokens=1050)) for _ in range(100))
 
     assert len(got) > 1
-    assert max(one.wait_s(0.0) for one in engines.accounts.values()) < 5  # computing it again takes 1 s
+    assert max(account.wait_s(0.0) for account in engines.accounts.values()) < 5  # a second prefill takes 1 s
 
 
 def test_in_flight_requests_affect_the_score_but_not_the_ttft_estimate() -> None:
@@ -217,4 +219,4 @@ def test_scores_match_the_example_in_the_routing_docs():
 
     for cost in NodeSelector(Random(1)).costs(prompt, [a, b], [run("a", 190)]):
         figures = (cost.total_s, *msgspec.structs.astuple(cost.score))
-        assert f"| {cost.node} | {' | '.join(f'{one:.2f}' for one in figures)} |" in manual
+        assert f"| {cost.node} | {' | '.join(f'{figure:.2f}' for figure in figures)} |" in manual

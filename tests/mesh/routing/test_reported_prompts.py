@@ -41,7 +41,7 @@ def test_reported_prompts_table_is_bounded_and_lists_only_the_latest_turns():
         table.add(report(number, tag(number - 1) if number % 2 else b""), "http://e", 0, now=0.0)
 
     listed = table.listed_since(table.seq - 6, now=3.0).prompts
-    assert [(one.tag, one.age_s) for one in listed] == [(tag(number), 3.0) for number in (1995, 1997, 1999)]
+    assert [(entry.tag, entry.age_s) for entry in listed] == [(tag(number), 3.0) for number in (1995, 1997, 1999)]
     assert 500 < table.stats()["prompts"] < 1000
     assert table.stats()["bytes"] <= reported_prompts.TABLE_BYTES_MAX
 
@@ -64,7 +64,7 @@ def test_prompt_is_attributed_to_the_decode_engine_whichever_engine_reports_firs
         table = ReportedPrompts(epoch=1)
         for url in ("http://prefill", "http://decode")[::order]:
             table.add(report(1, is_prefill=url == "http://prefill"), url, 0, now=0.0)
-        assert [one.url for one in table.listed_since(0, now=0.0).prompts] == ["http://decode"]
+        assert [entry.url for entry in table.listed_since(0, now=0.0).prompts] == ["http://decode"]
 
 
 def test_a_router_keeps_the_keys_of_2000_conversations_through_many_turns():
@@ -72,7 +72,7 @@ def test_a_router_keeps_the_keys_of_2000_conversations_through_many_turns():
     for number in range(10_000):
         agent.add(report(number, tag(number - 2000) if number >= 2000 else b""), "http://e", 0, now=0.0)
         found = agent.keys(PromptKeysQuery(tag(number)), now=0.0)
-        router.report("a", found.prompt, {one.space_id: one.keys for one in found.chains}, now=0.0)
+        router.report("a", found.prompt, {chain.space_id: chain.keys for chain in found.chains}, now=0.0)
 
     assert all(router.get(tag(number)).chains == {bytes(16): KEYS} for number in range(8000, 10_000))
     assert router.stats()["bytes"] <= 64 << 20

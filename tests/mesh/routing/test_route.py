@@ -27,7 +27,7 @@ from tests.support.chunks import SPACE, chain_of, pair, put
 
 @pytest.fixture(autouse=True)
 def always_asks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ask each node again for each answer, and give it enough time."""
+    """Poll every node's load for each query, with a generous timeout."""
     monkeypatch.setattr(loads, "LOAD_FRESH_S", 0.0)
     monkeypatch.setattr(loads, "LOAD_TIMEOUT_S", 10.0)
 
@@ -182,7 +182,7 @@ def test_read_only_node_can_query_routes(agents: LocalAgents) -> None:
     a = agents.start("a")
     ask = queries.CALL_PREFIX + queries.encode(queries.RouteQuery(b"", 1, 16, 4096))
     assert b'"node":"a"' in agents.run(a.node.handle_reader(ask))
-    for question in (queries.LastGetsQuery(1), queries.LoadQuery()):  # `kvmesh explain` asks both
+    for question in (queries.LastGetsQuery(1), queries.LoadQuery()):  # `kvmesh explain` sends both queries
         agents.run(a.node.handle_reader(queries.CALL_PREFIX + queries.encode(question)))
     with pytest.raises(ProtocolError, match="read-only key"):
         agents.run(a.node.handle_reader(queries.CALL_PREFIX + queries.encode(queries.KeysQuery("list"))))
@@ -232,7 +232,7 @@ def test_load_report_gives_a_peers_memory_bandwidth_not_its_disk_bandwidth(
     ("flag", "engines", "is_loopback", "found"),
     [
         ((), [("old", "")], True, "old"),
-        ((), [("old", "")], False, None),  # it may be on another node
+        ((), [("old", "")], False, None),  # the URL may belong to another node
         (("http://it",), [("old", "")], False, "old"),
         (("http://other",), [("old", "")], True, None),
         ((), [("old", "http://other")], True, None),
@@ -257,7 +257,7 @@ def test_namespace_lookup_by_engine_url_returns_only_unambiguous_matches(
 def test_sole_engine_url_is_not_assumed_when_processes_serve_different_models():
     engines = EngineLoads(("http://a",))
     engines.tell(ProcessId(1, "id"), 0.0, queue_tokens=0, serves={"m": "{}"})
-    assert [one.url for one in engines.load(0.0, {}).reports] == ["http://a"]
+    assert [report.url for report in engines.load(0.0, {}).reports] == ["http://a"]
 
     engines.tell(ProcessId(2, "id"), 0.0, queue_tokens=0, serves={"other": "{}"}, report=b'{"is_leaving": true}')
     assert not engines.load(0.0, {}).of("http://a").report.is_leaving

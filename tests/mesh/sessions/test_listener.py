@@ -150,7 +150,7 @@ def test_removed_socket_is_recreated(tmp_path: Path) -> None:
 def test_no_agent_takes_or_removes_the_socket_of_another_one(tmp_path: Path) -> None:
     path = tmp_path / "run" / "agent.sock"
     first = SocketFile(path)
-    path.with_name("agent.sock.lock").unlink()  # by a cleaner
+    path.with_name("agent.sock.lock").unlink()  # as a cleaner of temporary files would
     with pytest.raises(SettingsError, match="another agent serves"):
         SocketFile(path)
     shutil.rmtree(path.parent)
@@ -164,7 +164,7 @@ def test_no_agent_takes_or_removes_the_socket_of_another_one(tmp_path: Path) -> 
     second.unlock()
 
 
-@pytest.mark.slow  # the listener looks once a second
+@pytest.mark.slow  # the listener checks its socket once a second
 def test_clients_can_reconnect_after_the_socket_directory_is_removed(tmp_path: Path) -> None:
     async def use() -> None:
         path = tmp_path / "run" / "agent.sock"

@@ -17,7 +17,7 @@ OLD, CHAIN = [1, 2, 3], [11, 12, 13]
 
 
 class Node:
-    """Full of `OLD`, then `CHAIN`."""
+    """A store that was filled with `OLD`, and then `CHAIN`."""
 
     def __init__(self, pages=6):
         self.now, self.holders, self.evicted = 0.0, defaultdict(int), []
@@ -102,7 +102,7 @@ def test_duplicate_prefix_of_a_new_chunk_is_not_evicted():
 def test_chunk_is_not_evicted_early_unless_the_fetching_peer_itself_holds_it():
     node = Node()
     node.holders.update(dict.fromkeys(map(key, CHAIN), 4))
-    node.read(CHAIN, reader_has=[])  # it has read slices, or has died
+    node.read(CHAIN, reader_has=[])  # the peer has read only slices, or has died
     assert node.next_victims() == [3, 2, 1]
 
 

@@ -17,7 +17,7 @@ def test_best_fit_takes_the_smallest_hole_that_fits() -> None:
     offsets = [extents.allocate(size * PAGE) for size in (1, 3, 1, 2, 1)]
     assert offsets == [0, PAGE, 4 * PAGE, 5 * PAGE, 7 * PAGE]
     extents.free(PAGE, 3 * PAGE)  # a hole of three pages
-    extents.free(5 * PAGE, 2 * PAGE)  # and one of two, beside the two at the end
+    extents.free(5 * PAGE, 2 * PAGE)  # a hole of two pages, beside the two free pages at the end
     assert extents.allocate(2 * PAGE) == 5 * PAGE
 
 

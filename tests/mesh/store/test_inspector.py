@@ -20,7 +20,7 @@ def put(mesh: kvmesh.Mesh) -> None:
 
 
 def flip(agents: LocalAgents, agent: Agent, number: int, byte: int = 5, bit: int = 3) -> None:
-    """Change one bit of a held chunk, as memory may."""
+    """Flip one bit of a stored chunk, as faulty memory would."""
 
     def change() -> None:
         chunk = agent.store.get(CHAIN[number])

@@ -20,17 +20,20 @@ PAGE = 4096
 
 
 class Memory:
-    """A store of so many pages, and short names for its chunks."""
+    """A store with a given number of pages, whose chunks are named by letters."""
 
     def __init__(self, pages: int, **more: float) -> None:
         self.evicted: list[str] = []
         self.store = Store(
-            pages * PAGE, on_admit=lambda _: None, on_evict=lambda one: self.evicted.append(one.key.decode()), **more
+            pages * PAGE,
+            on_admit=lambda _: None,
+            on_evict=lambda chunk: self.evicted.append(chunk.key.decode()),
+            **more,
         )
         self.store.add_owner("w")
 
     def put(self, chain: str) -> None:
-        """Each letter is a chunk that follows the one before it."""
+        """Store a chain with one chunk for each letter."""
         self.store.touch(keys(chain))
         for index, key in enumerate(chain):
             self.store.reserve("w", key.encode(), b"", PAGE, parent=chain[:index][-1:].encode())
@@ -305,12 +308,12 @@ def test_finished_chain_is_evicted_first_except_shared_prefix(agents: LocalAgent
     agents.start("a", memory=ROOM)
     mesh, front = agents.mesh("a"), [0] * 2 * SPACE.chunk_tokens
     over, other = (SPACE.chain([*front, *[number] * 2 * SPACE.chunk_tokens]) for number in (1, 2))
-    for one in (chain(9, 2), other, over):
-        mesh.put(SPACE, dict.fromkeys(one, lambda view: view.zero_()))
+    for prompt in (chain(9, 2), other, over):
+        mesh.put(SPACE, dict.fromkeys(prompt, lambda view: view.zero_()))
     mesh.keep(over, 0)
     for number, left in ((3, 3), (4, 2)):
         put(mesh, SPACE, chain(number, 1))
-        assert [mesh.lookup(SPACE, one).chunks for one in (chain(9, 2), other, over)] == [2, 4, left]
+        assert [mesh.lookup(SPACE, prompt).chunks for prompt in (chain(9, 2), other, over)] == [2, 4, left]
     mesh.keep(other, 60)
     mesh.keep(other, 0)
     put(mesh, SPACE, chain(5, 1))
@@ -386,10 +389,10 @@ def test_explain_and_inspect_show_the_label_of_a_prefix(agents: LocalAgents) -> 
         assert hit.count == 4
     assert mesh.explain(SPACE, chain(1, 5))["label"] == "handbook 2026"
     chunks = mesh.inspect(label="handbook 2026")["chunks"]
-    assert [(one["tier"], one["reads"], one["recipe"]) for one in chunks] == [("ram", 1, None)] * 3
+    assert [(row["tier"], row["reads"], row["recipe"]) for row in chunks] == [("ram", 1, None)] * 3
     assert chunks[0]["maker"].startswith("process ")
     assert chunks[0]["saved_s"] == SPACE.chunk_tokens
-    assert [one["tier"] for one in mesh.inspect(chain(1, 5))["chunks"]] == ["ram"] * 4 + [None]
+    assert [row["tier"] for row in mesh.inspect(chain(1, 5))["chunks"]] == ["ram"] * 4 + [None]
     assert mesh.map()["labels"] == [{"label": "handbook 2026", "chunks": 3, "held": 3}]
     (prefix,) = agents.mesh("b").top()["prefixes"]
     assert prefix["label"] == "handbook 2026"

@@ -40,7 +40,7 @@ class FifoOrder(order.LruOrder):
 
 
 class ClockOrder:
-    """Its hand moves when a chunk is removed, since nothing may change while victims are listed."""
+    """CLOCK eviction. The hand moves when a chunk is removed, since nothing may change while victims are listed."""
 
     def __init__(self):
         self.is_referenced = OrderedDict()

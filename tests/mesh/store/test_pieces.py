@@ -30,7 +30,7 @@ class Memory:
         self.store.add_owner("writer")
 
     def save(self, chain, first=0, end=None, *, has_places=False):
-        """As a session does for the puts of an engine. Returns how many chunks were refused."""
+        """Store chunks as the agent does for an engine's puts. Returns how many were refused."""
         store, refused = self.store, 0
         for at in range(first, len(chain) if end is None else end, PIECE):
             keys, parents = chain[at : at + PIECE], [b"", *chain[: at + PIECE]][at : at + PIECE]
@@ -46,7 +46,7 @@ class Memory:
 
 @pytest.fixture
 def walked(monkeypatch):
-    """The chunks that walks along prefixes have visited."""
+    """Records the chunks that prefix traversals visit."""
     visited, lineage = [], store_chains.lineage
 
     def counted(*arguments):

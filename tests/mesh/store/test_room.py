@@ -15,7 +15,7 @@ PAGE = 4096
 
 
 class Memory:
-    """A store whose pages say which chunk has written them. Without `moves` it is like a disk's index."""
+    """A store that records which chunk wrote each page. Without `moves` it cannot compact, like a disk's index."""
 
     def __init__(self, pages: int, *, moves: bool) -> None:
         self.pages, self.evicted = [b""] * pages, []
@@ -39,7 +39,8 @@ class Memory:
         chunks = self.store.hottest()
         is_counted = sum(chunk.size_bytes for chunk in chunks) == self.store.stats().used_bytes
         return is_counted and all(
-            set(self.pages[one.offset // PAGE : (one.offset + one.size_bytes) // PAGE]) == {one.key} for one in chunks
+            set(self.pages[chunk.offset // PAGE : (chunk.offset + chunk.size_bytes) // PAGE]) == {chunk.key}
+            for chunk in chunks
         )
 
 

@@ -9,7 +9,7 @@ from tests.mesh.store.test_quotas import PAGE, Memory
 
 
 class Holder:
-    """A store of 64 pages, whose window has 4."""
+    """A store of 64 pages, with a spill window of 4 pages."""
 
     def __init__(self):
         self.store = Store(64 * PAGE, on_admit=bool, on_evict=bool)

@@ -22,16 +22,16 @@ def key(number: int) -> bytes:
 
 
 class Recorder:
-    """A store with what it told."""
+    """A store that records its admissions and evictions."""
 
     def __init__(self, pages: int) -> None:
-        self.told: list[tuple[str, int]] = []
+        self.events: list[tuple[str, int]] = []
         self.store = Store(pages * PAGE, on_admit=self._note("admit"), on_evict=self._note("evict"))
         self.store.add_owner("me")
         self.store.add_owner("you")
 
     def _note(self, what: str) -> Callable[[Chunk], None]:
-        return lambda chunk: self.told.append((what, int.from_bytes(chunk.key, "big")))
+        return lambda chunk: self.events.append((what, int.from_bytes(chunk.key, "big")))
 
     def put(self, number: int, *, pages: int = 1, owner: str = "me", pinned: bool = False) -> int:
         offset = self.store.reserve(owner, key(number), SPACE, pages * PAGE, pinned=pinned)
@@ -49,12 +49,12 @@ def test_reserved_chunk_is_invisible_until_committed() -> None:
     assert offset == 0
     assert r.store.lease("you", key(1), 0.0) is None
     assert r.store.prefix_length([key(1)]) == 0
-    assert r.told == []
+    assert r.events == []
     chunk = r.store.commit("me", key(1), 99)
     assert chunk is not None
     assert (chunk.offset, chunk.checksum) == (0, 99)
     assert r.store.prefix_length([key(1)]) == 1
-    assert r.told == [("admit", 1)]
+    assert r.events == [("admit", 1)]
 
 
 def test_second_writer_of_a_chunk_is_refused() -> None:
@@ -78,26 +78,26 @@ def test_abandoned_reservation_frees_its_extent() -> None:
 def test_leasing_a_chain_equals_leasing_and_touching_each_chunk() -> None:
     """Compares `lease_all` with `lease` plus `touch`, given a missing chunk, an expired chunk and existing leases."""
     chain = [key(number) for number in (1, 9, 2, 3, 4)]
-    one, all_ = Recorder(4), Recorder(4)
-    for r in (one, all_):
+    singly, all_ = Recorder(4), Recorder(4)
+    for r in (singly, all_):
         for number in (4, 2, 1):
             r.put(number)
         r.store.reserve("me", key(3), SPACE, PAGE, expires_s=5.0)
         r.store.commit("me", key(3), 7)
         assert r.store.lease("me", key(2), 0.0) is not None
         assert r.store.lease("you", key(4), 0.0) is not None
-    expected = [chunk.key for k in chain if (chunk := one.store.lease("you", k, 5.0)) is not None]
-    one.store.touch(chain)
+    expected = [chunk.key for k in chain if (chunk := singly.store.lease("you", k, 5.0)) is not None]
+    singly.store.touch(chain)
     assert [chunk.key for chunk in all_.store.lease_all("you", chain, 5.0)] == expected == [key(1), key(2), key(4)]
-    assert all_.told == one.told
-    assert all_.store.stats() == one.store.stats()
+    assert all_.events == singly.events
+    assert all_.store.stats() == singly.store.stats()
     assert all_.store.lease_all("nobody", chain, 0.0) == []
-    for r in (one, all_):
+    for r in (singly, all_):
         for owner in ("you", "me"):
             r.store.drop_owner(owner)
         r.store.add_owner("me")
         r.put(5, pages=2)
-    assert all_.held() == one.held() == [1, 5], "the front is the last to go"
+    assert all_.held() == singly.held() == [1, 5], "the front is the last to go"
 
 
 def test_least_recently_used_chunk_is_evicted_first() -> None:
@@ -107,7 +107,7 @@ def test_least_recently_used_chunk_is_evicted_first() -> None:
     r.store.touch([key(1)])
     r.put(4)
     assert r.held() == [1, 3, 4]
-    assert r.told[-2:] == [("evict", 2), ("admit", 4)]
+    assert r.events[-2:] == [("evict", 2), ("admit", 4)]
 
 
 def test_prefix_is_evicted_after_the_end_of_its_chain() -> None:
@@ -141,7 +141,7 @@ def test_chunk_that_cannot_fit_evicts_nothing() -> None:
     r = Recorder(4)
     for number in (1, 2, 3, 4):
         r.put(number)
-    r.store.lease("you", key(2), 0.0)  # in the middle: no three pages in a row can come free
+    r.store.lease("you", key(2), 0.0)  # a lease in the middle, so no three contiguous pages can be freed
     assert r.put(5, pages=3) == ReserveRefusal.FULL
     assert r.held() == [1, 2, 3, 4]
     assert r.put(5, pages=2) == 2 * PAGE
@@ -185,7 +185,7 @@ def test_a_deleted_chunk_that_is_leased_keeps_its_bytes_until_the_last_release()
     assert old is not None
     assert r.store.retention.delete({key(1)})
     assert not r.store.retention.delete({key(1)})
-    assert r.told[-1] == ("evict", 1)
+    assert r.events[-1] == ("evict", 1)
     assert r.put(1) == PAGE, "the same key again goes elsewhere: the old bytes are still read"
     assert r.put(2) == 0 or r.held() == [2]
     assert r.store.stats().leased_chunks == 1
@@ -225,13 +225,13 @@ def test_admit_and_evict_events_match_held_chunks(numbers: list[int]) -> None:
     r = Recorder(3)
     for number in numbers:
         r.put(number)
-    told: set[int] = set()
-    for what, number in r.told:
-        (told.add if what == "admit" else told.remove)(number)
-    assert sorted(told) == r.held()
+    admitted: set[int] = set()
+    for what, number in r.events:
+        (admitted.add if what == "admit" else admitted.remove)(number)
+    assert sorted(admitted) == r.held()
 
 
-# --- two writers of one chunk, and bytes that changed -----------------------------------------------------------------
+# --- concurrent writers and corrupt chunks ----------------------------------------------------------------------------
 def test_concurrent_writers_get_separate_extents_and_the_first_commit_wins() -> None:
     r = Recorder(4)
     mine = r.store.reserve("me", key(1), SPACE, PAGE)
@@ -245,7 +245,7 @@ def test_concurrent_writers_get_separate_extents_and_the_first_commit_wins() -> 
     assert r.store.get(key(1)) is chunk
     assert r.store.stats().reserved_chunks == 0
     assert r.store.stats().used_bytes == PAGE
-    assert r.told == [("admit", 1)]
+    assert r.events == [("admit", 1)]
 
 
 def test_dropping_a_writer_does_not_affect_a_concurrent_one() -> None:
@@ -269,7 +269,7 @@ def test_expired_chunk_can_be_written_again() -> None:
     assert r.store.reserve("you", key(1), SPACE, PAGE, now=10.0) >= 0
     assert r.store.commit("you", key(1), 8) is not None
     assert r.store.retention.sweep(11.0) == 0
-    assert r.told == [("admit", 1), ("evict", 1), ("admit", 1)]
+    assert r.events == [("admit", 1), ("evict", 1), ("admit", 1)]
 
 
 def test_fetch_of_a_chunk_does_not_block_its_put() -> None:
@@ -294,7 +294,7 @@ def test_corrupt_chunk_is_removed_and_its_extent_quarantined() -> None:
     assert wrong is not None
     assert r.store.quarantine(wrong)
     assert not r.store.quarantine(wrong)
-    assert r.told == [("admit", 1), ("evict", 1)]
+    assert r.events == [("admit", 1), ("evict", 1)]
     assert r.store.lease("you", key(1), 0.0) is None
     for number in range(2, 40):
         assert r.put(number) != wrong.offset
@@ -331,7 +331,7 @@ def test_quarantine_is_capped_and_releases_its_oldest_extent() -> None:
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Any order of everything: leased bytes never move, room is never lost."""
+    """Runs the store's operations in any order, and checks that leased bytes never move and no space leaks."""
 
     owners = Bundle("owners")
 
@@ -363,7 +363,7 @@ class StoreMachine(RuleBasedStateMachine):
         parent=st.integers(0, 9),
     )
     def reserve(self, owner: str, number: int, pages: int, speculative: bool, pinned: bool, parent: int) -> None:
-        """The parents may form a circle: a client may say anything."""
+        """Parent keys may form a cycle, since a client can send any key."""
         how = {"speculative": speculative, "pinned": pinned, "parent": key(parent)}
         self.store.reserve(owner, key(number), SPACE, pages * PAGE, **how)
 

@@ -12,13 +12,13 @@ from tests.mesh.store.test_store import PAGE, SPACE, Recorder, key
 
 
 def put(r: Recorder, chain: Sequence[int], places: Sequence[int]) -> list[int]:
-    """Store some places of a chain as one put of a client does."""
+    """Store the chunks at the positions `places` of a chain, as one put of a client does."""
     parents = {number: key(before) for before, number in zip((0, *chain), chain, strict=False)}
     r.store.touch([key(chain[place]) for place in places] + [parents[chain[place]] for place in places])
     offsets = [r.store.reserve("me", key(chain[p]), SPACE, PAGE, parent=parents[chain[p]]) for p in places]
     done = [key(chain[place]) for place, offset in zip(places, offsets, strict=True) if offset >= 0]
-    for one in done:
-        r.store.commit("me", one, 7)
+    for committed in done:
+        r.store.commit("me", committed, 7)
     r.store.touch(done)
     return offsets
 

@@ -1,8 +1,9 @@
-"""A cluster of real agents beside a model of what it promises, as a Hypothesis state machine.
+"""A Hypothesis state machine that checks a cluster of real agents against a model of its guarantees.
 
-Agents a and b have disks, the others have none. b has quotas, and writes only what was asked for twice. Cache nodes
-join, and a restart may change a node's quotas. Rules take numbers and choose by them, since what is possible depends on
-the agents' threads. After each rule the cluster settles, and the invariants are checked.
+The cluster starts with the agents a, b and c, of which a and b have disks. b has quotas, and writes only chunks that
+were requested twice. Cache nodes join, and a restart may change a node's quotas. Rules draw numbers and map them to
+nodes, since the valid choices depend on the agents' threads. After each rule the cluster settles, and the invariants
+are checked.
 """
 
 import contextlib
@@ -33,13 +34,13 @@ from tests.support import content
 from tests.support.agents import LocalAgents
 
 MEMORY, DISK, SHARE = 12, 24, 6
-"""In chunks."""
+"""The sizes of a node's memory, of a disk, and of the share that may be retained, in chunks."""
 TTL_S, KEEP_S, STEP_S = 1000, 100_000, 2000
-"""A step also passes the minute for which the labels of evicted chunks are remembered."""
+"""`STEP_S` exceeds the TTL, and also the minute for which the labels of evicted chunks are remembered."""
 SHARDS = [replace(SPACE, tenant=salted("acme", "u1"), shard=(rank, 2)) for rank in range(2)]
 SPACES = (SHARDS[0], replace(SPACE, model="other"), SHARDS[1])
 PROMPTS = [(space, space.chain([7] * 4 + [number] * 8)) for space in SPACES for number in (1, 2)]
-"""Three chunks each, of which the first is shared."""
+"""Prompts of three chunks. Those of one namespace share their first chunk."""
 SELECTIONS = dict.fromkeys([("tenant", "acme"), ("salt", "u1")], PROMPTS[:2] + PROMPTS[4:])
 SELECTIONS |= {("model", "other"): PROMPTS[2:4]}
 SELECTIONS |= {("all", True): PROMPTS}
@@ -50,14 +51,16 @@ QUOTAS = [
     {"quotas": ("u1=90%", "0%"), "quota_by": "salt"},
 ]
 PROTECTED = replace(SPACE, tenant="protected")
-UNSALTED = [SPACES[1], PROTECTED, *(replace(one, tenant=tenant) for one in SHARDS for tenant in ("", "acme"))]
+UNSALTED = [SPACES[1], PROTECTED, *(replace(shard, tenant=tenant) for shard in SHARDS for tenant in ("", "acme"))]
 PROTECTING = {"quotas": ("protected=75%", "10%"), "quota_by": "tenant"}
 
-number, prompt, label = st.integers(0, 11), st.sampled_from(range(len(PROMPTS))), st.sampled_from(["x", "y"])
+number = st.integers(0, 11)
+prompt = st.sampled_from(range(len(PROMPTS)))
+label = st.sampled_from(["x", "y"])
 
 
 def lost_in_drain_to_memories(node):
-    """The peers' disks would have room for everything."""
+    """Drain a node, and return the number of lost chunks. The peers' disks are disabled, since everything would fit."""
     with mock.patch.object(DiskTier, "usable", []):
         return node.mesh.drain()["lost"]["chunks"]
 
@@ -70,18 +73,24 @@ class Cluster(RuleBasedStateMachine):
         self.agents = self.stack.enter_context(
             LocalAgents(Path(self.stack.enter_context(tempfile.TemporaryDirectory())))
         )
-        self.live, self.away, self.numbers = [], {}, itertools.count(100)
-        """`away`: the keys on each one's disk."""
+
+        self.numbers = itertools.count(100)
+        self.live = []
+        self.away = {}
+        """For each stopped node, the keys on its disk."""
         self.labelled = defaultdict(set)
         """By label: the keys of which a purge must find every copy."""
         self.purged = set()
-        self.retained, self.pinned = defaultdict(set), defaultdict(set)
-        self.unfair, self.displaced = [], []
+        self.retained = defaultdict(set)
+        self.pinned = defaultdict(set)
+        self.unfair = []
+        self.displaced = []
         self.stack.enter_context(
             mock.patch.object(
                 Agent, "_evicting", lambda *call, real=Agent._evicting: self._evicting(*call) or real(*call)
             )
         )
+
         for name in "abc":
             self._add(
                 name, disks=(DISK,) * (name in "ab"), **(PROTECTING | {"disk_write": "asked"} if name == "b" else {})
@@ -90,7 +99,7 @@ class Cluster(RuleBasedStateMachine):
 
     def teardown(self):
         with self.stack:
-            if sys.exception() is None:  # so that a label that was lost shows in every run
+            if sys.exception() is None:  # end with purges, so that every run detects a lost label
                 for label in "xy":
                     self.purge_label(0, label)
                 self.settled()
@@ -98,13 +107,15 @@ class Cluster(RuleBasedStateMachine):
     # --- traffic ---------------------------------------------------------------------------------------------------
     @rule(at=number, which=prompt, label=st.sampled_from(["", "x", "y"]), ttl_s=st.sampled_from([None, TTL_S]))
     def put(self, at, which, label, ttl_s):
-        node, (space, keys) = self._node(at), PROMPTS[which]
+        node = self._node(at)
+        space, keys = PROMPTS[which]
         new = set(keys) - self._held(node)
         node.mesh.put(space, {key: content.fill(key) for key in keys}, label=label, ttl_s=ttl_s)
         self._settle(node)
+
         self.purged -= set(keys)
         for others in self.labelled.values():
-            others -= new  # this copy is another customer's own
+            others -= new  # a newly stored copy does not inherit earlier labels
         self._label(keys, label)
 
     @rule(at=number, which=prompt, label=label, reader=number, moves=st.booleans())
@@ -112,7 +123,8 @@ class Cluster(RuleBasedStateMachine):
         self.put(at, which, label, None)
         self.settled()
         self.get(at + 1 + reader % 2, which)
-        node, keys = self._node(at), PROMPTS[which][1]
+        node = self._node(at)
+        keys = PROMPTS[which][1]
         if moves and not (self.retained[node] or self.pinned[node]):
             self.settled()
             node.mesh.delete(keys)
@@ -124,14 +136,17 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(at=number)
     def turn_over(self, at):
-        """New users of a TP 2 engine fill the memory."""
-        node, new = self._node(at), []
+        """Fill a node's memory with the prompts of new users of a TP 2 engine."""
+        node = self._node(at)
+        new = []
         for _ in range(MEMORY // 4):
             tenant = salted("", f"user {next(self.numbers)}")
-            for space in (replace(one, tenant=tenant) for one in SHARDS):
-                content.put(node.mesh, space, keys := content.chain_of(space, 0, 2))
+            for space in (replace(shard, tenant=tenant) for shard in SHARDS):
+                keys = content.chain_of(space, 0, 2)
+                content.put(node.mesh, space, keys)
                 new += keys
             self._settle(node)
+
         if node.settings["disk_write"] == "asked":
             assert not self.agents.do(lambda: any(map(node.agent.disk.get, new))), "a spill has caused a disk write"
 
@@ -139,7 +154,8 @@ class Cluster(RuleBasedStateMachine):
     def flood_beside_a_protected_tenant(self):
         for at in self._protecting():
             self.turn_over(at)
-            self._node(at).put(keys := content.chain_of(PROTECTED, next(self.numbers), 2), PROTECTED)
+            keys = content.chain_of(PROTECTED, next(self.numbers), 2)
+            self._node(at).put(keys, PROTECTED)
             self._spill_now(self._node(at))
             for _ in range(2):
                 self.turn_over(at)
@@ -151,10 +167,13 @@ class Cluster(RuleBasedStateMachine):
         if self._protecting():
             self._add(f"d{next(self.numbers)}", disks=())
             self.settled()
-            (node := self.live[-1]).put(keys := content.chain_of(PROTECTED, next(self.numbers), 2), PROTECTED)
+            node = self.live[-1]
+            keys = content.chain_of(PROTECTED, next(self.numbers), 2)
+            node.put(keys, PROTECTED)
             for at in range(len(self.live) - 1):
                 self.turn_over(at)
             self.settled()
+
             assert not lost_in_drain_to_memories(node), "a drain has lost a tenant within its quota"
             self._stop(node, is_killed=False)
             del self.away[node]
@@ -171,7 +190,8 @@ class Cluster(RuleBasedStateMachine):
         for _ in range(2):
             self._add(f"d{next(self.numbers)}", disks=())
         self.settled()
-        holder, leaving, source = *self.live[-2:], self._node(at)
+        holder, leaving = self.live[-2:]
+        source = self._node(at)
         space = SPACES[1]
         old, session, own = (content.chain_of(space, next(self.numbers), chunks) for chunks in (2, 2, MEMORY - 2))
 
@@ -195,7 +215,8 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(at=number, which=prompt, label=st.sampled_from(["", "x"]), ttl_s=st.sampled_from([None, TTL_S]))
     def keep(self, at, which, label, ttl_s):
-        node, keys = self._node(at), PROMPTS[which][1]
+        node = self._node(at)
+        keys = PROMPTS[which][1]
         if len(node.agent.store.retention.kept.keys() | set(keys)) <= SHARE:
             self.put(at, which, "", ttl_s)
             if node.mesh.keep(keys, KEEP_S, label=label) == len(keys):
@@ -210,7 +231,8 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(at=number, which=prompt, pins=st.booleans())
     def pin(self, at, which, pins):
-        node, keys = self._node(at), PROMPTS[which][1]
+        node = self._node(at)
+        keys = PROMPTS[which][1]
         if not pins:
             node.mesh.unpin(keys)
             self.pinned[node] -= set(keys)
@@ -238,7 +260,8 @@ class Cluster(RuleBasedStateMachine):
     @rule(label=label, joins=st.booleans())
     def purge_through_a_controller(self, label, joins):
         names = tuple(node.name for node in self.live) if joins else ("absent",)
-        controller = self.agents.start_controller(name := f"c{next(self.numbers)}", join=names)
+        name = f"c{next(self.numbers)}"
+        controller = self.agents.start_controller(name, join=names)
         if joins:
             self.agents.wait_for(lambda: controller.discovery.agents().keys() == set(names))
             if self._purge(0, functools.partial(purge_through, self.agents, controller), label=label):
@@ -249,12 +272,14 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(at=number)
     def purge_beside_an_agent_without_labels(self, at):
-        """It advertises what 50b9dfe does of labels. tests/compat runs the release itself."""
+        """The agent lacks the labels feature, as commit 50b9dfe does. tests/compat runs that release itself."""
         with mock.patch("kvmesh.node.process.LABELS_FEATURE", "old"):
             self._add(f"o{next(self.numbers)}", disks=())
         self.settled()
         assert not self._node(at).mesh.purge(label="none")["complete"], "an agent without labels is trusted"
-        self._stop(old := self.live[-1], is_killed=False)
+
+        old = self.live[-1]
+        self._stop(old, is_killed=False)
         del self.away[old]
 
     @rule(at=number)
@@ -264,7 +289,7 @@ class Cluster(RuleBasedStateMachine):
         for node in gone:
             del self.away[node]
 
-    # --- the life of nodes -----------------------------------------------------------------------------------------
+    # --- node lifecycle --------------------------------------------------------------------------------------------
     @rule(at=number)
     def drain(self, at):
         with mock.patch.object(Spiller, "_willing", return_value={}):  # a spill could evict what a peer confirmed
@@ -274,10 +299,12 @@ class Cluster(RuleBasedStateMachine):
     def _drain(self, node):
         if len(self.live) <= 2 or self._is_broken(node):
             return
+
         held = self._held(node, everything=True)
         kept = held & node.agent.store.retention.kept.keys()
         peers = {peer.name: peer for peer in self.live if peer is not node}
         (report,) = drains.drain_together([node], list(peers.values())).reports
+
         for row in report["nodes"]:
             peer = peers[row["name"]]
             assert row["chunks"] <= len(held & self._held(peer, everything=True)), "it reports more than the peer has"
@@ -315,7 +342,8 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(at=number, is_killed=st.booleans(), how=st.sampled_from(["as it was", "without state", "under a new name"]))
     def restart(self, at, is_killed, how):
-        self._stop(node := self._node(at), is_killed=is_killed)
+        node = self._node(at)
+        self._stop(node, is_killed=is_killed)
         self._start(node, how)
 
     @rule(at=number, how=st.sampled_from(["as it was", "without state", "under a new name"]))
@@ -342,7 +370,8 @@ class Cluster(RuleBasedStateMachine):
         if (node := self._node(at)).sizes and not self._is_broken(node):
             shutil.rmtree(node.folders[0] / "kvmesh", ignore_errors=True)  # the agent may write a file meanwhile
             self.agents.do(lambda: node.agent.disk.disks[0].health.put_out("its files were removed"))
-            self.retained[node], self.pinned[node] = set(), set()
+            self.retained[node] = set()
+            self.pinned[node] = set()
 
     # --- invariants ------------------------------------------------------------------------------------------------
     @invariant()
@@ -367,6 +396,7 @@ class Cluster(RuleBasedStateMachine):
         for node in self.live:
             self._settle(node)
         self.agents.wait_for(agree)
+
         assert not self.unfair, "a tenant within its quota has lost a chunk to one over it"
         assert not self.displaced, "a second copy has displaced a last one"
         for node in self.live:
@@ -376,12 +406,14 @@ class Cluster(RuleBasedStateMachine):
             assert self.retained[node] | self.pinned[node] <= held, f"{node.name} has lost a retained chunk"
             assert all(map(node.agent.held.is_kept, self.retained[node])), f"{node.name} has ended a retention"
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- helpers ---------------------------------------------------------------------------------------------------
     def _check_namespaces(self, agent):
         agent.catalog.sweep(agent.fetcher.flights.namespaces(), has_old_peers=False)
-        assert all(agent.catalog.description(one) for one in agent.store.space_bytes), "a namespace is not described"
+        assert all(agent.catalog.description(space_id) for space_id in agent.store.space_bytes), (
+            "a namespace is not described"
+        )
         described = agent.journal.descriptions
-        assert len(described) == sum(bool(described.get(one.id_bytes)) for one in UNSALTED), "a salt is described"
+        assert len(described) == sum(bool(described.get(space.id_bytes)) for space in UNSALTED), "a salt is described"
         counted = sum(row.held_bytes for row in agent.tenants.largest())
         assert counted == agent.store.stats().chunk_bytes, "the tenants' bytes do not add up"
 
@@ -389,7 +421,7 @@ class Cluster(RuleBasedStateMachine):
         order = agent.store.order
         is_last_copy = chunk not in order.second_copies and not order.duplicates.has_other_holder(chunk.key)
         if is_last_copy and not order.is_idle(chunk):
-            # One may be the prefix of the new chunk.
+            # One evictable second copy is allowed, since it may be the prefix of the new chunk.
             ends = [copy for copy in order.second_copies if copy.is_evictable and not copy.followers]
             self.displaced += ends[1:]
 
@@ -398,12 +430,13 @@ class Cluster(RuleBasedStateMachine):
             and order.quotas.owners[chunk].excess_bytes <= 0
             and not (chunk.is_duplicate or order.is_idle(chunk) or chunk in order.second_copies)
         ):
-            ends = [one for one in order.chunks.values() if one.is_evictable and not one.followers]
-            if sum(order.quotas.owners[one].excess_bytes > 0 for one in ends) > 1:  # one may be the new chunk's prefix
+            ends = [other for other in order.chunks.values() if other.is_evictable and not other.followers]
+            # One evictable chunk over its quota is allowed, since it may be the prefix of the new chunk.
+            if sum(order.quotas.owners[end].excess_bytes > 0 for end in ends) > 1:
                 self.unfair.append(chunk)
 
     def _spill_now(self, node):
-        """Spill what is due, and wait until the node's index shows it."""
+        """Spill the node's coldest chunks, and wait until its cluster index is up to date."""
         self.agents.run(node.agent.spiller._spill_window(time.monotonic() + 5))
         self.settled()
 
@@ -419,7 +452,7 @@ class Cluster(RuleBasedStateMachine):
             self.agents.run(source.agent.spiller._spill(Spill(target.name, held), SecondCopyQuery))
 
     def _protecting(self):
-        """The nodes with the quotas of `PROTECTING`, and nothing else that competes for their memory."""
+        """The indexes of the nodes with the `PROTECTING` quotas, no failed disk, and no retained or pinned chunks."""
         tables = {at: node.agent.store.retention for at, node in enumerate(self.live) if not self._is_broken(node)}
         return [
             at
@@ -433,18 +466,18 @@ class Cluster(RuleBasedStateMachine):
     def _held(self, node, *, everything=False):
         held = node.agent.held
         return self.agents.do(
-            lambda: {one.key for one in held.copies() if held.get(one.key) and (everything or one.key in KEYS)}
+            lambda: {chunk.key for chunk in held.copies() if held.get(chunk.key) and (everything or chunk.key in KEYS)}
         )
 
     def _is_broken(self, node):
         return any(disk.is_out for disk in node.agent.disk.disks)
 
     def _settle(self, node):
-        if not self._is_broken(node):  # else its chunks wait for a disk for ever
+        if not self._is_broken(node):  # with a failed disk, the pending writes never finish
             node.settle()
 
     def _label(self, keys, label):
-        """A label does not reach a copy that is away, and is not its own."""
+        """Record that `keys` have `label`, except for keys on a stopped node's disk, which the label does not reach."""
         if label:
             self.labelled[label] |= set(keys).difference(*self.away.values())
 
@@ -474,15 +507,19 @@ class Cluster(RuleBasedStateMachine):
         snapshot = node.snapshot() if is_killed else node.folders
         if not is_killed:
             self.agents.run(node.agent.leave())
+
         self.away[node] = self._held(node) if node.sizes and not is_broken else set()
-        order, disk = node.agent.store.order, node.agent.disk
+        order = node.agent.store.order
+        disk = node.agent.disk
         spare = self.agents.do(lambda: [copy.key for copy in order.second_copies if order.is_spare_copy(copy)])
         spare = [key for key in spare if not (disk.holds(key) or key in disk.offloader)]
         node.stop()
         assert not any(map(disk.holds, spare)), "a second copy was written to a disk"
+
         node.folders = snapshot
         self.live.remove(node)
-        self.retained[node], self.pinned[node] = set(), set()
+        self.retained[node] = set()
+        self.pinned[node] = set()
         self.settled()
 
     def _start(self, node, how):
@@ -490,6 +527,7 @@ class Cluster(RuleBasedStateMachine):
             (self.agents.directory / f"{node.name}.provenance").unlink(missing_ok=True)
         if how == "under a new name" and (not node.sizes or (node.folders[0] / "kvmesh").exists()):
             node.name = f"{node.name[0]}{next(self.numbers)}"
+
         node.settings["join"] = tuple(other.name for other in self.live)
         node.start()
         self.agents.wait_for(lambda: len(node.agent.held.provenance.logs) == 1 + len(node.sizes))

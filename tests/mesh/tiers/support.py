@@ -1,4 +1,4 @@
-"""An agent of this process with disks, which can be restarted or crashed, and disks that a test can hold up."""
+"""An in-process agent with disks that tests can restart or crash, and a way to block its disk operations."""
 
 from __future__ import annotations
 
@@ -30,10 +30,12 @@ def chain(seed: int, chunks: int = 4, space: kvmesh.Namespace = SPACE) -> list[b
 
 
 class Node:
-    """`disks` and `memory` are in chunks of `SPACE`."""
+    """An agent with disks, and a client of it. `disks` and `memory` are sizes in chunks of `SPACE`."""
 
     def __init__(self, agents: LocalAgents, name: str = "a", disks: Sequence[int] = (64,), **settings: Any) -> None:
-        self.agents, self.name, self.sizes = agents, name, disks
+        self.agents = agents
+        self.name = name
+        self.sizes = disks
         self.folders = [agents.directory / f"{name}-disk-{number}" for number in range(len(disks))]
         self.settings = {"disk_write": "all", "memory": 16} | settings
         self._crashes = itertools.count()
@@ -50,7 +52,7 @@ class Node:
             return
 
         self.agents.wait_for(lambda: all(disk.state != "loading" for disk in self.agent.disk.disks))
-        self.agents.wait_for(lambda: not self.agent.held.provenance.opening)  # it is read after a disk's chunks
+        self.agents.wait_for(lambda: not self.agent.held.provenance.opening)  # provenance is read after the chunks
 
     def stop(self) -> None:
         self.mesh.close()
@@ -61,22 +63,22 @@ class Node:
         self.start()
 
     def snapshot(self) -> list[Path]:
-        """The disks as ``kill -9`` would leave them now."""
+        """Copy the disks as ``kill -9`` would leave them, and return the copies' folders."""
         crash = next(self._crashes)
         unfinished = shutil.ignore_patterns(".provenance*")  # a temporary file: it may be renamed during the copy
         return [
-            shutil.copytree(one, one.with_name(f"{self.name}-{crash}-{at}"), ignore=unfinished)
-            for at, one in enumerate(self.folders)
+            shutil.copytree(folder, folder.with_name(f"{self.name}-{crash}-{index}"), ignore=unfinished)
+            for index, folder in enumerate(self.folders)
         ]
 
     def resume(self, snapshot: list[Path]) -> None:
-        """Start again on these disks."""
+        """Restart the agent on the disks of a snapshot."""
         self.stop()
         self.folders = snapshot
         self.start()
 
     def settle(self) -> None:
-        """Wait until the disks have done all that they are to do."""
+        """Wait until the disks have finished all pending writes and erasures."""
 
         def is_quiet() -> bool:
             is_writing = self.agent.disk.offloader.unwritten or self.agent.store.stats().leases
@@ -98,17 +100,17 @@ class Node:
         return content.get(self.mesh, space, keys, 10)[0]
 
     def count(self, keys: Sequence[bytes]) -> int:
-        """How many of these chunks, or slices of them, some tier has."""
+        """The number of `keys` whose chunk, or a slice of it, is in some tier."""
         return self.agents.do(lambda: sum(map(self.agent.held.retention.holds, keys)))
 
     def disk(self, number: int = 0) -> dict[str, Any]:
         return self.mesh.stats()["disk"]["disks"][number]
 
     def readable(self, keys: Sequence[bytes]) -> int:
-        """Of how many of these chunks the files still have a page."""
+        """The number of `keys` whose first or last bytes are still in the disks' data files."""
         data = b"".join((folder / "kvmesh/data").read_bytes() for folder in self.folders)
         pages = [content.bytes_of(key, SPACE.chunk_bytes).tobytes() for key in keys]
-        return sum(one[:64] in data or one[-64:] in data for one in pages)
+        return sum(page[:64] in data or page[-64:] in data for page in pages)
 
 
 def purge_through(agents: LocalAgents, controller: Any, **selection: Any) -> dict[str, Any]:
@@ -120,12 +122,14 @@ def purge_through(agents: LocalAgents, controller: Any, **selection: Any) -> dic
 
 @contextmanager
 def held_up(method: str) -> Iterator[threading.Event]:
-    """Calls of this method of `Volume` wait until the block ends. The event is set when one has begun."""
-    began, goes_on, real = threading.Event(), threading.Event(), getattr(Volume, method)
+    """Block a method of `Volume` until the context exits. The event is set when a call has begun."""
+    began = threading.Event()
+    may_continue = threading.Event()
+    real = getattr(Volume, method)
 
     def wait(*arguments: Any) -> Any:
         began.set()
-        assert goes_on.wait(20)
+        assert may_continue.wait(20)
         return real(*arguments)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -133,4 +137,4 @@ def held_up(method: str) -> Iterator[threading.Event]:
         try:
             yield began
         finally:
-            goes_on.set()
+            may_continue.set()

@@ -30,12 +30,15 @@ from tests.mesh.tiers.cluster_model import TTL_S, Cluster
 
 EXAMPLES = int(os.environ.get("KVMESH_MODEL_EXAMPLES", "0"))
 SEARCHES = 2 if EXAMPLES else 1
-"""Of `EXAMPLES` each, so that two workers share a long run."""
+"""The number of searches, each of `EXAMPLES` examples. Two let two workers share a long run."""
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(360 + 10 * EXAMPLES)]
 
 
 def run(machine=Cluster, search=0):
-    """Raise the first failure. Threads make its replay differ, and Hypothesis would then report only the difference."""
+    """Run the model, and raise its first failure.
+
+    Threads make the replay of a failure differ, and Hypothesis would then report only that difference.
+    """
     ends = []
 
     class Recorded(machine):
@@ -79,11 +82,11 @@ def test_cluster_keeps_its_invariants_under_random_operations(search):
 
 class Fault(NamedTuple):
     finding: str
-    """What the model says."""
+    """The assertion message with which the model must fail."""
     patch: tuple
     """The arguments of the `setattr` that plants the fault."""
     steps: list
-    """The rules that show it."""
+    """The rules that expose the fault."""
 
 
 def with_disks(name, epoch, *_):

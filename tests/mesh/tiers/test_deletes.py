@@ -79,7 +79,7 @@ def test_delete_returns_only_after_it_is_persisted_on_disk(agents: LocalAgents) 
     node, keys = Node(agents), chain(0)
     node.put(keys)
     with ThreadPoolExecutor(1) as pool, held_up("write") as began:
-        content.put(node.mesh, SPACE, chain(1))  # the disk is busy with others
+        content.put(node.mesh, SPACE, chain(1))  # keep the disk busy with other chunks
         assert began.wait(10)
         deleted = pool.submit(agents.mesh("a").delete_checked, keys)
         agents.wait_for(lambda: not node.agent.held.get(keys[0]))

@@ -24,7 +24,7 @@ __all__ = ["nodes", "patient"]
 
 def outcome(node, **selection):
     done = node.mesh.purge(**selection)
-    return done["complete"], done["chunks"], sum(one["unattributed"] for one in done["nodes"])
+    return done["complete"], done["chunks"], sum(row["unattributed"] for row in done["nodes"])
 
 
 def test_serialized_label_format_is_stable():
@@ -47,7 +47,7 @@ def test_bloom_filter_of_20_labels_matches_those_and_no_other_tested_label():
     for number in range(20):
         labels |= label_set(f"customer {number}")
     stored = unpack_labels(pack_labels(labels))
-    assert [n for n in range(20_000) if stored & (one := label_set(f"customer {n}")) == one] == list(range(20))
+    assert [n for n in range(20_000) if stored & (bits := label_set(f"customer {n}")) == bits] == list(range(20))
 
 
 @pytest.mark.parametrize("then", ["a purge", "a failure", "a long wait"])
@@ -124,7 +124,7 @@ def test_fetched_chunk_has_unknown_owner_if_its_source_never_sends_labels(nodes,
 
 
 def test_disk_records_written_by_a_version_without_labels_have_unknown_owner(agents):
-    """After a rollback to 3ec58e8, which leaves ``provenance`` as it is."""
+    """Such records appear after a rollback to 3ec58e8, which does not update ``provenance``."""
     node = Node(agents)
     node.put(chain(0), label="x")
     node.put(old := chain(1), label="y")
@@ -173,7 +173,7 @@ def test_label_names_are_still_listed_after_a_restart(agents):
     node = Node(agents)
     node.put(chain(0), label="handbook")
     node.restart()
-    assert [(one["label"], one["chunks"]) for one in node.mesh.map()["labels"]] == [("handbook", 4)]
+    assert [(row["label"], row["chunks"]) for row in node.mesh.map()["labels"]] == [("handbook", 4)]
 
 
 def test_label_cannot_inject_a_line_break(agents, cli, tmp_path):

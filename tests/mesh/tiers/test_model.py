@@ -29,14 +29,14 @@ TTL_S = 1000
 
 
 class Model:
-    """What is promised of each key. Of all others nothing is: they may have been evicted."""
+    """The guaranteed state of the keys. A key without a guarantee may have been evicted."""
 
     def __init__(self, agents: LocalAgents, rng: random.Random, io: threading.Lock) -> None:
         self.node, self.rng, self.io = Node(agents, disks=(40, 40), memory=32), rng, io
         self.absent: set[bytes] = set()
         self.pinned: dict[bytes, Any] = {}
         self.immortal: set[bytes] = set()
-        """May have been stored without a TTL, since they were last absent."""
+        """The keys that may have been stored without a TTL since they were last absent."""
         self.stored: set[bytes] = set()
         self.seen: Counter[str] = Counter()
         self.readers = itertools.count()
@@ -117,7 +117,7 @@ class Model:
 
     def expire(self, _: list[bytes]) -> None:
         self.node.agents.do(lambda: self.node.agent.held.sweep(time.monotonic() + 2 * TTL_S))
-        self.node.agents.run(self.node.agent.held.confirm())  # the clock has not really passed their records' time
+        self.node.agents.run(self.node.agent.held.confirm())  # by the real clock, the disk records have not expired
         self.seen["expired"] += len(self.stored - self.immortal)
         self._gone(self.stored - self.immortal)
 

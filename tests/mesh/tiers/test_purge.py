@@ -34,7 +34,7 @@ def nodes(agents: LocalAgents) -> tuple[Node, Node]:
 
 
 def share(a: Node, b: Node, keys: list[bytes], space: kvmesh.Namespace = SPACE, **terms: object) -> list[bytes]:
-    """`a` stores chunks, and `b` fetches them."""
+    """Store chunks on `a`, and fetch them to `b`."""
     a.put(keys, space, **terms)
     a.agents.wait_for(lambda: all(map(b.agent.node.discovery.map.holders, keys)))
     assert b.get(keys, space) == len(keys)
@@ -46,7 +46,7 @@ def restart(a: Node, b: Node) -> None:
     for node, other in ((a, "b"), (b, "a")):
         node.settings["join"] = (other,)
         node.restart()
-    a.agents.wait_for(lambda: all(one.epoch for one in a.agent.node.discovery.members()))
+    a.agents.wait_for(lambda: all(member.epoch for member in a.agent.node.discovery.members()))
     a.agents.wait_alive(a.agent, "b")
     a.agents.wait_alive(b.agent, "a")
 
@@ -138,7 +138,7 @@ def test_purge_repeats_until_no_node_has_a_match(nodes, monkeypatch: pytest.Monk
     monkeypatch.setattr(node_purge, "DELETE_S", 0.0)
 
     def copy_back(self, node, name, **fields):
-        if (node.name, name) == ("b", "delete") and copies:  # a is done, and gets them again before b's turn
+        if (node.name, name) == ("b", "delete") and copies:  # a gets the chunks back before b deletes them
             copies.pop()
             content.put(a.mesh, SPACE, keys)
         return step(self, node, name, **fields)
@@ -162,7 +162,7 @@ def test_purge_reports_an_unreachable_node(nodes, cli: Cli, fault: str, monkeypa
         b.agent.node.is_whole = False
     elif fault == "too old":
         real = a.agent.node.queries.views.nodes
-        old = lambda: {"nodes": [one | {"meta": {}} if one["name"] == "b" else one for one in real()["nodes"]]}  # noqa: E731
+        old = lambda: {"nodes": [row | {"meta": {}} if row["name"] == "b" else row for row in real()["nodes"]]}  # noqa: E731
         monkeypatch.setattr(a.agent.node.queries.views, "nodes", old)
     else:
         b.agent.disk.disks[0].health.reason = "it is not mounted"
@@ -199,7 +199,7 @@ def test_purge_reports_chunks_without_a_provenance_file_as_unattributed(agents: 
     node.stop()
     (node.folders[0] / "kvmesh/provenance").unlink()
     records = (path := node.folders[0] / "kvmesh/records").read_bytes()
-    path.write_bytes(b"".join(pack(one._replace(labels=bytes(104))) for _, one in unpack_all(records)))
+    path.write_bytes(b"".join(pack(record._replace(labels=bytes(104))) for _, record in unpack_all(records)))
     node.start()
     node.restart()
     command = ("purge", f"--{by}", "acme", "--yes", "--json", "--agent", node.mesh.socket)
@@ -289,7 +289,7 @@ def test_unsalted_inverts_salted_and_leaves_plain_tenant_names_unchanged(text: s
 
 
 def test_version_1_provenance_file_is_still_readable(agents: LocalAgents) -> None:
-    """``tests/compat/provenance-1`` is never written again. Its last line is torn."""
+    """Never regenerate ``tests/compat/provenance-1``. Its last line is torn."""
     node = Node(agents)
     node.stop()
     shutil.copy(Path(__file__).parents[2] / "compat/provenance-1", node.folders[0] / "kvmesh/provenance")

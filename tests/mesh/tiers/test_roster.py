@@ -23,7 +23,7 @@ def stop(node, *others):
 
 
 def doubts(node, **more):
-    return {one["name"]: one["problem"] for one in node.mesh.purge(all=True, **more)["nodes"] if one["problem"]}
+    return {row["name"]: row["problem"] for row in node.mesh.purge(all=True, **more)["nodes"] if row["problem"]}
 
 
 def test_departed_node_without_disks_does_not_block_a_purge(agents):

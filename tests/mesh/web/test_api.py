@@ -177,7 +177,7 @@ def test_docs_list_all_metrics() -> None:
 
 
 def look(crowd: StubAgents, *, before: Callable[[], None] | None = None) -> Any:
-    """The page's document from a controller. `before`: runs between a first request and this one."""
+    """Get the web UI's overview from a controller. `before` runs between an initial request and the returned one."""
 
     async def scene() -> Any:
         async with controller_of(crowd) as node, aiohttp.ClientSession() as session:

@@ -19,7 +19,8 @@ def test_history_points_are_counter_deltas_despite_restarts_and_gaps():
     kept.add(110, {"a": {"peer": 90, "bytes": 100}, "b": {"peer": 1000}})  # a has restarted, and b is back
     kept.add(400, {"a": {"peer": 9999, "bytes": 9999}})  # after a pause
     points = [
-        (one["age_s"], one["prompt_tokens"]["peer"], one["bytes_per_s"], one["ttft_s"]) for one in kept.document(400)
+        (point["age_s"], point["prompt_tokens"]["peer"], point["bytes_per_s"], point["ttft_s"])
+        for point in kept.document(400)
     ]
     assert points == [(295, 30, 100, {"p50": 0.15, "p90": 0.19}), (290, 90, 20, {"p50": None, "p90": None})]
 
@@ -31,7 +32,7 @@ def test_history_keeps_one_hour_and_downsamples_it_to_a_bounded_point_count():
     points = kept.document(now)
     assert len(kept._samples) == 720
     assert len(points) <= history.POINTS_MAX + 1
-    assert sum(one["prompt_tokens"]["computed"] for one in points) == 3600
+    assert sum(point["prompt_tokens"]["computed"] for point in points) == 3600
 
 
 def test_quantile_in_the_infinite_bucket_is_clamped_to_the_last_finite_bound():
@@ -51,8 +52,10 @@ def test_overview_includes_history_engine_load_and_served_model_name(agents, mon
     agents.run(overview._sample())
     mesh.report_request(SPACE, [], prompt_tokens=100, engine_tokens=60)
     agents.run(overview._sample())
-    shown = wait_until(lambda: (one := json.loads(agents.run(overview.document())))["namespaces"] and one, 5, "a chunk")
-    assert [(one["prompt_tokens"]["engine"], one["prompt_tokens"]["computed"]) for one in shown["history"]] == [
+    shown = wait_until(
+        lambda: (document := json.loads(agents.run(overview.document())))["namespaces"] and document, 5, "a chunk"
+    )
+    assert [(point["prompt_tokens"]["engine"], point["prompt_tokens"]["computed"]) for point in shown["history"]] == [
         (60, 40)
     ]
     assert [shown["nodes"][0][name] for name in ("models", "queue_tokens", "open_requests")] == [["smol"], 700, 3]

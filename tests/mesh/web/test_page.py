@@ -31,7 +31,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 KEY = generate_key()
 
 
-@pytest.mark.long  # a browser, and two requests
+@pytest.mark.long  # starts a browser, and waits for two requests
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.overview.FRESH_S", 0.0)
@@ -60,7 +60,7 @@ def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: py
             await enter(page, "wrong", "This node requires a token.")
             await enter(page, token(KEY), "Wrong token for this cluster.")
             await page.until("document.querySelectorAll('td.c').length > 0")
-            page.complaints.clear()  # of 401
+            page.complaints.clear()  # the browser has logged the 401 responses
             await looks(page)
             await find(page, tokens, space.model)
             crowd.move(3, 1 << 30)
@@ -80,7 +80,7 @@ def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: py
     asyncio.run(scene())
 
 
-@pytest.mark.long  # a browser
+@pytest.mark.long  # starts a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_page_shows_the_chunks_of_a_given_prompt_or_label(tmp_path: Path, agents: LocalAgents) -> None:
     agent, mesh = agents.start("a", http_port=0), agents.mesh("a")
@@ -108,7 +108,7 @@ def test_page_shows_the_chunks_of_a_given_prompt_or_label(tmp_path: Path, agents
     asyncio.run(scene())
 
 
-@pytest.mark.long  # a browser
+@pytest.mark.long  # starts a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_page_warns_until_the_node_has_joined(tmp_path: Path, agents: LocalAgents) -> None:
     agent = agents.start("a", join=("b",), http_port=0)
@@ -124,7 +124,7 @@ def test_page_warns_until_the_node_has_joined(tmp_path: Path, agents: LocalAgent
     asyncio.run(scene())
 
 
-@pytest.mark.long  # a browser
+@pytest.mark.long  # starts a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_page_shows_disk_and_memory_usage_separately(tmp_path: Path, agents: LocalAgents) -> None:
     disk = f"{tmp_path}:{4 * MIB}"
@@ -145,7 +145,7 @@ def test_page_shows_disk_and_memory_usage_separately(tmp_path: Path, agents: Loc
     asyncio.run(scene())
 
 
-@pytest.mark.long  # a browser
+@pytest.mark.long  # starts a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_page_shows_routing_accuracy(tmp_path, agents, monkeypatch):
     async def scene(url):
@@ -166,7 +166,7 @@ def test_page_shows_routing_accuracy(tmp_path, agents, monkeypatch):
         asyncio.run(scene(f"http://127.0.0.1:{agents.do(viewer.facts)['http_address'].rpartition(':')[2]}/"))
 
 
-@pytest.mark.long  # a browser
+@pytest.mark.long  # starts a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_page_shows_savings_and_problems_within_1280_pixels(tmp_path, agents):
     name = "gpu-node-01.eu-west.example.com"
@@ -202,7 +202,7 @@ async def enter(page: Page, secret: str, said: str) -> None:
 
 
 async def looks(page: Page) -> None:
-    """Names are only text, nothing is wider than the screen, and the arrow keys move through the map."""
+    """Check that names are escaped, nothing is wider than the screen, and the arrow keys move through the map."""
     names = await page.run("[...document.querySelectorAll('#nodes th.node')].map((cell) => cell.textContent)")
     assert names == ["<img sr…rt(1)>", "n1", "n2"]
     titles = await page.run("[...document.querySelectorAll('tr.space th')].map((cell) => cell.title)")
@@ -219,7 +219,7 @@ async def looks(page: Page) -> None:
 
 
 async def find(page: Page, tokens: list[int], model: str) -> None:
-    """A prompt that is pasted gets a row."""
+    """Paste a prompt, and check that the page shows a row for it."""
     await page.run(f"tokens.value = '{json.dumps(tokens)}'; model.value = '{model}'; tokens.focus()")
     await page.press("Enter")
     await page.until("document.querySelector('tr.asked') !== null")

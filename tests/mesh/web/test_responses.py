@@ -18,7 +18,7 @@ from tests.support import sessions
 from tests.support.schemas import check_response
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow  # five nodes
+pytestmark = pytest.mark.slow  # starts five nodes
 
 
 @pytest.fixture

@@ -175,7 +175,7 @@ def test_connection_beyond_limit_is_closed(monkeypatch: pytest.MonkeyPatch) -> N
 
     async def scene() -> None:
         async with serving(web.get("/", well)) as client:
-            assert await said(client, "GET", "/") == (200, "well")  # its connection stays open
+            assert await said(client, "GET", "/") == (200, "well")  # the connection stays open
             async with aiohttp.ClientSession(client._base_url) as other:
                 with pytest.raises(aiohttp.ClientConnectionError):
                     await said(other, "GET", "/")

@@ -28,7 +28,7 @@ UID = os.getuid()
 
 
 class FakeMesh:
-    """A connected agent."""
+    """A fake client that is connected to an agent."""
 
     node = "n1"
 
@@ -51,7 +51,7 @@ class FakeMesh:
 
 @pytest.fixture
 def listening() -> Iterator[Path]:
-    """A unix socket that accepts."""
+    """The path of a listening Unix socket."""
     with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as server:
         path = Path(directory) / "agent.sock"
         server.bind(str(path))

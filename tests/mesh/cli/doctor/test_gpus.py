@@ -32,9 +32,9 @@ def test_doctor_checks_each_gpu_separately(cli, monkeypatch):
     runtime = late_gpu.install(monkeypatch, gpus=3)
     runtime.faults, runtime.faulty_gpus = {"pinned downloads flip a byte"}, {1}
     found = findings(cli, 0)
-    statuses = [(one["name"], one["status"]) for one in found[::4]]
+    statuses = [(finding["name"], finding["status"]) for finding in found[::4]]
     assert statuses == [("gpu 0", "ok"), ("gpu 1", "warning"), ("gpu 2", "ok")]
-    assert [one["name"] for one in found if " GB/s; a plain pinned copy: " in one["what"]] == [
+    assert [finding["name"] for finding in found if " GB/s; a plain pinned copy: " in finding["what"]] == [
         f"gpu {index} {way}" for index in range(3) for way in ("up", "down")
     ]
     assert (found[3]["figures"]["mib_per_gib"], found[1]["figures"]["bytes"]) == (2, 18 * gpus.SHAPE.chunk_bytes)

@@ -22,13 +22,13 @@ PROMPT = {"model_name": "chat", "token_ids": range_of(0, 5 * CHUNK + 4)}
 
 @pytest.fixture(autouse=True)
 def always_asks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ask each node again for each answer, and give it enough time."""
+    """Poll every node's load for each query, with a generous timeout."""
     monkeypatch.setattr(loads, "LOAD_FRESH_S", 0.0)
     monkeypatch.setattr(loads, "LOAD_TIMEOUT_S", 10.0)
 
 
 class Client:
-    """A router that asks one agent."""
+    """A client that calls one agent's selection API, as Dynamo's router does."""
 
     def __init__(self, agents: LocalAgents, port: str) -> None:
         self.agents = agents
@@ -66,7 +66,7 @@ def router(agents: LocalAgents) -> Client:
 
 
 def tell(router: Client, node: str, queue_tokens: int) -> None:
-    """An engine of `node` reports the model and its queue."""
+    """Report the model and a queue of `queue_tokens` for an engine on `node`."""
     router.agents.mesh(node).tell_load(queue_tokens, 1000.0, serves={"chat": SPACE})
 
 
@@ -211,7 +211,6 @@ def test_invalid_selection_requests_get_explanatory_errors(router: Client) -> No
 
 
 def test_selection_api_answers_like_dynamos_service(router: Client) -> None:
-    """Answers as those of Dynamo's own service."""
     assert router("GET", "/health") == (200, {"status": "ok"})
     status, ready = router("GET", "/ready")
     assert (status, ready["ready"], ready["schedulable_workers"], len(ready["workers"])) == (200, True, 2, 2)
