@@ -101,7 +101,7 @@ def test_compat_check_detects_removed_http_path_or_json_document(failures, monke
 
 @pytest.mark.slow  # it calls a command for each value
 def test_compat_check_lists_only_settings_and_types_that_are_accepted(monkeypatch):
-    monkeypatch.setattr("tests.compat.settings.REFUSED", {"join": ["x", ["x"], 1], "jion": ["x"]})
+    monkeypatch.setattr("tests.compat.settings.INVALID", {"join": ["x", ["x"], 1], "jion": ["x"]})
     monkeypatch.setattr("tests.compat.settings.SWITCHES", {})
     assert names_in("controller") == {"join": "array|string", "key-file": "string", "state-dir": "string"}
 
