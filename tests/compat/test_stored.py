@@ -16,8 +16,8 @@ from kvmesh.discovery.gossip.network import known_members
 from kvmesh.discovery.gossip.wire.messages import format_endpoint
 from tests.compat import old
 from tests.mesh.conftest import agents
+from tests.mesh.tiers.purge_targets import SPACES
 from tests.mesh.tiers.support import Node, chain
-from tests.mesh.tiers.test_purge import SPACES
 
 __all__ = ["agents"]
 

@@ -20,7 +20,7 @@ from kvmesh.settings import RouterSettings
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.breaks.clients import PATHS, in_api, log, said, text
 from tests.mesh.cli.fakes import Cli
-from tests.mesh.router.test_mesh import engine
+from tests.mesh.router.stub_engines import engine
 
 
 @pytest.fixture

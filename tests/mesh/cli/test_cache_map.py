@@ -16,8 +16,9 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.prompts import with_salt
 from kvmesh.queries import cache_map
 from kvmesh.routing.engine_loads import EngineLoads, ProcessId
+from tests.mesh.cli.agent_flag import at
 from tests.mesh.cli.fakes import SPACE, FakeClusterClient
-from tests.mesh.cli.test_explain import at, put
+from tests.support.chunks import put
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 from tokenizers import Tokenizer
@@ -14,6 +13,7 @@ from tokenizers.pre_tokenizers import Whitespace
 
 import kvmesh
 from kvmesh.protocol.reasons import Reason
+from tests.mesh.cli.agent_flag import at
 from tests.mesh.cli.fakes import SPACE, Cli
 from tests.support.agents import LocalAgents
 from tests.support.chunks import put, tensor
@@ -31,10 +31,6 @@ def files(tmp_path: Path) -> Path:
     (tmp_path / "t.json").write_text(json.dumps(TOKENS))
     (tmp_path / "s.json").write_text(json.dumps(SPACE))
     return tmp_path
-
-
-def at(agents: LocalAgents, name: str) -> tuple[Any, ...]:
-    return "--agent", agents.directory / f"{name}.sock"
 
 
 def test_explain_shows_action_and_reason_per_chunk(cli: Cli, agents: LocalAgents, files: Path) -> None:

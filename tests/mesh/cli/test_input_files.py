@@ -16,20 +16,10 @@ from kvmesh.cli.output import print_json, print_line, print_note
 from kvmesh.cli.warm import _documents
 from kvmesh.client.warm import _one_token
 from kvmesh.transport.errors import SettingsError
+from tests.mesh.cli.input_formats import FORMS, SAVED
 
 HELLO = [{"role": "user", "content": "Grüße"}]
 CHAT = {"model": "m", "messages": HELLO}
-SAVED = {
-    "utf-8": str.encode,
-    "bom": lambda text: text.encode("utf-8-sig"),
-    "utf-16": lambda text: text.encode("utf-16"),
-    "crlf": lambda text: text.replace("\n", "\r\n").encode(),
-    "gzip": lambda text: gzip.compress(text.encode("utf-8-sig")),
-}
-FORMS = {
-    "lines": lambda items: "".join(json.dumps(item, ensure_ascii=False) + "\n" for item in items) + "\n",
-    "list": lambda items: json.dumps(items, indent=2),
-}
 
 
 def save(tmp_path, name, data):

@@ -23,59 +23,21 @@ from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
-from kvmesh.keys.namespace import TensorSpec
 from kvmesh.node.prefault import prefault
 from kvmesh.web.metrics import exposition_text
-from tests.support import late_gpu
+from tests.mesh.client.gpu_fixtures import MIB, STEP, mesh, round_trip, runtime, space_of
 from tests.support.cuda_runtime import FAULTS
 from tests.support.late_gpu import GpuTensor
 from tests.support.waiting import wait_until
 
-MIB = 1 << 20
-STEP = 64 * 1024
+__all__ = ["mesh", "runtime"]
+
 COPY_FAULTS = [fault for fault in FAULTS if fault not in ("events do not wait", "kernels over all layers raise")]
 """The faults that affect copies without CUDA events and kernels."""
 
 
-@pytest.fixture(autouse=True)
-def runtime(monkeypatch):
-    made = late_gpu.install(monkeypatch, gpus=4)
-    torch.cuda.set_device(3)
-    yield made
-    late_gpu.wait_until_unregistered()
-    assert not made.violations
-    assert not made.threads_on_gpu_0
-
-
-@pytest.fixture
-def mesh(agents, monkeypatch):
-    """A client of an agent whose arena is registered with CUDA in 32 ranges."""
-    monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
-    agents.start("a", memory=2 * MIB, allocated=True)
-    return agents.mesh("a")
-
-
-def space_of(*shape, dtype="uint8"):
-    return kvmesh.Namespace(
-        model="m", revision="r", dtype=dtype, layers=1, kv_heads=1, head_dim=1, chunk_tokens=1,
-        tensors={"pages": TensorSpec(dtype, shape)},
-    )  # fmt: skip
-
-
 def random_bytes(*shape):
     return torch.randint(0, 256, shape, dtype=torch.uint8)
-
-
-def round_trip(mesh, number=0):
-    """Put GPU chunks that begin and end inside registered ranges, and copy them back as `MeshModel` does."""
-    space = space_of(3, 10_000, dtype="float32")
-    contents = {key: torch.rand(10_000, 3).T for key in space.chain([number, 1, 2])}
-    assert mesh.put(space, {key: GpuTensor(content, 3) for key, content in contents.items()}).stored == 3
-    with mesh.get(space, list(contents)) as hit:
-        for view, content in zip(hit, contents.values(), strict=True):
-            assert torch.equal(view, content)
-            assert torch.equal(cuda.copy_to_gpu(view, torch.device("cuda", 3)).cpu(), content)
-        del view
 
 
 def cache_of(layers, heads, blocks=17, size=512):

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from kvmesh.client import cuda, registration
-from tests.mesh.client.test_cuda import MIB, STEP, mesh, round_trip, runtime
+from tests.mesh.client.gpu_fixtures import MIB, STEP, mesh, round_trip, runtime
 from tests.support import late_gpu
 
 __all__ = ["mesh", "runtime"]

@@ -4,53 +4,17 @@ from __future__ import annotations
 
 import dataclasses
 from random import Random
-from typing import Any
 
 import pytest
 
-from kvmesh.keys.namespace import Namespace, salted
+from kvmesh.keys.namespace import salted
 from kvmesh.kv_events import gpu_cache
-from kvmesh.kv_events.gpu_cache import EngineCache
+from tests.mesh.kv_events.tracked_cache import BLOCK, TOKENS, TrackedGpuCache, prompt
 from tests.support.chunks import SPACE
 from tests.support.engine_events import CLEARED, batch, removed, stored
 
-TOKENS = list(range(100, 164))
 CHAIN = SPACE.chain(TOKENS)
 """Four chunks, each of 16 tokens or four blocks."""
-BLOCK = 4
-
-
-class TrackedGpuCache:
-    """An `EngineCache`, and in `held` the chunks that an index would list after applying its changes."""
-
-    def __init__(self, spaces: dict[str, Namespace] | None = None) -> None:
-        self.spaces = {"": SPACE} if spaces is None else spaces
-        self.cache = EngineCache(self.space_of)
-        self.held: dict[bytes, str] = {}
-        self.number = 0
-
-    def space_of(self, adapter: str, salt: str) -> Namespace | None:
-        space = self.spaces.get(adapter)
-        return dataclasses.replace(space, tenant=salted("", salt)) if space is not None and salt else space
-
-    def tell(self, *events: Any) -> set[bytes]:
-        self.number += 1
-        return self.take(self.cache.handle(self.number - 1, batch(*events)))
-
-    def take(self, changes: list[gpu_cache.GpuChange]) -> set[bytes]:
-        for key, space, is_here in changes:
-            assert (key in self.held) != is_here, "each change is one"
-            if is_here:
-                self.held[key] = space.id
-            else:
-                del self.held[key]
-        return set(self.held)
-
-
-def prompt(first: int, end: int, **more: Any) -> dict[str, Any]:
-    """The event that stores the blocks `first` to `end` of `TOKENS`. A block's hash is 1000 plus its index."""
-    parent = 1000 + first - 1 if first else None
-    return stored(range(1000 + first, 1000 + end), TOKENS[first * BLOCK : end * BLOCK], parent, **more)
 
 
 def test_chunk_is_in_the_gpu_while_all_its_blocks_are() -> None:

@@ -8,25 +8,10 @@ import pytest
 from kvmesh.node import adopted_terms, drain
 from kvmesh.protocol import queries
 from kvmesh.transport.errors import CallerError, KVMeshError, ProtocolError
-from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.mesh.node.small_cluster import nodes, put
+from tests.mesh.tiers.support import SPACE, chain
 from tests.support import content
 from tests.support.proxied_agents import beside
-
-
-def nodes(agents, disks=(), **memories):
-    """Start a cluster with a node for each name=memory in chunks. Only the first node gets `disks`."""
-    started = []
-    for name, memory in memories.items():
-        join = tuple(node.name for node in started)
-        started.append(Node(agents, name, () if started else disks, memory=memory, join=join))
-    for node in started:
-        agents.wait_alive(node.agent, *memories)
-    return started
-
-
-def put(node, keys, **terms):
-    assert not node.mesh.put(SPACE, {key: content.fill(key) for key in keys}, **terms).refused
-    return keys
 
 
 def held(node, keys):

@@ -16,8 +16,8 @@ from kvmesh.keys.namespace import salted
 from kvmesh.queries.cluster_views import LARGEST_LISTED
 from kvmesh.transport.errors import CallerError
 from kvmesh.web.overview import Overview
-from tests.mesh.engines.vllm.fixtures import text
 from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
+from tests.mesh.node.salted_requests import loaded
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.support import content
 
@@ -31,13 +31,6 @@ def user(number, rank=0):
 def store(mesh, space, chunks=1):
     content.put(mesh, space, keys := chain(0, chunks, space))
     return keys
-
-
-def loaded(engine, salt, tokens=81):
-    request = engine.ask(text(tokens), 1, salted("", salt))
-    engine.wait_lookups()
-    engine.run()
-    return request.loaded_tokens
 
 
 def sweep(agents, agent):

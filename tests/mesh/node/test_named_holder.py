@@ -4,7 +4,7 @@ The node reports chunks as it commits them, and they can be fetched before they 
 
 import pytest
 
-from tests.mesh.node.test_drain import nodes, put
+from tests.mesh.node.small_cluster import nodes, put
 from tests.mesh.tiers.support import SPACE, chain
 from tests.support import content
 from tests.support.proxied_agents import beside

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from kvmesh.replay.baselines import POLICIES
-from tests.mesh.cli.test_input_files import FORMS, SAVED
+from tests.mesh.cli.input_formats import FORMS, SAVED
 
 START_S = 1_767_225_600
 

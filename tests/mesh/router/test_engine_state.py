@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 
 from kvmesh.protocol.engine_sleep import says_asleep
-from tests.mesh.router.test_server import ASKED, CHAT, router
+from tests.mesh.router.standalone import ASKED, CHAT, router
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until_async
 

@@ -14,7 +14,7 @@ from aiohttp import web
 
 from kvmesh.router.headers import from_engine
 from kvmesh.router.model_name import decompressed, model_outside_json
-from tests.mesh.router.test_server import ASKED, CHAT, router, through
+from tests.mesh.router.standalone import ASKED, CHAT, router, through
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until_async
 

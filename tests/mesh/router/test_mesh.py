@@ -6,8 +6,6 @@ It sends a prompt to a node that holds the prompt's chunks, or has the chosen no
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 
 import aiohttp
@@ -22,23 +20,12 @@ from kvmesh.router.process import open_router
 from kvmesh.routing import loads
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import CallerError
+from tests.mesh.router.stub_engines import engine
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, pair, put
-from tests.support.engine import StubEngine
 
 TEXT = "The keeper wrote down the weather, the ships, and what the sea had brought."[:64]
 """A prompt of four chunks, which is slow to prefill and fast to fetch."""
-
-
-@contextmanager
-def engine(agents: LocalAgents, name: str) -> Iterator[StubEngine]:
-    """Run a stub engine on the agents' event loop."""
-    stub = StubEngine(name)
-    agents.run(stub.__aenter__())
-    try:
-        yield stub
-    finally:
-        agents.run(stub.stop())
 
 
 @pytest.mark.parametrize(("tp", "salt"), [(1, ""), (8, "user 7")])

@@ -18,7 +18,7 @@ from kvmesh.router.pool import EnginePool
 from kvmesh.router.refusal import error_text
 from kvmesh.routing import prompt
 from kvmesh.web import metrics
-from tests.mesh.router.test_server import ASKED, CHAT, router
+from tests.mesh.router.standalone import ASKED, CHAT, router
 from tests.support.cluster import Cluster
 from tests.support.engine import StubEngine
 from tests.support.ports import free_port

@@ -7,63 +7,19 @@ import gzip
 import json
 import sys
 import tracemalloc
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any
+from contextlib import AsyncExitStack
 
 import aiohttp
 import pytest
 from aiohttp import web
 
 from kvmesh.router.pool import EnginePool
-from kvmesh.router.process import open_router
 from kvmesh.routing.node_load import NodeLoad
-from kvmesh.settings import RouterSettings
-from kvmesh.transport import CallHandler, ChunkSource, MemoryNetwork, Transport
 from kvmesh.transport.errors import SettingsError
+from tests.mesh.router.standalone import ASKED, CHAT, router, through
 from tests.support.engine import StubEngine, occupy
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
-
-CHAT = "/v1/chat/completions"
-ASKED = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "stream": True}
-
-
-@asynccontextmanager
-async def router(*backends: str, port: int = 0, **more: Any) -> AsyncIterator[str]:
-    """Run a router without agents in front of `backends`, and yield its URL."""
-    network = MemoryNetwork()
-
-    async def open_transport(_host: str, _port: int, source: ChunkSource | None, handler: CallHandler) -> Transport:
-        return network.open("r", source, handler)
-
-    settings = RouterSettings("r", mesh_port=0, membership="static", port=port, backends=backends, **more)
-    async with open_router(settings, open_transport) as (_, addresses):
-        yield f"http://{addresses['proxy_address']}"
-
-
-Work = Callable[[aiohttp.ClientSession, str, list[StubEngine]], Awaitable[None]]
-
-
-def through(engines: int = 1, **options: Any) -> Callable[[Work], Callable[[], None]]:
-    """A decorator that runs a test as a client of a router with `engines` stub engines."""
-
-    def decorate(work: Work) -> Callable[[], None]:
-        async def run() -> None:
-            async with AsyncExitStack() as stack:
-                stubs = [await stack.enter_async_context(StubEngine(name, **options)) for name in "abcd"[:engines]]
-                url = await stack.enter_async_context(router(*(f"{stub.name}={stub.url}" for stub in stubs)))
-                await wait_until_async(lambda: all(stub.asked for stub in stubs), 10, "the router knows their models")
-                session = await stack.enter_async_context(aiohttp.ClientSession(auto_decompress=False))
-                await work(session, url, stubs)
-
-        def test() -> None:
-            asyncio.run(run())
-
-        test.__doc__ = work.__doc__
-        return test
-
-    return decorate
 
 
 @through()

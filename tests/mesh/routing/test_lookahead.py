@@ -17,7 +17,7 @@ from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.order import best_order
 from kvmesh.routing.prompt import InferenceRequest, prompt_of
 from kvmesh.transport.errors import NamespaceError
-from tests.mesh.kv_events.test_gpu_cache import TOKENS, TrackedGpuCache, prompt
+from tests.mesh.kv_events.tracked_cache import TOKENS, TrackedGpuCache, prompt
 from tests.support.chunks import SPACE, pair, put
 
 DRAFTED = replace(SPACE, lookahead_tokens=1)

@@ -11,7 +11,7 @@ from kvmesh.store.duplicates import READER_SHOWS_S
 from kvmesh.store.eviction import Eviction
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
-from tests.mesh.store.test_store import PAGE, SPACE, key
+from tests.mesh.store.recorder import PAGE, SPACE, key
 
 OLD, CHAIN = [1, 2, 3], [11, 12, 13]
 

@@ -12,7 +12,7 @@ from kvmesh.replay.replay import Replay
 from kvmesh.store import order
 from kvmesh.store.eviction import IDLE_S
 from kvmesh.web.metrics import exposition_text
-from tests.mesh.store.test_quotas import PAGE, Memory
+from tests.mesh.store.tenant_memory import PAGE, Memory
 from tests.mesh.tiers.support import Node, chain
 
 

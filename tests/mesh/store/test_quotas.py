@@ -7,14 +7,11 @@ import pytest
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.quotas import parse_quotas
 from kvmesh.settings import parse_disk
-from kvmesh.store.eviction import IDLE_S, Eviction
-from kvmesh.store.quotas import TenantShares
+from kvmesh.store.eviction import IDLE_S
 from kvmesh.store.retention import Keep
-from kvmesh.store.store import Store
 from kvmesh.transport.errors import SettingsError
 from tests.mesh.cli.fakes import Cli
-
-PAGE = 4096
+from tests.mesh.store.tenant_memory import Memory
 
 
 @pytest.mark.parametrize(
@@ -48,35 +45,6 @@ def test_unlisted_tenants_get_the_remaining_share_unless_a_default_is_given():
     assert parse_quotas([]) is None
     assert parse_quotas(["a=b=70%", "c=10.5%"]).other_share == pytest.approx(0.195)
     assert parse_quotas(["a=b=70%", "5%"]) == ({tag_of("a=b"): 0.7}, 0.05, {tag_of("a=b"): "a=b"})
-
-
-class Memory:
-    """A store of 20 pages. A namespace's id is its tenant's name."""
-
-    def __init__(self, *quotas):
-        self.now, self.numbers = 0.0, iter(range(10**9))
-        shares = TenantShares(parse_quotas(quotas), lambda space_id: tag_of(space_id.decode()))
-        self.order = Eviction(lambda: self.now, lambda _: self.holders)
-        self.order.set_quotas(shares, 20 * PAGE)
-        self.store = Store(20 * PAGE, on_admit=bool, on_evict=bool, order=self.order)
-        self.store.add_owner(self)
-        self.holders = 0
-
-    def put(self, tenant, chunks, **terms):
-        keys = [b"%d" % next(self.numbers) for _ in range(chunks)]
-        for parent, key in zip([b"", *keys], keys, strict=False):
-            assert self.store.reserve(self, key, tenant.encode(), PAGE, parent=parent, **terms) >= 0
-            self.store.commit(self, key, 0)
-        self.store.touch(keys)
-        self.now += 1
-        return keys
-
-    def flood(self, tenant="flood"):
-        for _ in range(30):
-            self.put(tenant, 2)
-
-    def held(self):
-        return {name.decode(): size // PAGE for name, size in self.store.space_bytes.items()}
 
 
 def test_over_quota_tenant_uses_free_space_then_evicts_its_own_chunks():

@@ -5,7 +5,7 @@ from collections import Counter
 from kvmesh.store.retention import Keep
 from kvmesh.store.spill import OVERLOAD, SpillPlanner
 from kvmesh.store.store import Store
-from tests.mesh.store.test_quotas import PAGE, Memory
+from tests.mesh.store.tenant_memory import PAGE, Memory
 
 
 class Holder:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from kvmesh.store.chunk import ReserveRefusal
-from tests.mesh.store.test_store import PAGE, SPACE, Recorder, key
+from tests.mesh.store.recorder import PAGE, SPACE, Recorder, key
 
 
 def put(r: Recorder, chain: Sequence[int], places: Sequence[int]) -> list[int]:

@@ -14,12 +14,12 @@ from kvmesh.store import awaited
 from kvmesh.store.label_table import PENDING, UNKNOWN, label_set, pack_labels, unpack_labels
 from tests.mesh.engines.vllm.pair import patient
 from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
+from tests.mesh.tiers.purge_targets import share
 from tests.mesh.tiers.support import SPACE, Node, chain
-from tests.mesh.tiers.test_purge import nodes, share
 from tests.support import content
 from tests.support.waiting import wait_until
 
-__all__ = ["nodes", "patient"]
+__all__ = ["patient"]
 
 
 def outcome(node, **selection):

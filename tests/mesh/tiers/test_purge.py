@@ -20,26 +20,10 @@ from kvmesh.provenance import facts as provenance
 from kvmesh.purge import purger as node_purge
 from kvmesh.transport.errors import ProtocolError
 from tests.mesh.cli.fakes import Cli
+from tests.mesh.tiers.purge_targets import SPACES, share
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.support import content
 from tests.support.agents import LocalAgents
-
-
-@pytest.fixture
-def nodes(agents: LocalAgents) -> tuple[Node, Node]:
-    a, b = Node(agents, "a", memory=64), Node(agents, "b", memory=64, join=("a",))
-    agents.wait_alive(a.agent, "b")
-    agents.wait_alive(b.agent, "a")
-    return a, b
-
-
-def share(a: Node, b: Node, keys: list[bytes], space: kvmesh.Namespace = SPACE, **terms: object) -> list[bytes]:
-    """Store chunks on `a`, and fetch them to `b`."""
-    a.put(keys, space, **terms)
-    a.agents.wait_for(lambda: all(map(b.agent.node.discovery.map.holders, keys)))
-    assert b.get(keys, space) == len(keys)
-    b.settle()
-    return keys
 
 
 def restart(a: Node, b: Node) -> None:
@@ -49,22 +33,6 @@ def restart(a: Node, b: Node) -> None:
     a.agents.wait_for(lambda: all(member.epoch for member in a.agent.node.discovery.members()))
     a.agents.wait_alive(a.agent, "b")
     a.agents.wait_alive(b.agent, "a")
-
-
-def vllm(model: str, revision: str, **fields: str) -> kvmesh.Namespace:
-    return replace(SPACE, model=model, revision=revision, layout="vllm 0.32", **fields)
-
-
-SPACES = {
-    "chat": vllm("llama", "w1"),
-    "adapter": vllm("llama", "w1 lora x"),
-    "encoder": vllm("llama encoder", "w1 vllm 0.32"),
-    "other weights": vllm("llama", "w12"),
-    "acme": vllm("llama", "w12", tenant="acme"),
-    "acme's user": vllm("llama", "w12", tenant=salted("acme", "u1")),
-    "another's user": vllm("llama", "w12", tenant=salted("other", "u1")),
-    "own code": replace(SPACE, model="mine"),
-}
 
 
 @pytest.mark.slow  # two nodes restart

@@ -1,0 +1,52 @@
+"""Fixtures for copies between an agent and simulated GPUs. Importing `runtime` applies it to all tests of a module."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+import kvmesh
+from kvmesh.client import cuda
+from kvmesh.keys.namespace import TensorSpec
+from tests.support import late_gpu
+from tests.support.late_gpu import GpuTensor
+
+MIB = 1 << 20
+STEP = 64 * 1024
+
+
+@pytest.fixture(autouse=True)
+def runtime(monkeypatch):
+    made = late_gpu.install(monkeypatch, gpus=4)
+    torch.cuda.set_device(3)
+    yield made
+    late_gpu.wait_until_unregistered()
+    assert not made.violations
+    assert not made.threads_on_gpu_0
+
+
+@pytest.fixture
+def mesh(agents, monkeypatch):
+    """A client of an agent whose arena is registered with CUDA in 32 ranges."""
+    monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
+    agents.start("a", memory=2 * MIB, allocated=True)
+    return agents.mesh("a")
+
+
+def space_of(*shape, dtype="uint8"):
+    return kvmesh.Namespace(
+        model="m", revision="r", dtype=dtype, layers=1, kv_heads=1, head_dim=1, chunk_tokens=1,
+        tensors={"pages": TensorSpec(dtype, shape)},
+    )  # fmt: skip
+
+
+def round_trip(mesh, number=0):
+    """Put GPU chunks that begin and end inside registered ranges, and copy them back as `MeshModel` does."""
+    space = space_of(3, 10_000, dtype="float32")
+    contents = {key: torch.rand(10_000, 3).T for key in space.chain([number, 1, 2])}
+    assert mesh.put(space, {key: GpuTensor(content, 3) for key, content in contents.items()}).stored == 3
+    with mesh.get(space, list(contents)) as hit:
+        for view, content in zip(hit, contents.values(), strict=True):
+            assert torch.equal(view, content)
+            assert torch.equal(cuda.copy_to_gpu(view, torch.device("cuda", 3)).cpu(), content)
+        del view
