@@ -1,4 +1,4 @@
-"""What each term of the routing rule gains: ``python -m benchmarks.router.routing_terms CODING_TRACE CHAT_TRACE``.
+"""An ablation of the routing rule: ``python -m benchmarks.router.routing_terms CODING_TRACE CHAT_TRACE``.
 
 It replays the start of both traces (`kvmesh replay`) on 8 and 64 nodes, with ample and with short memory: with the
 whole rule, and with one term taken out at a time. The first trace is a coding agent's, with ids of 1,024 tokens. The
@@ -25,18 +25,18 @@ from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 
 REQUESTS: Final = 3000
 TOKEN_BYTES: Final = 327_680
-"""Llama 70B in bfloat16."""
+"""The KV cache per token of Llama 70B in bfloat16."""
 CHUNK_TOKENS: Final = {"coding": 1024, "chat": 512}
 
 
 class Case(NamedTuple):
-    """One cluster under one trace."""
+    """A trace, and the cluster that it is replayed on."""
 
     trace: str
     nodes: int
     memory: str
     chunks: int
-    """The memory of a node."""
+    """The memory of each node, in chunks."""
     load: float
     """See ``kvmesh replay --load``. It assumes an ideal hit rate, so it is lower where memory is short."""
 
@@ -60,10 +60,11 @@ WITHOUT: Final = {
     "burst_share": replace(DEFAULT, burst_share=inf),
     "tie_fetch_share": replace(DEFAULT, tie_fetch_share=1),
 }
+"""For each term of the rule, the parameters that turn it off."""
 
 
 def ttft_s(requests: list[TracedRequest], case: Case, parameters: RoutingParameters, seeds: range) -> dict[str, float]:
-    """Mean and p90 TTFT, each as the mean of the seeds."""
+    """Mean and p90 TTFT, each averaged over the seeds."""
     chunk_tokens = CHUNK_TOKENS[case.trace]
     machine = Machine(
         defaults.PREFILL_TOKENS_PER_S,
@@ -72,20 +73,21 @@ def ttft_s(requests: list[TracedRequest], case: Case, parameters: RoutingParamet
         chunk_tokens,
         chunk_tokens * TOKEN_BYTES,
     )
-    _, work = unbounded(requests, chunk_tokens)
+
+    _, prefill_tokens = unbounded(requests, chunk_tokens)
     span_s = (requests[-1].timestamp - requests[0].timestamp) / 1000
-    speed = span_s * case.load * case.nodes * machine.prefill_tokens_per_s / work
+    speed = span_s * case.load * case.nodes * machine.prefill_tokens_per_s / prefill_tokens
 
     results = []
     for seed in seeds:
         replay = Replay(case.nodes, case.chunks, machine, POLICIES["kvmesh"], Random(seed), parameters)
         replay.run(requests, speed)
         results.append(replay.document()["ttft_s"])
-    return {name: fmean(one[name] for one in results) for name in ("mean", "p90")}
+    return {name: fmean(result[name] for result in results) for name in ("mean", "p90")}
 
 
 def read_trace(path: Path) -> list[TracedRequest]:
-    """Its first `REQUESTS` requests."""
+    """The first `REQUESTS` requests of the trace at `path`."""
     requests = traces.read_trace(path)
     traces.separate_tenants(requests)
     traces.chain_ids(requests)
@@ -104,12 +106,12 @@ def main() -> None:
     requests = {name: read_trace(getattr(arguments, name)) for name in CHUNK_TOKENS}
     seeds = range(1, arguments.seeds + 1)
     for case in CASES:
-        whole = ttft_s(requests[case.trace], case, DEFAULT, seeds)
-        print(json.dumps(case._asdict() | {"ttft_s": whole}), flush=True)
+        baseline = ttft_s(requests[case.trace], case, DEFAULT, seeds)
+        print(json.dumps(case._asdict() | {"ttft_s": baseline}), flush=True)
 
         for name in arguments.without:
-            found = ttft_s(requests[case.trace], case, WITHOUT[name], seeds)
-            ratios = {figure: round(found[figure] / whole[figure], 3) for figure in whole}
+            ablated = ttft_s(requests[case.trace], case, WITHOUT[name], seeds)
+            ratios = {statistic: round(ablated[statistic] / baseline[statistic], 3) for statistic in baseline}
             print(json.dumps(case._asdict() | {"without": name, "ttft_ratio": ratios}), flush=True)
 
 
