@@ -1,8 +1,8 @@
-"""An engine of eight workers for prompts of real length: the connector's real scheduler side and workers, no model.
+"""`SimulatedVllm`, configured for prompts of real length: by default eight workers, each with a link to a real agent.
 
-A chunk has 256 tokens, as for Llama 70B, but 4 KiB instead of 10 MiB. A "prefill" writes each token's id into its
-block, and every load is checked against that. Its calls to the connector are those of `tests.mesh.engines.vllm.simulated_vllm`,
-which models vLLM in more detail, but takes quadratic time. Also runs with the connector of 2fc4f29.
+The block pool and the model of `SimulatedVllm` take quadratic time, so this module replaces both. Each request has a
+fixed range of blocks. A "prefill" writes each token's id into its block, and every load is checked against that.
+A chunk has 256 tokens, as for Llama 70B, but 4 KiB instead of 10 MiB.
 
 A model may have sliding windows or recurrent states (`Layers`). A response is decoded up to a chunk at a time, as if
 all drafts were accepted.
@@ -10,13 +10,14 @@ all drafts were accepted.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import pickle
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,16 +25,22 @@ import numpy as np
 import torch
 
 from kvmesh.engines.link import AgentLink, connect_to
-from kvmesh.engines.vllm.messages import StepReport, WorkerCacheSpec
-from kvmesh.engines.vllm.scheduler.lookups import LookupClient
+from kvmesh.engines.vllm.messages import CacheId, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.scheduler import MeshConnectorScheduler
 from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
-from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
-from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
+from tests.mesh.engines.vllm.pool import Kind, Pool
+from tests.mesh.engines.vllm.simulated_vllm import Pages, Request, SimulatedVllm, Specs
 
-BLOCK, CHUNK, CHUNK_BYTES, TP = 16, 256, 4096, 8
+BLOCK = 16
+CHUNK = 256
+CHUNK_BYTES = 4096
+TP = 8
 IDLE_STEP_S = 0.01
+TIMED_HOOKS = (
+    "on_new_request", "get_num_new_matched_tokens", "update_state_after_alloc", "build_connector_meta",
+    "update_connector_output", "request_finished",
+)  # fmt: skip
 
 
 class Pace(NamedTuple):
@@ -51,7 +58,7 @@ LLAMA_70B = Pace(3.7e-5, 6.5e-10)
 
 
 class Layers(NamedTuple):
-    """One kind of layers, in a KV cache group of its own. `chunk_bytes`: of one worker."""
+    """One kind of layers, in a KV cache group of its own. `chunk_bytes`: the size of one worker's chunk."""
 
     chunk_bytes: int = CHUNK_BYTES
     reach: int | None = None
@@ -68,67 +75,39 @@ def text(tokens: int, seed: int = 0) -> list[int]:
 
 
 @dataclass(eq=False)
-class Request:
-    """What the connector reads of vLLM's requests, and what became of this one."""
-
-    request_id: str
-    all_token_ids: list[int]
-    rows: list[list[int]]
-    """Its blocks, for each kind of layers."""
-    final_tokens: Any
+class LongRequest(Request):
+    final_tokens: Any = None
     """The prompt and the whole response, as an array."""
-    num_prompt_tokens: int
     gpu_tokens: int = 0
+    """The request's hit in the engine's own prefix cache."""
     shared_prefix_boundary: int = 0
-    num_computed_tokens: int = 0
-    num_in_flight_tokens: int = 0
-    num_preemptions: int = 0
-    kv_transfer_params: Any = None
-    sampling_params: Any = None
-    state: str = "queued"
-    loaded_tokens: int = 0
-    loading_workers: int = 0
-    invalid_blocks: set[int] = field(default_factory=set)
-
-    @property
-    def blocks(self) -> list[int]:
-        return self.rows[0]
-
-    @property
-    def num_tokens(self) -> int:
-        return len(self.all_token_ids)
-
-    @property
-    def num_output_tokens(self) -> int:
-        return self.num_tokens - self.num_prompt_tokens
-
-    @property
-    def hit(self) -> float:
-        """The share of the prompt that was loaded."""
-        return self.loaded_tokens / self.num_prompt_tokens
 
 
-class _Pool:
-    """No block is reused while it is saved."""
+class _SlotPool(Pool):
+    """Allocates nothing: a request arrives with its blocks, and no block is reused while it is saved."""
 
-    free = 0
+    block_tokens = BLOCK
+    state_tokens = CHUNK
 
-    def is_cached(self, *_: object) -> bool:
+    def cached_prefix(self, request: LongRequest) -> tuple[int, list[list[int]]]:
+        return request.gpu_tokens, request.rows
+
+    def _succeed(self, *_: Any, **__: Any) -> bool:
         return True
 
-    def protect(self, *_: object) -> None:
+    def _ignore(self, *_: Any, **__: Any) -> None:
         pass
 
-    def release(self, *_: object, **__: object) -> None:
-        pass
-
-    def watch(self, *_: object) -> None:
-        pass
+    is_cached = admit = grow = _succeed
+    protect = release = watch = end_load = free_request = _ignore
 
 
-class LongEngine:
-    """It has blocks for `slots` requests of `tokens_max` tokens each. A prefill takes no real time, but the scheduler's
-    clock jumps as `pace` says. Without a pace, the engine measures no prefill."""
+class LongEngine(SimulatedVllm):
+    """An engine with blocks for `slots` requests of `tokens_max` tokens each. A prefill takes no real time, but
+    advances the scheduler's clock according to `pace`. Without a pace, the engine measures no prefill."""
+
+    chunk_tokens = CHUNK
+    _pause_after_idle_step_s = 0.0  # `_forward` sleeps instead, so that a transfer can finish within its step
 
     def __init__(
         self,
@@ -143,61 +122,74 @@ class LongEngine:
         kinds: Sequence[Layers] = (Layers(),),
         tails: bool = False,
     ) -> None:
-        self._pace, self._step_tokens, self._slot_tokens = pace, step_tokens, (tokens_max // CHUNK + 2) * CHUNK
-        self._skipped_s = 0.0
-        self._kinds = kinds
+        self._socket = socket
+        self._pace = pace
+        self._slot_tokens = (tokens_max // CHUNK + 2) * CHUNK
+        self._layers = kinds
+        self._has_tails = tails
         self._has_states = any(kind.is_state for kind in kinds)
         self.tail_tokens = 0 if self._has_states else BLOCK * tails
         self.idle_step_s = IDLE_STEP_S
 
-        self._caches: dict[tuple[int, int], torch.Tensor] = {}
-        self.specs: dict[tuple[int, int], WorkerCacheSpec] = {}
-        pages: list[dict[int, PagedCache]] = [{} for _ in range(tp)]
-        for (number, kind), rank in itertools.product(enumerate(kinds), range(tp)):
-            shape = (1 + slots * self._slot_tokens // kind.block_tokens, 1, kind.block_tokens, kind.chunk_bytes // 1024)
-            cache = self._caches[number, rank] = torch.from_numpy(np.zeros(shape, "f4"))
-            paged = pages[rank][number] = PagedCache([cache], len(cache), [0])
-            self.specs[number, rank] = WorkerCacheSpec(
-                rank, (rank, tp), (0, 1), 1, 1, 2, paged.head_bytes, kind.block_tokens, "float32", f"long {number}",
-                kind=number, groups=(number,), reach=kind.reach, is_state=kind.is_state,
-            )  # fmt: skip
+        self._skipped_s = 0.0
+        self._hooks_s = 0.0
+        self.counts: Counter[str] = Counter()
+        """The counters of the workers' reports, and `plan_bytes`: the pickled size of all step plans."""
 
-        self._links = [AgentLink(connect_to(socket)) for _ in range(tp + 1)]
-        self.workers = [MeshConnectorWorker(self._links[rank], pages[rank], rank) for rank in range(tp)]
-
-        specs = self.specs
+        super().__init__(
+            mesh=None,
+            tp=tp,
+            blocks=slots * self._slot_tokens // BLOCK,
+            budget=step_tokens,
+            kinds=[Kind((group,), kind.reach, kind.is_state) for group, kind in enumerate(kinds)],
+            deadline_s=deadline_s,
+            checkpoint_tokens=None,
+        )
         self.spaces = self.spaces_of("")
+
+    def _make_pool(self, blocks: int, shares: bool, kinds: Sequence[Kind]) -> Pool:
+        return _SlotPool(1, shares, kinds)
+
+    def _make_caches(self, blocks: int, kinds: Sequence[Kind]) -> tuple[Specs, Pages]:
+        self._tensors: dict[CacheId, torch.Tensor] = {}
+        specs: Specs = {}
+        pages: Pages = [{} for _ in range(self._tp)]
+        for (number, kind), rank in itertools.product(enumerate(self._layers), range(self._tp)):
+            shape = (1 + (blocks - 1) * BLOCK // kind.block_tokens, 1, kind.block_tokens, kind.chunk_bytes // 1024)
+            cache = self._tensors[number, rank] = torch.from_numpy(np.zeros(shape, "f4"))
+            paged = pages[rank][number] = PagedCache([cache], len(cache), [0])
+            specs[number, rank] = WorkerCacheSpec(
+                rank, (rank, self._tp), (0, 1), 1, 1, 2, paged.head_bytes, kind.block_tokens, "float32",
+                f"long {number}", kind=number, groups=(number,), reach=kind.reach, is_state=kind.is_state,
+            )  # fmt: skip
+        return specs, pages
+
+    def _make_links(self, count: int) -> list[AgentLink]:
+        return [AgentLink(connect_to(self._socket)) for _ in range(count)]
+
+    def _make_planner(self, settings: SchedulerSettings, **options: Any) -> MeshConnectorScheduler:
         # Twice the blocks, since the connector lets only half of them wait for loads.
-        settings = SchedulerSettings(chunk_tokens=CHUNK, num_blocks=2 * len(self._caches[0, 0]), deadline_s=deadline_s)
-        if tails or len(kinds) > 1:
+        settings = replace(settings, num_blocks=2 * settings.num_blocks)
+        if self._has_tails or len(self._layers) > 1:
             block_tokens = CHUNK if self._has_states else BLOCK
-            settings = replace(settings, tail_tokens=block_tokens, tails=tails, step_tokens=step_tokens)
+            settings = replace(settings, tail_tokens=block_tokens, tails=self._has_tails, step_tokens=self.budget)
 
         others = set(threading.enumerate())
-        lookups = LookupClient(self._links[-1], specs)
-        self.planner = MeshConnectorScheduler(lookups, _Pool(), [*specs.values()], settings, clock=self._clock)
-        self._helpers = [one for one in set(threading.enumerate()) - others if "load" not in one.name]
-        if pace is None:
-            self.planner._rate.observe = lambda *_: None  # type: ignore[method-assign]
+        planner = super()._make_planner(settings, clock=lambda: time.monotonic() + self._skipped_s, **options)
+        self._helpers = [thread for thread in set(threading.enumerate()) - others if "load" not in thread.name]
 
-        self.requests: list[Request] = []
-        self.counts: Counter[str] = Counter()
-        """Those of the workers' reports, and the bytes of the plans that the workers got."""
-        self._hooks_s = 0.0
-        self._asked = 0
+        for name in TIMED_HOOKS:
+            setattr(planner, name, functools.partial(self._timed, getattr(planner, name)))
+        if self._pace is None:
+            planner._rate.observe = lambda *_: None  # type: ignore[method-assign]
+        return planner
 
-    @property
-    def scheduler_cpu_s(self) -> float:
-        """The CPU time of the connector in the scheduler's process so far: its hooks, and its helper threads."""
-        clocks = [time.pthread_getcpuclockid(one.ident) for one in self._helpers if one.ident and one.is_alive()]
-        return self._hooks_s + sum(map(time.clock_gettime, clocks))
-
-    def spaces_of(self, tenant: str) -> dict[tuple[int, int], Any]:
-        return {which: space_of(spec, "m", "r", tenant, CHUNK) for which, spec in self.specs.items()}
-
-    def ask(self, tokens: Sequence[int], *, slot: int = 0, gpu_tokens: int = 0) -> Request:
-        """A new request, which may run at once."""
-        request = self.enqueue(tokens, slot=slot)
+    # --- the interface for tests -------------------------------------------------------------------------------------
+    def ask(
+        self, tokens: Sequence[int], answer_tokens: int = 1, tenant: str = "", *, gpu_tokens: int = 0, **more: Any
+    ) -> LongRequest:
+        """Submit a request that may run at once. `more`: other arguments of `enqueue`."""
+        request = self.enqueue(tokens, response=[1] * answer_tokens, tenant=tenant, **more)
         self.dequeue(request, gpu_tokens)
         return request
 
@@ -209,156 +201,101 @@ class LongEngine:
         response: Sequence[int] = (1,),
         tenant: str = "",
         hint: Any = None,
-    ) -> Request:
-        """A new request, which waits for `dequeue`."""
-        counts = [self._slot_tokens // kind.block_tokens for kind in self._kinds]
-        rows = [[*range(1 + slot * count, 1 + (slot + 1) * count)] for count in counts]
-
-        self._asked += 1
-        request = Request(f"r{self._asked}", list(tokens), rows, np.array([*tokens, *response]), len(tokens))
+    ) -> LongRequest:
+        """Submit a request that the connector looks up, but that is not scheduled before `dequeue`."""
+        request = LongRequest(f"r{next(self._numbers)}", list(tokens), len(response), state="queued")
+        request.final_tokens = np.array([*tokens, *response])
         request.kv_transfer_params = {"kvmesh": hint} if hint else None
-        spaces = self.spaces_of(tenant) if tenant else self.spaces
-        self._hook(self.planner.on_new_request, request, (), lambda: spaces)
+
+        counts = [self._slot_tokens // kind.block_tokens for kind in self._layers]
+        request.rows = [[*range(1 + slot * count, 1 + (slot + 1) * count)] for count in counts]
+
+        self._announce(request, self.spaces_of(tenant) if tenant else self.spaces)
         return request
 
-    def dequeue(self, request: Request, gpu_tokens: int = 0) -> None:
+    def dequeue(self, request: LongRequest, gpu_tokens: int = 0) -> None:
         """Give a request its slot. `gpu_tokens`: its hit in the engine's own prefix cache."""
         request.gpu_tokens = gpu_tokens // BLOCK * BLOCK
         request.state = "waiting"
-        self.requests.append(request)
+        self.requests[request.request_id] = request
 
         self._write(request, 0, request.gpu_tokens)
-        for which in self._caches:
-            self._tokens_in(request, which)[request.gpu_tokens : request.num_tokens] = 0
+        for cache_id in self._tensors:
+            self._tokens_in(request, cache_id)[request.gpu_tokens : request.num_tokens] = 0
 
-    def answer(self, tokens: Sequence[int], *, gpu_tokens: int = 0) -> Request:
-        request = self.ask(tokens, gpu_tokens=gpu_tokens)
-        self.run()
-        return request
+    def run(self, timeout_s: float = 900.0, until: Callable[[], bool] = bool) -> None:
+        """Step until all dequeued requests and all saves have finished, or `until` returns True."""
+        self._step_while_busy(timeout_s, until)
 
-    def run(self, until: Callable[[], bool] = bool, timeout_s: float = 900.0) -> None:
-        """Take steps until nothing is left to do, or `until`."""
-        end = time.monotonic() + timeout_s
-        while (self.requests or self.planner.has_active_saves) and not until():
-            assert time.monotonic() < end, "the engine has not finished"
-            self.step()
+    # --- measurements ------------------------------------------------------------------------------------------------
+    @property
+    def scheduler_cpu_s(self) -> float:
+        """The CPU time of the connector in the scheduler's process so far: its hooks, and its helper threads."""
+        clocks = [
+            time.pthread_getcpuclockid(thread.ident) for thread in self._helpers if thread.ident and thread.is_alive()
+        ]
+        return self._hooks_s + sum(map(time.clock_gettime, clocks))
 
-    def step(self) -> None:
-        for request in [one for one in self.requests if one.state == "waiting"]:
-            self._admit(request)
-
-        running = next((one for one in self.requests if one.state == "running"), None)
-        first = 0 if running is None else running.num_computed_tokens
-        tokens = 0 if running is None else self._step_end(running) - first
-        scheduled = {} if running is None else {running.request_id: tokens}
-        states = {} if running is None else {running.request_id: self._states_after(running, first + tokens)}
-        plan = self._hook(self.planner.build_connector_meta, scheduled, lambda _: running and running.rows, states)
-
-        self.counts["plan_bytes"] += len(self._hook(pickle.dumps, plan))
-        for worker in self.workers:
-            worker.start_kv_transfers(plan)
-
-        if running is None:
-            time.sleep(self.idle_step_s)
-        else:
-            self._prefill(running, first, first + tokens)
-        self._take_output()
-
-        if running is None:
-            return
-        running.all_token_ids += running.final_tokens[running.num_tokens : running.num_computed_tokens + 1].tolist()
-        if running.num_tokens == len(running.final_tokens):
-            self._hook(self.planner.request_finished, running, running.rows)
-            self.requests.remove(running)
-
-    def close(self) -> None:
-        self.planner.close()
-        self._links[-1].close()
-        for worker in self.workers:
-            worker.close()
-
-    def _clock(self) -> float:
-        return time.monotonic() + self._skipped_s
-
-    def _hook(self, call: Callable[..., Any], *arguments: Any) -> Any:
+    def _timed(self, call: Callable[..., Any], *arguments: Any) -> Any:
         began_s = time.thread_time()
         result = call(*arguments)
         self._hooks_s += time.thread_time() - began_s
         return result
 
-    def _admit(self, request: Request) -> None:
-        tokens = self._hook(self.planner.get_num_new_matched_tokens, request, request.gpu_tokens)
-        if tokens is None:
-            return
+    def _compute(self, plan: StepPlan, scheduled: dict[str, int], finished: set[str]) -> Callable[[], None]:
+        self.counts["plan_bytes"] += len(self._timed(pickle.dumps, plan))
+        return super()._compute(plan, scheduled, finished)
 
-        request.num_computed_tokens = request.gpu_tokens + tokens
-        request.state, request.loading_workers = "loading" if tokens else "running", len(self.workers)
-        if tokens:
-            self._hook(self.planner.update_state_after_alloc, request, request.rows, tokens)
+    def _process(self, done: Any, loaded: Any, failed: set[str], invalid: Any, report: StepReport | None) -> None:
+        assert not failed, "the load of a hybrid model was partial"
+        if report is not None:
+            self.counts += report.counts
+        super()._process(done, loaded, failed, invalid, report)
 
-    def _step_end(self, request: Request) -> int:
+    # --- the model ---------------------------------------------------------------------------------------------------
+    def _step_tokens(self, request: Any, budget: int) -> int:
         """With recurrent states, vLLM ends a step where it keeps one (``Scheduler._mamba_block_aligned_split``)."""
-        first = request.num_computed_tokens
+        first: int = request.num_computed_tokens
+        ends: list[int] = [request.num_tokens]
         if request.num_output_tokens:
-            return min((first // CHUNK + 1) * CHUNK, len(request.final_tokens) - 1)
-
-        ends = [request.num_tokens, first + self._step_tokens]
-        if self._has_states:
+            ends = [(first // CHUNK + 1) * CHUNK, request.end - 1]
+        elif self._has_states:
             ends += [request.shared_prefix_boundary, (request.num_tokens - 1) // CHUNK * CHUNK]
-        return min(end for end in ends if end > first)
+        return min(budget, *(end - first for end in ends if end > first))
 
-    def _states_after(self, request: Request, end: int) -> list[tuple[int, int, int]]:
-        groups = [number for number, kind in enumerate(self._kinds) if kind.is_state and end % CHUNK == 0]
-        return [(group, request.rows[group][end // CHUNK - 1], end) for group in groups]
+    def _forward(self, work: Sequence[tuple[Request, int]]) -> None:
+        if not work:
+            time.sleep(self.idle_step_s)
+
+        for request, tokens in work:
+            began_s = time.monotonic()
+            end = request.num_computed_tokens
+            self._write(request, end - tokens, end)
+
+            for worker in self.workers:  # a real step takes longer than the saves of the one before
+                worker._savers.submit(int).result()
+            if self._pace is not None:
+                self._skipped_s += max(self._pace.seconds(end - tokens, end) - (time.monotonic() - began_s), 0.0)
+
+    def _sample(self, request: Any) -> Any:
+        return request.final_tokens[request.num_tokens : request.num_computed_tokens + 1].tolist()
 
     def _write(self, request: Request, first: int, end: int) -> None:
-        for kind, rank in self._caches:
-            self._tokens_in(request, (kind, rank))[first:end] = _content(request, rank, first, end)
+        for kind, rank in self._tensors:
+            self._tokens_in(request, (kind, rank))[first:end] = _expected(request, rank, first, end)
 
-    def _prefill(self, request: Request, first: int, end: int) -> None:
-        began_s = time.monotonic()
-        self._write(request, first, end)
-        request.num_computed_tokens = end
-
-        for worker in self.workers:  # a real step takes longer than the saves of the one before
-            worker._savers.submit(int).result()
-        if self._pace is not None:
-            self._skipped_s += max(self._pace.seconds(first, end) - (time.monotonic() - began_s), 0.0)
-
-    def _take_output(self) -> None:
-        report, ended, invalid = StepReport(), Counter[str](), set[int]()
-        for worker in self.workers:
-            finished, failed = worker.take_finished_loads()
-            assert not failed, "the load of a hybrid model was partial"
-            ended.update(finished)
-            invalid |= worker.take_invalid_block_ids()
-            report.add(worker.take_report() or StepReport())
-        self.counts += report.counts
-
-        loaded = []
-        for request in [one for one in self.requests if one.state == "loading"]:
-            request.invalid_blocks |= {block for block in invalid if request.blocks[0] <= block <= request.blocks[-1]}
-            request.loading_workers -= ended[request.request_id]
-            if not request.loading_workers:
-                self._end_load(request)
-                loaded.append(request.request_id)
-        self._hook(self.planner.update_connector_output, report, loaded)
-
-    def _end_load(self, request: Request) -> None:
-        ends = [(block - request.blocks[0]) * BLOCK for block in request.invalid_blocks]
-        end = request.num_computed_tokens = min([request.num_computed_tokens, *ends])
-        request.state, request.loaded_tokens = "running", end - request.gpu_tokens
-
+    def check(self, request: Request, end: int, *, states: bool) -> None:
         for (kind, rank), spec in self.specs.items():
-            first = max(end - (spec.reach or end), 0)
-            loaded = self._tokens_in(request, (kind, rank))[first:end]
-            assert (loaded == _content(request, rank, first, end)).all(), "a wrong byte"
+            if spec.is_state == states:
+                first = max(end - (spec.reach or end), 0)
+                loaded = self._tokens_in(request, (kind, rank))[first:end]
+                assert (loaded == _expected(request, rank, first, end)).all(), "a wrong byte"
 
-    def _tokens_in(self, request: Request, which: tuple[int, int]) -> Any:
+    def _tokens_in(self, request: Request, cache_id: CacheId) -> Any:
         """The first 16 bytes of each token in a request's blocks, as one number."""
-        row = request.rows[which[0]]
-        return self._caches[which][row[0] : row[-1] + 1].flatten(0, 2).numpy().view("c16")[:, 0]
+        row = request.rows[cache_id[0]]
+        return self._tensors[cache_id][row[0] : row[-1] + 1].flatten(0, 2).numpy().view("c16")[:, 0]
 
 
-def _content(request: Request, rank: int, first: int, end: int) -> Any:
+def _expected(request: Any, rank: int, first: int, end: int) -> Any:
     return (request.final_tokens[first:end] * TP + rank) * (np.pi + np.e * 1j)

@@ -1,4 +1,4 @@
-"""The blocks of an engine that schedules as vLLM does, and which of them each kind of layers needs."""
+"""The block pool and prefix cache of `SimulatedVllm`, and the kinds of layers that its models have."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID
 
 BLOCK = 4
-"""Tokens."""
+"""The tokens in a block."""
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,11 @@ MODELS = {"plain": PLAIN, "window": ONE_WINDOW, "windows": WINDOWS, "hybrid": HY
 
 
 class Pool:
-    """Blocks, how often each is used, and which tokens a free one still holds. `size` counts `NULL_BLOCK_ID` too."""
+    """Reference-counted blocks with a prefix cache. `size` includes the null block."""
+
+    block_tokens = BLOCK
+    state_tokens = BLOCK
+    """The block size of recurrent layers."""
 
     def __init__(self, size: int, shares: bool, kinds: Sequence[Kind]) -> None:
         self.used = [1] + [0] * (size - 1)
@@ -46,11 +50,11 @@ class Pool:
     def free(self) -> int:
         return self.used.count(0)
 
-    def hold(self, blocks: Sequence[int]) -> None:
+    def _ref(self, blocks: Sequence[int]) -> None:
         for block in blocks:
             self.used[block] += 1
 
-    def let_go(self, blocks: Sequence[int]) -> None:
+    def _unref(self, blocks: Sequence[int]) -> None:
         for block in blocks:
             self.used[block] -= 1
             assert self.used[block] >= 0
@@ -58,7 +62,7 @@ class Pool:
             self._order.append(block)
 
     def is_cached(self, block: int, request: Any, tokens: int) -> bool:
-        return any(row[tokens // BLOCK - 1] == block for row in request.rows)  # states are named in their own step
+        return any(row[tokens // BLOCK - 1] == block for row in request.rows)  # a state is cached in its own step
 
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
         assert NULL_BLOCK_ID not in blocks
@@ -70,10 +74,10 @@ class Pool:
     def release(self, blocks: Sequence[int], *, evicts: bool) -> None:
         self.protected.difference_update(blocks)
         if evicts:
-            self._content = {what: block for what, block in self._content.items() if block not in blocks}
+            self._content = {key: block for key, block in self._content.items() if block not in blocks}
 
     def reset(self) -> bool:
-        """Forget all content; only when no block is used."""
+        """Reset the prefix cache. Returns False, and does nothing, while any block is in use."""
         if any(self.used[1:]):
             return False
         self._content = {}
@@ -87,41 +91,97 @@ class Pool:
                 reused(block)
 
     def take(self, count: int) -> list[int]:
-        """Blocks that nobody uses, the longest free one first; what they held is forgotten."""
+        """Allocate free blocks, least recently freed first, and evict them from the prefix cache."""
         blocks = [block for block in self._order if not self.used[block]][:count]
         self._reuse(blocks)
-        self._content = {what: block for what, block in self._content.items() if block not in blocks}
-        self.hold(blocks)
+        self._content = {key: block for key, block in self._content.items() if block not in blocks}
+        self._ref(blocks)
         return blocks
 
-    def note(self, tokens: Sequence[int], rows: Sequence[Sequence[int]]) -> None:
-        """Whole blocks now hold these tokens."""
-        for place in range(len(tokens) // BLOCK if self.shares else 0):
-            front = tuple(tokens[: (place + 1) * BLOCK])
+    def _cache_blocks(self, tokens: Sequence[int], rows: Sequence[Sequence[int]]) -> None:
+        """Add the full blocks of these tokens to the prefix cache."""
+        for index in range(len(tokens) // BLOCK if self.shares else 0):
+            prefix = tuple(tokens[: (index + 1) * BLOCK])
             for group, row in enumerate(rows):
-                if row[place] != NULL_BLOCK_ID and (group, front) not in self._content:
-                    self._content[group, front] = row[place]
-                    self.new.add(row[place])
+                if row[index] != NULL_BLOCK_ID and (group, prefix) not in self._content:
+                    self._content[group, prefix] = row[index]
+                    self.new.add(row[index])
 
-    def find(self, tokens: Sequence[int]) -> list[list[int]]:
-        """The blocks that hold the front of `tokens`, but for the last token, as rows for each group."""
+    def _find(self, tokens: Sequence[int]) -> list[list[int]]:
+        """For each group, the blocks of the longest cached prefix of `tokens` that excludes the last token."""
         ends = range(BLOCK, len(tokens), BLOCK)
-        fronts = [tuple(tokens[:end]) for end in ends]
-        have = [
-            [self._content.get((group, front), NULL_BLOCK_ID) for front in fronts] for group in range(len(self.kinds))
+        prefixes = [tuple(tokens[:end]) for end in ends]
+        cached = [
+            [self._content.get((group, prefix), NULL_BLOCK_ID) for prefix in prefixes]
+            for group in range(len(self.kinds))
         ]
         for count in range(len(ends), 0, -1):
-            rows = [self.kept(group, count * BLOCK, row[:count]) for group, row in enumerate(have)]
-            if all(NULL_BLOCK_ID not in row[self.first(group, count * BLOCK) :] for group, row in enumerate(rows)):
+            rows = [self._trimmed(group, count * BLOCK, row[:count]) for group, row in enumerate(cached)]
+            if all(
+                NULL_BLOCK_ID not in row[self._first_needed(group, count * BLOCK) :] for group, row in enumerate(rows)
+            ):
                 return rows
         return [[] for _ in self.kinds]
 
-    def first(self, group: int, tokens: int) -> int:
-        """The first block that is needed after so many tokens."""
+    def _first_needed(self, group: int, tokens: int) -> int:
+        """The index of the first block that a group still reads after `tokens` tokens."""
         reach = self.kinds[group].reach
         return 0 if reach is None else max(0, tokens - reach) // BLOCK
 
-    def kept(self, group: int, tokens: int, row: Sequence[int]) -> list[int]:
-        """`row` without the blocks that nothing needs after so many tokens."""
-        first = min(self.first(group, tokens), len(row))
+    def _trimmed(self, group: int, tokens: int, row: Sequence[int]) -> list[int]:
+        """`row`, with null blocks in place of those that are not read after `tokens` tokens."""
+        first = min(self._first_needed(group, tokens), len(row))
         return [NULL_BLOCK_ID] * first + list(row[first:])
+
+    # --- the blocks of a request -------------------------------------------------------------------------------------
+    def cached_prefix(self, request: Any) -> tuple[int, list[list[int]]] | None:
+        """The tokens and blocks of a request's prefix cache hit. None if this step has yet to compute its state."""
+        rows = self._find(request.all_token_ids)
+        if any(kind.is_state and rows[group] and rows[group][-1] in self.new for group, kind in self.kinds.items()):
+            return None
+        return len(rows[0]) * BLOCK, rows
+
+    def admit(self, request: Any, cached: list[list[int]], cached_tokens: int, load_tokens: int) -> bool:
+        """Give a request its `cached` blocks, and blocks for its load. On False, the caller must free the request."""
+        end = cached_tokens + load_tokens
+        request.rows = [self._trimmed(group, end, row) for group, row in enumerate(cached)]
+        self._ref(request.blocks)
+        if -(-request.num_tokens // BLOCK) * len(cached) - len(request.blocks) > self.free:
+            return False  # the whole prompt must fit: vLLM's scheduler_reserve_full_isl
+
+        if load_tokens:
+            self._extend(request, end, loads=True)
+        return True
+
+    def grow(self, request: Any, tokens: int) -> bool:
+        """Free the blocks that a request is done with, and allocate those for `tokens` tokens if enough are free."""
+        processed = request.num_computed_tokens - request.num_in_flight_tokens
+        old = request.blocks
+        request.rows = [self._trimmed(group, processed, row) for group, row in enumerate(request.rows)]
+        self._unref([block for block in old if block not in request.blocks])
+
+        missing = sum(max(0, -(-tokens // BLOCK) - len(row)) for row in request.rows)
+        if missing > self.free:
+            return False
+
+        self._extend(request, tokens)
+        self._cache_blocks(request.all_token_ids[:tokens], request.rows)
+        return True
+
+    def end_load(self, request: Any) -> None:
+        """Cache the blocks that a request's load has filled, and free the others."""
+        filled = request.num_computed_tokens // BLOCK
+        self._unref([block for row in request.rows for block in row[filled:]])
+        request.rows = [row[:filled] for row in request.rows]
+        self._cache_blocks(request.all_token_ids[: request.num_computed_tokens], request.rows)
+
+    def free_request(self, request: Any) -> None:
+        self._unref(request.blocks)
+
+    def _extend(self, request: Any, tokens: int, *, loads: bool = False) -> None:
+        """Allocate blocks up to `tokens`. A recurrent state gets one, and a load only those of its last window."""
+        end = -(-tokens // BLOCK)
+        for group, row in enumerate(request.rows):
+            first = end - 1 if self.kinds[group].is_state else self._first_needed(group, tokens) if loads else len(row)
+            row += [NULL_BLOCK_ID] * (min(first, end) - len(row))
+            row += self.take(end - len(row))

@@ -1,13 +1,12 @@
-"""Engines that schedule as vLLM does, around the real planner and the real movers, with a model whose cache can be
-checked.
+"""A simulated vLLM engine around the connector's real scheduler side and workers, with a model that verifies its cache.
 
-What the model writes for a token depends on all tokens up to it, on the layer and on the head. So before a step
-computes anything it can look whether the cache holds what the same tokens give anywhere: `SimulatedVllm.step` fails at the
-first wrong byte that a request would read. Blocks are counted, shared, evicted and reused; requests are computed in
-pieces, preempted, given up, and their outputs are processed a step late if the engine is `asynchronous`.
+The value that the model writes for a token depends on the token's prefix, the layer and the head. So
+`SimulatedVllm.step` fails at the first wrong byte that a request would read. Blocks are reference-counted, shared,
+evicted and reused. Requests are prefilled in chunks, preempted and aborted. An `asynchronous` engine processes each
+output one step late.
 
-A model may have layers of several kinds (`MODELS`). All groups of layers use the same memory, so a block that is copied
-for the wrong group shows. Blocks that no later token needs go back to the pool with the next step, as in vLLM.
+A model may be hybrid (`pool.MODELS`). All KV cache groups share the same memory, so a block that is copied for the
+wrong group is detected. As in vLLM, blocks that no later token needs return to the pool in the next step.
 
 The calls to the connector are those of vLLM 0.32 (``vllm/v1/core/sched/scheduler.py``), in its order.
 """
@@ -32,25 +31,29 @@ from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
-from tests.mesh.engines.vllm.fake_mesh import FakeMesh
+from kvmesh.keys.namespace import Namespace
 from tests.mesh.engines.vllm.pool import BLOCK, PLAIN, Kind, Pool
 
 LAYERS, HEADS, HEAD_DIM = 2, 4, 2
 CHUNK = 2 * BLOCK
-"""Tokens."""
+"""The tokens in a chunk."""
 PRIME = 65_521
+
+Specs = dict[CacheId, WorkerCacheSpec]
+Pages = list[dict[int, PagedCache]]
+"""For each worker, its paged cache for each kind of layers."""
 
 
 class OurError(Exception):
-    """Raised by a test where kvmesh has no fault yet."""
+    """An internal error that a test injects into the connector."""
 
 
 @dataclass(eq=False)
 class Request:
-    """What the planner reads of vLLM's requests."""
+    """The fields of vLLM's `Request` that the connector reads, and the simulated scheduler's own state."""
 
     request_id: str
-    all_token_ids: list[int]
+    all_token_ids: list[int] = field(repr=False)
     answer_tokens: int = 4
     num_computed_tokens: int = 0
     num_in_flight_tokens: int = 0
@@ -58,10 +61,10 @@ class Request:
     kv_transfer_params: dict[str, Any] | None = None
     sampling_params: Any = None
     rows: list[list[int]] = field(default_factory=list)
-    """Its blocks, for each group of layers."""
+    """The request's block ids, for each KV cache group."""
     state: str = "waiting"
     loaded_tokens: int = 0
-    """Those that have arrived and were used, over its whole life."""
+    """The tokens that were loaded successfully, summed over all of the request's loads."""
     load_from: int = 0
     offers: int = 0
     session_id: str | None = None
@@ -80,16 +83,24 @@ class Request:
 
     @property
     def blocks(self) -> list[int]:
-        """All its blocks."""
+        """The request's block ids in all groups, without null blocks."""
         return [block for row in self.rows for block in row if block != NULL_BLOCK_ID]
+
+    @property
+    def hit(self) -> float:
+        """The share of the prompt that was loaded."""
+        return self.loaded_tokens / self.num_prompt_tokens
 
 
 class SimulatedVllm:
-    """One engine of `tp` workers for each of its pipeline's `stages`."""
+    """An engine with `tp` workers in each of its pipeline `stages`. `planner` is the connector's scheduler side."""
+
+    chunk_tokens = CHUNK
+    _pause_after_idle_step_s = 0.0005
 
     def __init__(
         self,
-        fake_mesh: FakeMesh,
+        mesh: Any,
         *,
         tp: int = 1,
         stages: int = 1,
@@ -107,16 +118,53 @@ class SimulatedVllm:
         deadline_s: float | None = None,
         checkpoint_tokens: int | None = CHUNK,
     ) -> None:
-        """`replicas`: so many workers hold the same heads. `budget`: tokens a step. `ahead`: a draft model reads so
-        many tokens more than the model has computed."""
-        self.fake_mesh, self.budget, self.asynchronous, self.name = fake_mesh, budget, asynchronous, name
+        """`mesh`: a `kvmesh.Mesh` or a `FakeMesh`. `replicas`: how many workers hold the same heads. `shares`: whether
+        vLLM's prefix cache is on. `budget`: tokens per step. `ahead`: a draft model's lookahead, in tokens."""
+        self.mesh = mesh
+        self.budget = budget
+        self.asynchronous = asynchronous
+        self.name = name
         self.ahead = ahead
-        blocks += 1  # the one that is none
-        self.pool = Pool(blocks, shares, kinds)
-        groups = tp // replicas
-        self.heads, self.model_heads = heads // groups, heads
-        shape = (blocks, self.heads, BLOCK, 2 * head_dim)
-        self.caches = [list(torch.zeros(LAYERS, *shape)) for _ in range(tp * stages)]  # one allocation, as vLLM's
+
+        self._tp = tp
+        self._stages = stages
+        self._replicas = replicas
+        self._model_heads = heads
+        self._head_dim = head_dim
+
+        blocks += 1  # the null block
+        self.pool = self._make_pool(blocks, shares, kinds)
+        self.specs, pages = self._make_caches(blocks, kinds)
+        self.link, *worker_links = self._make_links(1 + len(pages))
+        self.workers = [MeshConnectorWorker(worker_links[rank], caches, rank) for rank, caches in enumerate(pages)]
+
+        settings = SchedulerSettings(
+            chunk_tokens=self.chunk_tokens,
+            num_blocks=blocks,
+            lookahead_tokens=ahead,
+            tail_tokens=BLOCK * tails,
+            deadline_s=deadline_s,
+            checkpoint_tokens=checkpoint_tokens,
+        )
+        self.planner = self._make_planner(settings)
+
+        self.requests: dict[str, Request] = {}
+        self._finished: set[str] = set()
+        self._loaded_by: dict[str, int] = {}
+        self._failed: set[str] = set()
+        self._output: Callable[[], None] = lambda: None
+        self._numbers = itertools.count()
+
+    def _make_pool(self, blocks: int, shares: bool, kinds: Sequence[Kind]) -> Pool:
+        return Pool(blocks, shares, kinds)
+
+    def _make_caches(self, blocks: int, kinds: Sequence[Kind]) -> tuple[Specs, Pages]:
+        shards = self._tp // self._replicas
+        heads = self._model_heads // shards
+        ranks = range(self._tp * self._stages)
+        shape = (blocks, heads, BLOCK, 2 * self._head_dim)
+        self.caches = [list(torch.zeros(LAYERS, *shape)) for _ in ranks]  # one allocation per worker, as in vLLM
+
         pages = [
             {
                 number: PagedCache(cache * len(kind.groups), blocks, sorted([*range(len(kind.groups))] * LAYERS))
@@ -124,14 +172,14 @@ class SimulatedVllm:
             }
             for cache in self.caches
         ]
-        self.ranks: dict[CacheId, WorkerCacheSpec] = {
+        specs = {
             (number, rank): WorkerCacheSpec(
                 rank=rank,
-                shard=(rank % tp // replicas, groups),
-                stage=(rank // tp, stages),
+                shard=(rank % self._tp // self._replicas, shards),
+                stage=(rank // self._tp, self._stages),
                 layers=LAYERS * len(kind.groups),
-                heads=self.heads,
-                head_dim=head_dim,
+                heads=heads,
+                head_dim=self._head_dim,
                 head_bytes=pages[rank][number].head_bytes,
                 block_tokens=BLOCK,
                 dtype="float32",
@@ -143,67 +191,61 @@ class SimulatedVllm:
                 sliceable=not kind.is_state,
             )
             for number, kind in enumerate(kinds)
-            for rank in range(tp * stages)
+            for rank in ranks
         }
-        clock = itertools.count(0.0, 60.0)  # a lost agent is tried again at once
-        self.link = AgentLink(lambda: fake_mesh, clock=lambda: next(clock))  # type: ignore[arg-type, return-value]
-        self.movers = [MeshConnectorWorker(self.link, pages[rank], rank) for rank in range(tp * stages)]
-        self.lookups = LookupClient(self.link, self.ranks)
-        self.planner = MeshConnectorScheduler(
-            self.lookups,
-            self.pool,
-            list(self.ranks.values()),
-            SchedulerSettings(
-                chunk_tokens=CHUNK,
-                num_blocks=blocks,
-                lookahead_tokens=ahead,
-                tail_tokens=BLOCK * tails,
-                deadline_s=deadline_s,
-                checkpoint_tokens=checkpoint_tokens,
-            ),
-        )
-        self.requests: dict[str, Request] = {}
-        self._finished: set[str] = set()
-        self._loaded_by: dict[str, int] = {}
-        self._failed: set[str] = set()
-        self._output: Callable[[], None] = lambda: None
-        self._numbers = itertools.count()
+        return specs, pages
 
-    # --- what a user does --------------------------------------------------------------------------------------------
+    def _make_planner(self, settings: SchedulerSettings, **options: Any) -> MeshConnectorScheduler:
+        self.lookups = LookupClient(self.link, self.specs)
+        return MeshConnectorScheduler(self.lookups, self.pool, [*self.specs.values()], settings, **options)
+
+    def _make_links(self, count: int) -> list[AgentLink]:
+        clock = itertools.count(0.0, 60.0)  # skips the pause before reconnecting to a lost agent
+        return [AgentLink(lambda: self.mesh, clock=lambda: next(clock))] * count
+
+    # --- the interface for tests -------------------------------------------------------------------------------------
+    def spaces_of(self, tenant: str) -> dict[CacheId, Namespace]:
+        return {
+            cache_id: space_of(spec, "m", "r", tenant, self.chunk_tokens, self.ahead)
+            for cache_id, spec in self.specs.items()
+        }
+
     def ask(self, tokens: Sequence[int], answer_tokens: int = 4, tenant: str = "", **more: Any) -> Request:
-        """A new request."""
+        """Submit a request. `more`: other fields of `Request`."""
         request = Request(f"{self.name}{next(self._numbers)}", list(tokens), answer_tokens, **more)
-        spaces = {which: space_of(cache, "m", "r", tenant, CHUNK, self.ahead) for which, cache in self.ranks.items()}
         self.requests[request.request_id] = request
-        self.planner.on_new_request(request, (), lambda: spaces)
+        self._announce(request, self.spaces_of(tenant))
         return request
 
-    def answer(self, tokens: Sequence[int], answer_tokens: int = 4) -> Request:
-        """The same, and wait for its end."""
-        request = self.ask(tokens, answer_tokens)
+    def answer(self, tokens: Sequence[int], *arguments: Any, **options: Any) -> Request:
+        """Submit a request, as `ask` does, and run until the engine is idle."""
+        request = self.ask(tokens, *arguments, **options)
         self.run()
         return request
 
     def wait_lookups(self) -> None:
-        """Until it is known what the mesh has of each request: they start in their order then."""
+        """Wait for the lookups of all requests, so that the requests are admitted in their order of arrival."""
         for tracker in self.planner._requests.values():
             assert tracker.lookup is not None
             assert tracker.lookup.done.wait(10)
 
     def abort(self, request: Request) -> None:
-        """Nobody waits for it any more."""
+        """Abort a request, as if its client had disconnected."""
         if request.state != "over":
             self._end(request)
 
     def run(self, timeout_s: float = 30.0) -> None:
-        """Take steps until nothing is left to do."""
-        until = time.monotonic() + timeout_s
-        while self.requests or self.planner.has_active_saves:
-            self.step()
-            assert time.monotonic() < until, f"{self.requests} {self.planner.has_active_saves}"
+        """Step until all requests and saves have finished, and check that no block has leaked."""
+        self._step_while_busy(timeout_s)
         self.step()
         assert self.pool.free == len(self.pool.used) - 1, "blocks are held for ever"
         assert not self.pool.protected, "blocks are protected for ever"
+
+    def _step_while_busy(self, timeout_s: float, until: Callable[[], bool] = bool) -> None:
+        deadline = time.monotonic() + timeout_s
+        while (self.requests or self.planner.has_active_saves) and not until():
+            self.step()
+            assert time.monotonic() < deadline, f"{self.requests} {self.planner.has_active_saves}"
 
     def set_in_planner(self, name: str, value: object) -> None:
         """Replace an attribute, such as the clock, in the scheduler side and in each of its parts that has it."""
@@ -212,37 +254,25 @@ class SimulatedVllm:
                 setattr(part, name, value)
 
     def close(self) -> None:
-        """End its threads."""
+        """Stop the connector's threads, and disconnect from the agent."""
         self.planner.close()
-        for mover in self.movers:
-            mover.close()
+        for worker in self.workers:
+            worker.close()
+        self.link.close()
 
     # --- the scheduler -----------------------------------------------------------------------------------------------
+    def _announce(self, request: Request, spaces: dict[CacheId, Namespace]) -> None:
+        self.planner.on_new_request(request, (), lambda: spaces)
+
     def step(self) -> None:
-        """One step of the model, or an idle one."""
-        budget, scheduled = self.budget, {}
-        self.pool.new = set()
-        for request in [request for request in self.requests.values() if request.state == "running"]:
-            tokens = self._tokens(request, budget)
-            if tokens <= 0 or request.state != "running":
-                continue
-            while not self._grow(request, request.num_computed_tokens + tokens):
-                self._preempt([other for other in self.requests.values() if other.state == "running"][-1], scheduled)
-                if request.state != "running":
-                    break
-            else:
-                scheduled[request.request_id] = tokens
-                budget -= tokens
-        for request in [request for request in self.requests.values() if request.state == "waiting"]:
-            if budget <= 0 or (tokens := self._admit(request, budget)) is None:
-                continue
-            scheduled[request.request_id] = tokens
-            budget -= tokens
-        states = {request_id: self._left(self.requests[request_id], tokens) for request_id, tokens in scheduled.items()}
+        """Run one engine step, which is idle if no request can be scheduled."""
+        scheduled = self._schedule()
+        states = {name: self._states_after(self.requests[name], tokens) for name, tokens in scheduled.items()}
         plan = self.planner.build_connector_meta(scheduled, lambda request_id: self.requests[request_id].rows, states)
         for request_id, tokens in scheduled.items():
             self.requests[request_id].num_computed_tokens += tokens
             self.requests[request_id].num_in_flight_tokens += tokens
+
         finished, self._finished = self._finished, set()
         previous, self._output = self._output, self._compute(plan, scheduled, finished)
         if self.asynchronous:
@@ -250,11 +280,36 @@ class SimulatedVllm:
         else:
             self._output()
             self._output = lambda: None
-        if not scheduled:
-            time.sleep(0.0005)
 
-    def _tokens(self, request: Request, budget: int) -> int:
-        """How many tokens a step computes. Where there are states it ends with a block, if it can: that state stays."""
+        if not scheduled and self._pause_after_idle_step_s:
+            time.sleep(self._pause_after_idle_step_s)
+
+    def _schedule(self) -> dict[str, int]:
+        """Choose how many tokens of each request this step computes. Running requests come first."""
+        budget = self.budget
+        scheduled: dict[str, int] = {}
+        self.pool.new = set()
+        for request in [request for request in self.requests.values() if request.state == "running"]:
+            tokens = self._step_tokens(request, budget)
+            if tokens <= 0 or request.state != "running":
+                continue
+            while not self.pool.grow(request, request.num_computed_tokens + tokens):
+                self._preempt([other for other in self.requests.values() if other.state == "running"][-1], scheduled)
+                if request.state != "running":
+                    break
+            else:
+                scheduled[request.request_id] = tokens
+                budget -= tokens
+
+        for request in [request for request in self.requests.values() if request.state == "waiting"]:
+            if budget <= 0 or (admitted := self._admit(request, budget)) is None:
+                continue
+            scheduled[request.request_id] = admitted
+            budget -= admitted
+        return scheduled
+
+    def _step_tokens(self, request: Request, budget: int) -> int:
+        """The tokens to compute in a step. With recurrent layers it ends at a block boundary, whose state is cached."""
         start = request.num_computed_tokens
         end = min(start + budget, request.num_tokens)
         if any(kind.is_state for kind in self.pool.kinds.values()):
@@ -265,69 +320,49 @@ class SimulatedVllm:
                 end = whole
         return end - start
 
-    def _left(self, request: Request, tokens: int) -> list[tuple[int, int, int]]:
-        """The states that a step leaves behind."""
+    def _states_after(self, request: Request, tokens: int) -> list[tuple[int, int, int]]:
+        """The recurrent states that a step caches, as (group, block id, position in tokens)."""
         end = request.num_computed_tokens + tokens
-        groups = [group for group, kind in self.pool.kinds.items() if kind.is_state and end % BLOCK == 0]
-        return [(group, request.rows[group][end // BLOCK - 1], end) for group in groups]
+        size = self.pool.state_tokens
+        groups = [group for group, kind in self.pool.kinds.items() if kind.is_state and end % size == 0]
+        return [(group, request.rows[group][end // size - 1], end) for group in groups]
 
     def _admit(self, request: Request, budget: int) -> int | None:
-        """Begin with a waiting request, or have it wait for a load; how many tokens this step computes."""
+        """Start a waiting request, or its load. Returns the tokens to compute in this step; None if it must wait."""
         if not request.num_computed_tokens:
-            cached = self.pool.find(request.all_token_ids)
-            if any(kind.is_state and cached[group] and cached[group][-1] in self.pool.new
-                   for group, kind in self.pool.kinds.items()):  # fmt: skip
+            if (prefix := self.pool.cached_prefix(request)) is None:
                 return None
-            computed = len(cached[0]) * BLOCK
+
+            computed, cached = prefix
             load = self.planner.get_num_new_matched_tokens(request, computed)
             if load is None:
                 return None
-            assert load % BLOCK == 0
+            assert load % self.pool.block_tokens == 0
             assert computed + load < request.num_tokens, "the last token must be computed"
-            request.rows = [self.pool.kept(group, computed + load, row) for group, row in enumerate(cached)]
-            self.pool.hold(request.blocks)
-            if -(-request.num_tokens // BLOCK) * len(cached) - len(request.blocks) > self.pool.free:
-                self._free(request)  # vLLM's scheduler_reserve_full_isl
+
+            if not self.pool.admit(request, cached, computed, load):
+                self._free(request)
                 return None
-            request.num_computed_tokens = computed
+
+            request.num_computed_tokens = computed + load
             if load:
                 request.offers += 1
-                self._extend(request, computed + load, loads=True)
-                request.state, request.num_computed_tokens = "loading", computed + load
+                request.state = "loading"
                 request.load_from = computed
-                with contextlib.suppress(OurError):  # the connector logs what a hook raises, and vLLM goes on
+                with contextlib.suppress(OurError):  # the connector logs what a hook raises, and vLLM continues
                     self.planner.update_state_after_alloc(request, request.rows, load)
                 return None
-        tokens = self._tokens(request, budget)
-        if not self._grow(request, request.num_computed_tokens + tokens):
-            return None  # it was loaded, and keeps its blocks while it waits
+
+        tokens = self._step_tokens(request, budget)
+        if not self.pool.grow(request, request.num_computed_tokens + tokens):
+            return None  # a loaded request keeps its blocks while it waits
         request.state = "running"
         return tokens
 
-    def _grow(self, request: Request, tokens: int) -> bool:
-        """Blocks for so many tokens. Those that nothing needs any more go back first."""
-        processed = request.num_computed_tokens - request.num_in_flight_tokens
-        old = request.blocks
-        request.rows = [self.pool.kept(group, processed, row) for group, row in enumerate(request.rows)]
-        self.pool.let_go([block for block in old if block not in request.blocks])
-        more = sum(max(0, -(-tokens // BLOCK) - len(row)) for row in request.rows)
-        if more > self.pool.free:
-            return False
-        self._extend(request, tokens)
-        self.pool.note(request.all_token_ids[:tokens], request.rows)
-        return True
-
-    def _extend(self, request: Request, tokens: int, *, loads: bool = False) -> None:
-        """Blocks for all tokens up to `tokens`. A state has one, and of a window that is loaded only its end comes."""
-        for group, row in enumerate(request.rows):
-            end, kind = -(-tokens // BLOCK), self.pool.kinds[group]
-            first = end - 1 if kind.is_state else self.pool.first(group, tokens) if loads else len(row)
-            row += [NULL_BLOCK_ID] * (min(first, end) - len(row))
-            row += self.pool.take(end - len(row))
-
     def _free(self, request: Request) -> None:
-        self.pool.let_go(request.blocks)
-        request.rows, request.num_computed_tokens = [], 0
+        self.pool.free_request(request)
+        request.rows = []
+        request.num_computed_tokens = 0
 
     def _preempt(self, request: Request, scheduled: dict[str, int]) -> None:
         scheduled.pop(request.request_id, None)
@@ -338,86 +373,103 @@ class SimulatedVllm:
     def _end(self, request: Request) -> None:
         self.planner.request_finished(request, request.rows)
         self._finished.add(request.request_id)
-        if request.state != "loading":  # else when every worker has said that it is done
-            self.pool.let_go(request.blocks)
+        if request.state != "loading":  # a loading request is freed once every worker has reported its load
+            self.pool.free_request(request)
             del self.requests[request.request_id]
         request.state = "over"
 
     # --- the workers -------------------------------------------------------------------------------------------------
     def _compute(self, plan: StepPlan, scheduled: dict[str, int], finished: set[str]) -> Callable[[], None]:
-        """Run a step; what processes its output."""
-        for mover in self.movers:
-            mover.cancel_saves(plan.cancelled_saves)
-            mover.note_model_work()
-            mover.start_kv_transfers(plan)
+        """Run a step on the workers. Returns a function that processes the step's output."""
+        for worker in self.workers:
+            worker.cancel_saves(plan.cancelled_saves)
+            worker.note_model_work()
+            worker.start_kv_transfers(plan)
+
         work = [(self.requests[request_id], tokens) for request_id, tokens in scheduled.items()]
         done = [(request, request.num_computed_tokens, request.num_preemptions, tokens) for request, tokens in work]
-        for request, tokens in work:
-            self.check(request, request.num_computed_tokens - tokens, states=True)
-        for request, tokens in work:
-            self._write(request, request.num_computed_tokens - tokens, request.num_computed_tokens)
-        for request, tokens in work:
-            self.check(request, request.num_computed_tokens - tokens, states=False)
-        loaded, failed, bad, report = [], set(), set(), None
-        for mover in self.movers:
-            mover.cancel_loads(finished)
-            ended, useless = mover.take_finished_loads()
+        self._forward(work)
+
+        loaded: list[str] = []
+        failed: set[str] = set()
+        invalid: set[int] = set()
+        report: StepReport | None = None
+        for worker in self.workers:
+            worker.cancel_loads(finished)
+            ended, failed_here = worker.take_finished_loads()
             loaded += ended
-            failed |= useless
-            bad |= mover.take_invalid_block_ids()
-            told = mover.take_report()
-            if report is None or told is None:
-                report = report or told
+            failed |= failed_here
+            invalid |= worker.take_invalid_block_ids()
+            worker_report = worker.take_report()
+            if report is None or worker_report is None:
+                report = report or worker_report
             else:
-                report.add(told)
-        return lambda: self._process(done, loaded, failed, bad, report)
+                report.add(worker_report)
+        return lambda: self._process(done, loaded, failed, invalid, report)
 
     def _process(
         self,
         done: list[tuple[Request, int, int, int]],
         loaded: list[str],
         failed: set[str],
-        bad: set[int],
+        invalid: set[int],
         report: StepReport | None,
     ) -> None:
         for request_id in loaded:
             self._loaded_by[request_id] = self._loaded_by.get(request_id, 0) + 1
         self._failed |= failed
-        ready = [request_id for request_id in set(loaded) if self._loaded_by[request_id] == len(self.movers)]
-        assert not bad or len(self.pool.kinds) == 1, "vLLM would end the engine"
+        ready = [request_id for request_id in set(loaded) if self._loaded_by[request_id] == len(self.workers)]
+
+        assert not invalid or len(self.pool.kinds) == 1, "vLLM would end the engine"
         for request in self.requests.values():
-            if request.state == "loading" and bad & set(request.blocks):
-                first = next(place for place, block in enumerate(request.blocks) if block in bad)
-                request.num_computed_tokens = min(request.num_computed_tokens, first * BLOCK)
+            if invalid and request.state == "loading" and invalid & set(request.blocks):
+                first = next(index for index, block in enumerate(request.blocks) if block in invalid)
+                request.num_computed_tokens = min(request.num_computed_tokens, first * self.pool.block_tokens)
+
         for request, _, _, tokens in done:
             request.num_in_flight_tokens -= tokens
         self.planner.update_connector_output(report, ready)
         for request_id in ready:
             del self._loaded_by[request_id]
-            request = self.requests[request_id]
-            if request.state == "over":
-                self.pool.let_go(request.blocks)
-                del self.requests[request_id]
-                continue
-            request.state = "waiting"
-            if request_id in self._failed:
-                self._failed.remove(request_id)
-                self._free(request)
-                continue
-            request.loaded_tokens += request.num_computed_tokens - request.load_from
-            good = request.num_computed_tokens // BLOCK
-            self.pool.let_go([block for row in request.rows for block in row[good:]])
-            request.rows = [row[:good] for row in request.rows]
-            self.check(request, request.num_computed_tokens, states=True)
-            self.check(request, request.num_computed_tokens, states=False)
-            self.pool.note(request.all_token_ids[: request.num_computed_tokens], request.rows)
+            self._end_load(self.requests[request_id])
+
         for request, computed, preemptions, _ in done:
             if request.state == "over" or request.num_preemptions != preemptions:
                 continue
-            if computed == request.num_tokens:
-                request.all_token_ids.append(int(_states(request.all_token_ids)[-1]) % 1000)
+            if computed >= request.num_tokens:
+                request.all_token_ids += self._sample(request)
                 if request.num_tokens >= request.end:
                     self._end(request)
+
+    def _end_load(self, request: Request) -> None:
+        if request.state == "over":
+            self.pool.free_request(request)
+            del self.requests[request.request_id]
+            return
+
+        request.state = "waiting"
+        if request.request_id in self._failed:
+            self._failed.remove(request.request_id)
+            self._free(request)
+            return
+
+        request.loaded_tokens += request.num_computed_tokens - request.load_from
+        self.pool.end_load(request)
+        self.check(request, request.num_computed_tokens, states=True)
+        self.check(request, request.num_computed_tokens, states=False)
+
+    # --- the model ---------------------------------------------------------------------------------------------------
+    def _forward(self, work: Sequence[tuple[Request, int]]) -> None:
+        """Write the scheduled tokens of each request, and verify the KV cache that they read."""
+        for request, tokens in work:
+            self.check(request, request.num_computed_tokens - tokens, states=True)
+        for request, tokens in work:
+            self._write(request, request.num_computed_tokens - tokens, request.num_computed_tokens)
+        for request, tokens in work:
+            self.check(request, request.num_computed_tokens - tokens, states=False)
+
+    def _sample(self, request: Request) -> list[int]:
+        return [int(_prefix_hashes(request.all_token_ids)[-1]) % 1000]
 
     def _write(self, request: Request, first: int, end: int) -> None:
         for group, kind in self.pool.kinds.items():
@@ -429,7 +481,7 @@ class SimulatedVllm:
                     layer[blocks, :, offsets] = values
 
     def check(self, request: Request, end: int, *, states: bool) -> None:
-        """What is read after the first `end` tokens of a request is what these tokens give."""
+        """Verify the cache that is read after a request's first `end` tokens: its recurrent `states`, or the rest."""
         for group, kind in self.pool.kinds.items():
             if kind.is_state != states or not end:
                 continue
@@ -440,18 +492,19 @@ class SimulatedVllm:
                 assert not len(wrong), f"{request.request_id}: token {tokens[wrong[0]]} of {end} is wrong"
 
     def _content(self, request: Request, group: int, tokens: Any) -> Iterator[tuple[Any, ...]]:
-        """For each layer of each worker: its cache, the block and the place of each token, and what is to be there,
+        """For each layer of each worker: its cache, each token's block and offset, and the expected values as
         ``[tokens, heads, content]``."""
         blocks = np.array(request.rows[group], int)[tokens // BLOCK]
-        states = np.array(_states(request.all_token_ids[: tokens[-1] + 1]), int)[tokens]
+        hashes = np.array(_prefix_hashes(request.all_token_ids[: tokens[-1] + 1]), int)[tokens]
         for rank, layers in enumerate(self.caches):
-            cache = self.ranks[0, rank]
+            cache = self.specs[0, rank]
             for number, layer in enumerate(layers, cache.stage[0] * LAYERS):
-                heads = number * self.model_heads + cache.shard[0] * self.heads + np.arange(self.heads) + group * 1000
-                values = (states[:, None] * 7 + heads) % PRIME
+                first_head = number * self._model_heads + cache.shard[0] * cache.heads
+                heads = first_head + np.arange(cache.heads) + group * 1000
+                values = (hashes[:, None] * 7 + heads) % PRIME
                 yield layer.numpy(), blocks, tokens % BLOCK, np.repeat(values[:, :, None], 2 * cache.head_dim, 2)
 
 
-def _states(tokens: Sequence[int]) -> list[int]:
-    """For each token a number that depends on it and on all before it."""
+def _prefix_hashes(tokens: Sequence[int]) -> list[int]:
+    """For each token, a hash of the prefix that ends with it."""
     return list(itertools.accumulate(tokens, lambda state, token: (state * 31 + token + 1) % PRIME, initial=5))[1:]

@@ -30,7 +30,7 @@ def begin(request, agents):
 
 
 def chains(engine, tokens):
-    spaces = [(space_of(cache, "m", "r", "", CHUNK), cache.window) for cache in engine.ranks.values()]
+    spaces = [(space_of(cache, "m", "r", "", CHUNK), cache.window) for cache in engine.specs.values()]
     return [(space, space.chain(tokens), window) for space, window in spaces]
 
 

@@ -372,8 +372,8 @@ def run_engines(
     engines = [LateEngine(connect() if connect else fake_mesh, name=name, **how) for name in "ab"]
     for engine in engines if connect else ():
         engine.step()
-        for mover in engine.movers:
-            engine.fake_mesh.start_pinning(*(cache.gpu for cache in mover._caches.values()), wait=True)
+        for worker in engine.workers:
+            engine.mesh.start_pinning(*(cache.gpu for cache in worker._caches.values()), wait=True)
     prompts = [[rng.randrange(50) for _ in range(40)] for _ in range(4)]
     loaded = 0
     try:

@@ -52,7 +52,7 @@ def preempt_when_saved(engine: SimulatedVllm, fake_mesh: FakeMesh) -> list[bytes
     while request.num_tokens < CHUNKS * CHUNK + 4:
         engine.step()
     # No step is taken meanwhile: on a slow machine the request would get more chunks.
-    wait_until(lambda: len(fake_mesh.chunks) == CHUNKS * len(engine.ranks), 10, "all is saved")
+    wait_until(lambda: len(fake_mesh.chunks) == CHUNKS * len(engine.specs), 10, "all is saved")
     engine._preempt(request, {})
     return engine.planner._requests[request.request_id].keys[0, 0][:CHUNKS]
 
@@ -123,8 +123,8 @@ def test_recurrent_state_is_not_saved_if_vllm_reports_it_after_freeing_its_block
 ) -> None:
     """With drafts, vLLM 0.32 names a state after its step's output. The next step may give the block to another."""
     a = start(kinds=HYBRID, blocks=200, budget=8)
-    left, foreign = a._left, a.pool.take(1)
-    a._left = lambda request, tokens: [(group, foreign[0], end) for group, _, end in left(request, tokens)]
+    left, foreign = a._states_after, a.pool.take(1)
+    a._states_after = lambda request, tokens: [(group, foreign[0], end) for group, _, end in left(request, tokens)]
     a.ask(text(40))
     while a.requests or a.planner.has_active_saves:
         a.step()

@@ -184,7 +184,7 @@ def test_idle_engine_does_not_report_its_peers_prefill_rate_as_measured(pair):
     pair.b.planner._rate.assume(500.0)
     pair.b.planner._reporter.send(EngineReport(7))
     mesh = pair.agents.mesh("b")
-    space = space_of(next(iter(pair.b.ranks.values())), "m", "r", "", CHUNK)
+    space = space_of(next(iter(pair.b.specs.values())), "m", "r", "", CHUNK)
 
     def reported():
         (cost,) = mesh.route(space, [], tokens=1, nodes=["b"], will_send=False)["candidates"]
@@ -208,7 +208,7 @@ def test_retention_hint_covers_the_whole_prompt_even_if_only_a_peer_held_its_pre
     pair.answer(pair.a, text(33))
     pair.answer(pair.b, text(33))
     mesh, tokens = pair.agents.mesh("b"), [*text(32), *text(33, 2)]
-    chains = [space_of(cache, "m", "r", "", CHUNK).chain(tokens) for cache in pair.b.ranks.values()]
+    chains = [space_of(cache, "m", "r", "", CHUNK).chain(tokens) for cache in pair.b.specs.values()]
     mesh.delete(list(itertools.chain(*chains)))
     row = pair.answer(pair.b, tokens, kv_transfer_params={"kvmesh": {"keep_s": 600}})
     assert sources(row) == {"engine": 32, "computed": 33}

@@ -454,7 +454,7 @@ def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
         )
         for _ in range(3)
     ]
-    fake_mesh.loses = rng.choice((0.0, 0.3)) / max(len(engine.movers) for engine in engines)
+    fake_mesh.loses = rng.choice((0.0, 0.3)) / max(len(engine.workers) for engine in engines)
     asked: list[tuple[SimulatedVllm, Request]] = []
     for number in range(30):
         engine = rng.choice(engines)
