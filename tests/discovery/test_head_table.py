@@ -99,12 +99,12 @@ def rank(candidate: Head) -> tuple[bool, int, int]:
 def test_newest_head_wins_in_any_arrival_order(told: list[tuple[str, int, int]]):
     table, newest = knowing("b", "c"), dict[str, Head]()
     for name, epoch, seq in told:
-        one = head(name, epoch, seq)
-        if name != "d" and (name not in newest or rank(one) > rank(newest[name])):
-            newest[name] = one
-            assert table.take(one, 1.0) == name
+        received = head(name, epoch, seq)
+        if name != "d" and (name not in newest or rank(received) > rank(newest[name])):
+            newest[name] = received
+            assert table.take(received, 1.0) == name
         else:
-            assert table.take(one, 1.0) is None
+            assert table.take(received, 1.0) is None
     assert sorted(table.all(), key=repr) == sorted(newest.values(), key=repr)
 
 

@@ -100,7 +100,7 @@ def test_membership_views_converge_regardless_of_message_order(orders: tuple[lis
 def test_membership_views_converge_when_updates_arrive_by_push_pull(
     orders: tuple[list[tuple[tuple[str, NodeState, int], bool]], ...],
 ):
-    """A peer's dead are suspects here, until the suspicion is over: in that one point order matters for a while."""
+    """A push/pull turns a peer's dead nodes into suspects, so order matters until those suspicions expire."""
     views = []
     for claims in orders:
         driver = knowing_all()
@@ -422,7 +422,7 @@ class Attacked:
 @pytest.mark.slow  # many long message sequences
 @given(st.lists(ANYTHING, max_size=40))
 def test_arbitrary_input_keeps_swim_tables_bounded(happenings: list[object]):
-    """With small bounds, so that they are reached. In the end, all that was set for later comes to an end."""
+    """The limits are lowered so that the input reaches them. All pending work must eventually expire."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(context, "GOSSIP_NODES_MAX", 6)
         patched.setattr(context, "RUMOURS_MAX", 5)

@@ -20,110 +20,112 @@ WHO = st.integers(0, 9)
 
 
 class SwimClusterModel(RuleBasedStateMachine):
-    """Rules choose by numbers, so that failing runs shrink well."""
+    """Injects faults into a `SimulatedCluster`. Rules pick nodes and messages by index, so failures shrink well."""
 
-    world: SimulatedCluster
+    cluster: SimulatedCluster
 
     @initialize(size=st.integers(2, 4), ours=st.booleans(), seed=st.integers(0, 99), joined=st.booleans())
     def begin(self, size: int, ours: bool, seed: int, joined: bool) -> None:
-        self.world = SimulatedCluster(size, KVMESH_LAN if ours else LAN, seed)
+        self.cluster = SimulatedCluster(size, KVMESH_LAN if ours else LAN, seed)
         if joined:
-            self.world.calm(5.0)
+            self.cluster.calm(5.0)
 
     # --- the network ----------------------------------------------------------------------------------------------
 
     @rule(place=st.integers(0, 1000))
     def arrives(self, place: int) -> None:
-        if (parcel := self.world.take(place)) is not None:
-            parcel.arrive()
+        if (message := self.cluster.take(place)) is not None:
+            message.arrive()
 
     @rule(place=st.integers(0, 1000))
     def arrives_and_comes_again(self, place: int) -> None:
-        if (parcel := self.world.take(place, keep=True)) is not None:
-            parcel.arrive()
+        if (message := self.cluster.take(place, keep=True)) is not None:
+            message.arrive()
 
     @rule(place=st.integers(0, 1000))
     def is_lost(self, place: int) -> None:
-        if (parcel := self.world.take(place)) is not None:
-            parcel.lose()
+        if (message := self.cluster.take(place)) is not None:
+            message.lose()
 
     @rule()
     def all_is_lost(self) -> None:
-        lost, self.world.flight = self.world.flight, []
-        for parcel in lost:
-            parcel.lose()
+        lost, self.cluster.flight = self.cluster.flight, []
+        for message in lost:
+            message.lose()
 
     @rule(seconds=st.sampled_from([0.05, 0.3, 1.0, 6.0]))
     def nothing_arrives_for_a_while(self, seconds: float) -> None:
-        self.world.pass_time(seconds)
+        self.cluster.pass_time(seconds)
 
     @rule(seconds=st.sampled_from([0.1, 1.0, 10.0]), loss=st.sampled_from([0.0, 0.3, 0.7]))
     def time_passes(self, seconds: float, loss: float) -> None:
-        self.world.calm(seconds, loss=loss)
+        self.cluster.calm(seconds, loss=loss)
 
     @rule(who=WHO, seconds=st.sampled_from([3.0, 30.0]))
     def is_cut_off_for_a_while(self, who: int, seconds: float) -> None:
-        world = self.world
-        world.cut_off = {world.names[who % len(world.names)]}
-        world.calm(seconds)
-        world.cut_off = set()
+        cluster = self.cluster
+        cluster.cut_off = {cluster.names[who % len(cluster.names)]}
+        cluster.calm(seconds)
+        cluster.cut_off = set()
 
     # --- the hosts ------------------------------------------------------------------------------------------------
 
     @rule(who=WHO)
     def crashes(self, who: int) -> None:
-        running = self.world.running()
+        running = self.cluster.running()
         if len(running) > 1:
             running[who % len(running)].state = "crashed"
 
     @rule(who=WHO)
     def leaves(self, who: int) -> None:
-        running = self.world.running()
+        running = self.cluster.running()
         if len(running) > 1:
-            self.world.stop(running[who % len(running)])
+            self.cluster.stop(running[who % len(running)])
 
     @rule(who=WHO, elsewhere=st.booleans(), louder=st.booleans())
-    @precondition(lambda self: any(one.state in ("crashed", "departed") for one in self.world.processes.values()))
+    @precondition(
+        lambda self: any(process.state in ("crashed", "departed") for process in self.cluster.processes.values())
+    )
     def starts_again(self, who: int, elsewhere: bool, louder: bool) -> None:
-        gone = [one for one in self.world.processes.values() if one.state in ("crashed", "departed")]
-        incarnation = 10 * self.world._starts if louder else 1
-        self.world.start(gone[who % len(gone)].name, elsewhere=elsewhere, incarnation=incarnation)
+        gone = [process for process in self.cluster.processes.values() if process.state in ("crashed", "departed")]
+        incarnation = 10 * self.cluster._starts if louder else 1
+        self.cluster.start(gone[who % len(gone)].name, elsewhere=elsewhere, incarnation=incarnation)
 
     @rule(who=WHO, elsewhere=st.booleans(), after_s=st.sampled_from([0.0, 1.0, 20.0]))
     def crashes_and_starts_again(self, who: int, elsewhere: bool, after_s: float) -> None:
-        names = self.world.names
-        process = self.world.processes[names[who % len(names)]]
+        names = self.cluster.names
+        process = self.cluster.processes[names[who % len(names)]]
         process.state = "crashed"
-        self.world.calm(after_s)
-        self.world.start(process.name, elsewhere=elsewhere, incarnation=1)
+        self.cluster.calm(after_s)
+        self.cluster.start(process.name, elsewhere=elsewhere, incarnation=1)
 
     @rule(who=WHO)
     def is_paused(self, who: int) -> None:
-        running = self.world.running()
+        running = self.cluster.running()
         if len(running) > 1:
             running[who % len(running)].state = "is paused"
 
     @rule(who=WHO)
-    @precondition(lambda self: any(one.state == "is paused" for one in self.world.processes.values()))
+    @precondition(lambda self: any(process.state == "is paused" for process in self.cluster.processes.values()))
     def goes_on(self, who: int) -> None:
-        paused = [one for one in self.world.processes.values() if one.state == "is paused"]
-        self.world.resume(paused[who % len(paused)])
+        paused = [process for process in self.cluster.processes.values() if process.state == "is paused"]
+        self.cluster.resume(paused[who % len(paused)])
 
     # --- convergence ----------------------------------------------------------------------------------------------
 
     def teardown(self) -> None:
-        if not hasattr(self, "world"):
+        if not hasattr(self, "cluster"):
             return
-        world = self.world
-        for process in world.processes.values():
+        cluster = self.cluster
+        for process in cluster.processes.values():
             if process.state == "is paused":
-                world.resume(process)
-        until = world.now + CALM_S
-        while world.now < until:
-            world.calm(2.0)
-            if not world.disagreements():
+                cluster.resume(process)
+        until = cluster.now + CALM_S
+        while cluster.now < until:
+            cluster.calm(2.0)
+            if not cluster.disagreements():
                 return
-        assert world.disagreements() == []
+        assert cluster.disagreements() == []
 
 
 TestMesh = SwimClusterModel.TestCase

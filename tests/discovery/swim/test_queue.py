@@ -135,34 +135,34 @@ def test_empty_queue_is_falsy():
     )
 )
 def test_queue_matches_sorted_list_reference_model(steps: list[tuple[str, int, int]]):
-    """The same as a list that is sorted by transmits, then by who came last to that number, at each step."""
+    """The model is a list sorted by transmit count, then by which rumour reached that count most recently."""
     queue = RumourQueue(8)
     model: list[tuple[int, int, int, int]] = []  # transmits, negated insertion order, name, size
     place = 0
     for what, first, second in steps:
         if what == "put":
             place += 1
-            model = [one for one in model if one[2] != first]
+            model = [entry for entry in model if entry[2] != first]
             if len(model) == 8:
-                most = max(one[0] for one in model)
-                model.remove(max((one for one in model if one[0] == most), key=lambda one: one[1]))
+                most = max(entry[0] for entry in model)
+                model.remove(max((entry for entry in model if entry[0] == most), key=lambda entry: entry[1]))
             model.append((0, -place, first, second))
             queue.put(str(first), rumour(str(first)), second)
         elif what == "discard":
-            model = [one for one in model if one[2] != first]
+            model = [entry for entry in model if entry[2] != first]
             queue.discard(str(first))
         else:
             left, names = first, []
-            for one in sorted(model):
-                if one[3] <= left:
-                    left -= one[3]
-                    names.append(one)
-            for one in reversed(names):
-                model.remove(one)
+            for entry in sorted(model):
+                if entry[3] <= left:
+                    left -= entry[3]
+                    names.append(entry)
+            for entry in reversed(names):
+                model.remove(entry)
                 place += 1
-                if one[0] + 1 < second:
-                    model.append((one[0] + 1, -place, one[2], one[3]))
+                if entry[0] + 1 < second:
+                    model.append((entry[0] + 1, -place, entry[2], entry[3]))
             messages, left_bytes = queue.take(first, second)
-            assert texts(messages) == [str(one[2]) for one in names]
+            assert texts(messages) == [str(entry[2]) for entry in names]
             assert left_bytes == left
         assert len(queue) == len(model) <= 8
