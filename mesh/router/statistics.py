@@ -28,7 +28,7 @@ FALLBACKS: Final = (
     "no_agent", "no_namespace", "no_tokenizer", "tokenizer_error", "tokenizer_timeout", "unreadable", "no_text",
     "stored_response",
 )  # fmt: skip
-"""Why a prompt was routed by load only: see docs/routing.md."""
+"""Why a prompt was routed by load only: see docs/metrics.md."""
 CLIENT_LEFT: Final = 499
 """The status of a request that was cancelled before its response, as in nginx."""
 LOGGED_CHARS_MAX: Final = 200

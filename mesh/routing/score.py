@@ -3,7 +3,8 @@
     expected TTFT = queue + fetch + prefill + GPU copy
     score         = queue + transfer + prefill + GPU copy + decode, each with its weight (`parameters`)
 
-The score includes the delay caused to other requests. docs/routing.md has the formula and an example. Pure functions.
+The score includes the delay caused to other requests. docs/routing-concepts.md has the formula and an example.
+Pure functions.
 """
 
 from __future__ import annotations

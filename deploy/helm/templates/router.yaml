@@ -10,7 +10,7 @@ spec:
   selector: {app: {{ $name }}-router}
   ports:
     - {name: openai, port: 80, targetPort: openai}
-    - {name: gateway, port: 9002, targetPort: gateway} # the endpoint picker for gateways: see docs/routing.md
+    - {name: gateway, port: 9002, targetPort: gateway} # the endpoint picker for gateways: see docs/gateways.md
 ---
 apiVersion: apps/v1
 kind: Deployment

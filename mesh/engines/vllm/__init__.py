@@ -26,7 +26,7 @@ vLLM makes one connector in its scheduler and one in each worker. Each subpackag
 Only the two connectors, metadata.py, stats.py and scheduler/kv_events.py import vLLM at their top. The other modules
 are tested without it.
 
-docs/vllm.md describes usage and supported features.
+docs/vllm.md describes usage, and docs/vllm-models.md the supported features.
 """
 
 import sys

@@ -1,8 +1,8 @@
 """Everything that patches vLLM, or reads or changes its private state.
 
-vLLM's connector API offers none of this. docs/vllm.md lists each use with its reason, and with what happens if a
-release changes it; ``make test-releases`` checks the names in each supported release. This module reads vLLM's objects
-and imports none of them at its top, so that tests can replace them.
+vLLM's connector API offers none of this. docs/vllm-reference.md lists each use with its reason, and what happens
+if a release changes it; ``make test-releases`` checks the names in each supported release. This module reads vLLM's
+objects and imports none of them at its top, so that tests can replace them.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-MANUAL = (Path(__file__).parents[3] / "docs/vllm.md").read_text()
+MANUAL = (Path(__file__).parents[3] / "docs/vllm-models.md").read_text()
 TABLE = MANUAL.partition("kB a token stored")[2].partition("\n\n")[0]
 STORED_KB = dict(re.findall(r"^\| ([^|]+) \|[^|]*\| ([\d.]+) \|", TABLE, re.MULTILINE))
 

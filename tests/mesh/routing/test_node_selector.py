@@ -212,7 +212,7 @@ def test_session_affinity_is_stronger_under_memory_pressure():
 
 
 def test_scores_match_the_example_in_the_routing_docs():
-    manual = (Path(__file__).parents[3] / "docs/routing.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/routing-concepts.md").read_text()
     prompt = ChunkedPrompt([bytes([at]) * 32 for at in range(200)], 51_200, 256, 80 << 20)
     a = Candidate("a", 24_000, 12_000.0, {}, open_requests=12, gpu_chunks=190)
     b = Candidate("b", 0, 12_000.0, {"a": 12.5e9}, open_requests=3, gpu_chunks=0)
