@@ -18,14 +18,16 @@ from typing import Any
 from tests.support.agents import LocalAgents
 
 STEPS = 512
-"""Each request completes two chunks in them, so the mean includes its saves."""
+"""The measured steps. Each request completes two chunks in them, so the mean includes its saves."""
 SCHEDULER_HOOKS = ("build_connector_meta", "update_connector_output", "take_events", "get_kv_connector_stats")
 WORKER_HOOKS = (
     "handle_preemptions", "bind_connector_metadata", "get_transfer_results", "get_block_ids_with_load_errors",
     "build_connector_worker_meta",
 )  # fmt: skip
 
-real: Any = importlib.import_module("tests.mesh.engines.vllm.test_real_scheduler")  # tests have no types
+# These harnesses have no types, so they are imported where mypy does not follow.
+real_scheduler: Any = importlib.import_module("tests.mesh.engines.vllm.real_scheduler")
+random_cache: Any = importlib.import_module("tests.mesh.engines.vllm.random_cache")
 
 
 def _time(owner: Any, names: tuple[str, ...], spent_ns: Counter[str], account: str) -> None:
@@ -42,25 +44,25 @@ def _time(owner: Any, names: tuple[str, ...], spent_ns: Counter[str], account: s
 
 def measure(folder: Path, requests: int) -> dict[str, float]:
     """Mean µs of a step: in vLLM's scheduler without the connector, and in the connector's hooks on each side."""
-    real.CpuPlatform.check_and_update_config = lambda *_: None  # it looks for what was compiled
-    real.BLOCKS = requests * 64
-    (folder / "config.json").write_text(json.dumps(real.CONFIG))
-    transfer: dict[str, Any] = {"kv_connector": "MeshConnector", "kv_connector_module_path": "kvmesh.engines.vllm"}
-    transfer |= {"kv_role": "kv_both", "kv_connector_extra_config": {"socket": str(folder / "a.sock"), "revision": "r"}}
-    engine = real.Engine(folder, transfer, max_num_seqs=requests, max_num_batched_tokens=8192, max_model_len=1024)
+    transfer = real_scheduler.mesh_connector(socket=str(folder / "a.sock"), revision="r")
+    engine = random_cache.RandomCacheVllm(
+        folder, transfer, blocks=requests * 64, max_num_seqs=requests, max_num_batched_tokens=8192, max_model_len=1024
+    )
+
     for number in range(requests):
-        prompt = [number + 1, *range(100, 160 + number % 256)]  # their chunks end in different steps
-        parameters = real.SamplingParams(max_tokens=STEPS + 128, ignore_eos=True)
-        engine.add(f"r{number}", prompt, parameters)
+        prompt = [number + 1, *range(100, 160 + number % 256)]  # the lengths differ, so chunks end in different steps
+        engine.add(f"r{number}", prompt, STEPS + 128)
     while not all(request.num_output_tokens > 1 for request in engine.requests.values()):
         engine.step()
+
     spent_ns = Counter[str]()
     _time(engine.scheduler, ("schedule", "update_from_output"), spent_ns, "whole")
     _time(engine.scheduler.connector, SCHEDULER_HOOKS, spent_ns, "scheduler")
-    _time(engine.worker, WORKER_HOOKS, spent_ns, "worker")
+    _time(engine.workers[0], WORKER_HOOKS, spent_ns, "worker")
     for _ in range(STEPS):
         engine.step()
     engine.close()
+
     spent_ns["vllm"] = spent_ns.pop("whole") - spent_ns["scheduler"]
     return {account: total_ns / STEPS / 1000 for account, total_ns in spent_ns.items()}
 

@@ -13,7 +13,7 @@ import pytest
 pytest.importorskip("vllm", reason="vLLM is not installed here: make test-vllm")
 
 if True:  # after the check
-    import tests.mesh.engines.vllm.test_real_scheduler  # noqa: F401 - it selects vLLM's CPU platform
+    import tests.mesh.engines.vllm.real_scheduler  # noqa: F401 - this import selects vLLM's CPU platform
 
     # isort: split
     import vllm

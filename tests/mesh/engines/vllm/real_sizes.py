@@ -10,7 +10,7 @@ import time
 from types import SimpleNamespace
 from unittest import mock
 
-from tests.mesh.engines.vllm import real_scheduler  # isort: skip  # it selects vLLM's platform
+from tests.mesh.engines.vllm import real_scheduler  # isort: skip  # this import selects vLLM's platform
 
 import numpy as np
 import torch
@@ -20,6 +20,7 @@ from vllm.v1.worker import utils
 
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.keys.request_chain import RequestChain
+from tests.mesh.engines.vllm.checked_model import CheckedModelVllm
 from tests.mesh.engines.vllm.fake_mesh import FakeMesh, _Hit
 from tests.mesh.engines.vllm.families import BF16, U8, Family, full, gqa, indexer, mla, window
 
@@ -41,7 +42,7 @@ def deepseek_v4(layers, by_4, by_128):
 
 
 def recurrent(attention, *shapes):
-    """vLLM enlarges the blocks of attention until a state fits into one."""
+    """A recurrent layer, padded to the page size of `attention`. vLLM enlarges attention blocks until a state fits."""
     dtypes = (BF16,) * (len(shapes) - 1) + (F32,)
     spec = MambaSpec(attention.block_size, shapes, dtypes, page_size_padded=attention.page_size_bytes)
     return MambaManager.layer_config(spec, enable_prefix_caching=True)
@@ -68,7 +69,7 @@ def _untouched(size_bytes, _device):
 
 
 class SizeOnlyMesh(FakeMesh):
-    """Keeps only the size of each chunk."""
+    """A `FakeMesh` that stores only the size of each chunk."""
 
     def __init__(self):
         super().__init__()
@@ -99,18 +100,13 @@ class _EmptyHit(_Hit):
         return iter([None] * len(self._keys))
 
 
-class RealSizeVllm(real_scheduler.RealSchedulerVllm):
+class RealSizeVllm(CheckedModelVllm):
     """One engine with steps of 2,048 tokens. `model`: a name in `MODELS`, or a `Family`."""
 
+    tokens_max = TOKENS_MAX
+
     def __init__(self, folder, fake_mesh, model, blocks, **settings):
-        arguments = real_scheduler.EngineArgs
-        with (
-            mock.patch.dict(real_scheduler.CONFIG, max_position_embeddings=TOKENS_MAX),
-            mock.patch.object(
-                real_scheduler, "EngineArgs", lambda **given: arguments(**given | {"max_model_len": TOKENS_MAX})
-            ),
-            mock.patch.object(utils, "_allocate_kv_cache_buffer", _untouched),
-        ):
+        with mock.patch.object(utils, "_allocate_kv_cache_buffer", _untouched):
             settings = {"chunk_tokens": 256, "budget": 2048, "blocks": blocks} | settings
             super().__init__(
                 folder, fake_mesh, MODELS[model] if isinstance(model, str) else model, random.Random(0), **settings
@@ -127,7 +123,7 @@ class RealSizeVllm(real_scheduler.RealSchedulerVllm):
         return self.scheduler.kv_cache_manager.get_computed_blocks(request)[1]
 
     def hit_bytes(self, tokens):
-        """What a hit of a whole prompt loads."""
+        """The bytes that a full hit of a prompt of `tokens` tokens loads."""
         size = self.scheduler.connector._chunk_tokens()
         return sum(
             space_of(cache, "m", "r", "", size).chunk_bytes * len(cache.window.needed_chunks(tokens // size, size))
@@ -141,7 +137,7 @@ class RealSizeVllm(real_scheduler.RealSchedulerVllm):
         return self.loaded_tokens - before, list(request.all_token_ids)
 
     def step(self):
-        """A real step takes longer than the saves of the one before."""
+        """Run a step and wait for its saves, since a real step takes longer than the saves of the one before."""
         super().step()
         worker, until = self.workers[0]._worker_side.worker, time.monotonic() + 10
         while worker and worker._cancelled_saves and time.monotonic() < until:

@@ -1,6 +1,7 @@
-"""The KV connector's hooks, called the way vLLM calls them, with a real agent.
+"""The KV connector's hooks, called one by one, with a real agent.
 
-If vLLM is not installed, its connector interface is stubbed. ``make test-vllm`` runs the connector in real servers."""
+vLLM's connector interface is stubbed. ``make test-vllm`` runs the connector in real servers.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +26,7 @@ from kvmesh.protocol.prompt_tags import PromptTag, with_tag
 from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.test_link import no_answers
 from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
+from tests.mesh.engines.vllm.worker_hooks import after_forward, before_forward
 from tests.support.agents import LocalAgents
 from tests.support.waiting import wait_until
 
@@ -33,7 +35,7 @@ CONNECTOR = "kvmesh.engines.vllm.connector"
 
 
 class _Base:
-    """As much of ``KVConnectorBase_V1`` as ours relies on."""
+    """A stub of vLLM's ``KVConnectorBase_V1``."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         self._connector_metadata: Any = None
@@ -45,6 +47,13 @@ class _Base:
     def bind_connector_metadata(self, metadata: Any) -> None:
         self._connector_metadata = metadata
 
+    def clear_connector_metadata(self) -> None:
+        self._connector_metadata = None
+
+    def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
+        sent, received = self.get_finished(finished_req_ids)
+        return Fields(finished_sending=sent, finished_recving=received, failed_recving=set())
+
 
 class _Stats:
     def __init__(self, data: dict[str, Any] | None = None) -> None:
@@ -53,7 +62,7 @@ class _Stats:
 
 @pytest.fixture
 def connector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """The connector's module, on stand-ins for what it imports."""
+    """The connector's module, imported against stubs of vLLM's modules."""
     v1 = "vllm.distributed.kv_transfer.kv_connector.v1"
     empty = ("KVConnectorMetadata", "KVConnectorWorkerMetadata", "SupportsHMA")
     role = Enum("KVConnectorRole", ["SCHEDULER", "WORKER"])
@@ -89,7 +98,7 @@ def connector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 class _BlockPool:
-    """vLLM's, as far as it counts."""
+    """A stub of vLLM's block pool, with reference counts and reuse callbacks."""
 
     def __init__(self) -> None:
         self.blocks = [Fields(ref_cnt=0, block_id=number) for number in range(BLOCKS)]
@@ -111,8 +120,8 @@ class _BlockPool:
             self.watchers[block.block_id] = on_reuse
 
 
-class Engine:
-    """A scheduler and a worker with a connector each, and what vLLM does between them."""
+class ConnectorPair:
+    """A connector of each role, without a scheduler: the test decides what is scheduled, and in which blocks."""
 
     def __init__(self, module: Any, folder: Path, socket: Path) -> None:
         config = config_of(folder)
@@ -129,7 +138,10 @@ class Engine:
         config.compilation_config = Fields(static_forward_context={"0": layer, "1": layer})
         cache_config = cache_config_of(attention(), num_blocks=BLOCKS, prefix_cache_retention_interval=0)
         role = sys.modules["vllm.distributed.kv_transfer.kv_connector.v1.base"].KVConnectorRole
-        self.config, self.pool, self.blocks = config, _BlockPool(), dict[str, list[int]]()
+
+        self.config = config
+        self.pool = _BlockPool()
+        self.blocks: dict[str, list[int]] = {}
         self.cache = {name: torch.rand(BLOCKS, 4, BLOCK, 16) for name in "01"}
         self.scheduler = module.MeshConnector(config, role.SCHEDULER, cache_config)
         self.scheduler._kv_cache_manager = Fields(block_pool=self.pool, get_block_ids=lambda name: (self.blocks[name],))
@@ -137,22 +149,20 @@ class Engine:
         self.worker.register_kv_caches(self.cache)
 
     def step(self, scheduled: dict[str, int]) -> set[str]:
-        """One step; the requests whose loads have ended."""
+        """Pass a plan to the worker and its output back, both pickled. Returns the requests whose loads have ended."""
         plan = self.scheduler.build_connector_meta(Fields(num_scheduled_tokens=scheduled))
-        plan = pickle.loads(pickle.dumps(plan))
-        self.worker.handle_preemptions(plan)
-        self.worker.bind_connector_metadata(plan)  # transfers begin here, before the forward pass
-        _, loaded = self.worker.get_finished(set())
-        assert not self.worker.get_block_ids_with_load_errors()
-        meta = pickle.loads(pickle.dumps(self.worker.build_connector_worker_meta()))
-        return self.output(meta, loaded)
+        before_forward(self.worker, pickle.loads(pickle.dumps(plan)))
+
+        output = pickle.loads(pickle.dumps(after_forward(self.worker, set())))
+        assert not output["invalid_block_ids"]
+        return self.output(output["kv_connector_worker_meta"], output["finished_recving"])
 
     def output(self, meta=None, loaded=None) -> set[str]:
         self.scheduler.update_connector_output(output := Fields(kv_connector_worker_meta=meta, finished_recving=loaded))
         return output.finished_recving or set()
 
     def offered(self, request: Any) -> int:
-        """What the connector offers, once it knows."""
+        """Wait for the request's lookup, and return the number of tokens that the connector offers to load."""
         answers: list[Any] = []
 
         def answered() -> bool:
@@ -170,13 +180,13 @@ class Engine:
 
 
 @pytest.fixture
-def start(connector: Any, tmp_path: Path, agents: LocalAgents) -> Iterator[Callable[[], Engine]]:
-    """Starts engines at one agent."""
+def start(connector: Any, tmp_path: Path, agents: LocalAgents) -> Iterator[Callable[[], ConnectorPair]]:
+    """A factory of connector pairs that share one agent."""
     agents.start("a")
-    engines: list[Engine] = []
+    engines: list[ConnectorPair] = []
 
-    def new() -> Engine:
-        engines.append(Engine(connector, tmp_path, agents.directory / "a.sock"))
+    def new() -> ConnectorPair:
+        engines.append(ConnectorPair(connector, tmp_path, agents.directory / "a.sock"))
         return engines[-1]
 
     yield new
@@ -193,7 +203,7 @@ def request_of(name: str) -> Any:
     )  # fmt: skip
 
 
-def test_a_request_is_stored_by_one_engine_and_loaded_by_another(start: Callable[[], Engine]) -> None:
+def test_a_request_is_stored_by_one_engine_and_loaded_by_another(start: Callable[[], ConnectorPair]) -> None:
     a, b = start(), start()
     assert a.config.kv_transfer_config.kv_load_failure_policy == "recompute"
     first = request_of("first")
@@ -243,7 +253,7 @@ def test_connector_marks_block_size_as_user_specified_for_recurrent_models(conne
 
 
 class Core:
-    """vLLM's engine core, as far as its input thread goes."""
+    """A stub of vLLM's engine core, with the method that its input thread calls."""
 
     set_weight_version = collective_rpc = print
 
@@ -256,7 +266,7 @@ class Core:
         return request, 0
 
     def record_lookups(self):
-        """The list of all further lookups."""
+        """Return a list that collects all later lookups."""
         lookups, submit = [], self.scheduler._lookups.submit
         self.scheduler._lookups.submit = lambda lookup: (lookups.append(lookup), submit(lookup))
         return lookups
@@ -307,21 +317,20 @@ def test_scheduler_starts_new_lookup_if_the_one_from_arrival_is_unusable(start, 
 
 
 def test_hooks_do_not_raise_internal_errors_into_vllm(
-    start: Callable[[], Engine], caplog: pytest.LogCaptureFixture
+    start: Callable[[], ConnectorPair], caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = start()
     engine.step({})
-    planner, mover = engine.scheduler._connector_scheduler, engine.worker._worker_side.worker
-    engine.scheduler._connector_scheduler = engine.worker._worker_side.worker = (
-        Fields()
-    )  # whatever is asked of these is an AttributeError
+    planner, worker = engine.scheduler._connector_scheduler, engine.worker._worker_side.worker
+    # Every method call on an empty namespace raises AttributeError.
+    engine.scheduler._connector_scheduler = engine.worker._worker_side.worker = Fields()
     try:
         _call_hooks(engine, caplog)
     finally:
-        engine.scheduler._connector_scheduler, engine.worker._worker_side.worker = planner, mover
+        engine.scheduler._connector_scheduler, engine.worker._worker_side.worker = planner, worker
 
 
-def _call_hooks(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+def _call_hooks(engine: ConnectorPair, caplog: pytest.LogCaptureFixture) -> None:
     request = request_of("r")
     hooks = {
         "on_new_request": ((request,), None),
@@ -343,7 +352,7 @@ def _call_hooks(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_unsupported_cache_disables_the_connector(
-    start: Callable[[], Engine], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    start: Callable[[], ConnectorPair], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvmesh.engines.vllm.identity.unsupported_reason", lambda *_: "its blocks are odd")
     _is_left_alone(start())
@@ -351,7 +360,7 @@ def test_unsupported_cache_disables_the_connector(
 
 
 def test_failure_to_start_worker_threads_disables_the_connector(
-    start: Callable[[], Engine], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    start: Callable[[], ConnectorPair], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any) -> None:
         raise RuntimeError("can't start new thread")
@@ -363,7 +372,7 @@ def test_failure_to_start_worker_threads_disables_the_connector(
     _is_left_alone(engine)
 
 
-def _is_left_alone(engine: Engine) -> None:
+def _is_left_alone(engine: ConnectorPair) -> None:
     request = request_of("r")
     engine.scheduler.on_new_request(request)
     assert engine.scheduler.get_num_new_matched_tokens(request, 0) == (0, False)
@@ -374,7 +383,7 @@ def _is_left_alone(engine: Engine) -> None:
 
 
 def test_incompatible_vllm_release_is_refused_with_its_version(
-    start: Callable[[], Engine], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    start: Callable[[], ConnectorPair], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine, other = start(), start()
     with monkeypatch.context() as changed:
@@ -402,7 +411,7 @@ def test_vllm_release_without_a_needed_class_is_refused_with_its_version(
         kvmesh.engines.vllm.MeshConnector  # noqa: B018
 
 
-def test_scheduler_stops_waiting_for_workers_that_report_no_cache(start: Callable[[], Engine]) -> None:
+def test_scheduler_stops_waiting_for_workers_that_report_no_cache(start: Callable[[], ConnectorPair]) -> None:
     engine = start()
     request = request_of("r")
     engine.scheduler.on_new_request(request)
@@ -412,7 +421,7 @@ def test_scheduler_stops_waiting_for_workers_that_report_no_cache(start: Callabl
 
 
 def test_shutdown_while_connecting_leaves_nothing_open(
-    start: Callable[[], Engine], agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+    start: Callable[[], ConnectorPair], agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvmesh.engines.link.ENGINE_CONNECT_TIMEOUT_S", 10.0)
     with no_answers(agents):
@@ -426,7 +435,7 @@ def test_shutdown_while_connecting_leaves_nothing_open(
     agents.wait_for(lambda: not agents.entered["a"].listener.clients)
 
 
-def test_cache_reset_before_first_step_switches_to_private_revision(start: Callable[[], Engine]) -> None:
+def test_cache_reset_before_first_step_switches_to_private_revision(start: Callable[[], ConnectorPair]) -> None:
     """Other weights may have been written right after the start."""
     engines = start(), start()
     engines[0].scheduler.reset_cache()
@@ -436,7 +445,7 @@ def test_cache_reset_before_first_step_switches_to_private_revision(start: Calla
     assert names[0] != names[1] == "r-" + names[1][2:]
 
 
-def test_kv_cache_reads_fail_in_sleep_mode_and_work_after_wake_up(start: Callable[[], Engine]) -> None:
+def test_kv_cache_reads_fail_in_sleep_mode_and_work_after_wake_up(start: Callable[[], ConnectorPair]) -> None:
     engine = start()
     engine.worker.unregister_kv_caches()
     with pytest.raises(KVMeshError, match="sleep mode"):

@@ -18,7 +18,7 @@ if not hasattr(interface, "KVCacheLayerConfig"):
 
 if True:  # after the check
     from tests.mesh.engines.vllm import families
-    from tests.mesh.engines.vllm.real_scheduler import CHUNK, RealSchedulerVllm, WrongBytesError
+    from tests.mesh.engines.vllm.checked_model import CHUNK, CheckedModelVllm, WrongBytesError
 
 FAMILIES = families.FAMILIES
 PLAIN, INDEXED, STATES = (
@@ -38,7 +38,7 @@ def start(tmp_path, fake_mesh, caplog):
     engines = []
 
     def begin(family, seed=0, **how):
-        engines.append(RealSchedulerVllm(tmp_path, fake_mesh, family, random.Random(seed), **how))
+        engines.append(CheckedModelVllm(tmp_path, fake_mesh, family, random.Random(seed), **how))
         return engines[-1]
 
     yield begin

@@ -20,7 +20,7 @@ if version("vllm").startswith("0.35."):
     pytest.skip("it needs vLLM 0.36: make test-newest-vllm", allow_module_level=True)
 
 if True:  # after the check
-    from tests.mesh.engines.vllm import real_scheduler, real_sizes
+    from tests.mesh.engines.vllm import checked_model, real_sizes
     from tests.mesh.engines.vllm.families import Family, full, gqa, mla, state
     from tests.mesh.engines.vllm.real_sizes import SizeOnlyMesh, recurrent, text
     from tests.mesh.engines.vllm.test_families import traffic
@@ -91,7 +91,7 @@ def test_exported_states_load_the_right_bytes(tmp_path, closing, match_unit, ahe
     fake_mesh = FakeMesh()
 
     def start(family, seed=0, **how):
-        return closing(real_scheduler.RealSchedulerVllm(tmp_path, fake_mesh, family, random.Random(seed), **how))
+        return closing(checked_model.CheckedModelVllm(tmp_path, fake_mesh, family, random.Random(seed), **how))
 
     engines = traffic(start, fake_mesh, TINY, ahead, ahead=ahead, asynchronous=True, match_unit=match_unit)
 

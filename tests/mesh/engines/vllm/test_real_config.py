@@ -13,7 +13,7 @@ import pytest
 pytest.importorskip("vllm", reason="vLLM is not installed here: make test-vllm")
 
 if True:  # after the check
-    from tests.mesh.engines.vllm.test_real_scheduler import CONFIG  # it also selects vLLM's CPU platform
+    from tests.mesh.engines.vllm.real_scheduler import CONFIG  # this import also selects vLLM's CPU platform
 
     # isort: split
     from kvmesh.engines.vllm import identity

@@ -11,8 +11,8 @@ if not hasattr(planning, "plan_kv_cache"):
     pytest.skip("it needs vLLM 0.36: make test-newest-vllm", allow_module_level=True)
 
 if True:  # after the check
+    from tests.mesh.engines.vllm.checked_model import CHUNK, _hashes
     from tests.mesh.engines.vllm.families import FAMILIES, Family, full, gqa, mla, window
-    from tests.mesh.engines.vllm.real_scheduler import CHUNK, _hashes
     from tests.mesh.engines.vllm.test_families import PLAIN, fake_mesh, start, text, traffic
 
 __all__ = ["fake_mesh", "start"]
