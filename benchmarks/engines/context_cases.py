@@ -1,6 +1,7 @@
-"""The cases of `benchmarks.engines.context`: ``python -m benchmarks.engines.context_cases NAME [ARGUMENT …]`` prints one as JSON.
+"""The cases of `benchmarks.engines.context`.
 
-Each runs with whichever kvmesh its interpreter imports, so a released one can be measured too.
+``python -m benchmarks.engines.context_cases NAME [ARGUMENT …]`` prints the result of one as JSON. Each runs with
+whichever kvmesh its interpreter imports, so a release with the same connector modules can be measured too.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ MILLION: Final = 1_000_000
 USUAL: Final = 100_000
 TURN: Final = 2000
 SHORT: Final = 20_000
-"""The tokens of a prompt by which an engine measures its prefill, and an agent its link."""
+"""The length of the warm-up prompts, with which an engine measures its prefill and an agent its link."""
 WAIT_S: Final = 600.0
 
 
@@ -36,17 +37,17 @@ def _size(tokens: int) -> str:
     return f"{_bytes_of(tokens) >> 10}KiB"
 
 
-def _wait(is_so: Callable[[], object]) -> None:
+def _wait(condition: Callable[[], object]) -> None:
     end = time.monotonic() + WAIT_S
-    while not is_so():
+    while not condition():
         if time.monotonic() > end:
-            raise TimeoutError("the agent has not got there")
+            raise TimeoutError("the agent did not reach the expected state")
         time.sleep(0.2)
 
 
 @contextmanager
 def _node(tokens: int, *flags: str) -> Iterator[Agent]:
-    """An agent with room for so many tokens, and some more."""
+    """An agent with memory for `tokens` tokens plus `USUAL`."""
     with agents(["a"], memory=_size(tokens + USUAL), flags=flags) as (agent,):
         _wait(lambda: not flags or agent.mesh.stats()["disk"]["states"]["used"])
         yield agent
@@ -79,7 +80,8 @@ def _reader(prompts: list[list[int]], memory_tokens: int, bytes_per_s: float) ->
     with ExitStack() as stack:
         port = free_port()
         ports = {"a": (port, stack.enter_context(throttled(port, bytes_per_s)))}
-        memory, own = _size(sum(map(len, prompts)) + USUAL), {"b": ["--memory", _size(memory_tokens)]}
+        memory = _size(sum(map(len, prompts)) + USUAL)
+        own = {"b": ["--memory", _size(memory_tokens)]}
         both = agents(["a", "b"], memory=memory, transports=ZMQ_ONLY, mesh_ports=ports, own_flags=own)
         holder, reader = stack.enter_context(both)
 
@@ -91,8 +93,8 @@ def _reader(prompts: list[list[int]], memory_tokens: int, bytes_per_s: float) ->
 
 
 def remote_hit(loads: int, memory_tokens: int, load_s: float, prefill_s: float) -> float:
-    """The lowest share of a prompt that is loaded from a peer, of so many at once. `load_s`: the time of one alone.
-    `prefill_s`: 0 if no engine has measured any."""
+    """The lowest hit rate among `loads` concurrent loads from a peer. `load_s`: the duration of a single load.
+    `prefill_s`: the duration of a prompt's prefill, or 0 if no engine has measured one."""
     prompts = [text(USUAL, seed) for seed in range(loads)]
     pace = Pace(prefill_s / USUAL) if prefill_s else None
     with (
@@ -108,7 +110,8 @@ def remote_hit(loads: int, memory_tokens: int, load_s: float, prefill_s: float) 
 def slow_load() -> float:
     """The share of a million tokens that is loaded at the pace of 25 Gbit/s: in 105 s. Their prefill takes 360 s, but
     would take 45 s at the throughput of the engine's earlier prompt."""
-    prompt, short = text(MILLION), text(SHORT, 1)
+    prompt = text(MILLION)
+    short = text(SHORT, 1)
     with (
         _reader([prompt, short], MILLION + USUAL, _bytes_of(MILLION) / 105) as reader,
         closing(LongEngine(reader.mesh.socket, MILLION, pace=LLAMA_70B, step_tokens=2048)) as engine,
@@ -119,8 +122,9 @@ def slow_load() -> float:
 
 
 def turn_cpu(rounds: int) -> dict[str, float]:
-    """The median CPU seconds in the scheduler's process for a turn after a million tokens, by where those are."""
-    tokens, spent = text(MILLION + 2 * rounds * TURN), dict[str, list[float]](gpu=[], local=[])
+    """The median CPU seconds in the scheduler's process for a turn after a million tokens: GPU hit and local hit."""
+    tokens = text(MILLION + 2 * rounds * TURN)
+    spent = dict[str, list[float]](gpu=[], local=[])
     with _node(len(tokens)) as agent, closing(LongEngine(agent.mesh.socket, len(tokens), pace=LLAMA_70B)) as engine:
         engine.answer(tokens[:MILLION])
         for known, where in zip(range(MILLION, len(tokens), TURN), [*spent] * rounds, strict=True):
@@ -134,8 +138,8 @@ def turn_cpu(rounds: int) -> dict[str, float]:
 
 
 def _cpu_s(agent: Agent) -> float:
-    """Of all its threads, to the nanosecond."""
-    return sum(int(one.read_text().split()[0]) for one in Path(f"/proc/{agent.pid}/task").glob("*/schedstat")) / 1e9
+    """The CPU time of all of an agent's threads, with nanosecond resolution."""
+    return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{agent.pid}/task").glob("*/schedstat")) / 1e9
 
 
 def save_cpu(has_disk: int) -> list[float]:
@@ -147,7 +151,8 @@ def save_cpu(has_disk: int) -> list[float]:
         engine = stack.enter_context(closing(LongEngine(agent.mesh.socket, MILLION, pace=LLAMA_70B, step_tokens=2048)))
         engine.answer(text(SHORT, 1))
 
-        request, marks = engine.ask(text(MILLION)), []
+        request = engine.ask(text(MILLION))
+        marks = []
         for tokens in (4 * TURN, USUAL, MILLION - USUAL, MILLION):
             engine.run(until=lambda: request.num_computed_tokens >= tokens)  # noqa: B023 - called in this round
             _wait_written(agent)

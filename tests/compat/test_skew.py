@@ -87,7 +87,7 @@ def test_current_client_and_agent_work_with_old_release_agent(tmp_path, released
             fetch(a, ours := put(b, chain(2), label="y"))
             b.delete(ours)
             done = [b.purge(label=label) for label in "yx"]
-            assert [(one["chunks"], one["complete"]) for one in done] == [(4, False), (8, False)]
+            assert [(result["chunks"], result["complete"]) for result in done] == [(4, False), (8, False)]
             assert "too old to know the labels" in done[1]["nodes"][-1]["problem"]
             put(b, chain(3), label="z")
             assert b.drain()["nodes"][0]["chunks"] == a.purge(label="z")["nodes"][-1]["chunks"] == 4
@@ -137,7 +137,7 @@ def test_old_release_agent_marks_former_name_of_renamed_peer_as_gone(tmp_path):
         with kvmesh.connect(peer.socket) as mesh:
 
             def is_gone(name):
-                return {one["name"]: one["is_gone"] for one in mesh._ask(RosterQuery("peer"))["agents"]}.get(name)
+                return {entry["name"]: entry["is_gone"] for entry in mesh._ask(RosterQuery("peer"))["agents"]}.get(name)
 
             former = today.agent("former", **settings)
             wait_until(lambda: is_gone("former") is False and mesh.purge(all=True)["complete"], 20, "its disk is open")
@@ -145,8 +145,10 @@ def test_old_release_agent_marks_former_name_of_renamed_peer_as_gone(tmp_path):
             renamed = today.agent("renamed", **settings)
             wait_until(lambda: is_gone("former"), 20, "the former name is announced")
             renamed.stop()
-            wait_until(lambda: all(one["state"] == "left" for one in mesh.nodes()["nodes"][1:]), 20, "both have left")
-            assert [one["name"] for one in mesh.purge(all=True)["nodes"] if one["problem"]] == ["renamed"]
+            wait_until(
+                lambda: all(member["state"] == "left" for member in mesh.nodes()["nodes"][1:]), 20, "both have left"
+            )
+            assert [member["name"] for member in mesh.purge(all=True)["nodes"] if member["problem"]] == ["renamed"]
             assert mesh.purge(all=True, gone=["renamed"])["complete"]
 
 

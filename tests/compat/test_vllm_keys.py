@@ -18,7 +18,7 @@ from tests.mesh.engines.vllm.test_forms import Layer
 
 
 class MLAAttentionSpec(Fields):
-    """By its name alone vLLM's specs are told apart."""
+    """A stub. The connector identifies vLLM's cache specs by class name."""
 
 
 GQA = attention(dtype=torch.bfloat16, head_size=128, page_size_bytes=32768, num_head_slots=None, dcp_sharded=True)
@@ -29,7 +29,8 @@ ENGINES = {
     "Qwen3 8B": (GQA, range(36), "auto", (1, 2, 1)),
     "DeepSeek V3 with MTP": (MLA, range(62), "auto", (5, 8, 1)),
 }
-"""The format of the layers, their numbers, the cache's dtype, and (rank, tensor-parallel size, pipeline stages)."""
+"""For each model: its layers' spec and numbers, the cache's dtype, and (rank, tensor-parallel size, pipeline
+stages)."""
 KEYS = {
     "Llama 3.1 8B": "60241740953178255e8893cdd72b64c8",
     "Llama 3.1 70B in fp8, last of two stages": "e04e9846591d4f4d267be13b3fb9a1f8",

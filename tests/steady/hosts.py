@@ -23,7 +23,7 @@ class Setup:
     """"full", "windows" or "states"."""
     tp: int = 1
     has_tenants: bool = False
-    """With salts, labels and quotas."""
+    """Whether requests have cache salts and labels, and agents have quotas."""
     has_hints: bool = False
     gpu_share: float = 0.2
     """The engine's own cache, as a share of the agent's memory."""
@@ -37,7 +37,8 @@ class Setup:
 
     @property
     def kinds(self):
-        """At TP 1 a block has one page, so that tails and chunks have their real proportions."""
+        """The model's layers. At TP 1 a block fills one memory page, so tails and chunks have their real
+        proportions."""
         size = 65_536 if self.tp == 1 else 16_384
         more = {"full": [], "windows": [Layers(2 * size, 1023)], "states": [Layers(3 * size, 1, is_state=True)]}
         return [Layers(size), *more[self.model]]
@@ -107,7 +108,7 @@ class PromptKeys:
 
 
 class WatchedDisk:
-    """A disk, and a reference that gets the whole chunks of the hosts that it serves."""
+    """Observes an agent's disk, beside a reference LRU cache that gets the whole chunks of the hosts that use it."""
 
     def __init__(self, folder, size_bytes, attention_bytes):
         folder.mkdir()
@@ -147,7 +148,7 @@ class WatchedDisk:
 
 
 def start_cache_node(agents, setup):
-    """Returns its agent and its disk."""
+    """Start a cache node, and return its agent and its `WatchedDisk`."""
     size_bytes = 3 * DISK_MEMORIES * setup.memory_bytes
     disk = WatchedDisk(agents.directory / "volume", size_bytes, setup.kinds[0].chunk_bytes)
     agent = agents.start("cache", memory=setup.memory_bytes, disks=(disk.flag,), is_cache_node=True)
@@ -157,7 +158,7 @@ def start_cache_node(agents, setup):
 
 class Host:
     def __init__(self, agents, name, setup, peers, tenants, volume=None):
-        """`tenants`: by namespace id, whose quota it counts for. `volume`: the disk of a cache node."""
+        """`tenants`: the quota's tenant for each namespace id. `volume`: the disk of a cache node."""
         self.name = name
         self.disk = volume
         quotas = tuple(f"{tenant}={share:.0%}" for tenant, share in QUOTAS.items() if setup.has_tenants)

@@ -39,23 +39,23 @@ class Conversation:
     history: list
     turns_left: int
     home: Host
-    """Where its last turn ran."""
+    """The host that ran the conversation's last turn."""
     quota: str = ""
     tenant: str = ""
     label: str = ""
     is_retained: bool = False
     is_one_off: bool = False
     shared_tokens: int = len(SYSTEM_PROMPT)
-    """How much of it other conversations may have, too."""
+    """The length of the prefix that other conversations may share."""
     reusable: dict = field(default_factory=dict)
-    """By host, how many tokens of `history` it has computed or loaded."""
+    """For each host, how many tokens of `history` that host has computed or loaded."""
     keys: PromptKeys | None = None
     prompt_tokens: list = field(default_factory=lambda: [0, 0])
     """The length of each earlier prompt."""
 
     @property
     def first_own_chunk(self):
-        """From here on, each dropped response with its tails is less than a quarter of the unshared prefix."""
+        """The chunk from which on each dropped response, with its tails, is under a quarter of the unshared prefix."""
         return self.shared_tokens // CHUNK + 20
 
 
@@ -70,7 +70,7 @@ class Traffic:
         self._live = []
         self._one_off_keys = set()
         self._unwanted = {}
-        """By host and conversation: the chunks that must go before any last copy."""
+        """By host and conversation: the chunks that must be evicted before the last copy of any other chunk."""
 
         self._tick = 0
         self._events = []
@@ -110,7 +110,7 @@ class Traffic:
         least_bytes = min(host.counts["admitted_bytes"] for host in self.hosts)
         return least_bytes >= TURNOVERS * self._setup.memory_bytes and self.counts["long turns"] >= 10
 
-    # --- what happens ------------------------------------------------------------------------------------------------
+    # --- the workload ------------------------------------------------------------------------------------------------
     def _after(self, ticks, action, *arguments):
         heapq.heappush(self._events, (self._tick + ticks, next(self._numbers), action, arguments))
 
@@ -125,13 +125,13 @@ class Traffic:
         self._after(0, self._arrive, conversation)
 
     def _new_conversation(self, tokens, turns):
-        made = Conversation(SYSTEM_PROMPT + self._text(tokens), turns, self._rng.choice(self.hosts))
-        made.is_retained = self._setup.has_hints and self._rng.random() < 0.5
+        conversation = Conversation(SYSTEM_PROMPT + self._text(tokens), turns, self._rng.choice(self.hosts))
+        conversation.is_retained = self._setup.has_hints and self._rng.random() < 0.5
         if self._setup.has_tenants:
-            made.quota = "chat"
-            made.tenant = salted("chat", f"user {self._rng.randrange(3)}")
-            made.label = f"ticket {next(self._numbers)}"
-        return made
+            conversation.quota = "chat"
+            conversation.tenant = salted("chat", f"user {self._rng.randrange(3)}")
+            conversation.label = f"ticket {next(self._numbers)}"
+        return conversation
 
     def _one_off(self):
         host = min(self.hosts, key=lambda host: host.counts["admitted_bytes"])
@@ -247,7 +247,7 @@ class Traffic:
             host.references[conversation.quota].remove(set(keys.attention()) - needed)
 
     def _use(self, host, conversation, keys, *, is_running=False):
-        """Tell the host's reference what a request needs."""
+        """Mark the chunks that a request needs as used in the host's reference cache."""
         reference = host.references[conversation.quota]
         chunks = keys.hit_in(host.store.order.chunks) // CHUNK
         interval = host.engine.planner._checkpoints.interval
@@ -311,7 +311,7 @@ class Traffic:
         require(self._setup.has_hints or saved_tokens <= allowed_tokens, f"saved again: {saved_tokens} tokens")
 
     def _check_unwanted(self, host):
-        """One-off prompts stand for last copies: they are evicted in plain LRU order."""
+        """Check that unwanted chunks are evicted first. One-off prompts represent last copies, in plain LRU order."""
         has_lost_last_copy = not self._one_off_keys.isdisjoint(host.evicted)
         host.evicted.clear()
 

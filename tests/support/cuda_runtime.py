@@ -1,4 +1,4 @@
-"""The rules of CUDA's runtime for the simulated GPU (`late_gpu`), each with its source, and faults to plant.
+"""The rules of CUDA's runtime for the simulated GPU (`late_gpu`), each with its source, and injectable faults.
 
 "API": the documentation of the runtime's API, as in ``cuda_runtime_api.h`` and ``driver_types.h`` of CUDA 12.9.
 """
@@ -36,32 +36,32 @@ FAULTS = (
     "events do not wait",
     "kernels over all layers raise",
 )
-"""What a mistake of ours, or of a driver, could look like."""
+"""The faults that tests can inject. Each imitates a possible bug in kvmesh or in a driver."""
 
 
 class Runtime:
-    """Stands for ``torch.cuda.cudart()``."""
+    """A fake of ``torch.cuda.cudart()``."""
 
     def __init__(self) -> None:
         self.registered: dict[int, tuple[int, int]] = {}
-        """By address: size and flags."""
+        """The size and flags of each registered range of host memory, by address."""
         self.faults: set[str] = set()
         self.faulty_gpus: set[int] | None = None
-        """Those on which copies have the faults; None: all."""
+        """The GPUs whose copies have the faults; None for all."""
         self.has_read_only = True
         self.pinned_copies = 0
         self.free_bytes = 1 << 30
-        """Before anything is registered: vLLM's margin."""
+        """The GPU memory that vLLM leaves free, before any host memory is registered."""
         self.allocated_bytes = 0
-        """Pages that did not exist before they were registered."""
+        """The bytes of host pages that registration has faulted in."""
         self.is_capturing = False
-        """The main thread captures a graph, in the global mode."""
+        """Whether the main thread is capturing a CUDA graph, in the global mode."""
         self.violations: list[str] = []
-        """What real CUDA would not have refused to the caller, but does harm."""
+        """Harmful calls that real CUDA would not have prevented."""
         self.threads_on_gpu_0: set[str] = set()
-        """Threads that used a GPU and had not chosen one."""
+        """The names of threads that used a GPU without calling `set_device`."""
         self.goes_on = threading.Event()
-        """While this is not set, registering hangs."""
+        """`cudaHostRegister` blocks while this event is cleared."""
         self.goes_on.set()
         self._thread = threading.local()
 
@@ -78,7 +78,7 @@ class Runtime:
         return self.free_bytes - sum(size for size, _ in list(self.registered.values())) // 512, 80 << 30
 
     def call(self, *, unsafe: bool = False) -> int:
-        """Any call of the runtime. Returns its error."""
+        """Apply the rules that hold for every runtime call, and return its error code."""
         # API, cudaSetDevice: the device is current "for the calling host thread". Without one a call initialises the
         # primary context of device 0, which took 534 MiB of an H100 (torchcomms, pull request 777).
         if not hasattr(self._thread, "device"):
@@ -137,11 +137,11 @@ class Runtime:
 
     def _touched(self, address: int, size_bytes: int) -> list[tuple[int, int, int]]:
         ranges = [(first, first + size, flags) for first, (size, flags) in list(self.registered.items())]
-        return [one for one in ranges if one[0] < address + size_bytes and address < one[1]]
+        return [span for span in ranges if span[0] < address + size_bytes and address < span[1]]
 
     # --- work --------------------------------------------------------------------------------------------------------
     def launch(self, name: str, arguments: tuple[Any, ...]) -> None:
-        """A kernel. Raises as torch does."""
+        """Check a kernel launch, and raise where torch would."""
         self.call()
         if code := self._thread.__dict__.pop("error", 0):
             raise RuntimeError(f"CUDA error: {ERRORS[code]}")
@@ -150,18 +150,21 @@ class Runtime:
             raise RuntimeError("CUDA error: invalid configuration argument")
 
     def copy(self, host: torch.Tensor, *, is_up: bool, gpu: int) -> Callable[[Any, Any], object] | None:
-        """A copy over the bus. Raises as torch does. Returns what a fault does in its place."""
+        """Check a host-device copy, and raise where torch would. Returns the faulty copy to run in its place, if
+        any."""
         self.call()
         first, end = host.data_ptr(), host.data_ptr() + host.nbytes
         touched = self._touched(first, host.nbytes)
         if not touched:
             return None
+
         # A copy must lie within one registration, also if they are adjacent (LMCache, pull request 2413; vLLM 0.35,
         # utils/host_memory.py:61). API, cudaHostRegisterReadOnly: the device does not write to such memory.
         (left, right, flags), *_ = touched
         faults = self.faults if self.faulty_gpus is None or gpu in self.faulty_gpus else ()
         if first < left or right < end or (flags & READ_ONLY and not is_up) or "pinned copies raise" in faults:
             raise RuntimeError("CUDA error: invalid argument\nCompile with `TORCH_USE_CUDA_DSA` to enable assertions.")
+
         self.pinned_copies += 1
         begins = first == left and bool(self._touched(first - 1, 1))
         if "pinned copies do nothing" in faults or (begins and "copies that begin a registration are lost" in faults):

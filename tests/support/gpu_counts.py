@@ -13,15 +13,16 @@ from kvmesh.engines.vllm.worker.load_stream import LoadStream
 from tests.support import late_gpu
 
 MODELS = (Shape("Llama 8B", 32, 8, 256), Shape("Llama 70B, TP 8", 80, 1, 256), Shape("DeepSeek V3", 61, 1, 576))
-"""In fp8."""
+"""The shapes of the models' KV caches in fp8."""
 CACHE_BYTES = 56 << 30
 MAP_NORESERVE = 0x4000
 
 
 def load_counts(mesh, shape: Shape, chunks: int) -> Counter[str]:
-    """Batches, kernels, waits, and the calls that kvmesh's code makes, of Python and built-in functions alike."""
+    """Count a load's batches, kernels and waits, and the calls from kvmesh's code to Python and built-in functions."""
     memory = torch.frombuffer(mmap.mmap(-1, CACHE_BYTES, mmap.MAP_PRIVATE | MAP_NORESERVE), dtype=torch.uint8)
-    layer_bytes, found = CACHE_BYTES // shape.layers >> 21 << 21, Counter()
+    layer_bytes = CACHE_BYTES // shape.layers >> 21 << 21
+    counts = Counter()
 
     def allocate(sizes, **_):
         strides = torch.empty(sizes, device="meta").stride()
@@ -30,14 +31,16 @@ def load_counts(mesh, shape: Shape, chunks: int) -> Counter[str]:
     def count(frame, event, _):
         caller = frame.f_back if event == "call" else frame if event == "c_call" else None
         is_simulation = event == "call" and frame.f_code.co_name == "__torch_function__"
-        found["Python calls"] += bool(
+        counts["Python calls"] += bool(
             caller and not is_simulation and caller.f_globals["__name__"].startswith("kvmesh.")
         )
 
     with closing(BareWorker(mesh, shape, chunks, "LBNHC", allocate=allocate)) as bare:
-        prompt, worker = bare.prompt(0), bare._worker
+        prompt = bare.prompt(0)
+        worker = bare._worker
         mesh.put(prompt.space, dict.fromkeys(prompt.keys, lambda _: None))
         part = LoadPart(chunks, [[*range(1, 1 + chunks * CHUNK_BLOCKS)]], False, {0: (prompt,)})
+
         late_gpu.counts.clear()
         sys.setprofile(count)
         try:
@@ -46,7 +49,9 @@ def load_counts(mesh, shape: Shape, chunks: int) -> Counter[str]:
             worker._end_load(stream)
         finally:
             sys.setprofile(None)
+
         assert worker.take_report().counts["loaded_blocks"] == chunks * CHUNK_BLOCKS
         mesh.delete(prompt.keys)
-    found["batches"] = -(-chunks // max((64 << 20) // shape.chunk_bytes, 1))
-    return found + late_gpu.counts
+
+    counts["batches"] = -(-chunks // max((64 << 20) // shape.chunk_bytes, 1))
+    return counts + late_gpu.counts

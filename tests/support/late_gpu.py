@@ -1,14 +1,12 @@
-"""A CUDA device that does everything as late as its streams and events allow, on a torch without CUDA.
+"""A simulated CUDA device that runs every operation as late as its streams and events allow. Needs no CUDA build.
 
-A tensor "on cuda:0" is a wrapper around memory of the processor. Operations on it go into the queue of the thread's
-current stream. They run when somebody waits for that stream, or for one that waits for it, and no earlier. So what is
-read without a wait is old, and what is written without one is written over later: a missing wait gives wrong bytes,
-each time. Blocking copies wait for their own stream, as torch's do. Of the processor's memory that a `non_blocking`
-copy uses only the address is kept: who gives it back too early loses it.
+A tensor "on cuda:0" wraps CPU memory. Operations on it are queued in the thread's current stream, and run only when a
+thread waits for that stream or for one of its events. So an unsynchronized read gets stale data, and an unsynchronized
+write is overwritten later: a missing wait always gives wrong bytes. Blocking copies wait for their own stream, as in
+torch. A `non_blocking` copy keeps only the address of its host memory, so freeing that memory early corrupts the copy.
 
-It is the worst case, and says nothing about how often a fault would show, or how fast anything is. `install` puts it in
-place of `torch.cuda`; the code under test is not changed. The rules of CUDA's runtime, and faults that tests can plant,
-are in `cuda_runtime`.
+This is the worst case: it shows neither how often a bug would occur on a real GPU, nor any speed. `install` replaces
+`torch.cuda`; the code under test is unchanged. `cuda_runtime` has the rules of CUDA's runtime, and injectable faults.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ from tests.support.cuda_runtime import Runtime, kernels_of
 
 CUDA = torch.device("cuda", 0)
 counts: Counter[str] = Counter()
-"""What was asked of the device: "kernels", "waits" for our streams, and "copies over the bus"."""
+"""The device's operations so far: "kernels", "waits" for kvmesh's streams, and "copies over the bus"."""
 runtime = Runtime()
 _streams: weakref.WeakSet[Stream] = weakref.WeakSet()
 _lock = threading.RLock()
@@ -42,7 +40,7 @@ _VIEWS = {
 
 
 class GpuTensor(torch.Tensor):
-    """`held`: where its bytes are."""
+    """A tensor on the simulated GPU. `held` is the CPU tensor that stores its bytes."""
 
     held: torch.Tensor
     device = property(lambda self: torch.device("cuda", self.gpu))
@@ -50,11 +48,12 @@ class GpuTensor(torch.Tensor):
 
     @staticmethod
     def __new__(cls, held: torch.Tensor, gpu: int = 0) -> GpuTensor:
-        made = torch.Tensor._make_wrapper_subclass(
+        tensor = torch.Tensor._make_wrapper_subclass(
             cls, held.shape, strides=held.stride(), storage_offset=held.storage_offset(), dtype=held.dtype
         )
-        made.held, made.gpu = held, gpu
-        return made
+        tensor.held = held
+        tensor.gpu = gpu
+        return tensor
 
     def data_ptr(self) -> int:
         return self.held.data_ptr()
@@ -62,8 +61,8 @@ class GpuTensor(torch.Tensor):
     def new_empty(self, *size: Any) -> GpuTensor:
         return GpuTensor(self.held.new_empty(*size), self.gpu)
 
-    def set_(self, *place: Any) -> GpuTensor:
-        return GpuTensor(self.held.set_(*place), self.gpu)
+    def set_(self, *arguments: Any) -> GpuTensor:
+        return GpuTensor(self.held.set_(*arguments), self.gpu)
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -75,19 +74,19 @@ class GpuTensor(torch.Tensor):
 
 
 class _OnGpu(TorchFunctionMode):
-    """Sees what makes a tensor on the device, or moves one there."""
+    """Intercepts the calls that create a tensor on the device, or move one there."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         return _call(func, args, kwargs or {})
 
 
 class Stream:
-    """A queue of work that nobody has waited for yet."""
+    """A CUDA stream: a queue of work that runs only when a thread waits for it."""
 
     def __init__(self, device: Any = None, priority: int = 0) -> None:
         _streams.add(self)
         self.is_ours = device is not None
-        """Not the model's."""
+        """Whether kvmesh created the stream, as opposed to the model."""
         self.begun = self.done = 0
         self._work: deque[Callable[[], object]] = deque()
 
@@ -101,7 +100,7 @@ class Stream:
             self.begun += 1
 
     def run(self, until: int) -> None:
-        """All work up to number `until`."""
+        """Run queued jobs until `until` jobs of this stream are done."""
         with _lock:
             while self.done < until:
                 self.done += 1
@@ -118,7 +117,7 @@ class Stream:
 
 
 class Event:
-    """A place in a stream."""
+    """A CUDA event: a position in a stream."""
 
     def __init__(self, *_: Any, **__: Any) -> None:
         self.stream: Stream | None = None
@@ -136,7 +135,7 @@ class Event:
 
 
 default = Stream()
-"""Where the model's work goes."""
+"""The default stream, in which the model runs."""
 
 
 def current_stream(device: Any = None) -> Stream:
@@ -144,15 +143,16 @@ def current_stream(device: Any = None) -> Stream:
 
 
 def use_stream(stream: Stream) -> None:
-    """From here on this thread's work goes to `stream`."""
+    """Make `stream` the calling thread's current stream."""
     _thread.stream = stream
 
 
 class stream:  # noqa: N801 - torch's name
-    """The thread's work goes there."""
+    """Replaces `torch.cuda.stream`: a context that sets the thread's current stream."""
 
     def __init__(self, chosen: Stream | None) -> None:
-        self._chosen, self._mode = chosen, _OnGpu()
+        self._chosen = chosen
+        self._mode = _OnGpu()
 
     def __enter__(self) -> None:
         runtime.call()
@@ -167,25 +167,27 @@ class stream:  # noqa: N801 - torch's name
 
 def _synchronize(device: Any = None) -> None:
     runtime.call(unsafe=True)
-    for one in list(_streams):
-        one.synchronize()
+    for live_stream in list(_streams):
+        live_stream.synchronize()
 
 
 def _call(func: Any, args: Any, kwargs: Any) -> Any:
-    """What names a device is done here, for torch would look for the real one."""
+    """Call a torch function. Calls with a device argument are emulated, since torch would look for a real GPU."""
     moves = {torch.Tensor.to: None, torch.Tensor.cpu: "cpu", torch.Tensor.cuda: "cuda"}
-    named = [one for one in (*args[1:], kwargs.get("device")) if isinstance(one, (str, torch.device))]
+    named = [value for value in (*args[1:], kwargs.get("device")) if isinstance(value, (str, torch.device))]
     where = moves.get(func) or (named[0] if named and (func in moves or "device" in kwargs) else None)
     with torch._C.DisableTorchFunctionSubclass():
         if where is None or str(where) == "meta":
             return func(*args, **kwargs)
+
         to_gpu = torch.device(where).type == "cuda"
         if func in moves:
             source = args[0]
         else:
-            source = func(*args, **{name: one for name, one in kwargs.items() if name != "device"})
+            source = func(*args, **{name: value for name, value in kwargs.items() if name != "device"})
         if isinstance(source, GpuTensor) == to_gpu:
             return source
+
         target = torch.empty_like(source.held if isinstance(source, GpuTensor) else source)
         target = GpuTensor(target, _index(where)) if to_gpu else target
         return target.copy_(source, non_blocking=kwargs.get("non_blocking", False))
@@ -198,11 +200,12 @@ def _index(where: Any) -> int:
 
 def _run(func: Any, args: Any, kwargs: Any) -> Any:
     name = func._schema.name.removeprefix("aten::")
-    plain, named = tree_map(lambda one: one.held if isinstance(one, GpuTensor) else one, (args, kwargs))
-    gpu = next(one.gpu for one in tree_leaves((args, kwargs)) if isinstance(one, GpuTensor))
+    plain, named = tree_map(lambda leaf: leaf.held if isinstance(leaf, GpuTensor) else leaf, (args, kwargs))
+    gpu = next(leaf.gpu for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, GpuTensor))
     if name in _VIEWS:
-        made = func(*plain, **named)
-        return tree_map(lambda one: GpuTensor(one, gpu) if isinstance(one, torch.Tensor) else one, made)
+        output = func(*plain, **named)
+        return tree_map(lambda leaf: GpuTensor(leaf, gpu) if isinstance(leaf, torch.Tensor) else leaf, output)
+
     crosses = name == "copy_" and isinstance(args[0], GpuTensor) != isinstance(args[1], GpuTensor)
     waits = crosses and not (args[2:] and args[2])
     counts["copies over the bus" if crosses else "kernels"] += kernels_of(name, plain)
@@ -212,45 +215,49 @@ def _run(func: Any, args: Any, kwargs: Any) -> Any:
         func = func if spoil is None else _Spoiled(func, spoil)
     else:
         runtime.launch(name, plain)
-    if crosses and not waits:  # CUDA knows an address, and nothing of who owns it
+    if crosses and not waits:  # CUDA keeps only the address, and no reference to the host tensor
         pairs = zip(plain, args, strict=True)
-        plain = tuple(one if isinstance(was, GpuTensor) else _by_address(one) for one, was in pairs)
-    stream, result = current_stream(), kwargs.get("out", args[0])
+        plain = tuple(value if isinstance(original, GpuTensor) else _by_address(value) for value, original in pairs)
+
+    stream = current_stream()
+    result = kwargs.get("out", args[0])
     if name == "_local_scalar_dense":
         stream.synchronize()
         return func(*plain, **named)
     if func._schema.is_mutable:
         stream.put(lambda: func(*plain, **named))
     else:
-        made = torch.empty_like(func(*plain, **named))  # its form; what is in it comes later
-        made.untyped_storage().fill_(0xEE)
-        stream.put(lambda: made.copy_(func(*plain, **named)))
-        result = GpuTensor(made, gpu)
+        output = torch.empty_like(func(*plain, **named))  # only the shape: the content is written when the stream runs
+        output.untyped_storage().fill_(0xEE)
+        stream.put(lambda: output.copy_(func(*plain, **named)))
+        result = GpuTensor(output, gpu)
     if waits:
         stream.synchronize()
     return result
 
 
 class _Spoiled:
-    """A copy that `spoil` makes instead, from its target and its source."""
+    """Replaces a copy operation with the injected fault `spoil(target, source)`."""
 
     def __init__(self, func: Any, spoil: Callable[[torch.Tensor, torch.Tensor], object]) -> None:
-        self._schema, self._spoil = func._schema, spoil
+        self._schema = func._schema
+        self._spoil = spoil
 
     def __call__(self, target: torch.Tensor, source: torch.Tensor, *_: Any) -> None:
         self._spoil(target, source)
 
 
-def _by_address(one: Any) -> Any:
-    if not isinstance(one, torch.Tensor):
-        return one
-    size = one.untyped_storage().nbytes() - one.storage_offset() * one.itemsize
-    memory = (ctypes.c_char * size).from_address(one.data_ptr())
-    return torch.frombuffer(memory, dtype=one.dtype).as_strided(one.shape, one.stride())
+def _by_address(value: Any) -> Any:
+    if not isinstance(value, torch.Tensor):
+        return value
+    size = value.untyped_storage().nbytes() - value.storage_offset() * value.itemsize
+    memory = (ctypes.c_char * size).from_address(value.data_ptr())
+    return torch.frombuffer(memory, dtype=value.dtype).as_strided(value.shape, value.stride())
 
 
 def wait_until_unregistered() -> None:
-    """A thread unregisters each dropped arena. For an arena of hundreds of steps, the fake takes seconds."""
+    """Wait for the threads that unregister dropped arenas. For hundreds of registered ranges, the fake takes
+    seconds."""
     from kvmesh.client import registration
 
     if runtime.registered:
@@ -260,30 +267,34 @@ def wait_until_unregistered() -> None:
 
 
 def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
-    """Put it in place of `torch.cuda`, with a new default stream and runtime. kvmesh forgets earlier ones."""
+    """Replace `torch.cuda` with a fresh simulated GPU, and reset kvmesh's own CUDA state."""
     from kvmesh.client import cuda, registration
 
     counts.clear()
     _streams.clear()
-    _thread.__dict__.clear()  # what an earlier test has chosen in this thread
+    _thread.__dict__.clear()  # forget the stream that an earlier test has set in this thread
     patch.setitem(globals(), "default", Stream())
     patch.setitem(globals(), "runtime", new := Runtime())
-    places = {
+
+    replacements = {
         "Stream": Stream, "Event": Event, "stream": stream, "current_stream": current_stream, "cudart": lambda: new,
         "set_device": new.set_device, "current_device": new.current_device, "device_count": lambda: gpus,
         "is_available": lambda: True, "synchronize": _synchronize, "_sleep": lambda _: None,
         "get_device_name": lambda _: "simulated", "mem_get_info": new.mem_get_info, "memory_reserved": lambda: 0,
     }  # fmt: skip
-    for name, value in places.items():
+    for name, value in replacements.items():
         patch.setattr(torch.cuda, name, value)
+
     patch.setattr(torch.Tensor, "pin_memory", lambda tensor: tensor)
-    empty, from_address = torch.empty, torch._C._construct_storage_from_data_pointer
+    empty = torch.empty
+    from_address = torch._C._construct_storage_from_data_pointer
     patch.setattr(torch, "empty", lambda *size, **how: _call(empty, size, how))  # in every thread
     patch.setattr(
         torch._C,
         "_construct_storage_from_data_pointer",
         lambda at, _, size: from_address(at, torch.device("cpu"), size),
     )
+
     patch.setattr(cuda, "_errors", {})
     patch.setattr(registration, "_releases", [])
     patch.setattr(registration, "_unregistering", set())

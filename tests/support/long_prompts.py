@@ -38,5 +38,5 @@ def save(mesh: kvmesh.Mesh, prompt: list[list[bytes]]) -> None:
 
 
 def report(mesh: kvmesh.Mesh, prompt: list[list[bytes]]) -> None:
-    """Count one request, as an engine does."""
+    """Report one request to the agent, as an engine does."""
     mesh.report_request(shard(0, len(prompt)), prompt, prompt_tokens=len(prompt[0]) * CHUNK_TOKENS + 1)

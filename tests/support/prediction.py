@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 
 
 def explained(mesh: Mesh, engine: LongEngine, prompt: Sequence[int]) -> ExplainResponse:
-    """The prediction of the idle engine's agent, once that has the engine's current terms."""
+    """Wait until the agent has the idle engine's current `load_terms`, and return its prediction for the prompt."""
 
     def is_reported() -> bool:
         terms = [relayed["report"].get("load_terms") for relayed in mesh._ask(LoadQuery()).get("reports", ())]

@@ -9,11 +9,12 @@ from typing import NamedTuple
 
 class Read(NamedTuple):
     owners: str
-    """Classes, of which one has each name."""
+    """Class names, separated by spaces. Each of `names` must be a member of at least one of them."""
     names: str
     since: tuple = ()
     before: tuple = (999,)
-    """Outside these releases the name does not exist, and the default is right or another name is read."""
+    """Outside the releases from `since` to `before` the names do not exist: the default is right, or another name is
+    read."""
 
 
 READ = {

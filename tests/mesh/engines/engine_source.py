@@ -11,10 +11,11 @@ import pytest
 
 
 class Release:
-    """The folder of an engine's package."""
+    """The source of one release of an engine. `folder`: its package."""
 
     def __init__(self, folder):
-        self.folder, self.engine = folder, folder.name
+        self.folder = folder
+        self.engine = folder.name
         numbers = re.search(r"version = ['\"](\d+)\.(\d+)\.(\d+)", (folder / "_version.py").read_text())
         self.version = tuple(map(int, numbers.groups()))
 
@@ -40,26 +41,28 @@ class Release:
         for path in self._files_by_class.get(name.partition(".")[0], ()) if name not in seen else ():
             nodes = [ast.parse(self.texts[path])]
             for part in name.split("."):
-                nodes = [one for node in nodes for one in node.body if getattr(one, "name", None) == part]
+                nodes = [child for node in nodes for child in node.body if getattr(child, "name", None) == part]
             for node in nodes:
-                found |= {one.name for one in node.body if isinstance(one, ast.FunctionDef)} | fields_of(node)
+                found |= {child.name for child in node.body if isinstance(child, ast.FunctionDef)} | fields_of(node)
                 found = found.union(*(self.members(ast.unparse(base), (*seen, name)) for base in node.bases))
         return found
 
 
 def fields_of(node):
     """The names that a class assigns in its body, or to ``self``."""
-    assigned = [one for statement in node.body for one in getattr(statement, "targets", ())]
+    assigned = [target for statement in node.body for target in getattr(statement, "targets", ())]
     assigned += [statement.target for statement in node.body if isinstance(statement, ast.AnnAssign)]
-    stores = (one for one in ast.walk(node) if isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store))
-    return {one.id for one in assigned if isinstance(one, ast.Name)} | {
-        one.attr for one in stores if ast.unparse(one.value) == "self"
+    stores = (
+        child for child in ast.walk(node) if isinstance(child, ast.Attribute) and isinstance(child.ctx, ast.Store)
+    )
+    return {target.id for target in assigned if isinstance(target, ast.Name)} | {
+        store.attr for store in stores if ast.unparse(store.value) == "self"
     }
 
 
 @functools.cache
 def releases():
-    """Those in ``KVMESH_RELEASES`` (``make test-releases``); without it, the installed ones."""
+    """The releases in ``KVMESH_RELEASES`` (``make test-releases``), or else the installed ones."""
     if folders := os.environ.get("KVMESH_RELEASES", "").split():
         return [Release(Path(folder)) for folder in folders]
     specs = filter(None, map(importlib.util.find_spec, ("vllm", "sglang")))
@@ -67,6 +70,6 @@ def releases():
 
 
 def every_release(*engines):
-    chosen = [one for one in releases() if one.engine in engines]
+    chosen = [release for release in releases() if release.engine in engines]
     missing = pytest.param(None, marks=pytest.mark.skip(f"{' or '.join(engines)} is not installed: make test-releases"))
     return pytest.mark.parametrize("release", chosen or [missing], ids=str)

@@ -1,6 +1,4 @@
-"""What the tests of the engine share: tiny random models, and a stand-in for a connection that keeps chunks in a
-dict.
-"""
+"""Helpers for tests of the transformers engine: tiny random models, and an in-process fake of `kvmesh.Mesh`."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ SMALL: dict[str, Any] = {
 
 
 def build(kind: str, **changes: Any) -> Any:
-    """A tiny random model of a kind that transformers knows."""
+    """A tiny random model. `kind`: a ``model_type`` of transformers."""
     torch.manual_seed(0)
     auto: Any = AutoModelForCausalLM
     return auto.from_config(AutoConfig.for_model(kind, **(SMALL | changes))).eval()
@@ -58,7 +56,7 @@ def llama_config(**changes: Any) -> LlamaConfig:
 
 
 def make_llama(seed: int = 0, dtype: torch.dtype = torch.float32, **changes: Any) -> Any:
-    """A random Llama whose logits are far apart, so that a greedy answer does not hang on rounding."""
+    """A random Llama whose logits are far apart, so that its greedy output does not depend on rounding."""
     torch.manual_seed(seed)
     model: Any = LlamaForCausalLM(llama_config(**changes))  # type: ignore[no-untyped-call]
     model.eval()
@@ -70,7 +68,7 @@ def make_llama(seed: int = 0, dtype: torch.dtype = torch.float32, **changes: Any
 
 
 def save_tiny_model(folder: Path, text: str) -> Path:
-    """A random Llama, with a tokenizer that gives each word of `text` a number. A chat is its messages in a row."""
+    """Save a random Llama, with a tokenizer for the words of `text`. Its chat template concatenates the messages."""
     words = sorted(set(re.findall(r"\w+|[^\w\s]+", text)))
     numbers = {"<unk>": 0} | {word: index + 1 for index, word in enumerate(words)}
     tokenizer = Tokenizer(WordLevel(numbers, "<unk>"))
@@ -86,7 +84,7 @@ def save_tiny_model(folder: Path, text: str) -> Path:
 
 @cache
 def llama() -> Any:
-    """The tiny model that most tests only read."""
+    """A tiny Llama that tests share, and must not modify."""
     return make_llama()
 
 
@@ -97,17 +95,17 @@ def prompt(tokens: int, seed: int = 1) -> torch.Tensor:
 
 def padded(*prompts: torch.Tensor, pad: int = 0) -> tuple[torch.Tensor, torch.Tensor]:
     """Prompts, each ``[1, tokens]``, as one batch padded on the left, and its attention mask."""
-    columns = max(one.shape[1] for one in prompts)
+    columns = max(ids.shape[1] for ids in prompts)
     tokens = torch.full((len(prompts), columns), pad)
     mask = torch.zeros_like(tokens)
-    for row, one in enumerate(prompts):
-        tokens[row, columns - one.shape[1] :] = one[0]
-        mask[row, columns - one.shape[1] :] = 1
+    for row, ids in enumerate(prompts):
+        tokens[row, columns - ids.shape[1] :] = ids[0]
+        mask[row, columns - ids.shape[1] :] = 1
     return tokens, mask
 
 
 class HitStandIn:
-    """The chunks found, handed out one by one; fails before chunk `fail_at` when told to."""
+    """A fake hit that yields its chunks one by one. With `fail_at`, it raises before the chunk of that index."""
 
     def __init__(self, views: list[torch.Tensor], fetched: int, fail_at: int | None) -> None:
         self.views = views
@@ -132,13 +130,13 @@ class HitStandIn:
     def __exit__(self, *_: object) -> None:
         self.released = True
         for view in self.views:
-            view.fill_(float("nan"))  # what is used after the release shows
+            view.fill_(float("nan"))  # exposes any use after the release
         if self.ran_out:
             raise LeaseError("the leases of this hit ran out")
 
 
 class MeshStandIn:
-    """As much of `kvmesh.Mesh` as an engine uses, in this process."""
+    """The methods of `kvmesh.Mesh` that the transformers engine calls, over a dict."""
 
     def __init__(self) -> None:
         self.socket = "/nonexistent/agent.sock"
@@ -153,11 +151,11 @@ class MeshStandIn:
         self.fail_at: int | None = None
         self.fetched = 0
         self.promised = 0
-        """How many chunks more a lookup expects than a get then gives."""
+        """By how many chunks a lookup overstates what a get returns."""
         self.closed = False
         self.arena_bytes = 1 << 30
         self.pieces: list[tuple[bytes, bool]] = []
-        """Of each get, its parent and whether its chunks are transient."""
+        """For each get, its parent key and whether its chunks are transient."""
 
     def lookup(
         self,
@@ -191,6 +189,7 @@ class MeshStandIn:
         self.rates.append(prefill_tokens_per_s)
         self.asked.append(len(chain))
         self.pieces.append((parent, is_transient))
+
         views = []
         for key in chain:
             if key not in self.chunks:
@@ -201,7 +200,7 @@ class MeshStandIn:
         return self.hits[-1]
 
     def report_request(self, *_: Any, **__: Any) -> None:
-        """It counts nothing."""
+        """Does nothing: the fake keeps no statistics."""
 
     def put(self, space: Namespace, chunks: Mapping[bytes, Callable[[torch.Tensor], None]]) -> Any:
         if self.error is not None:

@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 
 CONTENT = bytes(range(256)) * 4096
 FINGERPRINT = "7a33bd78cde652fb8f7261115a92df64"
-"""Of `CONTENT`, as releases without remembered digests compute it."""
+"""The fingerprint of `CONTENT`, as releases without a digest cache compute it."""
 ENTRY = b"kvmesh-digest 1 1b208d2839093774d36c0e13a3df139e f6928bffca1f5121\n"
 READ_DIGEST = weights._read_digest
 AGE_NS_MIN = digest_cache.AGE_NS_MIN
@@ -52,7 +52,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 
 def overwrite(file: Path) -> None:
-    """Other content with the same inode, size and mtime, as `rsync --inplace --times` leaves it."""
+    """Change a file's content but keep its inode, size and mtime, as `rsync --inplace --times` does."""
     before = file.stat()
 
     def has_another_ctime() -> bool:
@@ -188,7 +188,7 @@ def test_concurrent_ranks_hash_weights_file_only_once(file: Path, reads: Mock, m
     clock = SimpleNamespace(sleep=sleep, monotonic=time.monotonic, time_ns=time.time_ns)
     monkeypatch.setattr(digest_cache, "time", clock)
     reads.side_effect = read_late
-    with ThreadPoolExecutor(8) as ranks:  # each opens the entry itself, so they lock as processes do
+    with ThreadPoolExecutor(8) as ranks:  # each thread opens the entry itself, so they lock as processes do
         assert list(ranks.map(weights_fingerprint, [file] * 8)) == [FINGERPRINT] * 8
     assert reads.call_count == 1
 
@@ -202,7 +202,7 @@ with open(sys.argv[1], "rb") as file:
 """
 
 
-@pytest.mark.slow  # a process
+@pytest.mark.slow  # starts a process
 def test_hung_or_killed_digest_reader_does_not_block_others(
     file: Path, folder: Path, reads: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

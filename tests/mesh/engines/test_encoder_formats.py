@@ -17,7 +17,7 @@ from kvmesh.engines.vllm.encoder import outputs
 
 
 class Recorder:
-    """A link to an empty mesh. It records each chunk as the first digits of namespace, key and a digest of bytes."""
+    """A link to an empty mesh. For each chunk it records the first digits of its namespace, key and content hash."""
 
     def __init__(self) -> None:
         self.chunks: list[str] = []

@@ -17,38 +17,40 @@ from tests.mesh.engines.engine_source import every_release
 
 ROOT = Path(__file__).parents[3]
 READERS = {"getattr": 3, "hasattr": 2, "_about": 2}
-"""Functions that read an attribute which may be missing, if they have at least so many positional arguments."""
+"""Functions that tolerate a missing attribute, and the number of positional arguments that they need for that."""
 
 
 def strings_in(node, tree):
-    """The strings of an expression, through the loops and assignments of a module that give its names their values."""
+    """The strings that an expression can evaluate to, following the module's loops and assignments."""
     if isinstance(node, ast.Constant):
         return {node.value}
     if isinstance(node, ast.Tuple):
-        return set().union(*(strings_in(one, tree) for one in node.elts))
+        return set().union(*(strings_in(element, tree) for element in node.elts))
     sources = []
     for scope in scopes_of(node, tree):
-        for one in ast.walk(scope) if scope is not tree else tree.body:
-            if isinstance(one, (ast.For, ast.comprehension)) and node.id in re.findall(r"\w+", ast.unparse(one.target)):
-                sources.append(one.iter.body if isinstance(one.iter, ast.IfExp) else one.iter)
-            elif isinstance(one, ast.Assign) and ast.unparse(one.targets[0]) == node.id:
-                sources.append(one.value)
-        if sources := [one for one in sources if isinstance(one, (ast.Name, ast.Tuple))]:
-            return set().union(*(strings_in(one, tree) for one in sources))
+        for child in ast.walk(scope) if scope is not tree else tree.body:
+            if isinstance(child, (ast.For, ast.comprehension)) and node.id in re.findall(
+                r"\w+", ast.unparse(child.target)
+            ):
+                sources.append(child.iter.body if isinstance(child.iter, ast.IfExp) else child.iter)
+            elif isinstance(child, ast.Assign) and ast.unparse(child.targets[0]) == node.id:
+                sources.append(child.value)
+        if sources := [source for source in sources if isinstance(source, (ast.Name, ast.Tuple))]:
+            return set().union(*(strings_in(source, tree) for source in sources))
     return {f"<{node.id}>"}
 
 
 def scopes_of(node, tree):
     """The loops and functions around a node, the innermost first, and the module."""
     kinds = (ast.For, ast.FunctionDef, ast.ListComp, ast.DictComp, ast.GeneratorExp, ast.Module)
-    return [one for one in ast.walk(tree) if isinstance(one, kinds) and node in ast.walk(one)][::-1]
+    return [scope for scope in ast.walk(tree) if isinstance(scope, kinds) and node in ast.walk(scope)][::-1]
 
 
 def read_with_default(engine):
     found = set()
     for path in (ROOT / "mesh/engines" / engine).rglob("*.py"):
         tree = ast.parse(path.read_text())
-        for call in (one for one in ast.walk(tree) if isinstance(one, ast.Call)):
+        for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
             if len(call.args) >= READERS.get(ast.unparse(call.func), 99):
                 found |= strings_in(call.args[1], tree)
     return found

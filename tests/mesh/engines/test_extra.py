@@ -12,7 +12,7 @@ from kvmesh.engines.extra import needs
 
 
 class Absent:
-    """Finds no package of this name, whatever is installed."""
+    """An import finder that hides one package, even if it is installed."""
 
     def __init__(self, package: str) -> None:
         self._package = package

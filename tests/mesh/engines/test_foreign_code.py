@@ -39,11 +39,11 @@ def save_with_code(folder: Path, layers: str = "scale = 1", **config: Any) -> Pa
 
 @engines
 def test_remote_code_is_fingerprinted_by_content(revision: Callable[..., str], tmp_path: Path) -> None:
-    one, same = save_with_code(tmp_path / "one"), save_with_code(tmp_path / "same")
+    original, same = save_with_code(tmp_path / "one"), save_with_code(tmp_path / "same")
     other = save_with_code(tmp_path / "other", "scale = 2")
-    assert revision(one) == revision(same) != revision(other)
-    assert revision(one, trusted=False) == revision(other, trusted=False)  # the engine does not load it
-    assert revision(one, named="v1") == revision(other, named="v1")  # the user's name stands for the code, too
+    assert revision(original) == revision(same) != revision(other)
+    assert revision(original, trusted=False) == revision(other, trusted=False)  # the engine never loads untrusted code
+    assert revision(original, named="v1") == revision(other, named="v1")  # an explicit revision covers the code too
 
 
 def test_remote_code_is_found_via_processor_config_or_other_repository(tmp_path: Path) -> None:
@@ -77,8 +77,8 @@ def test_model_plugin_package_is_fingerprinted_by_content(
     added = vllm.model_revision(config), sglang_revision(folder)
     package.write_text("scale = 2")
     changed = vllm.model_revision(config), sglang_revision(folder)
-    for one in zip(before, added, changed, strict=True):
-        assert len(set(one)) == 3
+    for revisions in zip(before, added, changed, strict=True):
+        assert len(set(revisions)) == 3
 
 
 def test_engine_package_is_not_fingerprinted(package: Path) -> None:

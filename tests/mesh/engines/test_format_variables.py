@@ -34,7 +34,7 @@ READ = re.compile(
 
 
 def read_by_writers(release):
-    """The variables that the files which write the KV cache read."""
+    """The environment variables that are read by the engine's modules that write the KV cache."""
     engine = release.engine
     texts = (text for path, text in release.texts.items() if re.match(SEARCHED[engine], str(path)))
     return {name for text in texts if re.search(WRITES_CACHE[engine], text) for name in READ.findall(text)}
@@ -118,7 +118,8 @@ def test_listed_env_var_defaults_match_engine_source(release):
 
     for name, default in IN_NAMESPACE[release.engine].items():
         declared = re.search(rf"^    {name}(?: = Env\w+\(|: .* = )\"?([\w]*)", source, re.MULTILINE)
-        if declared and name not in variables.VLLM_STATES:  # that one is None, which means SD
+        # VLLM declares the state layout's default as None, which means SD.
+        if declared and name not in variables.VLLM_STATES:
             assert spellings.get(declared[1], declared[1]) == default, name
 
 

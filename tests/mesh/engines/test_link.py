@@ -37,7 +37,7 @@ class Connection:
 
 
 class Agent:
-    """Something to connect to, which can be down, and a clock."""
+    """A fake agent that can be down, with a manual clock."""
 
     def __init__(self) -> None:
         self.up = True
@@ -66,7 +66,7 @@ def fail(link: AgentLink, reason: str) -> None:
 
 @contextmanager
 def no_answers(agents: LocalAgents) -> Iterator[None]:
-    """Within it clients can connect to the agents, and wait for the answer to their hello."""
+    """Block the agents' event loop: clients can connect, but get no response to their hello."""
     go_on = threading.Event()
     agents._loop.call_soon_threadsafe(go_on.wait, 20)
     try:
@@ -87,7 +87,7 @@ def test_failed_agent_is_not_retried_during_backoff() -> None:
     link = agent.link()
     first = use(link)
     fail(link, "it went away")
-    for _ in range(20):  # asking too early changes nothing
+    for _ in range(20):  # calls during the backoff do not extend it
         with pytest.raises(AgentUnavailableError, match="it went away"):
             use(link)
     agent.now += ENGINE_RECONNECT_INTERVAL_MIN_S
@@ -159,7 +159,7 @@ def test_a_forked_child_has_a_connection_of_its_own(agents: LocalAgents) -> None
     chain = chain_of(SPACE, 3)
     put(agents.mesh("a"), SPACE, chain)
     link = AgentLink(connect_to(agents.directory / "a.sock"))
-    with link._lock:  # as a thread does that connects meanwhile
+    with link._lock:  # as if another thread were connecting during the fork
         child = os.fork()
         if child == 0:
             signal.alarm(20)
@@ -177,7 +177,7 @@ def test_aborted_load_releases_its_leases_immediately(agents: LocalAgents) -> No
 
     with kvmesh.connect(agents.directory / "a.sock") as mesh:
         put(mesh, SPACE, chain)
-        gc.disable()  # it would hide an error that keeps the last view
+        gc.disable()  # a collection would hide an exception that still references the last view
         try:
             loaded = AgentLink(lambda: mesh, mesh=mesh).load(SPACE, chain, give_up)
             assert (loaded.count, loaded.reason) == (1, "the request has finished")

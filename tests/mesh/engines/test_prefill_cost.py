@@ -35,7 +35,7 @@ def test_prefill_cost_fit_is_robust_to_noise_outliers_and_many_short_prompts(see
     def disturb(seconds):
         return seconds * rng.uniform(0.95, 1.05) * (20 if rng.random() < 0.03 else 1)
 
-    prefill(rate, 2048, disturb=lambda seconds: 100 * seconds)  # kernels are compiled
+    prefill(rate, 2048, disturb=lambda seconds: 100 * seconds)  # an outlier, as when kernels are compiled
     prefill(rate, 100_000, disturb=disturb)
     for _ in range(500):
         prefill(rate, rng.randrange(100, 5000), disturb=disturb)
@@ -100,7 +100,7 @@ def test_configured_deadline_overrides_adaptive_deadline_and_break_even_rate():
 
 
 def ends_at(pace, load_s, rivals=1.0):
-    """The share of a load at which it ends, if all of it takes `load_s`."""
+    """The share of a load that is done when it is aborted; 1 if it completes. The whole load takes `load_s`."""
     shares = [piece / 100 for piece in range(100)]
     return next((done for done in shares if (done + 0.01) * load_s > pace.due_s(done, done + 0.01, rivals)), 1.0)
 

@@ -19,7 +19,7 @@ COMMIT = "0123456789abcdef0123456789abcdef01234567"
 
 
 def hub_folder(cache: Path, name: str, listed: tuple[str, ...]) -> Path:
-    """A repository in the cache of the Hub as an engine leaves it: of the files that are listed, it has three."""
+    """Create a partly downloaded repository in the Hugging Face cache: it has three of the `listed` files."""
     repository = cache / f"models--{name.replace('/', '--')}"
     folder = repository / "snapshots" / COMMIT
     folder.mkdir(parents=True)

@@ -12,7 +12,7 @@ import pytest
 
 pytest.importorskip("vllm", reason="vLLM is not installed here: make test-vllm")
 
-if True:  # after the check
+if True:  # these imports need vLLM, so they follow the skip
     import tests.mesh.engines.vllm.real_scheduler  # noqa: F401 - this import selects vLLM's CPU platform
 
     # isort: split
@@ -93,7 +93,7 @@ def dumped(tools):
 
 
 def of_request(path, body, *, merges_system):
-    """The messages, the tools, and the request that has the template's keywords."""
+    """Convert a request as vLLM does. Returns its messages, its tools, and the object with the template's arguments."""
     if path == RESPONSES:
         request = ResponsesRequest.model_validate(body)
         messages = construct_input_messages(request_instructions=request.instructions, request_input=request.input)
@@ -121,7 +121,8 @@ def for_template(config, content_format, messages, tools, request):
     conversation, *_ = parse_chat_messages(messages, config, content_format)
     keywords = chat_params(request).chat_template_kwargs
     names = ("reasoning_effort", "enable_thinking", "add_generation_prompt", "continue_final_message")
-    return conversation, json.dumps(tools), [keywords.get(name) for name in names]  # the order of a tool's keys counts
+    # JSON preserves the order of a tool's keys.
+    return conversation, json.dumps(tools), [keywords.get(name) for name in names]
 
 
 @pytest.mark.parametrize("content_format", ["string", "openai"])

@@ -1,7 +1,7 @@
-"""SGLang as its storage backend sees it: the real one where it is installed (`make test-sglang`), else stand-ins.
+"""The SGLang classes that the storage backend uses: the real ones if installed (`make test-sglang`), else stubs.
 
-So the tests of the backend run in both places, and what the stand-ins promise is what SGLang keeps. Importing this
-module makes `sglang` importable.
+The backend's tests run against both, which checks the stubs against SGLang. Importing this module makes `sglang`
+importable.
 """
 
 from __future__ import annotations
@@ -26,12 +26,16 @@ from unittest import mock
 
 import torch
 
-PAGE, LAYERS, HEADS, HEAD_DIM, PAGES = 4, 3, 2, 8, 12
+PAGE = 4
+LAYERS = 3
+HEADS = 2
+HEAD_DIM = 8
+PAGES = 12
 Fields = SimpleNamespace
 
 
 def installed() -> bool:
-    """Whether SGLang itself is here."""
+    """Whether the real SGLang is installed."""
     try:
         importlib.metadata.version("sglang")
     except importlib.metadata.PackageNotFoundError:
@@ -43,9 +47,9 @@ REAL = installed()
 LAYOUTS = ["layer_first", "page_first", *(["page_first_direct", "page_head"] if REAL else [])]
 
 
-# --- stand-ins -------------------------------------------------------------------------------------------------------
+# --- stubs -----------------------------------------------------------------------------------------------------------
 class _Storage:
-    """The base class: what is not abstract in it."""
+    """A stub of `HiCacheStorage`, with its non-abstract methods."""
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         self.mem_pool_host = mem_pool_host
@@ -76,7 +80,7 @@ class _Metrics:
 
 
 class _Updater:
-    """What replaces an engine's weights: the last steps of all ways to do so."""
+    """A stub of SGLang's weight updater, with the methods that end every kind of weight update."""
 
     def flush_cache_after_weight_update(self, request: Any, success: bool, message: str) -> tuple[bool, str]:
         return success, message
@@ -88,16 +92,16 @@ class _Updater:
 
 
 class _Controller:
-    """What calls a storage backend."""
+    """A stub of `HiCacheController`, which calls the storage backend."""
 
     def reset(self) -> None:
-        """The cache was emptied."""
+        """SGLang calls this when it flushes its cache."""
 
 
 class _Hooks:
-    """Of the plug-ins, those that run after a method."""
+    """A stub of SGLang's `HookRegistry`. It supports only hooks that run after a method."""
 
-    waiting: list[tuple[str, Callable[..., Any]]] = []  # noqa: RUF012 - one for the process, as SGLang's
+    waiting: list[tuple[str, Callable[..., Any]]] = []  # noqa: RUF012 - shared by the process, as in SGLang
 
     @classmethod
     def register(cls, target: str, hook: Callable[..., Any], _: Any) -> None:
@@ -106,7 +110,8 @@ class _Hooks:
     @classmethod
     def apply_hooks(cls) -> None:
         for target, hook in cls.waiting:
-            owner, name = pkgutil.resolve_name(target.rpartition(".")[0]), target.rpartition(".")[2]
+            owner = pkgutil.resolve_name(target.rpartition(".")[0])
+            name = target.rpartition(".")[2]
             original = getattr(owner, name)
 
             def around(*args: Any, _original: Any = original, _hook: Any = hook) -> Any:
@@ -119,12 +124,18 @@ class _Hooks:
 
 
 class _Pool:
-    """A host pool for multi-head attention, on this machine's memory."""
+    """A stub of SGLang's host pool for multi-head attention."""
 
     def __init__(self, layout: str) -> None:
-        self.layout, self.page_size, self.dtype = layout, PAGE, torch.bfloat16
-        self.layer_num, self.target_layer_num, self.head_num, self.head_dim = LAYERS, LAYERS, HEADS, HEAD_DIM
-        self.start_layer, self.end_layer = 0, LAYERS
+        self.layout = layout
+        self.page_size = PAGE
+        self.dtype = torch.bfloat16
+        self.layer_num = LAYERS
+        self.target_layer_num = LAYERS
+        self.head_num = HEADS
+        self.head_dim = HEAD_DIM
+        self.start_layer = 0
+        self.end_layer = LAYERS
         tokens = PAGES * PAGE
         order = {"layer_first": (LAYERS, tokens), "page_first": (tokens, LAYERS)}
         if layout not in order:
@@ -148,7 +159,7 @@ class _Pool:
         return [run.data_ptr() for run in runs], [run.nbytes for run in runs]
 
 
-_Pool.__name__ = "MHATokenToKVPoolHost"  # the backend goes by the name
+_Pool.__name__ = "MHATokenToKVPoolHost"  # the backend identifies pools by class name
 
 
 def _stand_in() -> None:
@@ -183,10 +194,10 @@ def _stand_in() -> None:
 
 
 def _without_torchvision() -> None:
-    """SGLang imports it for pictures only, and its build for a CPU is not on the package index."""
+    """Stub torchvision: SGLang needs it only for images, and its CPU build is not on PyPI."""
     from transformers.utils import is_torchvision_available
 
-    assert not is_torchvision_available()  # remembered: transformers itself goes on without it
+    assert not is_torchvision_available()  # transformers caches the result, and so never imports the stub
 
     class Absent(ModuleType):
         def __getattr__(self, name: str) -> Any:
@@ -201,7 +212,7 @@ def _without_torchvision() -> None:
 
 if REAL:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # its kernels say that there is no GPU
+        warnings.simplefilter("ignore")  # SGLang's kernel modules warn that there is no GPU
         _without_torchvision()
         for name in ("managers.scheduler_components.weight_updater", "mem_cache.pool_host.mha"):
             importlib.import_module(f"sglang.srt.{name}")
@@ -209,9 +220,10 @@ else:
     _stand_in()
 
 
-# --- what tests use --------------------------------------------------------------------------------------------------
+# --- helpers for tests -----------------------------------------------------------------------------------------------
 def memory_to_spare() -> AbstractContextManager[None]:
-    """Within it pools are made however little memory is free: SGLang else wants 10 GB left beside the smallest."""
+    """A context in which pools can be created with little free memory. By default SGLang requires 10 GB to stay
+    free."""
     if not REAL:
         return nullcontext()
     from sglang.srt.mem_cache.pool_host.base import host_memory_budget_scope
@@ -253,7 +265,7 @@ def _real_pool(layout: str) -> Any:
 
 
 def storage_config(extra: dict[str, Any], **changes: Any) -> Any:
-    """What SGLang tells a backend of the engine."""
+    """The `HiCacheStorageConfig` that SGLang passes to a backend."""
     fields: dict[str, Any] = {
         "tp_rank": 0, "tp_size": 1, "pp_rank": 0, "pp_size": 1, "attn_cp_rank": 0, "attn_cp_size": 1,
         "is_mla_model": False, "enable_storage_metrics": False, "is_page_first_layout": True, "model_name": "served",
@@ -268,7 +280,7 @@ def storage_config(extra: dict[str, Any], **changes: Any) -> Any:
 
 
 def server_args(model: Path, **changes: Any) -> Any:
-    """As many of SGLang's arguments as matter."""
+    """A stub of `ServerArgs`, with the fields that the backend reads."""
     fields: dict[str, Any] = {
         "model_path": str(model), "revision": None, "download_dir": None, "load_format": "auto", "dtype": "auto",
         "quantization": None, "kv_cache_dtype": "auto", "rl_quant_profile": None, "json_model_override_args": "{}",
@@ -279,12 +291,12 @@ def server_args(model: Path, **changes: Any) -> Any:
 
 
 def save_model(folder: Path, weights: bytes = b"weights", **config: Any) -> Path:
-    """A folder as a model's is, for those who only read it."""
+    """Create a model folder that can be fingerprinted, but not loaded."""
     folder.mkdir(exist_ok=True)
     fields = {"model_type": "llama", "num_hidden_layers": LAYERS, "hidden_size": 64, "torch_dtype": "bfloat16"}
     (folder / "config.json").write_text(json.dumps(fields | config))
     (folder / "model.safetensors").write_bytes(weights)
-    (folder / "adapter_config.json").write_text('{"lora_alpha": 16}')  # where it stands for an adapter
+    (folder / "adapter_config.json").write_text('{"lora_alpha": 16}')  # so that it also serves as a LoRA adapter
     return folder
 
 
@@ -302,7 +314,7 @@ def places(*pages: int) -> torch.Tensor:
 
 
 def contents(pool: Any, *pages: int) -> list[torch.Tensor]:
-    """Pages as SGLang reads them."""
+    """Copies of these pages, read with the pool's own accessor."""
     return [pool.get_data_page(page * PAGE, flat=True).clone() for page in pages]
 
 
@@ -312,7 +324,7 @@ def equal(some: list[torch.Tensor], others: list[torch.Tensor]) -> bool:
 
 
 def weights_read() -> None:
-    """Wait until every backend knows what its weights are."""
+    """Wait until every backend has fingerprinted its weights."""
     for thread in threading.enumerate():
         if thread.name == "kvmesh-weights":
             thread.join(10)
@@ -321,22 +333,22 @@ def weights_read() -> None:
 def _updater() -> Any:
     from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager as Updater
 
-    made = object.__new__(Updater)
-    made.flush_cache = lambda empty_cache: True
-    made.tp_worker = SimpleNamespace(weight_update_runners=list)
-    made.scheduler = SimpleNamespace(wait_for_launched_forward=lambda: None)
-    made.draft_worker = made.tp_cpu_group = made._session = None
-    return made
+    updater = object.__new__(Updater)
+    updater.flush_cache = lambda empty_cache: True
+    updater.tp_worker = SimpleNamespace(weight_update_runners=list)
+    updater.scheduler = SimpleNamespace(wait_for_launched_forward=lambda: None)
+    updater.draft_worker = updater.tp_cpu_group = updater._session = None
+    return updater
 
 
 def replace_weights() -> None:
-    """As SGLang's last step of most ways to do so."""
+    """Make the call that ends most kinds of weight update in SGLang."""
     request = SimpleNamespace(flush_cache=True, torch_empty_cache=False)
     assert _updater().flush_cache_after_weight_update(request, True, "done") == (True, "done")
 
 
 def replace_weights_by_rdma(*, begun: bool = True) -> bool:
-    """As SGLang's last step when another process wrote them; whether it was one."""
+    """Make the call that ends a weight update written by another process. Returns whether SGLang accepted it."""
     updater = _updater()
     if begun:
         updater._session = SimpleNamespace(loaded_weights=False, selector="all")
@@ -346,7 +358,7 @@ def replace_weights_by_rdma(*, begun: bool = True) -> bool:
 
 
 def empty_cache() -> None:
-    """As SGLang does when it is asked to."""
+    """Reset the cache controller, as SGLang does when it flushes its cache."""
     from sglang.srt.managers.cache_controller import HiCacheController
 
     queues = {name: [] for name in ("write_queue", "load_queue", "ack_write_queue", "ack_load_queue")}

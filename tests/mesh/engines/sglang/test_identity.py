@@ -22,10 +22,10 @@ def model_of(folder: Path, **changes: Any) -> identity.ServedModel:
 
 
 def test_model_identity_is_independent_of_path(tmp_path: Path) -> None:
-    one, other = (save_model(tmp_path / name) for name in "ab")
-    assert model_of(one) == model_of(other) == model_of(one, dtype="bfloat16")
-    assert model_of(one) == model_of(one, model_impl="auto") == model_of(one, model_impl="sglang")
-    assert model_of(one).name == "llama 3x64"
+    folder, other = (save_model(tmp_path / name) for name in "ab")
+    assert model_of(folder) == model_of(other) == model_of(folder, dtype="bfloat16")
+    assert model_of(folder) == model_of(folder, model_impl="auto") == model_of(folder, model_impl="sglang")
+    assert model_of(folder).name == "llama 3x64"
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_lora_adapter_is_fingerprinted_in_every_lora_paths_form(tmp_path: Path) 
     ]
     assert len({model_of(model, lora_paths=form).revision for form in forms}) == 1
     assert model_of(model, lora_paths=[f"sql={other}"]).revision != model_of(model, lora_paths=forms[0]).revision
-    swapped = [[f"sql={one}", f"chat={two}"] for one, two in ((copy, other), (other, copy))]
+    swapped = [[f"sql={sql}", f"chat={chat}"] for sql, chat in ((copy, other), (other, copy))]
     assert len({model_of(model, lora_paths=form).revision for form in swapped}) == 2, "pages have the names alone"
     assert model_of(model, lora_paths=[str(copy)]) == model_of(model, lora_paths=[f"{copy}={copy}"])
     step = save_model(tmp_path / "step=3")
@@ -96,7 +96,7 @@ def test_explicit_revision_replaces_only_the_weights_fingerprint(tmp_path: Path)
         {"quantization": "fp8"},
         {"json_model_override_args": '{"rope_theta": 9}'},
     )
-    assert len({named(folder), *(named(folder, **one) for one in settings)}) == 4
+    assert len({named(folder), *(named(folder, **changes) for changes in settings)}) == 4
     assert identity.model_of(server_args(tmp_path / "gone"), name="mine", revision="1").name == "mine"
 
 

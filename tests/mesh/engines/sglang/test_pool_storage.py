@@ -36,7 +36,7 @@ class Hit:
 
 
 class FailingMesh:
-    """A connection whose gets give `good` chunks of ones, and then `error`, at once or as the hit is released."""
+    """A mesh whose gets yield `good` chunks of ones, and then raise `error`: at once, or when the hit is released."""
 
     def __init__(self, good: int, error: Exception, *, at_the_end: bool = False) -> None:
         self.good, self.error, self.at_the_end = good, error, at_the_end

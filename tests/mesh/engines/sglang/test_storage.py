@@ -32,7 +32,7 @@ if True:  # after the support module, which makes SGLang importable
     from kvmesh.engines.sglang.steps import _free_tokens, _is_paused
 
 Attach = Callable[..., Any]
-"""attach(agent, pool, **what differs): a backend as SGLang makes and registers it."""
+"""``attach(agent, pool, **overrides)`` creates a backend and registers its pool, as SGLang does."""
 
 
 @pytest.fixture
@@ -42,8 +42,8 @@ def model(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def attach(agents: LocalAgents, model: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Attach]:
-    made: list[Any] = []
-    monkeypatch.setattr(updates._updates, "seen", False)  # and after the test again: it is the process's
+    backends: list[Any] = []
+    monkeypatch.setattr(updates._updates, "seen", False)  # process-wide state, which is restored after the test
     monkeypatch.setenv("XDG_STATE_HOME", str(model.parent / "state"))
 
     def make(agent: str, pool: Any, *, args: Any = None, extra: dict[str, Any] | None = None, **config: Any) -> Any:
@@ -54,14 +54,14 @@ def attach(agents: LocalAgents, model: Path, monkeypatch: pytest.MonkeyPatch) ->
             extra or {}
         )
         storage = MeshStorage(engine.storage_config(settings, **config), {})
-        made.append(storage)
+        backends.append(storage)
         engine.weights_read()
         storage.register_mem_pool_host(pool)
         storage.register_mem_host_pool_v2(pool, "kv")
         return storage
 
     yield make
-    for storage in made:
+    for storage in backends:
         storage.close()
 
 
@@ -108,7 +108,7 @@ def test_single_page_set_get_and_exists(agents: LocalAgents, attach: Attach, cap
     assert storage.set("ab", page), "again is no error"
     assert storage.exists("ab")
     assert torch.equal(storage.get("ab"), page), "without a target it makes one"
-    with caplog.at_level(logging.CRITICAL, logger="sglang.kvmesh"):  # a record would keep the arena
+    with caplog.at_level(logging.CRITICAL, logger="sglang.kvmesh"):  # a log record would keep the arena mapped
         assert not storage.set("cd", page[1:]), "a page of another size"
     assert not storage.set("cd")
     assert not storage.exists("cd")
@@ -164,7 +164,7 @@ def test_only_one_rank_saves_replicated_pages(agents: LocalAgents, attach: Attac
     assert agents.do(agent.store.stats).chunks == 0
 
 
-@pytest.mark.slow  # a lost agent is left alone for a second
+@pytest.mark.slow  # a backend waits a second before it reconnects
 def test_unavailable_agent_causes_only_misses(
     agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -201,24 +201,24 @@ def test_mismatched_host_indices_and_keys_are_a_miss(
 def test_clear_hides_stored_pages_only_from_the_engine_that_called_it(agents: LocalAgents, attach: Attach) -> None:
     agents.start("a")
     names = page_names(2)
-    one, other = attach("a", host_pool("page_first")), attach("a", host_pool("page_first"))
-    assert all(one.batch_set_v1(names, places(0, 1)))
-    one.clear()
-    assert (one.batch_exists(names), other.batch_exists(names)) == (0, 2)
-    assert all(one.batch_set_v1(names[:1], places(0)))
+    storage, other = attach("a", host_pool("page_first")), attach("a", host_pool("page_first"))
+    assert all(storage.batch_set_v1(names, places(0, 1)))
+    storage.clear()
+    assert (storage.batch_exists(names), other.batch_exists(names)) == (0, 2)
+    assert all(storage.batch_set_v1(names[:1], places(0)))
     other.clear()
-    assert (one.batch_exists(names), other.batch_exists(names)) == (1, 1)
+    assert (storage.batch_exists(names), other.batch_exists(names)) == (1, 1)
 
 
 def test_weight_update_switches_to_private_namespace(agents: LocalAgents, attach: Attach) -> None:
     agents.start("a")
     names = page_names(2)
-    one, other = attach("a", host_pool("page_first")), attach("a", host_pool("page_first"))
-    assert all(one.batch_set_v1(names, places(0, 1)))
+    storage, other = attach("a", host_pool("page_first")), attach("a", host_pool("page_first"))
+    assert all(storage.batch_set_v1(names, places(0, 1)))
     engine.replace_weights()
-    assert (one.batch_exists(names), other.batch_exists(names)) == (0, 0)
-    assert all(one.batch_set_v1(names, places(2, 3)))
-    assert (one.batch_exists(names), other.batch_exists(names)) == (2, 0)
+    assert (storage.batch_exists(names), other.batch_exists(names)) == (0, 0)
+    assert all(storage.batch_set_v1(names, places(2, 3)))
+    assert (storage.batch_exists(names), other.batch_exists(names)) == (2, 0)
     assert attach("a", host_pool("page_first")).batch_exists(names) == 0, "its files are not what it computes with"
     named = {"extra": {"revision": "step 2"}}
     assert all(attach("a", host_pool("page_first"), **named).batch_set_v1(names, places(2, 3)))
@@ -245,7 +245,7 @@ def test_get_stats_returns_transfers_since_last_call(agents: LocalAgents, attach
     names = page_names(3)
     storage = attach("a", host_pool("page_first"), enable_storage_metrics=True)
     storage.batch_set_v1(names[:2], places(0, 1))
-    storage.batch_set_v1(names[:2], places(0, 1))  # nothing to do
+    storage.batch_set_v1(names[:2], places(0, 1))  # these pages are already stored
     storage.batch_get_v1(names, places(2, 3, 4))
     stats = storage.get_stats()
     assert (stats.backup_pgs, stats.prefetch_pgs) == ([2], [2])
@@ -267,7 +267,7 @@ def test_after_close_everything_is_a_miss(agents: LocalAgents, attach: Attach) -
 
 
 @pytest.mark.parametrize(
-    ("extra", "said"),
+    ("extra", "message"),
     [
         ({"deadline_s": "soon"}, "'deadline_s' cannot be 'soon'"),
         ({"deadline_s": True}, "'deadline_s' cannot be True"),
@@ -275,8 +275,8 @@ def test_after_close_everything_is_a_miss(agents: LocalAgents, attach: Attach) -
         ({"tenant": 7}, "'tenant' cannot be 7"),
     ],
 )
-def test_invalid_setting_is_rejected(extra: dict[str, Any], said: str) -> None:
-    with pytest.raises(ValueError, match=said):
+def test_invalid_setting_is_rejected(extra: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         MeshStorage(engine.storage_config({"backend_name": "kvmesh", "prefetch_threshold": 1, **extra}), {})
 
 
@@ -295,7 +295,7 @@ def test_small_pages_are_shared_with_a_warning(
 
 
 class Unheard(SimpleNamespace):
-    """A pool that nobody knows."""
+    """A host pool of a class that kvmesh does not know."""
 
 
 def test_unsupported_pool_type_disables_hits_for_all_pools(
@@ -324,7 +324,7 @@ def test_multi_pool_hit_is_limited_to_prefix_that_all_pools_have(agents: LocalAg
     storage.register_mem_host_pool_v2(indexer, "indexer")
     names = page_names(8)
     assert all(storage.batch_set_v1(names, places(*range(8))))
-    # The window was saved at two ends only: after 4 pages and after 7.
+    # The sliding window is saved at only two positions: after 4 pages and after 7.
     ends = [*names[2:4], *names[5:7]]
     saved = storage.batch_set_v2(
         [transfer("swa", ends, places(0, 1, 2, 3)), transfer("indexer", names[:6], places(*range(6)))]

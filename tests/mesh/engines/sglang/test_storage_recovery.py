@@ -19,7 +19,7 @@ NAMES = page_names(4)
 
 
 def save_last(storage):
-    """As SGLang saves a page behind three that it has passed before."""
+    """Save the fourth page, with the first three as its prefix keys, as SGLang does."""
     assert storage.batch_set_v1(NAMES[3:], places(3), engine.Fields(prefix_keys=NAMES[:3])) == [True]
 
 
@@ -78,7 +78,7 @@ def test_lost_pages_are_not_resaved_after_weight_update(saved):
 
 @pytest.fixture
 def slow_weights(monkeypatch):
-    """The weights are read when the test calls this."""
+    """Delay the fingerprinting of weights until the test calls the fixture's function."""
     may_end, read, wait = threading.Event(), identity.weights_fingerprint, engine.weights_read
     monkeypatch.setattr(identity, "weights_fingerprint", lambda path: may_end.wait(10) and read(path))
     monkeypatch.setattr(engine, "weights_read", lambda: may_end.is_set() and wait())

@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.model, pytest.mark.cluster, pytest.mark.slow]  # real agent processes take a second to start
 NEW = 8
-DEADLINE_S = 10.0  # generous: what is tested is what arrives, not how fast
+DEADLINE_S = 10.0  # generous, since these tests do not measure speed
 
 
 def engine_at(socket: Path) -> MeshModel:

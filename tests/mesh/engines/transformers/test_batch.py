@@ -41,7 +41,7 @@ def ask(mesh: Any, *prompts: torch.Tensor, model: Any = None, **options: Any) ->
     return result
 
 
-# --- rows and columns ---
+# --- rows and columns ------------------------------------------------------------------------------------------------
 def test_batch_is_split_into_rows_with_left_padding_stripped() -> None:
     rows = rows_of(*padded(prompt(7), prompt(3, seed=2)))
     assert [row.padding for row in rows] == [0, 4]
@@ -91,19 +91,19 @@ def test_trailing_padding_is_stripped_from_answer() -> None:
     assert without_filling(torch.tensor([0, 0]), 0).tolist() == [0]
 
 
-# --- what is reused ---
+# --- reuse -----------------------------------------------------------------------------------------------------------
 def test_batch_reuses_chunks_of_single_prompts() -> None:
     """The chunks of a padded row are those of the same prompt alone."""
     mesh = MeshStandIn()
     prompts = [prompt(6 * CHUNK + 3, 1), prompt(4 * CHUNK + 5, 2), prompt(5 * CHUNK + 1, 3)]
-    for one in prompts:
-        assert ask(mesh, one).tokens_published >= 4 * CHUNK
+    for row in prompts:
+        assert ask(mesh, row).tokens_published >= 4 * CHUNK
     result = ask(mesh, *prompts)
-    # Row 1 leaves five tokens to compute, and so they all do.
+    # Row 1 has five uncached tokens, so every row prefills five.
     assert result.tokens_reused_by_row == (6 * CHUNK - 2, 4 * CHUNK, 5 * CHUNK - 4)
     assert result.tokens_reused == sum(result.tokens_reused_by_row)
     assert result.tokens_computed == 3 * 5
-    assert result.prompt_tokens == sum(one.shape[1] for one in prompts)
+    assert result.prompt_tokens == sum(row.shape[1] for row in prompts)
     assert result.bypass_reason is result.mesh_error is None
 
 
@@ -152,7 +152,7 @@ def test_batch_fetches_only_chunks_it_can_reuse() -> None:
     result = ask(mesh, known, prompt(6 * CHUNK + 5, seed=7))
     assert result.tokens_reused == 0
     assert not mesh.asked
-    # A short row misses little, so the long one loses little.
+    # A short uncached row forces the long row to recompute only a few tokens.
     result = ask(mesh, known, prompt(CHUNK - 1, seed=8))
     assert result.tokens_reused_by_row == (5 * CHUNK + 6, 0)
 
@@ -160,8 +160,8 @@ def test_batch_fetches_only_chunks_it_can_reuse() -> None:
 def test_batch_reuses_available_prefix_after_stale_lookup() -> None:
     mesh = MeshStandIn()
     prompts = [prompt(4 * CHUNK + 2, 1), prompt(4 * CHUNK + 2, 2)]
-    for one in prompts:
-        ask(mesh, one)
+    for row in prompts:
+        ask(mesh, row)
     gone = engine_of(mesh).space.chain(prompts[1][0])[2]
     del mesh.chunks[gone]
     mesh.promised = 2
@@ -170,12 +170,12 @@ def test_batch_reuses_available_prefix_after_stale_lookup() -> None:
 
 def test_single_padded_prompt_reuses_cache() -> None:
     mesh = MeshStandIn()
-    one = prompt(3 * CHUNK + 2)
-    ask(mesh, one)
-    tokens, mask = (part[1:] for part in padded(prompt(5 * CHUNK), one))
+    single = prompt(3 * CHUNK + 2)
+    ask(mesh, single)
+    tokens, mask = (part[1:] for part in padded(prompt(5 * CHUNK), single))
     result = engine_of(mesh).generate(tokens, attention_mask=mask, max_new_tokens=NEW, do_sample=False)
     assert result.tokens_reused == 3 * CHUNK
-    assert torch.equal(result.answers, ask(mesh, one).answers)
+    assert torch.equal(result.answers, ask(mesh, single).answers)
 
 
 def test_rows_that_end_early_publish_output_without_padding() -> None:
@@ -204,8 +204,8 @@ def work_of(engine: MeshModel, *prompts: torch.Tensor) -> tuple[int, Generation]
 def test_uncached_prompt_is_prefilled_separately_so_other_rows_reuse_cache() -> None:
     model, mesh = make_llama(), MeshStandIn()
     known = [torch.cat([prompt(6 * CHUNK, seed), prompt(4, 9)], dim=1) for seed in (1, 2, 3)]
-    for one in known:
-        ask(mesh, one, model=model)
+    for row in known:
+        ask(mesh, row, model=model)
     new = prompt(6 * CHUNK + 4, seed=7)
     work, result = work_of(engine_of(mesh, model), *known, new)
     assert result.tokens_reused_by_row == (6 * CHUNK,) * 3 + (0,)
@@ -231,7 +231,7 @@ def test_fully_uncached_batch_prefills_each_token_once() -> None:
 
 @pytest.mark.parametrize("kind", ["qwen2", "qwen3", "olmo2", "granite", "gpt2", "opt", "gpt_neox"])
 def test_padded_batch_works_with_rotary_and_learned_positions(kind: str) -> None:
-    """Rotary or learned positions: a padded row must start at 0 in all of them."""
+    """With either kind of position embedding, the first real token of a padded row must have position 0."""
     torch.manual_seed(0)
     sizes = {
         "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 16,
@@ -246,7 +246,7 @@ def test_padded_batch_works_with_rotary_and_learned_positions(kind: str) -> None
     assert ask(mesh, *prompts, model=model).tokens_reused_by_row == (4 * CHUNK - 2, 2 * CHUNK)
 
 
-# --- what cannot be right ---
+# --- unsupported inputs and failures ---------------------------------------------------------------------------------
 def holes(mask: torch.Tensor) -> torch.Tensor:
     changed = mask.clone()
     changed[0, 9] = 0
@@ -270,7 +270,7 @@ def test_masks_other_than_left_padding_bypass_the_mesh(change: Any, reason: str)
     options = {"attention_mask": change(mask), "max_new_tokens": 1, "do_sample": False, "pad_token_id": 0}
     try:
         expected = llama().generate(tokens, **options)
-    except Exception as error:  # noqa: BLE001 - whatever transformers says to such a mask is what the caller gets
+    except Exception as error:  # noqa: BLE001 - the caller must get whatever transformers raises for this mask
         with pytest.raises(type(error)):
             engine.generate(tokens, **options)
     else:
@@ -307,7 +307,7 @@ def test_lease_expiry_during_batch_load_discards_copied_chunks() -> None:
     batch = [torch.cat([shared, prompt(4, seed)], dim=1) for seed in (2, 3, 4)]
     ask(mesh, *batch)
     mesh.ran_out = True
-    result = ask(mesh, *batch)  # what was copied is computed again, once for all three
+    result = ask(mesh, *batch)  # the copied chunks are recomputed, in one prefill for all three rows
     assert "ran out" in str(result.mesh_error)
     assert result.tokens_reused == 0
 

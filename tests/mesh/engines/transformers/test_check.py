@@ -14,7 +14,7 @@ ASKED: list[int] = prompt(60, seed=1)[0].tolist()
 OTHER: list[int] = prompt(60, seed=2)[0].tolist()
 
 
-class Says:
+class FakeTokenizer:
     """A tokenizer that reads the model's first reply as `computed`, and any other one as `other`."""
 
     def __init__(self, computed: str, other: str) -> None:
@@ -27,8 +27,8 @@ class Says:
 
 
 def compared(computed: str, other: str, fact: str, *, state_of: list[int] = OTHER) -> Comparison:
-    """One question, asked on the state of `state_of`."""
-    comparison = Comparison(llama(), Says(computed, other))
+    """Compare one question's response on the KV cache of the tokens `state_of` with that after a full prefill."""
+    comparison = Comparison(llama(), FakeTokenizer(computed, other))
     comparison.add(comparison.reference(ASKED, fact), lambda _: comparison.compute(state_of))
     return comparison
 

@@ -78,14 +78,14 @@ def test_chat_example_reuses_earlier_turns_on_any_node(tmp_path: Path) -> None:
         a = cluster.agent("a")
         b = cluster.agent("b", join=[a.gossip_address])
         arguments = (str(folder), str(a.socket), str(b.socket))
-        said = run(a.socket, "chat.py", *arguments, typed=f"{WORDS * 10}\n" * 4 + "\n")
-    turns = [tuple(map(int, turn)) for turn in re.findall(r"reused (\d+) of (\d+) tokens, (\d+) fetched", said)]
+        output = run(a.socket, "chat.py", *arguments, typed=f"{WORDS * 10}\n" * 4 + "\n")
+    turns = [tuple(map(int, turn)) for turn in re.findall(r"reused (\d+) of (\d+) tokens, (\d+) fetched", output)]
     assert [tokens for _, tokens, _ in turns] == [120, 340, 560, 780]
     assert turns[0] == (0, 120, 0)
-    # Each node has its own last turn in any case; what the other one has just stored it may not know yet.
+    # Each node has its own last turn, but may not yet know of the turn that its peer has just stored.
     assert turns[2][0] >= 192
     assert turns[3][0] >= 416
-    assert "without the mesh" not in said
+    assert "without the mesh" not in output
 
 
 @pytest.mark.model
@@ -94,14 +94,14 @@ def test_rag_example_prefills_document_once(tmp_path: Path) -> None:
     document = tmp_path / "document.txt"
     document.write_text(WORDS * 50)
     with Cluster(tmp_path) as cluster:
-        # One agent stands for both nodes, so that nothing hangs on how soon one hears of the other.
+        # One agent serves as both nodes, so that the test does not depend on how fast the index propagates.
         socket = cluster.agent("a").socket
         questions = ("when the tide turns", "the wheel", "and the mill goes round")
-        said = run(socket, "rag.py", str(folder), str(socket), str(socket), str(document), *questions)
-    reused = re.findall(r"reused (\d+) of (\d+) tokens", said)
-    # The last two prompts are a batch of 602 and 605 tokens; 512 columns are those that both have.
+        output = run(socket, "rag.py", str(folder), str(socket), str(socket), str(document), *questions)
+    reused = re.findall(r"reused (\d+) of (\d+) tokens", output)
+    # The last two prompts are a batch of 602 and 605 tokens, of which 512 columns are cached for both.
     assert reused == [("0", "604"), ("0", "1207"), ("1021", "1207")]
-    assert all(f"\n{question}\n  " in said for question in questions)
+    assert all(f"\n{question}\n  " in output for question in questions)
 
 
 @pytest.mark.model
@@ -112,12 +112,12 @@ def test_images_example_runs_encoder_only_for_first_question(tmp_path: Path) -> 
     Image.new("RGB", (40, 30), (200, 10, 10)).save(photo)
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a")
-        said = run(agent.socket, "images.py", str(folder), str(photo), "what is this ?", "which colours ?")
-    assert [line.partition(",")[0] for line in said.splitlines()[::2]] == ["encoded", "encoder output from the mesh"]
+        output = run(agent.socket, "images.py", str(folder), str(photo), "what is this ?", "which colours ?")
+    assert [line.partition(",")[0] for line in output.splitlines()[::2]] == ["encoded", "encoder output from the mesh"]
 
 
 def save_tiny_vision_model(folder: Path, text: str) -> Path:
-    """A random model with what makes its inputs of a text and an image."""
+    """Save a random vision-language model, with a processor for text and images."""
     from transformers import Idefics3Processor, PreTrainedTokenizerFast
     from transformers.models.idefics3.image_processing_pil_idefics3 import Idefics3ImageProcessorPil
 
@@ -141,12 +141,12 @@ def save_tiny_vision_model(folder: Path, text: str) -> Path:
 @pytest.mark.parametrize("name", ["chat.py", "images.py", "rag.py", "transformers_generate.py"])
 def test_example_without_arguments_prints_usage(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", [name])
-    with pytest.raises(SystemExit, match=f"python examples/{name} HuggingFaceTB/"):  # a message, so the code is 1
+    with pytest.raises(SystemExit, match=f"python examples/{name} HuggingFaceTB/"):  # a message means status 1
         runpy.run_path(str(EXAMPLES / name), run_name="__main__")
 
 
 def tuned_copy(folder: Path, to: Path) -> Path:
-    """The model in `folder`, with slightly other weights."""
+    """Copy the model in `folder`, with slightly different weights."""
     shutil.copytree(folder, to)
     weights = {name: 1.01 * weight for name, weight in load_file(to / "model.safetensors").items()}
     save_file(weights, to / "model.safetensors", {"format": "pt"})
@@ -155,7 +155,7 @@ def tuned_copy(folder: Path, to: Path) -> Path:
 
 @pytest.fixture
 def texts(tmp_path: Path) -> list[str]:
-    """Three documents of the tiny model's words, none of which begins like another."""
+    """Three documents of the tiny model's words, with no common prefix."""
     words = WORDS.split()
     files = [tmp_path / f"{number}.txt" for number in range(3)]
     for number, file in enumerate(files):
@@ -186,11 +186,11 @@ def test_splice_example_reuses_documents_once_model_is_checked(
     check = [sys.executable, "-m", "kvmesh.cli", "check", str(folder), *texts, "--equal", "0", *sibling]
     (questions := tmp_path / "q.jsonl").write_text(json.dumps({"question": "the mill", "answers": WORDS.split()}))
     check += ["--questions", str(questions), "--lost", "1"]
-    said = subprocess.run(check, check=True, capture_output=True, text=True).stdout
-    assert "passed: near= is allowed for this model" in said
+    output = subprocess.run(check, check=True, capture_output=True, text=True).stdout
+    assert "passed: near= is allowed for this model" in output
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a")
-        said = run(agent.socket, "splice.py", str(folder), "the mill", *texts, *sibling)
-    found = re.findall(r"prefilled (\d+) of (\d+) tokens, spliced (\d+)", said)
+        output = run(agent.socket, "splice.py", str(folder), "the mill", *texts, *sibling)
+    found = re.findall(r"prefilled (\d+) of (\d+) tokens, spliced (\d+)", output)
     assert len(found) == 2
     assert all(int(tokens) - int(computed) > 250 and int(spliced) > 100 for computed, tokens, spliced in found), found

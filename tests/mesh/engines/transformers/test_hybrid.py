@@ -44,7 +44,7 @@ STATES: dict[str, Any] = {
 
 @cache
 def model_of(kind: str) -> Any:
-    """A random model with large weights, so that what is lost shows."""
+    """A random model with large weights, so that lost KV cache changes its output."""
     if kind in STATES:
         model = build(kind, vocab_size=512, **STATES[kind])
     else:
@@ -53,7 +53,7 @@ def model_of(kind: str) -> Any:
         width = "attention_chunk_size" if kind == "llama4_text" else "sliding_window"
         model = build(kind, vocab_size=512, **{width: WINDOW}, **experts, **layers)
         if kind == "gemma3_text":
-            model.generation_config.cache_implementation = "hybrid"  # as Google's files say
+            model.generation_config.cache_implementation = "hybrid"  # as in Google's published configs
     with torch.no_grad():
         for parameter in model.parameters():
             if parameter.ndim == 2:
@@ -66,7 +66,7 @@ def engine(mesh: Any, kind: str) -> MeshModel:
 
 
 def ask(engine: MeshModel, *prompts: torch.Tensor) -> tuple[Generation, bool]:
-    """The prompts as one batch, and whether tokens and log probabilities are those of the model alone."""
+    """Generate for the prompts as one batch. Also returns whether tokens and log probabilities match a plain run."""
     tokens, mask = padded(*prompts)
     options = {"max_new_tokens": NEW, "do_sample": False, "attention_mask": mask, "output_logits": True}
     options |= {"return_dict_in_generate": True, "eos_token_id": None, "pad_token_id": 0}

@@ -32,14 +32,14 @@ def engine_of(mesh: Any, model: Any, **options: Any) -> MeshModel:
 
 
 def ask(engine: MeshModel, seed: int = 1) -> Generation:
-    """Generate, and check the answer against the model alone, as it is now."""
+    """Generate, and compare the output with that of the current model without kvmesh."""
     tokens = prompt(4 * CHUNK + 3, seed)
     result = engine.generate(tokens, **OPTIONS)
     assert torch.equal(result.sequences, engine.model.generate(tokens, **OPTIONS))
     return result
 
 
-# --- weights ---
+# --- weights ---------------------------------------------------------------------------------------------------------
 WAYS: dict[str, Callable[[Any, torch.Tensor], Any]] = {
     "copy_": lambda old, new: old.copy_(new),
     "data.copy_": lambda old, new: old.data.copy_(new),
@@ -117,15 +117,15 @@ def test_accelerator_checksum_detects_changed_and_swapped_elements() -> None:
             changed = weight.clone()
             changed[place] += 1
             seen.add(tuple(_sums(changed).tolist()))
-        for one, two in ((0, 1), (0, length - 1), (length // 2, length - 1)):
+        for first, second in ((0, 1), (0, length - 1), (length // 2, length - 1)):
             changed = weight.clone()
-            changed[[one, two]] = weight[[two, one]]
+            changed[[first, second]] = weight[[second, first]]
             seen.add(tuple(_sums(changed).tolist()))
         assert len(seen) == 8
         assert tuple(_sums(weight.clone()).tolist()) in seen
 
 
-# --- a revision, and code behind known names ---
+# --- explicit revisions, and replaced functions ----------------------------------------------------------------------
 def test_explicit_revision_covers_weights_but_not_settings() -> None:
     mesh = MeshStandIn()
     names = {seed: engine_of(mesh, make_llama(seed=seed), revision="v1").space for seed in (1, 2)}
@@ -141,7 +141,7 @@ def another(function: Any) -> Any:
 
 
 class Rotating:
-    """A function of another package, as an object."""
+    """A callable object that stands for a function of a third-party package."""
 
     def __init__(self, function: Any) -> None:
         self.function = function
@@ -184,7 +184,7 @@ def test_monkeypatched_function_disables_sharing(what: str, monkeypatch: pytest.
     assert ask(engine).tokens_reused == 4 * CHUNK
 
 
-# --- settings and conversions ---
+# --- settings and conversions ----------------------------------------------------------------------------------------
 def test_namespace_follows_dtype_conversion() -> None:
     mesh = MeshStandIn()
     for dtype in (torch.bfloat16, torch.float64, torch.float32):
@@ -254,7 +254,7 @@ def test_model_that_becomes_unsupported_still_generates() -> None:
     assert ask(engine).tokens_reused == 4 * CHUNK
 
 
-# --- hooks and code ---
+# --- hooks and code --------------------------------------------------------------------------------------------------
 def steer(_module: Any, _inputs: Any, output: Any) -> Any:
     return (output[0] * 3, *output[1:]) if isinstance(output, tuple) else output * 3
 
@@ -361,7 +361,8 @@ def test_mesh_bypass_reason_is_logged_only_once(caplog: pytest.LogCaptureFixture
 
 @pytest.mark.parametrize(("owner", "known"), [("kernels-community", True), ("somebody", False)])
 def test_hub_kernels_allow_sharing_only_if_published_by_kernels_community(owner: str, known: bool) -> None:
-    """From 5.25 on it does so wherever it loads a model: as forward() of a module, or of a function beside it."""
+    """transformers 5.25 and later install Hub kernels at load time: as a module's forward(), or as a function it
+    calls."""
     model = make_llama()
     norm, attention = model.model.norm, model.model.layers[0].self_attn
     norm.forward = types.MethodType(steered_norm, norm)

@@ -17,7 +17,7 @@ from tests.support.agents import LocalAgents
 pytestmark = pytest.mark.model
 
 IMAGE = 60
-"""The token in whose place the output goes."""
+"""The id of the placeholder token that the encoder output replaces."""
 TEXT = SMALL | {"max_position_embeddings": 512}
 VISION = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2, "patch_size": 8, "image_size": 32}
 KINDS: dict[str, dict[str, Any]] = {
@@ -70,7 +70,7 @@ def engine(kind: str, agents: LocalAgents) -> Iterator[MeshModel]:
 
 
 def ask(engine: MeshModel, inputs: dict[str, Any], **more: Any) -> tuple[int, list[int]]:
-    """How many outputs came from the mesh, and the answer."""
+    """Generate. Returns the number of encoder outputs that came from the mesh, and the output tokens."""
     found = engine.generate(**inputs, max_new_tokens=6, do_sample=False, eos_token_id=None, **more)
     return found.encoder_outputs_reused, found.answers[0].tolist()
 
@@ -91,7 +91,7 @@ def test_multi_sequence_generation_leaves_correct_cache(kind: str, engine: MeshM
 
 
 def test_text_request_does_not_inherit_position_offset_of_earlier_image_request(kind: str, engine: MeshModel) -> None:
-    """Some models keep by how much the image has moved the positions."""
+    """Some models remember the position offset (the RoPE delta) of the last request's images."""
     text: dict[str, Any] = {"input_ids": torch.arange(300).view(1, -1) % 40 + 3, "max_new_tokens": 1}
     wanted: dict[str, Any] = {"return_dict_in_generate": True, "output_logits": True}
     plain = engine.generate(**text, **wanted, use_mesh=False)

@@ -71,7 +71,7 @@ def test_the_answer_is_published_for_the_next_turn() -> None:
     mesh = MeshStandIn()
     tokens = prompt(3 * CHUNK - 4)
     first = engine_of(mesh).generate(tokens, max_new_tokens=2 * CHUNK, do_sample=False)
-    # 44 + 32 tokens; the last one was never fed, so 75 have keys: four whole chunks.
+    # 44 + 32 tokens; the last one was never an input, so 75 have KV cache: four whole chunks.
     assert first.tokens_published == 4 * CHUNK
     follow_up = torch.cat([first.sequences, prompt(9, seed=5)], dim=1)
     second = engine_of(mesh).generate(follow_up, max_new_tokens=NEW, do_sample=False)
@@ -330,7 +330,7 @@ def test_prefill_throughput_ignores_short_prefills() -> None:
     for _ in range(50):
         rate.observe(1000, 2.0)
     assert rate.tokens_per_s == pytest.approx(500.0, rel=0.01)
-    for _ in range(5):  # the ends of prompts that the mesh had: 0.9 s of fixed cost, and 0.2 s of computing
+    for _ in range(5):  # short suffixes after cache hits: 0.9 s of fixed cost, and 0.2 s of prefill
         rate.observe(100, 1.1)
     assert rate.tokens_per_s == pytest.approx(500.0, rel=0.15)
 

@@ -102,13 +102,12 @@ def test_keys_and_values_of_different_size_are_refused() -> None:
         inspect_model(mla)
 
 
-# --- identity
-# -----------------------------------------------------------------------------------------------------------
+# --- identity --------------------------------------------------------------------------------------------------------
 def test_model_fingerprint_is_independent_of_load_path() -> None:
-    one, two = make_llama(seed=1), make_llama(seed=1)
-    two.config._name_or_path = "/somewhere/else"
-    assert fingerprint(one) == fingerprint(two)
-    assert default_name(one) == default_name(two) == "llama-0M"
+    first, second = make_llama(seed=1), make_llama(seed=1)
+    second.config._name_or_path = "/somewhere/else"
+    assert fingerprint(first) == fingerprint(second)
+    assert default_name(first) == default_name(second) == "llama-0M"
 
 
 def test_one_changed_weight_changes_the_fingerprint() -> None:

@@ -54,14 +54,14 @@ def text(tokens: int, seed: int) -> list[int]:
 
 
 def computed(tokens: list[int]) -> torch.Tensor:
-    """The exact state of a prompt."""
+    """The exact KV cache of a prompt."""
     geometry = inspect_model(llama())
     state = torch.empty((geometry.layers, 2, geometry.kv_heads, len(tokens), geometry.head_dim))
     prefill_buffer(llama(), state, torch.tensor(tokens), 0)
     return state
 
 
-# --- what is shared --------------------------------------------------------------------------------------------------
+# --- shared runs of tokens -------------------------------------------------------------------------------------------
 def test_shared_token_runs_are_found_at_any_position() -> None:
     a, b, c = text(40, 1), text(50, 2), text(30, 3)
     known = [KnownText(tokens, torch.empty(0)) for tokens in ([*a, *b], c)]
@@ -71,7 +71,7 @@ def test_shared_token_runs_are_found_at_any_position() -> None:
     assert shared_runs([], known) == shared_runs(a, []) == []
 
 
-# --- the state -------------------------------------------------------------------------------------------------------
+# --- the spliced KV cache --------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("length", [1, 28, 90])
 def test_splice_with_no_cached_texts_equals_full_prefill(length: int) -> None:
     tokens = text(length, 1)
@@ -101,7 +101,7 @@ def test_splice_after_exact_prefix_stays_exact() -> None:
 
 
 def test_repositioned_text_has_exact_kv_in_first_layer_only() -> None:
-    """The first layer's keys depend on the token and its place alone."""
+    """The first layer's keys depend only on the token and its position."""
     a, b = text(40, 1), text(50, 2)
     known = KnownText([*a, *b], computed([*a, *b]))
     state, count = Splicer(llama(), inspect_model(llama())).splice([*b, *a], [known])
@@ -187,7 +187,7 @@ def test_cached_tokens_that_continue_an_identical_prefix_are_not_recomputed() ->
 
 
 def composed(engine: MeshModel) -> tuple[torch.Tensor, list[list[int]]]:
-    """A prompt with gaps in it, and its documents, which are warmed."""
+    """Warm some documents. Returns a prompt that contains them with other tokens in between, and the documents."""
     front, documents = text(20, 1), [text(60, seed) for seed in (2, 3, 4)]
     engine.warm(documents, front=front)
     return torch.tensor([[*front, *documents[2], *documents[0], *documents[1], *text(9, 5)]]), documents
@@ -196,7 +196,7 @@ def composed(engine: MeshModel) -> tuple[torch.Tensor, list[list[int]]]:
 def test_spliced_prompt_needs_one_forward_pass_for_first_token(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = engine_of(MeshStandIn(), make_llama())
     ids, documents = composed(engine)
-    engine.generate(ids, near=documents, max_new_tokens=1)  # the first call tries whether keys can be moved
+    engine.generate(ids, near=documents, max_new_tokens=1)  # the first call checks that keys can be repositioned
     passes, embed = [], torch.embedding
     monkeypatch.setattr(torch, "embedding", lambda *given: (passes.append(given[1].shape[1]), embed(*given))[1])
     engine.generate(ids, near=documents, max_new_tokens=3)
@@ -322,7 +322,7 @@ def test_spliced_call_reports_load_errors_once() -> None:
 
 
 def test_warm_raises_before_prefill_if_agent_is_unavailable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody would get what it computes."""
+    """Without an agent, the prefill would be wasted."""
     with engine_of(tmp_path / "none.sock") as engine:
         monkeypatch.setattr("kvmesh.engines.transformers.splice.reuse.forward_pass", pytest.fail)
         with pytest.raises(kvmesh.KVMeshError, match="kvmesh agent"):

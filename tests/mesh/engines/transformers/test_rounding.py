@@ -21,12 +21,12 @@ pytestmark = pytest.mark.model
         (32, 160, 32),
         (33, 160, 36),
         (65, 160, 68),
-        (1, 161, 33),  # without the mesh the last block has one token: with it as well
+        (1, 161, 33),  # a full prefill's last query block has one token, so the suffix's must too
         (34, 161, 65),
         (1, 226, 12),  # 226 = 3 * 64 + 34
         (2, 1026, 34),
         (200, 1024, 200),
-        (194, 1024, 196),  # from 192 tokens on a block has 64
+        (194, 1024, 196),  # from 192 tokens on, a query block has 64 tokens
         (3, 3, 3),
         (1, 2, 2),
         (160, 160, 160),

@@ -1,4 +1,4 @@
-"""As much of vLLM's configuration and cache specs as the connector reads."""
+"""Stubs of vLLM's configuration and cache specs, with the fields that the connector reads."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from kvmesh.engines.vllm.messages import WorkerCacheSpec
 
 
 class FullAttentionSpec(Fields):
-    """By its name alone vLLM's specs are told apart."""
+    """A stub. The connector identifies vLLM's cache specs by class name."""
 
 
 class SlidingWindowSpec(Fields):
-    """The same."""
+    """A stub of vLLM's spec of sliding-window attention."""
 
 
 class MambaSpec(Fields):
-    """The same."""
+    """A stub of vLLM's spec of recurrent layers."""
 
 
 class RSWASpec(Fields):
-    """The same."""
+    """A stub of a vLLM spec that the connector does not support."""
 
 
 VERSION = "0.35.0"
@@ -32,7 +32,7 @@ CACHE = WorkerCacheSpec(0, (0, 1), (0, 1), 2, 4, 8, 1024, 16, "float32", "vllm t
 
 
 def config_of(folder: Path, **changes: Any) -> Any:
-    """As much of vLLM's configuration as is read. `changes`: by section and field, ``parallel__rank=1``."""
+    """A stub of `VllmConfig`. `changes` overrides fields by section and name: ``parallel_config__rank=1``."""
     text = Fields(model_type="llama", num_hidden_layers=2, hidden_size=64)
     config = Fields(
         scheduler_config=Fields(

@@ -1,4 +1,4 @@
-"""A mesh without agents: what engines of a test store and load."""
+"""An in-process fake of `kvmesh.Mesh`, for tests of the vLLM connector that need no agent."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvmesh.transport.errors import AgentUnavailableError, LeaseError
 
 
 class FakeMesh:
-    """As much of `kvmesh.Mesh` as the connector uses, over a dict that all engines share."""
+    """The methods of `kvmesh.Mesh` that the connector calls, over a dict that all engines share."""
 
     def __init__(self, rng: random.Random | None = None) -> None:
         self.socket = "nowhere"
@@ -31,14 +31,16 @@ class FakeMesh:
         self._agent_epoch = 1
         self.chunks: dict[bytes, torch.Tensor] = {}
         self.spaces: dict[bytes, Namespace] = {}
-        self.loses = 0.0
-        """How often a get finds less than was promised, and how often one fails in the middle."""
-        self.troubles: list[str] = []
-        """What goes wrong with the next gets."""
-        self.answers, self.takes = threading.Event(), threading.Event()
-        """While these are not set, lookups and puts hang."""
-        self.answers.set()
-        self.takes.set()
+        self.fault_rate = 0.0
+        """The probability that a get has a random fault."""
+        self.faults: list[str] = []
+        """The faults of the next gets: "short" (half the chunks), "gone" (agent lost midway) or "lease" (expired)."""
+        self.lookup_gate = threading.Event()
+        """Lookups block while this event is cleared."""
+        self.put_gate = threading.Event()
+        """Puts block while this event is cleared."""
+        self.lookup_gate.set()
+        self.put_gate.set()
         self.gets: list[tuple[bytes, ...]] = []
         self.prefetches: list[tuple[bytes, ...]] = []
         self.requests: list[dict[str, Any]] = []
@@ -46,29 +48,29 @@ class FakeMesh:
         self.puts: list[bytes] = []
         self.ttls: dict[bytes, float | None] = {}
         self.loads: list[int] = []
-        """What the agent was told of the queue."""
+        """The queued tokens in each of the engine's load reports."""
         self.serves_all: bool | None = None
         self.kept: list[tuple[tuple[bytes, ...], float | None, str]] = []
         self._rng = rng or random.Random(0)
 
     def lookup(self, space: Namespace, chain: Sequence[bytes], *, each: bool = False, **_: Any) -> Any:
-        self.answers.wait(20)
+        self.lookup_gate.wait(20)
         self.lookups += 1
-        there = [key in self.chunks for key in chain]
-        found = [*there, False].index(False)
-        fetch_s = [0.0 if one else math.inf for one in there]
-        return Lookup(found // 2, found, there if each else (), fetch_s if each else ())
+        present = [key in self.chunks for key in chain]
+        found = [*present, False].index(False)
+        fetch_s = [0.0 if is_present else math.inf for is_present in present]
+        return Lookup(found // 2, found, present if each else (), fetch_s if each else ())
 
     def get(self, space: Namespace, chain: Sequence[bytes], *, part: Part | None = None, **_: Any) -> Any:
         self.gets.append(tuple(chain))
         found = list(itertools.takewhile(lambda key: key in self.chunks, chain))
-        trouble = self.troubles.pop(0) if self.troubles else ""
-        if self._rng.random() < self.loses:
-            trouble = self._rng.choice(("short", "gone", "lease"))
-        return _Hit(self, space, found, part, trouble)
+        fault = self.faults.pop(0) if self.faults else ""
+        if self._rng.random() < self.fault_rate:
+            fault = self._rng.choice(("short", "gone", "lease"))
+        return _Hit(self, space, found, part, fault)
 
     def put(self, space: Namespace, chunks: Mapping[bytes, Any], ttl_s=None, **_) -> Any:
-        self.takes.wait(20)
+        self.put_gate.wait(20)
         self.spaces[space.digest] = space
         new = {key: fill for key, fill in chunks.items() if key not in self.chunks}
         for key, fill in new.items():
@@ -90,7 +92,7 @@ class FakeMesh:
         return held
 
     def _end_handover(self, _node, _handover_id, _end):
-        """As an agent of an older release, it has no signals."""
+        """Does nothing, like an agent of a release without handover signals."""
 
     def _handover_signals(self, _node, _cursor, _wait_s):
         return Signals("unsupported")
@@ -104,10 +106,10 @@ class FakeMesh:
         self.keep(chain.needed(), keep_s, until_used=until_used, label=label)
 
     def _report_waiting(self, chains):
-        """It evicts nothing."""
+        """Does nothing: the fake never evicts."""
 
     def start_pinning(self, *paths: Any) -> None:
-        """Its chunks are in ordinary memory."""
+        """Does nothing: the fake's chunks stay in pageable memory."""
 
     def tell_load(self, queue_tokens: int, prefill_tokens_per_s: float | None, **more: Any) -> None:
         self.serves_all = more["serves_all"]
@@ -124,7 +126,7 @@ class FakeMesh:
         return len(chain)
 
     def changes(self, keys: Sequence[bytes]) -> None:
-        """It replies."""
+        """Returns at once, like a responsive agent."""
 
     def _model_spaces(self, model: str, revision: str) -> list[dict[str, Any]]:
         return [describe(space) | {"shard": list(space.shard)} for space in list(self.spaces.values())]
@@ -135,36 +137,38 @@ class FakeMesh:
 
 class _Hit:
     fetched = bytes_moved = 0
-    reason, missing = "deadline", ("deadline",)
+    reason = "deadline"
+    missing = ("deadline",)
 
-    def __init__(
-        self, fake_mesh: FakeMesh, space: Namespace, keys: list[bytes], part: Part | None, trouble: str
-    ) -> None:
-        self._shelf, self._space, self._part, self._trouble = fake_mesh, space, part, trouble
-        self._keys = keys[: len(keys) // 2] if trouble == "short" else keys
+    def __init__(self, fake_mesh: FakeMesh, space: Namespace, keys: list[bytes], part: Part | None, fault: str) -> None:
+        self._mesh = fake_mesh
+        self._space = space
+        self._part = part
+        self._fault = fault
+        self._keys = keys[: len(keys) // 2] if fault == "short" else keys
 
     def __enter__(self) -> _Hit:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._trouble == "lease":
+        if self._fault == "lease":
             raise LeaseError("the lease has run out")
 
     def close(self) -> None:
-        """It has no leases."""
+        """Does nothing: the fake has no leases."""
 
     def _verify_ahead(self) -> None:
-        """It has no checksums."""
+        """Does nothing: the fake has no checksums."""
 
     def _batches(self, chunks_max):
         views = iter(self)
         return iter(lambda: [*itertools.islice(views, chunks_max)], [])
 
     def __iter__(self) -> Iterator[torch.Tensor]:
-        for place, key in enumerate(self._keys):
-            if self._trouble == "gone" and place == len(self._keys) // 2:
+        for index, key in enumerate(self._keys):
+            if self._fault == "gone" and index == len(self._keys) // 2:
                 raise AgentUnavailableError("the agent went away")
-            view = self._shelf.chunks[key]
+            view = self._mesh.chunks[key]
             if self._part is not None:
                 cut = self._part.slice
                 view = view.flatten()[cut.offset_bytes : cut.offset_bytes + cut.run_bytes]

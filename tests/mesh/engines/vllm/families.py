@@ -22,13 +22,13 @@ class Family:
     layers: list
     layout: str = "LBNHC"
     draft: object = None
-    """The layer of its usual draft model; by default like its last one."""
+    """The layer of the family's usual draft model. By default, a copy of the model's last layer."""
 
     modules_max: int = 3
-    """Of MTP."""
+    """The largest number of multi-token prediction (MTP) modules."""
 
     def with_draft(self, ahead):
-        """With a draft model that reads so many tokens ahead, as vLLM sets up the other layers for it."""
+        """Add a draft layer with a lookahead of `ahead` tokens, and adjust the other layers as vLLM does."""
         layers = []
         for layer in (*self.layers, replace(self.draft or self.layers[-1], is_draft=True)):
             config = layer.manager_config

@@ -1,4 +1,4 @@
-"""Engines of world.py that share a shelf, and their prompts."""
+"""Fixtures for simulated engines that share a `FakeMesh`, and random prompts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def fake_mesh(rng: random.Random) -> FakeMesh:
 
 @pytest.fixture
 def start(fake_mesh: FakeMesh, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    """Starts engines that share the shelf, and are patient with a slow machine."""
+    """A factory of engines that share `fake_mesh`. Their lookup timeout allows for a slow machine."""
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     engines: list[SimulatedVllm] = []
 

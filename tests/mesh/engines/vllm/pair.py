@@ -1,4 +1,4 @@
-"""Two engines of world.py, each with a real agent."""
+"""Two `SimulatedVllm` engines, each with a real agent."""
 
 import pytest
 
@@ -18,7 +18,7 @@ class Pair:
     """Two nodes with an engine each."""
 
     def __init__(self, agents, a=None, b=None, **how):
-        """`a`, `b`: settings of the agents. `how`: of both engines."""
+        """`a`, `b`: the settings of each agent. `how`: the arguments of both engines."""
         self.agents = agents
         agents.start("a", **a or {})
         agents.wait_alive(agents.start("b", join=("a",), **b or {}), "a")
@@ -26,7 +26,7 @@ class Pair:
         self.asked = {"a": 0, "b": 0}
 
     def answer(self, engine, tokens, **more):
-        """Its row in `explain --last`, after the other node has learnt of its chunks."""
+        """Run a request, and wait until the other node has indexed its chunks. Returns its row in `explain --last`."""
         engine.ask(tokens, 1, **more)
         engine.run()
         return self.last_row(engine)

@@ -48,8 +48,10 @@ def recurrent(attention, *shapes):
     return MambaManager.layer_config(spec, enable_prefix_caching=True)
 
 
-_QWEN, _KIMI = gqa(4, 256, 784), mla(576, block=1920)
-_QWEN_STATE, _KIMI_STATE = recurrent(_QWEN, (3, 10240), (48, 128, 128)), recurrent(_KIMI, (3, 12288), (32, 128, 128))
+_QWEN = gqa(4, 256, 784)
+_KIMI = mla(576, block=1920)
+_QWEN_STATE = recurrent(_QWEN, (3, 10240), (48, 128, 128))
+_KIMI_STATE = recurrent(_KIMI, (3, 12288), (32, 128, 128))
 MODELS = {
     "Llama 3.1 8B": Family([full(gqa(8, 128))] * 32),
     "Llama 3.3 70B": Family([full(gqa(8, 128))] * 80),
@@ -132,14 +134,16 @@ class RealSizeVllm(CheckedModelVllm):
 
     def chat(self, prompt, answer_tokens=1):
         """Returns the loaded tokens, and the prompt with its answer."""
-        before, request = self.loaded_tokens, self.ask(prompt, answer_tokens)
+        before = self.loaded_tokens
+        request = self.ask(prompt, answer_tokens)
         self.run()
         return self.loaded_tokens - before, list(request.all_token_ids)
 
     def step(self):
         """Run a step and wait for its saves, since a real step takes longer than the saves of the one before."""
         super().step()
-        worker, until = self.workers[0]._worker_side.worker, time.monotonic() + 10
+        worker = self.workers[0]._worker_side.worker
+        until = time.monotonic() + 10
         while worker and worker._cancelled_saves and time.monotonic() < until:
             time.sleep(0.0002)
 

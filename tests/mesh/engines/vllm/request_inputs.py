@@ -1,6 +1,7 @@
-"""All that a request of vLLM carries, by whether it changes the KV cache. `test_request_inputs` fails on a new one.
+"""Every input of a vLLM request, by whether it changes the KV cache. `test_request_inputs` fails on an unlisted one.
 
-For one that does, add it to the chunk keys, or to `kvmesh.engines.vllm.scheduler.sharing_rules`, and say so here.
+If a new input changes the cache, add it to the chunk keys or to `kvmesh.engines.vllm.scheduler.sharing_rules`, and
+record that here.
 """
 
 TRANSFER_PARAMS_THAT_CHANGE = {
@@ -14,7 +15,7 @@ remote_num_tokens
 """
 
 EXTRA_ARGS_THAT_CHANGE = {
-    "kv_transfer_params": "see above",
+    "kv_transfer_params": "by its keys in TRANSFER_PARAMS_THAT_CHANGE",
     "diffusion_read_only": "bypassed and salted (`sharing_rules`)",
     "prefix_lm_len": "these models refuse KV connectors",
     "segment_lengths": "these models run without a prefix cache, and so without kvmesh",
@@ -25,7 +26,8 @@ ec_transfer_params kv_cache_report_mode
 diffusion_canvas_length diffusion_constrained diffusion_max_steps diffusion_pinned diffusion_seed_canvas
 ngram_size whitelist_token_ids window_size no_repeat_ngram_size eos_token_id max_page_tokens page_token_id <name>
 """
-"""Those of diffusion models and of logits processors choose tokens. ``<name>``: a key in a variable of that name."""
+"""The arguments of diffusion models and logits processors only affect sampling. ``<name>`` stands for a key that vLLM
+reads from a variable called ``name``."""
 
 FIELDS_THAT_CHANGE = {
     **dict.fromkeys(
@@ -38,8 +40,8 @@ FIELDS_THAT_CHANGE = {
     **dict.fromkeys(("resumable", "streaming_queue"), "bypassed"),
     "spec_token_ids": "only accepted tokens are saved",
     "replay_start": "the window that is replayed is in the layout",
-    "kv_transfer_params": "see above",
-    "sampling_params": "only by its extra_args, above",
+    "kv_transfer_params": "by its keys in TRANSFER_PARAMS_THAT_CHANGE",
+    "sampling_params": "only by its extra_args in EXTRA_ARGS_THAT_CHANGE",
     "pooling_params": "pooling that changes attention turns vLLM's prefix cache off, and kvmesh with it",
 }
 FIELDS_THAT_DO_NOT = """

@@ -44,7 +44,7 @@ Pages = list[dict[int, PagedCache]]
 """For each worker, its paged cache for each kind of layers."""
 
 
-class OurError(Exception):
+class InjectedError(Exception):
     """An internal error that a test injects into the connector."""
 
 
@@ -349,7 +349,7 @@ class SimulatedVllm:
                 request.offers += 1
                 request.state = "loading"
                 request.load_from = computed
-                with contextlib.suppress(OurError):  # the connector logs what a hook raises, and vLLM continues
+                with contextlib.suppress(InjectedError):  # the connector logs what a hook raises, and vLLM continues
                     self.planner.update_state_after_alloc(request, request.rows, load)
                 return None
 

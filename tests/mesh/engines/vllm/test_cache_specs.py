@@ -29,7 +29,7 @@ from tests.mesh.engines.vllm.configs import (
 )
 
 
-# --- what is refused -------------------------------------------------------------------------------------------------
+# --- unsupported caches ----------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("changes", "specs", "reason"),
     [
@@ -68,19 +68,19 @@ def test_sliding_window_size_determines_needed_chunks(reach: int | None, needed:
 
 
 class FullAttentionManager:
-    """As the specs."""
+    """A stub. The connector identifies vLLM's cache managers by class name."""
 
 
 class SlidingWindowManager:
-    """The same."""
+    """A stub of vLLM's cache manager for sliding windows."""
 
 
 class AttentionSpec(Fields):
-    """The same."""
+    """A stub of the attention spec of vLLM 0.35 and later."""
 
 
 class SinkManager(FullAttentionManager):
-    """Keeps a part of the tokens."""
+    """A cache manager that keeps only some of the tokens."""
 
 
 def test_vllm_035_cache_support_is_decided_by_manager_class(tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ def test_worker_cache_spec_reports_shard_stage_heads_and_layout(tmp_path: Path) 
 
 
 def spec_of(folder: Path, size: int, rank: int, spec: Any, *, heads: int = 4, draft: Any = None, **text: Any) -> Any:
-    """That of one worker of a model with so many KV heads. `text`: further fields of its configuration."""
+    """One worker's cache spec, for a model with `heads` KV heads. `text`: more fields of the model's text config."""
     config = config_of(folder, parallel_config__rank=rank, parallel_config__tensor_parallel_size=size)
     config.model_config.get_total_num_kv_heads = lambda: heads
     config.model_config.hf_text_config.to_dict = lambda: {"num_key_value_heads": heads, **text}
@@ -145,10 +145,10 @@ def spec_of(folder: Path, size: int, rank: int, spec: Any, *, heads: int = 4, dr
 def test_replicated_heads_are_stored_once_and_shared_with_fewer_ranks(tmp_path: Path) -> None:
     def spaces(size: int) -> list[bytes]:
         specs = [spec_of(tmp_path, size, rank, attention(num_kv_heads=1)) for rank in range(size)]
-        return [space_of(one, "m", "r", "", 256).digest for one in specs]
+        return [space_of(spec, "m", "r", "", 256).digest for spec in specs]
 
     assert len(set(spaces(4))) == 4
-    assert spaces(8) == [one for one in spaces(4) for _ in range(2)]
+    assert spaces(8) == [digest for digest in spaces(4) for _ in range(2)]
 
 
 @pytest.mark.parametrize(
@@ -157,10 +157,10 @@ def test_replicated_heads_are_stored_once_and_shared_with_fewer_ranks(tmp_path: 
         (attention(num_kv_heads=1), {"heads": 8}, (5, 8)),
         (attention(num_kv_heads=1), {"heads": 1}, (0, 1)),
         (attention(num_kv_heads=2), {"heads": 16}, (5, 8)),
-        (attention(num_kv_heads=1, max_tp_shards=1), {"heads": 128}, (0, 1)),  # MLA, whatever is beside it
+        (attention(num_kv_heads=1, max_tp_shards=1), {"heads": 128}, (0, 1)),  # MLA is replicated for any head count
         (state(), {"heads": 2}, (5, 8)),
         (attention(num_kv_heads=1), {"heads": 2, "linear_num_key_value_heads": 32}, (1, 2)),
-        # Some layers have more heads than the model says, so their ranks differ:
+        # Some layers have more KV heads than the model's total, so they are sharded differently:
         (window(8, num_kv_heads=1), {"swa_num_key_value_heads": 8}, (5, 8)),
         (attention(num_kv_heads=1), {"heads": 2, "num_global_key_value_heads": 4}, (2, 4)),
         (attention(num_kv_heads=1), {"per_layer_config": {"3": {"num_key_value_heads": 8}}}, (5, 8)),
@@ -222,7 +222,7 @@ def test_paged_cache_copies_whole_blocks_when_kernel_block_size_is_smaller(rng: 
     assert pages.head_bytes == 2 * 8 * 6 * 4
     chunk = torch.zeros(4, 2, 3, pages.head_bytes, dtype=torch.uint8)
     pages.read([[5, 0, 7]], [chunk])
-    # A block's heads one after the other, each with both of its kernel blocks.
+    # A chunk stores a block head by head, each head with both of its kernel blocks.
     assert chunk[3, 1, 2].view(torch.float32).tolist() == second[14:16, 3].flatten().tolist()
     other.write([chunk[1:3]], (1, 3), 1, [[2, 9]])()
     again = torch.zeros_like(chunk)
@@ -241,5 +241,5 @@ def test_chunk_keys_depend_on_image_identity_and_position() -> None:
     assert cat[0] == dog[0] == plain[0]
     assert len({*plain, *cat, *dog}) == 1 + 3 * 4
     assert chain_of(space, tokens, [(41, 71, b"cat")])[1] != cat[1]
-    # A chain that goes on later is the same.
+    # A chain that is continued from a parent has the same keys.
     assert chain_of(space, tokens[32:], [(40, 70, b"cat")], parent=cat[0], first=32) == cat[1:]

@@ -1,6 +1,6 @@
 """Sliding-window KV cache and recurrent states are saved only at checkpoints (selected chunk boundaries).
 
-These tests use real agents. The simulated engine in world.py verifies every byte."""
+These tests use real agents. `SimulatedVllm` verifies every byte."""
 
 import contextlib
 import functools
@@ -19,7 +19,7 @@ __all__ = ["patient"]
 
 INTERVAL = 10 * CHUNK
 PROMPT = text(25 * CHUNK + 2)
-"""It has checkpoints after 10, 20, 21 and 25 chunks."""
+"""A prompt with checkpoints after 10, 20, 21 and 25 chunks."""
 
 
 @pytest.fixture(params=[WINDOWS, HYBRID], ids=["windows", "windows and states"])
@@ -35,7 +35,7 @@ def chains(engine, tokens):
 
 
 def held_ends(pair, name, tokens):
-    """After which chunks a node has what a hit needs of the last kind of layers."""
+    """The prefix lengths, in chunks, at which a node has a complete checkpoint of the last kind of layers."""
     _, keys, _ = chains(pair.a, tokens)[-1]
     store = pair.agents.entered[name].store
     return pair.agents.do(lambda: [end for end, key in enumerate(keys, 1) if store.get(key)])

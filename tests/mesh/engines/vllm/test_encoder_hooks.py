@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 
 pytest.importorskip("vllm", reason="vLLM is not installed here: make test-vllm")
 
-if True:  # after the check
+if True:  # these imports need vLLM, so they follow the skip
     from vllm.config import ECTransferConfig, MultiModalConfig
     from vllm.distributed.ec_transfer.ec_connector.base import ECConnectorRole
     from vllm.multimodal import inputs
@@ -45,7 +45,7 @@ class EncoderConnectors:
     def __init__(self, socket, role="ec_both", *, prefix_caching=True, **media):
         extra = {"socket": str(socket), "model": "m", "deadline_s": 10}
         transfer = ECTransferConfig(ec_connector="MeshEncoderConnector", ec_role=role, ec_connector_extra_config=extra)
-        if transfer.is_ec_producer:  # vLLM measures it for no other role
+        if transfer.is_ec_producer:  # vLLM measures the encoder's output only for producers
             transfer.mm_encoder_output_widths = {"image": WIDTH}
         config = SimpleNamespace(
             ec_transfer_config=transfer,
@@ -66,13 +66,16 @@ class EncoderConnectors:
     def wait_for_media(self, asked):
         wait_until(lambda: self.scheduler.ensure_cache_available(asked, 0), 20, "the request may go on")
 
-    def run(self, asked, after_promise=lambda: None):
-        """Where the request's output came from. It must be that of its image."""
-        identifier, right = asked.mm_features[0].identifier, torch.full((ROWS, WIDTH), float(asked.color))
-        self.wait_for_media(asked)
+    def run(self, image_request, after_promise=lambda: None):
+        """Run a request, check that its encoder output matches its image, and return the output's source."""
+        identifier, right = (
+            image_request.mm_features[0].identifier,
+            torch.full((ROWS, WIDTH), float(image_request.color)),
+        )
+        self.wait_for_media(image_request)
         is_promised = self.scheduler.has_cache_item(identifier)
         after_promise()
-        self.scheduler.update_state_after_alloc(asked, 0)
+        self.scheduler.update_state_after_alloc(image_request, 0)
         plan = self.scheduler.build_connector_meta(SimpleNamespace(free_encoder_mm_hashes=[identifier]))
         self.worker.bind_connector_metadata(pickle.loads(pickle.dumps(plan)))
         cache = {}

@@ -29,8 +29,8 @@ def blocks(place: int) -> list[Any]:
     return [Block([f"{place}.{block}"]) for block in range(2)]
 
 
-class Told:
-    """An engine's events, and what a router knows by them."""
+class Subscriber:
+    """An engine's KV events, and the block hashes that a router has learned from them."""
 
     def __init__(self, agents: LocalAgents) -> None:
         self.link = AgentLink(lambda: kvmesh.connect(agents.directory / "a.sock"))
@@ -54,75 +54,77 @@ class Told:
 
 
 @pytest.fixture
-def told(agents: LocalAgents) -> Iterator[Told]:
+def subscriber(agents: LocalAgents) -> Iterator[Subscriber]:
     agents.start("a")
-    telling = Told(agents)
-    yield telling
-    telling.events.close()
+    subscriber = Subscriber(agents)
+    yield subscriber
+    subscriber.events.close()
     wait_until(lambda: all(thread.name != "kvmesh-events" for thread in threading.enumerate()), 10, "its thread ends")
-    telling.link.close()
+    subscriber.link.close()
 
 
-def test_chunk_is_announced_when_stored_and_removed_when_evicted(agents: LocalAgents, told: Told) -> None:
+def test_chunk_is_announced_when_stored_and_removed_when_evicted(agents: LocalAgents, subscriber: Subscriber) -> None:
     mesh = agents.mesh("a")
-    told.name(0, 1, 2)
+    subscriber.name(0, 1, 2)
     put(mesh, SPACE, CHAIN[:2])
-    told.wait(0, 1)
+    subscriber.wait(0, 1)
     assert mesh.delete([CHAIN[1]]) == 1
-    told.wait(0)
+    subscriber.wait(0)
     put(mesh, SPACE, CHAIN[1:3])
-    told.wait(0, 2)
-    told.name(1)
-    told.wait(0, 2, 1)
+    subscriber.wait(0, 2)
+    subscriber.name(1)
+    subscriber.wait(0, 2, 1)
 
 
-def test_chunks_are_announced_again_after_a_cache_reset(agents: LocalAgents, told: Told) -> None:
+def test_chunks_are_announced_again_after_a_cache_reset(agents: LocalAgents, subscriber: Subscriber) -> None:
     put(agents.mesh("a"), SPACE, CHAIN)
-    told.name(0, 1)
-    told.wait(0, 1)
-    told.known.clear()
-    told.events.announce_again()
-    told.wait(0, 1)
+    subscriber.name(0, 1)
+    subscriber.wait(0, 1)
+    subscriber.known.clear()
+    subscriber.events.announce_again()
+    subscriber.wait(0, 1)
 
 
-def test_losing_the_agent_emits_removal_events_for_announced_chunks(agents: LocalAgents, told: Told) -> None:
+def test_losing_the_agent_emits_removal_events_for_announced_chunks(
+    agents: LocalAgents, subscriber: Subscriber
+) -> None:
     put(agents.mesh("a"), SPACE, CHAIN)
-    told.name(0, 1)
-    told.wait(0, 1)
+    subscriber.name(0, 1)
+    subscriber.wait(0, 1)
     agents.stop("a")
-    told.wait()
+    subscriber.wait()
     agents.start("a")
     put(agents.mesh("a"), SPACE, CHAIN)
-    told.name(3)
-    told.wait(3)
+    subscriber.name(3)
+    subscriber.wait(3)
 
 
 def test_announced_chunks_are_rechecked_after_journal_overflow(
-    agents: LocalAgents, told: Told, monkeypatch: pytest.MonkeyPatch
+    agents: LocalAgents, subscriber: Subscriber, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mesh = agents.mesh("a")
     put(mesh, SPACE, CHAIN)
-    told.name(0, 1, 2)
-    told.wait(0, 1, 2)
+    subscriber.name(0, 1, 2)
+    subscriber.wait(0, 1, 2)
     monkeypatch.setattr("kvmesh.discovery.journal.journal.Journal.evicted_since", lambda *_: None)
     mesh.delete([CHAIN[1]])
-    told.wait(0, 2)
+    subscriber.wait(0, 2)
 
 
-def test_events_resume_after_an_error(agents, told, monkeypatch, caplog):
+def test_events_resume_after_an_error(agents, subscriber, monkeypatch, caplog):
     put(agents.mesh("a"), SPACE, CHAIN)
     with monkeypatch.context() as patch:
         patch.setattr(BlockEvents, "_ask", lambda _: 1 / 0)
-        told.name(0)
+        subscriber.name(0)
         wait_until(lambda: "ZeroDivisionError" in caplog.text, 10, "it is logged")
-    told.name(0, 1)
-    told.wait(0, 1)
+    subscriber.name(0, 1)
+    subscriber.wait(0, 1)
 
 
 def test_pending_block_event_expires_if_its_chunk_is_never_stored(
-    agents: LocalAgents, told: Told, monkeypatch: pytest.MonkeyPatch
+    agents: LocalAgents, subscriber: Subscriber, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "EVENT_NAMED_S", 0.0)
-    told.name(0)
-    wait_until(lambda: not told.events._candidates, 10, "it is forgotten")
-    assert told.knows()
+    subscriber.name(0)
+    wait_until(lambda: not subscriber.events._candidates, 10, "it is forgotten")
+    assert subscriber.knows()

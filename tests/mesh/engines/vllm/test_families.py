@@ -16,7 +16,7 @@ interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is no
 if not hasattr(interface, "KVCacheLayerConfig"):
     pytest.skip("it needs vLLM 0.35: make test-newest-vllm", allow_module_level=True)
 
-if True:  # after the check
+if True:  # these imports need vLLM, so they follow the skip
     from tests.mesh.engines.vllm import families
     from tests.mesh.engines.vllm.checked_model import CHUNK, CheckedModelVllm, WrongBytesError
 
@@ -80,12 +80,12 @@ def test_next_turn_loads_the_previous_response(start, family, ahead, asynchronou
 
 
 def traffic(start, fake_mesh, family, seed, **how):
-    """Chats that move between two small engines, while loads fail. Returns the engines."""
+    """Run chats that move between two small engines, while some loads fail. Returns the engines."""
     rng = random.Random(seed)
     probe = start(family, **how)
     blocks = sum(-(-400 // group.block_size) for group in probe.scheduler.kv_cache_config.kv_cache_groups[:2]) + 24
     engines = [start(family, seed, blocks=blocks, budget=rng.choice((40, 64, 200)), **how) for _ in range(2)]
-    fake_mesh.loses = 0.2
+    fake_mesh.fault_rate = 0.2
     chats, requests = [text(rng.randrange(20, 120), seed + number) for number in range(3)], []
     for _ in range(1000):
         engine = rng.choice(engines)
@@ -125,7 +125,7 @@ def test_kv_cache_is_correct_under_preemption_rejected_drafts_and_partial_loads(
 def test_partial_load_keeps_the_prefix_loaded_for_all_layer_formats(start, fake_mesh, short):
     a, b = start(INDEXED), start(INDEXED)
     a.answer(text(6 * CHUNK + 1))
-    fake_mesh.troubles = [""] * short + ["short"]
+    fake_mesh.faults = [""] * short + ["short"]
     request = b.ask(text(6 * CHUNK + 1))
     while not b.sequences[request.request_id].computed:
         b.step()
@@ -142,10 +142,10 @@ def test_hit_ends_at_first_chunk_missing_for_any_layer_format(start, fake_mesh):
 
 
 def test_request_completes_when_vllm_lacks_blocks_to_retry_a_failed_load(start, fake_mesh):
-    """After a failed load vLLM still reserves blocks for the request, and asks for as many again for a second one."""
+    """After a failed load, vLLM keeps the request's blocks reserved, and needs as many again for a retry."""
     family, prompt = FAMILIES["Gemma 4"], text(20 * CHUNK + 1)
     start(family).answer(prompt)
-    fake_mesh.troubles = ["short"]
+    fake_mesh.faults = ["short"]
     b = start(family, blocks=44)
     assert b.answer(prompt) == 20 * CHUNK
     assert b.short_loads == 1
@@ -158,7 +158,7 @@ def test_unsupported_kv_cache_manager_disables_sharing(start, caplog):
     assert "kvmesh does not support the KV cache type SinkFullAttentionManager" in caplog.text
 
 
-# --- planted mistakes -------------------------------------------------------------------------------------------------
+# --- injected bugs that the byte check must detect -------------------------------------------------------------------
 def test_byte_check_detects_a_missing_indexer_page(start, monkeypatch):
     caches = forms.worker_caches
     monkeypatch.setattr(forms, "worker_caches", lambda *args, **more: caches(*args, **more)[1:])
@@ -169,7 +169,7 @@ def test_byte_check_detects_a_missing_indexer_page(start, monkeypatch):
 
 
 def test_byte_check_detects_recurrent_state_saved_with_draft_tokens(start, monkeypatch):
-    """The mistake: to save the state block of a step that reaches a chunk's end, where the step has left it."""
+    """The injected bug: when a step reaches a chunk's end, save its running state, which includes draft tokens."""
     add = saves.SavePlanner.add_pending_saves
 
     def by_position(self, tracker, tokens, block_ids_of, _states):
@@ -307,7 +307,7 @@ TAILS = {"tails": True, "chunk_tokens": 3 * CHUNK}
 
 
 def block_of(engine):
-    """The tokens that a tail is made of."""
+    """The granularity of an engine's tails, in tokens."""
     return engine.scheduler.connector._connector_scheduler._request_lookups._tail_tokens or TAILS["chunk_tokens"]
 
 
@@ -317,14 +317,16 @@ def test_loads_that_include_partial_tail_chunks_return_correct_bytes(start, fake
     engines = traffic(
         start, fake_mesh, family, ahead, ahead=ahead, asynchronous=asynchronous, tails=True, chunk_tokens=64
     )
-    if family is not FAMILIES["DeepSeek V4"]:  # its windows are shorter than a block, and gone when a request ends
+    if family is not FAMILIES["DeepSeek V4"]:  # V4's windows are shorter than a block, and freed before a request ends
         has_tails = bool(engines[0].scheduler.connector._connector_scheduler._request_lookups._tail_tokens)
         assert any(fake_mesh.ttls.get(keys[0]) for keys in fake_mesh.gets if keys) == has_tails
 
 
 def test_byte_check_detects_a_tail_with_an_unfinished_block(start, monkeypatch):
     save = saves.SavePlanner._save_tail
-    monkeypatch.setattr(saves.SavePlanner, "_save_tail", lambda self, one, end, ids: save(self, one, end + 1, ids))
+    monkeypatch.setattr(
+        saves.SavePlanner, "_save_tail", lambda self, tracker, end, ids: save(self, tracker, end + 1, ids)
+    )
     a, b = start(PLAIN, **TAILS), start(PLAIN, **TAILS)
     request = a.ask(text(5 * CHUNK - 1), 1)
     a.run()

@@ -52,9 +52,9 @@ def caches_of(folder, *groups, tp=1, **parallel):
 def test_each_layer_format_in_a_cache_group_is_stored_separately(tmp_path):
     heads, keys = attention(), attention(num_kv_heads=1, head_size=4)
     found = caches_of(tmp_path, mixed(a=heads, a_keys=keys, b=heads, b_keys=keys), plain(window(64), "c"))
-    assert [(one.layers, one.heads, one.groups) for one in found] == [(2, 4, (0,)), (2, 1, (0,)), (1, 4, (1,))]
-    assert len({one.id for one in found}) == 3
-    assert [" layers " in one.layout for one in found] == [True, True, False]
+    assert [(spec.layers, spec.heads, spec.groups) for spec in found] == [(2, 4, (0,)), (2, 1, (0,)), (1, 4, (1,))]
+    assert len({spec.id for spec in found}) == 3
+    assert [" layers " in spec.layout for spec in found] == [True, True, False]
 
 
 def test_layout_omits_layer_list_if_all_layers_have_one_format(tmp_path):
@@ -65,18 +65,18 @@ def test_layout_omits_layer_list_if_all_layers_have_one_format(tmp_path):
 def test_layouts_of_recurrent_model_on_cpu_are_marked_as_aligned(tmp_path):
     recurrent = state(block_size=16, num_kv_heads=1, head_size=8, page_size_bytes=512)
     found = caches_of(tmp_path, plain(attention(), "a"), plain(recurrent, "b"))
-    assert [" aligned" in one.layout for one in found] == [True, True]
+    assert [" aligned" in spec.layout for spec in found] == [True, True]
 
 
 def test_same_shape_layers_with_different_kv_quantization_get_own_namespaces(tmp_path):
     found = caches_of(tmp_path, plain(window(64), "a"), plain(window(64, kv_quant_mode=1), "b"))
-    assert len({space_of(one, "m", "r", "", 32).digest for one in found}) == 2
+    assert len({space_of(spec, "m", "r", "", 32).digest for spec in found}) == 2
 
 
 def test_replicated_and_sharded_layers_of_same_shape_are_stored_separately(tmp_path):
     sharded = attention(num_kv_heads=1, head_size_v=0)
     found = caches_of(tmp_path, mixed(a=FullAttentionSpec(**vars(sharded), max_tp_shards=1), b=sharded), tp=2)
-    assert [one.shard for one in found] == [(0, 1), (1, 2)]
+    assert [spec.shard for spec in found] == [(0, 1), (1, 2)]
 
 
 def test_replicated_layers_map_to_one_source_shard_at_larger_writer_tp_size():
@@ -97,7 +97,7 @@ def test_replicated_layers_map_to_one_source_shard_at_larger_writer_tp_size():
     ids=["one group", "in order", "by group", "other heads", "first stage", "middle stage", "last stage"],
 )
 def test_layout_lists_layers_only_if_layer_count_is_ambiguous(tmp_path, groups, parallel, are_named):
-    assert [" layers " in one.layout for one in caches_of(tmp_path, *groups, **parallel)] == are_named
+    assert [" layers " in spec.layout for spec in caches_of(tmp_path, *groups, **parallel)] == are_named
 
 
 def test_separate_k_and_v_slots_are_not_mistaken_for_two_kv_heads(tmp_path):

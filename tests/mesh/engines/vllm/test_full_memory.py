@@ -1,4 +1,4 @@
-"""Single cases of what a full agent keeps, with the real connector. `tests/steady` has them in random traffic."""
+"""Which chunks a full agent keeps, case by case, with the real connector. `tests/steady` uses random traffic."""
 
 import contextlib
 import logging
@@ -47,7 +47,7 @@ class Host:
         return self.run(self.engine.enqueue(prompt, response=response, hint=hint), gpu_tokens)
 
     def converse(self, history, turns, **hint):
-        """Every other response is dropped. Returns the history."""
+        """Run `turns` turns, and return the history. Every other response is dropped from it."""
         for turn in range(turns):
             prompt = history + chunks(3.3, len(history))
             request = self.answer(prompt, response=chunks(1.4, turn), **hint)
@@ -58,7 +58,7 @@ class Host:
         return PromptKeys(self.engine, "", tokens).chains[kind, 0]
 
     def held(self, tokens, kind=0, store=None):
-        """After which chunks the agent has this kind of layers."""
+        """The positions, from 1, of the chunks of `tokens` that the agent has for one kind of layers."""
         keys = self.keys(tokens, kind)
         get = (store or self.agent.store).get
         return self.agents.do(lambda: [end for end, key in enumerate(keys, 1) if get(key)])
@@ -193,7 +193,7 @@ def test_turns_save_about_what_they_compute_if_the_gpu_caches_more_than_the_agen
     document = chunks(40, 7)
     together = [a.engine.enqueue(document + chunks(2, seed)) for seed in (8, 9)]
     a.wait_for_lookups()
-    a.engine.planner._request_lookups._refresher._lookups_per_s = -1e9  # the second runs with its first lookup
+    a.engine.planner._request_lookups._refresher._lookups_per_s = -1e9  # the second request's lookup is never refreshed
     a.run(together[0])
     assert len(a.held(a.run(together[1], len(document)).all_token_ids)) == 42, "their common prefix is not lost"
 

@@ -60,7 +60,7 @@ class Worker:
         self.slice = HeadSlice(self.space, self.space.chain(range(8)), None, (0, HEADS))
 
     def write(self, blocks: list[int], value: int, layers: slice = slice(None)) -> None:
-        """vLLM's thread launches kernels that write to these blocks. Nobody waits for them."""
+        """Launch kernels that write to these blocks, as vLLM's thread does, without waiting for them."""
         for layer in self.layers[layers]:
             for block in blocks:
                 layer[block].fill_(value)
@@ -79,9 +79,9 @@ class Worker:
         wait_until(lambda: self.worker.take_finished_loads()[0])
 
     def values(self, blocks: list[int]) -> set[int]:
-        """What the next step's attention reads."""
+        """The byte values that the next step's attention would read from these blocks."""
         gpu.default.synchronize()
-        return {int(one) for layer in self.layers for one in layer.held[blocks].unique()}
+        return {int(value) for layer in self.layers for value in layer.held[blocks].unique()}
 
 
 def wait_until(done: Callable[[], Any]) -> None:
@@ -93,7 +93,7 @@ def wait_until(done: Callable[[], Any]) -> None:
 
 
 class Arena(FakeMesh):
-    """A chunk's memory is used for something else as soon as its lease is returned."""
+    """A `FakeMesh` that overwrites a chunk's memory as soon as its lease is released."""
 
     def get(self, *_: Any, **__: Any) -> Any:
         return self
@@ -114,37 +114,37 @@ class Arena(FakeMesh):
 
 
 def saved(fake_mesh: FakeMesh) -> set[int]:
-    return {int(one) for chunk in fake_mesh.chunks.values() for one in chunk.unique()}
+    return {int(value) for chunk in fake_mesh.chunks.values() for value in chunk.unique()}
 
 
 def save_and_load(fake_mesh: FakeMesh) -> None:
-    one, other = Worker(fake_mesh), Worker(fake_mesh)
-    one.write([3, 5], 7)
-    one.save([3, 5])
+    writer, reader = Worker(fake_mesh), Worker(fake_mesh)
+    writer.write([3, 5], 7)
+    writer.save([3, 5])
     assert saved(fake_mesh) == {7}
-    other.load([8, 9])
-    assert other.values([8, 9]) == {7}
+    reader.load([8, 9])
+    assert reader.values([8, 9]) == {7}
 
 
 def save_while_a_drafter_still_writes(fake_mesh: FakeMesh) -> None:
     """vLLM copies a step's output before the drafter runs."""
-    one = Worker(fake_mesh)
-    one.write([3, 5], 7, slice(0, 3))
+    writer = Worker(fake_mesh)
+    writer.write([3, 5], 7, slice(0, 3))
     output = gpu.default.record_event()
-    one.write([3, 5], 7, slice(3, 4))
+    writer.write([3, 5], 7, slice(3, 4))
     output.synchronize()
-    one.save([3, 5])
+    writer.save([3, 5])
     assert saved(fake_mesh) == {7}
 
 
 def load_into_blocks_that_older_work_still_writes(fake_mesh: FakeMesh) -> None:
-    one, other = Worker(fake_mesh), Worker(fake_mesh)
-    one.write([3, 5], 7)
+    writer, reader = Worker(fake_mesh), Worker(fake_mesh)
+    writer.write([3, 5], 7)
     gpu.default.synchronize()
-    one.save([3, 5])
-    other.write([8, 9], 0)
-    other.load([8, 9])
-    assert other.values([8, 9]) == {7}
+    writer.save([3, 5])
+    reader.write([8, 9], 0)
+    reader.load([8, 9])
+    assert reader.values([8, 9]) == {7}
 
 
 CASES = [save_and_load, save_while_a_drafter_still_writes, load_into_blocks_that_older_work_still_writes]
@@ -174,14 +174,14 @@ def test_load_leaves_blocks_unwritten_if_staging_buffer_sync_is_removed(monkeypa
         save_and_load(Arena())
 
 
-# --- its bytes -------------------------------------------------------------------------------------------------------
+# --- the bytes of GPU copies -----------------------------------------------------------------------------------------
 @pytest.mark.parametrize("order", ["LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC"])
 @pytest.mark.parametrize(("heads", "size"), [(4, 16), (1, 6)], ids=["words", "bytes of one head"])
 def test_gpu_and_cpu_copies_give_equal_bytes(order: str, heads: int, size: int) -> None:
-    """In all orders that vLLM's backends give a cache: layers, blocks, heads, tokens, content."""
+    """`order`: the cache's memory order of layers (L), blocks (B), heads (H), tokens (N) and content (C)."""
     sizes = {"L": 5, "B": 12, "H": heads, "N": 8, "C": size}
-    memory = torch.randint(0, 255, [sizes[one] for one in order], dtype=torch.uint8)
-    whole = memory.permute([order.index(one) for one in "LBHNC"])
+    memory = torch.randint(0, 255, [sizes[axis] for axis in order], dtype=torch.uint8)
+    whole = memory.permute([order.index(axis) for axis in "LBHNC"])
     on_cpu, on_gpu = PagedCache(list(whole), 6), PagedCache(list(gpu.GpuTensor(whole)), 6, chunk_blocks=3)
     expected, chunk = (torch.zeros(heads, 5, 3, on_cpu.head_bytes, dtype=torch.uint8) for _ in range(2))
     on_cpu.read([[5, 0, 4]], [expected])
@@ -202,7 +202,7 @@ def test_gpu_and_cpu_copies_give_equal_bytes(order: str, heads: int, size: int) 
 @pytest.mark.parametrize("has_fallen_back", [False, True])
 def test_batched_gpu_copy_transfers_correct_bytes(order, skip, has_fallen_back):
     sizes = {"L": 3, "B": 14, "H": 4, "N": 2, "C": 8}
-    whole = torch.randint(255, [sizes[one] for one in order], dtype=torch.uint8).permute([*map(order.index, "LBHNC")])
+    whole = torch.randint(255, [sizes[axis] for axis in order], dtype=torch.uint8).permute([*map(order.index, "LBHNC")])
     cache, expected = PagedCache(list(gpu.GpuTensor(whole)), 14, chunk_blocks=2), whole.clone()
     if has_fallen_back:
         cuda.fall_back(0, "test")
@@ -210,7 +210,7 @@ def test_batched_gpu_copy_transfers_correct_bytes(order, skip, has_fallen_back):
     cache.read([source], list(chunks))
     assert torch.equal(chunks, whole[:, source].reshape(3, 3, 2, 4, 16).permute(1, 3, 0, 2, 4))
     cache.write(list(chunks[:, 1:3]), (1, 3), skip, [target[skip:]])
-    cache.sleep()  # which waits for the copy
+    cache.sleep()  # `sleep` waits for the copy
     expected[:, target[skip:], 1:3] = expected[:, source[skip:], 1:3]
     assert torch.equal(whole, expected)
     assert has_fallen_back or gpu.counts["kernels"] == 2 + bool(skip)
@@ -248,9 +248,9 @@ def test_load_into_full_size_cache_uses_one_kernel_and_one_sync_per_batch(agents
 
 
 def test_evenly_spaced_layers_in_separate_storages_are_copied_by_one_kernel() -> None:
-    """As vLLM's extensible cache has them. What lies between the layers is not touched."""
+    """vLLM's extensible cache has this layout. The memory between the layers must stay untouched."""
     memory = torch.randint(0, 255, (5, 2, 12, 2, 4, 8), dtype=torch.uint8)
-    layers = [torch.from_numpy(one[0].numpy()) for one in memory]
+    layers = [torch.from_numpy(region[0].numpy()) for region in memory]
     assert layers[0].untyped_storage().nbytes() == layers[0].nbytes
     chunk, expected = (torch.zeros(2, 5, 2, 32, dtype=torch.uint8) for _ in range(2))
     PagedCache(layers, 12).read([[1, 11]], [expected])
@@ -279,7 +279,7 @@ def test_gpu_copies_support_arbitrary_layer_addresses_and_block_ids() -> None:
 
 
 def test_transformers_engine_copies_a_chunk_from_gpu_in_one_transfer() -> None:
-    """In the caller's thread, which has launched what writes the cache."""
+    """The copy runs in the caller's thread, which has launched the kernels that write the cache."""
     from transformers.cache_utils import DynamicLayer
 
     from kvmesh.engines.transformers.cache import _copy_chunk
@@ -297,10 +297,13 @@ def test_transformers_engine_copies_a_chunk_from_gpu_in_one_transfer() -> None:
     assert all(len(part.unique()) == 1 for layer in chunk for part in layer)
 
 
-# --- engines that schedule as vLLM does ------------------------------------------------------------------------------
+# --- simulated engines on the simulated GPU --------------------------------------------------------------------------
 class LateEngine(simulated_vllm.SimulatedVllm):
-    """What it computes waits in a stream. A step's output is there when the model's part has run. With a drafter, the
-    last layer is written after that, as in vLLM. Blocks are free when the output is there."""
+    """An engine whose model runs in a stream of the simulated GPU.
+
+    A step's output is ready once the target model has run. As in vLLM, a drafter writes the last layer after that.
+    Blocks are freed once the output is ready.
+    """
 
     def __init__(self, fake_mesh: FakeMesh, *, drafter: bool, **how: Any) -> None:
         self.drafter, self.computing, self.stream = drafter, False, gpu.Stream()
@@ -365,8 +368,8 @@ class LateEngine(simulated_vllm.SimulatedVllm):
 def run_engines(
     seed: int, *, drafter: bool, asynchronous: bool, connect: Callable[[], Any] | None = None
 ) -> tuple[list[str], int]:
-    """Two engines with few blocks, so that requests are preempted. Returns the requests that read a wrong byte, and how
-    many tokens were loaded. `connect` gives each engine a real mesh in place of a shelf."""
+    """Run two engines with few blocks, so that requests are preempted. Returns the requests that read a wrong byte, and
+    the number of loaded tokens. `connect` gives each engine a real mesh in place of a `FakeMesh`."""
     rng, fake_mesh = random.Random(seed), FakeMesh()
     how = {"blocks": 30, "budget": 40, "asynchronous": asynchronous, "drafter": drafter}
     engines = [LateEngine(connect() if connect else fake_mesh, name=name, **how) for name in "ab"]
@@ -437,7 +440,7 @@ def test_faulty_gpu_falls_back_to_pageable_copies_and_loads_correct_bytes(
     assert fault or gpu.runtime.pinned_copies > 50
 
 
-@pytest.mark.long  # as above
+@pytest.mark.long  # a real agent, and requests with preemptions
 @pytest.mark.usefixtures("engines_on_gpu")
 def test_without_the_self_test_a_broken_gpu_gives_wrong_bytes(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch

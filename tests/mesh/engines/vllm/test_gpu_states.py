@@ -19,7 +19,7 @@ pytest.importorskip("vllm.v1.core.kv_cache_planning", reason="it needs vLLM 0.36
 if version("vllm").startswith("0.35."):
     pytest.skip("it needs vLLM 0.36: make test-newest-vllm", allow_module_level=True)
 
-if True:  # after the check
+if True:  # these imports need vLLM, so they follow the skip
     from tests.mesh.engines.vllm import checked_model, real_sizes
     from tests.mesh.engines.vllm.families import Family, full, gqa, mla, state
     from tests.mesh.engines.vllm.real_sizes import SizeOnlyMesh, recurrent, text
@@ -49,7 +49,7 @@ def start(tmp_path, closing):
 
 
 def turns_survived(engine):
-    """For how many turns of one conversation vLLM's own cache keeps another that pauses."""
+    """How many turns of one conversation run before vLLM's own cache evicts another, paused conversation."""
     rng = random.Random(1)
     _, paused = engine.chat(text(20_000, 999), 3)
 

@@ -53,7 +53,9 @@ def test_sender_bounds_held_blocks_and_hold_time_and_signals_each_request_once()
         savers=[SimpleNamespace(id=0, rank=0, kind=0, shard=(0, 1))],
         saving_upto=lambda tracker: {(0, False): 1} if tracker.request.request_id in saving else {},
     )
-    sender = HandoverSender(saves, {0: "p"}, lambda one: signals.append((one.id, one.end)), 100, lambda: now[0])
+    sender = HandoverSender(
+        saves, {0: "p"}, lambda signal: signals.append((signal.id, signal.end)), 100, lambda: now[0]
+    )
     lookup = SimpleNamespace(done=threading.Event(), by_cache={0: SPACE})
     lookup.done.set()
 

@@ -1,6 +1,6 @@
 """Prefill-to-decode handovers through real agents: their statistics, and their interaction with disks and retention.
 
-The simulated engine in world.py verifies every byte."""
+`SimulatedVllm` verifies every byte."""
 
 import contextlib
 
@@ -17,11 +17,12 @@ from tests.support.waiting import wait_until
 __all__ = ["pair", "patient"]
 
 PAGE = 4096
-"""What a chunk of these engines takes in an agent's memory."""
+"""The bytes that a chunk of these engines takes in an agent's memory."""
 
 
 def hand_over(pair, prompts, **hints):
-    """As `kvmesh router` does it: both engines are asked at once. Returns the tokens that the decoder loads of each."""
+    """Send each prompt to both engines at once, as `kvmesh router` does. Returns the decoder's loaded tokens of
+    each."""
     handover = Handover(1, node="a", wait_s=20).params()
     requests = [pair.b.ask(prompt, 4, kv_transfer_params=handover | hints) for prompt in prompts]
     for prompt in prompts:

@@ -20,7 +20,7 @@ __all__ = ["pair", "patient"]
 
 
 def decode(pair, prompt, name):
-    """A request that would wait for a minute, and its wait."""
+    """Submit a decode request with a handover timeout of a minute. Returns the request and its wait state."""
     request = pair.b.ask(prompt, 2, kv_transfer_params=Handover(1, node="a", wait_s=60, id=name).params())
     return request, pair.b.planner._requests[request.request_id].lookup.wait
 
@@ -96,10 +96,10 @@ def test_new_handover_is_not_blocked_by_older_ones(pair):
     prefill(pair, text(50, "young"), "young")
     pair.a.run()
     wait_until(lambda: pair.b.step() or request.state == "over", 20, "it is answered")
-    assert (wait.end, request.loaded_tokens, {one.end for _, one in older}) == (End.COMPLETE, 48, {None})
-    for one, _ in older:
-        pair.b.abort(one)
-    assert (parked(pair), {one.end for _, one in older}) == (0, {End.CANCELLED})
+    assert (wait.end, request.loaded_tokens, {older_wait.end for _, older_wait in older}) == (End.COMPLETE, 48, {None})
+    for older_request, _ in older:
+        pair.b.abort(older_request)
+    assert (parked(pair), {older_wait.end for _, older_wait in older}) == (0, {End.CANCELLED})
 
 
 def test_engine_step_sleeps_only_while_all_requests_wait_for_handovers(pair):
@@ -128,7 +128,7 @@ def test_random_order_of_prefills_and_aborts_leaks_no_waiters_or_blocks(pair, se
         if rng.random() < 0.3:
             engine, request = rng.choice(requests)
             engine.abort(request)
-    pair.a.run()  # each asserts that all blocks are free
+    pair.a.run()  # `run` asserts that all blocks are free
     pair.b.run()
     assert {wait.end for wait in waits} <= {End.COMPLETE, End.FAILED, End.CANCELLED}
     assert (parked(pair), pair.a.planner.has_active_saves) == (0, False)

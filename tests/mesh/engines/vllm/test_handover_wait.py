@@ -99,7 +99,7 @@ def run_scenario(seed):
     wait = HandoverWait(Handover(1, wait_s=rng.choice((0, 1, 10))), now)
     wait.expect(chains, now)
     unsaved, held, delivered, in_flight = [key for own in keys for key in own], set(), set(), []
-    awaited, is_signalled, final_polls, end = {one.last for one in chains} - {None}, False, 0, None
+    awaited, is_signalled, final_polls, end = {chain.last for chain in chains} - {None}, False, 0, None
 
     def deliver(poll, found):
         new = wait.polled(poll, found, now)

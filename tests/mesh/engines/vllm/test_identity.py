@@ -61,7 +61,7 @@ def test_weights_dtype_and_model_settings_change_revision(weights: Callable[[str
     with_drafts.speculative_config = drafts
     revisions = {identity.model_revision(config) for config in [config_of(folder), *changed, with_drafts]}
     assert len(revisions) == 8
-    # Words of the prompt that are repeated as drafts have no layers: the cache is the same.
+    # N-gram speculation has no draft layers, so the KV cache is the same.
     with_drafts.speculative_config = Fields(method="ngram", model=None)
     assert identity.model_revision(with_drafts) in revisions
 
@@ -95,7 +95,8 @@ def test_revision_setting_replaces_only_the_weights_fingerprint(weights: Callabl
     changed = [config_of(folder, model_config__hf_config=rope), config_of(folder, model_config__dtype=torch.float16)]
     assert len({identity.model_revision(config, "v1") for config in [config_of(folder), *changed]}) == 3
     assert identity.model_revision(config_of(folder), "v2") != identity.model_revision(config_of(folder), "v1")
-    identity.model_revision(config_of(folder, load_config__load_format="dummy"), "v1")  # the user has named them
+    # An explicit revision allows dummy weights.
+    identity.model_revision(config_of(folder, load_config__load_format="dummy"), "v1")
 
 
 def test_draft_model_is_identified_by_its_content(weights: Callable[[str, bytes], Path]) -> None:
@@ -108,8 +109,8 @@ def test_draft_model_is_identified_by_its_content(weights: Callable[[str, bytes]
         config.speculative_config = Fields(method="eagle3", model=str(draft), draft_model_config=draft_config)
         return identity.model_revision(config)
 
-    one, same, other = weights("one", b"1"), weights("same", b"1"), weights("other", b"2")
-    assert revision(one) == revision(same) != revision(other)
+    original, same, other = weights("one", b"1"), weights("same", b"1"), weights("other", b"2")
+    assert revision(original) == revision(same) != revision(other)
 
 
 def test_image_preprocessing_changes_revision(weights: Callable[[str, bytes], Path]) -> None:
@@ -190,17 +191,22 @@ def test_lora_adapter_is_identified_by_its_content(weights: Callable[[str, bytes
         adapter = Fields(lora_int_id=number, lora_name=folder.name, lora_path=str(folder), load_inplace=False)
         return spaces.of(None, adapter)()[CACHE.id].revision
 
-    one, same, other, scaled = weights("one", b"1"), weights("same", b"1"), weights("other", b"2"), weights("s", b"1")
-    for folder, alpha in ((one, 16), (same, 16), (other, 16), (scaled, 32)):
+    original, same, other, scaled = (
+        weights("one", b"1"),
+        weights("same", b"1"),
+        weights("other", b"2"),
+        weights("s", b"1"),
+    )
+    for folder, alpha in ((original, 16), (same, 16), (other, 16), (scaled, 32)):
         config = {"r": 8, "lora_alpha": alpha, "base_model_name_or_path": str(folder)}
         (folder / "adapter_config.json").write_text(json.dumps(config))
-    assert revision(1, one) == revision(2, same)
-    assert len({revision(1, one), revision(3, other), revision(4, scaled)}) == 3
+    assert revision(1, original) == revision(2, same)
+    assert len({revision(1, original), revision(3, other), revision(4, scaled)}) == 3
     assert spaces.of(None, None)()[CACHE.id].revision == "r"
 
 
 def test_replaced_lora_adapter_gets_another_revision(weights: Callable[[str, bytes], Path]) -> None:
-    """Nobody knows when the engine loads them, unless the request says so."""
+    """kvmesh cannot know when vLLM reloads an adapter's files, unless the request asks for the reload."""
     folder = weights("one", b"1")
     (folder / "adapter_config.json").write_text("{}")
 
@@ -208,18 +214,20 @@ def test_replaced_lora_adapter_gets_another_revision(weights: Callable[[str, byt
         adapter = Fields(lora_int_id=number, lora_name="sql", lora_path=str(folder), load_inplace=inplace)
         return spaces.of(None, adapter)()[CACHE.id].revision
 
-    one, two = spaces_of("r"), spaces_of("r")
-    old = revision(one)
-    assert revision(one) == revision(two) == old
+    spaces, other_spaces = spaces_of("r"), spaces_of("r")
+    old = revision(spaces)
+    assert revision(spaces) == revision(other_spaces) == old
     (folder / "notes.txt").write_text("the content of the adapter is the same")
-    assert revision(one) == old
+    assert revision(spaces) == old
     (folder / "model.safetensors").write_bytes(b"2")
-    replaced = revision(one)
-    assert replaced == revision(one)
-    assert len({old, replaced, revision(two)}) == 3, "the two may use other files than these"
-    assert revision(one, inplace=True) == revision(one, inplace=True) == replaced, "vLLM's cache has blocks of the old"
-    assert revision(one, number=2) == replaced, "it was unloaded, and loaded again"
-    assert len({replaced, revision(two, inplace=True), revision(spaces_of("r"))}) == 3
+    replaced = revision(spaces)
+    assert replaced == revision(spaces)
+    assert len({old, replaced, revision(other_spaces)}) == 3, "the two may use other files than these"
+    assert revision(spaces, inplace=True) == revision(spaces, inplace=True) == replaced, (
+        "vLLM's cache has blocks of the old"
+    )
+    assert revision(spaces, number=2) == replaced, "it was unloaded, and loaded again"
+    assert len({replaced, revision(other_spaces, inplace=True), revision(spaces_of("r"))}) == 3
 
 
 def test_served_models_include_base_model_and_requested_lora_adapters(weights: Callable[[str, bytes], Path]) -> None:
@@ -278,7 +286,7 @@ def test_cache_reset_changes_the_revision() -> None:
     spaces = spaces_of("r")
     before = spaces.of(None, None)
     spaces.change_revision("reset 1")
-    assert before()[CACHE.id].revision == "r"  # the requests of before go on with the old ones
+    assert before()[CACHE.id].revision == "r"  # earlier requests keep the old namespaces
     assert spaces.of(None, None)()[CACHE.id].revision == "r reset 1"
 
 

@@ -24,7 +24,7 @@ TOKENS = 100_000
 CHUNKS = TOKENS // CHUNK
 PROMPT_BYTES = CHUNKS * TP * CHUNK_BYTES
 SLOW = Pace(0.01)
-"""So slow that a busy machine still loads faster."""
+"""A prefill so slow that a load is faster even on a busy machine."""
 
 
 @pytest.fixture(autouse=True)
@@ -33,7 +33,7 @@ def _patient(monkeypatch):
 
 
 class Site:
-    """The agent a holds prompts, and b reads them."""
+    """Two agents: "a" holds the prompts, and "b" fetches them."""
 
     def __init__(self, agents, stack):
         self.agents, self._stack = agents, stack
@@ -45,7 +45,7 @@ class Site:
         return engine
 
     def reader_of(self, prompts, memory=32 * MIB, writer_tp=TP, **how):
-        """An engine at b, which has measured its prefill."""
+        """Save the prompts at "a", and return an engine at "b" that has measured its prefill throughput."""
         longest = max(map(len, prompts))
         writer = self.engine("a", longest, tp=writer_tp)
         for prompt in prompts:
@@ -69,7 +69,7 @@ class Site:
         return request
 
     def set_link(self, monkeypatch, bytes_per_s):
-        """Let b believe that it has measured this bandwidth from a."""
+        """Inject the bandwidth that agent "b" has measured from "a"."""
         monkeypatch.setattr(Rates, "bytes_per_s", lambda *_: bytes_per_s)
         monkeypatch.setattr(Rates, "rtt_s", lambda *_: 0.0)
         rates = self.reader.fetcher.reads.rates
@@ -128,7 +128,9 @@ def test_five_concurrent_loads_interleave_and_complete_with_small_arena(site, mo
     after_each_piece(monkeypatch, lambda stream, piece: pieces.append((stream, piece.chunks.stop)))
     assert [site.explain(engine, prompt)["found"] for prompt in prompts] == [CHUNKS] * 5
     requests = [engine.ask(prompt, slot=slot) for slot, prompt in enumerate(prompts)]
-    wait_until(lambda: all(one.lookup.done.is_set() for one in engine.planner._requests.values()), 60, "all are found")
+    wait_until(
+        lambda: all(tracker.lookup.done.is_set() for tracker in engine.planner._requests.values()), 60, "all are found"
+    )
     engine.run()
 
     assert [request.loaded_tokens for request in requests] == [CHUNKS * CHUNK] * 5
@@ -173,14 +175,14 @@ def test_configured_deadline_truncates_load_to_prefix_common_to_all_shards(site,
     monkeypatch.setattr("kvmesh.engines.vllm.scheduler.lookups._prefetch", lambda *_: None)  # only the load fetches
     assert site.explain(engine, prompt)["deadline_s"] == 60
     request = engine.answer(prompt)
-    assert request.loaded_tokens == 128 * CHUNK  # the second piece was under way
+    assert request.loaded_tokens == 128 * CHUNK  # the second piece was already in flight
     assert site.stats("b")["fetch"]["landed"] == 128 * TP
 
 
 def test_slow_load_is_accepted_once_long_prefill_cost_is_measured(site, monkeypatch):
     prompt, scale = text(250_000), 100
-    engine = site.reader_of([prompt], 64 * MIB, pace=Pace(*(scale * one for one in LLAMA_70B)), step_tokens=2048)
-    load_s = 18 * scale  # its prefill takes 29 s, and would take 10 s at the rate of a short prompt
+    engine = site.reader_of([prompt], 64 * MIB, pace=Pace(*(scale * cost_s for cost_s in LLAMA_70B)), step_tokens=2048)
+    load_s = 18 * scale  # the prompt's prefill takes 29 s, but 10 s at the throughput of a short prompt
     site.set_link(monkeypatch, len(prompt) / CHUNK * TP * CHUNK_BYTES / load_s)
 
     assert site.explain(engine, prompt)["found"] == 0
@@ -238,7 +240,7 @@ def test_explain_expects_a_load_to_be_aborted_on_a_link_that_was_slow_long_ago(s
 
 
 def test_scheduler_measures_and_reports_prefill_cost(site):
-    pace = Pace(*(1000 * one for one in LLAMA_70B))
+    pace = Pace(*(1000 * cost_s for cost_s in LLAMA_70B))
     engine = site.engine("a", pace=pace, step_tokens=2048)
     engine.answer(text(30_000))
     assert engine.planner._rate.cost.seconds(0, 1_000_000) == pytest.approx(pace.seconds(0, 1_000_000), rel=0.1)
@@ -259,7 +261,7 @@ def test_follow_up_turn_hashes_and_saves_only_its_new_tokens(site, monkeypatch):
     monkeypatch.setattr(Namespace, "extend", lambda *given: hashed.append(len(given[2])) or extend(*given))
     request = engine.ask(prompt, gpu_tokens=TOKENS)
     wait_until(engine.planner._requests[request.request_id].lookup.done.is_set, 60, "it is found")
-    time.sleep(0.05)  # a short lookup would be stale
+    time.sleep(0.05)  # the lookup of a short prompt would be stale by then
     engine.run()
 
     assert sum(hashed) < TP * 10_000

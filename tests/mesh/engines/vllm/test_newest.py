@@ -14,7 +14,7 @@ interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is no
 if not hasattr(interface, "KVCacheLayerConfig"):
     pytest.skip("it needs vLLM 0.35: make test-newest-vllm", allow_module_level=True)
 
-if True:  # after the check
+if True:  # these imports need vLLM, so they follow the skip
     import vllm.platforms
     from vllm.platforms.cpu import CpuPlatform
 
@@ -33,14 +33,14 @@ def groups_of(names):
 
 
 def test_chunk_is_written_to_an_extensible_kv_cache_with_one_kernel_launch(monkeypatch):
-    """Its layers have storages of their own, and more address space than blocks."""
+    """Each layer of an extensible cache has its own storage, with more address space than its blocks need."""
     names, blocks = [f"model.layers.{number}.attn" for number in range(80)], 17
     committed = blocks * SPEC.page_size_bytes
     config = interface.KVCacheConfig(
         blocks, [interface.KVCacheTensor(80 * committed, names, committed, SPEC.page_size_bytes)], groups_of(names)
     )
     memory = torch.zeros(80, 2 * committed, dtype=torch.uint8)
-    extensible = object.__new__(ExtensibleKVCache)  # its __init__ needs the driver
+    extensible = object.__new__(ExtensibleKVCache)  # its __init__ needs the CUDA driver
     extensible.num_committed_blocks = blocks
     extensible.segment_offsets = [index * committed for index in range(80)]
     extensible.buffer = SimpleNamespace(
@@ -75,4 +75,4 @@ def test_tp8_with_four_replicated_kv_heads_uses_the_same_namespaces_as_tp4():
             spec = identity.worker_cache_spec(config, kind, cache, "0.35.0", "ANY", number=0, replicas=replicas)
             yield sharding.space_of(spec, "m", "r", "", 256).digest
 
-    assert list(spaces(8)) == [one for one in spaces(4) for _ in range(2)]
+    assert list(spaces(8)) == [space for space in spaces(4) for _ in range(2)]

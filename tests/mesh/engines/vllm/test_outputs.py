@@ -37,7 +37,7 @@ def test_encoder_output_digest_covers_all_encoder_inputs() -> None:
         [zeros], [[zeros], zeros], [[zeros, zeros]], 1, 1.0, "1", None,
     ]  # fmt: skip
     media = [*(medium(pixels=value) for value in values), medium(embeds=zeros), medium("other", pixels=zeros)]
-    assert len({one.digest() for one in media}) == len(media)
+    assert len({variant.digest() for variant in media}) == len(media)
     assert medium(pixels=zeros.T, fps=2).digest() == medium(fps=2, pixels=torch.zeros(3, 2)).digest()
 
 
@@ -72,7 +72,8 @@ def test_encoder_output_hit_requires_same_image_tenant_weights_and_row_count(sha
 
 @pytest.mark.slow  # two agents, and a link with a delay
 def test_encoder_output_is_loaded_from_a_high_latency_peer(tmp_path: Path) -> None:
-    """As on a busy machine. A first read of only the width would make the peer count as too slow for the pieces."""
+    """With high latency, a first small read of only the output's width would make the peer seem too slow for the
+    rest."""
     with ProxiedAgents(tmp_path) as proxied:
         a, b = proxied.agents("ab")
         producer, consumer = (
@@ -96,7 +97,7 @@ def test_encoder_output_is_loaded_from_a_high_latency_peer(tmp_path: Path) -> No
 
 # --- the scheduler's side --------------------------------------------------------------------------------------------
 class FakeOutputStore:
-    """Has outputs by name, and may hang."""
+    """A fake store of encoder outputs, whose calls can be made to hang."""
 
     def __init__(self) -> None:
         self.outputs: dict[str, torch.Tensor] = {}
@@ -107,7 +108,7 @@ class FakeOutputStore:
 
     def load(self, name: str, rows: int, salt: str, decides: bool) -> torch.Tensor | None:
         self.decisions += decides
-        identifier = next(one for one in "abc" if medium(one).digest() == name)
+        identifier = next(letter for letter in "abc" if medium(letter).digest() == name)
         self.asked.append(identifier)
         self.answers.wait(10)
         return self.outputs.get(identifier)
@@ -151,7 +152,7 @@ def test_promised_encoder_output_is_delivered(mesh: FakeOutputStore, lookups: Ou
 def test_encoder_output_that_arrives_after_scheduling_is_not_used(
     mesh: FakeOutputStore, lookups: OutputLookups
 ) -> None:
-    """vLLM encodes it then."""
+    """Once the request is scheduled, vLLM runs the encoder itself."""
     mesh.outputs["a"] = torch.ones(100, WIDTH)
     mesh.answers.clear()
     lookups.are_known([medium("a")], 0, "")

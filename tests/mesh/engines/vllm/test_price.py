@@ -48,7 +48,7 @@ CACHES = {(0, rank): WorkerCacheSpec(rank, (rank, TP), (0, 1), 1, 1, 8, 256, 16,
 
 
 class Hosts:
-    """The engine's scheduler is at agent a."""
+    """The agents of a test. The engine's scheduler is connected to agent "a"."""
 
     def __init__(self, agents, monkeypatch):
         self.agents, self.gbit_per_s, self.nodes = agents, 10, {}
@@ -63,7 +63,7 @@ class Hosts:
             agents.do(lambda path=path: (self.rates.began(path, 0.0), self.rates.ended(path, 0.0)))
 
     def prompt(self, caches, *, is_local=True):
-        """As a router sees it, after the engine's report has passed through the agent."""
+        """The prompt as a router sees it, after the engine's report has passed through the agent."""
         spaces = CacheSpaces(caches, model="m", revision="r", tenant="", chunk_tokens=256)
         mesh, whole = self.agents.mesh("a"), NamespaceSet(spaces.namespace_set().groups, is_local)
         mesh.tell_load(0, 1.0, serves=spaces.served(["m"]), namespaces=whole)
@@ -115,7 +115,7 @@ def hosts(agents, monkeypatch):
 
 @pytest.mark.parametrize(("gbit_per_s", "chunks"), [(10, 0), (60, 0), (70, CHUNKS), (400, CHUNKS)])
 def test_fetch_cost_includes_the_shards_of_all_workers(hosts, gbit_per_s, chunks):
-    """All shards of a chunk take 0.8 of its prefill time at 65.5 Gbit/s; one alone would at 8.2."""
+    """Fetching all shards of a chunk takes 0.8 of its prefill time at 65.5 Gbit/s; a single shard needs 8.2 Gbit/s."""
     hosts.gbit_per_s = gbit_per_s
     hosts.put("b", range(TP))
     assert hosts.offered() == chunks
@@ -240,7 +240,7 @@ def test_scheduler_times_prefill_steps_but_not_decode_steps(start, monkeypatch):
 
 STAGES = {(0, rank): replace(CACHES[0, rank], shard=(rank % 4, 4), stage=(rank // 4, 2)) for rank in range(TP)}
 REPLICAS = {which: replace(cache, shard=(0, 1)) for which, cache in CACHES.items()}
-WINDOWED = CACHES | {(1, one.rank): replace(one, kind=1, layout="window", reach=300) for one in CACHES.values()}
+WINDOWED = CACHES | {(1, spec.rank): replace(spec, kind=1, layout="window", reach=300) for spec in CACHES.values()}
 
 
 @pytest.mark.parametrize("caches", [CACHES, STAGES])

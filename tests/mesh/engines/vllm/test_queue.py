@@ -1,6 +1,6 @@
 """Requests that are queued in the engine while the mesh's contents change, and per-request cache statistics.
 
-The tests run the connector's real scheduler and worker code (see world.py), and real agents where the agent matters."""
+The tests run the connector's real code under `SimulatedVllm`, with real agents where the agent matters."""
 
 import itertools
 
@@ -22,7 +22,7 @@ __all__ = ["fake_mesh", "pair", "patient", "start"]
 
 
 def later(engine, seconds=1.0):
-    """So much time has passed for this engine."""
+    """Advance the engine's clock by `seconds`."""
     before = engine.planner._clock
     engine.set_in_planner("_clock", lambda: before() + seconds)
 
@@ -52,11 +52,11 @@ def test_hung_repeated_lookup_does_not_delay_scheduling(start, fake_mesh, monkey
     b.wait_lookups()
     later(b)
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_WAIT_S", 0.001)
-    fake_mesh.answers.clear()
+    fake_mesh.lookup_gate.clear()
     try:
         assert b.planner.get_num_new_matched_tokens(request, 0) == 48
     finally:
-        fake_mesh.answers.set()
+        fake_mesh.lookup_gate.set()
     b.run()
 
 
@@ -150,7 +150,7 @@ def test_a_preempted_request_is_counted_once(start, fake_mesh):
 def test_partial_load_reports_only_loaded_tokens(start, fake_mesh, kinds):
     a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
     a.answer(text(50))
-    fake_mesh.troubles = ["short"]
+    fake_mesh.faults = ["short"]
     b.answer(text(50))
     wait_until(lambda: len(fake_mesh.requests) == 2, 10, "both are reported")
     report = max(fake_mesh.requests, key=lambda report: report["loaded_tokens"])
@@ -180,7 +180,7 @@ def test_saved_prefill_time_uses_peer_rate_on_a_new_node_and_excludes_cache_warm
 
 
 def test_idle_engine_does_not_report_its_peers_prefill_rate_as_measured(pair):
-    """Routers would move conversations to it as soon as the peer measures a lower rate."""
+    """Otherwise routers would move conversations to the idle engine as soon as its peer measures a lower throughput."""
     pair.b.planner._rate.assume(500.0)
     pair.b.planner._reporter.send(EngineReport(7))
     mesh = pair.agents.mesh("b")
@@ -213,7 +213,7 @@ def test_retention_hint_covers_the_whole_prompt_even_if_only_a_peer_held_its_pre
     row = pair.answer(pair.b, tokens, kv_transfer_params={"kvmesh": {"keep_s": 600}})
     assert sources(row) == {"engine": 32, "computed": 33}
     wait_until(lambda: mesh.stats()["store"]["kept_chunks"] == 8 * len(chains), 10, "all of it is kept")
-    pair.answer(pair.b, [*tokens, 5])  # the next turn ends that, though the engine's own cache has it
+    pair.answer(pair.b, [*tokens, 5])  # the next turn ends the retention, even on a hit in vLLM's own cache
     assert mesh.stats()["store"]["kept_chunks"] == 0
 
 

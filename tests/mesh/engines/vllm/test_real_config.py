@@ -12,7 +12,7 @@ import pytest
 
 pytest.importorskip("vllm", reason="vLLM is not installed here: make test-vllm")
 
-if True:  # after the check
+if True:  # these imports need vLLM, so they follow the skip
     from tests.mesh.engines.vllm.real_scheduler import CONFIG  # this import also selects vLLM's CPU platform
 
     # isort: split
@@ -21,7 +21,7 @@ if True:  # after the check
 
 
 def test_image_hash_does_not_depend_on_the_model_path(tmp_path: Path) -> None:
-    """vLLM's own name of an image has the path of the model in it."""
+    """vLLM's own hash of an image includes the model's path."""
     from PIL import Image
     from vllm.multimodal.parse import MultiModalDataParser
     from vllm.multimodal.processing.inputs import ProcessorInputs
@@ -66,7 +66,8 @@ def test_transformers_backend_gets_a_different_model_revision_than_native_vllm(t
 
     (tmp_path / "config.json").write_text(json.dumps(CONFIG))
     models = (
-        ModelConfig(str(tmp_path), skip_tokenizer_init=True, model_impl=one) for one in ("auto", "vllm", "transformers")
+        ModelConfig(str(tmp_path), skip_tokenizer_init=True, model_impl=impl)
+        for impl in ("auto", "vllm", "transformers")
     )
     default, native, other = (
         identity.model_revision(SimpleNamespace(model_config=model, load_config=LoadConfig()), "r") for model in models

@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 
 vllm = pytest.importorskip("vllm", reason="vLLM is not installed here: make test-vllm")
 
-if True:  # after the check
+if True:  # these imports need vLLM, so they follow the skip
     from tests.mesh.engines.vllm.random_cache import BLOCK, LAYERS, RandomCacheVllm  # this selects vLLM's CPU platform
     from tests.mesh.engines.vllm.real_scheduler import mesh_connector
 

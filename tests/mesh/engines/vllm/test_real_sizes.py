@@ -18,16 +18,16 @@ interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is no
 if not hasattr(interface, "KVCacheLayerConfig"):
     pytest.skip("it needs vLLM 0.35: make test-newest-vllm", allow_module_level=True)
 
-if True:  # after the check
+if True:  # these imports need vLLM, so they follow the skip
     from tests.mesh.engines.vllm.real_sizes import MODELS, RealSizeVllm, SizeOnlyMesh, text
 
 PROMPT_TOKENS = 16_400
 SMALL_CACHES = {
     "DeepSeek V4 Pro": 3000, "Gemma 3 27B": 8000, "gpt-oss 120B": 7000, "Qwen3.5 27B": 160, "Kimi Linear 48B": 80,
 }  # fmt: skip
-"""The blocks of a GPU that keeps some of these prompts."""
+"""For each model, the number of blocks of a GPU cache that holds only a few prompts."""
 LONG_CACHES = SMALL_CACHES | {"Gemma 3 27B": 9000, "gpt-oss 120B": 8000, "Qwen3.5 27B": 200}
-"""Enough for 110,000 tokens."""
+"""For each model, enough blocks for 110,000 tokens."""
 every_hybrid = pytest.mark.parametrize("model", SMALL_CACHES)
 
 
@@ -118,7 +118,7 @@ def test_third_request_with_a_shared_prefix_gets_a_full_prefix_hit(start, model)
     a.chat(prefix + text(6000, 1))
 
     loaded, _ = b.chat(prefix + text(6000, 2))
-    assert loaded >= len(prefix) / 2  # up to the last checkpoint at an interval
+    assert loaded >= len(prefix) / 2  # up to the last periodic checkpoint
 
     assert_whole_hit(a, prefix + text(6000, 3), len(prefix))
 
@@ -167,7 +167,7 @@ def test_docs_state_the_kv_bytes_per_token(start, fake_mesh, model):
     assert re.findall(rf"^\| {model} .*\| (\S+) \| (\S+) \|$", manual, re.MULTILINE) == [tuple(figures)]
 
 
-@pytest.mark.parametrize(("model", "chunk_tokens"), [*((one, 256) for one in MODELS), ("DeepSeek V4 Pro", 4096)])
+@pytest.mark.parametrize(("model", "chunk_tokens"), [*((model, 256) for model in MODELS), ("DeepSeek V4 Pro", 4096)])
 def test_a_worker_has_192_mib_of_staging_buffers_at_most(start, monkeypatch, model, chunk_tokens):
     with mock.patch.object(forms, "PagedCache", wraps=PagedCache) as made:
         start(model, 100, chunk_tokens=chunk_tokens)

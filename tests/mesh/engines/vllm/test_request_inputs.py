@@ -8,7 +8,7 @@ import pytest
 from tests.mesh.engines.engine_source import every_release, fields_of
 from tests.mesh.engines.vllm import request_inputs as known
 
-pytestmark = pytest.mark.slow  # they read vLLM's source
+pytestmark = pytest.mark.slow  # these tests parse vLLM's source
 OTHER_CONNECTORS = ("distributed/kv_transfer/kv_connector/v1/", "v1/kv_offload/")
 ADVICE = "classify them in tests/mesh/engines/vllm/request_inputs.py"
 
@@ -17,19 +17,21 @@ def keys_read(source, name, constants):
     """The keys that a module reads of the dictionaries called `name`, also through other variables."""
     found = set()
     for function in (
-        one for one in ast.walk(ast.parse(source)) if isinstance(one, (ast.FunctionDef, ast.AsyncFunctionDef))
+        node for node in ast.walk(ast.parse(source)) if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
     ):
         nodes, aliases = list(ast.walk(function)), {name}
 
         def is_it(node, aliases=aliases):
-            """Whether an expression is such a dictionary."""
+            """Whether an expression is the dictionary `name`, an alias or a copy of it."""
             if isinstance(node, ast.BoolOp):
                 return any(map(is_it, node.values))
             if isinstance(node, ast.IfExp):
                 return is_it(node.body) or is_it(node.orelse)
             if isinstance(node, ast.Call):
                 is_copy = ast.unparse(node.func) == "dict" and any(map(is_it, node.args))
-                return is_copy or any(isinstance(one, ast.Constant) and one.value == name for one in node.args)
+                return is_copy or any(
+                    isinstance(argument, ast.Constant) and argument.value == name for argument in node.args
+                )
             if isinstance(node, ast.Subscript):
                 return getattr(node.slice, "value", None) == name
             if isinstance(node, ast.NamedExpr):
@@ -92,6 +94,6 @@ def test_every_extra_args_key_is_classified_as_affecting_kv_or_not(release):
 @every_release("vllm")
 def test_every_request_field_is_classified_as_affecting_kv_or_not(release):
     tree = ast.parse((release.folder / "v1/request.py").read_text())
-    [found] = [fields_of(one) for one in tree.body if getattr(one, "name", None) == "Request"]
+    [found] = [fields_of(node) for node in tree.body if getattr(node, "name", None) == "Request"]
     assert "cache_salt" in found
     assert not found - {*known.FIELDS_THAT_CHANGE, *known.FIELDS_THAT_DO_NOT.split()}, ADVICE

@@ -24,7 +24,7 @@ from tests.mesh.engines.vllm import fixtures
 from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 from tests.mesh.engines.vllm.fixtures import Start, text
 from tests.mesh.engines.vllm.pool import BLOCK, HYBRID, MODELS, ONE_WINDOW, PLAIN, WINDOWS, Kind
-from tests.mesh.engines.vllm.simulated_vllm import CHUNK, OurError, Request, SimulatedVllm
+from tests.mesh.engines.vllm.simulated_vllm import CHUNK, InjectedError, Request, SimulatedVllm
 from tests.support.waiting import wait_until
 
 fake_mesh, start = fixtures.fake_mesh, fixtures.start
@@ -66,14 +66,13 @@ def test_invalid_hint_is_logged_and_ignored(
 
 
 def test_last_token_is_recomputed_even_if_the_whole_prompt_is_cached(start: Start) -> None:
-    """A prompt that is stored to its last token."""
     a, b = start(), start()
     a.answer(text(48), answer_tokens=20)
     assert b.answer(text(48)).loaded_tokens == 48 - CHUNK
 
 
 def test_a_load_begins_where_the_engines_own_cache_ends(start: Start) -> None:
-    """That is a block, not a chunk; blocks that others use are not written."""
+    """The engine's own hit ends at a block, inside a chunk. The load must not write to the shared blocks before it."""
     a, b = start(), start()
     a.answer(text(60))
     b.answer([*text(60)[: BLOCK * 3], *text(9, seed=2)])
@@ -95,7 +94,7 @@ def test_chunked_prefill_saves_each_chunk_exactly_once(start: Start, fake_mesh: 
 
 
 def test_speculative_draft_tokens_are_not_saved(start: Start, fake_mesh: FakeMesh) -> None:
-    """The step is planned with tokens that may be refused, and its output comes later."""
+    """A step is planned with draft tokens that may be rejected, and its output arrives later."""
     a = start(asynchronous=True)
     request = a.ask(text(CHUNK + 3), answer_tokens=40)
     while request.num_tokens < 2 * CHUNK - 2:
@@ -115,7 +114,7 @@ def test_speculative_draft_tokens_are_not_saved(start: Start, fake_mesh: FakeMes
 def test_failed_load_is_recomputed_without_endless_retries(start: Start, fake_mesh: FakeMesh, *, shares: bool) -> None:
     a, b = start(), start(shares=shares)
     right = a.answer(text(100)).all_token_ids
-    fake_mesh.loses = 1.0
+    fake_mesh.fault_rate = 1.0
     request = b.answer(text(100))
     assert request.all_token_ids == right
     assert request.offers <= 2
@@ -123,7 +122,7 @@ def test_failed_load_is_recomputed_without_endless_retries(start: Start, fake_me
 
 @pytest.mark.parametrize(("writer", "reader"), [(1, 2), (2, 1), (4, 2), (2, 4), (2, 2)])
 def test_engines_with_different_tp_sizes_share_kv_cache(start: Start, writer: int, reader: int) -> None:
-    """Each worker gets its heads, wherever they are; the cache of every worker is checked by the engine."""
+    """Each worker loads its own heads from whichever shards hold them. The engine verifies every worker's cache."""
     a, b = start(tp=writer), start(tp=reader)
     a.answer(text(50))
     assert b.answer(text(50)).loaded_tokens == 48
@@ -142,10 +141,10 @@ def test_pipeline_stages_store_their_own_layers_and_hit_only_with_the_same_split
 def test_internal_error_fails_only_the_load_or_save(
     start: Start, fake_mesh: FakeMesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """vLLM waits for a load from the moment when it has blocks for it; and another request's load must go out."""
+    """vLLM waits for a load once it has allocated its blocks, so the failure must be reported. Other loads proceed."""
 
     def fail(*_: Any) -> Any:
-        raise OurError
+        raise InjectedError
 
     a, b = start(), start(shares=False)
     right = a.answer(text(50)).all_token_ids
@@ -164,13 +163,13 @@ def test_internal_error_fails_only_the_load_or_save(
 def test_saves_that_fail_to_start_do_not_stay_active(
     start: Start, monkeypatch: pytest.MonkeyPatch, good: int, kinds: tuple[Kind, ...]
 ) -> None:
-    """As with a release of vLLM whose block pool takes other arguments."""
+    """A vLLM release whose block pool takes different arguments would cause this failure."""
     a = start(kinds=kinds, blocks=200, budget=16)
     watch, calls = a.pool.watch, itertools.count()
 
     def fail(*how: Any) -> None:
         if next(calls) >= good:
-            raise OurError
+            raise InjectedError
         watch(*how)
 
     monkeypatch.setattr(a.pool, "watch", fail)
@@ -188,7 +187,7 @@ def test_load_requires_shards_of_all_workers(start: Start, fake_mesh: FakeMesh) 
 
 
 def test_kv_heads_replicated_across_workers_are_stored_once(start: Start, fake_mesh: FakeMesh) -> None:
-    """As with MLA, where every worker has all there is."""
+    """With MLA, for example, every worker holds the whole KV cache."""
     a, b = start(tp=4, replicas=4), start(tp=2, replicas=2)
     a.answer(text(50))
     assert len(fake_mesh.puts) == len(set(fake_mesh.puts)) == (50 + 3) // CHUNK
@@ -243,12 +242,12 @@ def test_one_load_serves_requests_with_the_same_prefix(start: Start, fake_mesh: 
 def test_hung_agent_does_not_block_the_scheduler(
     start: Start, fake_mesh: FakeMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Others go on, and in the end the request is computed."""
+    """Other requests continue, and the waiting request is eventually prefilled."""
     a, b = start(), start()
     right = a.answer(text(50)).all_token_ids
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_SHARE", 0.0)
-    fake_mesh.answers.clear()
+    fake_mesh.lookup_gate.clear()
     try:
         request = b.ask(text(50))
         assert b.planner.get_num_new_matched_tokens(request, 0) is None
@@ -262,12 +261,12 @@ def test_hung_agent_does_not_block_the_scheduler(
         assert request.all_token_ids == right
         assert b.planner.counts["late_lookups"] == 2
     finally:
-        fake_mesh.answers.set()
+        fake_mesh.lookup_gate.set()
     b.run()
 
 
 def test_pending_loads_hold_at_most_half_of_the_block_pool(start: Start) -> None:
-    """Loads that hold the whole pool would starve it."""
+    """Loads that held the whole pool would starve the running requests."""
     a, b = start(blocks=300), start(blocks=40, shares=False)
     for seed in range(6):
         a.answer(text(70, seed))
@@ -282,9 +281,9 @@ def test_pending_loads_hold_at_most_half_of_the_block_pool(start: Start) -> None
 
 
 def test_slow_saves_hold_no_blocks(start: Start, fake_mesh: FakeMesh) -> None:
-    """An agent that hangs must not take room from the engine: what it needs for other prompts is not saved."""
+    """A hung agent must not cost the engine blocks: a save is dropped if other prompts need its blocks."""
     a, b = start(blocks=64), start()
-    fake_mesh.takes.clear()
+    fake_mesh.put_gate.clear()
     try:
         for seed in range(8):
             request = a.ask(text(60, seed))
@@ -292,7 +291,7 @@ def test_slow_saves_hold_no_blocks(start: Start, fake_mesh: FakeMesh) -> None:
                 a.step()
             assert a.pool.free == 64
     finally:
-        fake_mesh.takes.set()
+        fake_mesh.put_gate.set()
     a.run()
     assert 0 < len(fake_mesh.puts) < 8 * 7
     assert a.planner.take_counts()["computed_chunks"] == 8 * 7
@@ -302,7 +301,7 @@ def test_slow_saves_hold_no_blocks(start: Start, fake_mesh: FakeMesh) -> None:
 
 def test_prefix_cache_can_be_reset_while_saves_are_pending(start: Start, fake_mesh: FakeMesh) -> None:
     a = start()
-    fake_mesh.takes.clear()
+    fake_mesh.put_gate.clear()
     try:
         request = a.ask(text(60))
         while request.state != "over":
@@ -311,13 +310,13 @@ def test_prefix_cache_can_be_reset_while_saves_are_pending(start: Start, fake_me
         assert a.pool.reset()
         a.step()  # the workers learn of the cancelled saves with this step
     finally:
-        fake_mesh.takes.set()
+        fake_mesh.put_gate.set()
     a.run()
-    assert a.answer(text(60)).loaded_tokens in (0, 8)  # of a save that had begun, the first chunk may be whole
+    assert a.answer(text(60)).loaded_tokens in (0, 8)  # a save in progress may have completed its first chunk
 
 
 def test_chunk_key_includes_the_lookahead_token_with_a_draft_model(start: Start, fake_mesh: FakeMesh) -> None:
-    """The draft's layers have read it: with another one their last keys are others."""
+    """The draft layers read the token after a chunk, so their KV cache in the chunk depends on that token."""
     a, b = start(ahead=1), start(ahead=1)
     a.answer(text(CHUNK * 4 + 1), answer_tokens=1)
     assert len(fake_mesh.puts) == 4
@@ -327,7 +326,7 @@ def test_chunk_key_includes_the_lookahead_token_with_a_draft_model(start: Start,
 
 
 def test_blocks_are_not_saved_until_the_step_that_fills_them_finishes(start: Start) -> None:
-    """A plan goes out before its step runs, so it must not name what that step computes."""
+    """A plan is sent before its step runs, so it must not save the blocks that this step computes."""
     a = start(asynchronous=True)
     request = a.ask(text(50))
     while request.state == "waiting":
@@ -337,7 +336,7 @@ def test_blocks_are_not_saved_until_the_step_that_fills_them_finishes(start: Sta
 
 
 def test_shared_blocks_still_being_filled_by_another_request_are_not_saved(start: Start) -> None:
-    """The second one finds the blocks of the first in vLLM's prefix cache before anything is in them."""
+    """The second request finds the first one's blocks in vLLM's prefix cache before they are written."""
     a = start()
     first, second = a.ask(text(50)), a.ask(text(50))
     a.wait_lookups()
@@ -378,7 +377,7 @@ def test_sliding_window_and_recurrent_layers_load_only_their_last_chunks(
     assert (request.loaded_tokens, request.all_token_ids) == (48, right)
     # Six chunks of full attention, two that a window of eleven tokens needs, and one state.
     assert [len(keys) for keys in fake_mesh.gets] == [6, 2, 1]
-    # A prompt that begins alike goes on where a step has ended: only there a state was left.
+    # A prompt with the same prefix resumes at the end of a step: recurrent states exist only there.
     assert b.answer([*text(40), 5]).loaded_tokens == 32
 
 
@@ -397,16 +396,16 @@ def test_locally_cached_tokens_are_counted_separately(start: Start, kinds: tuple
     request = b.ask(text(50))
     while request.state == "waiting":
         b.step()
-    assert b.planner.local_tokens(request, 48) == 24, "the shelf says half of it"
+    assert b.planner.local_tokens(request, 48) == 24, "FakeMesh reports half of a hit as local"
     b.run()
 
 
 @pytest.mark.parametrize("kinds", [WINDOWS, HYBRID])
 def test_received_prefix_of_failed_load_is_reused(start: Start, fake_mesh: FakeMesh, kinds: tuple[Kind, ...]) -> None:
-    """vLLM gives up such a load as a whole."""
+    """With several KV cache groups, vLLM discards a partial load entirely."""
     a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
     right = a.answer(text(50)).all_token_ids
-    fake_mesh.troubles = ["short"]
+    fake_mesh.faults = ["short"]
     request = b.answer(text(50))
     assert request.all_token_ids == right
     assert [len(keys) for keys in fake_mesh.gets][:2] == [6, 3]
@@ -415,11 +414,11 @@ def test_received_prefix_of_failed_load_is_reused(start: Start, fake_mesh: FakeM
 
 
 def test_request_whose_load_fails_after_a_reset_is_not_saved(start: Start, fake_mesh: FakeMesh) -> None:
-    """Its name would be that of the old weights."""
+    """The request's chunks would be saved in the namespace of the old weights."""
     a, b = (start(kinds=WINDOWS, blocks=200) for _ in range(2))
     a.answer(text(50))
     stored = len(fake_mesh.puts)
-    fake_mesh.troubles = ["short"]
+    fake_mesh.faults = ["short"]
     request = b.ask(text(50), answer_tokens=30)
     while request.state == "waiting":
         b.step()
@@ -436,7 +435,7 @@ def test_request_whose_load_fails_after_a_reset_is_not_saved(start: Start, fake_
 def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
     start, fake_mesh, rng, monkeypatch, seed, kinds, *, asynchronous
 ):
-    """Random prompts with common beginnings, budgets, sizes, failures and aborts, on three engines in turns."""
+    """Three engines take turns, with random shared prefixes, budgets, parallel sizes, failures and aborts."""
     # The test ends before the cached list of tensor-parallel sizes expires, so no engine would load from another size.
     monkeypatch.setattr("kvmesh.engines.vllm.scheduler.lookups.ENGINE_SHARDINGS_S", 0.0)
     rng.seed(f"{rng.random()} {seed}")
@@ -454,7 +453,7 @@ def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
         )
         for _ in range(3)
     ]
-    fake_mesh.loses = rng.choice((0.0, 0.3)) / max(len(engine.workers) for engine in engines)
+    fake_mesh.fault_rate = rng.choice((0.0, 0.3)) / max(len(engine.workers) for engine in engines)
     asked: list[tuple[SimulatedVllm, Request]] = []
     for number in range(30):
         engine = rng.choice(engines)
@@ -470,7 +469,7 @@ def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
             given_up[0].abort(given_up[1])
     for engine in engines:
         engine.run()
-    fake_mesh.loses, prompt = 0.0, text(41, seed=99)
+    fake_mesh.fault_rate, prompt = 0.0, text(41, seed=99)
     engines[0].answer(prompt)
     assert engines[1].answer(prompt).loaded_tokens == 40, "they still share"
 
@@ -478,11 +477,11 @@ def test_randomized_workload_with_failures_and_aborts_gives_correct_output(
 @pytest.mark.parametrize("is_lookup_late", [False, True])
 def test_engine_reports_its_queue_to_the_agent(start, fake_mesh, is_lookup_late):
     engine = start()
-    fake_mesh.answers.clear()
+    fake_mesh.lookup_gate.clear()
     engine.ask(text(50))
     if is_lookup_late:
         engine.step()
-    fake_mesh.answers.set()
+    fake_mesh.lookup_gate.set()
     engine.wait_lookups()
     engine.run()
     wait_until(lambda: any(fake_mesh.loads) and fake_mesh.loads[-1] == 0, 10, "the queue is reported, and empty again")

@@ -48,7 +48,7 @@ def test_prompt_tail_is_saved_right_after_prefill_only_if_requests_are_queued(st
     a, b = start(tails=True, blocks=12), start(tails=True)
     request = a.ask(text(2 * CHUNK + 5), 20)
     for _ in range(waiting):
-        a.ask(text(40, 2), 1)  # there is no room for it
+        a.ask(text(40, 2), 1)  # this request stays queued
     a.wait_lookups()
     while request.num_output_tokens < 2:
         a.step()

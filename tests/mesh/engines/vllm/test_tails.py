@@ -83,7 +83,7 @@ def test_prompts_diverging_after_a_shared_prefix_save_only_one_speculative_tail(
 
 def test_failed_tail_load_still_uses_the_loaded_full_chunks(start, fake_mesh):
     start().answer(PROMPT, 1)
-    fake_mesh.troubles = ["", "gone"]
+    fake_mesh.faults = ["", "gone"]
     start().answer(PROMPT)
     assert [len(keys) for keys in fake_mesh.gets] == [3, 1]
     wait_until(lambda: len(fake_mesh.requests) == 2, 10, "both are reported")
@@ -92,7 +92,7 @@ def test_failed_tail_load_still_uses_the_loaded_full_chunks(start, fake_mesh):
 
 def test_no_tail_is_loaded_after_a_partial_load(start, fake_mesh):
     start().answer(PROMPT, 1)
-    fake_mesh.troubles = ["short"]
+    fake_mesh.faults = ["short"]
     start().answer(PROMPT)
     assert [len(keys) for keys in fake_mesh.gets] == [3]
 

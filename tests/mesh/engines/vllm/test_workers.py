@@ -10,7 +10,7 @@ planning = pytest.importorskip("vllm.v1.core.kv_cache_planning", reason="it need
 if not hasattr(planning, "plan_kv_cache"):
     pytest.skip("it needs vLLM 0.36: make test-newest-vllm", allow_module_level=True)
 
-if True:  # after the check
+if True:  # these imports need vLLM, so they follow the skip
     from tests.mesh.engines.vllm.checked_model import CHUNK, _hashes
     from tests.mesh.engines.vllm.families import FAMILIES, Family, full, gqa, mla, window
     from tests.mesh.engines.vllm.test_families import PLAIN, fake_mesh, start, text, traffic
@@ -84,7 +84,7 @@ def test_middle_pipeline_stage_does_not_load_kv_from_a_different_layer_partition
     assert start(family, partition=(4, 2, 2)).answer(PROMPT) == 8 * CHUNK
 
 
-# --- other bytes for the same tokens ---------------------------------------------------------------------------------
+# --- different KV cache for the same tokens --------------------------------------------------------------------------
 def test_kv_layouts_with_different_layer_order_do_not_share_chunks(start):
     gemma_4 = ([window(gqa(4, 8), 40)] * 5 + [full(gqa(1, 16))]) * 4
     loaded = [start(Family(gemma_4, layout)).answer(PROMPT) for layout in ("LBNHC", "BLHNC", "BLHNC")]
