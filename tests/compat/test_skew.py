@@ -23,7 +23,7 @@ from kvmesh.protocol.messages import PROMPTS_VERSION
 from kvmesh.protocol.queries import RosterQuery
 from tests.compat import old
 from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
-from tests.mesh.node.test_many_salts import loaded
+from tests.mesh.node.salted_requests import loaded
 from tests.mesh.router.site import CachingEngine
 from tests.mesh.tiers.support import SPACE, chain
 from tests.support import content, long_engine, long_prompts, sessions

@@ -13,8 +13,7 @@ import torch
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.vllm.worker import forms
-from tests.mesh.engines.vllm.configs import attention, config_of
-from tests.mesh.engines.vllm.test_forms import Layer
+from tests.mesh.engines.vllm.configs import Layer, attention, config_of
 
 
 class MLAAttentionSpec(Fields):

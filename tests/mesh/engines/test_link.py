@@ -5,10 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
-import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -21,6 +18,7 @@ from kvmesh.engines.link import (
     connect_to,
 )
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
+from tests.mesh.engines.stalled_agents import no_answers
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put
 from tests.support.waiting import wait_until
@@ -62,17 +60,6 @@ def use(link: AgentLink) -> Any:
 def fail(link: AgentLink, reason: str) -> None:
     with pytest.raises(AgentUnavailableError, match=reason), link.use():
         raise AgentUnavailableError(reason)
-
-
-@contextmanager
-def no_answers(agents: LocalAgents) -> Iterator[None]:
-    """Block the agents' event loop: clients can connect, but get no response to their hello."""
-    go_on = threading.Event()
-    agents._loop.call_soon_threadsafe(go_on.wait, 20)
-    try:
-        yield
-    finally:
-        go_on.set()
 
 
 def test_link_reuses_one_connection() -> None:

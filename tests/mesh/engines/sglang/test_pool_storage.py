@@ -11,13 +11,12 @@ from typing import Any
 import pytest
 import torch
 
-from kvmesh.engines.link import AgentLink
-from kvmesh.engines.sglang import identity
 from kvmesh.engines.sglang.memory import HostPages
-from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage, TransferStats
+from kvmesh.engines.sglang.pool_storage import TransferStats
 from kvmesh.keys.namespace import Namespace
 from kvmesh.transport.errors import CorruptChunkError, LeaseError, UnsupportedModelError
-from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places, storage_config
+from tests.mesh.engines.sglang.pool_storage import cache
+from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
 
 
 @dataclass
@@ -56,13 +55,6 @@ class FailingMesh:
 
     def lookup(self, *_: Any, **__: Any) -> Any:
         raise self.error
-
-
-def cache(mesh: Any, pool: Any, stats: TransferStats | None = None, **settings: Any) -> PoolStorage:
-    pages = HostPages(pool)
-    space = identity.space_of(storage_config({}), "0.5.23", pages, "kv", identity.ServedModel("m", "1"), tenant="")
-    backend = Backend(AgentLink(lambda: mesh, mesh=mesh), stats=stats or TransferStats(), **settings)
-    return PoolStorage(backend, pages, lambda: space)
 
 
 def test_load_keeps_pages_before_a_failed_page() -> None:

@@ -8,8 +8,8 @@ import torch
 
 from kvmesh.client import checksums, hashed_copy, hit
 from kvmesh.engines.sglang.memory import MARKER_POOL
+from tests.mesh.engines.sglang.pool_storage import cache
 from tests.mesh.engines.sglang.support import LAYOUTS, PAGE, contents, equal, host_pool, page_names, places
-from tests.mesh.engines.sglang.test_pool_storage import cache
 
 NAMES = page_names(4)
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -21,48 +20,18 @@ from kvmesh.cli.prompts import TokenizedPrompt
 from kvmesh.keys import prompts
 from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.sglang import support as engine
+from tests.mesh.engines.sglang.fixtures import Attach, attach, model
 from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
 from tests.support.agents import LocalAgents
 from tests.support.chunks import pair
 from tests.support.waiting import wait_until
 
 if True:  # after the support module, which makes SGLang importable
-    from kvmesh.engines.sglang import MeshStorage, identity, updates
+    from kvmesh.engines.sglang import MeshStorage, identity
     from kvmesh.engines.sglang.reports import EngineLoad
     from kvmesh.engines.sglang.steps import _free_tokens, _is_paused
 
-Attach = Callable[..., Any]
-"""``attach(agent, pool, **overrides)`` creates a backend and registers its pool, as SGLang does."""
-
-
-@pytest.fixture
-def model(tmp_path: Path) -> Path:
-    return engine.save_model(tmp_path / "model")
-
-
-@pytest.fixture
-def attach(agents: LocalAgents, model: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Attach]:
-    backends: list[Any] = []
-    monkeypatch.setattr(updates._updates, "seen", False)  # process-wide state, which is restored after the test
-    monkeypatch.setenv("XDG_STATE_HOME", str(model.parent / "state"))
-
-    def make(agent: str, pool: Any, *, args: Any = None, extra: dict[str, Any] | None = None, **config: Any) -> Any:
-        from sglang.srt import runtime_context
-
-        monkeypatch.setattr(runtime_context, "get_server_args", lambda: args or engine.server_args(model))
-        settings = {"socket": str(agents.directory / f"{agent}.sock"), "interface_v1": 1, "deadline_s": 10} | (
-            extra or {}
-        )
-        storage = MeshStorage(engine.storage_config(settings, **config), {})
-        backends.append(storage)
-        engine.weights_read()
-        storage.register_mem_pool_host(pool)
-        storage.register_mem_host_pool_v2(pool, "kv")
-        return storage
-
-    yield make
-    for storage in backends:
-        storage.close()
+__all__ = ["attach", "model"]
 
 
 @pytest.mark.parametrize("layout", engine.LAYOUTS)

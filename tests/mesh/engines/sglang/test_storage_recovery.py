@@ -6,8 +6,8 @@ import threading
 import pytest
 
 from tests.mesh.engines.sglang import support as engine
+from tests.mesh.engines.sglang.fixtures import attach, model
 from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
-from tests.mesh.engines.sglang.test_storage import attach, model
 from tests.support.waiting import wait_until
 
 if True:  # after the support module, which makes SGLang importable

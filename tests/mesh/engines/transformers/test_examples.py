@@ -19,7 +19,7 @@ from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import WhitespaceSplit
 
 from tests.mesh.engines.support import save_tiny_model
-from tests.mesh.engines.transformers.test_media import IMAGE, model_of
+from tests.mesh.engines.transformers.vision_models import IMAGE, model_of
 from tests.support.cluster import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # starts an agent, and interpreters that import torch

@@ -27,6 +27,17 @@ class RSWASpec(Fields):
     """A stub of a vLLM spec that the connector does not support."""
 
 
+class Layer:
+    __module__ = "vllm"
+
+    def get_attn_backend(self):
+        return Layer
+
+    @staticmethod
+    def get_name():
+        return "ANY"
+
+
 VERSION = "0.35.0"
 CACHE = WorkerCacheSpec(0, (0, 1), (0, 1), 2, 4, 8, 1024, 16, "float32", "vllm test")
 

@@ -3,8 +3,12 @@
 import pytest
 
 from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.protocol.handover import Handover
 from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.support.waiting import wait_until
+
+PAGE = 4096
+"""The bytes that a chunk of these engines takes in an agent's memory."""
 
 
 @pytest.fixture(autouse=True)
@@ -57,3 +61,16 @@ def pair(request, agents):
 
 def sources(row):
     return {source: tokens for source, tokens in row["prompt_tokens"].items() if tokens}
+
+
+def hand_over(pair, prompts, **hints):
+    """Send each prompt to both engines at once, as `kvmesh router` does. Returns the decoder's loaded tokens of
+    each."""
+    handover = Handover(1, node="a", wait_s=20).params()
+    requests = [pair.b.ask(prompt, 4, kv_transfer_params=handover | hints) for prompt in prompts]
+    for prompt in prompts:
+        pair.a.ask(prompt, 1, kv_transfer_params={"do_remote_decode": True} | hints)
+    pair.b.step()
+    pair.a.run()
+    pair.b.run()
+    return [request.loaded_tokens for request in requests]

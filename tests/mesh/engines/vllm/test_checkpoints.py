@@ -9,10 +9,9 @@ import pytest
 
 from kvmesh.engines.vllm.sharding import space_of
 from tests.mesh.engines.vllm.fixtures import text
-from tests.mesh.engines.vllm.pair import Pair, patient, sources
+from tests.mesh.engines.vllm.pair import PAGE, Pair, hand_over, patient, sources
 from tests.mesh.engines.vllm.pool import HYBRID, WINDOWS
 from tests.mesh.engines.vllm.simulated_vllm import CHUNK, SimulatedVllm
-from tests.mesh.engines.vllm.test_handover_agents import PAGE, hand_over
 from tests.support.waiting import wait_until
 
 __all__ = ["patient"]

@@ -24,7 +24,7 @@ from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.engines.vllm.scheduler.arrivals import ARRIVALS_MAX
 from kvmesh.protocol.prompt_tags import PromptTag, with_tag
 from kvmesh.transport.errors import KVMeshError
-from tests.mesh.engines.test_link import no_answers
+from tests.mesh.engines.stalled_agents import no_answers
 from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
 from tests.mesh.engines.vllm.worker_hooks import after_forward, before_forward
 from tests.support.agents import LocalAgents

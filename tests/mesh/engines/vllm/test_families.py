@@ -10,7 +10,6 @@ import pytest
 from kvmesh.engines.vllm.scheduler import saves
 from kvmesh.engines.vllm.worker import forms
 from kvmesh.protocol.handover import Handover
-from tests.mesh.engines.vllm.fake_mesh import FakeMesh
 
 interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is not installed here")
 if not hasattr(interface, "KVCacheLayerConfig"):
@@ -18,7 +17,10 @@ if not hasattr(interface, "KVCacheLayerConfig"):
 
 if True:  # these imports need vLLM, so they follow the skip
     from tests.mesh.engines.vllm import families
-    from tests.mesh.engines.vllm.checked_model import CHUNK, CheckedModelVllm, WrongBytesError
+    from tests.mesh.engines.vllm.checked_model import CHUNK, WrongBytesError
+    from tests.mesh.engines.vllm.family_fixtures import fake_mesh, start, text, traffic
+
+__all__ = ["fake_mesh", "start"]
 
 FAMILIES = families.FAMILIES
 PLAIN, INDEXED, STATES = (
@@ -26,29 +28,6 @@ PLAIN, INDEXED, STATES = (
 )
 every_family = pytest.mark.parametrize("family", FAMILIES.values(), ids=FAMILIES)
 every_draft = pytest.mark.parametrize("ahead", [0, 1, 3], ids=["no draft", "EAGLE", "MTP of 3 modules"])
-
-
-@pytest.fixture
-def fake_mesh():
-    return FakeMesh(random.Random(1))
-
-
-@pytest.fixture
-def start(tmp_path, fake_mesh, caplog):
-    engines = []
-
-    def begin(family, seed=0, **how):
-        engines.append(CheckedModelVllm(tmp_path, fake_mesh, family, random.Random(seed), **how))
-        return engines[-1]
-
-    yield begin
-    for engine in engines:
-        engine.close()
-    assert not [record.message for record in caplog.get_records("call") if "internal error" in record.message]
-
-
-def text(tokens, seed=0):
-    return random.Random(seed).choices(range(1000), k=tokens)
 
 
 @every_family
@@ -77,31 +56,6 @@ def test_next_turn_loads_the_previous_response(start, family, ahead, asynchronou
         assert loaded == a.scheduler.kv_cache_manager.get_computed_blocks(a.ask(following))[1] >= 2 * CHUNK
     else:
         assert loaded == 5 * CHUNK
-
-
-def traffic(start, fake_mesh, family, seed, **how):
-    """Run chats that move between two small engines, while some loads fail. Returns the engines."""
-    rng = random.Random(seed)
-    probe = start(family, **how)
-    blocks = sum(-(-400 // group.block_size) for group in probe.scheduler.kv_cache_config.kv_cache_groups[:2]) + 24
-    engines = [start(family, seed, blocks=blocks, budget=rng.choice((40, 64, 200)), **how) for _ in range(2)]
-    fake_mesh.fault_rate = 0.2
-    chats, requests = [text(rng.randrange(20, 120), seed + number) for number in range(3)], []
-    for _ in range(1000):
-        engine = rng.choice(engines)
-        if rng.random() < 0.06 and engine.scheduler.get_num_unfinished_requests() < 5:
-            chat = rng.choice([*chats, *(list(request.all_token_ids) for request in requests[-6:])])[:260]
-            requests.append(engine.ask(chat + text(rng.randrange(30), rng.random()), rng.randrange(1, 70)))
-        elif rng.random() < 0.01 and engine.scheduler.running:
-            engine.scheduler._preempt_request(engine.scheduler.running.pop(), 0.0)
-        elif rng.random() < 0.03 and not engine.scheduler.get_num_unfinished_requests():
-            engine.scheduler.reset_prefix_cache()
-        engine.step()
-    for engine in engines:
-        engine.run()
-    assert all(request.status.name == "FINISHED_LENGTH_CAPPED" for request in requests)
-    assert any(request.num_preemptions for request in requests)
-    return engines
 
 
 @every_family

@@ -10,18 +10,7 @@ import torch
 
 from kvmesh.engines.vllm.sharding import source_shards, space_of
 from kvmesh.engines.vllm.worker import forms
-from tests.mesh.engines.vllm.configs import CACHE, FullAttentionSpec, attention, config_of, state, window
-
-
-class Layer:
-    __module__ = "vllm"
-
-    def get_attn_backend(self):
-        return Layer
-
-    @staticmethod
-    def get_name():
-        return "ANY"
+from tests.mesh.engines.vllm.configs import CACHE, FullAttentionSpec, Layer, attention, config_of, state, window
 
 
 def mixed(**layers):

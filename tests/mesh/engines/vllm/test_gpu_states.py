@@ -22,8 +22,8 @@ if version("vllm").startswith("0.35."):
 if True:  # these imports need vLLM, so they follow the skip
     from tests.mesh.engines.vllm import checked_model, real_sizes
     from tests.mesh.engines.vllm.families import Family, full, gqa, mla, state
+    from tests.mesh.engines.vllm.family_fixtures import traffic
     from tests.mesh.engines.vllm.real_sizes import SizeOnlyMesh, recurrent, text
-    from tests.mesh.engines.vllm.test_families import traffic
 
 
 def exporting(layer, alignment=64):

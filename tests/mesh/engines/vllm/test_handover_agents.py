@@ -8,29 +8,13 @@ import pytest
 
 from kvmesh.protocol.handover import Handover
 from tests.mesh.engines.vllm.fixtures import text
-from tests.mesh.engines.vllm.pair import Pair, pair, patient, sources
+from tests.mesh.engines.vllm.pair import PAGE, Pair, hand_over, pair, patient, sources
 from tests.mesh.engines.vllm.pool import HYBRID
 from tests.mesh.tiers.support import SPACE, chain
 from tests.support import content
 from tests.support.waiting import wait_until
 
 __all__ = ["pair", "patient"]
-
-PAGE = 4096
-"""The bytes that a chunk of these engines takes in an agent's memory."""
-
-
-def hand_over(pair, prompts, **hints):
-    """Send each prompt to both engines at once, as `kvmesh router` does. Returns the decoder's loaded tokens of
-    each."""
-    handover = Handover(1, node="a", wait_s=20).params()
-    requests = [pair.b.ask(prompt, 4, kv_transfer_params=handover | hints) for prompt in prompts]
-    for prompt in prompts:
-        pair.a.ask(prompt, 1, kv_transfer_params={"do_remote_decode": True} | hints)
-    pair.b.step()
-    pair.a.run()
-    pair.b.run()
-    return [request.loaded_tokens for request in requests]
 
 
 def counted(pair, name):

@@ -13,10 +13,11 @@ if not hasattr(planning, "plan_kv_cache"):
 if True:  # these imports need vLLM, so they follow the skip
     from tests.mesh.engines.vllm.checked_model import CHUNK, _hashes
     from tests.mesh.engines.vllm.families import FAMILIES, Family, full, gqa, mla, window
-    from tests.mesh.engines.vllm.test_families import PLAIN, fake_mesh, start, text, traffic
+    from tests.mesh.engines.vllm.family_fixtures import fake_mesh, start, text, traffic
 
 __all__ = ["fake_mesh", "start"]
 
+PLAIN = FAMILIES["Llama 3, Qwen3, Hy3"]
 PROMPT = text(8 * CHUNK + 9)
 WITH_DCP = {
     name: FAMILIES[name]
