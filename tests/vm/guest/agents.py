@@ -106,10 +106,11 @@ class Agent(Client):
         return code, output.read_text()
 
     def doctor(self):
-        """Doctor's finding about RDMA."""
+        """Doctor's finding about this agent's RDMA. Doctor also lists the problems of other nodes."""
         _, text = self.command("doctor --json")
         document = json.loads(text[text.index("{") : text.rindex("}") + 1])
-        [finding] = [finding for finding in document["findings"] if finding["name"] == "nixl"]
+        findings = [finding for finding in document["findings"] if finding["name"] == "nixl"]
+        [finding] = [finding for finding in findings if not finding["nodes"] or f"h{self.host}" in finding["nodes"]]
         print("doctor:", finding)
         return finding
 
