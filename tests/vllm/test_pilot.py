@@ -17,6 +17,8 @@ STEP = re.compile(r"^```bash\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?", re.MULTIL
 END_OF_STEP = "--- end of step"
 ISOLATED = ("unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc")
 """The page's fixed ports are free in a new network namespace, and its background jobs end with the PID namespace."""
+PREAMBLE = "set -e; ip link set lo up; mount -t tmpfs tmpfs /dev/shm\n"
+"""A private /dev/shm, because the namespace ends before vLLM's children have removed their files there."""
 
 
 def user_environment(folder):
@@ -44,7 +46,7 @@ def download(model):
 
 def run_in_one_shell(blocks):
     """The output of each block of commands."""
-    script = "set -e\nip link set lo up\n" + "".join(f"{block}echo '{END_OF_STEP}'\n" for block in blocks)
+    script = PREAMBLE + "".join(f"{block}echo '{END_OF_STEP}'\n" for block in blocks)
 
     with tempfile.TemporaryDirectory() as folder:  # pytest's folders are too long for the path of a unix socket
         ran = subprocess.run(
