@@ -1,4 +1,5 @@
-"""A tool-calling conversation with an SDK: ``python sdk_sessions.py chat|responses|messages URL KEY TASK…``."""
+"""Runs a tool-calling conversation through the OpenAI or Anthropic SDK. Usage:
+``python sdk_sessions.py chat|responses|messages URL KEY TASK…``."""
 
 import json
 import sys

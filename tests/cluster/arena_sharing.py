@@ -1,4 +1,5 @@
-"""Share chunks between two real agents over a one-sided backend, and inspect a process's arena mappings."""
+"""Helpers that transfer KV chunks between two agent processes by shared memory or NIXL, and inspect how a process maps
+an arena (an agent's host-memory cache)."""
 
 from __future__ import annotations
 
@@ -34,7 +35,8 @@ with kvmesh.connect(sys.argv[1]) as a, kvmesh.connect(sys.argv[2]) as b:
 
 
 def share(cluster: Cluster, backend: str, *flags: str, memory: str = "16MiB") -> tuple[Process, Process]:
-    """Start two agents, and run a client process that puts chunks on one and gets them on the other over `backend`."""
+    """Start two agents, and run a client process that stores chunks on the first and fetches them through the second
+    over the transport `backend`. Return both agents."""
     flags = ("--transports", backend, *flags)
     a = cluster.agent("a", memory=memory, flags=flags)
     b = cluster.agent("b", memory=memory, flags=flags, join=[a.gossip_address])
@@ -44,6 +46,6 @@ def share(cluster: Cluster, backend: str, *flags: str, memory: str = "16MiB") ->
 
 
 def mappings(pid: int) -> list[list[str]]:
-    """The flags of each mapping of an arena in a process."""
+    """The ``VmFlags`` in /proc/PID/smaps of each mapping of an arena (an agent's host-memory cache)."""
     found = re.findall(r"kvmesh-arena.*?VmFlags:([^\n]*)", Path(f"/proc/{pid}/smaps").read_text(), re.DOTALL)
     return [flags.split() for flags in found]

@@ -1,4 +1,5 @@
-"""Helpers that query an agent's view of the cluster over its unix socket, and put and get seeded chunks."""
+"""Helpers that query an agent's member list and cluster index over its unix socket, and that store and fetch
+reproducible random KV chunks."""
 
 from __future__ import annotations
 
@@ -23,12 +24,12 @@ def nodes(process: Process) -> dict[str, dict[str, Any]]:
 
 
 def states(process: Process) -> dict[str, str]:
-    """The state of every node, as a process sees it."""
+    """Each node's membership state (such as "alive") in the member list of `process`, by node name."""
     return {name: node["state"] for name, node in nodes(process).items()}
 
 
 def wait_states(processes: Iterable[Process], wanted: dict[str, str], timeout_s: float) -> None:
-    """Wait until all of the processes see these states, and no other nodes."""
+    """Wait until each process lists exactly the nodes in `wanted`, which maps node names to membership states."""
     for process in processes:
         wait_until(lambda process=process: states(process) == wanted, timeout_s, f"{process.name} sees {wanted}")
 
@@ -39,7 +40,8 @@ def wait_alive(processes: Sequence[Process], timeout_s: float = 20) -> None:
 
 
 def held(process: Process) -> dict[str, tuple[Any, ...]]:
-    """Each node's (epoch, seq, fingerprint, bytes) in the index of `process`. Empty while the index is incomplete."""
+    """Summarize each node's cached chunks as the cluster index of `process` records them: (journal epoch, journal
+    sequence number, checksum of the chunk set, bytes). Empty while the index is incomplete."""
     with kvmesh.connect(process.socket) as mesh:
         document = mesh.map()
     if not document["complete"]:
@@ -50,13 +52,14 @@ def held(process: Process) -> dict[str, tuple[Any, ...]]:
 
 
 def holders(process: Process, chain: list[bytes]) -> dict[str, int]:
-    """The length of the chain's prefix on each holder, according to the index of `process`."""
+    """How many leading chunks of `chain` (a prompt's chunk keys) each node caches, according to the cluster index of
+    `process`."""
     with kvmesh.connect(process.socket) as mesh:
         return {holder["node"]: holder["run_chunks"] for holder in mesh.locate(chain)["holders"]}
 
 
 def chunks(seed: int, count: int) -> tuple[list[bytes], list[torch.Tensor]]:
-    """A chain and its random tensors, determined by `seed`."""
+    """The chunk keys and random KV tensors of a prompt of `count` chunks. Both are determined by `seed`."""
     chain = SPACE.chain(list(range(seed * 100_000, seed * 100_000 + count * SPACE.chunk_tokens)))
     generator = torch.Generator().manual_seed(seed)
     shape = next(iter(SPACE.tensors.values())).shape
@@ -64,7 +67,7 @@ def chunks(seed: int, count: int) -> tuple[list[bytes], list[torch.Tensor]]:
 
 
 def put(process: Process, seed: int, count: int) -> list[bytes]:
-    """Store the chain of `seed` on an agent, and return its keys."""
+    """Store the `count` KV chunks generated from `seed` on the agent `process`, and return their keys."""
     chain, tensors = chunks(seed, count)
     with kvmesh.connect(process.socket) as mesh:
         assert mesh.put(SPACE, dict(zip(chain, tensors, strict=True))).stored == count
@@ -72,7 +75,8 @@ def put(process: Process, seed: int, count: int) -> list[bytes]:
 
 
 def get(process: Process, seed: int, count: int, deadline_s: float) -> int:
-    """Get the chain of `seed` and verify its tensors. Return the number of chunks that arrived in time."""
+    """Fetch the `count` KV chunks generated from `seed` through the agent `process`, and verify their tensors. Return
+    the number of chunks that arrived within `deadline_s`."""
     chain, tensors = chunks(seed, count)
     with kvmesh.connect(process.socket) as mesh, mesh.get(SPACE, chain, deadline_s=deadline_s) as hit:
         found = list(hit)

@@ -1,1 +1,1 @@
-"""The files in deploy/, each checked by the tools that read it."""
+"""Tests of the deployment files in deploy/, with the tools that consume them (Helm, Prometheus, systemd and others)."""

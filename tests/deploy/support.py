@@ -28,7 +28,7 @@ def stages() -> dict[str, list[tuple[str, str]]]:
         if instruction == "FROM":
             name = rest.partition(" AS ")[2] or "image"
             found[name] = []
-        if found:  # an ARG may stand before the first stage
+        if found:  # skip any ARG instruction before the first FROM
             found[name].append((instruction, rest))
     return found
 

@@ -1,13 +1,13 @@
 """Virtual hosts: network namespaces, each connected by a veth pair (its cable) to a bridge (the switch).
 
     with Cables([2, 3]) as cables:
-        subprocess.Popen([*cables.prefix(2), ...])    # it has 10.77.0.2 and fd77::2, and reaches 10.77.0.3
-        cables.cut(3)                                 # the cable is pulled out: neither end has a link
+        subprocess.Popen([*cables.prefix(2), ...])    # runs at 10.77.0.2 and fd77::2, and reaches 10.77.0.3
+        cables.cut(3)                                 # takes host 3's link down
         cables.mend(3)
         cables.move(3, 30)                            # host 3 now has 10.77.0.30 and fd77::30
 
-Where tests/support/namespaces.py filters packets on one loopback, these hosts have interfaces, routes, and addresses
-that change. The addresses are of private ranges, and nothing leads out of the switch.
+Unlike the hosts of tests/support/namespaces.py, which share one loopback interface, these hosts have their own
+interfaces, routes and changeable addresses. The addresses are private, and the bridge has no uplink.
 
 The namespaces are anonymous and need no cleanup: each lasts as long as its processes, which die with the thread that
 started them. Needs root, iproute2, tcpdump and a kernel that permits it; `why_not()` reports what is missing.
@@ -30,14 +30,14 @@ _TIED = ("setpriv", "--pdeathsig", "KILL", "--")
 
 
 class Cables:
-    """The hosts, by their numbers from 2 to 99, and their switch. Meant for the main thread; use it as a context
-    manager."""
+    """Virtual hosts, numbered from 2 to 99: network namespaces that are connected to one bridge by veth pairs. Use it
+    as a context manager, on the main thread."""
 
     def __init__(self, hosts: Iterable[int]) -> None:
         self._numbers = {host: host for host in hosts}
-        """Host → the last part of its addresses."""
+        """Host number → the last component of the host's current IPv4 and IPv6 addresses."""
         self._holders: dict[int, int] = {}
-        """Host → the process that keeps its namespace. The switch is host 0."""
+        """Host number → the pid of the process that keeps its network namespace alive. Host 0 has the bridge."""
         self._stack = ExitStack()
 
     def __enter__(self) -> Cables:
@@ -67,7 +67,7 @@ class Cables:
 
     @staticmethod
     def port(host: int) -> str:
-        """The switch's interface for `host`, on which the host's traffic can be captured."""
+        """The name of the bridge's end of the veth pair to `host`, where the host's traffic can be captured."""
         return f"port{host}"
 
     def address(self, host: int) -> str:
@@ -79,7 +79,8 @@ class Cables:
         return f"fd77::{self._numbers[host]}"
 
     def prefix(self, host: int) -> list[str]:
-        """The command prefix that runs a command on `host` (0: the switch). It execs, so the pid stays the same."""
+        """The command prefix that runs a command in the network namespace of `host` (0: the bridge's namespace). The
+        prefix execs the command, so the pid stays the same."""
         return ["nsenter", f"--net=/proc/{self._holders[host]}/ns/net", "--", *_TIED]
 
     def cut(self, host: int) -> None:
@@ -91,7 +92,7 @@ class Cables:
         self._run(0, f"ip link set {self.port(host)} up")
 
     def move(self, host: int, number: int) -> None:
-        """Replace the host's addresses with those that end in `number`."""
+        """Change the host's IP addresses to 10.77.0.NUMBER and fd77::NUMBER."""
         self._address(host, "del")
         self._numbers[host] = number
         self._address(host, "add")
@@ -115,10 +116,11 @@ class Cables:
         run_tool(*self.prefix(host), *command.split())
 
     def _hold(self, host: int) -> None:
-        """Create a namespace, with an idle process that keeps it alive."""
+        """Create the network namespace of `host`, with an idle process that keeps the namespace alive."""
         command = ["unshare", "--net", *_TIED, "sh", "-c", "echo && exec sleep infinity"]
         holder = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        self._stack.enter_context(holder)  # on exit, closes the pipes and waits, after the kill below
+        # Exit callbacks run in reverse order: the process is killed, then its pipes are closed and it is reaped.
+        self._stack.enter_context(holder)
         self._stack.callback(holder.kill)
 
         assert holder.stdout is not None
@@ -130,7 +132,7 @@ class Cables:
 
 @functools.cache
 def why_not() -> str:
-    """The reason why this machine cannot create `Cables`. Empty if it can."""
+    """The reason why this machine cannot create virtual hosts (network namespaces on a bridge). Empty if it can."""
     if os.geteuid():
         return "needs root"
     missing = [command for command in ("ip", "nsenter", "setpriv", "tcpdump") if shutil.which(command) is None]

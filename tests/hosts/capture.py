@@ -18,7 +18,8 @@ from tests.support.waiting import wait_until
 
 RUN_BYTES = 16
 WORD_BYTES = 8
-"""Any 16-byte run of the secret contains one of its aligned 8-byte words."""
+"""The word size for searching captured traffic for a secret. Any 16 consecutive bytes of the secret contain one of its
+aligned 8-byte words."""
 LOW_BITS = (1 << 24) - 1
 
 
@@ -46,9 +47,10 @@ def captured(cables: Cables, host: int, other: int, file: Path) -> Iterator[None
 
 
 def run_in(traffic: bytes, secret: bytes) -> bytes:
-    """A run of 16 bytes that occurs in both `traffic` and `secret`. Empty if there is none."""
+    """Find leaked plaintext: 16 consecutive bytes of `secret` that occur in `traffic`. Empty if there are none."""
     words = np.sort(np.frombuffer(secret, "<u8", len(secret) // WORD_BYTES))
-    may_be = np.zeros(LOW_BITS + 1, np.bool_)  # a filter on the low bits is much faster than a search per word
+    # Prefilter the traffic's words by their low 24 bits, which is much faster than a binary search for each word.
+    may_be = np.zeros(LOW_BITS + 1, np.bool_)
     may_be[words & LOW_BITS] = True
 
     for shift in range(WORD_BYTES):

@@ -11,7 +11,8 @@ from tests.hosts.cables import why_not
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip these tests if the machine cannot create virtual hosts, and in `make test`, since they take a minute."""
+    """Skip the multi-host tests if the machine cannot create network namespaces. Also skip them in `make test`, since
+    they take a minute."""
     ours = [item for item in items if Path(__file__).parent in item.path.parents]
     if ours and (reason := why_not() if "KVMESH_CACHE" in os.environ else "real engines on three hosts: make hosts"):
         for item in ours:

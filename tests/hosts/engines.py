@@ -1,4 +1,4 @@
-"""Demo engines on virtual hosts, and a continuous request load for them."""
+"""Runs the demo's inference engine on virtual hosts (network namespaces), and sends the engines continuous requests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvmesh.demo.document import DOCUMENT
 from tests.support.waiting import wait_until
 
 TEXTS = DOCUMENT.split("\n\n")[2:6]
-"""Paragraphs of 200 to 300 tokens."""
+"""The documents for the test prompts: four paragraphs of 200 to 300 tokens each."""
 QUESTION = "What is told here?"
 CHUNK_TOKENS = 64
 NEW_TOKENS = 6
@@ -29,7 +29,7 @@ _ENTER = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
 
 
 class EngineProcess:
-    """The demo's engine in a child process. Not thread-safe."""
+    """The inference engine of ``kvmesh demo``, running SmolLM2 in a child process. Not thread-safe."""
 
     def __init__(self, children: Children, prefix: Sequence[str], name: str, model: Path, socket: Path) -> None:
         self.name = name
@@ -62,7 +62,7 @@ class Answer:
 
 
 class Requests:
-    """Sends requests about `TEXTS` to two engines, one thread each, until the block ends.
+    """A load generator: one thread for each of two engines cycles through `TEXTS` until the ``with`` block ends.
 
     The engines run in lockstep, two texts apart. If each agent has capacity for three of the four texts, an engine
     always needs the text that its own agent has evicted and the other still holds.
@@ -109,7 +109,8 @@ class Requests:
 
     def _ask(self, number: int, engine: EngineProcess) -> None:
         ahead = number * len(TEXTS) // 2
-        with contextlib.suppress(threading.BrokenBarrierError):  # the block ended, or the other thread failed
+        # Stop when the barrier breaks: `__exit__` aborted it, or waiting for the other engine's thread timed out.
+        with contextlib.suppress(threading.BrokenBarrierError):
             for text in itertools.cycle(TEXTS[ahead:] + TEXTS[:ahead]):
                 begun = time.monotonic()
                 response = engine.ask(text)

@@ -47,12 +47,12 @@ class LocalAgents:
         self._meshes: list[Mesh] = []
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """The result of `work` on the agents' loop."""
+        """Run the coroutine `work` on the agents' background event loop, and return its result."""
         future: Future[T] = asyncio.run_coroutine_threadsafe(work, self._loop)
         return future.result(timeout=20)
 
     def do(self, work: Callable[[], T]) -> T:
-        """The result of `work()`, called on the agents' loop."""
+        """Call `work()` on the agents' background event loop, and return its result."""
 
         async def call() -> T:
             return work()
@@ -76,7 +76,8 @@ class LocalAgents:
     ) -> Agent:
         """Start an agent that joins the agents named in `join`.
 
-        `allocated` prefaults its arena, as ``kvmesh agent`` does soon after startup. `more` are `AgentSettings` fields.
+        `allocated` prefaults the agent's cache memory, as ``kvmesh agent`` does soon after startup. Other keyword
+        arguments are `AgentSettings` fields.
         """
         settings = AgentSettings(
             name=name,
@@ -127,7 +128,7 @@ class LocalAgents:
         return mesh
 
     def wait(self, agent: Agent, seen: Callable[[], bool]) -> None:
-        """Wait up to 10 s for `seen()`, a condition on the discovery state of `agent`."""
+        """Wait up to 10 s until `seen()`, a condition on the member list or cluster index of `agent`, is true."""
         assert self.run(agent.node.discovery.wait_for(seen, timeout_s=10)), "not seen within 10 s"
 
     def wait_for(self, seen: Callable[[], bool]) -> None:

@@ -30,7 +30,7 @@ NAVIGATED = ("Inspected target navigated", "Execution context was destroyed", "C
 
 
 class NavigatedError(Exception):
-    """The page was replaced during a call."""
+    """A navigation or reload of the page interrupted a DevTools call."""
 
 
 class Page:
@@ -58,7 +58,7 @@ class Page:
                 self.complaints.append(str(message["params"]))
 
     async def open(self, url: str, width: int = 1280, height: int = 800, scheme: str = "light") -> None:
-        """Load a page on a screen of this size."""
+        """Load `url` in a viewport of `width` by `height` pixels, with the light or dark color `scheme`."""
         for domain in ("Page", "Runtime", "Log"):
             await self.call(f"{domain}.enable")
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
@@ -83,7 +83,7 @@ class Page:
         return await wait_until_async(value, 20, expression)
 
     async def go_offline(self, *, is_offline: bool = True) -> None:
-        """Emulate the loss of the network, or its return."""
+        """Take the tab offline with Chromium's network emulation, or back online if `is_offline` is false."""
         await self.call("Network.enable")
         speeds = {"latency": 0, "downloadThroughput": -1, "uploadThroughput": -1}
         await self.call("Network.emulateNetworkConditions", offline=is_offline, **speeds)

@@ -1,4 +1,4 @@
-"""Chunk helpers for tests: a small namespace, seeded tensors, and a pair of connected agents."""
+"""Test helpers: the KV cache layout of a tiny model, chunk keys, seeded random tensors, and two connected agents."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real processes for tests: ``kvmesh agent`` and ``kvmesh controller``, started, stopped, killed and paused.
+"""Starts, stops, kills and pauses real kvmesh processes (agents, controllers and routers) for tests.
 
     with Cluster(tmp_path) as cluster:
         controller = cluster.controller("c")
@@ -58,12 +58,12 @@ class Process:
 
     @property
     def address(self) -> str:
-        """The ``HOST:PORT`` of the process's transport."""
+        """The ``HOST:PORT`` on which the process serves its peers' RPCs and chunk reads."""
         return str(self.ready["mesh_address"])
 
     @property
     def gossip_address(self) -> str:
-        """The ``HOST:PORT`` for gossip. With static membership there is none."""
+        """The ``HOST:PORT`` on which the process gossips. Not available with static membership."""
         return str(self.ready["gossip_address"])
 
     @property
@@ -81,7 +81,7 @@ class Process:
         return self._log.read_text(errors="replace")
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Wait for the process to print its startup document, and store that in `ready`."""
+        """Wait until the process prints the JSON document that announces its startup, and store it in `ready`."""
         self.ready = self._wait(self._ready_now, timeout_s, "is ready")
 
     def wait_ended(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
@@ -111,7 +111,7 @@ class Process:
     def _ready_now(self) -> dict[str, Any]:
         if not self.alive:
             raise AssertionError(f"{self.name} ended with {self._process.returncode}; its log:\n{self._log_end()}")
-        with contextlib.suppress(json.JSONDecodeError):  # nothing yet, or half of the document
+        with contextlib.suppress(json.JSONDecodeError):  # the startup JSON is not fully written yet
             return dict(json.loads(self._out.read_text()))
         return {}
 
@@ -126,7 +126,8 @@ class Process:
 
 
 class Cluster:
-    """A context manager for the processes of one test. A name can be reused once its process has exited.
+    """Starts the kvmesh processes of one test, and kills them when the ``with`` block ends. A node name can be reused
+    once its process has exited.
 
     With `membership` "static", ``join=`` takes mesh addresses (`Process.address`) instead of gossip addresses.
     """
@@ -138,7 +139,7 @@ class Cluster:
         self._membership = membership
         self.processes: list[Process] = []
         self._environment = dict(environment or {})
-        # A unix socket's path may have 107 bytes, and pytest's folders are long.
+        # Unix socket paths are limited to 107 bytes, which a path in pytest's temporary folder could exceed.
         self._sockets = Path(tempfile.mkdtemp(prefix="kvmesh-"))
 
     def __enter__(self) -> Cluster:

@@ -1,7 +1,7 @@
 """Chunks whose content is derived from their keys, so that any reader can verify them.
 
-`put` writes straight into the arena and `get` checks the returned views, so no second copy is kept. Each 8-byte word
-depends on the key and the offset, which also exposes data at the wrong offset or from another chunk.
+`put` writes straight into the agent's shared memory and `get` checks the data there, so no second copy is kept. Each
+8-byte word depends on the key and the offset, which also exposes data at the wrong offset or from another chunk.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ KIB, MIB = 1 << 10, 1 << 20
 
 
 def space_of(chunk_bytes: int, **fields: Any) -> kvmesh.Namespace:
-    """A namespace with chunks of `chunk_bytes`, which must be a multiple of 256."""
+    """A `Namespace` (a model's KV cache layout) whose chunks have `chunk_bytes` bytes, a multiple of 256."""
     heads, left = divmod(chunk_bytes, 256)
     assert not left
     given = {"model": "m", "revision": "r", **fields}
@@ -27,15 +27,15 @@ def space_of(chunk_bytes: int, **fields: Any) -> kvmesh.Namespace:
 
 
 def chain_of(space: kvmesh.Namespace, seed: int, count: int) -> list[bytes]:
-    """A chain of `count` chunks that differs for each seed."""
+    """The chunk keys of a synthetic prompt of `count` chunks. Each seed gives a different prompt."""
     first = seed * 4096
     return space.chain([(first + token) % (1 << 32) for token in range(count * space.chunk_tokens)])
 
 
 def bytes_of(key: bytes, count: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
-    """The first `count` bytes of the chunk `key`."""
+    """Generate the first `count` bytes of a chunk's expected content from its `key`."""
     start, step = np.frombuffer(key[:16], np.uint64)
-    # An arithmetic sequence modulo 2**64. An odd step ensures that no word repeats.
+    # The 8-byte words form an arithmetic sequence modulo 2**64. An odd step ensures that no word repeats.
     words = np.arange(count // 8, dtype=np.uint64)
     words *= step | np.uint64(1)
     words += start
@@ -63,12 +63,13 @@ def wrong(key: bytes, view: torch.Tensor) -> str:
 
 
 def put(mesh: kvmesh.Mesh, space: kvmesh.Namespace, chain: Sequence[bytes]) -> PutResult:
-    """Store the chunks of a chain."""
+    """Store one chunk for each key in `chain`, with content derived from the key."""
     return mesh.put(space, {key: fill(key) for key in chain})
 
 
 def get(mesh: kvmesh.Mesh, space: kvmesh.Namespace, chain: Sequence[bytes], deadline_s: float) -> tuple[int, str]:
-    """Get a chain and assert that each chunk is intact. Return the hit's count and reason."""
+    """Fetch the chunks with the keys `chain`, and assert that each is intact. Return the number of chunks found and the
+    reason why the cache hit ended, such as "complete" or "deadline"."""
     with mesh.get(space, chain, deadline_s=deadline_s) as hit:
         for key, view in zip(chain, hit, strict=False):
             fault = wrong(key, view)

@@ -4,7 +4,7 @@
         engine.pieces = ["one", "two"]      # the events of a streamed response
         … await session.post(f"{engine.url}/v1/completions", …)
 
-Its tokens are the bytes of the text; a chat template puts the role before each message.
+The stub's token ids are the UTF-8 bytes of the prompt. Its chat template puts ``<ROLE>`` before each message.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from tests.support.ports import free_port
 
 
 def _text_of(content: Any) -> str:
-    """Flatten a message's content. As in vLLM, a string and a list with that one text part are equivalent."""
+    """Convert a chat message's content, a string or a list of parts, to text. As in vLLM, a list with a single text
+    part is equivalent to the plain string."""
     return "\n".join(part.get("text", "") for part in content) if isinstance(content, list) else str(content)
 
 
@@ -44,13 +45,13 @@ async def stop_sites(runner: web.BaseRunner) -> None:
 
 
 def occupy(engine, requests=1) -> None:
-    """Give a router's `Engine` more open requests."""
+    """Make `engine`, the router's record of an engine, look busy by adding `requests` in-flight requests to it."""
     for _ in range(requests):
         Attempt(engine, "")
 
 
 class StubEngine:
-    """A stub engine server. `asked` records the (path, document, headers) of each request."""
+    """A stub OpenAI-compatible inference server. `asked` records the (path, JSON body, headers) of each request."""
 
     def __init__(self, name: str = "a", *, routes: tuple[str, ...] = ("/tokenize",)) -> None:
         self.name = name
@@ -58,31 +59,34 @@ class StubEngine:
         self.routes = routes
         self.pieces = ["one", "two"]
         self.between: asyncio.Event | None = None
-        """If set, a stream waits for this event before its last piece."""
+        """If not None, a streamed response waits for this `Event` before it sends its last server-sent event."""
         self.answer: web.StreamResponse | None = None
-        """If set, this response is returned instead of a stream."""
+        """If set, completion requests get this response instead of the default streamed response."""
         self.status = 0
-        """If not 0, an empty response with this HTTP status is returned instead of a stream."""
+        """If not 0, completion requests get an empty response with this HTTP status."""
         self.drops = 0
         """The number of upcoming completion requests whose connection is aborted without a response."""
         self.breaks = False
-        """Whether to abort the connection after a stream's first piece."""
+        """Whether to abort the connection after the first server-sent event of a streamed response."""
         self.asked: list[tuple[str, dict[str, Any], dict[str, str]]] = []
         self.models = ["m", name]
         self.version = "0.32.0"
-        """What ``/version`` reports, as in vLLM's ``serve/instrumentator/basic.py``."""
+        """The vLLM version that ``/version`` reports, in the format of vLLM's ``serve/instrumentator/basic.py``."""
         self.key = ""
         """If set, the API key that requests must send as ``Authorization: Bearer KEY``."""
         self.hangs = False
         """Whether to accept requests and never respond."""
         self.sleeps: str | None = None
-        """The path that reports true: ``/is_sleeping``, ``/is_paused``, or empty for neither. None: both return 404."""
+        """Simulates a sleeping or paused vLLM: the endpoint that reports true, ``/is_sleeping`` or ``/is_paused``. If
+        empty, both endpoints report false. If None, both return 404."""
         self.handler: Any = None
-        """A hook that is called with each request's path and document, and may return the response."""
+        """A hook that is called with each request's path and JSON body. It may return a response to send instead of the
+        default."""
         self.cancelled = asyncio.Event()
         app = web.Application(client_max_size=1 << 26)
         app.router.add_route("*", "/{path:.*}", self._handle)
-        self._server = TestServer(app, port=free_port())  # after `stop`, no other test's server gets this port
+        # Avoid an ephemeral port, which the kernel could give to another test's server once this one has stopped.
+        self._server = TestServer(app, port=free_port())
 
     def paths(self) -> list[str]:
         """The paths of the recorded requests, in order."""
@@ -105,7 +109,8 @@ class StubEngine:
         await self._server.close()
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
-        if request.path in ("/is_sleeping", "/is_paused", "/ready"):  # vLLM has the first two in development mode
+        # vLLM serves /is_sleeping and /is_paused only in development mode.
+        if request.path in ("/is_sleeping", "/is_paused", "/ready"):
             if self.sleeps is None or request.path == "/ready":
                 return web.json_response({"detail": "Not Found"}, status=404)
             return web.json_response({request.path[1:]: request.path == self.sleeps})

@@ -39,7 +39,8 @@ def batch(*events: Any) -> bytes:
 
 
 class Publisher:
-    """Publishes events on loopback. Replay requests are served only by calling `answer`."""
+    """A fake engine's ZeroMQ publisher of KV cache events, on loopback. A subscriber's request to replay missed events
+    is served only when the test calls `answer`."""
 
     def __init__(self, port: int = 0) -> None:
         self._context = zmq.Context()
@@ -69,7 +70,7 @@ class Publisher:
         self._socket.send_multipart([b"", number.to_bytes(8, "big"), payload])
 
     def answer(self) -> int:
-        """Serve one replay request, and return the sequence number at which it started."""
+        """Serve one subscriber's request to replay KV events. Return the first sequence number that it requested."""
         client, _, first = self._replay.recv_multipart()
         start = int.from_bytes(first, "big")
         for number, payload in list(enumerate(self.sent))[start:]:

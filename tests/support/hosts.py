@@ -1,5 +1,5 @@
-"""Real agents of kvmesh, each on a host of its own: same ports, different addresses. The hosts are those of a `Network`
-(tests/support/namespaces.py) or of `Cables` (tests/hosts/cables.py).
+"""Runs each kvmesh agent process on its own virtual host, with the same ports but a different IP address. The hosts
+come from `Network` (tests/support/namespaces.py) or `Cables` (tests/hosts/cables.py).
 
 with Network() as network, HostCluster(tmp_path, network) as cluster:
     a = cluster.start("a", 2)

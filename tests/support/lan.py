@@ -1,5 +1,5 @@
-"""An in-memory network for several gossip nodes on one event loop. It replaces only `SocketCarrier`: codecs,
-encryption, limits and counters are the product's.
+"""An in-memory network for several gossip nodes on one event loop. It replaces only the UDP and TCP sockets
+(`SocketCarrier`), so the real codecs, encryption, limits and counters still run.
 
 Each node runs on a host with its own address. A test can inject these faults:
 
@@ -44,7 +44,7 @@ class Lan:
     """The simulated network: its hosts, listeners and active faults."""
 
     def __init__(self, random: Random | None = None) -> None:
-        """`random` decides which packets get lost."""
+        """Create an empty network. The generator `random` selects the packets to drop when simulating loss."""
         self._random = random or Random(0)
         self._ips: dict[str, bytes] = {}
         self._names: dict[str, tuple[str, ...]] = {}
@@ -64,8 +64,8 @@ class Lan:
         label: str = "",
         members_file: Path | None = None,
     ) -> GossipNetwork:
-        """Like `open_network`, for the node `name`. `host` defaults to `name`. Raises `SettingsError` if the port is in
-        use."""
+        """Open the gossip endpoint of the node `name` on this simulated LAN, as `open_network` does on real sockets.
+        `host` defaults to `name`. Raises `SettingsError` if the port is in use."""
         host = host or name
         endpoint = Endpoint(self.ip(host), port)
         if endpoint in self._ends:
@@ -78,20 +78,20 @@ class Lan:
         self._ends[endpoint] = carrier, network
         return network
 
-    # --- faults ---------------------------------------------------------------------------------------------------
+    # --- fault injection ------------------------------------------------------------------------------------------
 
     async def stop(self, host: str) -> None:
-        """Close every gossip network on `host`, as if its process were killed."""
+        """Close every gossip endpoint on `host` without a leave message, as if its process were killed."""
         for carrier, network in list(self._ends.values()):
             if carrier.host == host:
                 await network.close()
 
     def stall(self, host: str) -> None:
-        """Hold all traffic from and to `host` until `resume`."""
+        """Queue all traffic from and to `host` until `resume`, as if its process were stopped by SIGSTOP."""
         self._stalled.add(host)
 
     def resume(self, host: str) -> None:
-        """Undo `stall`, and deliver the queued traffic."""
+        """Let a stalled `host` send and receive again, and deliver its queued traffic."""
         self._stalled.discard(host)
         for carrier, _ in list(self._ends.values()):
             if carrier.host == host:
@@ -103,7 +103,7 @@ class Lan:
         self._cut.add(frozenset((a, b)))
 
     def heal(self, a: str, b: str) -> None:
-        """Undo `cut`, and unblock the streams between the two hosts."""
+        """End the partition between the hosts `a` and `b`, and unblock their TCP streams."""
         self._cut.discard(frozenset((a, b)))
         self._wake()
 
@@ -115,7 +115,7 @@ class Lan:
         """Make `name` resolve to the addresses of `hosts`."""
         self._names[name] = tuple(hosts)
 
-    # --- for the carriers -----------------------------------------------------------------------------------------
+    # --- methods that the simulated sockets (`LanCarrier`) call ---------------------------------------------------
 
     def ip(self, host: str) -> bytes:
         """The IP address of `host`, assigned on first use."""
@@ -134,12 +134,12 @@ class Lan:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known") from None
 
     def listener(self, endpoint: Endpoint) -> LanCarrier | None:
-        """The carrier that listens at `endpoint`, if any."""
+        """The simulated sockets of the node that listens at `endpoint`, or None if no node does."""
         found = self._ends.get(endpoint)
         return None if found is None else found[0]
 
     def remove(self, carrier: LanCarrier) -> None:
-        """Free the endpoint of a closed carrier."""
+        """Free the address and port of a node whose simulated sockets (`carrier`) were closed."""
         found = self._ends.get(carrier.endpoint)
         if found is not None and found[0] is carrier:
             del self._ends[carrier.endpoint]
@@ -153,11 +153,11 @@ class Lan:
         return frozenset((a, b)) in self._cut
 
     def loses_packet(self) -> bool:
-        """Whether the packet that is being sent gets lost."""
+        """Decide at random, at the configured loss rate, whether to drop a packet."""
         return self._loss > 0 and self._random.random() < self._loss
 
     def connect(self, a: str, b: str) -> Stream:
-        """A new stream between two hosts."""
+        """Create a simulated TCP connection, which blocks while its hosts are partitioned or either is stalled."""
         stream = Stream(lambda: self.is_cut(a, b) or not self._stalled.isdisjoint((a, b)), self._streams.discard)
         self._streams.add(stream)
         return stream
@@ -168,7 +168,7 @@ class Lan:
 
 
 class LanCarrier:
-    """`SocketCarrier` on a `Lan`."""
+    """One gossip node's simulated UDP and TCP sockets: the in-memory replacement for `SocketCarrier`."""
 
     def __init__(self, lan: Lan, host: str, endpoint: Endpoint) -> None:
         self.host = host
@@ -184,13 +184,13 @@ class LanCarrier:
         self._backlog: deque[tuple[StreamEnd, Endpoint]] = deque()
 
     def start(self, on_packet: OnPacket, on_stream: OnStream, _on_error: OnError) -> None:
-        """As `SocketCarrier.start`."""
+        """Start passing incoming packets to `on_packet` and accepted connections to `on_stream`."""
         self._on_packet = on_packet
         self._on_stream = on_stream
         self.resume()
 
     def send(self, target: Endpoint, data: bytes) -> None:
-        """As `SocketCarrier.send`."""
+        """Send one simulated UDP packet to `target`, or queue it while this host is stalled."""
         if self._closed:
             raise OSError(errno.EBADF, "this network is closed")
         sockaddr_of(target, is_v6=True)  # raises if the address is invalid
@@ -207,13 +207,13 @@ class LanCarrier:
             peer.receive(data, self.endpoint)
 
     def receive(self, data: bytes, source: Endpoint) -> None:
-        """Queue an incoming packet. Called by the sender's carrier."""
+        """Queue an incoming packet, or drop it if the queue is full. Called by the sending node's `LanCarrier`."""
         if len(self._received) < PACKETS_HELD_MAX:
             self._received.append((data, source))
             self._hand_over()
 
     def resume(self) -> None:
-        """Flush the queues after startup or a stall."""
+        """Deliver the packets and connections that were queued before startup or while this host was stalled."""
         while self._to_send:
             asyncio.get_running_loop().call_soon(self._deliver, *self._to_send.popleft())
         self._hand_over()
@@ -226,7 +226,7 @@ class LanCarrier:
             self._on_stream(*self._backlog.popleft())
 
     async def connect(self, target: Endpoint) -> StreamEnd:
-        """As `SocketCarrier.connect`."""
+        """Open a simulated TCP connection to `target`. Waits while the hosts are partitioned or either is stalled."""
         sockaddr_of(target, is_v6=True)
         peer = self._lan.listener(target)
         if peer is None:
@@ -246,7 +246,7 @@ class LanCarrier:
         return stream.ends[0]
 
     def accept(self, connection: StreamEnd, source: Endpoint) -> None:
-        """Queue an incoming stream. Called by the connecting carrier."""
+        """Queue an incoming TCP connection. Called by the connecting node's `LanCarrier`."""
         if self._closed:
             connection.close()
             return
@@ -254,11 +254,11 @@ class LanCarrier:
         self._hand_over()
 
     async def look_up(self, host: str, port: int) -> Sequence[Endpoint]:
-        """As `SocketCarrier.look_up`."""
+        """Resolve `host` to all of its addresses with the simulated DNS."""
         return [Endpoint(ip, port) for ip in self._lan.look_up(host)]
 
     def close(self) -> None:
-        """As `SocketCarrier.close`."""
+        """Stop listening, and close the incoming connections that the node has not accepted yet."""
         self._closed = True
         self._on_packet = None
         self._on_stream = None

@@ -1,4 +1,4 @@
-"""In-memory streams with TCP's semantics and a receive buffer at each end. `lan` decides when a stream is blocked."""
+"""In-memory TCP connections with a receive buffer at each end, for the simulated network in lan.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvmesh.discovery.gossip.network.sockets import STREAM_READ_BYTES
 
 
 class Stream:
-    """A connection, with both of its ends."""
+    """A simulated TCP connection. `ends` holds the client's and the server's end."""
 
     def __init__(self, is_blocked: Callable[[], bool], on_closed: Callable[[Stream], None]) -> None:
         """No bytes pass while `is_blocked()` is true; call `wake` when it may have changed. `on_closed` is called once
@@ -18,11 +18,11 @@ class Stream:
         self.is_blocked = is_blocked
         self.on_closed = on_closed
         self.changed = asyncio.Event()
-        """Set and replaced whenever a waiting end may be able to continue."""
+        """Wakes the tasks that wait to connect, send or receive. Each state change sets and replaces this event."""
         self.ends = (StreamEnd(self, 0), StreamEnd(self, 1))
 
     async def unblocked(self) -> None:
-        """Wait until the stream is not blocked."""
+        """Wait until no simulated fault (a partition or a stalled host) blocks this connection."""
         while self.is_blocked():
             await self.changed.wait()
 
@@ -33,7 +33,8 @@ class Stream:
 
 
 class StreamEnd:
-    """`StreamConnection`: one end of a stream. As with TCP, closing with something unread resets the other end."""
+    """One end of a simulated TCP connection, with the interface of `StreamConnection`. As with TCP, closing it with
+    unread data resets the connection."""
 
     def __init__(self, stream: Stream, side: int) -> None:
         self._stream = stream
@@ -46,7 +47,7 @@ class StreamEnd:
         self.ip = b""
 
     def own_ip(self) -> bytes:
-        """As `StreamConnection.own_ip`."""
+        """The local IP address of the connection. Set only on the accepting end."""
         return self.ip
 
     @property
@@ -54,7 +55,7 @@ class StreamEnd:
         return self._stream.ends[1 - self._side]
 
     async def receive(self) -> bytes:
-        """As `StreamConnection.receive`."""
+        """Wait for data, and return up to `STREAM_READ_BYTES` of it. Empty at EOF."""
         while True:
             await self._stream.unblocked()
             if self.received:
@@ -69,7 +70,7 @@ class StreamEnd:
             await self._stream.changed.wait()
 
     async def send(self, data: bytes) -> None:
-        """As `StreamConnection.send`. The other end buffers at most `STREAM_READ_BYTES`."""
+        """Send all of `data`, waiting whenever the peer's receive buffer of `STREAM_READ_BYTES` is full."""
         left = memoryview(data)
         while left:
             await self._stream.unblocked()
@@ -84,12 +85,12 @@ class StreamEnd:
                 await self._stream.changed.wait()
 
     def end(self) -> None:
-        """As `StreamConnection.end`."""
+        """Half-close the connection: the peer reads EOF, and this end can still receive."""
         self._other.is_ended = True
         self._stream.wake()
 
     def close(self) -> None:
-        """As `StreamConnection.close`."""
+        """Close this end of the connection. The peer reads EOF, or gets a reset if this end has unread data."""
         if self.is_closed:
             return
         self.is_closed = self._other.is_ended = True

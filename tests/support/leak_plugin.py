@@ -1,4 +1,4 @@
-"""The pytest hooks that run tests/support/leaks.py around every test. The root conftest makes them a plugin.
+"""The pytest plugin that checks every test for leaked resources (see leaks.py). The root conftest registers it.
 
 A leak is reported as a teardown error that names the resource. Leaks of a test that has already failed are not
 reported, since its cleanup was cut short, but its leftover processes are still killed.
@@ -15,12 +15,13 @@ import pytest
 from tests.support import leaks
 
 _wider: dict[pytest.FixtureDef[Any], frozenset[leaks.Resource]] = {}
-"""The resources of each active fixture whose scope is wider than a function."""
+"""The resources (processes, threads, descriptors, ...) of each active class, module or session fixture. They do not
+count as a test's leaks."""
 _failed = pytest.StashKey[bool]()
 
 
 def pytest_sessionstart() -> None:
-    """Start process-wide resources before collection, so that they count as no test's leak."""
+    """Start pyzmq's process-wide thread and context before any test, so that they are not reported as leaks."""
     leaks.warm_up()
 
 
@@ -76,5 +77,5 @@ def pytest_fixture_post_finalizer(fixturedef: pytest.FixtureDef[Any], request: p
 
 def _fail_if_leaked(owner: str, leaked: list[leaks.Resource]) -> None:
     if leaked:
-        # A traceback would only point at this file.
+        # Omit the traceback, which would show this plugin and not the code that leaked.
         pytest.fail("\n  ".join([f"{owner} left behind:", *map(str, leaked)]), pytrace=False)

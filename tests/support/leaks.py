@@ -1,4 +1,4 @@
-"""Finds what a test leaves behind: processes, threads, descriptors, ZeroMQ contexts, /dev/shm entries, asyncio tasks.
+"""Detects a test's leaked processes, threads, file descriptors, ZeroMQ contexts, /dev/shm entries and asyncio tasks.
 
 A resource that exists after a test's teardown, and did not exist before its setup, is a leak of that test. Resources of
 a wider-scoped fixture are allowed while the fixture is active, and checked at its teardown.
@@ -37,10 +37,12 @@ SETTLE_S = 2.0
 SHARED = "/dev/shm entry"
 _marked: list[str] = []
 _older: set[str] = set()
-"""The pids of processes older than this one. Skipping them saves about 5 ms per test."""
+"""The pids of processes that started before pytest. The scan for leaked processes skips them, which saves about 5 ms
+per test."""
 _cancel_all_tasks = asyncio.runners._cancel_all_tasks  # type: ignore[attr-defined]
 MARKER = "PYTEST_LEAK_RUN"
-"""An environment variable that every descendant of this run inherits, so that an orphan is found too."""
+"""An environment variable that all descendants of this pytest process inherit. It identifies a leaked process even
+after its parent has exited."""
 
 ALLOWED = {
     "thread": {
@@ -59,7 +61,7 @@ ALLOWED = {
         "faketime_": "belongs to the wall-clock test, which runs in parallel with others and checks for leaks itself",
     },
 }
-"""Resources that are not leaks: by kind, a substring of the description and the reason."""
+"""The leak check's allowlist: resource kind → {substring of the resource's description: why it is allowed}."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +74,7 @@ class Resource:
 
     @property
     def allowed(self) -> bool:
-        """Whether the resource matches an entry of `ALLOWED`."""
+        """Whether the resource is on the leak check's allowlist, `ALLOWED`."""
         return any(part in self.description for part in ALLOWED.get(self.kind, ()))
 
     def __str__(self) -> str:
@@ -81,19 +83,21 @@ class Resource:
 
 @dataclass(frozen=True, slots=True)
 class Process(Resource):
-    """A process resource, with the pid by which to kill it."""
+    """A possibly leaked process, with its pid so that the leak check can kill it."""
 
     pid: int = field(compare=False)
 
 
 def snapshot() -> frozenset[Resource]:
-    """The current resources of this process, except those in `ALLOWED`."""
+    """The current descendant processes, threads, ZeroMQ contexts, file descriptors and /dev/shm entries, except those
+    on the allowlist `ALLOWED`."""
     found = {*_processes(), *_threads(), *_zmq_contexts(), *_fds(), *_shared_memory()}
     return frozenset(resource for resource in found if not resource.allowed)
 
 
 def left_over(pick: Callable[[frozenset[Resource]], frozenset[Resource]]) -> list[Resource]:
-    """The resources that `pick` selects from a snapshot and that do not disappear within `SETTLE_S`."""
+    """Return the leaked resources. `pick` selects candidates from the currently open resources, and a candidate is a
+    leak if it still exists after a garbage collection and `SETTLE_S` seconds."""
 
     def look() -> frozenset[Resource]:
         # /dev/shm is machine-wide, so ignore other processes' entries.
@@ -122,9 +126,10 @@ def end_processes(resources: list[Resource]) -> None:
 
 
 def warm_up() -> None:
-    """Start what pyzmq starts once for the life of the process: the thread and context that collect sent frames."""
+    """Prepare the leak check: set the environment variable that marks child processes, and start pyzmq's permanent
+    garbage collector thread for zero-copy frames, so that no test is blamed for it."""
     if _marked:
-        return  # a nested run (pytester) shares the process, which is already warmed up
+        return  # a nested pytest run (pytester) shares this process, so the setup is already done
     os.environ[MARKER] = uuid.uuid4().hex
     _marked.append(os.environ[MARKER])
     with zmq.Context() as context, context.socket(zmq.PUSH) as push, context.socket(zmq.PULL) as pull:
@@ -147,7 +152,8 @@ class LoopWatch(logging.Handler):
         self._outer_cancel = _cancel_all_tasks
 
     def __enter__(self) -> LoopWatch:
-        """Start watching. In a nested run (pytester), this suspends the outer watch."""
+        """Start recording asyncio's errors and pending tasks. In a nested pytest run (pytester), this suspends the
+        outer run's `LoopWatch`."""
         logger = logging.getLogger("asyncio")
         self._outer, logger.handlers = logger.handlers, [self]
         self._outer_cancel = asyncio.runners._cancel_all_tasks  # type: ignore[attr-defined]
@@ -166,7 +172,7 @@ class LoopWatch(logging.Handler):
         self.notes.append(Resource("asyncio", len(self.notes), text))
 
     def take(self) -> list[Resource]:
-        """Return the recorded problems, and clear them."""
+        """Return the asyncio errors and pending tasks recorded so far, and clear the list."""
         notes, self.notes = self.notes, []
         return notes
 
@@ -183,7 +189,7 @@ class LoopWatch(logging.Handler):
 
 
 def _processes() -> set[Resource]:
-    """Children of this process, and every younger process that inherited this run's marker."""
+    """The children of this process, and other descendants that inherited its `MARKER` environment variable."""
     own_pid = os.getpid()
     own_start = int(_stat("self")[19])
     marker = f"{MARKER}={os.environ.get(MARKER, '')}".encode()
@@ -216,7 +222,8 @@ def _environment(pid: str) -> list[bytes]:
     while True:
         before = _stat(pid)
         environment = _read(f"/proc/{pid}/environ")
-        # See proc_pid_stat(5): vsize, startcode, env_start and env_end. An exec sets startcode last of these.
+        # The fields vsize, startcode, env_start and env_end of proc_pid_stat(5). An exec sets startcode after the other
+        # three, so a nonzero startcode means that the environment is in place.
         size, code, start, end = (int(before[index]) for index in (20, 23, 47, 48))
         if not size or (code and len(environment) == end - start) or time.monotonic() >= deadline:
             return environment.split(b"\0")
@@ -229,7 +236,8 @@ def _read(path: str) -> bytes:
 
 
 def _stat(pid: str) -> list[bytes]:
-    """The fields of /proc/PID/stat from the third on: [0] the state, [1] the parent, [19] when it started."""
+    """The fields of /proc/PID/stat after the command name: [0] is the state, [1] the parent pid, [19] the start
+    time."""
     return _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
 
 
@@ -242,7 +250,7 @@ def _threads() -> set[Resource]:
 
 
 def _zmq_contexts() -> set[Resource]:
-    """The background threads of libzmq: they live exactly as long as a context that was not terminated."""
+    """Find unterminated ZeroMQ contexts by libzmq's background threads, which run until their context is terminated."""
     found = set()
     for entry in os.scandir("/proc/self/task"):
         try:
@@ -260,7 +268,7 @@ def _fds() -> set[Resource]:
         try:
             target = os.readlink(f"/proc/self/fd/{name}")
             inode = os.fstat(int(name)).st_ino
-        except OSError:  # the descriptor of the listing itself, or one that another thread closed meanwhile
+        except OSError:  # the descriptor was closed meanwhile, by `listdir` itself or by another thread
             continue
         found.add(Resource("fd", (name, target, inode), f"{name} -> {target}"))
     return found
@@ -273,7 +281,8 @@ def _shared_memory() -> set[Resource]:
 def _is_foreign(name: str) -> bool:
     """Whether another process owns a /dev/shm entry.
 
-    Do not filter snapshots with this: the result changes as processes exit, so an old entry could look new.
+    Do not use this function in `snapshot`: its result changes when the owner exits, so an old entry could look like a
+    new leak.
     """
     return _ends_with_other_pid(name) or _is_mapped_elsewhere(name)
 
@@ -288,7 +297,8 @@ def _ends_with_other_pid(name: str) -> bool:
 def _is_mapped_elsewhere(name: str) -> bool:
     """Whether another process, such as an engine, maps a /dev/shm entry. A leaked process is reported separately."""
     try:
-        entry = os.stat(f"/dev/shm/{name}").st_ino  # by inode: a semaphore is mapped under its temporary name
+        # Match mappings by inode, because /proc/PID/maps lists a POSIX semaphore under its temporary file name.
+        entry = os.stat(f"/dev/shm/{name}").st_ino
     except FileNotFoundError:
         return True
     for pid in os.listdir("/proc"):

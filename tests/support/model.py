@@ -1,4 +1,4 @@
-"""The demo's real model, for tests that want one."""
+"""Provides SmolLM2-135M-Instruct, the demo's model, to tests that need real weights."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from kvmesh.demo.model import download_model
 
 
 def real_model() -> Path:
-    """The folder of SmolLM2-135M-Instruct. The first time it is downloaded (270 MB)."""
+    """The folder of SmolLM2-135M-Instruct. The first call downloads the model (270 MB)."""
     return download_model()

@@ -3,7 +3,7 @@
     with Network() as network:
         a = subprocess.Popen([*network.prefix(2), ...])    # listens on network.address(2), 127.0.0.2
         network.cut([2, 3], [4, 5])                        # neither UDP nor TCP passes, either way
-        network.cut_one_way([2], [3])                      # and nothing from 2 to 3
+        network.cut_one_way([2], [3])                      # drops packets from host 2 to host 3 only
         network.heal()
 
 Host N has the address 127.0.0.N. Packets are dropped on input, so the sender gets no error, as on a real network. An
@@ -27,7 +27,8 @@ from types import TracebackType
 
 HOSTS_MAX = 30
 _GROUP_FIRST = 72_000
-"""Host N runs under this group id plus N, well above the machine's own groups."""
+"""The processes of virtual host N run under this group id plus N, by which nftables identifies their packets. The value
+is well above the machine's own group ids."""
 _PREFIX = "kvmesh"
 _NAMESPACES = Path("/run/netns")
 _FILES = Path("/etc/netns")
@@ -67,7 +68,8 @@ class Network:
         return [*self._enter(), "setpriv", f"--regid={_GROUP_FIRST + host}", "--clear-groups", "--"]
 
     def name_hosts(self, names: Iterable[tuple[str, int]]) -> None:
-        """Write the hosts file for processes that start later. A name may map to several hosts."""
+        """Write this network namespace's /etc/hosts from (name, host number) pairs. It applies to processes that start
+        later. A name may map to several hosts."""
         folder = _FILES / self.name
         folder.mkdir(parents=True, exist_ok=True)
         lines = ["127.0.0.1 localhost", *(f"{self.address(host)} {name}" for name, host in names)]
@@ -90,7 +92,7 @@ class Network:
         )
 
     def heal(self) -> None:
-        """Undo all cuts."""
+        """End all network partitions by removing the rules that drop packets."""
         self._filter("flush chain ip kvmesh filtered\n")
 
     def count_packets_to(self, host: int) -> None:
@@ -117,7 +119,8 @@ class Network:
 
 
 def _table() -> str:
-    """The packet filter of a new network: nothing is dropped, and every host's connections come from its address."""
+    """The initial nftables ruleset. It drops nothing, and uses source NAT to give each virtual host's outgoing TCP
+    connections that host's address."""
     sources = ", ".join(f"{_GROUP_FIRST + host} : {Network.address(host)}" for host in range(2, 2 + HOSTS_MAX))
     return f"""
         table ip kvmesh {{
@@ -137,7 +140,7 @@ def _table() -> str:
 
 @functools.cache
 def why_not() -> str:
-    """The reason why this machine cannot create a `Network`. Empty if it can."""
+    """The reason why this machine cannot create a network namespace with nftables rules. Empty if it can."""
     if os.geteuid():
         return "needs root"
     missing = [command for command in ("ip", "nft", "setpriv") if shutil.which(command) is None]
@@ -152,7 +155,7 @@ def why_not() -> str:
 
 
 def run_tool(*command: str, text: str | None = None) -> str:
-    """Run a command to its end, and return what it printed. Raises `CalledProcessError` if it fails."""
+    """Run a command with `text` as its stdin, and return its stdout. Raises `CalledProcessError` if it fails."""
     return subprocess.run(command, input=text, check=True, capture_output=True, text=True, timeout=20).stdout
 
 
@@ -162,7 +165,7 @@ def _remove(name: str) -> None:
         if path.exists():
             run_tool("ip", "netns", "delete", name)
     except subprocess.CalledProcessError:
-        if path.exists():  # else another worker has removed it
+        if path.exists():  # ignore the error if another pytest worker deleted the namespace first
             raise
     shutil.rmtree(_FILES / name, ignore_errors=True)
 

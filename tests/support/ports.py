@@ -1,4 +1,4 @@
-"""Ports that are free for both UDP and TCP, for programs that cannot take any free one themselves."""
+"""Finds ports that are free for both UDP and TCP, for servers whose port must be chosen before they start."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import random
 import socket
 
 FIRST, LAST = 20_000, 32_000
-"""Below Linux's ephemeral port range, so that the kernel does not assign a chosen port before it is bound."""
+"""The range of test ports. It lies below Linux's ephemeral range, so that the kernel does not give a chosen port to
+another socket before the test binds it."""
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-"""Each xdist worker draws from its own ports, since a port that is chosen but not yet bound looks free to the
-others."""
+"""The number of pytest-xdist workers. Each uses a disjoint set of ports, since a port that one worker has chosen but
+not yet bound looks free to the other workers."""
 _chosen: set[int] = set()
 
 

@@ -1,4 +1,4 @@
-"""Agents whose mesh ports lie behind proxies, for faults of the data plane.
+"""Runs each agent process behind a TCP proxy, to inject network faults into KV transfers between agents.
 
     with ProxiedAgents(tmp_path) as proxied:
         a, b = proxied.agents("ab")
@@ -30,14 +30,15 @@ from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
 
 LATE_S = 1.0
-"""How far a get may overrun its deadline, given that all of a test's processes may share two cores."""
+"""The seconds by which a fetch may overrun its deadline, since all of a test's processes may share two cores."""
 FAR_S = 60.0
-"""A deadline that a get must never reach. With it, `Node.get` treats a sixth of this time as a hang."""
+"""The deadline for fetches that must not time out. `Node.get` fails the test if such a fetch takes more than a sixth of
+this time."""
 
 
 @dataclass(slots=True)
 class Node:
-    """An agent process with its client and its proxy."""
+    """An agent process, a client connected to it, and the fault-injecting TCP proxy through which peers reach it."""
 
     name: str
     process: Process
@@ -47,19 +48,19 @@ class Node:
     transports: str
 
     def stats(self, *path: str) -> Any:
-        """The agent's stats, or the entry at the keys `path`."""
+        """The agent's statistics, or one nested entry of them, as in ``stats("store", "leases")``."""
         found: Any = self.mesh.stats()
         for name in path:
             found = found[name]
         return found
 
     def put(self, space: kvmesh.Namespace, chain: Sequence[bytes]) -> list[bytes]:
-        """Store a chain on this node, and return its keys."""
+        """Store a chunk on this node for each key in `chain`, assert that none is refused, and return the keys."""
         assert content.put(self.mesh, space, chain).refused == 0
         return list(chain)
 
     def get(self, space: kvmesh.Namespace, chain: Sequence[bytes], deadline_s: float) -> GetResult:
-        """Get a chain, and assert that every chunk is intact and that the get returns in time."""
+        """Fetch the chunks with the keys `chain`. Assert that each is intact and that the call returns in time."""
         began = time.monotonic()
         count, reason = content.get(self.mesh, space, chain, deadline_s)
         took_s = time.monotonic() - began
@@ -68,16 +69,17 @@ class Node:
         return GetResult(count, reason, took_s)
 
     def holders(self, chain: Sequence[bytes]) -> dict[str, int]:
-        """The length of the chain's prefix on each holder, according to this node's index."""
+        """How many leading chunks of `chain` (a prompt's chunk keys) each node caches, according to this node's cluster
+        index."""
         return {holder["node"]: holder["run_chunks"] for holder in self.mesh.locate(chain)["holders"]}
 
     def quiet(self) -> bool:
-        """Whether the node's store has no leases or reservations."""
+        """Whether the node's cache is idle: no chunk is leased to a reader, and no space is reserved for a write."""
         store = self.stats("store")
         return bool(store["leases"] == 0 and store["reserved_chunks"] == 0)
 
     def wait_quiet(self, timeout_s: float) -> None:
-        """Wait until all leases and reservations are released."""
+        """Wait until the node's cache has no read leases and no space reserved for writes."""
         wait_until(self.quiet, timeout_s, f"{self.name} leases and reserves nothing")
 
     def descriptors(self) -> int:
@@ -87,7 +89,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class GetResult:
-    """A get's chunk count, miss reason and duration."""
+    """The result of a fetch: the number of chunks found, why the cache hit ended, and the duration in seconds."""
 
     count: int
     reason: str
@@ -95,7 +97,7 @@ class GetResult:
 
 
 class ProxiedAgents:
-    """The agents of one test, by name. Use it as a context manager."""
+    """Starts a test's agent processes, each behind a fault-injecting TCP proxy. Use it as a context manager."""
 
     def __init__(self, folder: Path, *, transports: str = "zmq", environment: Mapping[str, str] | None = None) -> None:
         self.cluster = Cluster(folder, environment)
@@ -119,14 +121,14 @@ class ProxiedAgents:
             proxy.close()
 
     def agents(self, names: str, *, memory: str = "64MiB") -> list[Node]:
-        """Start agents, one for each letter, and wait until all agents see each other."""
+        """Start one agent named after each letter of `names`, and wait until all agents see each other alive."""
         for name in names:
             self.start(name, memory=memory)
         self.wait_alive()
         return [self.nodes[name] for name in names]
 
     def start(self, name: str, *, memory: str = "64MiB", transports: str = "") -> Node:
-        """Start one agent, or start it again: at the same address, behind the same proxy."""
+        """Start the agent `name` behind a proxy. A restarted agent keeps its data port and its proxy."""
         before = self.nodes.get(name)
         port = free_port() if before is None else before.port
         if name not in self.proxies:
@@ -145,14 +147,15 @@ class ProxiedAgents:
         return self.nodes[name]
 
     def wait_alive(self, timeout_s: float = 20.0) -> None:
-        """Wait until the agents that run see each other alive."""
+        """Wait until every running agent lists all running agents as alive."""
         running = {name for name, node in self.nodes.items() if node.process.alive}
         for name in running:
             mesh = self.nodes[name].mesh
             wait_until(lambda mesh=mesh: running <= _alive(mesh), timeout_s, f"{name} sees {running} alive")
 
     def wait_known(self, chain: Sequence[bytes], holders: dict[str, int], *, to: str = "") -> None:
-        """Wait until `Node.holders` equals `holders` on the nodes `to` (one letter per node; default: all)."""
+        """Wait until the cluster index of each node in `to` (one letter per node; default: all) shows `holders`: the
+        number of leading chunks that each node caches of `chain`, a prompt's chunk keys."""
         for name in to or self.nodes:
             node = self.nodes[name]
             try:

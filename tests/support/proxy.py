@@ -31,20 +31,22 @@ BLOCK_BYTES = 1 << 20
 HELD_BYTES_MAX = 1 << 20
 """Bytes buffered per direction of a connection before TCP backpressure stops the sender."""
 DELAYED_BYTES_MAX = 64 << 20
-"""Replaces `HELD_BYTES_MAX` in a delayed direction, which has more data in flight."""
+"""The buffer limit per direction of a connection while delay or jitter is injected. It is larger than `HELD_BYTES_MAX`,
+because latency keeps more data in flight."""
 BURST_S = 0.01
-"""The burst size of a throttled direction, in seconds at its bandwidth."""
+"""The capacity of the token bucket that limits bandwidth, in seconds of traffic at that limit."""
 RESET = struct.pack("ii", 1, 0)
 """The SO_LINGER value with which closing a socket discards unsent data and sends a TCP reset."""
 
 
 @dataclass(slots=True)
 class Faults:
-    """The faults and counters of one direction. Fields may be changed at any time."""
+    """The faults to inject into one direction of the proxy's traffic, and that direction's counters. Fields may be
+    changed at any time."""
 
     delay_s: float = 0.0
     jitter_s: float = 0.0
-    """Maximum random extra delay per block. Blocks stay in order."""
+    """The maximum random delay added to each block of forwarded data. Blocks are never reordered."""
     bytes_per_s: float | None = None
     """A bandwidth limit that all connections share."""
     flip_every_bytes: float | None = None
@@ -52,7 +54,7 @@ class Faults:
     flip_skip_bytes: int = 0
     """Bytes at the start of each connection that are never flipped, so that the handshake succeeds."""
     flip_first: int = 0
-    """The number of the first connection that gets bit flips, as counted by `Proxy.accepted`."""
+    """Bits are flipped only on connections with this index or higher, counted from 0 in the order of acceptance."""
     cut_after_bytes: int | None = None
     """Cut each connection once it has forwarded this many bytes. `cut_resets` selects a reset or a clean close."""
     cut_resets: bool = True
@@ -63,7 +65,8 @@ class Faults:
 
 
 class Proxy:
-    """Listens on loopback once constructed, and forwards each connection to `target`. Use it as a context manager."""
+    """A fault-injecting TCP proxy. It listens on loopback once constructed, and forwards each connection to `target`.
+    Use it as a context manager."""
 
     def __init__(self, target: str = "", *, seed: int = 0, host: str = "127.0.0.1") -> None:
         self.target = target
@@ -105,8 +108,8 @@ class Proxy:
             return len(self._connections)
 
     def pause(self, *, first: int = 0, new: bool = True) -> None:
-        """Stop forwarding until `resume`, on open connections numbered `first` or higher (see `accepted`) and, if
-        `new`, on future ones."""
+        """Stop forwarding data until `resume`. This affects open connections whose index, in the order of acceptance,
+        is at least `first`. If `new` is true, it also affects future connections."""
         self._paused = new
         for connection in self._open():
             if connection.number >= first:
@@ -174,7 +177,8 @@ class Proxy:
 
 
 class _Bucket:
-    """The token bucket that throttles one direction. Its lock also guards that direction's counters."""
+    """The token bucket that limits the bandwidth of one direction of the proxy's traffic. Its lock also guards that
+    direction's byte and bit-flip counters."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -182,7 +186,8 @@ class _Bucket:
         self._filled_s = time.monotonic()
 
     def take(self, rate: float, wanted: int) -> tuple[int, float]:
-        """Take up to `wanted` tokens. Return the bytes granted and, if that is 0, the time at which to retry."""
+        """Request permission to send `wanted` bytes at `rate` bytes per second. Return the bytes granted and, if that
+        is 0, the monotonic time at which to retry."""
         with self._lock:
             now = time.monotonic()
             self._tokens = min(max(rate * BURST_S, 1.0), self._tokens + rate * (now - self._filled_s))
@@ -199,14 +204,14 @@ class _Bucket:
             self._tokens += count
 
     def count(self, faults: Faults, passed: int, flips: int) -> None:
-        """Add to the counters of the direction."""
+        """Add `passed` forwarded bytes and `flips` flipped bits to the counters in `faults`."""
         with self._lock:
             faults.bytes += passed
             faults.flips += flips
 
 
 class _Flow:
-    """One direction of one connection."""
+    """Forwards one direction of a proxied connection from the socket `source` to `sink`, and injects its faults."""
 
     def __init__(
         self,
@@ -232,7 +237,7 @@ class _Flow:
         self.ended = False
         """Whether the source has reached EOF and nothing is left to forward."""
         self.blocked = False
-        """Whether the sink's send buffer is full."""
+        """Whether the destination socket's send buffer is full."""
 
     @property
     def wants(self) -> bool:
@@ -241,7 +246,8 @@ class _Flow:
         return not self._at_end and self._held < held_max
 
     def read(self, hole: bool) -> None:
-        """Read one block from the source and queue it. With `hole`, discard it."""
+        """Read one block from the source socket and queue it for forwarding. If `hole` is true, discard the data to
+        simulate a black hole."""
         block = self._spare.pop() if self._spare else bytearray(BLOCK_BYTES)
         try:
             count = self.source.recv_into(block)
@@ -272,9 +278,10 @@ class _Flow:
         self._queue.append((self._due_s, data))
 
     def write(self) -> float | None:
-        """Forward the data that is due. Return the time at which to call again, or None to wait for a socket event.
+        """Forward the queued data whose injected delay has elapsed. Return the monotonic time at which to call again,
+        or None to wait for a socket event.
 
-        Raises `ConnectionAbortedError` at the byte at which the connection is to be cut.
+        Raises `ConnectionAbortedError` once `Faults.cut_after_bytes` bytes have been forwarded.
         """
         self.blocked = False
         faults = self.faults
@@ -323,7 +330,7 @@ class _Flow:
         return None
 
     def _flip(self, block: bytearray, count: int, every: float) -> None:
-        """Flip bits of the next `count` bytes of the stream."""
+        """Flip random bits in the first `count` bytes of `block`, on average one bit per `every` bytes."""
         if self._flips_at is None:
             self._flips_at = max(self._read, self.faults.flip_skip_bytes) + int(self._rng.expovariate(1 / every))
         while self._flips_at < self._read + count:
@@ -334,7 +341,7 @@ class _Flow:
 
 
 class _Connection:
-    """Two sockets, and the thread that moves bytes between them."""
+    """A proxied connection: the sockets to the client (`near`) and the target (`far`), and their forwarding thread."""
 
     def __init__(self, proxy: Proxy, near: socket.socket, far: socket.socket, number: int) -> None:
         self._proxy = proxy
@@ -373,7 +380,7 @@ class _Connection:
                 os.eventfd_write(self._waking, 1)
 
     def cut(self, reset: bool) -> None:
-        """Make the connection's thread close it. Thread-safe."""
+        """Ask the forwarding thread to close this connection, with a TCP reset if `reset` is true. Thread-safe."""
         self._cut = reset
         self.wake()
 

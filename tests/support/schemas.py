@@ -1,10 +1,10 @@
-"""Checks a response against the OpenAPI description. Unlike a client, it rejects undeclared fields."""
+"""Validates HTTP API responses against their OpenAPI schemas. Undeclared fields count as errors."""
 
 KINDS = {"object": dict, "array": list, "string": str, "number": int | float, "boolean": bool, "null": type(None)}
 
 
 def check_response(api, name, document):
-    """Assert that `document` is what `api` declares for ``/api/v1/NAME``."""
+    """Assert that the JSON response `document` matches the schema of ``/api/v1/NAME`` in the OpenAPI spec `api`."""
     [operation] = api["paths"][f"/api/v1/{name}"].values()
     schema = operation["responses"]["200"]["content"]["application/json"]["schema"]
     mismatches = list(_mismatches(api, schema, document, name))

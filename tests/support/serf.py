@@ -5,8 +5,8 @@
         wait_until(lambda: serf.states() == {"s": "alive", "ours": "alive"}, 10, "serf sees both")
         assert serf.complaints() == []
 
-Each agent gets free ports and a log file. `complaints` returns its WARN and ERR records, of which a test must leave
-none but those that it provokes and names. `Profile` holds Serf's timing, from which tests compute their timeouts.
+Each agent gets free ports and a log file. `complaints` returns the logged warnings and errors, and a test must list any
+that it causes on purpose. `Profile` holds Serf's timing parameters, from which tests compute their timeouts.
 """
 
 from __future__ import annotations
@@ -30,25 +30,26 @@ READY_TIMEOUT_S = 15.0
 COMMAND_TIMEOUT_S = 15.0
 LOG_CHARACTERS_SHOWN = 4000
 SHUTDOWN_SEEN = r"agent: Serf shutdown detected, quitting"
-"""A record that sometimes ends the log after `leave`."""
+"""A harmless message that Serf sometimes logs last when it leaves the cluster gracefully."""
 UNKNOWN_USER_MESSAGE = r"serf: Received message of unknown type: 75$"
-"""Always expected: kvmesh gossips journal digests as user messages that begin with "K" (75), which Serf does not
-know."""
+"""A Serf log message that every test allows: kvmesh gossips digests of its cache contents as memberlist user messages
+whose type byte, "K" (75), Serf does not know."""
 STOPPED = r"\[ERR\] memberlist: Failed fallback ping: read tcp \S+: i/o timeout$"
 """Logged when Serf probes a stopped process, whose kernel accepts the connection although the process never
 responds."""
 LATE = r"\[WARN\] memberlist: Was able to connect to \S+ .*probes failed, network may be misconfigured$"
-"""Logged when a process resumes in time for Serf's TCP fallback ping, but too late for its UDP probe."""
+"""Serf logs this when a paused peer resumes too late for the UDP probe, but in time for the TCP fallback ping."""
 SUSPECTED = r"\[WARN\] memberlist: Refuting a suspect message \(from: [ns]\d+\)$"
-"""Logged when a kvmesh node (n0, ...) handles Serf's ack late and suspects it. A Serf agent (s1, ...) that learns of
-the suspicion in a push/pull names itself as the source."""
+"""Serf logs this when it refutes a suspicion, raised by a kvmesh node (n0, ...) that handled Serf's ack late. The
+source can also be a Serf agent (s1, ...), which names itself if it learned of the suspicion in a push/pull sync."""
 _COMPLAINT = re.compile(r"\[(WARN|ERR|ERROR)\]")
 _RECORD_BOUNDARY = re.compile(r"\n|(?=\d{4}/\d\d/\d\d \d\d:\d\d:\d\d \[)")
 
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """Serf's timing. Sources: hashicorp/memberlist, config.go; serf's defaults for what memberlist leaves open."""
+    """The failure detection and push/pull timing of a Serf ``-profile``. The values come from config.go in
+    hashicorp/memberlist, or else from Serf's defaults."""
 
     name: str
     probe_interval_s: float
@@ -74,7 +75,7 @@ LOCAL = Profile("local", 1.0, 3, 6, 15.0)
 
 
 def installed() -> bool:
-    """Whether there is a `serf` to run."""
+    """Whether the `serf` executable is on the PATH."""
     return shutil.which("serf") is not None
 
 
@@ -84,7 +85,7 @@ def records_in(log: str) -> list[str]:
 
 
 class SerfAgent:
-    """One `serf agent`. Use it as a context manager; meant for one thread."""
+    """A ``serf agent`` child process on loopback. Use it as a context manager. Not thread-safe."""
 
     def __init__(
         self,
@@ -143,7 +144,7 @@ class SerfAgent:
         return {name: member["status"] for name, member in self.members().items()}
 
     def join(self, address: str) -> None:
-        """Join a running member."""
+        """Make this Serf agent join the cluster of the member at `address`."""
         self._command("join", address)
 
     def command(self, *arguments: str) -> str:

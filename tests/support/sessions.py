@@ -1,11 +1,11 @@
-"""Tool-calling sessions with the structure of real clients' requests, and random words for their texts.
+"""Generates the request bodies of multi-turn sessions, structured like real clients' but filled with random words.
 
-| session | as sent by | what is special |
+| session | as sent by | distinctive features |
 |---|---|---|
-| `chat` | opencode, Qwen Code, LiteLLM | earlier thinking comes back as ``reasoning_content`` |
-| `responses` | Codex CLI | ``input_text`` parts, a developer's message, namespaces and custom tools |
-| `messages` | the anthropic SDK | a billing line and a ``cache_control`` that change in each turn |
-| `completions` | benchmarks | one growing text |
+| `chat` | opencode, Qwen Code, LiteLLM | earlier reasoning is sent back as ``reasoning_content`` |
+| `responses` | Codex CLI | ``input_text`` parts, a developer message, tool namespaces and custom tools |
+| `messages` | the anthropic SDK | each request changes a system billing header and moves ``cache_control`` |
+| `completions` | benchmarks | a plain prompt that grows with each request |
 """
 
 from random import Random
@@ -63,7 +63,8 @@ def responses(seed=0, turns=5, words=400, model="m"):
 
 
 def messages(seed=0, turns=5, words=400, model="m", *, reminds=False):
-    """Yield the requests of a Messages API session. With `reminds`, each turn appends a system message."""
+    """Yield the request bodies of a tool-calling session in Anthropic's Messages API. If `reminds` is true, a system
+    message is appended after each tool result."""
     rng = Random(seed)
     tools = [
         {"name": "read", "description": text(Random(1), 40), "input_schema": SCHEMA},

@@ -1,7 +1,7 @@
-"""Stub agents with real journals and made-up usage, but no stores or engines. To a node that joins them they look like
-a large cluster.
+"""Stub agents that simulate a large cluster for a real node that joins them. They publish real journals (logs of cached
+chunks) and synthetic usage statistics, but store no KV data and have no engines.
 
-``python -m tests.support.stub_agents NODES CHUNKS`` runs them until its stdin ends, and first prints their addresses.
+``python -m tests.support.stub_agents NODES CHUNKS`` prints the stubs' addresses and runs them until stdin closes.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ ARENA_BYTES: Final = 512 << 30
 
 
 class StubAgent:
-    """A stub agent that serves pings, journal requests and queries."""
+    """A stub agent that responds to pings, statistics queries, and requests for its journal (log of cached chunks)."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -61,7 +61,7 @@ class StubAgent:
         self._publisher = Publisher(self.journal)
 
     async def answer(self, request: bytes) -> bytes:
-        """Handle a call from a peer, as a real agent would."""
+        """Handle an encoded RPC request from a peer, and return the encoded response."""
         if request.startswith(queries.CALL_PREFIX):
             if self.is_broken:
                 return b"no answer"
@@ -110,7 +110,8 @@ class StubAgents:
         return [node.address for node in self.nodes.values()]
 
     def hold(self, space: Namespace, keys: Sequence[bytes], held: Mapping[str, int], gets: int = 1) -> None:
-        """Give each node in `held` that many leading chunks of `keys`, and record `gets` gets of the prompt there."""
+        """Simulate a cached prompt with the chunk keys `keys`. `held` maps node names to the number of leading chunks
+        cached there. Each of these nodes also counts `gets` requests for the prompt in its usage statistics."""
         wanted = FetchRequest.of(space, 0.0, 8000.0)
         for name, found in held.items():
             node = self.nodes[name]

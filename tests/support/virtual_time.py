@@ -1,7 +1,8 @@
-"""Virtual time for real agents and drivers on the in-memory network, so that tests wait for no timer and patch none.
+"""Virtual time for tests on the in-memory network, so that they neither wait for timers nor patch timeouts.
 
-The clocks of this process follow real time until a test stops or skips them. Skipping fires each timer of an event loop
-in order, at its exact time. It does not wait for threads or other processes: let disks finish their work first.
+`time.monotonic` and `time.time` follow real time until a test freezes or fast-forwards them. Fast-forwarding (`skip`)
+fires each timer of an event loop in order, at its exact time. It does not wait for threads or other processes, so let
+disk I/O finish first.
 """
 
 import asyncio
@@ -15,14 +16,17 @@ from typing import Any, Self
 from unittest import mock
 
 TURN_S = 1e-6
-"""The duration of one iteration of the loop. Without it, a measured bandwidth would be infinite."""
+"""The virtual seconds that each event loop iteration takes. If this were 0, measured bandwidths would be infinite."""
 
 
 class VirtualClock:
-    """Replaces `time.monotonic` and `time.time` within a ``with`` block."""
+    """A clock that tests can freeze and fast-forward. It replaces `time.monotonic` and `time.time` within a ``with``
+    block."""
 
     def __init__(self) -> None:
-        self._read = real_monotonic  # one attribute, so that other threads never see half of a change
+        # The function that returns the current time. It is replaced whole, so other threads see clock changes
+        # atomically.
+        self._read = real_monotonic
         self._is_stopped = False
         self._patch = mock.patch.multiple(
             time, monotonic=lambda: self._read(), time=lambda: real_time() + self._read() - real_monotonic()
@@ -37,7 +41,7 @@ class VirtualClock:
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
-        """Within the block, time passes only by `skip`."""
+        """Freeze the clock for the ``with`` block. Only the `skip` method advances it meanwhile."""
         was_stopped, self._is_stopped = self._is_stopped, True
         self._move(0)
         try:
@@ -47,12 +51,13 @@ class VirtualClock:
             self._move(0)
 
     async def skip(self, work: Awaitable[Any]) -> Any:
-        """Await `work`. Whenever the loop would sleep meanwhile, jump to its next timer."""
+        """Await `work` in fast-forward: whenever the event loop would sleep, advance the clock to its next timer."""
         selector = asyncio.get_running_loop()._selector  # type: ignore[attr-defined]
         select = selector.select
 
         def select_or_jump(timeout_s: float | None) -> Any:
-            events = select(timeout_s and 0)  # None: there is no timer to jump to
+            # Poll without blocking, unless no timer is pending (a timeout of None): then wait for real I/O.
+            events = select(timeout_s and 0)
             self._move(TURN_S + (0 if events else timeout_s or 0))
             return events
 
@@ -66,7 +71,7 @@ class VirtualClock:
 
 
 class BlockingExecutor(ThreadPoolExecutor):
-    """Makes `asyncio.to_thread` take no virtual time."""
+    """An executor whose `submit` blocks until the job is done, so that `asyncio.to_thread` takes no virtual time."""
 
     def submit(self, /, *call: Any, **keywords: Any) -> Future[Any]:
         wait([future := super().submit(*call, **keywords)])
@@ -74,7 +79,8 @@ class BlockingExecutor(ThreadPoolExecutor):
 
 
 def run_in_virtual_time(work: Awaitable[Any]) -> Any:
-    """As `asyncio.run`, for a coroutine that waits only for timers and other tasks."""
+    """Run `work` like `asyncio.run`, but fast-forward the clock instead of sleeping. The coroutine must wait only for
+    timers and other tasks."""
 
     async def main() -> Any:
         asyncio.get_running_loop().set_default_executor(BlockingExecutor(1))

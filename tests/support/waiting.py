@@ -17,7 +17,8 @@ POLL_INTERVAL_S = 0.005
 
 
 def wait_until(condition: Callable[[], T], timeout_s: float, what: str, *, every_s: float = POLL_INTERVAL_S) -> T:
-    """Wait until `condition()` is true, and return its value. Fails with `what` after `timeout_s`."""
+    """Poll until `condition()` is truthy, and return its value. After `timeout_s`, raise an `AssertionError` that
+    quotes `what`, the description of the condition."""
     deadline = time.perf_counter() + timeout_s
     while not (value := condition()):
         if time.perf_counter() > deadline:
@@ -27,7 +28,8 @@ def wait_until(condition: Callable[[], T], timeout_s: float, what: str, *, every
 
 
 async def wait_until_async(condition: Callable[[], T | Awaitable[T]], timeout_s: float, what: str) -> T:
-    """As `wait_until`, letting the loop run meanwhile. `condition` may be a coroutine function."""
+    """Poll until `condition()` is truthy, like `wait_until` but without blocking the event loop. `condition` may be a
+    coroutine function."""
     deadline = time.perf_counter() + timeout_s
     while True:
         result = condition()

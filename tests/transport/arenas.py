@@ -1,4 +1,5 @@
-"""A source of chunks in an arena that another process can map, for the tests of one-sided reads."""
+"""Serves test chunks from an arena (a shared-memory region), for tests of one-sided reads, in which the reader copies
+directly from its peer's memory."""
 
 from __future__ import annotations
 
@@ -10,12 +11,12 @@ from kvmesh.transport.limits import MIB
 from tests.transport.ends import Chunks, CountedLease
 
 ARENA_BYTES = 512 * MIB
-"""Large enough for every test. Pages use memory only once they are written."""
+"""The size of the shared-memory region for test chunks, enough for every test. Pages use RAM only once written."""
 
 
 @dataclass
 class ArenaLease:
-    """Wraps a `CountedLease` with the chunk's location in the arena."""
+    """A read lease on a chunk in shared memory: a `CountedLease` plus the chunk's buffer and offset in that memory."""
 
     behind: CountedLease
     buffer: memoryview
@@ -30,7 +31,7 @@ class ArenaLease:
 
 
 class MappedChunks:
-    """Wraps a `Chunks` source, and copies each chunk into an arena on first use."""
+    """A fake chunk store that peers can map: it copies each chunk of `behind` into shared memory on first use."""
 
     def __init__(self, behind: Chunks, size_bytes: int = ARENA_BYTES) -> None:
         self.behind = behind
@@ -42,7 +43,7 @@ class MappedChunks:
             self.bring = behind.bring
 
     def view(self, key: bytes) -> memoryview:
-        """A view of the chunk `key` in the arena, where it is copied on first use."""
+        """A view of the chunk `key` in shared memory. The first call copies the chunk there."""
         if key not in self._placed:
             content = self.behind.held[key]
             self._placed[key] = self._next, len(content)

@@ -14,13 +14,14 @@ from tests.transport.ends import BACKENDS
 
 @pytest.fixture(params=BACKENDS)
 def backend(request: pytest.FixtureRequest) -> str:
-    """The name of each backend that implements the contract in interface.py."""
+    """Run the test once for each transport configuration in `BACKENDS`, and return the configuration's name."""
     return str(request.param)
 
 
 @pytest.fixture(params=["loop", "thread"])
 def receiver(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Where small reads are received: on the event loop (the default), or on the thread for large reads."""
+    """Run the test twice: with small chunk reads received on the event loop (the default), and with them received on
+    the data thread that normally handles only large reads."""
     if request.param == "thread":
         monkeypatch.setattr(zmq_transport, "is_small", lambda *_: False)
     else:
@@ -31,8 +32,8 @@ def receiver(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """/sys/class and /dev/infiniband in one folder, with a usable card. The files are those of the kernel's
-    Documentation/ABI/stable/sysfs-class-infiniband."""
+    """Fake a host with one active RDMA NIC, in a folder that replaces both /sys/class and /dev/infiniband. The files
+    follow the kernel's Documentation/ABI/stable/sysfs-class-infiniband."""
     for name, text in (("infiniband/mlx5_0/ports/1/state", "4: ACTIVE"), ("infiniband_verbs/uverbs3/ibdev", "mlx5_0")):
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(f"{text}\n")

@@ -1,4 +1,4 @@
-"""Shared helpers of the transport tests: a chunk source that counts its leases, and transports of each backend."""
+"""Shared helpers of the transport tests: a fake chunk store that counts read leases, and a factory of transports."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from kvmesh.transport.memory import MemoryNetwork
 from kvmesh.transport.zmq.transport import open_zmq
 
 BACKENDS = ("memory", "zmq", "lanes", "mesh", "shm")
-"""`lanes` is zmq with four data threads per direction. `mesh` is an agent's full transport before the peers have set up
-shared-memory links, and `shm` is the same afterwards."""
+"""The transport configurations under test. "memory" is the in-process fake, and "lanes" is ZeroMQ with four data
+threads per direction. "mesh" and "shm" are an agent's combined shared-memory and ZeroMQ transport, respectively before
+and after the peers have mapped each other's memory."""
 LONG_S = 20.0
 """A deadline that no test should reach."""
 
@@ -30,7 +31,7 @@ def key(number: int) -> bytes:
 
 @dataclass
 class CountedLease:
-    """A lease that counts in its source's `out` until it is released."""
+    """A read lease on a test chunk. Releasing it decrements `source.out`, the number of outstanding leases."""
 
     source: Chunks
     buffer: memoryview
@@ -46,7 +47,8 @@ class CountedLease:
 
 @dataclass
 class Chunks:
-    """A chunk source that counts its leases: `out` are outstanding, and `lent` is the total."""
+    """A fake chunk store for a transport to serve. `out` counts its outstanding read leases, and `lent` counts all
+    leases that it has granted."""
 
     held: dict[bytes, bytearray | memoryview] = field(default_factory=dict)
     sums: dict[bytes, int] = field(default_factory=dict)
@@ -94,7 +96,7 @@ def pattern(number: int, size_bytes: int) -> bytes:
 
 
 def wants(numbers: Sequence[int], sizes: int | Sequence[int]) -> list[Want]:
-    """A `Want` with a new buffer for each chunk number."""
+    """Build a read request (`Want`), with a new destination buffer, for each test chunk in `numbers`."""
     each = [sizes] * len(numbers) if isinstance(sizes, int) else sizes
     return [
         Want(key(number), memoryview(bytearray(b"\xa5" * size))) for number, size in zip(numbers, each, strict=True)
@@ -102,12 +104,12 @@ def wants(numbers: Sequence[int], sizes: int | Sequence[int]) -> list[Want]:
 
 
 def part_of(number: int, chunk_bytes: int, part: Slice) -> Want:
-    """A `Want` with a new buffer for a slice of a chunk."""
+    """Build a read request (`Want`), with a new destination buffer, for the slice `part` of the test chunk `number`."""
     return Want(key(number), memoryview(bytearray(b"\xa5" * part.bytes)), part, chunk_bytes)
 
 
 def bytes_of(chunk: bytes | bytearray | memoryview, part: Slice) -> bytes:
-    """Extract a slice from a chunk, run by run. A slow reference implementation."""
+    """Concatenate the strided byte ranges that `part` selects from `chunk`. A slow reference implementation."""
     starts = range(
         part.offset_bytes, part.offset_bytes + part.count * max(part.stride_bytes, 1), part.stride_bytes or 1
     )
@@ -115,7 +117,7 @@ def bytes_of(chunk: bytes | bytearray | memoryview, part: Slice) -> bytes:
 
 
 async def collect(reading: Reading) -> dict[int, Landing]:
-    """Run a read to its end and close it. Return its `Landing` results by index."""
+    """Wait for a multi-chunk read to finish, and close it. Return each chunk's result by its index in the request."""
     landings = {}
     async for landed in reading:
         assert landed
@@ -127,12 +129,12 @@ async def collect(reading: Reading) -> dict[int, Landing]:
 
 
 def outcomes(landings: dict[int, Landing]) -> dict[int, Outcome]:
-    """The outcome of each chunk, by index."""
+    """Extract the status (`Outcome`) from each chunk's read result, keyed by the chunk's index in the request."""
     return {index: landing.outcome for index, landing in landings.items()}
 
 
 class HangingHandler:
-    """A call handler that never returns. It sets `began` when called and `ended` when cancelled."""
+    """An RPC handler that never returns. It sets the event `began` when called, and `ended` when cancelled."""
 
     def __init__(self) -> None:
         self.began = asyncio.Event()
@@ -148,7 +150,7 @@ class HangingHandler:
 
 
 async def echo(request: bytes) -> bytes:
-    """A call handler that returns the request."""
+    """An RPC handler that returns the request unchanged."""
     return request
 
 
@@ -161,7 +163,7 @@ class Ends:
         self._stack = contextlib.AsyncExitStack()
         self._count = 0
         self._meshes: list[tuple[MeshTransport, bool]] = []
-        """The open mesh transports, each with whether it has a chunk source."""
+        """(transport, whether it serves chunks) for each `MeshTransport` opened so far."""
 
     async def __aenter__(self) -> Ends:
         return self
@@ -170,7 +172,8 @@ class Ends:
         await self._stack.aclose()
 
     async def open(self, source: Chunks | None = None, handler: CallHandler = echo) -> Transport:
-        """Open a transport, which is closed on exit."""
+        """Open a transport that serves chunks from `source` and RPCs with `handler`. It is closed when this object's
+        ``async with`` block ends."""
         self._count += 1
         transport: Transport
         if self.backend == "memory":
@@ -203,7 +206,7 @@ class Ends:
         return opened
 
     async def stalled(self) -> str:
-        """The address of a peer that accepts everything and answers nothing."""
+        """Start a peer that accepts connections and requests but never responds, and return its address."""
         if self.backend == "memory":
             transport = await self.open()
             self.network.stall(transport.address.split(":")[0])
@@ -222,7 +225,8 @@ class Ends:
 
 @contextlib.asynccontextmanager
 async def two(backend: str, source: Chunks) -> AsyncIterator[tuple[Transport, Transport]]:
-    """Yield a holder with `source`, and a reader. On exit, assert that every lease was released."""
+    """Yield two transports: the first serves the chunks of `source`, and the second is for reading them. On exit,
+    assert that every read lease was released."""
     async with Ends(backend) as ends:
         yield await ends.open(source), await ends.open()
     assert source.out == 0

@@ -1,4 +1,5 @@
-"""A scriptable one-sided backend, and a reader and a holder that use it on one event loop."""
+"""A fake backend for one-sided (RDMA-style) reads that tests can delay or fail, and a reading and a serving node that
+use it on one event loop."""
 
 from __future__ import annotations
 
@@ -23,7 +24,8 @@ ADDRESS = "holder:1"
 
 
 class FakeTransfer:
-    """A transfer that copies once `go` is set. A test can call `write` to simulate a late write during `stop`."""
+    """A fake one-sided transfer that copies its data once the backend's `go` event is set. A test can call `write` to
+    simulate data that arrives while the transfer is being cancelled."""
 
     def __init__(self, remote: FakeRemoteArena, pieces: Sequence[CopyRun]) -> None:
         self._remote = remote
@@ -43,7 +45,7 @@ class FakeTransfer:
         self.stopped = True
 
     def write(self) -> None:
-        """Copy all pieces into the reader's buffers."""
+        """Copy all requested byte ranges from the serving node's memory into the reader's buffers."""
         assert not self.stopped, "it writes to a buffer that is not the reader's any more"
         for piece in self.pieces:
             size_bytes = piece.into.nbytes
@@ -51,7 +53,8 @@ class FakeTransfer:
 
 
 class FakeRemoteArena:
-    """An in-process `RemoteArena`. Transfers wait for `go` before they copy, and for `let_stop` before they stop."""
+    """A fake handle to a peer's cache memory (`RemoteArena`). Its transfers wait for the event `go` before they copy,
+    and for the event `let_stop` before they finish stopping."""
 
     hashes = False
 
@@ -78,8 +81,8 @@ class FakeRemoteArena:
 
 
 class FakeBackend:
-    """A `OneSidedBackend` that can fail on opening an arena (`unreachable`), on starting a transfer (`refuses`) or
-    during one (`fails`)."""
+    """A fake backend for one-sided reads. Flags make it fail when it attaches to a peer's memory (`unreachable`), when
+    it starts a transfer (`refuses`), or during a transfer (`fails`)."""
 
     def __init__(self, source: MappedChunks) -> None:
         self.source = source
@@ -109,7 +112,8 @@ class FakeBackend:
 
 
 class ReaderAndHolder:
-    """A holder with `source`, and a reader that has only fake backends, under the names of real ones."""
+    """Both sides of a one-sided read: a node that serves the chunks of `source` (the holder), and a reader. They use a
+    `FakeBackend` in place of each backend named in `backends`, by default "shm"."""
 
     def __init__(self, source: Chunks, *backends: str) -> None:
         self.source = source
@@ -130,7 +134,7 @@ class ReaderAndHolder:
 
     @property
     def fake(self) -> FakeBackend:
-        """The first fake backend."""
+        """The fake that replaces the first transport backend named in the constructor."""
         return next(iter(self.fakes.values()))
 
     def _start_server(self) -> None:
@@ -138,13 +142,13 @@ class ReaderAndHolder:
         self.server.offer(self.ends)
 
     def restart(self, instance: bytes = b"j" * 16) -> None:
-        """Simulate a restart of the holder's process."""
+        """Simulate a restart of the node that serves the chunks, with the new process instance id `instance`."""
         self.server.close()
         self.instance = instance
         self._start_server()
 
     async def call(self, address: str, request: bytes, timeout_s: float) -> bytes:
-        """As `Transport.call`. Notes the tag of each message."""
+        """Pass an RPC from the reader directly to the serving node, and record its message type tag in `calls`."""
         assert address == ADDRESS
         self.calls.append(request[3])
         if self.silent:
@@ -157,7 +161,7 @@ class ReaderAndHolder:
             raise ProtocolError(f"refused: {error}") from None
 
     def read(self, wanted: Sequence[Want], deadline_s: float) -> ReadIterator:
-        """A read without ``zmq`` to fall back on."""
+        """Start reading the chunks `wanted` over the fake one-sided backends, with no fallback to ZeroMQ."""
 
         def start(landed: OnLandings, ended: OnReadEnded) -> CancelRead:
             ends_s = asyncio.get_running_loop().time() + deadline_s

@@ -1,4 +1,4 @@
-"""A bare `RouterSocket` without a transport, and raw TCP peers whose reads and writes the test controls."""
+"""Helpers that test `RouterSocket`, kvmesh's implementation of a ZeroMQ ROUTER, in isolation against raw TCP peers."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Node:
 
 
 class RawPeer:
-    """A TCP peer that sends arbitrary bytes, and reads only on request."""
+    """A raw TCP client that sends arbitrary bytes, and reads from its socket only when the test tells it to."""
 
     def __init__(self, address: str, *, receive_bytes: int | None = None) -> None:
         self.socket = socket.socket()
@@ -126,7 +126,7 @@ class RawPeer:
             await self.receive()
 
     async def ended(self) -> None:
-        """Read until the port has closed this connection."""
+        """Read and discard data until the server closes or resets this connection."""
         async with asyncio.timeout(LONG_S):
             with contextlib.suppress(ConnectionError):
                 while await asyncio.get_running_loop().sock_recv(self.socket, MIB):
@@ -145,7 +145,7 @@ class RawPeer:
 
 
 class Clock:
-    """A manual clock that replaces `time` in the module `zmq_port`."""
+    """A fake clock for the timeouts of `RouterSocket`. A test advances it by setting `now`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 1000.0
@@ -157,7 +157,7 @@ class Clock:
 
 
 class TrackedBuffer:
-    """A buffer whose `is_back` is true once all other references to it are dropped."""
+    """A buffer that detects its release: `is_back` is true once the code under test holds no reference to it."""
 
     def __init__(self, size_bytes: int) -> None:
         array = np.zeros(size_bytes, np.uint8)
@@ -176,7 +176,7 @@ class TrackedBuffer:
 
 
 class ShortReadSocket(socket.socket):
-    """A socket that limits each read to the next value of `sizes`."""
+    """A socket that forces short reads: each `recv_into` returns at most ``next(sizes)`` bytes."""
 
     sizes: Iterator[int]
 

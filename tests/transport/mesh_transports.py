@@ -14,7 +14,7 @@ SHM = ("shm", "zmq")
 
 
 class Nodes:
-    """Opens mesh transports on loopback, which `stack` closes."""
+    """A factory of `MeshTransport` objects on loopback. They are closed when the exit stack `stack` closes."""
 
     def __init__(self, stack: contextlib.AsyncExitStack) -> None:
         self._stack = stack

@@ -1,4 +1,5 @@
-"""Helpers for the NIXL tests: an arena with its backend, a valid offer, and control of the child processes."""
+"""Helpers for the NIXL tests: a shared-memory region with its NIXL backend, valid connection metadata (`NixlOffer`),
+and a way to freeze NIXL's child processes."""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ def slow(test: Callable[[], None]) -> Callable[[], None]:
 
 
 class Side:
-    """One side of a transfer: an arena and its `NixlBackend`."""
+    """One node of a NIXL transfer: a shared-memory region (`arena`) and the `NixlBackend` that uses it."""
 
     def __init__(self, size_bytes: int = SIZE) -> None:
         self.arena = Arena.create(size_bytes)
@@ -51,13 +52,14 @@ class Side:
         self.arena.close()
 
     def pieces(self, *runs: tuple[int, int, int]) -> list[CopyRun]:
-        """Build a `CopyRun` from each (remote offset, local offset, length)."""
+        """Build a transfer descriptor (`CopyRun`) from each (remote offset, local offset, length), in bytes."""
         return [CopyRun(there, self.bytes[here : here + length]) for there, here, length in runs]
 
 
 @contextlib.asynccontextmanager
 async def side(*, pattern: int | None = None, served: bool = False) -> AsyncIterator[Side]:
-    """Yield a `Side`. `pattern` seeds its arena's content, and `served` starts its backend."""
+    """Yield one node of a NIXL transfer. `pattern` is a seed with which to fill its memory with random bytes. If
+    `served` is true, start its NIXL backend and wait until peers can connect."""
     made = Side()
     if pattern is not None:
         made.bytes[:] = np.random.default_rng(pattern).bytes(SIZE)
@@ -71,7 +73,7 @@ async def side(*, pattern: int | None = None, served: bool = False) -> AsyncIter
 
 
 async def reads(remote: nixl.NixlRemoteArena, pieces: list[CopyRun]) -> None:
-    """Transfer `pieces` from `remote`, and wait for completion."""
+    """Read the byte ranges `pieces` from a peer's memory over NIXL, and wait for completion."""
     transfer = remote.start_transfer(pieces)
     async with asyncio.timeout(LONG_S):
         await transfer.wait()
@@ -79,7 +81,7 @@ async def reads(remote: nixl.NixlRemoteArena, pieces: list[CopyRun]) -> None:
 
 
 def freeze(pid: int) -> None:
-    """Stop a process; when this returns, none of its threads runs."""
+    """Send a process SIGSTOP, and wait until all of its threads have stopped."""
     os.kill(pid, signal.SIGSTOP)
 
     def stopped() -> bool:
@@ -89,5 +91,5 @@ def freeze(pid: int) -> None:
 
 
 def state(task: Path) -> str:
-    """The state of a process or thread: one letter."""
+    """The state letter (such as "T" for stopped) of the process or thread whose /proc folder is `task`."""
     return (task / "stat").read_text().rpartition(") ")[2][0]

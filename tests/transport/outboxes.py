@@ -1,4 +1,5 @@
-"""Helpers for the `Sender` tests: loopback connections with small buffers, and a gate that blocks the send thread."""
+"""Helpers for testing the ZeroMQ transport's `Sender`: loopback connections with small socket buffers, and a gate that
+blocks the send thread."""
 
 from __future__ import annotations
 
@@ -22,7 +23,8 @@ def in_thread() -> bool:
 
 
 class SenderWithOutboxes:
-    """A `Sender` and its connections. On exit, asserts that all sockets are closed and all queues empty."""
+    """A `Sender` and the send queues (outboxes) of its test connections. On exit, asserts that all sockets are closed
+    and all queues are empty."""
 
     def __init__(self) -> None:
         self.sender = Sender()
@@ -31,7 +33,7 @@ class SenderWithOutboxes:
         self._stopped = False
 
     def connect(self, *, receive_bytes: int = 4 * KIB) -> tuple[Outbox, socket.socket]:
-        """Open a connection with small buffers. Return its outbox and the receiving socket."""
+        """Open a loopback connection with small socket buffers. Return its send queue and the receiving socket."""
         with socket.create_server(("127.0.0.1", 0)) as listening:
             reading = self._stack.enter_context(contextlib.closing(socket.socket()))
             reading.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
@@ -41,7 +43,7 @@ class SenderWithOutboxes:
         sending.setblocking(False)
         sending.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * KIB)
         reading.setblocking(False)
-        self._stack.callback(sending.close)  # in case the test fails
+        self._stack.callback(sending.close)  # closes the socket even if a failed test leaves it open
         outbox = Outbox(sending)
         self._open.append(outbox)
         return outbox, reading
@@ -51,7 +53,7 @@ class SenderWithOutboxes:
         self.sender.close(outbox)
 
     async def stop(self) -> None:
-        """Close all outboxes and stop the send thread."""
+        """Close all connections, stop the send thread, and assert that no socket or queued data is left."""
         if self._stopped:
             return
         self._stopped = True
@@ -105,7 +107,7 @@ async def until_closed(*outboxes: Outbox) -> None:
 
 
 class Gate:
-    """Blocks a thread in `hold` until the test calls `open`."""
+    """Pauses a thread at a chosen point: its call of `hold` blocks until the test calls `open`."""
 
     def __init__(self) -> None:
         self.reached = threading.Event()

@@ -1,4 +1,4 @@
-"""Drives a `ReadScheduler` on a fake socket that records its messages."""
+"""Runs a `ReadScheduler`, which serves peers' chunk reads over ZeroMQ, on a fake socket that records its messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from tests.transport.ends import LONG_S, Chunks, wants
 
 @dataclass
 class Wire:
-    """A fake socket that records sent messages and dropped reads. Sending raises `fails` if that is set."""
+    """A fake socket that records the messages that a `ReadScheduler` sends and the read requests that it abandons. If
+    `fails` is set to an exception type, `send` raises it."""
 
     sent: list[tuple[bytes, Bulk]] = field(default_factory=list)
     kept: list[Sequence[Buffer]] = field(default_factory=list)
@@ -42,13 +43,13 @@ class Wire:
 
 
 async def settled(turns: int = 50) -> None:
-    """Run enough loop iterations for the scheduler to send all that its credit allows."""
+    """Run `turns` event loop iterations, so that the `ReadScheduler` sends all data that flow control allows."""
     for _ in range(turns):
         await asyncio.sleep(0)
 
 
 async def sent_all(scheduler: ReadScheduler) -> None:
-    """Wait until the scheduler has no open reads."""
+    """Wait until `scheduler` has no read requests left to serve."""
     await wait_until_async(lambda: not scheduler.readers, LONG_S, "all is sent")
 
 

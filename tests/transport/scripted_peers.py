@@ -34,7 +34,8 @@ async def transport(source: Chunks | None = None) -> AsyncIterator[ZmqTransport]
 
 
 def bulk_links(reader: ZmqTransport) -> list[PeerConnection[ActiveRead]]:
-    """A transport's read connections, both the bulk thread's and the event loop's."""
+    """The connections over which `reader` fetches chunks: its data thread's for large reads, and its event loop's for
+    small reads."""
     return [*reader._bulk._pool, *reader._small._pool]
 
 
@@ -91,7 +92,7 @@ READY = b"\x04\x1c\x05READY\x0bSocket-Type\0\0\0\x06ROUTER"
 
 
 def frames(*parts: bytes | Message) -> bytes:
-    """One message as a ROUTER sends it over TCP."""
+    """Encode a multipart message as ZMTP frames, as a ZeroMQ ROUTER socket sends it over TCP."""
     wire = b""
     for index, part in enumerate(parts):
         body = encode(part) if isinstance(part, Message) else part
@@ -101,7 +102,8 @@ def frames(*parts: bytes | Message) -> bytes:
 
 @contextlib.asynccontextmanager
 async def plain_peer(say: Callable[[asyncio.StreamWriter], Awaitable[None]]) -> AsyncIterator[str]:
-    """Yield the address of a raw TCP peer that does the ZMTP handshake, waits for a message, and then calls `say`."""
+    """Yield the address of a raw TCP server that does the ZMTP handshake, waits for a message to begin, and then calls
+    `say` to write the response bytes."""
     tasks: list[asyncio.Task[None]] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -111,7 +113,8 @@ async def plain_peer(say: Callable[[asyncio.StreamWriter], Awaitable[None]]) -> 
         try:
             writer.write(GREETING + READY)
             await reader.readexactly(len(GREETING))
-            await reader.readexactly(2 + (await reader.readexactly(2))[1])  # READY, and 2 bytes of the next frame
+            # Consume the client's ZMTP READY command and the first 2 bytes of its next frame.
+            await reader.readexactly(2 + (await reader.readexactly(2))[1])
             await say(writer)
             await reader.read()
         except (ConnectionError, asyncio.IncompleteReadError, asyncio.CancelledError):

@@ -1,4 +1,4 @@
-"""A process of its own for the tests of shared memory: ``python -m tests.transport.shm_peer ROLE [ADDRESS]``.
+"""A peer process for the shared-memory transport's tests: ``python -m tests.transport.shm_peer ROLE [ADDRESS]``.
 
 ``holder``: serves 256 chunks of 256 KiB, prints its address, and stops itself (SIGSTOP) when chunk 200 is requested.
 ``reader``: leases the chunks 0 to 7 of the holder at ADDRESS, copies none, prints a line, and waits.
@@ -28,7 +28,7 @@ class Stopping(MappedChunks):
 
 
 async def holder() -> None:
-    """Serve until killed."""
+    """Print this process's address, and serve 256 test chunks until killed. A request for chunk 200 freezes it."""
     source = Chunks.filled(256, 256 * KIB)
     transport = await open_transport("127.0.0.1", 0, Stopping(source), echo, transports=("shm", "zmq"))
     print(transport.address, flush=True)
@@ -36,7 +36,7 @@ async def holder() -> None:
 
 
 async def reader(address: str) -> None:
-    """Lease eight chunks, and wait until killed."""
+    """Take read leases on eight chunks of the peer at `address`, and wait until killed without releasing them."""
     transport = await open_transport("127.0.0.1", 0, None, echo, transports=("shm",))
     link = await transport.routes.wait_for_link(address, LONG_S)
     assert link is not None

@@ -1,4 +1,5 @@
-"""These tests take many minutes, so they are collected only for ``make test-vm``, which names the guest's image."""
+"""The virtual machine tests take many minutes, so they are collected only if KVMESH_VM names the guest's image, as
+``make test-vm`` arranges."""
 
 import os
 

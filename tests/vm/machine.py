@@ -1,4 +1,4 @@
-"""Boots the guest that build.sh made, and calls the functions of guest/ in it.
+"""Boots the QEMU virtual machine that build.sh built, and runs the test functions of tests/vm/guest/ inside it.
 
 QEMU emulates the CPU in software, and the guest has no NIC: requests and results are files in a shared folder. The
 guest's clock counts instructions, so its timeouts do not depend on the host's load. Only its NVMe drive persists.
@@ -16,7 +16,8 @@ ROOT = Path(__file__).parents[2]
 CALL_S_MAX = 1800
 DRIVE_BYTES = 1 << 30
 
-# Most of these options and masks only shorten the boot. Calibrating the APIC timer takes minutes with this clock.
+# Most of these kernel options, and the masked systemd units below, only shorten the boot. `noapictimer` skips the APIC
+# timer's calibration, which takes minutes with QEMU's instruction-counting clock.
 KERNEL_OPTIONS = """
     console=ttyS0 panic=-1 mitigations=off norandmaps cryptomgr.notests init_on_alloc=0 tsc=reliable no_timer_check
     noapictimer i8042.noaux i8042.nokbd lsm=capability
@@ -31,7 +32,8 @@ MASKED_UNITS = """
 
 
 class Machine:
-    """A guest from the files in `image`, with its own files in `folder`. It boots at the first call."""
+    """A QEMU virtual machine that boots on the first `call`. The folder `image` has its kernel and root file system,
+    and `folder` receives its scratch disks, shared folder and console log."""
 
     def __init__(self, image: Path, folder: Path) -> None:
         self._image = image
@@ -49,8 +51,8 @@ class Machine:
         (self._share / "output").touch()
 
     def call(self, function: str) -> str | None:
-        """Run ``MODULE.FUNCTION`` of guest/, and print its output. Returns why it failed, or None. After a failure, the
-        next call gets a fresh boot."""
+        """Run ``MODULE.FUNCTION`` of tests/vm/guest/ in the virtual machine, and print its output. Return a failure
+        message, or None on success. After a failure, the next call reboots the machine."""
         output = self._share / "output"
         printed_bytes = output.stat().st_size
         began_s = time.monotonic()
@@ -88,7 +90,8 @@ class Machine:
         return result.read_text()
 
     def _pack_code(self) -> None:
-        """Put the working tree's package on a disk, with bytecode: compiling takes minutes under emulation."""
+        """Build a disk image of the working tree's kvmesh package for the guest. It includes bytecode, since compiling
+        takes minutes under emulation."""
         code = self._folder / "code"
         shutil.copytree(ROOT / "mesh", code)
         for name in ("transport", "discovery"):

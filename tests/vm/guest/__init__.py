@@ -1,1 +1,1 @@
-"""The code that runs inside the guest, as root. It has the slim install, so neither pytest nor torch."""
+"""Test code that runs as root inside the virtual machine, where neither pytest nor torch is installed."""

@@ -1,4 +1,5 @@
-"""Runs the functions that machine.py requests, one after the other."""
+"""The virtual machine's main loop: runs each test function that the host (machine.py) requests through the shared
+folder, and writes the result there."""
 
 import importlib
 import time
@@ -14,7 +15,7 @@ def run(name):
     module, function = name.split(".")
     try:
         getattr(importlib.import_module(f".{module}", __package__), function)()
-    except Exception:  # noqa: BLE001  # reported to the test on the host
+    except Exception:  # noqa: BLE001  # any failure is returned to pytest outside the virtual machine
         logs = [f"--- {log.name}\n{log.read_text()[-4000:]}" for log in sorted(LOGS.glob("*.log"))]
         return "\n".join([traceback.format_exc(), *logs])
     return "passed"

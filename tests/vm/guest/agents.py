@@ -1,4 +1,4 @@
-"""Agents on the guest's hosts, and a client that needs no torch."""
+"""Starts kvmesh agents on the simulated hosts inside the virtual machine, and provides a client that needs no torch."""
 
 import contextlib
 import functools
@@ -15,7 +15,7 @@ SYSTEM_VERBS = {"LD_PRELOAD": "libibverbs.so.1"}
 
 
 def namespace(tenant):
-    """A namespace of `tenant` with 256 KiB chunks."""
+    """A `Namespace` (a model's KV cache layout) for `tenant`, with 256 KiB chunks."""
     return kvmesh.Namespace("m", "r", "float32", 64, kv_heads=2, head_dim=16, chunk_tokens=16, tenant=tenant)
 
 
@@ -31,7 +31,7 @@ def content(key):
 
 
 class Client:
-    """Puts and gets chunks whose bytes are their key, repeated."""
+    """An agent's client that stores and fetches test chunks. Each chunk's content is its key, repeated."""
 
     def __init__(self, socket):
         wait_until(lambda: self._connect(socket), "the agent listens")
@@ -79,7 +79,8 @@ class Agent(Client):
         super().__init__(f"/home/h{host}/run/sock")
 
     def fetch(self, keys, **terms):
-        """Get a peer's chunks, and drop them again. Returns their number, and whether all came by RDMA."""
+        """Fetch chunks from a peer, then delete the local copies so that the next fetch is remote too. Return the
+        number of chunks fetched, and whether all came by RDMA."""
         nic_before = nic_bytes(self.host)
         nixl_before = self.counter("bytes_read_nixl")
         count = self.get(keys, **terms)
@@ -100,13 +101,14 @@ class Agent(Client):
         wait_until(lambda: self.fetch(keys[:1]) == (1, True), "a read uses RDMA", interval_s=2)
 
     def command(self, words):
-        """The exit code and output of a command in an operator's shell, which has no limit on locked memory."""
+        """Run ``kvmesh WORDS`` on this agent's host, and return its exit code and output. As in an operator's shell,
+        the agent's memlock limit and extra environment variables do not apply."""
         output = LOGS / "command.log"
         code = start_kvmesh(self.host, words, output, {}).wait()
         return code, output.read_text()
 
     def doctor(self):
-        """Doctor's finding about this agent's RDMA. Doctor also lists the problems of other nodes."""
+        """Run ``kvmesh doctor``, and return its NIXL (RDMA) finding for this agent, ignoring those for other nodes."""
         _, text = self.command("doctor --json")
         document = json.loads(text[text.index("{") : text.rindex("}") + 1])
         findings = [finding for finding in document["findings"] if finding["name"] == "nixl"]
@@ -127,7 +129,8 @@ class Agent(Client):
 
 @functools.cache
 def shared_agent(host):
-    """An agent with RDMA that several checks use. Host 2 reads, host 1 holds, and host 3 is free for each check."""
+    """The RDMA-ready agent on `host`, started once and shared between tests. By convention, host 1 serves chunks, host
+    2 fetches them, and host 3 is left for agents that a test starts itself."""
     agent = Agent(host)
     agent.wait_for_state("ready")
     return agent

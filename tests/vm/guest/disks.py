@@ -1,4 +1,4 @@
-"""The disk cache on an NVMe drive with 4K sectors: I/O errors under ext4, and a power cut under XFS."""
+"""Tests of the disk cache on an NVMe drive with 4 KiB sectors: I/O errors under ext4, and a power cut under XFS."""
 
 from pathlib import Path
 
@@ -24,7 +24,7 @@ def _find_drive():
 
 
 def _start_agent(device, name):
-    """Mount `device` and start a single-node cluster on it, with its own ports and state folder."""
+    """Mount `device`, and start a standalone agent with its disk cache there. `name` names the agent's state folder."""
     shell(f"mount {device} /mnt; chown h3 /mnt")
     alone = f"--mesh-port 0 --gossip-port 0 --state-dir /home/h3/{name}"
     agent = Agent(3, f"{alone} --transports zmq --disk /mnt:16MiB --disk-write all")
@@ -58,7 +58,7 @@ def _load_table(table):
 
 
 def _break_data_file():
-    """Make I/O fail on the data file's blocks only, so that the file system stays mounted."""
+    """Make I/O fail on the first blocks of the disk cache's data file only, so that the file system stays mounted."""
     first = 8 * int(shell("""filefrag -v /mnt/kvmesh/data | awk '$1 == "0:" {print $4 + 0}'"""))
     end = first + BROKEN_SECTORS
     _load_table(
@@ -71,7 +71,8 @@ def purge_succeeds_when_the_drive_is_back():
     shell(f"dmsetup create --noudevsync drive --table '{HEALTHY_TABLE}'; mkfs.ext4 -qF -b 4096 -E nodiscard /dev/dm-0")
     agent = _start_agent("/dev/dm-0", "errors")
 
-    shell("! fallocate -l 1G /mnt/filler")  # a full file system must not disturb writes
+    # Fill the file system. Writes to the disk cache must still succeed, since its space is preallocated.
+    shell("! fallocate -l 1G /mnt/filler")
     _write(agent, NEW_KEYS, NEW)
     Path("/mnt/filler").unlink()
     assert _chunks_in_file(NEW_KEYS) == len(NEW_KEYS)
@@ -100,7 +101,7 @@ def write_to_a_full_disk():
     assert _purge(agent, "purged") == 0
 
     _write(agent, CONVERSATIONS[7])
-    _write(agent, NEW_KEYS, NEW)  # evicts the oldest conversation
+    _write(agent, NEW_KEYS, NEW)  # the disk cache is full, so this evicts the oldest conversation's chunks
 
 
 def power_cut_keeps_chunks_and_purges():

@@ -1,7 +1,7 @@
-"""Three hosts within the guest, each with a Soft-RoCE NIC.
+"""Simulates three hosts inside the virtual machine, each with a Soft-RoCE (software RDMA) NIC.
 
-Host N is the user hN, with its own PID and IPC namespaces, so neither kvmesh nor UCX can use shared memory. It has the
-address 10.0.0.N for TCP. Its NIC rxeN is on portN of a separate switch, as on GPU hosts.
+Host N is the user hN, with its own PID and IPC namespaces, so neither kvmesh nor UCX can use shared memory between
+hosts. Its TCP address is 10.0.0.N. Its RDMA NIC rxeN is on portN of a bridge that models a separate RDMA fabric.
 """
 
 import contextlib
@@ -42,8 +42,8 @@ def wait_until(condition, what, within_s=90, interval_s=0.2):
 
 @functools.cache
 def create_hosts():
-    """Create the three hosts. Soft-RoCE ignores network namespaces, so routing rules force its packets through the
-    switch."""
+    """Create the users, addresses and Soft-RoCE NICs of three simulated hosts. Soft-RoCE ignores network namespaces, so
+    policy routing forces RDMA packets through the bridge that connects the NICs."""
     main(["keygen", "/tmp/key"])
     shell("""
         modprobe -a rdma_rxe ib_uverbs
@@ -92,7 +92,8 @@ def limited_rate(host, rate):
 
 
 def start_kvmesh(host, words, output, variables, memlock_bytes=resource.RLIM_INFINITY):
-    """Start ``kvmesh WORDS`` on a host. It is forked, since imports take long under emulation."""
+    """Start ``kvmesh WORDS`` on a simulated host. The process is forked without an exec, since Python's imports are
+    slow under QEMU's emulation."""
     for module in ("kvmesh.cli.doctor.checks", "kvmesh.node.agent_process"):
         importlib.import_module(module)
 
@@ -114,7 +115,8 @@ def start_kvmesh(host, words, output, variables, memlock_bytes=resource.RLIM_INF
 
 
 def _enter_host(host):
-    """Fork into new namespaces as the host's user. Only the child returns; the parent exits with the child's code."""
+    """Fork into new PID, IPC and mount namespaces as the user of `host`. Only the child returns; the parent waits and
+    exits with the child's exit code."""
     libc = ctypes.CDLL(None)
     assert libc.unshare(NEW_PID_IPC_AND_MOUNT_NAMESPACES) == 0
     if pid := os.fork():

@@ -1,4 +1,4 @@
-"""Transfers over Soft-RoCE, and their faults."""
+"""Tests of KV transfers over Soft-RoCE (software RDMA), including slow links, failures and misconfigured hosts."""
 
 import time
 
@@ -7,7 +7,8 @@ from .hosts import limited_rate, nic_bytes, set_port, shell, wait_until
 
 
 def _reader_and_keys(seed):
-    """The reader, with an open RDMA link to the holder of 32 new chunks."""
+    """Store 32 new chunks on host 1, and wait until host 2 can fetch them by RDMA. Return host 2's agent and the chunk
+    keys."""
     reader = shared_agent(2)
     keys = shared_agent(1).put(chain(seed, 32))
     reader.wait_for_rdma(keys)
@@ -84,7 +85,7 @@ def _check_without_rdma(agent, state, remedy, keys):
 
 def low_memlock_is_reported():
     keys = shared_agent(2).put(chain(4, 4))
-    agent = Agent(3, memlock_bytes=8 << 20)  # systemd's default
+    agent = Agent(3, memlock_bytes=8 << 20)  # 8 MiB is systemd's default LimitMEMLOCK
     _check_without_rdma(agent, "memlock", "LimitMEMLOCK", keys)
     agent.kill()
 

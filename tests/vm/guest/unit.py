@@ -1,4 +1,4 @@
-"""deploy/kvmesh-agent.service, installed as its header says, on host 3."""
+"""Tests the systemd unit deploy/kvmesh-agent.service, installed on simulated host 3 as its header comment instructs."""
 
 from pathlib import Path
 
