@@ -2,6 +2,6 @@
 
 import os
 
-# By default, OpenMP's threads spin after a copy or a model's layer, which takes a core from the process that is
-# measured next. The variable must be set before torch is imported.
+# By default, OpenMP threads busy-wait after a torch operation, which takes a core from the process that is measured
+# next. This environment variable must be set before torch is imported.
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")

@@ -1,7 +1,7 @@
 """Runs the benchmarks of `SECTIONS` in sequence, each in its own process.
 
-python -m benchmarks                             a table for each
-python -m benchmarks --json                      one document with all figures, each with its benchmark's name
+python -m benchmarks                             a table of results for each benchmark
+python -m benchmarks --json                      one JSON document with all results, each with its benchmark's name
 python -m benchmarks --markdown [--from FILE]    the table of benchmarks/README.md, from a run or a saved document
 python -m benchmarks --write benchmarks/README.md [--from FILE]      replace the table in that page
 
@@ -41,19 +41,19 @@ SECTIONS = {
         "watching": "benchmarks.cluster.views",
     },
 }
-"""The benchmarks of ``make bench``, by the heading of their results: each one's name for ``--only``, and its module."""
+"""The benchmarks of ``make bench``: heading in benchmarks/README.md -> name for ``--only`` -> module."""
 MODULES = {name: module for section in SECTIONS.values() for name, module in section.items()}
 SPLICING = ("matching next tokens", "KL", "of ", "TTFT of MeshModel")
-"""Name prefixes of the figures on non-prefix KV reuse. The table omits them, since docs/rag.md has them."""
+"""Name prefixes of the results on non-prefix KV reuse, which are in docs/rag.md and not in the README's tables."""
 
 
 def subjects() -> list[str]:
-    """The names of the benchmarks."""
+    """The benchmark names that ``--only`` accepts."""
     return sorted(MODULES)
 
 
 def run_all(names: Sequence[str], rounds: int) -> tuple[dict[str, Any], bool]:
-    """Run the benchmarks. Returns one document with all figures, and whether all succeeded. Stderr passes through."""
+    """Run each benchmark in a subprocess. Returns one JSON document with all results, and whether all succeeded."""
     rows: list[dict[str, Any]] = []
     host = machine()
     succeeded = True
@@ -68,7 +68,7 @@ def run_all(names: Sequence[str], rounds: int) -> tuple[dict[str, Any], bool]:
 
 
 def markdown(document: Mapping[str, Any]) -> str:
-    """The tables of benchmarks/README.md: each main result once, beside its baseline. Goals are left out."""
+    """Render the Markdown tables of benchmarks/README.md: each result that `_is_shown` selects, and its baseline."""
     host = document["machine"]
     where = f"{host['cpu']}, {host['cores']} cores, {host['memory_bytes'] / 2**30:.0f} GiB, Python {host['python']}"
     lines = [f"{where}, no GPU; medians of up to {document['rounds']} interleaved rounds."]
@@ -90,7 +90,8 @@ def write(page: Path, text: str) -> None:
 
 
 def _is_shown(row: Mapping[str, Any]) -> bool:
-    """Whether a row is a main result (it has a goal), or a whole section that was not measured (it has no unit)."""
+    """Whether a result belongs in the README's tables: it has a performance goal and is not about non-prefix KV reuse,
+    or it reports a skipped or failed benchmark (such rows have no unit)."""
     is_main = row["goal"] is not None or row["goal_ratio"] is not None
     return (is_main and not row["name"].startswith(SPLICING)) or not row["unit"]
 

@@ -1,1 +1,1 @@
-"""Benchmarks of many agents: pooled memory, the cluster index and its views."""
+"""Cluster-wide benchmarks: memory pooling, the index of chunk locations, and the cost of monitoring."""

@@ -1,10 +1,11 @@
-"""Hundreds of light peers in one process, which put one real agent into a large mesh on a small machine.
+"""Simulates hundreds of lightweight peers in one process, to measure one real agent in a large cluster.
 
-Each peer has kvmesh's real transport, gossip port and journal, but no store. The peers ignore each other, so only the
-agent pays for the size of the mesh. They gossip journal heads to it at the rate of a busy mesh.
+Each peer has kvmesh's real transport, gossip port and journal (its log of cached and evicted chunks), but stores no KV
+data. The peers ignore each other, so only the agent's work grows with the cluster size. They gossip their journal
+digests to the agent at the rate of a busy cluster.
 """
 
-# ruff: noqa: SLF001 - the peers are made light by replacing parts of discovery
+# ruff: noqa: SLF001 - the simulated peers patch private parts of kvmesh.discovery to save CPU and memory
 from __future__ import annotations
 
 import asyncio
@@ -38,7 +39,7 @@ from kvmesh.transport import open_zmq
 
 SPACE = Namespace("benchmark", "1", "float32", layers=1, kv_heads=2, head_dim=16, chunk_tokens=16)
 PUTS_PER_S = 40
-"""The put rate of a busy peer, which evicts as many chunks as it adds."""
+"""Cache writes per second of each simulated peer under load. A write evicts as many chunks as it adds."""
 PUT_CHUNKS = 2
 PAGE_CHUNKS = 16_384
 # The gossip traffic that one node receives in a mesh of a few hundred nodes.
@@ -60,10 +61,11 @@ def prompt_of(peer: int) -> list[bytes]:
 
 @contextmanager
 def running(peers: int, chunk_count: int, *, is_old: bool) -> Iterator[Callable[[str], None]]:
-    """Start a process with `peers` peers that hold `chunk_count` chunks each.
+    """Start one process that simulates `peers` peers, each advertising `chunk_count` cached chunks.
 
-    Yields a function that sends the process a command: first a gossip address to join, then "busy" to start the puts.
-    With `is_old`, the peers behave like agents of the baseline release.
+    Yields a function that sends the process a command: first a gossip address to join, then "busy" to start simulated
+    cache writes. With `is_old`, the peers imitate an older release: they advertise no support for slow polling, and do
+    not gossip less often in a larger cluster.
     """
     command = [sys.executable, "-m", __name__, str(peers), str(chunk_count), str(int(is_old))]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
@@ -81,7 +83,10 @@ def running(peers: int, chunk_count: int, *, is_old: bool) -> Iterator[Callable[
 
 
 class PreloadedChunks:
-    """The chunks of a journal as an array, a fifth in memory and the rest on disk. 25 million fit into a GiB."""
+    """The chunk keys that a simulated peer advertises from the start: 20 % as cached in RAM, 80 % as on disk.
+
+    The keys are kept in a NumPy array, so that 25 million fit into 1 GiB.
+    """
 
     def __init__(self, journal: Journal, count: int, prompt: list[bytes]) -> None:
         self._journal = journal
@@ -100,7 +105,7 @@ class PreloadedChunks:
         holdings.count = journal.seq = count
 
     def page(self, request: SnapshotRequest, _now: float) -> SnapshotPage:
-        """Replaces `Publisher._page`: a snapshot page for a follower that has no entry of this journal yet."""
+        """Replaces `Publisher._page`: the next page of this peer's chunk list, for an agent's initial full sync."""
         first = int(self._keys.searchsorted(np.array(request.after, "S32"), "right")) if request.after else 0
         indices = slice(first, first + PAGE_CHUNKS)
         keys = self._keys[indices].tobytes()
@@ -111,7 +116,7 @@ class PreloadedChunks:
 
 
 class Peer:
-    """One light peer: a journal and a gossip member."""
+    """A simulated peer: a gossip member that advertises cached chunks, but stores no KV data."""
 
     def __init__(self, number: int, chunk_count: int) -> None:
         self.number = number
@@ -121,7 +126,7 @@ class Peer:
         self._recent: deque[list[bytes]] = deque()
 
     async def join(self, address: str, meta: dict[str, str]) -> None:
-        """Listen, and join the agent."""
+        """Open this peer's transport and gossip ports, and join the cluster through the real agent at `address`."""
         name = f"p{self.number:04}"
         transport = await open_zmq("127.0.0.1", 0, None, lambda call: discovery.handle(call[1:]))
         self.network = await open_network(
@@ -136,14 +141,15 @@ class Peer:
         swim = self.core.membership.swim
         on_alive = swim._merger.on_alive
         swim._merger.on_alive = lambda alive, *a, **k: None if alive.node[0] == "p" else on_alive(alive, *a, **k)
-        swim._resume = lambda *_: None  # ignore pauses of this shared process; real nodes would have none
+        # Disable SWIM's recovery from process pauses, which occur here only because all peers share one process.
+        swim._resume = lambda *_: None
         if self._preloaded is not None:
             self.core.publisher._page = self._preloaded.page
 
         await discovery.start()
 
     def put(self) -> None:
-        """Add new chunks to the journal and evict the oldest ones, as a full store does."""
+        """Simulate a write to a full cache: advertise new random chunk keys, and the eviction of the oldest keys."""
         for key in self._recent.popleft() if len(self._recent) >= 8 else ():
             self.journal.evict(key, "ram")
         self._recent.append([random.randbytes(32) for _ in range(PUT_CHUNKS)])
@@ -192,6 +198,6 @@ async def _serve(count: int, chunk_count: int, is_old: int) -> None:
 
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    logging.disable(logging.WARNING)  # the peers would warn that a stalled agent is dead
+    logging.disable(logging.WARNING)  # silence the failure detector's warnings when the measured agent stalls
     gc.set_threshold(50_000, 20, 20)
     asyncio.run(_serve(*map(int, sys.argv[1:])))

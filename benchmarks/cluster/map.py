@@ -1,4 +1,4 @@
-"""The cluster index of a large cluster: 10 million entries, each chunk on three of 64 nodes."""
+"""Benchmarks the cluster index (chunk key -> nodes that cache it): 10 million entries, 64 nodes, 3 copies a chunk."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ NODES = 64
 HOLDERS = 3
 ENTRIES = 10_000_000
 CHAIN = 100
-"""The number of chunks in one lookup."""
+"""The number of chunk keys per prompt, and so per prefix lookup."""
 SAMPLE = 2_000
-"""The number of prompts that a round looks up."""
+"""The number of prompts looked up in each timed round."""
 AT_ONCE = 32
 JOURNAL_ENTRIES = 50_000
 SPACE = b"s" * 16
@@ -49,7 +49,10 @@ Chains = Sequence[Sequence[bytes]]
 
 @cache
 def filled(entries: int = ENTRIES) -> tuple[Discovery, Chains, float]:
-    """A `Discovery` whose index has `entries` entries, a sample of its key chains, and its bytes per entry."""
+    """Build a node whose cluster index has `entries` random (chunk, node) entries.
+
+    Returns the node, the chunk keys of up to `SAMPLE` indexed prompts, and the resident bytes per entry.
+    """
     node = Discovery(Identity("looker", "controller", 1, "127.0.0.1:1"), _no_call, None, [])
     before = _memory()
     random = Random(1)
@@ -132,7 +135,7 @@ def lost_node(rounds: int) -> list[Figure]:
 
 
 def journals(rounds: int) -> list[Figure]:
-    """The rate at which a follower applies a node's journal entries."""
+    """The rate, in entries/s, at which a node applies a peer's journal (log of cache changes) to its cluster index."""
     journal = Journal("a", 1)
     for number in range(JOURNAL_ENTRIES):
         journal.admit(number.to_bytes(4, "little") + bytes(28), SPACE, SIZE, "ram")
@@ -173,7 +176,7 @@ def journals(rounds: int) -> list[Figure]:
 
 @contextmanager
 def _served(node: Discovery) -> Iterator[str]:
-    """Serve queries of the index from a forked process on the `SERVING` cores. Yields its address."""
+    """Serve lookups in `node`'s cluster index from a forked, CPU-pinned process. Yields that server's address."""
     forked = multiprocessing.get_context("fork")
     ours, theirs = forked.Pipe()
     with on(SERVING):

@@ -1,7 +1,10 @@
-"""A cluster as one cache: ``python -m benchmarks.cluster.pooling [--json] [--only SECTION]``. Each figure is one run.
+"""Measures how well many agents act as one pooled KV cache. Each result is from a single run.
 
-``KVMESH_TRACE`` names a trace with ids of 1,024 tokens, for the section ``replay``. ``KVMESH_BASELINE`` names the
-Python of another installation of kvmesh, whose agent is the baseline of ``join`` and ``journals``.
+python -m benchmarks.cluster.pooling [--json] [--only SECTION]
+
+The section ``replay`` needs the environment variable ``KVMESH_TRACE``: the path of a request trace with one hash id per
+1,024 tokens. ``KVMESH_BASELINE`` is the Python interpreter of another kvmesh installation, whose agent is the baseline
+of the sections ``join`` and ``journals``.
 """
 
 from __future__ import annotations
@@ -43,8 +46,11 @@ LINK_BYTES_PER_S = 25e6
 
 
 def replayed(_rounds: int) -> list[Figure]:
-    """Replay a trace on 8 nodes of 3,000 chunks. The baselines are one pooled cache of 24,000 chunks, and the same
-    nodes with plain LRU eviction, which does not prefer duplicates."""
+    """The miss rate and mean TTFT of a request trace, replayed on 8 simulated nodes that cache 3,000 chunks each.
+
+    The miss rate is compared with a single cache of 24,000 chunks. TTFT is compared with the same 8 nodes under plain
+    LRU, which does not evict a chunk early when a peer has a copy.
+    """
     if not (trace := os.environ.get("KVMESH_TRACE")):
         raise Skip("set KVMESH_TRACE")
     requests = read_trace(Path(trace))
@@ -72,7 +78,10 @@ def replayed(_rounds: int) -> list[Figure]:
 
 
 def hot(_rounds: int, readers: int = 8) -> list[Figure]:
-    """All readers fetch a new prefix of 64 chunks at once. Each node's link sends 25 MB/s."""
+    """The fetch time and the source node's traffic when `readers` nodes fetch the same 64-chunk prefix at once.
+
+    Each node can send 25 MB/s. A last run counts missed chunks when a node that relays the prefix is killed.
+    """
     names = [f"n{number}" for number in range(readers + 1)]
     namespace = space(256 << 10)
     with ExitStack() as stack:
@@ -81,7 +90,11 @@ def hot(_rounds: int, readers: int = 8) -> list[Figure]:
         pool = stack.enter_context(ThreadPoolExecutor(readers))
 
         def read(number: int, reading: Sequence[Agent], *, kills: bool = False) -> tuple[float, float, int]:
-            """Returns the copies that the holder sent, the slowest reader's seconds, and the missed chunks."""
+            """Store a new prefix on the source node, and fetch it from all `reading` agents at once.
+
+            Returns how many copies of the prefix the source sent, the slowest fetch in seconds, and the number of
+            missed chunks. With `kills`, an agent that relays chunks to other readers is killed midway.
+            """
             holder.mesh.put(namespace, held := chunks(namespace, 64, first=number << 20))
             for agent in reading:
                 wait_until_known(agent.mesh, list(held))
@@ -118,7 +131,10 @@ def hot(_rounds: int, readers: int = 8) -> list[Figure]:
 
 
 def rolling(_rounds: int, nodes: int = 4) -> list[Figure]:
-    """The prompts and pins that survive a rolling restart of half-full agents without disks."""
+    """The percentages of cached prompts and pinned chunks that survive a rolling restart of all agents.
+
+    The agents' RAM caches are half full, and there is no disk tier.
+    """
     namespace = space(256 << 10)
     with ExitStack() as stack:
         running: list[AgentProcess] = []
@@ -158,10 +174,15 @@ def rolling(_rounds: int, nodes: int = 4) -> list[Figure]:
 
 
 def join(_rounds: int, peers: int = 100, stock: int = 250_000) -> list[Figure]:
-    """An agent joins `peers` peers with `stock` chunks each. Its cluster index has capacity for 40 % of the chunks."""
+    """An agent's longest stall while it joins `peers` peers with `stock` chunks each, and its lookup hit rate
+    afterwards. Its index of the peers' chunks has capacity for only 40 % of them."""
 
     def run(python: str | None) -> tuple[float, float]:
-        """Returns the agent's longest CPU time during one stats request, and the percentage of prompts it finds."""
+        """Start an agent that joins the cluster; `python` selects the baseline installation.
+
+        Returns the longest stall (the agent's CPU seconds while one stats request was pending), and the percentage of
+        the peers' prompts that its lookups find (0 for the baseline, which is not queried).
+        """
         with (
             light_peers.running(peers, stock, is_old=bool(python)) as send_command,
             _agent("seed", "--map-entries", "1") as seed,
@@ -200,7 +221,8 @@ def join(_rounds: int, peers: int = 100, stock: int = 250_000) -> list[Figure]:
 
 
 def journals(_rounds: int, peers: int = 256, seconds: float = 30) -> list[Figure]:
-    """The CPU time of one agent among idle peers, and among peers that each change 160 chunks a second."""
+    """An agent's CPU usage, in percent of a core, for tracking the cache contents of `peers` peers: while they are
+    idle, and while each adds or evicts 160 chunks a second."""
 
     def run(python: str | None) -> list[float]:
         with (
@@ -228,7 +250,7 @@ def journals(_rounds: int, peers: int = 256, seconds: float = 30) -> list[Figure
 
 
 class AgentProcess(NamedTuple):
-    """An agent of any release. `ready` is the JSON line that it printed at startup."""
+    """A running agent process of this or another kvmesh version. `ready` is the JSON that it printed at startup."""
 
     process: subprocess.Popen[str]
     ready: dict[str, Any]
@@ -238,7 +260,7 @@ class AgentProcess(NamedTuple):
         return float(sum(psutil.Process(self.process.pid).cpu_times()[:2]))
 
     def query(self, path: str) -> Any:
-        """GET a JSON document from the agent's HTTP API, which does not depend on the release."""
+        """GET a JSON document from the agent's HTTP API, which works across kvmesh versions."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(f"http://{self.ready['http_address']}/api/v1/{path}", timeout=300) as response:
             return json.load(response)

@@ -1,6 +1,6 @@
-"""The sections ``tenants`` and ``tenant-hits`` of `benchmarks.cluster.pooling`: TP 8 with a ``cache_salt`` per user.
+"""Multi-tenant benchmarks at TP 8 with one vLLM ``cache_salt`` per user. `benchmarks.cluster.pooling` runs them.
 
-Agents are real. Engines are the tests' simulated vLLM around the real connector.
+The agents and the KV connector are real; vLLM is simulated by the tests' `SimulatedVllm`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,11 @@ REQUESTS = 100_000
 
 
 def tenants(_rounds: int) -> list[Figure]:
-    """An agent's CPU time and stalls in a cluster with 100,000 namespaces, of which it holds half."""
+    """An agent's CPU time per new ``cache_salt``, and its longest stall under HTTP polling, in a cluster with 100,000
+    namespaces (one per salt and TP rank). The agent caches half of the namespaces.
+
+    Also measures how the disk tier's ``provenance`` file grows with the number of labelled requests.
+    """
     port = free_port()
     flags = ["--quota-by", "salt"]
     with (
@@ -65,12 +69,18 @@ def tenants(_rounds: int) -> list[Figure]:
 
 
 def tenant_hits(_rounds: int) -> list[Figure]:
-    """The hit rate of conversations in random order, whose KV cache is twice the memory of two agents."""
+    """The token hit rate of 5,000 interleaved conversations, each with its own ``cache_salt``, at TP 8 and TP 1.
+
+    Their KV cache is twice the total memory of the two agents that serve them.
+    """
     return [Figure("hit rate, 5,000 salts, TP 8", _hit_rate(TP), "%", "TP 1", _hit_rate(1), goal_ratio=0.95)]
 
 
 def _engine(agent: Agent, tp: int) -> Any:
-    """A simulated vLLM on `agent`. A shard's chunk fills one page at TP 8, so every `tp` takes the same memory."""
+    """A simulated vLLM engine of tensor-parallel size `tp`, connected to `agent`.
+
+    At TP 8, one rank's chunk fills a memory page, so padding does not make cache usage depend on `tp`.
+    """
     harness = importlib.import_module("tests.mesh.engines.vllm.simulated_vllm")  # hides this untyped module from mypy
     return harness.SimulatedVllm(
         kvmesh.connect(agent.mesh.socket), tp=tp, heads=TP, head_dim=32, shares=False, blocks=256, deadline_s=10.0

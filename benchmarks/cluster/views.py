@@ -1,7 +1,8 @@
 """The cost of monitoring a mesh: ``python -m benchmarks.cluster.views [--json]``.
 
-An agent follows 50 peers (`tests.support.stub_agents`). The benchmark times requests for its metrics, the web UI's
-overview and a prompt's explanation. Then it polls all three every second while a client gets chunks.
+One agent indexes the chunks of 50 stub peers (`tests.support.stub_agents`). The benchmark times three HTTP endpoints:
+Prometheus metrics, the web UI's overview, and ``explain`` (a prompt's predicted cache hits). Then it measures a
+client's cache read throughput while all three are polled every second.
 """
 
 from __future__ import annotations
@@ -30,9 +31,10 @@ NODES: Final = 50
 ENTRIES: Final = 100_000
 CHUNKS: Final = 100
 GETS: Final = 12_000
-"""Gets per timed turn. They take about two seconds, so that every turn includes polls."""
+"""`Mesh.get` calls per timed sample. They take about 2 s, so each sample overlaps the once-a-second HTTP polling."""
 TURNS: Final = 4
-"""Timed turns per round. Several are needed, since polling costs less than the noise of a shared machine."""
+"""Throughput samples per benchmark round. Several are needed, since the overhead of polling the monitoring endpoints is
+smaller than the timing noise of a shared machine."""
 START_TIMEOUT_S: Final = 60.0
 OVERVIEW = "/api/v1/overview"
 METRICS = "/metrics"
@@ -41,7 +43,7 @@ TITLE: Final = f"watching: monitoring an agent with {NODES} peers and {ENTRIES:,
 
 
 def costs(rounds: int) -> list[Figure]:
-    """The latency of each monitoring request, and the throughput of gets while all are polled."""
+    """The latency of the metrics, overview and explain endpoints, and cache read throughput while they are polled."""
     namespace = space(4096)
     values = chunks(namespace, CHUNKS)
     prompt = {
@@ -57,7 +59,7 @@ def costs(rounds: int) -> list[Figure]:
                     assert hit.count == CHUNKS
 
         def wait() -> None:
-            time.sleep(FRESH_S + 0.1)  # let the agent's cached overview expire
+            time.sleep(FRESH_S + 0.1)  # wait until the agent's cached response for the web UI's overview expires
 
         size = len(ask(address, OVERVIEW))
         took = in_turns(
@@ -100,7 +102,7 @@ def ask(address: str, path: str, fields: Any = None) -> bytes:
 
 
 def _poll_all(address: str, prompt: Any, polling: Any) -> None:
-    """Send all three monitoring requests once a second while `polling` is set."""
+    """Request the metrics, overview and explain endpoints once a second while the event `polling` is set."""
     while polling.wait():
         time.sleep(0.5)
         for path, fields in ((METRICS, None), (OVERVIEW, None), (EXPLAIN, prompt)) if polling.is_set() else ():
@@ -110,7 +112,10 @@ def _poll_all(address: str, prompt: Any, polling: Any) -> None:
 
 @contextmanager
 def _agent() -> Iterator[tuple[kvmesh.Mesh, str]]:
-    """A client of an agent that has read all journals, and the agent's address for HTTP."""
+    """Start an agent and its stub peers, and wait until the agent has indexed all their chunks.
+
+    Yields a client connected to the agent, and the agent's HTTP address.
+    """
     folder = Path(tempfile.mkdtemp(prefix="kvmesh-bench-"))
     command = [sys.executable, "-m", "tests.support.stub_agents", str(NODES), str(ENTRIES)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as peers:

@@ -1,1 +1,1 @@
-"""Benchmarks of an agent's memory and disks, and of chunk keys."""
+"""Benchmarks of an agent's RAM cache and disk tier, and of hashing prompts into chunk keys."""

@@ -1,4 +1,6 @@
-"""A cache node beside two agents, over TCP: what it serves of a working set, and what its failure costs.
+"""The hit rate of two agents with and without a cache node, and their write throughput when that node fails.
+
+A cache node is an agent without an engine, which stores chunks that its peers are about to evict. Transfers use TCP.
 
 python -m benchmarks.storage.cache_node
 """
@@ -21,9 +23,9 @@ SPACE = space(4 << 20)
 MEMORY_CHUNKS = 64
 PROMPT_CHUNKS = 4
 PROMPTS = 3 * 2 * MEMORY_CHUNKS // PROMPT_CHUNKS
-"""The working set: three times the memory of both agents."""
+"""The number of prompts in the working set, sized to three times the total RAM cache of the two ordinary agents."""
 PUT_BYTES_PER_S = 400e6
-"""The put rate of both agents together. An engine with Llama 3.1 8B writes as much at 3,000 tokens a second."""
+"""The total rate at which the benchmark writes KV cache. Llama 3.1 8B produces this much at 3,000 tokens a second."""
 DEADLINE_S = 0.5
 DEADLINE_SLACK_S = 0.1
 
@@ -33,7 +35,7 @@ def _cluster(*, has_cache_node: bool) -> Iterator[list[Agent]]:
     names = ("a", "b", "cache")[: 2 + has_cache_node]
     own = {"cache": ("--cache-node", f"--memory={(PROMPTS + 1) * PROMPT_CHUNKS * SPACE.chunk_bytes}")}
     with agents(names, memory=str(MEMORY_CHUNKS * SPACE.chunk_bytes), transports=ZMQ_ONLY, own_flags=own) as started:
-        time.sleep(3)  # the arenas are allocated, and the agents notice the cache node
+        time.sleep(3)  # wait for the agents to allocate their RAM caches and to discover the cache node
         yield started
 
 
@@ -46,7 +48,10 @@ def _content(key: bytes) -> torch.Tensor:
 
 
 def _put(started: Sequence[Agent], numbers: range, *, is_paced: bool = True) -> float:
-    """Put the numbered prompts, alternating between the two agents. Returns the seconds spent in puts."""
+    """Store the prompts with these `numbers`, alternating between the first two agents of `started`.
+
+    Returns the seconds spent in `Mesh.put`. `is_paced` limits the write rate to `PUT_BYTES_PER_S`.
+    """
     began_s = time.monotonic()
     putting_s = 0.0
     for count, number in enumerate(numbers, 1):
@@ -61,7 +66,8 @@ def _put(started: Sequence[Agent], numbers: range, *, is_paced: bool = True) -> 
 
 
 def _get(started: Sequence[Agent], numbers: range) -> tuple[float, int]:
-    """The percentage of the chunks that were served, and the gets that outlasted their deadline."""
+    """Read and verify the prompts with these `numbers`. Returns the chunk hit rate in percent, and the number of reads
+    that overran their deadline."""
     found = late = 0
     for number in numbers:
         keys = _chain(number)
@@ -76,7 +82,10 @@ def _get(started: Sequence[Agent], numbers: range) -> tuple[float, int]:
 
 
 def second_pass(_rounds: int) -> list[Figure]:
-    """A working set of three times the agents' memory is put, and then read in the same order."""
+    """The hit rate, with and without a storage-only cache node, of a working set three times the other agents' RAM.
+
+    The prompts are written once, then read in the same order.
+    """
 
     def served(*, has_cache_node: bool, is_paced: bool = True) -> float:
         with _cluster(has_cache_node=has_cache_node) as started:
@@ -92,7 +101,10 @@ def second_pass(_rounds: int) -> list[Figure]:
 
 
 def failure(rounds: int) -> list[Figure]:
-    """Put throughput and late gets if the cache node is killed or stopped after half of the working set is put."""
+    """Write throughput, and the number of reads that overrun their deadline, after the storage-only cache node fails.
+
+    The node receives SIGKILL or SIGSTOP once half of the working set is written.
+    """
     rates: dict[signal.Signals | None, list[float]] = {None: [], signal.SIGKILL: [], signal.SIGSTOP: []}
     late = 0
     for turn in range(min(rounds, 3)):

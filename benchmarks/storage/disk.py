@@ -1,8 +1,10 @@
-"""An agent's disk, compared with fio on the same device: ``python -m benchmarks.storage.disk [--json] [--rounds N]``.
+"""Benchmarks an agent's disk tier: ``python -m benchmarks.storage.disk [--json] [--rounds N]``.
 
-Memory has room for one of three prompts, which are read in turn. So each get reads its whole prompt from disk, through
-the same fetch as from a peer, and verifies it. The folder is that of temporary files: set ``TMPDIR`` to measure another
-device. The section ``writes`` compares with an agent of release 0.4.0, which does not sync.
+Reads are compared with fio on the same device. Three prompts are read in rotation and the RAM cache fits only one, so
+each read loads and verifies a whole prompt from disk, through the same code as a fetch from a peer. Writes are compared
+with an agent of release 0.4.0, which does not fsync.
+
+The files are in the temporary directory: set ``TMPDIR`` to measure another device.
 """
 
 from __future__ import annotations
@@ -46,7 +48,10 @@ WRITTEN_CHUNKS = 24
 
 @contextmanager
 def with_disk(memory: int, disk: int, folder: Path | None = None) -> Iterator[tuple[Agent, Path]]:
-    """An agent that writes all chunks to a disk in `folder`, by default a new one."""
+    """Run an agent with `memory` bytes of RAM cache, which writes every chunk to a disk tier of `disk` bytes.
+
+    Yields the agent and the tier's directory: `folder`, or a temporary one. The directory is deleted afterwards.
+    """
     disk_folder = Path(tempfile.mkdtemp(prefix="kvmesh-disk-")) if folder is None else folder
     flags = ("--disk", f"{disk_folder}:{disk // MIB}MiB", "--disk-write", "all", "--shutdown-s", "0")
     try:
@@ -57,7 +62,7 @@ def with_disk(memory: int, disk: int, folder: Path | None = None) -> Iterator[tu
 
 
 def put(agent: Agent, namespace: kvmesh.Namespace, count: int, first: int) -> list[bytes]:
-    """Put a prompt, and wait until it is on disk."""
+    """Store a prompt of `count` random chunks, and wait until they are on disk. Returns their keys."""
     values = chunks(namespace, count, first)
     assert agent.mesh.put(namespace, values).stored == count
     _wait_until_written(agent)
@@ -72,10 +77,11 @@ def _wait_until_written(agent: Agent) -> None:
 
 
 def writes(rounds: int) -> list[Figure]:
-    """Write throughput to an empty disk, and to a full one that evicts for each chunk.
+    """Write throughput to an empty disk tier, and to a full tier in which each write evicts a chunk.
 
-    Release 0.4.0 confirms a write while it is in the drive's volatile cache, which on a virtual disk can hold a whole
-    prompt. So a second row ends the time of both agents with a sync.
+    The baseline, release 0.4.0, confirms a write while the data is still in the drive's volatile cache, which on a
+    virtual disk can hold a whole prompt. So the current code and the baseline are each timed twice: until the agent
+    confirms the write, and until a subsequent fdatasync returns.
     """
     if subprocess.run(["git", "-C", old.ROOT, "cat-file", "-e", UNSYNCED_RELEASE], check=False).returncode:
         raise Skip(f"this clone lacks the commit {UNSYNCED_RELEASE}")
@@ -87,7 +93,8 @@ def writes(rounds: int) -> list[Figure]:
 
 def _writes(rounds: int, released: Mapping[str, str], *, is_full: bool) -> list[Figure]:
     name = f"write to {'a full' if is_full else 'an empty'} disk, chunks of {size_words(WRITTEN_CHUNK_BYTES)}"
-    prompts = 5 if is_full else max(5, rounds + 1)  # below 1 GiB of disk or memory, the batches are smaller
+    # Size the disk tier for at least 5 prompts: with under 1 GiB of disk or RAM, the agent uses smaller write batches.
+    prompts = 5 if is_full else max(5, rounds + 1)
     prompt_bytes = WRITTEN_CHUNKS * WRITTEN_CHUNK_BYTES
 
     with (
@@ -108,9 +115,10 @@ def _writes(rounds: int, released: Mapping[str, str], *, is_full: bool) -> list[
 
 @contextmanager
 def _writer(disk_bytes: int, environment: Mapping[str, str]) -> Iterator[tuple[Prepared, list[float]]]:
-    """An agent's write of one new prompt followed by a sync, and the seconds of each write without that sync.
+    """Start an agent. Yields a timed action that writes one new prompt to disk and calls fdatasync, and a list that
+    collects each write's duration in seconds without the fdatasync.
 
-    A pin starts the write, so that the put is not part of the time.
+    The prompt is stored in RAM beforehand, untimed. Pinning its chunks then triggers the disk write.
     """
     namespace = space(WRITTEN_CHUNK_BYTES)
     values = list(chunks(namespace, WRITTEN_CHUNKS).values())
@@ -122,7 +130,7 @@ def _writer(disk_bytes: int, environment: Mapping[str, str]) -> Iterator[tuple[P
         agent.mesh.unpin(keys)
         keys[:] = namespace.chain(range_of(next(firsts), WRITTEN_CHUNKS * namespace.chunk_tokens))
         assert agent.mesh.put(namespace, dict(zip(keys, values, strict=True))).stored == WRITTEN_CHUNKS
-        os.sync()  # so that the timed syncs cover only this prompt
+        os.sync()  # flush earlier writes, so that the timed fdatasync covers only this prompt
 
     def write() -> None:
         began_s = time.perf_counter()
@@ -143,7 +151,7 @@ def _writer(disk_bytes: int, environment: Mapping[str, str]) -> Iterator[tuple[P
 
 
 def reads(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """Read throughput from disk into memory, compared with fio with a thread for each read in flight."""
+    """The throughput of loading chunks from disk into RAM. The baseline is fio with one thread per concurrent read."""
     return [
         row
         for size, in_flight, goal in ((4, 16, 0.8), (32, 4, 1.0))
@@ -169,7 +177,7 @@ def _reads(rounds: int, total: int, chunk_mib: int, in_flight: int, goal: float)
             with agent.mesh.get(namespace, prompts[turn % 3], deadline_s=WAIT_S) as hit:
                 assert hit.count == count, f"{hit.count} of {count} chunks were received: {hit.reason}"
                 took_s = time.perf_counter() - start
-            if turn:  # the first turn warms up
+            if turn:  # discard the first read, the warm-up
                 ours.append(took_s)
                 used_s += sum(process.cpu_times()[:2]) - before
                 theirs.append(_fio(folder, total, chunk_mib * MIB, in_flight))
@@ -204,9 +212,9 @@ def _fio_command(folder: Path, total: int, size: int, in_flight: int) -> list[st
 
 
 def memory(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """The latency of gets from memory while the agent reads and writes its disk.
+    """The latency of RAM cache hits while the agent reads and writes its disk tier, compared with an idle disk.
 
-    On few cores, any reader of the device slows gets down. So in a second row fio reads it, and the agent does not.
+    With few cores, disk I/O by any process raises this latency. So a control run has fio load the disk instead.
     """
     namespace = space(4 * MIB)
     hot_namespace = space(4096)
@@ -239,7 +247,7 @@ def memory(rounds: int, total: int = TOTAL) -> list[Figure]:
 
 
 class _DiskLoad:
-    """A process that uses the disk, and can be paused."""
+    """A background process that generates disk I/O, and can be paused and resumed."""
 
     def __init__(self, command: list[str]) -> None:
         self._command = command
@@ -255,7 +263,7 @@ class _DiskLoad:
 
     def __enter__(self) -> _DiskLoad:
         self._process = subprocess.Popen(self._command, stdout=subprocess.DEVNULL)
-        time.sleep(3)  # let the process import torch, or fio write its file
+        time.sleep(3)  # wait for the load generator to start up: Python imports torch, fio creates its test file
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -264,7 +272,10 @@ class _DiskLoad:
 
 
 def keep_busy(socket: str, count: int) -> None:
-    """Write and read an agent's disk until killed. `count` is the number of chunks in each of the `PROMPTS`."""
+    """Generate disk I/O in the agent at `socket` until killed: store new chunks, and prefetch prompts from disk.
+
+    `count` is the number of chunks in each prefetched prompt.
+    """
     namespace = space(4 * MIB)
     new = 0
     prompts = [namespace.chain(range_of(first, count * namespace.chunk_tokens)) for first in PROMPTS]
@@ -279,7 +290,7 @@ def keep_busy(socket: str, count: int) -> None:
 
 
 def start(rounds: int, count: int = 100_000) -> list[Figure]:
-    """The extra CPU time of an agent's start with `count` chunks on disk."""
+    """The CPU seconds that an agent needs at startup to index `count` chunks on disk, beyond an empty disk's cost."""
     times: list[list[float]] = [[], []]
     for _ in range(rounds):
         for chunks_on_disk, took in zip((count, 0), times, strict=True):

@@ -1,6 +1,6 @@
 """The time to hash a prompt into chunk keys: ``python -m benchmarks.storage.keys [--json]``.
 
-The baseline is one plain BLAKE2b-256 over the same bytes: the least that any hash of the prompt costs here.
+The baseline is one plain BLAKE2b-256 over the same bytes: a lower bound for the hashing time.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ TITLE = "keys: the chain of 1,000,000 tokens in chunks of 256, on one core"
 
 
 def chains(rounds: int, count: int = TOKENS) -> list[Figure]:
-    """One figure for each way in which engines hold their tokens."""
+    """The time to hash `count` token ids into chunk keys, for each input type: uint32 array, int64 array and list."""
     space = Namespace(model="m", revision="r", dtype="bfloat16", layers=30, kv_heads=3, head_dim=64)
     tokens = np.random.default_rng(0).integers(0, 150_000, count)
     plain = tokens.astype("<u4").tobytes()

@@ -1,9 +1,9 @@
-"""An agent whose disk has a million chunks: its stalls, its heap, and how purges and writes scale.
+"""Event loop stalls, heap size, and purge and write times of an agent with a million chunks in its disk tier.
 
 python -m benchmarks.storage.large_disk
 
-A chunk has one page, and the disk's records are written directly. Times are CPU time; a stall is one iteration of the
-agent's event loop.
+Each chunk is 4 KiB, and the disk's index records are generated without an agent. All times are CPU time; a stall is the
+duration of one iteration of the agent's event loop.
 """
 
 from __future__ import annotations
@@ -28,15 +28,18 @@ PAGE: Final = 4096
 SPACE: Final = space(PAGE)
 CHUNKS: Final = 1_000_000
 SESSION_CHUNKS: Final = 400
-"""The chunks of one session: about 100,000 tokens at the usual 256 tokens a chunk."""
+"""The number of chunks per conversation: about 100,000 tokens at the usual 256 tokens a chunk."""
 LABEL: Final = "customer"
 STALL_GOAL_S: Final = 0.25
 WAIT_S: Final = 600.0
 
 
 def write_disk(folder: Path, chunks: int, *, has_terms: bool = False) -> str:
-    """Fill a disk with sessions. Returns the value of ``--disk``. `has_terms`: all sessions have a label, the colder
-    half is retained, and a tenth is pinned."""
+    """Create a disk cache of `chunks` chunks in `folder`. Returns the ``--disk`` value with which an agent opens it.
+
+    With `has_terms`, every chunk has a label to purge by, the least recently used half has a retention hint, and a
+    tenth is pinned.
+    """
     volume = Volume(folder, chunks * PAGE)
     volume.load()
     now = time.time()
@@ -62,7 +65,7 @@ def write_disk(folder: Path, chunks: int, *, has_terms: bool = False) -> str:
 
 
 class _Probed:
-    """An agent under `stall_probe`."""
+    """Reads the event loop stalls, CPU time and heap size of an agent that was started through `stall_probe`."""
 
     def __init__(self, agent: Agent, stalls: Path) -> None:
         self.mesh = agent.mesh
@@ -125,7 +128,10 @@ def _purge_cpu_s(agent: _Probed, chunks: int, *, by_label: bool) -> float:
 
 
 def _write_sessions(agent: _Probed, sessions: int, *, keeps: bool = False, chunks: int = SESSION_CHUNKS) -> int:
-    """Put new sessions. Returns their chunks, once those are on disk."""
+    """Store `sessions` new prompts of `chunks` chunks each, and wait until they are on disk.
+
+    Returns the total number of chunks. With `keeps`, each prompt gets a retention hint of one hour.
+    """
     for _ in range(sessions):
         chain = SPACE.chain(range_of(int.from_bytes(os.urandom(3)), chunks * SPACE.chunk_tokens))
         agent.mesh.put(SPACE, dict.fromkeys(chain, lambda _view: None))
@@ -168,7 +174,8 @@ def _million(*, has_terms: bool) -> list[Figure]:
 
 
 def _write_ms(retained_sessions: int) -> float:
-    """The agent's CPU time for a put and its disk write, while the coldest chunks in memory are retained."""
+    """The agent's CPU milliseconds to store one chunk and write it to disk, while retention hints protect the
+    `retained_sessions` least recently used prompts in RAM from eviction."""
     with (
         tempfile.TemporaryDirectory() as folder,
         _agent("a", "--disk", f"{folder}:256MiB", "--disk-write=all", memory="256MiB") as agent,

@@ -1,8 +1,8 @@
 """How fast an engine stores and reads through its own agent: ``python -m benchmarks.storage.local [--json]``.
 
-A put copies into the arena and computes the checksum; a get returns views, from which the engine copies. The baseline
-is the least that an engine has to do: one copy of the same bytes, chunk by chunk, into its own memory. The arena is
-full before the first round, so each put also evicts.
+`Mesh.put` copies chunks into the agent's shared-memory cache and computes their checksums. `Mesh.get` returns zero-copy
+views, which the engine copies out. The baseline is one plain copy of the same bytes, chunk by chunk. The cache is full
+before the first round, so each put also evicts.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ TITLE = "local: an engine and its own agent; 128 chunks of 1 MiB through shared 
 
 
 def copies(rounds: int, count: int = 128) -> list[Figure]:
-    """The throughput of puts, and of gets that copy their chunks out."""
+    """The throughput, in GB/s, of copying chunks into and out of the local agent's shared-memory cache."""
     namespace = space(MIB)
     values = list(chunks(namespace, count).values())
     targets = [torch.zeros_like(value) for value in values]
@@ -67,7 +67,7 @@ def copies(rounds: int, count: int = 128) -> list[Figure]:
 
 
 def leases(rounds: int, count: int = 64) -> list[Figure]:
-    """The median and p99 latency of a get of local chunks, with idle cores and with every core busy."""
+    """The median and p99 latency of a zero-copy `Mesh.get` of local chunks, with idle and with fully busy CPUs."""
     idle = _leases(rounds, count, "")
     with computing():
         return idle + _leases(rounds, count, ", every core busy")
@@ -115,7 +115,7 @@ def computing() -> Iterator[None]:
 
 
 class Echo:
-    """A thread that sends back what it receives over a pair of unix sockets."""
+    """An echo server thread on a Unix socket pair: the baseline for the latency of a request to the local agent."""
 
     def __enter__(self) -> Echo:
         self._near, self._far = socket.socketpair()
@@ -133,7 +133,7 @@ class Echo:
             self._far.sendall(data)
 
     def round_trip(self) -> None:
-        """Send a few bytes and wait until they are back."""
+        """Send 64 bytes to the echo thread, and wait for its reply."""
         self._near.sendall(b"x" * 64)
         self._near.recv(4096)
 

@@ -1,1 +1,1 @@
-"""What the benchmarks share: the measuring harness, agent processes and probes."""
+"""Shared benchmark code: the timing harness, agent processes, CPU and GIL probes, and a throttling proxy."""

@@ -2,9 +2,10 @@
 
     python -m benchmarks.support.agent_trace kv-cache-tester/traces coding_agent.jsonl
 
-Every other session starts at a random time, and one hour of the interleaved requests is kept. The source numbers its
-blocks of 64 tokens within each session, so it does not show what sessions share. The trace assumes that they share the
-first three quarters of their tool definitions. It has one id for 1,024 tokens.
+Half of the recorded sessions are used. Each starts at a random time, and one hour of their interleaved requests is
+kept. The source's ids of 64-token blocks are local to a session, so they do not reveal prefixes shared between
+sessions. The output assumes that sessions share the first three quarters of their tool definitions. Each of its hash
+ids covers 1,024 tokens.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ HOUR_S = 3600
 CHUNK_BLOCKS = 16
 CHUNK_TOKENS = 1024
 LEFT_OUT = {5, 25, 31, 203, 241, 285, 379, 383, 385, 391, 395, 401, 405, 407, 425, 429, 431, 433, 439, 451}
-"""Sessions that the trace of the published figures lacks."""
+"""The numbers of the source sessions to skip, so that the output matches the trace behind the published results."""
 
 
 def interleave(folder: Path, half: int = 0) -> list[dict[str, Any]]:
-    """The requests of the sessions with odd numbers, or for `half` 1 with even ones, by time."""
+    """Merge the requests of the odd-numbered sessions (even-numbered if `half` is 1), sorted by arrival time."""
     random = Random(half)
     ids = dict[object, int]()
     requests: list[dict[str, Any]] = []
@@ -58,7 +59,7 @@ def _session(path: Path, start_s: float, ids: dict[object, int]) -> Iterator[dic
 
 
 def main() -> None:
-    """Write the trace."""
+    """Convert the recorded sessions to one request trace, and write it as JSON Lines."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, help="the source's traces/ directory")
     parser.add_argument("output", type=Path)

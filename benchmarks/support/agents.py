@@ -1,4 +1,4 @@
-"""Agent processes for benchmarks, started through the command line, and chunks to put into them."""
+"""Starts ``kvmesh agent`` processes for benchmarks, and generates random KV cache chunks to store in them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from benchmarks.support.cores import ALL, on
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 
 JOIN_TIMEOUT_S = 60.0
-"""How long agents may take to discover each other. It allows for thirty agents on two cores."""
+"""The timeout for all agents to discover each other by gossip: enough for thirty agents on two cores."""
 KNOWN_TIMEOUT_S = 30.0
 ZMQ_ONLY = "zmq"
 """The value of ``--transports`` that forces TCP, even between two agents of one host."""
@@ -29,7 +29,7 @@ ZMQ_ONLY = "zmq"
 
 @dataclass(frozen=True, slots=True)
 class Agent:
-    """One agent process, and a client of it."""
+    """A running kvmesh agent process. `mesh` is a client connected to it."""
 
     name: str
     mesh: kvmesh.Mesh
@@ -37,7 +37,7 @@ class Agent:
 
 
 def space(chunk_bytes: int) -> kvmesh.Namespace:
-    """A namespace whose chunks have `chunk_bytes` bytes (a multiple of 4 KiB)."""
+    """A namespace (model identity and KV layout) whose chunks have `chunk_bytes` bytes, a multiple of 4 KiB."""
     return kvmesh.Namespace(
         model="benchmark", revision="1", dtype="float32", layers=chunk_bytes // 4096, kv_heads=2, head_dim=16,
         chunk_tokens=16,
@@ -45,14 +45,14 @@ def space(chunk_bytes: int) -> kvmesh.Namespace:
 
 
 def chunks(namespace: kvmesh.Namespace, count: int, first: int = 0) -> dict[bytes, torch.Tensor]:
-    """`count` random chunks by key, for the prompt whose token ids start at `first`."""
+    """`count` random KV tensors by chunk key, for a prompt of consecutive token ids starting at `first`."""
     chain = namespace.chain(range_of(first, count * namespace.chunk_tokens))
     shape = next(iter(namespace.tensors.values())).shape
     return {key: torch.rand(shape) for key in chain}
 
 
 def range_of(first: int, count: int) -> list[int]:
-    """Token ids that start at `first`."""
+    """`count` consecutive token ids, starting at `first`."""
     return list(range(first, first + count))
 
 
@@ -76,12 +76,13 @@ def agents(
     flags: Sequence[str] = (),
     own_flags: Mapping[str, Sequence[str]] = {},
 ) -> Iterator[list[Agent]]:
-    """Run a mesh of agents on this host within the block. Yields them, each with a client, once they know each other.
+    """Run one local agent process per name within the block. Yields the agents once all have discovered each other.
 
-    - `memory`, `transports`, `bulk`: the values of those flags. With `bulk`, the agents also get a cluster key.
-    - `mesh_ports`: by name, the listening port and the advertised port of an agent behind a proxy.
-    - `cores`: by name, the cores to which an agent is pinned.
-    - `module`: the module that runs the ``kvmesh`` command, with the additional variables of `environment`.
+    - `memory`, `transports`, `bulk`: the values of ``--memory``, ``--transports`` and ``--bulk``. With `bulk`, which
+      selects an encrypted or unencrypted data plane, the agents also get a shared secret (cluster key).
+    - `mesh_ports`: by agent name, the listening port and the advertised port of an agent behind a proxy.
+    - `cores`: by agent name, the CPU cores to which an agent is pinned.
+    - `module`: the module that runs the ``kvmesh`` command. `environment`: extra environment variables for it.
     - `flags`: more flags for every agent. `own_flags`: more flags for single agents, by name.
     """
     folder = Path(tempfile.mkdtemp(prefix="kvmesh-bench-"))
@@ -133,7 +134,7 @@ def agents(
 
 
 def wait_until_known(mesh: kvmesh.Mesh, chain: Sequence[bytes], *, holders: int = 1) -> None:
-    """Wait until the agent behind `mesh` knows of `holders` nodes that hold all of `chain`."""
+    """Wait until the agent of the client `mesh` knows at least `holders` nodes that cache all chunk keys in `chain`."""
     deadline = time.monotonic() + KNOWN_TIMEOUT_S
     while sum(holder["run_chunks"] >= len(chain) for holder in mesh.locate(chain)["holders"]) < holders:
         if time.monotonic() > deadline:

@@ -1,6 +1,7 @@
 """Splits this machine's cores between the two ends of a transfer, as if each had its own machine.
 
-Unpinned, both ends sometimes share one core while another is idle, with kvmesh and with the baselines.
+Without CPU pinning, sender and receiver sometimes share one core while another core is idle. This affects kvmesh and
+the baselines alike.
 """
 
 from __future__ import annotations

@@ -1,18 +1,18 @@
-"""The harness of every benchmark: measure subject and baseline in turns, show a table, print JSON for programs.
+"""The benchmark harness: times kvmesh and a baseline alternately, and prints the results as a table or as JSON.
 
-The rules that make a figure honest:
+Each result (a `Figure`) follows these rules:
 
-1. Subject and baseline run in the same run, in turns, on the same bytes: other load on the machine affects both.
-2. One round to warm up is thrown away; a figure is the median of the rounds that follow.
+1. kvmesh and its baseline alternate within one run, on the same bytes, so other load on the machine affects both.
+2. One warm-up round is discarded; the result is the median of the rounds that follow.
 3. Cleanup between two rounds is a separate `prepare` step, which is not timed.
-4. `ratio` is better when larger, whatever the unit, and 1 is the baseline.
-5. A goal is of the value (`goal`) or of the ratio (`goal_ratio`), and is shown with whether it was met. A missed goal
-   is printed like any other figure, and changes no exit code.
-6. A row that could not be measured stays, and says why.
+4. `ratio` is better when larger, whatever the unit, and 1 means equal to the baseline.
+5. A performance goal bounds the value (`goal`) or the ratio (`goal_ratio`), and is shown as met or missed. A missed
+   goal does not change the exit code.
+6. A result that could not be measured is still listed, with the reason.
 
-A benchmark is a module that calls ``main(sections, title)``; `benchmarks.__main__` lists those of ``make bench``. A
-section is a name and a function that takes the number of rounds and returns its rows. A section that fails does not
-stop the others:
+A benchmark is a module that calls ``main(sections, title)``; `benchmarks.__main__` lists the modules that ``make
+bench`` runs. A section is a named function that takes the number of rounds and returns a list of results. A section
+that fails does not stop the others:
 
     python -m benchmarks.FOLDER.NAME [--json] [--rounds N] [--only SECTION]…
 """
@@ -41,32 +41,32 @@ ROUNDS = 15
 TIME_UNITS = {"s": 1.0, "ms": 1e3, "µs": 1e6, "ns": 1e9}
 LESS_IS_BETTER = (*TIME_UNITS, "bytes", "MiB", "tokens", "nats", "lost", "% time", "% missed", "copies", "calls")
 COLUMNS = 100
-"""The width of a table if stdout is not a terminal."""
+"""The width of the results table in characters, if stdout is not a terminal."""
 
 Call = Callable[[], object]
 Section = Callable[[int], "list[Figure]"]
 
 
 class Skip(Exception):  # noqa: N818 - a skip is not an error
-    """A section cannot run on this machine. The message names what is missing."""
+    """Raised if a measurement cannot run on this machine. The message gives the reason, such as a missing tool."""
 
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """One row: a subject's value beside its baseline's, both in `unit`."""
+    """One benchmark result: the measured value and, optionally, a baseline's value, both in `unit`."""
 
     name: str
     value: float | None
     unit: str
     baseline: str | None = None
-    """What the baseline does, in words."""
+    """A description of the baseline, such as "one memcpy of the same bytes"."""
     baseline_value: float | None = None
     goal: float | None = None
-    """The goal in `unit`: an upper bound if `less_is_better`, else a lower bound."""
+    """The target for `value`, in `unit`: an upper bound if `less_is_better`, else a lower bound."""
     goal_ratio: float | None = None
-    """The lowest `ratio` that meets the goal."""
+    """The target relative to the baseline: the minimum factor by which `value` should be better (see `ratio`)."""
     skipped: str | None = None
-    """Why there is no value."""
+    """The reason why the measurement was skipped or failed; None if it ran."""
 
     @property
     def less_is_better(self) -> bool:
@@ -75,7 +75,7 @@ class Figure:
 
     @property
     def ratio(self) -> float | None:
-        """How many times better than the baseline: larger is better."""
+        """The factor by which `value` is better than `baseline_value`: above 1 is better, whatever the unit."""
         if self.value is None or self.baseline_value is None:
             return None
         above, below = (self.baseline_value, self.value) if self.less_is_better else (self.value, self.baseline_value)
@@ -92,27 +92,30 @@ class Figure:
         return all(met) if met else None
 
     def document(self) -> dict[str, Any]:
-        """The figure as a JSON object."""
+        """This benchmark result as a JSON object, including the computed `ratio` and `met`."""
         row = asdict(self)
         goals = {name: row.pop(name) for name in ("goal", "goal_ratio", "skipped")}
         return {**row, "ratio": self.ratio, **goals, "met": self.met}
 
 
 def skipped(name: str, unit: str, baseline: str, why: object, *, goal_ratio: float | None = None) -> Figure:
-    """The row of a comparison that this machine cannot make."""
+    """A result without a value, for a measurement that cannot run on this machine. `why` is the reason."""
     return Figure(name, None, unit, baseline, goal_ratio=goal_ratio, skipped=str(why))
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """A timed action, with an untimed `prepare` call before each of its turns."""
+    """An `action` to time, and an untimed `prepare` call that runs before each repetition."""
 
     action: Call
     prepare: Call
 
 
 def samples(*actions: Call | Prepared, rounds: int = ROUNDS) -> list[list[float]]:
-    """The seconds of each action in each round, all of them run once a round, in an order that alternates."""
+    """Time every action once per round, reversing their order each round.
+
+    Returns one list of durations in seconds per action, excluding an extra warm-up round.
+    """
     turns = [action if isinstance(action, Prepared) else Prepared(action, _nothing) for action in actions]
     times: list[list[float]] = [[] for _ in turns]
 
@@ -127,7 +130,7 @@ def samples(*actions: Call | Prepared, rounds: int = ROUNDS) -> list[list[float]
                 start = time.perf_counter()
                 turns[i].action()
                 took = time.perf_counter() - start
-                if turn:  # round 0 warms up
+                if turn:  # discard the time of round 0, the warm-up
                     times[i].append(took)
     finally:
         if collecting:
@@ -136,12 +139,12 @@ def samples(*actions: Call | Prepared, rounds: int = ROUNDS) -> list[list[float]
 
 
 def in_turns(*actions: Call | Prepared, rounds: int = ROUNDS) -> list[float]:
-    """The median seconds of each action."""
+    """Run the actions alternately for `rounds` rounds, and return each action's median duration in seconds."""
     return [statistics.median(times) for times in samples(*actions, rounds=rounds)]
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The smallest value that at least `share` of the values do not exceed."""
+    """The nearest-rank percentile of `values`. `share` is a fraction: 0.99 gives the p99."""
     ranked = sorted(values)
     return ranked[min(len(ranked) - 1, max(0, -int(-share * len(ranked) // 1) - 1))]
 
@@ -157,7 +160,7 @@ def timed(
     goal_ratio: float | None = None,
     rounds: int = ROUNDS,
 ) -> Figure:
-    """How long `subject` takes, beside `baseline`."""
+    """Measure the median duration, in `unit`, of the calls `subject` and `baseline`, which run alternately."""
     value, base = (seconds * TIME_UNITS[unit] for seconds in in_turns(subject, baseline, rounds=rounds))
     return Figure(name, value, unit, baseline_name, base, goal, goal_ratio)
 
@@ -173,13 +176,16 @@ def rated(
     goal_ratio: float | None = None,
     rounds: int = ROUNDS,
 ) -> Figure:
-    """How many GB (10^9 bytes) a second `subject` moves, beside `baseline`; both move `bytes_moved` a call."""
+    """Measure the throughput of `subject` and `baseline` in GB/s (10^9 bytes). Each call transfers `bytes_moved`."""
     value, base = (bytes_moved / seconds / 1e9 for seconds in in_turns(subject, baseline, rounds=rounds))
     return Figure(name, value, "GB/s", baseline_name, base, goal, goal_ratio)
 
 
 def machine() -> dict[str, Any]:
-    """Describe this machine. Call it before measuring, so that `load`, the 1-minute load average, shows other work."""
+    """This host's hardware, software versions and 1-minute load average.
+
+    Call this before measuring, so that the load average excludes the benchmark itself.
+    """
     return {
         "cpu": _cpu(),
         "cores": len(os.sched_getaffinity(0)),
@@ -192,7 +198,7 @@ def machine() -> dict[str, Any]:
 
 
 def goal_text(row: Mapping[str, Any]) -> str:
-    """The goal of a row's document, and whether it was met: ``≥ 0.9 x met``."""
+    """Format a benchmark result's performance goal and whether it was met, such as ``≥ 0.9 x met``."""
     parts = []
     if row.get("goal") is not None:
         parts.append(f"{'≤' if row['unit'] in LESS_IS_BETTER else '≥'} {_number(row['goal'], 6)} {row['unit']}")
@@ -202,22 +208,22 @@ def goal_text(row: Mapping[str, Any]) -> str:
 
 
 def value_text(row: Mapping[str, Any], name: str = "value") -> str:
-    """A row's value, or its baseline's, with the unit; nothing where there is none."""
+    """Format a result's field `name` ("value" or "baseline_value") with its unit. Empty if the field is None."""
     return "" if row[name] is None else f"{_number(row[name], 4)} {row['unit']}"
 
 
 def _number(value: float, digits: int) -> str:
-    """Large numbers in full, without an exponent."""
+    """Format `value` with `digits` significant digits, or from 10,000 up as a whole number without an exponent."""
     return f"{value:,.0f}" if abs(value) >= 10_000 else f"{value:.{digits}g}"
 
 
 def ratio_text(row: Mapping[str, Any]) -> str:
-    """A row's ratio; nothing where there is none."""
+    """Format a result's ratio to its baseline, such as ``1.25 x``. Empty if the result has no ratio."""
     return "" if row["ratio"] is None else f"{row['ratio']:.2f} x"
 
 
 def where_text(host: Mapping[str, Any]) -> str:
-    """The result of `machine` as one line of text."""
+    """Format the host's CPU, memory, Python version and load average, as returned by `machine`, on one line."""
     return (
         f"{host['cpu']}, {host['cores']} cores, {host['memory_bytes'] / 2**30:.0f} GiB, Python {host['python']}; "
         f"load before: {host['load']:g}"
@@ -225,7 +231,7 @@ def where_text(host: Mapping[str, Any]) -> str:
 
 
 def show(figures: Sequence[Figure], title: str, host: Mapping[str, Any]) -> None:
-    """Print the figures as a table."""
+    """Print the benchmark results as a table, followed by a description of the host."""
     table = Table(title=title, title_justify="left")
     table.add_column("benchmark")
     for heading in ("value", "baseline", "ratio", "goal"):
@@ -256,7 +262,10 @@ def arguments(description: str) -> argparse.ArgumentParser:
 
 
 def measure(sections: Mapping[str, Section], rounds: int) -> tuple[list[Figure], bool]:
-    """Run the sections. Returns their rows, and whether none failed. A failed section gets a row with its error."""
+    """Run each measurement function in `sections`. Returns all results, and True if no function failed.
+
+    A function that raises an exception contributes one result without a value, which carries the message.
+    """
     rows: list[Figure] = []
     succeeded = True
     for name, section in sections.items():
@@ -272,7 +281,10 @@ def measure(sections: Mapping[str, Section], rounds: int) -> tuple[list[Figure],
 
 
 def main(sections: Mapping[str, Section], title: str, *, file: Path | None = None) -> None:
-    """The command line of one benchmark. Exits with 1 if a section failed. The JSON also goes to `file`, if given."""
+    """Parse a benchmark's command line, run the selected measurements of `sections`, and print the results.
+
+    Also writes the results as JSON to `file`, if given. Exits with status 1 if a measurement failed.
+    """
     parser = arguments(title)
     parser.add_argument("--only", action="append", metavar="SECTION", choices=list(sections), help=", ".join(sections))
     options = parser.parse_args()
@@ -297,7 +309,7 @@ def main(sections: Mapping[str, Section], title: str, *, file: Path | None = Non
 
 
 def _nothing() -> None:
-    """Most actions need no preparation."""
+    """The no-op `prepare` step for timed actions that need no setup."""
 
 
 def _cpu() -> str:

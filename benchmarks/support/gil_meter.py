@@ -1,4 +1,4 @@
-"""Measures a process's GIL time with ``gil_meter.c``. That time bounds its throughput on any number of cores."""
+"""Measures a process's GIL hold time with ``gil_meter.c``. GIL time limits throughput on any number of cores."""
 
 from __future__ import annotations
 
@@ -16,16 +16,19 @@ from benchmarks.support.figures import Skip
 
 
 class Cost(NamedTuple):
-    """CPU seconds of one process."""
+    """The CPU time of one process in seconds: in total (`cpu_s`), and while holding the GIL (`gil_s`)."""
 
     cpu_s: float
     gil_s: float
     loop_s: float
-    """The part of `gil_s` in the main thread, which runs an agent's event loop."""
+    """The GIL hold time of the main thread alone, which runs an agent's event loop."""
 
 
 class GilMeter:
-    """Meters the processes that are started with `environment`. It keeps its files in `folder`."""
+    """Measures the CPU time and GIL hold time of processes started with the variables in `self.environment`.
+
+    `folder` receives the compiled ``LD_PRELOAD`` library and one counter file per process.
+    """
 
     def __init__(self, folder: Path) -> None:
         if sys.version_info[:2] != (3, 11) or not shutil.which("cc"):
@@ -38,7 +41,7 @@ class GilMeter:
 
     @contextmanager
     def measuring(self, pid: int, costs: list[Cost]) -> Iterator[None]:
-        """Append what the process spends during the block to `costs`."""
+        """Measure the CPU time and GIL hold time of process `pid` during the block, and append them to `costs`."""
         before = self._total(pid)
         yield
         costs.append(Cost(*np.subtract(self._total(pid), before).tolist()))
@@ -46,7 +49,7 @@ class GilMeter:
     def _total(self, pid: int) -> Cost:
         cpu_ns = 0
         for thread in Path(f"/proc/{pid}/task").iterdir():
-            with suppress(OSError):  # the thread has just ended
+            with suppress(OSError):  # the thread may have exited since /proc was listed
                 cpu_ns += int((thread / "schedstat").read_text().split()[0])
 
         thread_ids, held_ns, _ = np.fromfile(self._folder / str(pid), np.int64).reshape(-1, 3).T
@@ -54,5 +57,5 @@ class GilMeter:
 
 
 def median(costs: list[Cost]) -> Cost:
-    """The median of each field, without the first round, which warms up."""
+    """The median CPU, GIL and event loop times of `costs`, excluding the first sample (the warm-up round)."""
     return Cost(*np.median(costs[1:], axis=0).tolist())

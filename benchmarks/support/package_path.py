@@ -1,7 +1,7 @@
-"""Where an engine's own interpreter finds kvmesh."""
+"""The path from which an inference engine such as vLLM, running in its own virtualenv, imports kvmesh."""
 
 from pathlib import Path
 from typing import Final
 
 LINKS: Final = Path(__file__).parents[2] / "build/links"
-"""For ``PYTHONPATH``: the package ``kvmesh`` as links to its three source folders. ``make links`` creates it."""
+"""A ``PYTHONPATH`` entry that provides the package ``kvmesh`` as symlinks to its source. ``make links`` creates it."""

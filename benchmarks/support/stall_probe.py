@@ -1,4 +1,7 @@
-"""Runs ``kvmesh``, and appends the CPU time of each long iteration of its event loop to the file in `VARIABLE`."""
+"""Runs the ``kvmesh`` command and logs event loop stalls: iterations that use more than 1 ms of CPU time.
+
+Each stall's CPU seconds are appended to the file named by the environment variable ``BENCHMARK_STALLS``.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """A TCP proxy with limited bandwidth: ``python -m benchmarks.support.throttled_link PORT BYTES_PER_S``.
 
-It forwards to an agent's mesh port at 127.0.0.1:PORT, in place of a network. The agent's outgoing bytes share one token
-bucket across all connections; incoming bytes (requests and credit) pass at once. The process has one thread, prints its
-port as one JSON line, and serves until its stdin ends.
+It simulates a slow network link in front of an agent's peer-to-peer port at 127.0.0.1:PORT. The agent's outgoing bytes
+share one token bucket across all connections; incoming bytes (requests and flow-control credits) are not throttled. The
+proxy forwards on one thread, prints its own port as one JSON line, and runs until its stdin is closed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from contextlib import contextmanager, suppress
 
 PIECE_BYTES = 64 << 10
 BURST_S = 0.01
-"""The sending time that an idle link saves up. Without a burst, the timers' 1 ms resolution would lower the rate."""
+"""The token bucket's burst size, in seconds at full bandwidth. With no burst, the 1 ms timer resolution would keep the
+throughput below the configured rate."""
 
 
 @contextmanager
@@ -39,7 +40,7 @@ class Link:
         self._free_at = 0.0
 
     def delay_s(self, size: int, now: float) -> float:
-        """How long `size` bytes that come at `now` have to wait."""
+        """Reserve bandwidth for `size` bytes that arrive at `now`. Returns the seconds to wait before sending them."""
         self._free_at = max(self._free_at, now - BURST_S) + size / self._bytes_per_s
         return max(0.0, self._free_at - now)
 
@@ -51,11 +52,11 @@ async def _serve(port: int, bytes_per_s: float) -> None:
     async def connected(near: asyncio.StreamReader, near_out: asyncio.StreamWriter) -> None:
         try:
             far, far_out = await asyncio.open_connection("127.0.0.1", port, limit=PIECE_BYTES)
-        except OSError:  # the agent does not run yet, or not any more
+        except OSError:  # the agent behind the proxy has not started yet, or has exited
             near_out.close()
             return
         for out in (near_out, far_out):
-            out.transport.set_write_buffer_limits(high=PIECE_BYTES)  # a slow reader holds the sender back
+            out.transport.set_write_buffer_limits(high=PIECE_BYTES)  # small buffers pass backpressure on to the sender
         await asyncio.gather(_pass_on(near, far_out, None), _pass_on(far, near_out, link))
 
     def accept(near: asyncio.StreamReader, near_out: asyncio.StreamWriter) -> None:

@@ -1,1 +1,1 @@
-"""Benchmarks of transfers between agents."""
+"""Benchmarks of KV cache transfers between agents."""

@@ -1,9 +1,9 @@
-"""The server and reader processes of the baselines in `wire_baselines`. They do not use kvmesh.
+"""The server and reader processes of the transfer baselines: raw TCP, ZeroMQ, Mooncake and NIXL, without kvmesh.
 
     python -m benchmarks.transfer.baseline_servers KIND CHUNK_BYTES COUNT [BENCH_FOLDER]
 
-Each prints one JSON line when it is ready, a server with its address. Payloads are filled with `pattern`, so that a
-reader can check the bytes that it has received.
+`wire_baselines` starts them. Each process prints one JSON line when it is ready; a server's line has its address.
+Payloads are filled with `pattern`, so that a reader can check the bytes that it has received.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ TRANSFER_TIMEOUT_S = 30.0
 
 
 def pattern(size: int) -> np.ndarray[Any, Any]:
-    """`size` nonzero bytes in resident memory. Adjacent blocks of 64 KiB differ."""
+    """A deterministic payload of `size` nonzero bytes, already paged in. The byte value changes every 64 KiB."""
     steps = np.arange(-(-size // PATTERN_STEP)) % 251 + 1
     return np.repeat(steps.astype(np.uint8), PATTERN_STEP)[:size]
 
@@ -43,7 +43,7 @@ def raw(chunk_bytes: int, count: int, _: str) -> None:
 
 
 def zmq_echo(chunk_bytes: int, count: int, _: str, *, curve: bool = False) -> None:
-    """A ROUTER that answers each request with `count` frames of `chunk_bytes`; an empty request ends it."""
+    """Run a ZeroMQ server that replies to each request with `count` frames of `chunk_bytes`, until an empty request."""
     import zmq
 
     payload = pattern(chunk_bytes).tobytes()
@@ -62,12 +62,12 @@ def zmq_echo(chunk_bytes: int, count: int, _: str, *, curve: bool = False) -> No
 
 
 def zmq_curve(chunk_bytes: int, count: int, folder: str) -> None:
-    """Serve as `zmq_echo` does, encrypted with libzmq's CURVE."""
+    """Run the ZeroMQ server `zmq_echo` with libzmq's CURVE encryption."""
     zmq_echo(chunk_bytes, count, folder, curve=True)
 
 
 def mooncake_serve(chunk_bytes: int, count: int, folder: str) -> None:
-    """Mooncake's transfer engine with one registered buffer that others read."""
+    """Run a Mooncake transfer engine that exposes one registered buffer for remote reads, until stdin is closed."""
     engine = _mooncake(folder)
     payload = pattern(chunk_bytes * count)
     if engine.register_memory(payload.ctypes.data, payload.nbytes):
@@ -77,7 +77,10 @@ def mooncake_serve(chunk_bytes: int, count: int, folder: str) -> None:
 
 
 def mooncake_read(chunk_bytes: int, count: int, folder: str) -> None:
-    """Mooncake's transfer engine, which reads all chunks of `mooncake_serve` for each line on stdin."""
+    """Run a Mooncake transfer engine that reads the buffer of a `mooncake_serve` process.
+
+    The first line on stdin is the server's address as JSON. Each further line triggers one read of all chunks.
+    """
     engine = _mooncake(folder)
     into = np.ones(chunk_bytes * count, np.uint8)
     if engine.register_memory(into.ctypes.data, into.nbytes):
@@ -95,18 +98,22 @@ def mooncake_read(chunk_bytes: int, count: int, folder: str) -> None:
 
 
 def nixl_serve(chunk_bytes: int, count: int, _: str) -> None:
-    """A NIXL agent with one registered buffer that others read."""
+    """Run a NIXL agent that exposes one registered buffer for remote reads, until stdin is closed."""
     agent = _nixl("serve", own_thread=True)
     payload = pattern(chunk_bytes * count)
     agent.register_memory([(payload.ctypes.data, payload.nbytes, 0, "")], "DRAM")
     _print_json({"metadata": agent.get_agent_metadata().hex(), "address": payload.ctypes.data})
     sys.stdin.read()
-    os._exit(0)  # UCX's destructors wait for a peer that may be gone
+    os._exit(0)  # skip UCX's destructors, which wait for a peer that may have exited
 
 
 def nixl_read(chunk_bytes: int, count: int, _: str) -> None:
-    """A NIXL agent that reads all chunks of `nixl_serve` in one transfer, for each line on stdin."""
-    agent = _nixl("read", own_thread=False)  # polling drives the transfer; a progress thread would only take a core
+    """Run a NIXL agent that reads the buffer of a `nixl_serve` process.
+
+    The first line on stdin is the server's metadata as JSON. Each further line triggers one transfer of all chunks.
+    """
+    # Polling `check_xfer_state` advances the transfer, so NIXL's progress thread would only waste a core.
+    agent = _nixl("read", own_thread=False)
     into = np.ones(chunk_bytes * count, np.uint8)
     agent.register_memory([(into.ctypes.data, into.nbytes, 0, "")], "DRAM")
     _print_json({})
@@ -131,14 +138,14 @@ def nixl_read(chunk_bytes: int, count: int, _: str) -> None:
 
 
 def _nixl(name: str, *, own_thread: bool) -> Any:
-    """An agent of NIXL's own Python API, whose UCX has nothing but TCP."""
+    """Create a NIXL agent whose UCX backend is restricted to TCP. `own_thread` enables NIXL's progress thread."""
     os.environ["UCX_TLS"] = "tcp"
     api = import_module("nixl_cu12._api")
     return api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=own_thread, backends=["UCX"]))
 
 
 def _mooncake(folder: str) -> Any:
-    """An engine over TCP that finds its peer by address alone, without a metadata server."""
+    """Create a Mooncake transfer engine over TCP, with peer-to-peer handshakes instead of a metadata server."""
     sys.path.append(folder)
     engine = import_module("mooncake.engine").TransferEngine()
     if engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", ""):
@@ -162,7 +169,7 @@ KINDS = {
 
 
 def main() -> None:
-    """Run the process that the argument KIND names."""
+    """Run the baseline server or reader that the first command-line argument selects from `KINDS`."""
     kind, chunk_bytes, count, *folder = sys.argv[1:]
     KINDS[kind](int(chunk_bytes), int(count), folder[0] if folder else "")
 

@@ -1,7 +1,8 @@
 """How transfers scale with cores: ``python -m benchmarks.transfer.core_scaling [--json] [--rounds N]``.
 
-With 8 cores or more, an agent has several transfer threads (lanes), each with its own connections. Their gain shows
-only on such a host. Their cost shows on any machine: the GIL time, and whether lanes slow each other down.
+With 8 cores or more, an agent has several transfer threads (lanes), each with its own connections. Their speedup can be
+measured only on such a host. Their overhead can be measured on any machine: GIL hold time, and contention between the
+threads.
 """
 
 from __future__ import annotations
@@ -18,16 +19,20 @@ TITLE = "wide: the data plane on several threads"
 TOTAL = 256 * MIB
 CHUNKS = (32 * MIB, 4 * MIB)
 COPY_NS = 0.3
-"""The time to copy one byte at each end, measured on 2 cores."""
+"""Nanoseconds that the sender and the receiver each need to copy one byte of a transfer. Measured on 2 cores."""
 COLD_NS = 0.03
-"""Python's extra time per copied byte, since copies flush the CPU's caches. Measured on 2 cores."""
+"""Extra GIL hold time in nanoseconds per copied byte: copies flush the CPU caches, which slows the interpreter.
+Measured on 2 cores."""
 
 
 @contextmanager
 def pair(
     lanes: int, total: int = TOTAL, bulk: str | None = None, **environment: float
 ) -> Iterator[tuple[Agent, Agent]]:
-    """A holder and a reader with `lanes` lanes each. `environment` has the variables of `lane_agent`."""
+    """Start a source agent and a receiving agent with `lanes` transfer threads each.
+
+    `environment` holds environment variables for `lane_agent`, such as ``COPY_NS``.
+    """
     environment |= {"LANES": lanes}
     with agents(
         ["a", "b"], memory=f"{2 * total // MIB + 64}MiB", transports=ZMQ_ONLY, module="benchmarks.transfer.lane_agent",
@@ -37,7 +42,8 @@ def pair(
 
 
 def lanes(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """The throughput of four lanes and of one, with real bytes: more threads than cores must cost nothing."""
+    """Encrypted transfer throughput with four transfer threads and with one. Having more threads than cores should not
+    lower the throughput."""
     rows = []
     for chunk in CHUNKS:
         with pair(4, total, "sealed") as four_lanes, pair(1, total, "sealed") as one_lane:
@@ -48,7 +54,7 @@ def lanes(rounds: int, total: int = TOTAL) -> list[Figure]:
 
 
 def ceiling(rounds: int, total: int = 4 * TOTAL) -> list[Figure]:
-    """The throughput of 8 lanes if cores are no limit: copies are replaced by sleeps."""
+    """An upper bound on the throughput of 8 transfer threads. Sleeps replace the copies, to simulate enough cores."""
     with pair(8, total, COPY_NS=COPY_NS, COLD_NS=COLD_NS) as eight_lanes, pair(1, total, COPY_NS=COPY_NS) as one_lane:
         gets: list[Prepared] = [fetched(*nodes, CHUNKS[0], total // CHUNKS[0]) for nodes in (eight_lanes, one_lane)]
         value, base = (total / seconds / 1e9 for seconds in in_turns(*gets, rounds=rounds))

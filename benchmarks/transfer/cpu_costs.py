@@ -1,6 +1,7 @@
-"""Sections of `core_scaling`: CPU and GIL time per GB on each data path of an agent, compared with release 0.4.0.
+"""An agent's CPU time and GIL hold time per GB of network transfers and disk I/O, compared with release 0.4.0.
 
-Agents have the eight lanes of a large host, and real chunk sizes. The client does not read the bytes.
+`core_scaling` runs these measurements. Agents use eight transfer threads, as on a large host, and the chunk sizes of
+real models. The client requests chunks, but does not access their bytes.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ TOTAL_BYTES = 480 * MIB
 CHUNKS_MAX = 256
 PIECE_CHUNKS = 64
 FRAME_BYTES = 3_125_000
-"""The frame size that a sender chooses at 100 Gbit/s for the 16 open reads of one load at TP 8."""
+"""The transport frame size that a sender would choose at 100 Gbit/s with 16 concurrent reads, as when a TP 8 engine
+loads one prompt's KV cache."""
 SIZES = {"32 MiB": 32 * MIB, "10 MiB": 10 * MIB, "1.1 MiB": 1152 * KIB, "248 KiB": 248 * KIB}
-"""The chunk sizes of Llama 8B, Llama 70B at TP 8, gpt-oss and DeepSeek V4, in that order."""
+"""The size of one KV cache chunk of Llama 8B, Llama 70B at TP 8, gpt-oss and DeepSeek V4, in that order."""
 GOALS = {
     "encrypted reader, 32 MiB: GIL": 0.45,
     "encrypted reader, 10 MiB: GIL": 0.45,
@@ -39,23 +41,23 @@ GOALS = {
     "encrypted reader, 1.1 MiB: event loop": 0.7,
     "disk read, 1.1 MiB: event loop": 0.7,
 }
-"""The upper bound for each time, as a share of the time of `RELEASE`."""
+"""Performance goals by result name: the maximum time per GB, as a fraction of the same time in release 0.4.0."""
 
 _prompts = itertools.count()
 
 
 def encrypted(rounds: int, total: int = TOTAL_BYTES) -> list[Figure]:
-    """Fetches with a cluster key and the default settings."""
+    """The sender's and the receiver's CPU and GIL time per GB of encrypted transfers between two agents."""
     return _fetches("encrypted", "sealed", list(SIZES), rounds, total)
 
 
 def clear(rounds: int, total: int = TOTAL_BYTES) -> list[Figure]:
-    """Fetches with ``--bulk clear``."""
+    """The sender's and the receiver's CPU and GIL time per GB of unencrypted transfers (``--bulk clear``)."""
     return _fetches("clear", "clear", ["10 MiB", "1.1 MiB"], rounds, total)
 
 
 def disk(rounds: int, total: int = TOTAL_BYTES // 2) -> list[Figure]:
-    """Puts that are written to a disk, and gets that read from it."""
+    """An agent's CPU and GIL time per GB for writing chunks to its disk tier, and for reading them back."""
     with _metered() as (meter, environments):
         return [row for size in ("10 MiB", "1.1 MiB") for row in _disk(meter, environments, size, rounds, total)]
 
@@ -79,7 +81,7 @@ def _disk(meter: GilMeter, environments: list[dict[str, str]], size: str, rounds
                 while node.mesh.stats()["disk"]["unwritten_chunks"]:
                     time.sleep(0.3)
 
-        # Memory holds one prompt, so the last two evict each other.
+        # Read the last two prompts alternately. The RAM cache fits only one, so every read comes from disk.
         for number, (node, costs) in itertools.product(range(rounds + 1), zip(nodes, reads, strict=True)):
             with meter.measuring(node.pid, costs):
                 _get(node, namespace, prompts[number % 2 - 2])
@@ -126,7 +128,8 @@ def _rows(subject: str, costs: Sequence[list[Cost]], moved_bytes: int) -> Iterat
 
 @contextmanager
 def _metered() -> Iterator[tuple[GilMeter, list[dict[str, str]]]]:
-    """A meter, and the environments of this tree's agents and of the release's."""
+    """Yields a `GilMeter` and two sets of environment variables for measured agents: the first runs the current code,
+    the second runs release 0.4.0."""
     if subprocess.run(["git", "-C", old.ROOT, "cat-file", "-e", RELEASE], check=False).returncode:
         raise Skip(f"this clone lacks the commit {RELEASE}")
 
@@ -163,7 +166,7 @@ def _put(agent: Agent, namespace: kvmesh.Namespace, keys: Sequence[bytes]) -> No
 
 
 def _get(agent: Agent, namespace: kvmesh.Namespace, keys: Sequence[bytes]) -> None:
-    """Get a prompt in pieces, two at a time, as a vLLM worker does."""
+    """Load a prompt in batches of `PIECE_CHUNKS` chunks, with two batches in flight, as a vLLM worker does."""
     pieces = (keys[first : first + PIECE_CHUNKS] for first in range(0, len(keys), PIECE_CHUNKS))
     hits = (agent.mesh.get(namespace, piece, deadline_s=200) for piece in pieces)
     for hit, _ in itertools.pairwise(itertools.chain(hits, [None])):

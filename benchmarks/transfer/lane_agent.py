@@ -1,11 +1,13 @@
-"""An agent with a fixed number of lanes, for `core_scaling`: ``python -m benchmarks.transfer.lane_agent agent …``.
+"""Runs an agent with a fixed number of transfer threads, for the `core_scaling` benchmark.
 
-The environment variable LANES sets the number of lanes (transfer threads). With COPY_NS, payloads are not transferred:
-both ends sleep for that many nanoseconds a byte, as if further cores copied, and hold the GIL for COLD_NS more, since
-real copies flush the CPU's caches. No payload arrives then, so every checksum is accepted. Everything else is the
-product's own code.
+python -m benchmarks.transfer.lane_agent agent …
 
-FRAME_BYTES fixes the frame size, which a holder otherwise chooses by the link's bandwidth.
+The environment variable LANES sets the number of threads. With COPY_NS, payloads are not transferred: sender and
+receiver sleep for COPY_NS nanoseconds a byte, as if spare cores did the copying. They then hold the GIL for COLD_NS
+nanoseconds a byte, to model the CPU cache misses that follow real copies. Since no payload arrives, every checksum is
+accepted. All other code is unmodified.
+
+FRAME_BYTES fixes the transport's frame size, which the sender otherwise adapts to the link's bandwidth.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ FRAME_BYTES = int(os.environ.get("FRAME_BYTES", "0"))
 
 
 class MatchingChecksum(int):
-    """A checksum that is equal to any other one."""
+    """A fake checksum that compares equal to any value, so that simulated transfers pass verification."""
 
     def __eq__(self, other: object) -> bool:
         return True
@@ -35,7 +37,7 @@ class MatchingChecksum(int):
 
 
 class SleepingBuffer:
-    """Replaces `HashedBuffer`: a receive takes the time of a copy, but reads no bytes."""
+    """Replaces the transport's receive buffer, `HashedBuffer`: waits as long as a copy would, but reads no bytes."""
 
     def __init__(self, view: memoryview) -> None:
         self._view = view
@@ -49,7 +51,7 @@ class SleepingBuffer:
 
 
 def pass_time(size_bytes: int) -> None:
-    """Simulate a copy of `size_bytes`: sleep for COPY_NS a byte, then hold the GIL for COLD_NS a byte."""
+    """Simulate a copy: sleep for `COPY_NS` nanoseconds per byte, then spin with the GIL held for `COLD_NS` per byte."""
     time.sleep(size_bytes * COPY_NS * 1e-9)
     until_s = time.thread_time() + size_bytes * COLD_NS * 1e-9
     while time.thread_time() < until_s:
@@ -57,7 +59,7 @@ def pass_time(size_bytes: int) -> None:
 
 
 def send(fd: int, buffers: Iterable[Any], *_: int) -> int:
-    """Replaces the compiled send function: headers are sent, and payloads from the arena only take time."""
+    """Replaces the transport's C send function: writes frame headers, but only simulates the time to copy payloads."""
     total = 0
     for buffer in buffers:
         if isinstance(buffer, memoryview):
@@ -69,23 +71,24 @@ def send(fd: int, buffers: Iterable[Any], *_: int) -> int:
 
 
 def take(_connection: zmtp.ZmtpConnection, _most: int) -> memoryview:
-    """Replaces `ZmtpConnection.take`: no payload bytes are buffered after a header."""
+    """Replaces `ZmtpConnection.take`, which returns buffered payload bytes. Simulated transfers have no payload."""
     return memoryview(b"")
 
 
 def fixed_frame_bytes(_scheduler: object, _connection: bytes, window_bytes: int) -> int:
-    """Replaces `ReadScheduler._fast_frame_bytes`."""
+    """Replaces the sender's adaptive frame size with `FRAME_BYTES`, capped at a fraction of the flow-control window."""
     return min(FRAME_BYTES, window_bytes // read_scheduler.FRAMES_PER_WINDOW_ALONE)
 
 
 if FRAME_BYTES:
     setattr(read_scheduler.ReadScheduler, "_fast_frame_bytes", fixed_frame_bytes)  # noqa: B010
-setattr(transport, "lane_count", lambda: LANES)  # noqa: B010 - the module does not export this name
+setattr(transport, "lane_count", lambda: LANES)  # noqa: B010 - mypy rejects assigning an unexported name
 if COPY_NS:
-    setattr(assembly, "hashed_buffer", SleepingBuffer)  # noqa: B010 - the name is Final
+    setattr(assembly, "hashed_buffer", SleepingBuffer)  # noqa: B010 - mypy rejects assigning a Final name
     setattr(sender, "SEND", send)  # noqa: B010
     setattr(zmtp.ZmtpConnection, "take", take)  # noqa: B010
-    # A short last piece of a chunk would be copied behind its header and sent. The reader would take it for a frame.
+    # Stop the sender from merging small payloads into the header's buffer. They would really be sent, and the receiver,
+    # which reads no payloads in this simulation, would parse them as the next frame.
     setattr(zmtp, "JOINED_BYTES_MAX", 0)  # noqa: B010
 
 if __name__ == "__main__":

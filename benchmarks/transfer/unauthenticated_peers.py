@@ -1,4 +1,4 @@
-"""Connections without the cluster key, as load on the mesh port of a benchmark's agent.
+"""Loads a benchmark agent's peer-to-peer port with connections that lack the cluster's shared secret.
 
     python -m benchmarks.transfer.unauthenticated_peers HOST:PORT
 
@@ -39,7 +39,7 @@ def unauthenticated_connections(address: str) -> Iterator[None]:
 
 
 def main() -> None:
-    """Open the connections, and keep replacing the oldest one."""
+    """Open `SILENT` idle connections to HOST:PORT, then keep replacing the oldest with a new unauthenticated one."""
     host, _, port = sys.argv[1].rpartition(":")
     silent = deque(socket.create_connection((host, int(port))) for _ in range(SILENT))
     print("connected", flush=True)
@@ -57,7 +57,7 @@ def _greeting(mechanism: bytes) -> bytes:
 
 
 def _wrong_key() -> bytes:
-    """A greeting and a CURVE HELLO that no key decrypts."""
+    """A ZMTP greeting and a CURVE HELLO command with random ciphertext, as if from a client with the wrong key."""
     hello = b"\x05HELLO\1\0" + bytes(72) + os.urandom(32) + (1).to_bytes(8, "big") + os.urandom(80)
     return _greeting(b"CURVE") + b"\x04" + bytes((len(hello),)) + hello
 

@@ -1,7 +1,7 @@
 """Fetching chunks from peers: ``python -m benchmarks.transfer.wire [--json] [--rounds N] [--only SECTION]…``.
 
-The data plane's figures, each with a baseline from the same run; benchmarks/README.md explains them. Everything runs on
-one machine: agents are processes, and the network is loopback.
+Measures transfer throughput, latency and memory overhead, with baselines from the same run; benchmarks/README.md
+explains the results. Everything runs on one machine: agents are processes, and the network is loopback.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The baselines for transfers between agents: other ways to get the same bytes from another process on this host.
 
-Each is a context manager that yields a call, which transfers all bytes once. The servers are separate processes
-(`baseline_servers`). Target buffers are written beforehand, so that no baseline pays for page faults that a warm arena
-avoids. A baseline that is not installed raises `Skip`; ``make bench`` installs all that it can.
+Each baseline is a context manager that yields a function, which transfers all bytes once. The servers are separate
+processes (`baseline_servers`). Receive buffers are prefaulted, like an agent's RAM cache, so that their page faults are
+not timed. A baseline that is not installed raises `Skip`; ``make bench`` installs the baselines where possible.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from benchmarks.transfer.baseline_servers import pattern
 from tests.support.ports import free_port
 
 FOLDER = Path(__file__).parents[2] / ".venv" / "bench"
-"""Where ``make bench`` installs the baselines' packages, apart from those of the project's environment."""
+"""The directory where ``make bench`` installs baselines such as Mooncake, separate from kvmesh's dependencies."""
 START_TIMEOUT_S = 20.0
 REDIS_BUFFER_BYTES = 1 << 20
 
 
 @contextmanager
 def raw_tcp(chunk_bytes: int, count: int) -> Iterator[Call]:
-    """One TCP connection, recv_into of one chunk after the other. It checks nothing and keeps nothing."""
+    """Baseline: receive the chunks sequentially with ``recv_into`` on one TCP connection, without checksums."""
     with _baseline_process("raw", chunk_bytes, count) as (_, ready):
         into = np.ones(chunk_bytes * count, np.uint8).data
         with socket.create_connection(("127.0.0.1", ready["port"])) as connection:
@@ -55,7 +55,7 @@ def raw_tcp(chunk_bytes: int, count: int) -> Iterator[Call]:
 
 @contextmanager
 def redis_mget(chunk_bytes: int, count: int) -> Iterator[Call]:
-    """One MGET from a new redis-server without persistence. hiredis parses the reply.
+    """Baseline: read all chunks with one MGET from a new redis-server without persistence. hiredis parses the reply.
 
     The socket is read a MiB at a time straight into hiredis: faster than redis-py, which reads 64 KiB.
     """
@@ -98,7 +98,7 @@ def redis_mget(chunk_bytes: int, count: int) -> Iterator[Call]:
 
 @contextmanager
 def mooncake(chunk_bytes: int, count: int) -> Iterator[Call]:
-    """Mooncake's transfer engine over TCP: one batch of one-sided reads, a chunk each, between two processes."""
+    """Baseline: Mooncake's transfer engine reads from another process over TCP, in one batch with a read per chunk."""
     need_package("mooncake")
     with _one_sided("mooncake", chunk_bytes, count) as read:
         yield read
@@ -106,7 +106,7 @@ def mooncake(chunk_bytes: int, count: int) -> Iterator[Call]:
 
 @contextmanager
 def nixl(chunk_bytes: int, count: int) -> Iterator[Call]:
-    """NIXL's own Python API over UCX's tcp: one transfer with a descriptor a chunk, between two processes."""
+    """Baseline: NIXL reads from another process over TCP (UCX), in one transfer with a descriptor per chunk."""
     need_package("nixl_cu12")
     with _one_sided("nixl", chunk_bytes, count) as read:
         yield read
@@ -114,7 +114,10 @@ def nixl(chunk_bytes: int, count: int) -> Iterator[Call]:
 
 @contextmanager
 def _one_sided(kind: str, chunk_bytes: int, count: int) -> Iterator[Call]:
-    """Start a server that registers memory, and a reader process. Yields a call that has the reader read all of it."""
+    """Start the server and reader processes for `kind` ("mooncake" or "nixl").
+
+    Yields a function that makes the reader fetch the server's whole registered buffer.
+    """
     with (
         _baseline_process(f"{kind}-serve", chunk_bytes, count) as (_, ready),
         _baseline_process(f"{kind}-read", chunk_bytes, count, READING) as (reader, _),
@@ -137,7 +140,7 @@ def _one_sided(kind: str, chunk_bytes: int, count: int) -> Iterator[Call]:
 
 @contextmanager
 def memcpy(chunk_bytes: int, count: int) -> Iterator[Call]:
-    """One copy of the bytes, chunk by chunk, from memory to memory, both written before."""
+    """Baseline: copy the chunks one by one between two prefaulted buffers in this process."""
     source = pattern(chunk_bytes * count)
     target = np.ones(chunk_bytes * count, np.uint8)
 
@@ -150,8 +153,8 @@ def memcpy(chunk_bytes: int, count: int) -> Iterator[Call]:
 
 @contextmanager
 def zmq_round_trip(size: int, count: int = 1, *, curve: bool = False) -> Iterator[Call]:
-    """A DEALER's request to a ROUTER in another process, which replies with `count` frames of `size` bytes. With
-    `curve`, libzmq encrypts the connection."""
+    """Baseline: a ZeroMQ DEALER sends a request to a ROUTER in another process, which replies with `count` frames of
+    `size` bytes. With `curve`, libzmq encrypts the connection."""
     import zmq
 
     kind = "zmq-curve" if curve else "zmq"
@@ -179,7 +182,10 @@ def zmq_round_trip(size: int, count: int = 1, *, curve: bool = False) -> Iterato
 def _baseline_process(
     kind: str, chunk_bytes: int, count: int, cores: Collection[int] = SERVING
 ) -> Iterator[tuple[subprocess.Popen[str], dict[str, Any]]]:
-    """Start a process of `baseline_servers`. Yields it and its first JSON line. Its stderr is discarded."""
+    """Start the server or reader `kind` of `baseline_servers`, with its stderr discarded.
+
+    Yields the process and the JSON that it prints when it is ready.
+    """
     command = [sys.executable, "-m", "benchmarks.transfer.baseline_servers"]
     command += [kind, str(chunk_bytes), str(count), str(FOLDER)]
     with _process(command, cores, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -188,7 +194,7 @@ def _baseline_process(
 
 @contextmanager
 def _process(command: Sequence[str], cores: Collection[int], **pipes: Any) -> Iterator[subprocess.Popen[str]]:
-    """A process that is ended with the block."""
+    """Run `command` pinned to `cores`, and terminate the process when the ``with`` block exits."""
     libraries = [os.environ.get("LD_LIBRARY_PATH", ""), *map(str, (FOLDER / "debian").glob("**/*-linux-gnu"))]
     environment = os.environ | {"LD_LIBRARY_PATH": ":".join(filter(None, libraries))}
     with on(cores):
@@ -207,7 +213,7 @@ def _pipes(process: subprocess.Popen[str]) -> tuple[IO[str], IO[str]]:
 
 
 def _line(stdout: IO[str], kind: str) -> dict[str, Any]:
-    """The next JSON line; a library may print others between."""
+    """Parse the next JSON line of a subprocess's stdout, skipping other output such as library logs."""
     for line in stdout:
         if line.startswith("{"):
             document: dict[str, Any] = json.loads(line)
@@ -218,8 +224,8 @@ def _line(stdout: IO[str], kind: str) -> dict[str, Any]:
 def need_package(name: str) -> None:
     """Make a baseline's package importable, or raise `Skip`.
 
-    `FOLDER` goes last on the path, so that it shadows none of the project's packages. The package is not imported here,
-    since importing Mooncake starts threads.
+    The baselines' install directory goes last on `sys.path`, so that it shadows none of the project's packages. The
+    package is not imported here, since importing Mooncake starts threads.
     """
     if str(FOLDER) not in sys.path:
         sys.path.append(str(FOLDER))
@@ -228,7 +234,7 @@ def need_package(name: str) -> None:
 
 
 def _connect(port: int, process: subprocess.Popen[str]) -> socket.socket:
-    """A connection to a server that has just been started."""
+    """Connect to the newly started redis-server, retrying until it listens. Raises `Skip` on its exit or a timeout."""
     deadline = time.monotonic() + START_TIMEOUT_S
     while True:
         try:

@@ -1,7 +1,7 @@
 """The throughput from one agent to another, over TCP and over shared memory, compared with other transports.
 
-A client of the second agent gets chunks that the first one holds. Before each round, the fetched copies are deleted,
-which is not timed. kvmesh verifies each chunk's checksum within the measured time; no baseline does.
+A client of the receiving agent requests chunks that only the source agent caches. Before each round, the fetched copies
+are deleted, which is not timed. kvmesh verifies each chunk's checksum within the measured time; no baseline does.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ KIB = 1 << 10
 MIB = 1 << 20
 TOTAL = 256 * MIB
 CHUNK = 4 * MIB
-"""The KV cache of 256 tokens in a small production model; larger models have up to 32 MiB."""
+"""The chunk size in bytes: the KV cache of 256 tokens of a small production model. Larger models reach 32 MiB."""
 SHM = "shm"
 Baseline = Callable[[int, int], AbstractContextManager[Call]]
 
 
 def tcp(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """Chunks of 4 MiB over TCP, compared with a raw connection, Redis, Mooncake and NIXL."""
+    """Agent-to-agent throughput of 4 MiB chunks over TCP, compared with a raw socket, Redis, Mooncake and NIXL."""
     baselines: list[tuple[str, Baseline, float]] = [
         ("one raw TCP connection, recv_into", raw_tcp, 0.9),
         ("redis-server, MGET by hiredis", redis_mget, 4.0),
@@ -36,7 +36,7 @@ def tcp(rounds: int, total: int = TOTAL) -> list[Figure]:
 
 
 def shm(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """Chunks of 4 MiB between two agents of one host that may use shared memory."""
+    """The throughput of 4 MiB chunks between two agents of one host over shared memory, compared with memcpy."""
     baselines: list[tuple[str, Baseline, float]] = [("one memcpy of the same bytes", memcpy, 0.85)]
     return _compare(baselines, "agent to agent by shm", CHUNK, total // CHUNK, f"{SHM},{ZMQ_ONLY}", rounds)
 
@@ -45,9 +45,10 @@ def shm(rounds: int, total: int = TOTAL) -> list[Figure]:
 def fetching(
     chunk_bytes: int, count: int, transports: str, *, apart: bool = False, bulk: str | None = None
 ) -> Iterator[Prepared]:
-    """Start two agents, and yield a get of `count` remote chunks, as `fetched` builds it.
+    """Start two agents, and yield a timed action in which one fetches `count` chunks from the other.
 
-    `bulk` is passed to `agents`. With `apart`, each agent has its own cores, and this thread shares the reader's.
+    `bulk` is the agents' ``--bulk`` mode: "sealed" (encrypted) or "clear". With `apart`, the agents are pinned to
+    separate cores, and the calling thread shares the receiver's cores.
     """
     size = chunk_bytes * count
     memory = f"{max(2 * size, 64 * MIB) // MIB}MiB"
@@ -59,15 +60,15 @@ def fetching(
         get = fetched(holder, reader, chunk_bytes, count)
         by_shm = reader.mesh.stats()["transport"]["bytes_read_shm"]
         if by_shm != (size if SHM in transports else 0):
-            # A row's name states its transport, so skip the row if another transport was used.
+            # The agents did not use the requested transport, so the result would be mislabelled.
             raise Skip(f"with --transports {transports}, {by_shm} of {size} bytes went through shared memory")
         yield get
 
 
 def fetched(holder: Agent, reader: Agent, chunk_bytes: int, count: int) -> Prepared:
-    """Put `count` chunks at `holder`, and return a get of them at `reader`, which has already run once.
+    """Store `count` chunks on the agent `holder`, and return a timed action that fetches them to the agent `reader`.
 
-    Its `prepare` step releases and deletes the reader's copies.
+    The fetch runs once before this function returns. The action's `prepare` step deletes the reader's copies.
     """
     namespace = space(chunk_bytes)
     values = chunks(namespace, count)
@@ -93,7 +94,7 @@ def fetched(holder: Agent, reader: Agent, chunk_bytes: int, count: int) -> Prepa
 def _compare(
     baselines: list[tuple[str, Baseline, float]], name: str, chunk_bytes: int, count: int, transports: str, rounds: int
 ) -> list[Figure]:
-    """One row for each baseline, which runs in turns with our own read and with no other baseline."""
+    """Compare kvmesh's fetch throughput with each baseline in a separate interleaved run: one result per baseline."""
     size = chunk_bytes * count
     name = f"{name}, {size // MIB} MiB in chunks of {size_words(chunk_bytes)}"
     rows = []
@@ -113,5 +114,5 @@ def _compare(
 
 
 def size_words(size_bytes: int) -> str:
-    """A size in MiB or KiB, for a figure's name."""
+    """Format a byte count as whole MiB or KiB, such as "4 MiB"."""
     return f"{size_bytes // MIB} MiB" if size_bytes >= MIB else f"{size_bytes // KIB} KiB"

@@ -21,7 +21,7 @@ SAMPLE_INTERVAL_S = 0.001
 
 
 def latency(rounds: int, chunk_bytes: int = CHUNK) -> list[Figure]:
-    """The latency of a get of one remote chunk, compared with a bare ZeroMQ round trip."""
+    """The median and p99 latency of fetching one chunk from a peer, compared with a bare ZeroMQ round trip."""
     against = "a bare ZeroMQ round trip of the same bytes"
     with fetching(chunk_bytes, 1, ZMQ_ONLY, apart=True) as get, zmq_round_trip(chunk_bytes) as ask:
         times = samples(get, ask, rounds=rounds * GETS_A_ROUND)
@@ -35,12 +35,13 @@ def latency(rounds: int, chunk_bytes: int = CHUNK) -> list[Figure]:
 
 
 def memory(rounds: int, totals: tuple[int, ...] = MEMORY_TOTALS) -> list[Figure]:
-    """The memory beyond the arena that reads of each size need: holder and reader together, in new processes."""
+    """The memory overhead, in MiB, of a transfer of each size in `totals`: the peak RSS growth of a newly started
+    sender and receiver together, excluding their shared-memory KV caches."""
     return [_memory_of(total, min(rounds, MEMORY_READS)) for total in totals]
 
 
 def _memory_of(total: int, reads: int) -> Figure:
-    """The peak growth of both agents' memory during `reads` reads of `total` bytes."""
+    """The peak RSS growth of a sending and a receiving agent together, over `reads` transfers of `total` bytes."""
     namespace = space(MIB)
     count = total // MIB
     with agents(["a", "b"], memory=f"{total // MIB + 64}MiB", transports=ZMQ_ONLY) as (holder, reader):
@@ -61,7 +62,7 @@ def _memory_of(total: int, reads: int) -> Figure:
 
 
 class MemorySampler:
-    """A thread that samples the total `private_bytes` of some processes every millisecond, and keeps the peak."""
+    """A thread that samples the total RSS of `pids`, without shared memory, every millisecond and keeps the peak."""
 
     def __init__(self, pids: list[int]) -> None:
         self._pids = pids
@@ -71,7 +72,7 @@ class MemorySampler:
 
     @property
     def grown_bytes(self) -> int:
-        """The peak memory, minus the memory at the start of the block."""
+        """The processes' peak resident memory, minus their resident memory on entering the ``with`` block."""
         return self._peak - self._before
 
     def __enter__(self) -> MemorySampler:
@@ -92,9 +93,9 @@ class MemorySampler:
 
 
 def private_bytes(pid: int) -> int:
-    """A process's resident memory, excluding shared memory and thus its arena.
+    """A process's resident memory in bytes, excluding shared memory, where an agent keeps its KV cache.
 
-    The kernel keeps these counters, so reading them costs the process nothing; smaps_rollup walks all its pages.
+    Reading the counters in /proc/PID/status does not slow the process, whereas smaps_rollup would walk all its pages.
     """
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     kib = {name: int(rest.split()[0]) for name, _, rest in (line.partition(":") for line in lines) if "kB" in rest}

@@ -1,4 +1,4 @@
-"""The cost of encryption: transfers and calls between two nodes with a cluster key, and between two without."""
+"""The cost of encryption: transfer throughput and RPC latency, with and without a cluster key (shared secret)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ KEY = bytes(range(32))
 
 
 def bulk(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """The throughput of 4 MiB chunks, encrypted and with ``--bulk clear``."""
+    """The transfer throughput of 4 MiB chunks between authenticated agents, with encrypted and with unencrypted
+    (``--bulk clear``) payloads. The baselines are agents without authentication, and libzmq's CURVE."""
     count = total // CHUNK
     rows = []
     with fetching(CHUNK, count, ZMQ_ONLY, apart=True) as keyless:
@@ -38,7 +39,7 @@ def bulk(rounds: int, total: int = TOTAL) -> list[Figure]:
 
 
 def with_unauthenticated_peers(rounds: int, blocks: int = BLOCKS) -> list[Figure]:
-    """A get's latency and the holder's memory while unauthenticated connections load the holder's mesh port."""
+    """Fetch latency and the source agent's memory growth while 2,000 unauthenticated clients connect to that agent."""
     times: tuple[list[float], list[float]] = ([], [])
     with agents(["a", "b"], memory="64MiB", transports=ZMQ_ONLY, bulk="sealed") as (holder, reader):
         get = fetched(holder, reader, CHUNK, 1)
@@ -61,7 +62,7 @@ def with_unauthenticated_peers(rounds: int, blocks: int = BLOCKS) -> list[Figure
 
 
 def calls(rounds: int) -> list[Figure]:
-    """The time of small sequential calls, with and without encryption."""
+    """The total time of 100 sequential RPCs of 200 bytes, with and without encryption."""
     with _calling(ClusterKeys(lambda: (KEY,))) as encrypted, _calling(None) as keyless:
         name = f"{CALLS_A_ROUND} calls over an encrypted connection"
         return [timed(name, encrypted, "over an unencrypted one", keyless, goal_ratio=1 / 1.3, rounds=rounds)]
@@ -69,7 +70,10 @@ def calls(rounds: int) -> list[Figure]:
 
 @contextmanager
 def _calling(access: ClusterKeys | None) -> Iterator[Call]:
-    """Two transports of this process, and calls from one to the other."""
+    """Open two ZeroMQ transports in this process, encrypted if `access` is given.
+
+    Yields a function that sends `CALLS_A_ROUND` sequential echo RPCs from the first transport to the second.
+    """
     import asyncio
 
     async def echo(request: bytes) -> bytes:

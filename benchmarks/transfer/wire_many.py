@@ -1,6 +1,6 @@
-"""Concurrent transfers: two holders for one reader, and 32 readers of one holder.
+"""Concurrent transfers: one node fetching from two source nodes, and 32 simultaneous fetches from one source node.
 
-All processes share this machine, so the figures show how work is divided, not how fast a link is.
+All processes run on one machine, so the results show how bandwidth is shared, not the speed of a real network.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.support.ports import free_port
 
 MIB = 1 << 20
 LINK_BYTES_PER_S = 200e6
-"""Far below loopback's throughput, so that the throttled links are the bottleneck."""
+"""The simulated link bandwidth. It is far below loopback's throughput, so that the throttled link is the bottleneck."""
 LINK_TOTAL = 64 * MIB
 NODES = 4
 GETS_PER_NODE = 8
@@ -31,7 +31,7 @@ FAIRNESS_GOAL = 0.7
 def two_holders(
     rounds: int, total: int = LINK_TOTAL, link_bytes_per_s: float = LINK_BYTES_PER_S, chunk_bytes: int = MIB
 ) -> list[Figure]:
-    """One reader of two holders with half a link each, compared with one holder with the whole link.
+    """Fetch throughput from two source nodes with half the bandwidth each, compared with one at full bandwidth.
 
     The two cases use different chunks, so that each read has only its intended sources.
     """
@@ -71,23 +71,23 @@ def two_holders(
 def readers(
     rounds: int, total: int = READERS_TOTAL, nodes: int = NODES, gets: int = GETS_PER_NODE, chunk_bytes: int = MIB
 ) -> list[Figure]:
-    """Several nodes with several gets each read from one holder at once, each get another chain.
+    """Total throughput and fairness when `nodes` nodes each run `gets` concurrent fetches from one source node.
 
-    The baseline is one get of as many bytes. Fairness is of the gets of one round: the rate of the slowest, beside the
-    rate of the fastest, each from the common start to its own end.
+    Every fetch reads different chunks. The throughput baseline is a single fetch of the same total size. Fairness
+    compares the throughput of each round's slowest and fastest fetch, both timed from their common start.
     """
     namespace = space(chunk_bytes)
     chunks_per_get = total // (nodes * gets * chunk_bytes)
     names = ["holder", *(f"reader-{number}" for number in range(nodes))]
     with agents(names, memory=_memory(3 * total), transports=ZMQ_ONLY) as (holder, *reading):
-        # A node serves the chunks that it has fetched. No two nodes read the same chunk, so all come from the holder.
+        # Give each reading node different chunks. Otherwise readers could fetch from each other, bypassing the source.
         shared, whole = (chunks(namespace, chunks_per_get * nodes * gets, first) for first in (0, 10_000_000))
         for values in (shared, whole):
             assert holder.mesh.put(namespace, values, pin=True).stored == len(values)
             for agent in reading:
                 wait_until_known(agent.mesh, list(values))
 
-        # A get's keys need not start a prompt, so each get takes its own slice of one chain.
+        # `Mesh.get` accepts keys from the middle of a prompt, so each fetch takes a slice of one prompt's chunk keys.
         keys = list(shared)
         parts = [keys[first_key : first_key + chunks_per_get] for first_key in range(0, len(keys), chunks_per_get)]
         concurrent = ConcurrentGets(
@@ -124,19 +124,19 @@ def readers(
 
 
 def readers_together(rounds: int) -> list[Figure]:
-    """Run `readers` with all gets on one node, like an engine with many requests."""
+    """Throughput and fairness of 32 concurrent fetches by a single node, as for an engine with many requests."""
     return readers(rounds, nodes=1, gets=NODES * GETS_PER_NODE)
 
 
 class ConcurrentGets:
-    """Gets that start together, a thread each."""
+    """Runs several `Mesh.get` calls concurrently, each in its own thread, released together by a barrier."""
 
     def __init__(self, namespace: kvmesh.Namespace, gets: Sequence[tuple[kvmesh.Mesh, list[bytes]]]) -> None:
         self._namespace = namespace
         self._gets = gets
 
     def start_threads(self) -> None:
-        """Start the threads, which wait for `read`. This is not timed."""
+        """Start one thread per fetch, as untimed setup. The threads wait at a barrier until `read` is called."""
         self._start = threading.Barrier(len(self._gets) + 1)
         self._took: list[float] = []
         self._incomplete: list[str] = []
@@ -145,7 +145,7 @@ class ConcurrentGets:
             thread.start()
 
     def read(self) -> list[float]:
-        """The seconds that each get took from the common start."""
+        """Release all fetch threads at once, and wait for them to finish. Returns each fetch's duration in seconds."""
         self._start.wait()
         for thread in self._threads:
             thread.join()
@@ -165,7 +165,7 @@ class ConcurrentGets:
 
 
 def _fetch(mesh: kvmesh.Mesh, namespace: kvmesh.Namespace, chain: list[bytes]) -> Prepared:
-    """A get of all of `chain` from other nodes."""
+    """A timed action that fetches the chunk keys in `chain` from peers, after an untimed deletion of local copies."""
 
     def get() -> None:
         with mesh.get(namespace, chain, deadline_s=60) as hit:
