@@ -1,4 +1,4 @@
-"""A driver that feeds one `GossipMembership` in virtual time, and builders of its peers' messages."""
+"""A test driver that feeds events to one `GossipMembership` in virtual time, and builders of gossip messages."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def head_message(journal_head: Head) -> UserMessage:
 
 
 class GossipDriver:
-    """Drives the membership of node ``a`` in virtual time. The test supplies its peers' messages."""
+    """Runs the gossip membership of one node, named "a", in virtual time. The test supplies the peers' messages."""
 
     def __init__(self, keys: list[bytes] | None = None, *, journal: bool = True, now: float = 100.0) -> None:
         self.now = now
@@ -91,7 +91,7 @@ class GossipDriver:
         return actions
 
     def hear(self, *messages: Message, source: Endpoint = THERE) -> list[object]:
-        """Deliver one packet, and return the membership events that it causes."""
+        """Deliver `messages` in one gossip packet, and return the membership events that the node emits."""
         return events(self.feed(PacketReceived(source, messages)))
 
     def pull(self, state: bytes = b"") -> PushPull:
@@ -107,12 +107,12 @@ class GossipDriver:
             assert firings < 1000, "alarms without end"
             self.now = max(self.now, self.wake_at)
             for target, ping in sent(self.feed(TimerFired()), SwimPing):
-                self.hear(Ack(ping.seq), source=target)  # every ping is acked
+                self.hear(Ack(ping.seq), source=target)  # simulate healthy peers, which ack every ping
         self.now = until
         return self.done[before:]
 
     def heads_gossiped(self, seconds: float = 3.0) -> set[Head]:
-        """Run for `seconds`, and return the journal heads that were gossiped meanwhile."""
+        """Advance virtual time, and return the heads (digests of a node's chunk journal) gossiped meanwhile."""
         payloads = {message.payload for _, message in sent(self.run(seconds), UserMessage)}
         size = len(HEAD_PREFIX)
         return {Head.from_bytes(payload[size:]) for payload in payloads if payload.startswith(HEAD_PREFIX)}

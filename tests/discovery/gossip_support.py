@@ -1,4 +1,4 @@
-"""A gossip cluster on one event loop: in memory and virtual time, or on loopback sockets."""
+"""A test cluster of gossip nodes on one event loop, using a simulated LAN in virtual time or loopback sockets."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.lan import Lan
 from tests.support.virtual_time import run_in_virtual_time
 
 WAIT_S = 20.0
-"""The timeout for steps that take milliseconds on an idle machine."""
+"""The timeout when waiting for a membership or index update. Generous, to allow for a busy machine."""
 FAST = replace(
     KVMESH_LAN, probe_interval_s=0.05, probe_timeout_s=0.03, ping_interval_s=0.01, gossip_interval_s=0.02,
     suspect_ping_interval_s=0.02, reconnect_interval_s=0.1, push_pull_interval_s=0.5, stream_timeout_s=1.0,
@@ -30,7 +30,7 @@ FAST = replace(
 
 
 class Node:
-    """A transport, a gossip network, a journal and a `Discovery`, wired as in an agent."""
+    """A test node: a `Discovery` with its transport, gossip network and chunk journal, wired as in a kvmesh agent."""
 
     def __init__(self, network: GossipNetwork, mesh: MemoryNetwork, identity: Identity, peers: Sequence[str]) -> None:
         ip, _, port = identity.address.rpartition(":")
@@ -83,7 +83,7 @@ class Node:
 
 
 class GossipCluster:
-    """Starts the nodes of one test, in memory or on loopback. `end` stops them all."""
+    """Starts a test's gossip nodes: on a simulated LAN if `kind` is "memory", otherwise on loopback sockets."""
 
     def __init__(self, kind: str = "memory") -> None:
         self.lan = Lan() if kind == "memory" else None
@@ -103,7 +103,7 @@ class GossipCluster:
         members_file: Path | None = None,
         known: Sequence[Endpoint] = (),
     ) -> Node:
-        """Start a node with `join` as its seeds."""
+        """Start a node that joins the cluster through the seed nodes or addresses in `join`."""
         if self.lan is not None:
             network = self.lan.open(name, host=host, keyring=keyring, members_file=members_file)
         else:

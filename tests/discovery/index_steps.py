@@ -1,4 +1,7 @@
-"""A Hypothesis strategy for changes to a chunk index. A step is (operation, node, first chunk, count, tier mask)."""
+"""A Hypothesis strategy for sequences of updates to a `ChunkIndex`, which records which nodes hold each chunk.
+
+Each update is (operation, node name, index of the first chunk, number of chunks, bit mask of storage tiers).
+"""
 
 from hypothesis import strategies as st
 

@@ -18,11 +18,14 @@ from tests.support.waiting import wait_until_async
 
 E = TypeVar("E")
 WAIT_S = 10.0
-"""The timeout for steps that take milliseconds on an idle machine."""
+"""The timeout when waiting for a network event. Generous, to allow for a busy machine."""
 
 
 class RecordingNetwork:
-    """Records a gossip network's events. `on_pulled` responds to push/pulls, by default with `state`."""
+    """Records the events of a `GossipNetwork`, and responds to inbound push/pull requests with `state`.
+
+    A test can change the response by replacing the `on_pulled` callback.
+    """
 
     def __init__(self, network: GossipNetwork, state: PushPull) -> None:
         self.network = network
@@ -113,7 +116,7 @@ async def open_factory(kind: str) -> AsyncIterator[NetworkFactory]:
 
 
 def play(kind: str, scene: Callable[[NetworkFactory], Awaitable[None]]) -> None:
-    """Run `scene` with a `NetworkFactory`, then close its networks and assert that no task has leaked."""
+    """Run the async test body `scene`, then close the networks that it opened and assert that no task has leaked."""
 
     async def run() -> None:
         async with open_factory(kind) as factory:

@@ -33,16 +33,19 @@ def head(identity: Identity, seq: int = 0) -> bytes:
 
 
 class StaticDriver:
-    """Drives a static membership in virtual time. The peers in `answering`, keyed by address, respond to its pings."""
+    """Runs one `StaticMembership` (all-to-all pings instead of gossip) in virtual time.
+
+    Only the simulated peers that the test adds to `answering`, keyed by address, respond to pings.
+    """
 
     def __init__(self, *seeds: str) -> None:
         self.membership = StaticMembership(ME, seeds, head=lambda: None, random=Random(3))
         self.answering: dict[str, Identity] = {}
         self.known: list[str] = []
-        """The member addresses that peers list in their pongs."""
+        """The member addresses that the simulated peers list in their ping responses."""
         self.now = 100.0
         self.calls: list[SendCall] = []
-        """The calls in flight."""
+        """The outgoing RPCs that have neither received a response nor timed out."""
         self.sent_at: dict[object, float] = {}
         self.events: list[object] = []
         self.replies: list[object] = []
@@ -86,7 +89,7 @@ class StaticDriver:
                 self.feed(TimerFired())
 
     def run_while(self, state: MemberState) -> None:
-        """Advance time while member "a" is in `state`."""
+        """Advance virtual time until the peer named "a" leaves `state`."""
         for _ in range(400):
             if self.state() is not state:
                 return
@@ -101,7 +104,7 @@ class StaticDriver:
         return member.state if member else None
 
     def kinds(self) -> list[str]:
-        """Return the type names of the events since the last call, except `HeadReceived`."""
+        """Clear the recorded membership events and return their class names, omitting `HeadReceived` events."""
         kinds = [type(event).__name__ for event in self.events if not isinstance(event, HeadReceived)]
         self.events.clear()
         return kinds

@@ -1,4 +1,4 @@
-"""Helpers for the discovery tests: chunk keys, and a journal connected to a follower without a network."""
+"""Helpers for the discovery tests: chunk keys, and a harness that replicates a chunk journal without a network."""
 
 from __future__ import annotations
 
@@ -20,14 +20,15 @@ SIZE = 4096
 
 
 def key(number: int, first: int = 0) -> bytes:
-    """Build a chunk key. Its first byte, `first`, selects the fingerprint bucket."""
+    """Build a 32-byte chunk key. Its first byte, `first`, selects one of the 256 hash buckets of anti-entropy sync."""
     return bytes([first]) + number.to_bytes(31, "big")
 
 
 class Pair:
-    """A journal with its publisher, and a follower that replicates it into a map.
+    """Both ends of the replication of a journal, a node's log of admitted and evicted chunks.
 
-    The follower's requests wait in `requests` until the test responds to them.
+    A `Publisher` serves the journal, and a `Follower` copies it into a cluster index (`map`). The follower's requests
+    wait in `requests` until the test responds to them.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class Pair:
         self.restart()
 
     def restart(self) -> None:
-        """Restart the publishing node with a new epoch and an empty journal."""
+        """Simulate a restart of the publishing node: increment its epoch (generation number) and empty its journal."""
         self.epoch += 1
         self.journal = Journal("a", self.epoch, ring_entries=self.ring_entries)
         self.publisher = Publisher(self.journal, page_entries=self.page_entries)
@@ -71,14 +72,20 @@ class Pair:
         self.feed(HeadReceived("a", self.journal.head))
 
     def answer_to(self, request: CallFollowedNode) -> Answer | None:
-        """Return the publisher's response, or None for a long poll that it would hold. Both messages use the codec."""
+        """Return the publisher's response to a journal request, or None for a long poll that must wait for changes.
+
+        The request and the response are both encoded and decoded, as on a real network.
+        """
         message = decode_request(encode(request.message))
         assert isinstance(message, JournalRequest)
         answer = self.publisher.answer(message, self.now)
         return None if answer is None else decode_answer(encode(answer))
 
     def step(self) -> str | None:
-        """Respond to the latest request. Return the response's type name, or None if the request is held."""
+        """Respond to the follower's latest request, and return the class name of the response.
+
+        Return None if the request is a long poll that must wait for journal changes.
+        """
         request = self.requests[-1]
         answer = self.answer_to(request)
         if answer is None:
@@ -88,7 +95,10 @@ class Pair:
         return type(answer).__name__
 
     def settle(self) -> list[str]:
-        """Respond until the latest request is held or none is left. Return the responses' type names."""
+        """Respond to the follower's requests until none is left or a long poll must wait for journal changes.
+
+        Return the class names of the responses.
+        """
         kinds: list[str] = []
         while self.requests and (kind := self.step()) is not None:
             kinds.append(kind)

@@ -2,6 +2,6 @@
 
     python -m tests.fuzz --inputs 10000000 --processes 2
 
-`inputs` generates inputs from a seed, `checks` decodes each and checks the outcome, and `running` distributes batches
-over processes. A seed gives the same inputs with any number of processes.
+inputs.py generates inputs from a seed, checks.py decodes each input and checks the outcome, and running.py distributes
+batches of inputs over processes. A seed gives the same inputs with any number of processes.
 """

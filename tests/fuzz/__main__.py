@@ -39,7 +39,7 @@ def main() -> int:
 
 
 def show(report: Report, took_s: float) -> None:
-    """Print the table of outcomes, a summary and the first findings."""
+    """Print the number of inputs by decoder and outcome, a summary line, and the first few failing inputs."""
     targets = sorted({target for target, _ in report.outcomes})
     causes = sorted({cause for _, cause in report.outcomes})
     print("\n" + f"{'outcome':<16}" + "".join(f"{target:>12}" for target in targets))

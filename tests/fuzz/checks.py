@@ -1,10 +1,10 @@
 """Passes a fuzz input to its decoder, and checks the result.
 
-    outcome       ok, waiting (an incomplete stream), or the cause of a `WireError`. Anything else is a finding.
+    outcome       ok, waiting (an incomplete stream), or the cause of a `WireError`. Anything else is a bug.
     consistency   an accepted message survives a round trip; fragmenting a stream does not change its outcome
     memory        a sampled input allocates at most a base amount plus `MEMORY_FACTOR` times its length
 
-A finding is an `AssertionError`, or any unexpected exception of the decoder.
+A bug (a "finding") surfaces as an `AssertionError`, or as any unexpected exception of the decoder.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from .inputs import LABEL, Input, Inputs, Target
 OK = "ok"
 WAITING = "waiting"
 MEMORY_BASE_BYTES = 1 * MIB
-"""The base memory allowance of all inputs but streams. It covers the decoder's tables and a decompressed packet."""
+"""The fixed part of the memory limit for decoding a non-stream input: decoder tables and a decompressed packet."""
 MEMORY_FACTOR = 64
-"""The memory allowance per input byte: an empty msgpack map takes 1 byte on the wire and 64 in memory."""
+"""The bytes that a decoder may allocate per input byte: an empty msgpack map takes 1 on the wire and 64 in memory."""
 STREAM_MEMORY_BASE_BYTES = 3 * STREAM_BYTES_MAX
-"""The base memory allowance of a stream. It covers the growing buffer of decompressed data, and one copy."""
+"""The fixed part of the memory limit for decoding a TCP stream: a growing decompression buffer, and one copy of it."""
 LZW_OUTPUT_BYTES_MAX = PACKET_BYTES_MAX
 
 
 class Checks:
-    """Checks inputs against the codecs, with and without a cluster key and a label."""
+    """Runs fuzz inputs through the gossip decoders, with and without an encryption key and a memberlist label."""
 
     def __init__(self, inputs: Inputs) -> None:
         configurations = [(keyed, labelled) for keyed in (False, True) for labelled in (False, True)]
@@ -50,7 +50,10 @@ class Checks:
         self._plain = StreamCodec(None)
 
     def outcome(self, given: Input) -> str:
-        """Decode an input, and return `OK`, `WAITING` or the cause of its rejection. A finding raises an exception."""
+        """Decode a fuzz input. Return `OK`, `WAITING` (an incomplete stream) or the cause of the `WireError`.
+
+        Any exception that escapes indicates a bug in the codec.
+        """
         try:
             if given.target is Target.DECODE:
                 self._check_round_trip(decode(given.data))
@@ -71,7 +74,10 @@ class Checks:
         return OK
 
     def in_pieces(self, given: Input, rng: random.Random, outcome: str) -> None:
-        """Check that a fragmented stream has the same outcome as the whole. Only a rejection's cause may differ."""
+        """Check that decoding a stream in random fragments gives the same `outcome` as decoding it in one piece.
+
+        If the stream is rejected both ways, the two error causes may differ.
+        """
         cuts = sorted(rng.randrange(len(given.data) + 1) for _ in range(rng.choice((1, 3, 20))))
         pieces = [given.data[begins:ends] for begins, ends in zip([0, *cuts], [*cuts, len(given.data)], strict=True)]
         try:
@@ -84,7 +90,7 @@ class Checks:
         )
 
     def memory(self, given: Input) -> int:
-        """Return the peak memory of decoding an input, in bytes, and assert that it is within the allowance."""
+        """Return the peak bytes allocated to decode an input, and assert that they are within the memory limit."""
         tracemalloc.start()
         try:
             self.outcome(given)

@@ -1,7 +1,8 @@
-"""Generates fuzz inputs from a seed: mutations of valid messages, and random bytes.
+"""Generates fuzz inputs from a seed: mutations of valid gossip messages, and random bytes.
 
-A mutation before wrapping passes the CRC, encryption and label checks and reaches the inner decoders. A mutation after
-wrapping exercises those checks. This module uses the code under test only to encode valid messages.
+A message that is mutated before its CRC, encryption and label are added passes the checks of those layers, and reaches
+the inner decoders. A message that is mutated afterwards exercises the checks themselves. This module uses the code
+under test only to encode valid messages.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Target(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Input:
-    """One fuzz input. `keyed` and `labelled` select whether the receiving codec has a cluster key and a label."""
+    """A fuzz input. `keyed` and `labelled` select whether the decoder has an encryption key and a memberlist label."""
 
     target: Target
     data: bytes
@@ -57,14 +58,14 @@ class Input:
     labelled: bool = False
     answer: bool = False
     heavy: bool = False
-    """Whether the input is designed to use much memory. If so, its memory is always measured."""
+    """Whether the input is designed to make the decoder allocate much memory. If so, peak memory is always measured."""
 
     def __str__(self) -> str:
         return f"{self.target.name} keyed={self.keyed} labelled={self.labelled} answer={self.answer} {self.data.hex()}"
 
 
 class Inputs:
-    """The input generator. Each process has one, so that the corpus of valid messages is built once."""
+    """Generates fuzz inputs. Each process keeps one instance, so that the corpus of valid messages is built once."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -237,7 +238,7 @@ class Inputs:
         return bytes([7, len(parts)]) + lengths + b"".join(parts)
 
     def _encrypted(self, data: bytes, authenticated: bytes) -> bytes:
-        """Encrypt `data` with a random key of the keyring, in encryption version 0 or 1."""
+        """Encrypt `data` with a random key of the keyring, in version 0 or 1 of memberlist's encryption format."""
         version = self._random.random() < 0.9
         if not version:
             padding = 16 - len(data) % 16
@@ -260,7 +261,7 @@ class Inputs:
         return data
 
     def _long_stream(self) -> bytes:
-        """Return a push/pull or user message that announces far more data than it has, or contains oversized maps."""
+        """Return a push/pull or user message whose header overstates its size, or with oversized msgpack maps."""
         shape = self._random.random()
         if shape < 0.3:
             return b"\x06\x83\xa4Join\xc3\xa5Nodes\xcd\x1f\xff\xacUserStateLen\x00" + b"\x81\xa1a\x90" * 4000
@@ -272,11 +273,11 @@ class Inputs:
 
     @cached_property
     def _bombs(self) -> list[bytes]:
-        """Two decompression bombs: one exceeds a stream's limit with 14 MiB, the other a packet's with 240 KiB."""
+        """Two LZW bombs that expand to 14 MiB (over the stream size limit) and 240 KiB (over the packet size limit)."""
         return [lzw_zeros(2 * 3838), lzw_zeros(700)]
 
     def _msgpack(self, depth: int) -> bytes:
-        """A random value, with every type of msgpack, mostly well-formed."""
+        """Encode a random msgpack value of any type, nested at most `depth` levels deep. Some values are malformed."""
         choice = self._random.random()
         bits = self._random.getrandbits
 

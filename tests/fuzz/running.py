@@ -1,7 +1,7 @@
 """Runs batches of fuzz inputs, in this process or in worker processes, and sums up their outcomes.
 
 A worker's address space may grow by only `MEMORY_ADDED_BYTES` after its warm-up. An input that needs more raises
-`MemoryError`, which is a finding.
+`MemoryError`, which is reported as a bug.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from .inputs import Inputs, Target
 BATCH_INPUTS = 1000
 BATCHES_PER_TASK = 20
 MEMORY_SAMPLE = 97
-"""Measuring memory is slow, so it is done for one input in this many, and for every `heavy` input."""
+"""Peak memory is slow to measure, so it is checked only for every Nth fuzz input, and for inputs marked `heavy`."""
 PIECES_SAMPLE = 7
-"""One stream in this many is also fed in fragments."""
+"""One in this many TCP stream inputs is decoded a second time, split into random fragments."""
 MEMORY_ADDED_BYTES = 256 * MIB
 
 
@@ -38,10 +38,10 @@ class Report:
 
     inputs: int = 0
     outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """The number of inputs, by target and outcome."""
+    """The number of fuzz inputs, by decoder name and outcome (such as "ok", or the cause of a rejection)."""
     findings: list[str] = field(default_factory=list)
     peak_bytes: int = 0
-    """The highest peak memory among the measured inputs."""
+    """The most memory that decoding one input allocated, among the inputs whose memory was measured."""
     slowest_s: float = 0.0
 
     def add(self, other: Report) -> None:
@@ -54,7 +54,7 @@ class Report:
 
 
 class Runner:
-    """Runs batches in this process."""
+    """Generates and checks batches of fuzz inputs in the current process."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -62,7 +62,7 @@ class Runner:
         self._checks = Checks(self._inputs)
 
     def run(self, batch: int, inputs: int = BATCH_INPUTS) -> Report:
-        """Check the first `inputs` inputs of a batch."""
+        """Generate the fuzz batch with the number `batch`, and check its inputs, stopping after `inputs` of them."""
         report = Report()
         rng = random.Random(batch)
         clock = time.perf_counter
@@ -76,7 +76,7 @@ class Runner:
                     self._checks.in_pieces(given, rng, outcome)
                 if given.heavy or number % MEMORY_SAMPLE == 0:
                     report.peak_bytes = max(report.peak_bytes, self._checks.memory(given))
-            except Exception:  # noqa: BLE001 - any exception is a finding
+            except Exception:  # noqa: BLE001 - any exception is reported as a bug
                 outcome = "FINDING"
                 replay = f"python -m tests.fuzz --seed {self._seed} --first-batch {batch} --inputs {BATCH_INPUTS}"
                 report.findings.append(f"{replay}   # number {number}\n{given}\n{traceback.format_exc()}")
@@ -86,7 +86,7 @@ class Runner:
 
 
 def run_here(seed: int, inputs: int, first_batch: int = 0) -> Report:
-    """Check `inputs` inputs in this process."""
+    """Run the fuzzer in the current process, for the given number of inputs."""
     runner = Runner(seed)
     report = Report()
     batch = first_batch
@@ -117,7 +117,7 @@ def _task(batches: list[int]) -> Report:
 
 
 def run_processes(seed: int, inputs: int, first_batch: int, processes: int, seconds: float | None) -> Iterator[Report]:
-    """Check inputs in worker processes. Yield the cumulative report whenever a task finishes."""
+    """Run the fuzzer in worker processes. Yield the cumulative report whenever a worker finishes a group of batches."""
     report = Report()
     deadline = time.monotonic() + seconds if seconds else None
     count = -(-inputs // BATCH_INPUTS)

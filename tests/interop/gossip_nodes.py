@@ -1,6 +1,7 @@
-"""Many discovery nodes in one process, each with its own gossip sockets: a test host can run only a few real agents.
+"""Runs many discovery nodes in one process, because a test host can run only a few kvmesh agent processes.
 
-The nodes replicate journals as agents do, but call each other directly instead of through a transport.
+Each node gossips on its own sockets. The nodes replicate their chunk journals as agents do, but through direct function
+calls instead of a transport.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tests.support.waiting import wait_until_async
 
 
 class GossipNodes:
-    """Discovery nodes on one event loop, by name."""
+    """A group of `Discovery` nodes that share one event loop and gossip over loopback."""
 
     def __init__(self, keyring: bytes) -> None:
         self._key = keyring
@@ -54,7 +55,7 @@ class GossipNodes:
             await self.stop(name)
 
     def admit(self, name: str, number: int) -> None:
-        """Add chunk `number` to a node's journal."""
+        """Record in the journal of node `name` that it holds test chunk `number` in RAM."""
         self.journals[name].admit(key(number), SPACE, SIZE, "ram")
 
     def states(self, name: str) -> dict[str, str]:

@@ -20,7 +20,7 @@ KINDS = ("clear", "encrypted")
 
 
 class MixedCluster:
-    """Starts kvmesh and Serf agents that share one cluster key, or have none."""
+    """Starts kvmesh and Serf agents that encrypt gossip with the same `key`. An empty key disables encryption."""
 
     def __init__(self, folder: Path, key: str, stack: ExitStack) -> None:
         self.folder = folder

@@ -1,8 +1,10 @@
-"""``python -m tests.sim``: simulate discovery in virtual time. Exits with 1 if a seed fails or a goal is missed.
+"""``python -m tests.sim``: simulate node discovery in virtual time.
+
+Exits with 1 if a fault scenario fails or a benchmark goal is missed.
 
 --seeds 200           run 200 seeded fault scenarios, and print a summary
 --first N --seeds 1   replay the scenario of seed N
---figures quick       measure gossip's latency and bandwidth, by profile
+--figures quick       measure gossip's latency and bandwidth, for each profile of gossip settings
 (no options)          200 seeds with gossip, 60 with static membership, and the quick measurements
 --short               60 and 20 seeds, and the quick measurements of the "lan" profile: for CI
 """
@@ -67,7 +69,7 @@ def main(arguments: list[str] | None = None) -> int:
     return 0 if passed else 1
 
 
-# --- chaos -----------------------------------------------------------------------------------------------------------
+# --- fault scenarios -------------------------------------------------------------------------------------------------
 
 
 def _chaos(count: int, membership: str, options: argparse.Namespace) -> bool:
@@ -109,7 +111,10 @@ def _run_seeds(jobs: list[tuple[int, int, float, str]], processes: int) -> Itera
 
 
 def run_seed(job: tuple[int, int, float, str]) -> Report:
-    """Run one seed's scenario. An exception is recorded as a problem in its report."""
+    """Run the fault scenario for `job`: (random seed, node count, packet loss rate, membership type).
+
+    An exception is not raised, but recorded in the report's `problems`.
+    """
     seed, nodes, loss, membership = job
     scenario = Scenario(seed, nodes=nodes, loss=loss, membership=membership)
     try:
@@ -137,7 +142,7 @@ def _chaos_table(reports: list[Report]) -> list[tuple[str, ...]]:
     return rows
 
 
-# --- figures ---------------------------------------------------------------------------------------------------------
+# --- gossip benchmarks -----------------------------------------------------------------------------------------------
 
 
 def _figures(options: argparse.Namespace) -> bool:

@@ -1,4 +1,4 @@
-"""A simulated cluster for measurements. Its nodes have no journals or maps, so a thousand fit into one process.
+"""A simulated cluster for gossip benchmarks. Nodes run only membership, so a thousand fit into one process.
 
 Nodes join through a running member, by the real protocol. The cluster then runs until it is idle: all broadcast queues
 are empty. Measurements run in forks of the process, so that each starts from the same idle cluster.
@@ -35,7 +35,7 @@ class Cluster:
         self.network = Network(self.event_queue, self.random, NetworkFaults(delay_s=DELAY_S), wire)
         self.nodes: list[Node] = []
         self.watchers: list[Callable[[Node, object], None]] = []
-        """Callbacks for every membership event, with the node that emitted it."""
+        """Callbacks that are called as `callback(node, event)` whenever a node emits a membership event."""
         self._kind = gossip_kind(profile)
         self._starts = 0
 
@@ -90,7 +90,10 @@ class Cluster:
 
 
 def alive_at(node: Node) -> set[str]:
-    """Return the names that `node` sees alive, including its own. `members()` is too slow for 1,000 nodes."""
+    """Return the names of the members that `node` sees as alive, including itself.
+
+    Reads the SWIM member table directly, because `Membership.members()` is too slow for 1,000 nodes.
+    """
     return {known.name for known in swim_of(node).table if known.state is NodeState.ALIVE}
 
 
@@ -111,7 +114,7 @@ class FalseDeaths:
     def __init__(self, cluster: Cluster) -> None:
         self._by_name = {node.name: node for node in cluster.nodes}
         self.reports: list[tuple[float, str, str]] = []
-        """The time, the reporting node and the accused node of each false failure."""
+        """(time, reporting node, accused node) for each time that a running node was declared failed."""
         self._cluster = cluster
         cluster.watchers.append(self._on_notice)
 

@@ -14,17 +14,17 @@ class EventQueue:
     def __init__(self) -> None:
         self.now = 1000.0
         self.events = 0
-        """The number of calls run so far."""
+        """The number of scheduled callbacks that have run so far."""
         self._heap: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
         self._numbers = itertools.count()
 
     def at(self, when: float, call: Callable[..., object], *arguments: Any) -> None:
-        """Run `call` at `when`, or now if that is past."""
+        """Schedule `call` for the virtual time `when`, or for the current time if `when` has passed."""
         now = self.now
         heapq.heappush(self._heap, (max(now, when), next(self._numbers), call, arguments))
 
     def after(self, delay_s: float, call: Callable[..., object], *arguments: Any) -> None:
-        """Run `call` in `delay_s`."""
+        """Schedule `call` to run after `delay_s` virtual seconds."""
         self.at(self.now + delay_s, call, *arguments)
 
     def run_until(self, end: float) -> None:

@@ -1,4 +1,4 @@
-"""Plans and runs the simulator's measurements of gossip, for one or more profiles.
+"""Plans and runs the simulated gossip benchmarks, for one or more profiles (presets of gossip settings).
 
 A plan expands into independent jobs, which run in parallel processes. A job builds a cluster of one size and profile.
 If it has several measurements, it forks for each, so that all start from the same idle cluster. The results are rows
@@ -31,7 +31,7 @@ from tests.sim.wire import Counted
 PROPAGATION_S_MAX = 2.0
 DETECTION_S_MAX = 5.0
 EGRESS_GROWTH_MAX = 1.5
-"""The goal for the ratio of an idle node's egress in the largest cluster to that in the smallest."""
+"""The limit on an idle node's gossip bytes per second in the largest cluster, relative to the smallest cluster."""
 ONE_WAY_CHANGES_MAX = 1.0
 HEALED_S_MAX = 5.0
 """The time allowed for recovery from a partition, in addition to one push/pull interval."""
@@ -39,7 +39,7 @@ HEALED_S_MAX = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One measured value. `goal` is its upper limit, if it has one."""
+    """One benchmark result. `goal` is the highest acceptable `value`, or None if there is no limit."""
 
     name: str
     profile: str
@@ -49,7 +49,7 @@ class Row:
 
     @property
     def is_met(self) -> bool:
-        """Whether the value meets its goal, or has none."""
+        """Whether the measured value is at most `goal`. True if there is no goal."""
         return self.goal is None or self.value <= self.goal
 
 
@@ -58,16 +58,16 @@ class Plan:
     """The cluster sizes, loss rates and durations to measure."""
 
     sizes: tuple[int, ...]
-    """The cluster sizes at which the propagation of journal changes and joins is measured."""
+    """The cluster sizes at which to time how fast gossip spreads a node's cache update, and a new node's join."""
     losses: tuple[float, ...]
     crash_sizes: tuple[int, ...]
     egress_sizes: tuple[int, ...]
     busy_sizes: tuple[int, ...]
-    """The cluster sizes at which egress is measured with every journal changing each second, the costliest case."""
+    """The cluster sizes at which to measure gossip bandwidth while every node's cache contents change once a second."""
     hours: float
     long_size: int
     long_parts: int
-    """The number of jobs among which the long run's `hours` are divided."""
+    """The number of parallel jobs that share the `hours` of the long simulation with packet loss."""
     changes: int = 20
     joins: int = 5
     crashes: int = 10
@@ -89,7 +89,10 @@ Result = list[Row] | LongRun
 
 
 def figures(plan: Plan, profiles: Iterable[str], *, processes: int, seed: int = 1, only: str = "") -> list[Row]:
-    """Run the jobs whose title contains `only`, and return their rows sorted by name. Progress goes to stderr."""
+    """Run the benchmark jobs whose title contains `only`, and return their results sorted by name.
+
+    Progress is printed to stderr.
+    """
     jobs = [job for profile in profiles for job in _jobs(plan, profile, seed) if only in job[0]]
     begin = time.monotonic()
     rows = list[Row]()
@@ -113,7 +116,7 @@ def _print_progress(text: str) -> None:
 
 
 def _jobs(plan: Plan, profile: str, seed: int) -> Iterator[Job]:
-    """Yield the jobs of one profile, longest first."""
+    """Yield the benchmark jobs of one gossip profile as (title, function, arguments), slowest first."""
     for part in range(plan.long_parts):
         hours = plan.hours / plan.long_parts
         yield f"{profile} long run {part + 1}", _long_job, (profile, plan.long_size, hours, seed + part)
@@ -288,7 +291,7 @@ def _long_rows(profile: str, size: int, run: LongRun) -> list[Row]:
 
 
 def growth_rows(rows: list[Row]) -> list[Row]:
-    """Return, for each profile, the ratio of an idle node's egress in the largest cluster to that in the smallest."""
+    """Return, per gossip profile, an idle node's bytes per second in the largest cluster over that in the smallest."""
     found = []
     for profile in dict.fromkeys(row.profile for row in rows):
         idle = [row.value for row in rows if row.profile == profile and row.name.startswith("bytes sent, ")

@@ -1,4 +1,4 @@
-"""Measures how long membership and the cluster maps take to converge after a network partition heals."""
+"""Measures how long membership and the nodes' chunk indexes take to converge after a network partition heals."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ class Healed:
     alive_s: float
     """The time until every node sees all others as alive."""
     equal_s: float
-    """The time until, in addition, every node's map matches its peers' journals."""
+    """The time until all nodes see each other as alive, and every node's index lists exactly its peers' chunks."""
     split_seen: bool
-    """Whether each half had declared the other failed during the partition."""
+    """Whether, by the end of the partition, every node had declared all nodes on the other side failed."""
 
 
 def split_and_heal(size: int, profile: Profile, *, seed: int, for_s: float, loss: float = 0.0) -> Healed:
-    """Partition a cluster into halves for `for_s` while its journals change, then measure the recovery."""
+    """Partition a cluster into halves for `for_s` while its nodes keep adding chunks, then time the recovery."""
     random = Random(seed)
     event_queue = EventQueue()
     network = Network(event_queue, random, NetworkFaults())

@@ -1,9 +1,9 @@
-"""The invariants of a fault scenario, and the checks of each process at its end.
+"""The invariants that are checked during a simulated fault scenario, and the final checks of each process.
 
 At all times, in every process:
-    a member's epoch never decreases (delayed messages of an earlier run are ignored)
-    a higher epoch empties that member's replica in the map at once
-    the incarnation that the process gossips for one run of a member never decreases
+    a member's epoch (its process generation) never decreases: delayed messages from before a restart are ignored
+    a higher epoch immediately removes that member's old chunks from the cluster index
+    the incarnation that the process gossips for one epoch of a member never decreases
     no name conflict is reported, because a scenario runs one process per name at a time
 """
 
@@ -26,24 +26,27 @@ PACKET_BYTES_MAX = 1400
 
 
 class Invariants:
-    """Checks the invariants during a scenario, and reports violations through `expect(holds, problem)`."""
+    """Checks that epochs and incarnations never decrease, no names conflict, and a restart clears a node's chunks.
+
+    An epoch is a node's process generation. Violations are reported by calling `expect(False, description)`.
+    """
 
     def __init__(self, event_queue: EventQueue, expect: Callable[[bool, str], None]) -> None:
         self._event_queue = event_queue
         self._expect = expect
         self._epochs: dict[Node, dict[str, int]] = {}
         self._gossiped: dict[Node, dict[str, tuple[int, int]]] = {}
-        """By sender and member name: the highest epoch and incarnation that the sender has gossiped."""
+        """By sender and member: the highest (process generation, SWIM incarnation) that the sender has gossiped."""
         self._to_check: list[str] = []
-        """The members whose replicas are checked once the current event has been handled."""
+        """The members that just joined or changed. `on_event` checks the cluster index for their pre-restart chunks."""
 
     def on_start(self, node: Node) -> None:
-        """Begin tracking a new process."""
+        """Begin tracking the members' process generations and incarnations that a new process sees and gossips."""
         self._epochs[node] = {}
         self._gossiped[node] = {}
 
     def on_notice(self, viewer: Node, event: object) -> None:
-        """Check a membership event for a name conflict or a decreasing epoch."""
+        """Report a violation if `event` is a node name conflict, or lowers a member's epoch (process generation)."""
         if isinstance(event, Conflict):
             self._report(f"{viewer.name} saw a conflict of names: {event}")
         elif isinstance(event, (MemberJoined, MemberChanged)):
@@ -56,10 +59,10 @@ class Invariants:
             self._to_check.append(name)
 
     def on_event(self, viewer: Process) -> None:
-        """After an event, check that `viewer` has no chunks from an earlier epoch of a changed member."""
+        """Check that `viewer`'s cluster index has dropped the old chunks of any member that it just saw restart."""
         while self._to_check:
             name = self._to_check.pop()
-            if viewer.leaving:  # a leaving process has stopped replicating journals
+            if viewer.leaving:  # a leaving process has stopped updating its cluster index
                 continue
             table = viewer.map.replica(name)
             epoch = self._epochs[viewer].get(name, 0)
@@ -68,7 +71,7 @@ class Invariants:
                              f"it is at {epoch}")  # fmt: skip
 
     def on_packet(self, sender: Node, messages: Iterable[Message]) -> None:
-        """Check that a packet has no claim older than one that `sender` has already gossiped."""
+        """Check that no alive, suspect or dead message is older than `sender`'s earlier gossip about that member."""
         gossiped = self._gossiped[sender]
         for message in messages:
             if isinstance(message, (Alive, Suspect, Dead)):
@@ -83,7 +86,10 @@ class Invariants:
                 gossiped[name] = max(before, (epoch, message.incarnation))
 
     def check_final_state(self, process: Process, network: Network) -> None:
-        """Check that all packets were valid, and that `process` has a timer set and has leaked no state."""
+        """Check that no packet was oversized or undecodable, and that `process` still has a timer set.
+
+        Also check that the process has not accumulated timers, broadcasts, indirect pings or push/pulls.
+        """
         self._expect(network.largest_packet_bytes <= PACKET_BYTES_MAX, f"{network.largest_packet_bytes} B in a packet")
         unreadable = network.unreadable + (network.wire.left_out if network.wire is not None else 0)
         self._expect(unreadable == 0, f"{unreadable} packets and messages could not be read")
@@ -111,7 +117,7 @@ def _epoch(message: Alive) -> int:
 
 
 def differences(viewer: Process, running: list[Process]) -> list[str]:
-    """List the differences between `viewer`'s map and the journals of the other running processes."""
+    """List the differences between `viewer`'s cluster index and the chunks that the other running processes hold."""
     problems = []
     for owner in running:
         if owner is viewer:

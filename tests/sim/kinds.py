@@ -14,7 +14,7 @@ from tests.sim.process import Kind, Node, Process
 
 
 def static_kind(node: Node, random: Random) -> Membership:
-    """Create a static membership for `node`."""
+    """Create a membership for `node` that uses all-to-all pings instead of gossip."""
     return StaticMembership(node.start.identity, node.start.seeds, head=lambda: _head_of(node), random=random)
 
 
@@ -24,7 +24,7 @@ def gossip_kind(
     encrypted: bool = False,
     membership_class: type[GossipMembership] = GossipMembership,
 ) -> Kind:
-    """Return a factory of gossip memberships with `profile`."""
+    """Return a factory that creates a simulated node's gossip membership, with the timing settings in `profile`."""
     overhead_bytes = packet_codec.overhead_bytes(encrypted, "")
 
     def make(node: Node, random: Random) -> Membership:

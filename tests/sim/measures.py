@@ -1,6 +1,6 @@
 """Measurements of a simulated cluster. Each function needs a fresh, idle cluster, and modifies it.
 
-    journal_changes   the time until the other nodes learn of a journal change
+    journal_changes   the time until the other nodes learn of a change in a node's journal (its log of cached chunks)
     joins             the time until the other nodes learn of a new node
     crashes           the time until each other node declares a crashed node failed
     egress            the bytes that a node sends per second
@@ -23,7 +23,7 @@ from tests.sim.process import Node
 from tests.sim.slowness import Stalls
 
 WARM_UP_S = 30.0
-"""How long a lossy network runs before a measurement, so that gossip already carries suspicions and refutations."""
+"""How long to simulate packet loss before measuring, so that gossip already carries suspicions and refutations."""
 NEVER_S = float("inf")
 DUPLICATION = 0.05
 LATE = 0.05
@@ -46,31 +46,31 @@ def quantile(values: Sequence[float], share: float) -> float:
 
 @dataclass
 class Spread:
-    """The propagation of one update to `wanted` nodes: the delay after which each learned of it."""
+    """The propagation of one gossiped update to `wanted` nodes. `delays_s` has the delay at each node reached."""
 
     started_at: float
     wanted: int
     delays_s: list[float] = field(default_factory=list)
 
     def until(self, share: float) -> float:
-        """Return the delay until the fraction `share` of the nodes had the update, or `NEVER_S`."""
+        """Return the seconds until the fraction `share` of the nodes had the update, or infinity if too few got it."""
         needed = max(1, -(-int(self.wanted * share * 1000) // 1000))
         ordered = sorted(self.delays_s)
         return ordered[needed - 1] if len(ordered) >= needed else NEVER_S
 
 
 class Rumours:
-    """Measures how fast journal heads propagate."""
+    """Measures how fast gossip spreads a node's new head: the digest of its journal of cached chunks."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.spreads: list[Spread] = []
         self._cluster = cluster
         self._open: dict[str, tuple[int, Spread, set[str]]] = {}
-        """By node name: the sequence number of the head being timed, its `Spread`, and the nodes that have it."""
+        """The updates being timed, by origin node: (sequence number, measured delays, names of the nodes reached)."""
         cluster.watchers.append(self._on_notice)
 
     def start(self, node: Node) -> Spread:
-        """Change the journal of `node`, and start timing its new head."""
+        """Simulate a change in the cache contents of `node`, and start timing the spread of the update by gossip."""
         spread = Spread(self._cluster.event_queue.now, len(self._cluster.nodes) - 1)
         self.spreads.append(spread)
         seq = 1 if node.head is None else node.head.seq + 1
@@ -89,7 +89,7 @@ class Rumours:
 def journal_changes(
     cluster: Cluster, loss: float, *, changes: int, every_s: float = 1.0, watch_s: float = 30.0
 ) -> list[Spread]:
-    """Change the journals of `changes` random nodes in turn, and time the propagation of each change."""
+    """Simulate a cache update on each of `changes` random nodes, `every_s` apart, and time how gossip spreads each."""
     cluster.network.faults = lossy_faults(loss) if loss else NetworkFaults()
     if loss:
         cluster.event_queue.run_for(WARM_UP_S)
@@ -141,7 +141,7 @@ def _until_all_know(cluster: Cluster, spreads: list[Spread], within_s: float) ->
 
 
 def crashes(cluster: Cluster, loss: float, *, count: int, every_s: float, watch_s: float = 60.0) -> list[float]:
-    """Crash `count` nodes in turn. Return each survivor's detection time for each crash, or `NEVER_S` if undetected."""
+    """Crash `count` nodes in turn. Return each survivor's detection time for each crash, or infinity if undetected."""
     cluster.network.faults = lossy_faults(loss) if loss else NetworkFaults()
     if loss:
         cluster.event_queue.run_for(WARM_UP_S)
@@ -169,9 +169,9 @@ def crashes(cluster: Cluster, loss: float, *, count: int, every_s: float, watch_
 
 
 def egress(cluster: Cluster, changes_per_s: float, *, for_s: float, warm_up_s: float = 5.0) -> float:
-    """Return the bytes sent per node and second, at `changes_per_s` journal changes in the whole cluster.
+    """Return the gossip bytes sent per node and second, at `changes_per_s` cache updates in the whole cluster.
 
-    The cluster needs a `Wire`, which counts the bytes.
+    The cluster must have been created with a `wire`; otherwise packet bytes are not counted.
     """
     begin = cluster.event_queue.now
 
@@ -201,11 +201,11 @@ class OneWay:
     """The effects of a one-way partition between two nodes."""
 
     pair_changes_per_minute: float
-    """The rate of state changes that either node of the pair reported for the other, whichever is higher."""
+    """How often one of the two partitioned nodes saw the other's member state change; the higher of the two rates."""
     worst_changes_per_minute: float
-    """The highest rate of state changes that any node reported for a node of the pair."""
+    """The highest rate at which any node saw the member state of one of the two partitioned nodes change."""
     failures: int
-    """How often any node declared a node of the pair failed."""
+    """How many times any node declared one of the two partitioned nodes failed."""
 
 
 def one_way(cluster: Cluster, loss: float, *, minutes: float) -> OneWay:
@@ -243,15 +243,15 @@ class Stopped:
     """The effects of pausing and resuming one node."""
 
     failures_by_it: int
-    """The number of false failures that the paused node reported."""
+    """How many times the paused node wrongly declared a running peer failed."""
     failures_of_others: int
-    """The number of false failures that the other nodes reported for each other."""
+    """How many times a node that was never paused wrongly declared another such node failed."""
     alive_again_s: float
     """The time from SIGCONT until the paused node and all others see each other as alive."""
 
 
 def stopped(cluster: Cluster, loss: float, *, for_s: float) -> Stopped:
-    """Pause a random node for `for_s`, as with SIGSTOP and SIGCONT, and measure the effects."""
+    """Pause a random node for `for_s`, as with SIGSTOP. Count false failure detections, and time the recovery."""
     cluster.network.faults = lossy_faults(loss) if loss else NetworkFaults()
     if loss:
         cluster.event_queue.run_for(WARM_UP_S)
@@ -269,7 +269,7 @@ def stopped(cluster: Cluster, loss: float, *, for_s: float) -> Stopped:
 
     recovered = cluster.event_queue.run_until_true(has_recovered, within_s=120.0)
     took_s = cluster.event_queue.now - at if recovered else NEVER_S
-    cluster.event_queue.run_for(60.0)  # include delayed false failures
+    cluster.event_queue.run_for(60.0)  # wait for any late false failure detections, so that they are counted
     reports = [(viewer, name) for _, viewer, name in deaths.reports]
     return Stopped(
         failures_by_it=sum(viewer == victim.name for viewer, _ in reports),
@@ -287,14 +287,14 @@ class LongRun:
 
     hours: float
     deaths_healthy: int = 0
-    """False failures of healthy nodes. Each counts once, however many nodes reported it."""
+    """How many times a healthy node was wrongly declared failed. An incident counts once, however many nodes saw it."""
     deaths_slow: int = 0
-    """False failures of nodes that were slow at the time, or shortly before."""
+    """How many times a running node was wrongly declared failed during or shortly after a period of CPU starvation."""
     reports_healthy: int = 0
-    """False failures of healthy nodes, counted once per report."""
+    """How many times a healthy node was wrongly declared failed, counting each observer's report separately."""
     reports_slow: int = 0
     t50_s: list[float] = field(default_factory=list)
-    """For one journal change per minute: the time until half of the nodes had learned of it."""
+    """For each timed cache update (one per minute): the time until gossip had spread it to half of the nodes."""
     t99_s: list[float] = field(default_factory=list)
     t100_s: list[float] = field(default_factory=list)
     packets: int = 0
@@ -321,7 +321,10 @@ SAME_DEATH_S = 30.0
 
 
 def long_run(cluster: Cluster, loss: float, *, hours: float) -> LongRun:
-    """Run for `hours` with packet loss and slow nodes. Count false failures, and time one journal change per minute."""
+    """Simulate `hours` of packet loss, with some nodes intermittently starved of CPU.
+
+    Count false failure detections, and time how fast gossip spreads one cache update per minute.
+    """
     cluster.network.faults = lossy_faults(loss)
     event_queue = cluster.event_queue
     random = cluster.random

@@ -2,8 +2,8 @@
 
 All faults come from one seeded random source. `tests.sim.streams` simulates TCP streams; this module carries:
 
-    packets         gossip between endpoints: as objects, or with an `Encoded` wire as bytes of the product's codec
-    mesh messages   calls of followers and of the static membership between transport addresses, always as bytes
+    packets         UDP gossip: as Python objects, or as encoded bytes if `wire` is a `tests.sim.wire.Encoded`
+    RPC messages    RPCs between transport addresses (journal replication, static membership's pings), always as bytes
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ class NetworkFaults:
     """The fraction of messages that are delayed by up to `late_s` more, which reorders them."""
     late_s: float = 1.0
     forgotten: float = 0.0
-    """The fraction of stream results that never reach the state machine, as with a bug in the driver."""
+    """The fraction of TCP streams whose response or error is never reported to SWIM, as with a bug in the I/O layer."""
 
 
 class Network:
-    """Delivers packets and mesh messages between the attached nodes, subject to `faults`."""
+    """Delivers gossip packets and RPC messages between the attached nodes, subject to `faults`."""
 
     def __init__(
         self, event_queue: EventQueue, random: Random, faults: NetworkFaults, wire: Wire | None = None
@@ -54,7 +54,7 @@ class Network:
         self.down: set[bytes] = set()
         """The hosts that are powered off: connections to them time out instead of being refused."""
         self.sent = 0
-        """The number of packets and mesh messages sent."""
+        """The number of gossip packets, RPC requests and RPC responses sent."""
         self.unreadable = 0
         """The number of packets that the codec rejected."""
         self.overflowed = 0
@@ -135,10 +135,10 @@ class Network:
                 return
         node.on_packet(content)
 
-    # --- mesh messages -------------------------------------------------------------------------------------------
+    # --- RPC messages --------------------------------------------------------------------------------------------
 
     def request(self, source: Node, target: str, call: int, data: bytes) -> None:
-        """Send a request. `call` is the ID that its response will carry."""
+        """Send an RPC request to the transport address `target`. `call` is the ID that the response will carry."""
         self._carry(source, target, "on_request", (source.address, call, data))
 
     def answer(self, source: Node, target: str, call: int, data: bytes) -> None:

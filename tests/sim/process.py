@@ -1,6 +1,7 @@
-"""A simulated process: the product's discovery classes, driven by the event queue instead of asyncio.
+"""A simulated process: kvmesh's real discovery classes, driven by the simulator's event queue instead of asyncio.
 
-`Node` runs only a membership, which is enough for most measurements. `Process` adds a journal, followers and a map.
+`Node` runs only the membership protocol, which is enough for most measurements. `Process` also keeps a journal of its
+cached chunks, and replicates its peers' journals into a cluster index.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ from tests.sim.network import Network
 GOSSIP_PORT = 7946
 MESH_PORT = 7900
 SOCKET_BUFFER_PACKETS = 256
-"""The packets that a paused process's socket can buffer: Linux charges about 800 bytes for each, against 208 KiB."""
+"""How many packets a paused process's UDP socket can buffer: Linux counts about 800 bytes each, of a 208 KiB buffer."""
 TICKS_AT_ONCE_MAX = 1000
 RESOLVE_S = 0.01
 
@@ -78,7 +79,7 @@ class Start:
 
     @property
     def meta(self) -> dict[str, str]:
-        """The advertised features. Every fourth host simulates an older release that has none."""
+        """The protocol feature flags that the node advertises. Every fourth host has none, like an older release."""
         return {FEATURES: SLOW_POLL_FEATURE} if self.ip[-1] % 4 else {}
 
 
@@ -97,7 +98,7 @@ def ip_of(number: int) -> bytes:
 
 
 class Node:
-    """A simulated process that runs one membership, and can be paused, moved and crashed."""
+    """A simulated process that runs only the membership protocol. It can be paused, crashed or given a new IP."""
 
     def __init__(
         self, start: Start, kind: Kind, network: Network, random: Random, on_notice: Callable[[Node, object], None]
@@ -146,7 +147,7 @@ class Node:
 
     @property
     def address(self) -> str:
-        """The node's transport address."""
+        """The ``host:port`` at which the node receives RPCs, as opposed to gossip."""
         return f"{dotted(self.ip)}:{MESH_PORT}"
 
     def move(self, ip: bytes, notices_after_s: float) -> None:
@@ -192,7 +193,7 @@ class Node:
             self._network.overflowed += 1
 
     def change_head(self) -> Head:
-        """Simulate one new journal entry, and return the new head."""
+        """Simulate one new entry in the node's journal of cached chunks, and return the journal's new digest (head)."""
         seq = 1 if self.head is None else self.head.seq + 1
         self.head = Head(node_id(self.name), self.epoch, seq, seq, seq)
         self.feed(JournalChanged())
@@ -214,7 +215,10 @@ class Node:
         self._stops += 1
 
     def resume(self) -> None:
-        """Resume, like SIGCONT: run the queued calls in order, with an overdue timer at a random position."""
+        """Resume the process, like SIGCONT, and handle the events that were queued during the pause, in order.
+
+        An overdue timer fires at a random position among those events.
+        """
         self._stops -= 1
         if self._stops or not self.running:
             return
@@ -302,12 +306,12 @@ class Node:
         self.remembered = action.endpoints
 
     def _departed(self, _: LeaveFinished) -> None:
-        # Exit only after the event's remaining actions, so that their packets are still sent.
+        # Defer the exit, so that any packets that the state machine emitted after `LeaveFinished` are still sent.
         self._event_queue.after(0.0, self.crash)
 
 
 class Process(Node):
-    """A simulated process that runs discovery's whole `Core`: a membership, a journal, followers and a map."""
+    """A simulated process that runs all of discovery: membership, chunk journal replication, and a cluster index."""
 
     def __init__(
         self,
@@ -327,7 +331,7 @@ class Process(Node):
         self._handle = self.core.handle
         self._on_event = on_event
         self._requests: dict[int, tuple[str, int]] = {}
-        """The pending inbound requests, by token: the sender's address and its call ID."""
+        """The inbound RPCs that await a response, by local request token: (sender's address, sender's call ID)."""
         self._calls: dict[int, SendCall] = {}
         self._performers |= {SendCall: self._call, Reply: self._reply, Refuse: self._refuse}
         self.journal.on_change.append(lambda: self.feed(JournalChanged()))
@@ -358,7 +362,7 @@ class Process(Node):
         self.feed(RequestReceived(self._next_token, decode_request(data)))
 
     def on_answer(self, call: int, data: bytes) -> None:
-        # Calls are never removed, so late and duplicate responses reach the state machine, which must tolerate them.
+        # Finished RPCs stay in `_calls` on purpose: the state machine must tolerate late and duplicate responses.
         request = self._calls.get(call)
         if request is not None:
             self.feed(CallAnswered(request.tag, decode_answer(data)))

@@ -1,12 +1,13 @@
-"""A fleet in virtual time that runs the product's purge decisions: `Purge`, `Roster`, `ClusterView`, `NodeCommands`.
+"""A simulated cluster for testing purges (cluster-wide deletions of cached data) in virtual time.
 
-Membership is a model, because days of real gossip would take too long. It follows `kvmesh.discovery.gossip.swim`:
+It runs the real code that decides whether a purge is complete: `Purge`, `Roster`, `ClusterView` and `NodeCommands`.
+Days of real gossip would take too long, so membership is a simplified model of `kvmesh.discovery.gossip.swim`:
 
-- A node dials its seeds and its failed members (`push_pull.py`). That may take until `SEED_RETRY_S`.
-- News of a failed or left node is ignored by those that never knew it (`StateMerger.on_dead`).
+- A node reconnects to its seeds and its failed members (`push_pull.py`), after a delay of up to `SEED_RETRY_S`.
+- A node ignores the failure or departure of a member that it never knew (`StateMerger.on_dead`).
 - A member list is lost at a restart, and drops a failed or left node after a day (`nodes.py`).
 
-An agent's chunks are one flag. Calls take no time, so coroutines run without an event loop.
+An agent's cache is modelled as one flag, `has_chunks`. RPCs take no time, so coroutines run without an event loop.
 """
 
 import itertools
@@ -36,7 +37,7 @@ LEFT = MemberState.LEFT
 
 @dataclass(frozen=True)
 class Rule:
-    """The modules that decide whether a purge is complete."""
+    """The code under test: the modules, current or of an older release, that decide if a purge is complete."""
 
     purge: ModuleType = purge
     roster: ModuleType = roster
@@ -52,7 +53,7 @@ class Node:
     host: int
     has_disks: bool
     is_released: bool
-    """Whether the node runs the released code of commit 121deb4f."""
+    """Whether the node simulates the older kvmesh version of commit 121deb4f, instead of the current code."""
     seeds: list[str] = field(default_factory=list)
     epoch: int = 0
     has_chunks: bool = False
@@ -61,7 +62,7 @@ class Node:
 
 
 class Process:
-    """One run of a node. It stands in for that node's `Discovery`, transport and purger."""
+    """A node's simulated process, from start to exit. It fakes the node's `Discovery`, transport and chunk deletion."""
 
     peers_to_expect = Discovery.peers_to_expect
 
@@ -102,7 +103,7 @@ class Process:
         await _sleep(timeout_s)
 
     def hear(self, member: Member) -> None:
-        """Apply a peer's claim about a member."""
+        """Merge a gossiped member record into `table`, if it announces a join, a restart or a graceful leave."""
         known = self.table.get(member.name)
         if known is member or member.name == self.node.name:
             return
@@ -115,7 +116,10 @@ class Process:
             self.table[member.name] = member
 
     def run_roster(self) -> None:
-        """Run the roster's loop for as many turns as it takes to ask every live peer."""
+        """Step the background loop of the roster (the list of agents that a purge must reach).
+
+        The loop queries only a few peers' rosters per iteration, so run enough iterations to cover every live peer.
+        """
         if not self._has_roster:
             return
 
@@ -141,7 +145,7 @@ class Process:
         raise AssertionError("a query has waited")
 
     async def answer(self, query: queries.PurgeQuery) -> queries.PurgeAnswer:
-        """Perform one step of a purge, in place of the agent's purger."""
+        """Handle a purge request: report the agent's chunk count, and drop its chunks on a "delete" step."""
         chunks = int(self.node.has_chunks)
         if query.step == "delete":
             self.node.has_chunks = False
@@ -172,7 +176,7 @@ class Fleet:
         self.rule = rule
         self.now = 1e6
         self.cut_off: set[int] = set()
-        """The hosts that are partitioned from the rest. They still reach each other."""
+        """The hosts on the far side of a network partition: they can reach each other, but no host outside this set."""
         self._random = random
         self._epochs = itertools.count(1)
 
@@ -181,7 +185,7 @@ class Fleet:
 
     @contextmanager
     def in_virtual_time(self) -> Iterator[None]:
-        """Give the roster this fleet's clock, scheduler and random source."""
+        """Patch `time`, `asyncio` and `random` in the `roster` module, so that it runs seeded and in virtual time."""
         with mock.patch.multiple(
             self.rule.roster,
             time=SimpleNamespace(time=self.clock, monotonic=self.clock),
@@ -197,19 +201,19 @@ class Fleet:
         return peer.process is not None and (node.host in self.cut_off) == (peer.host in self.cut_off)
 
     def peers(self, node: Node) -> list[Node]:
-        """The nodes that `node` sees alive, and really reaches."""
+        """Return the nodes that `node` sees as alive, and that are in fact running and not partitioned from it."""
         seen = (self.nodes[name] for name, member in node.process.table.items() if member.state is ALIVE)
         return [peer for peer in seen if self.reaches(node, peer)]
 
     def cluster_of(self, node: Node) -> list[Node]:
-        """Return `node` and all nodes that it reaches through a chain of peers."""
+        """Return the connected component of `node`: itself, its reachable live peers, their peers, and so on."""
         found = [node]
         for member in found:
             found += [peer for peer in self.peers(member) if peer not in found]
         return found
 
     def start(self, node: Node) -> None:
-        """Start a node. Only its seeds hear of it before time passes."""
+        """Start a node and join it to its seed nodes. Other nodes learn of it only through later gossip."""
         node.epoch = next(self._epochs)
         node.process = Process(self, node)
         self._dial(node, node.seeds)
@@ -225,7 +229,10 @@ class Fleet:
         node.has_chunks &= node.has_disks
 
     def gossip(self, dial_chance: float) -> None:
-        """Detect failures, let some nodes dial, and spread the news within each cluster."""
+        """Simulate gossip: detect failures, then make all connected nodes see each other as alive.
+
+        In between, each node reconnects to its seeds and its failed members with probability `dial_chance`.
+        """
         running = self.running()
         for node in running:
             self._probe(node)

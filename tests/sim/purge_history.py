@@ -1,7 +1,8 @@
-"""A seeded history of restarts, network faults and purges, in which every successful purge is compared with the truth.
+"""Simulates a seeded sequence of restarts, network faults and purges (cluster-wide deletions of cached data).
 
-After a success, no agent has a chunk, running or not. The exceptions are those of docs/purge.md. `Evidence` derives
-them from what has happened, never from what a roster says.
+After a purge reports success, no agent may still have a chunk, whether it is running or not. docs/purge.md exempts some
+absent agents, such as an agent that no reachable node can know of. `Evidence` derives these exemptions from the
+simulated events, never from the state of the code under test.
 """
 
 import math
@@ -20,20 +21,32 @@ DAY_S = 24 * HOUR_S
 
 
 class Evidence:
-    """Which runs of agents each node can know of. A run is an agent and an epoch."""
+    """The test oracle: tracks which agent processes each node could have learned of, and so must include in a purge.
+
+    An agent process (a "run") is identified by the agent and its epoch, a number that increases with each restart.
+    """
 
     def __init__(self, fleet: Fleet) -> None:
         self.ended: Counter[Node] = Counter()
-        """By agent: the last epoch that was declared gone or, without disks, has left gracefully."""
+        """By agent: the latest epoch (process generation) that purges may skip.
+
+        Either the operator declared that process gone, or it had no disks and left gracefully.
+        """
         self._fleet = fleet
         self._known = defaultdict(dict)
-        """By node and agent: the latest epoch that the node can know of, and when that knowledge expires."""
+        """By node, then agent: (latest process generation that the node can know of, expiry time of that knowledge)."""
         self._awaited = defaultdict(dict)
-        """Like `_known`, for the diskless agents that were alive when the node left gracefully."""
+        """By node: the diskless agents that were alive when the node left gracefully, as (process generation, expiry).
+
+        The node must remember these agents for only `RESTART_WAIT_S` after its restart.
+        """
         self._met = defaultdict(set)
 
     def on_time_passed(self, *, is_long: bool) -> None:
-        """Each node learns of its peers, and of the runs that its new peers know (all peers, if `is_long`)."""
+        """Record that each running node has seen its peer agents, and has merged its new peers' lists of known agents.
+
+        After a long wait (`is_long`), a node has merged the lists of all its peers.
+        """
         before = {node: dict(self._known[node]) for node in self._fleet.running()}
         for node in before:
             peers = self._fleet.peers(node)
@@ -67,7 +80,10 @@ class Evidence:
         self._awaited[node] = {agent: (epoch, until) for agent, (epoch, _) in self._awaited[node].items()}
 
     def witnesses(self, agent: Node, entry: Node) -> set[str]:
-        """Return the nodes within reach of `entry` that can know of a run of `agent` that has not ended or expired."""
+        """Return the names of the nodes that should know that a purge must include `agent`.
+
+        Only nodes connected to `entry`, the node that coordinates the purge, count.
+        """
         return {node.name for node in self._fleet.cluster_of(entry) if self._knows(node, agent)}
 
     def _knows(self, node: Node, agent: Node) -> bool:
@@ -84,7 +100,8 @@ class Evidence:
 class History:
     """One seed's random sequence of faults and purges.
 
-    With a `released` rule, all nodes run that release. Otherwise only some routers and controllers do.
+    If `released` gives the purge modules of an older release, all nodes run those modules. Otherwise the nodes run the
+    current code, except for some routers and controllers that simulate the older release.
     """
 
     def __init__(self, seed: int, released: Rule | None = None) -> None:
@@ -97,7 +114,7 @@ class History:
         self._evidence = Evidence(self._fleet)
 
     def run(self) -> Counter[str]:
-        """Run the history, and return the number of purges by outcome."""
+        """Run the random faults and purges. Return the number of purges by outcome, such as "false success"."""
         events = {
             self._start_host: 5,
             self._stop_host: 3,
@@ -118,7 +135,7 @@ class History:
         return self.counts
 
     def _new_nodes(self) -> list[Node]:
-        """Place a cache node, three more agents, and one to three routers or controllers on random hosts."""
+        """Place four agents (at least one with disks) and one to three routers or controllers on random hosts."""
         random = self._random
         nodes = [Node("cache", "agent", random.randrange(HOSTS), True, self._is_released)]
         for host in random.sample(range(HOSTS), 3):
@@ -188,7 +205,10 @@ class History:
                 self._fleet.stop(node, in_order=in_order)
 
     def _pass(self, seconds: float) -> None:
-        """Advance time by `MOMENT_S` and then by `seconds`. If `seconds` is 0, only some nodes retry their seeds."""
+        """Advance virtual time by `MOMENT_S` and then by `seconds`, simulating gossip after each step.
+
+        If `seconds` is 0, only a random subset of the nodes reconnect to their seed nodes.
+        """
         self.log.append(f"wait a moment and {seconds} s")
         fleet = self._fleet
         for step_s in filter(None, (MOMENT_S, seconds)):
@@ -206,7 +226,7 @@ class History:
         return [node for node in self._fleet.running() if node.is_released == self._is_released]
 
     def _purge_any(self) -> None:
-        """Purge through any node. Sometimes the operator then declares one of the missing agents gone."""
+        """Start a purge on a random node. Sometimes inject a fault, or retry with ``--gone`` for an absent agent."""
         if not self._entries():
             return
         entry = self._random.choice(self._entries())
@@ -222,7 +242,10 @@ class History:
             self._purge(entry, gone=[agent.name])
 
     def _purge(self, entry: Node, gone=(), fault_at: int | None = None) -> dict:
-        """Run one purge and count its outcome. A fault is injected before the query with the index `fault_at`."""
+        """Run one purge through the node `entry`, and count its outcome.
+
+        If `fault_at` is given, inject a random fault after the purge client has sent that many queries.
+        """
         holders = [node for node in self._nodes if node.has_chunks]
         witnesses = {node: self._evidence.witnesses(node, entry) for node in holders}
         sent = []
@@ -261,7 +284,11 @@ class History:
             self._cut_off()
 
     def _heal(self) -> None:
-        """A purge must succeed once all nodes are back; or once those with disks are, and the others have expired."""
+        """End the network partition, restart stopped nodes, and check that a final purge succeeds.
+
+        Either all nodes restart, or only seed nodes and nodes with disks do. In the second case a day passes before the
+        purge, so that the cluster forgets the absent diskless agents.
+        """
         self._fleet.cut_off.clear()
         if self._random.random() < 0.7:
             self._start(self._nodes)

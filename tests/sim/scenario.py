@@ -1,12 +1,13 @@
 """A seeded fault scenario for discovery. After the cluster has formed, it has three phases:
 
-    steady     messages are lost, duplicated and delayed, but no node fails. Journal changes are timed until every
-               other node's map has them
+    steady     messages are lost, duplicated and delayed, but no node fails. Each new chunk is timed until it
+               appears in every other node's cluster index
     chaos      crashes and restarts (at the same or a new address), address changes, pauses, slow processes, one-way
-               and two-way partitions, leaves, joins, and overflows of the journal's ring. Some nodes never return
-    recovery   no faults. At the end, every membership and every map must be correct, with no missing or stale chunk
+               and two-way partitions, leaves, joins, and bursts of updates that overflow the ring buffer of a node's
+               chunk journal. Some nodes never return
+    recovery   no faults. At the end, every member list must be correct, and no index may have a missing or stale chunk
 
-With gossip, half of the seeds pass all packets and streams through the product's codec, some with encryption.
+With gossip, half of the scenarios pass all packets and streams through the product's codec, some with encryption.
 `tests.sim.invariants` checks the invariants throughout.
 """
 
@@ -37,13 +38,16 @@ class Lengths:
     """The durations of a scenario's phases and timeouts, in virtual seconds."""
 
     find_s: float
-    """The time for all nodes to find each other from one address. It covers the slowest seed in 1,000 at 30 % loss."""
+    """The time allowed for the cluster to form from one seed address.
+
+    It covers the slowest of 1,000 random scenarios at 30 % packet loss.
+    """
     steady_s: float
     chaos_s: float
     recovery_s: float
-    """The length of the recovery phase, which must suffice for every seed to converge."""
+    """The length of the final, fault-free phase, within which all member lists and chunk indexes must converge."""
     excuse_s: float
-    """For this long after a crash, a pause or a partition, a failure report does not count as false."""
+    """The grace period after a crash, pause or partition, in which a failure report is not a false positive."""
     leave_s: float
     """The time within which a graceful leave must finish."""
 
@@ -64,18 +68,18 @@ class Report:
     loss: float = 0.0
     virtual_s: float = 0.0
     delays_s: list[float] = field(default_factory=list)
-    """For each timed change of the steady phase: the delay until all other maps had it."""
+    """For each chunk added before node faults begin: the delay until it was in every other node's cluster index."""
     unseen: int = 0
-    """The number of timed changes that had not reached all maps when the steady phase ended."""
+    """The number of new chunks that had not reached every node's cluster index by the time that node faults began."""
     false_failures: int = 0
     """The number of failure reports that no recent crash, pause or partition explains."""
     messages: int = 0
     problems: list[str] = field(default_factory=list)
-    """Why the seed failed; empty when it did not."""
+    """Descriptions of the checks that failed. Empty if the scenario passed."""
 
     @property
     def replay(self) -> str:
-        """The command that runs this seed again."""
+        """The shell command that replays this scenario with the same random seed."""
         return (
             f"python -m tests.sim --membership {self.membership} --first {self.seed} --seeds 1 "
             f"--nodes {self.nodes} --loss {self.loss}"
@@ -91,7 +95,7 @@ class _Probe:
 
 
 class Scenario:
-    """Runs one seed's scenario. `kind` overrides the membership factory, for example to inject a bug."""
+    """Runs one seeded fault scenario. `kind` overrides the membership factory, for example to inject a bug."""
 
     def __init__(
         self, seed: int, *, nodes: int, loss: float, membership: str = "static", kind: Kind | None = None
@@ -117,17 +121,20 @@ class Scenario:
             self._network.tap = self._invariants.on_packet
 
         self.on_notice: list[Callable[[Node, object], None]] = [self._invariants.on_notice, self._count_failures]
-        """Callbacks for every membership event, with the node that emitted it."""
+        """Callbacks that are called as `callback(node, event)` whenever a node emits a membership event."""
         self._processes: dict[str, Process] = {}
         """The latest process of each node, by name."""
         self._probes: list[_Probe] = []
         self._excused_until: dict[str, float] = {}
-        """Until when failure reports are expected: by node name, or by "viewer>member" for one-way partitions."""
+        """The time until which an injected fault justifies declaring a node failed.
+
+        The key is the node's name, or "observer>node" for a one-way partition.
+        """
         self._epoch = self._host = 0
         self._gone: dict[str, MemberState] = {}
         """The nodes that never return, with the state in which their peers must finally see them."""
         self._remembered: dict[str, tuple[Endpoint, ...]] = {}
-        """The contents of each node's saved members file."""
+        """By node name: the peer addresses that the node saved to disk, through which it rejoins after a restart."""
         self._ring_entries = self._random.choice((16, 64, 1024))
         for number in range(nodes):
             self._start(f"n{number}", at=number * 0.05)
@@ -203,7 +210,7 @@ class Scenario:
         if name in self._gone:
             return
 
-        self._epoch += 1000  # epochs are in milliseconds, so starts are at least a second apart
+        self._epoch += 1000  # an epoch is a process's start time in ms; simulate starts one second apart
         if ip is None:
             self._host += 1
             ip = ip_of(self._host)
@@ -224,7 +231,7 @@ class Scenario:
             process.begin()
 
         if at:
-            seeds = [f"{dotted(ip_of(1))}:{GOSSIP_PORT if self._is_gossip else MESH_PORT}"]  # one address is enough
+            seeds = [f"{dotted(ip_of(1))}:{GOSSIP_PORT if self._is_gossip else MESH_PORT}"]  # join via the first node
             self._event_queue.after(at, start)
         else:
             start()
@@ -240,7 +247,7 @@ class Scenario:
         return self._random.choice(running) if running else None
 
     def _pick_removable(self, *, for_good: bool = False) -> Process | None:
-        """Pick a process to remove, or return None if too few would remain."""
+        """Pick a random process to crash or to leave the cluster, or return None if too few would remain running."""
         others = len(self._running())
         enough = others >= 3 and (not for_good or others > 1 + self.report.nodes // 2)
         return self._pick_process() if enough else None
@@ -269,7 +276,7 @@ class Scenario:
             self._change()
 
     def _crash(self) -> None:
-        """Crash a random process, and restart it later with an empty journal, at the same address or a new one."""
+        """Crash a random process, and restart it later with no cached chunks, at the same address or a new one."""
         process = self._pick_removable()
         if process is None:
             return
@@ -280,7 +287,7 @@ class Scenario:
         self._event_queue.after(away_s, self._start_again, process.name, ip)
 
     def _end(self, process: Process) -> None:
-        """Crash `process`. At random, its members file is saved and its host is powered off."""
+        """Crash `process`. Choose at random whether its peer list is saved for a restart, and its host powered off."""
         if self._random.random() < 0.5:
             self._remembered[process.name] = tuple(process.remembered)
         process.crash(host_up=not self._is_gossip or self._random.random() < 0.7)
@@ -311,7 +318,10 @@ class Scenario:
             self._excuse(process.name, 1000.0)
 
     def _can_announce(self, process: Process) -> bool:
-        """Whether an announcement of `process` would spread: it has two live peers, and there is no partition."""
+        """Whether `process` could gossip its departure or its new address to the cluster.
+
+        That requires at least two live peers, and no network partition.
+        """
         peers = [other.name for other in self._running() if other is not process and not other.is_stopped]
         known = [name for name in peers if (m := process.membership.member(name)) and m.state is MemberState.ALIVE]
         return len(known) >= 2 and not self._network.cut
@@ -437,7 +447,7 @@ class Scenario:
             if not owner.running and owner.name not in self._gone:
                 problems.append(f"{owner.name} did not come back")
             elif member is None:
-                if owner.running:  # a viewer that started after a node had gone need not know that node
+                if owner.running:  # `viewer` need not know a node that has exited, as it may have started later
                     problems.append(f"does not know {owner.name}")
             elif owner.running:
                 if member.state is not MemberState.ALIVE:

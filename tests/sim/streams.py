@@ -42,13 +42,13 @@ SEGMENT_OVERHEAD_BYTES = 40
 HANDSHAKE_BYTES = 7 * SEGMENT_OVERHEAD_BYTES
 """The overhead of a TCP connection: three packets to open it, and four to close it."""
 EPHEMERAL_PORT = 40_000
-"""The lowest source port of streams, which never come from the gossip port."""
+"""The lowest source port of simulated TCP connections. As in real TCP, it differs from the sender's listening port."""
 STREAMS_WAITING_MAX = 128
 """The listen backlog: the connections that the kernel accepts for a paused process."""
 
 
 class Stream:
-    """One connection, opened by `opener`."""
+    """One simulated TCP connection from the node `opener`, for a push/pull, a fallback ping or a user message."""
 
     __slots__ = ("_network", "action", "attempts", "is_over", "opener", "server", "token")
 
@@ -60,7 +60,7 @@ class Stream:
         self.action = action
         self.attempts = 0
         self.is_over = False
-        """Whether the stream has finished or failed, from the opener's point of view."""
+        """Whether the stream has finished or failed, as seen by the node that opened it."""
         self.server: Node | None = None
         self.token = 0
         network.event_queue.after(action.timeout_s, self._fail, "timed out")
@@ -126,7 +126,7 @@ class Stream:
     # --- response ------------------------------------------------------------------------------------------------
 
     def reply(self, message: Message) -> None:
-        """Send the server's response to the opener."""
+        """Send the server's response to the node that opened the connection."""
         assert self.server is not None
         content, size = self._content(message, answer=True)
         self.server.sent_bytes += _stream_bytes(size) + HANDSHAKE_BYTES // 2
@@ -187,7 +187,7 @@ class Stream:
         return self._network.draw() < self._network.faults.loss
 
     def _carry(self, segments: int, timeout_s: float, arrive: Callable[..., None], content: object) -> None:
-        """Transmit segments, retrying lost ones with backoff. Call `arrive` once all are through."""
+        """Transmit TCP segments, resending lost segments with backoff. Call `arrive(content)` once all arrive."""
         network = self._network
         lost = segments
         if not self._is_cut(self.action.target.ip) and self.action.target.ip not in network.down:

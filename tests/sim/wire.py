@@ -19,13 +19,13 @@ from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
 
 
 class Wire(Protocol):
-    """The representation of messages in transit. `packet_bytes` is the size of the latest packet."""
+    """How the simulated network carries messages: as objects or bytes. `packet_bytes` is the latest packet's size."""
 
     packet_bytes: int
 
     @property
     def left_out(self) -> int:
-        """The number of packet and stream parts that could not be decoded."""
+        """The number of gossip messages and push/pull entries that were skipped because they could not be decoded."""
 
     def packet(self, messages: tuple[Message, ...], crc: bool) -> bytes | None:
         """Encode a packet, or return None if its messages travel as objects."""
@@ -34,10 +34,10 @@ class Wire(Protocol):
         """Decode a packet into its messages."""
 
     def stream(self, message: Message, *, answer: bool) -> tuple[Message | bytes, int]:
-        """Return a stream message in the form in which it travels, and its size in bytes."""
+        """Return a TCP stream's message, either encoded or as the object itself, and its encoded size in bytes."""
 
     def read(self, content: Message | bytes, *, answer: bool) -> Message:
-        """Convert the content that `stream` returned back into a message."""
+        """Return the message that was received on a TCP stream, decoding `content` if it is bytes."""
 
 
 @lru_cache(maxsize=1 << 16)
@@ -47,7 +47,7 @@ def message_bytes(message: Message) -> int:
 
 
 class Counted:
-    """A `Wire` that passes messages as objects, and computes the size that they would have."""
+    """A `Wire` that passes messages as objects, and computes the size that they would have if encoded."""
 
     left_out = 0
 
@@ -110,5 +110,5 @@ class Encoded:
 
 
 def guessed_stream_bytes(message: Message) -> int:
-    """Estimate a stream message's size, to model its transfer time on a network without a `Wire`."""
+    """Estimate a TCP message's size without encoding it, for simulations that do not count exact bytes."""
     return 100 + (150 * len(message.nodes) + len(message.user_state) if isinstance(message, PushPull) else 0)

@@ -1,4 +1,4 @@
-"""Resource accounting at the end of a soak test: no lease, arena space, descriptor, thread or process has leaked.
+"""Leak checks at the end of a soak test: read leases, cache memory, file descriptors, threads and processes.
 
 The checks read the agents' stats, their logs and /proc. Each returns descriptions of the problems that it finds.
 """
@@ -15,22 +15,28 @@ from tests.support.content import MIB
 from tests.support.proxied_agents import Node
 
 PRIVATE_BYTES_MAX = 256 * MIB
-"""Limit on an agent's memory outside its arena, including Python and libzmq."""
+"""Limit on an agent's resident memory outside its arena (the shared-memory KV cache), including Python and libzmq."""
 DESCRIPTORS_PER_PEER_MAX = 16
-"""Covers control and data connections in both directions, their eventfds, and the backends' descriptors."""
+"""Limit on an agent's file descriptors per peer.
+
+Covers control and data connections in both directions, their eventfds, and the transport backends' descriptors.
+"""
 DESCRIPTORS_OWN_MAX = 48
 THREADS_MAX = 40
 
 
 def outstanding(node: Node) -> str:
-    """Describe a node's outstanding leases and reservations. Empty if there are none."""
+    """Describe the read leases and write reservations still held in a node's chunk store. Empty if there are none."""
     store = node.stats("store")
     found = {name: store[name] for name in ("leases", "leased_chunks", "reserved_chunks") if store[name]}
     return str(found) if found else ""
 
 
 def arena(node: Node) -> list[str]:
-    """Check that every used byte of the arena belongs to a chunk or is quarantined, and that no chunk was corrupt."""
+    """Check that a node's arena (its shared-memory KV cache) has leaked no space and has had no corrupt chunk.
+
+    Every used byte must belong to a stored chunk, or be quarantined (withheld from reuse after corruption).
+    """
     store = node.stats("store")
     accounted_bytes = store["chunk_bytes"] + store["quarantined_bytes"]
     problems = []
@@ -59,7 +65,7 @@ def process(node: Node, peers: int) -> list[str]:
 
 
 def private_bytes(pid: int) -> int:
-    """A process's anonymous resident memory. It excludes the arena, which is a memfd."""
+    """Return a process's anonymous resident memory. This excludes an agent's KV cache, which is in a shared memfd."""
     status = Path(f"/proc/{pid}/status").read_text()
     match = re.search(r"^RssAnon:\s+(\d+) kB", status, re.MULTILINE)
     return int(match[1]) * 1024 if match else 0
@@ -74,8 +80,10 @@ def _kinds(pid: int) -> dict[str, int]:
 
 
 def logs(processes: Iterable[Process]) -> list[str]:
-    """Find errors and tracebacks in the agents' logs. No peer may cause any; reports of disk corruption are
-    expected."""
+    """Return the ERROR lines and tracebacks in the agents' logs: no peer failure or network fault may cause any.
+
+    Reports of disk corruption are ignored, because the soak test corrupts disks on purpose.
+    """
     return sorted(
         {
             f"{process.name} says: {line}"

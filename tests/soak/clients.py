@@ -1,8 +1,8 @@
-"""Soak test clients: threads that get, put, prefetch and delete random chains, and verify every byte received.
+"""Soak test clients: threads that get, put, prefetch and delete random prompts' chunks, and verify every byte read.
 
 A chunk's content is derived from its key (tests/support/content.py), so clients keep no copies. A `KVMeshError` is
-expected while the client's node is killed or stopped. Any other exception, or any error on a healthy node, is a
-finding.
+expected while the client's node is killed or paused. Any other exception, or any error on a healthy node, is recorded
+as a test failure (a "finding").
 """
 
 from __future__ import annotations
@@ -21,14 +21,20 @@ from tests.support import content
 from tests.support.content import KIB, MIB, chain_of, space_of
 
 LATE_S = 2.0
-"""How much later than its deadline a get may return: every core is busy, and processes are stopped and started."""
+"""How long `Mesh.get` may overrun its deadline. Generous, since the test loads every core and restarts processes."""
 SPACES = (space_of(4 * KIB), space_of(64 * KIB), space_of(512 * KIB), space_of(2 * MIB))
 USERS = [
     [replace(SPACES[0], shard=(rank, 8), tenant=salted("", f"user {user}")) for rank in range(8)] for user in range(40)
 ]
-"""For each user of a TP 8 engine, one namespace per rank. There are more in all than a connection keeps open."""
+"""The cache namespaces of 40 users of an engine with tensor parallelism 8: one namespace per user and rank.
+
+Their total exceeds the number of namespaces that a client connection keeps open.
+"""
 CHAINS = 60
-"""Chains of each namespace: few enough that nodes share them, and more than the arenas hold."""
+"""The number of distinct prompts (chains of chunk keys) per cache namespace.
+
+Small enough that nodes request the same prompts, and large enough to overflow the nodes' RAM caches.
+"""
 CHUNKS_MAX = 24
 FINDINGS_MAX = 20
 
@@ -52,15 +58,14 @@ class NodeHandle:
             self.socket = socket or self.socket
 
     def snapshot(self) -> tuple[int, bool]:
-        """Return (generation, is_down). Two equal snapshots mean that the node went neither down nor up between
-        them."""
+        """Return (state change count, is_down). Equal snapshots mean that the node stayed up, or stayed down."""
         with self.lock:
             return self.generation, self.is_down
 
 
 @dataclass(slots=True)
 class Tally:
-    """Counters and findings of all clients. Thread-safe."""
+    """The operation counters and failed checks of all client threads. Thread-safe."""
 
     lock: threading.Lock = field(default_factory=threading.Lock)
     counts: Counter[str] = field(default_factory=Counter)
@@ -112,7 +117,7 @@ class Client(threading.Thread):
                 self._tally.add(refused=1)
             except AssertionError as error:
                 self._tally.add_finding(f"{handle.name}: {error}")
-            except Exception as error:  # noqa: BLE001 - recorded as a finding
+            except Exception as error:  # noqa: BLE001 - any unexpected exception is recorded as a test failure
                 self._tally.add_finding(f"{handle.name}: {type(error).__name__}: {error}")
 
     def _act(self, mesh: kvmesh.Mesh, handle: NodeHandle) -> None:
@@ -123,7 +128,7 @@ class Client(threading.Thread):
             return
 
         space = rng.choice(SPACES)
-        # Skew towards low numbers, since a few prompts get most requests.
+        # Pick a prompt with skewed popularity: squaring the random number favors low prompt IDs.
         chain = chain_of(space, int(CHAINS * rng.random() ** 2), rng.randrange(1, CHUNKS_MAX + 1))
         action = rng.random()
         if action < 0.70:
@@ -134,7 +139,8 @@ class Client(threading.Thread):
         elif action < 0.93:
             self._tally.add(prefetches=1, chunks_prefetched=mesh.prefetch(space, chain, deadline_s=1.0))
         else:
-            deleted, _ = mesh.delete_checked(chain[rng.randrange(len(chain)) :])  # a corrupted disk is often offline
+            # Ignore the returned list of unavailable disks: the injected corruption often takes a disk offline.
+            deleted, _ = mesh.delete_checked(chain[rng.randrange(len(chain)) :])
             self._tally.add(deletes=1, chunks_deleted=deleted)
 
     def _get(self, mesh: kvmesh.Mesh, handle: NodeHandle, space: kvmesh.Namespace, chain: list[bytes]) -> None:
@@ -145,7 +151,7 @@ class Client(threading.Thread):
         with mesh.get(space, chain, deadline_s=deadline_s) as hit:
             if rng.random() < 0.05:
                 self._tally.add(gets=1, given_up=1)
-                return  # abandon the get without reading its chunks
+                return  # simulate a cancelled request: close the result without reading its chunks
 
             count = hit.count
             late_s = time.monotonic() - began - deadline_s
@@ -161,7 +167,7 @@ class Client(threading.Thread):
                     self._tally.add(wrong=1)
                 del view
             if rng.random() < 0.1:
-                self._ending.wait(rng.random() * 0.3)  # leases are held for a while
+                self._ending.wait(rng.random() * 0.3)  # simulate a slow reader that keeps its chunks leased
 
         if count < len(chain) and rng.random() < 0.5:
             result = content.put(mesh, space, chain[count:])

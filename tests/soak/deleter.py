@@ -17,8 +17,10 @@ REMEMBERED = 200
 
 
 class Deleter(threading.Thread):
-    """A thread that removes chunks of tenants that no other client uses. It ignores `KVMeshError`: `Client` reports
-    those."""
+    """A thread that stores and deletes chunks under its own tenants, and checks that they stay deleted.
+
+    It ignores `KVMeshError`, because the `Client` threads already report errors on healthy nodes.
+    """
 
     def __init__(self, handles: list[NodeHandle], tally: Tally, seed: int) -> None:
         super().__init__(name="deleter")
@@ -27,7 +29,7 @@ class Deleter(threading.Thread):
         self._rng = random.Random(f"{seed} deleter")
         self._ending = threading.Event()
         self._gone: deque[tuple[kvmesh.Namespace, list[bytes], list[NodeHandle]]] = deque(maxlen=REMEMBERED)
-        """Recently removed chains, each with the nodes that confirmed its removal."""
+        """The recent deletions, each as (namespace, chunk keys, nodes that confirmed the deletion)."""
 
     def end(self) -> None:
         """Signal the thread to exit."""
@@ -49,7 +51,8 @@ class Deleter(threading.Thread):
         with kvmesh.connect(first.socket) as mesh, kvmesh.connect(second.socket) as other:
             mesh.put(space, {key: content.fill(key) for key in chain}, pin=rng.random() < 0.3, label=space.tenant)
             try:
-                self._ending.wait(rng.random() * 0.3)  # so that only some chunks reach the disk first
+                # Wait a random time, so that the deletion races with the background writes of the chunks to disk.
+                self._ending.wait(rng.random() * 0.3)
                 if rng.random() < 0.85:
                     if not mesh.delete_checked(chain)[1]:
                         self._gone.append((space, chain, [first]))

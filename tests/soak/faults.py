@@ -56,7 +56,7 @@ class FaultInjector:
             self._begin()
 
     def clear(self) -> None:
-        """End every fault."""
+        """Undo all active faults immediately, which includes restarting killed nodes and resuming paused nodes."""
         while self._ends:
             heapq.heappop(self._ends)[3]()
 
@@ -123,7 +123,9 @@ class FaultInjector:
 
         def end() -> None:
             node.proxy.black_hole = False
-            node.proxy.swallow()  # connections opened during the fault have lost bytes for good
+            # Connections opened during the black hole have lost bytes and cannot recover. Discard all further traffic
+            # on every open connection, so that only new connections work.
+            node.proxy.swallow()
 
         return end
 
@@ -171,7 +173,7 @@ class FaultInjector:
         return end
 
     def _rot(self, node: Node) -> Callable[[], None]:
-        """Flip bits in the node's disk tier: in chunk data, and sometimes in a record."""
+        """Simulate bit rot in the node's disk tier: flip bits in chunk data, and sometimes in chunk metadata."""
         if node.name in self._disks:
             for name, bits in (("data", 20), ("records", self._rng.randrange(2))):
                 with (self._disks[node.name] / "kvmesh" / name).open("r+b") as file:

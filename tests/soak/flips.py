@@ -1,12 +1,12 @@
-"""The bit-flip test: no flipped bit may reach a client.
+"""The bit-flip test: no corrupted chunk may reach a client.
 
-Half of the bits flip on the wire between two transports, in both directions, in bodies, headers and handshakes.
-Responses have from one flip per 2 KiB to one per 4 MiB, and chunks from 256 bytes to 3 MiB. This half runs without
-agents, whose fetch planner would soon avoid such a peer. The other half flip in one agent's arena, from which a second
-agent fetches.
+Half of the bit flips are injected into the traffic between two transports, in both directions, in bodies, headers and
+handshakes. Responses get between one flip per 2 KiB and one per 4 MiB, and chunk sizes range from 256 bytes to 3 MiB.
+This half runs without agents, whose fetch planner would soon avoid so unreliable a peer. The other half are injected
+into one agent's arena (its shared-memory KV cache), from which a second agent fetches.
 
-The test fails if a corrupt chunk is delivered, if one stays in its holder's store after it was read, or if an intact
-chunk is removed.
+The test fails if a corrupt chunk is delivered, if the source agent keeps a corrupt chunk after a peer has read it, or
+if an intact chunk is removed.
 """
 
 from __future__ import annotations
@@ -34,16 +34,19 @@ from tests.transport.ends import Chunks, collect, echo, wants
 from tests.transport.ends import key as key_of
 
 SIZES = ((256, 512), (4 * KIB, 256), (64 * KIB, 64), (MIB, 12), (3 * MIB, 4))
-"""Pairs of (bytes per chunk, chunks per chain)."""
+"""The test prompts' sizes, as (bytes per chunk, chunks per prompt)."""
 ARENA_FLIPS = 2_000
-"""Bits to flip per chain."""
+"""The number of bits to flip in an agent's RAM cache per test prompt, spread over about half of the prompt's chunks."""
 WIRE_DEADLINE_S = 0.5
 REMOVAL_TIMEOUT_S = 20.0
 REPORT_INTERVAL_S = 10.0
 
 
 def flip_bits(folder: Path, flips: int, seed: int, *, report: Callable[[str], None]) -> tuple[Counter[str], list[str]]:
-    """Run both halves of the test. Return the counters and the findings."""
+    """Inject about `flips` bit flips: half into network traffic, and half into an agent's RAM cache.
+
+    Return the event counters and the descriptions of the failed checks.
+    """
     rng = random.Random(f"{seed} flips")
     counts = Counter[str]()
     findings = list[str]()
@@ -79,7 +82,7 @@ async def _on_the_wire(
         down, up = proxy.down, proxy.up
         reported_at = time.monotonic()
         while down.flips + up.flips < flips:
-            # Small chunks put more flips in headers.
+            # Favor the smallest chunk size, so that more bit flips hit frame headers instead of payloads.
             size, numbers = groups[0] if rng.random() < 0.4 else rng.choice(groups)
             down.flip_every_bytes = 2 ** rng.uniform(11, 22)
             up.flip_every_bytes = None if rng.random() < 0.7 else 2 ** rng.uniform(9, 16)
@@ -143,8 +146,10 @@ def _in_the_arena(
 
 
 def _read_until_removed(holder: Node, reader: Node, space: kvmesh.Namespace, changed: set[bytes], total: int) -> None:
-    """Read the corrupt chunks until the holder has removed them all. It rate-limits its checks of the chunks that a
-    reader reports, so one read may not be enough."""
+    """Fetch the corrupted chunks (`changed`) through `reader` until the source node, `holder`, has removed them all.
+
+    The source node rate-limits its verification of chunks that are reported as corrupt, so one fetch may not be enough.
+    """
     deadline = time.monotonic() + REMOVAL_TIMEOUT_S
     while (removed := holder.stats("store")["corrupt"]) < total:
         assert time.monotonic() < deadline, (
@@ -156,7 +161,7 @@ def _read_until_removed(holder: Node, reader: Node, space: kvmesh.Namespace, cha
 
 
 def checked_get(node: Node, space: kvmesh.Namespace, chain: Sequence[bytes]) -> tuple[int, str]:
-    """Get a chain. Return the number of chunks received and a description of any corruption."""
+    """Read the chunks with the keys in `chain`. Return how many were received, and a description of any corruption."""
     with node.mesh.get(space, chain, deadline_s=4.0) as hit:
         faults = []
         for key, view in zip(chain, hit, strict=False):
@@ -177,16 +182,19 @@ def flip_in_arena(node: Node, space: kvmesh.Namespace, key: bytes, rng: random.R
 
 
 def _arena_of(pid: int) -> str:
-    """The path in /proc of an agent's arena memfd."""
+    """Return the /proc path of the memfd that holds an agent's arena (its shared-memory KV cache)."""
     folder = f"/proc/{pid}/fd"
     links: dict[str, str] = {}
     for name in os.listdir(folder):
-        with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+        with contextlib.suppress(FileNotFoundError):  # the descriptor was closed after the directory was listed
             links[name] = os.readlink(f"{folder}/{name}")
     return next(f"{folder}/{name}" for name, link in links.items() if link.startswith("/memfd:kvmesh-arena"))
 
 
 def _find(arena: int, first: bytes) -> int:
-    """The arena offset of the chunk that starts with the bytes `first`. Extents are page-aligned."""
+    """Return the offset of the chunk that starts with the bytes `first`, in the KV cache memfd `arena`.
+
+    Chunks are page-aligned, so only page boundaries are searched.
+    """
     offsets = range(0, os.fstat(arena).st_size, 4096)
     return next(offset for offset in offsets if os.pread(arena, len(first), offset) == first)

@@ -1,8 +1,8 @@
 """One soak test run: start nodes and clients, inject faults, let the cluster recover, and check for leaks.
 
-The seed determines the random choices, but their effects depend on timing, so a run is not exactly reproducible. A
-finding is a wrong byte, a deleted chunk that reappears, a late get, an error on a healthy node, a leaked resource, an
-ERROR line in a log, or a leftover process.
+The seed determines the random choices, but their effects depend on timing, so a run is not exactly reproducible. Each
+of these is a test failure (a "finding"): a wrong byte, a deleted chunk that reappears, a read that overruns its
+deadline, an error on a healthy node, a leaked resource, an ERROR line in a log, or a leftover process.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from tests.support.proxied_agents import Node, ProxiedAgents
 from tests.support.waiting import wait_until
 
 TRANSPORTS = ("zmq", "shm,zmq", "shm,nixl,zmq", "zmq", "nixl,zmq")
-"""Transport lists, assigned to the nodes round-robin."""
+"""The values of the agents' ``--transports`` flag, assigned to the nodes round-robin."""
 MEMORIES = ("24MiB", "64MiB", "160MiB")
 DISKS = ("40MiB", "300MiB")
-"""Disk tier sizes, assigned round-robin to all but the last fifth of the nodes. The smaller disk is always full."""
+"""Disk tier sizes, assigned round-robin; the last fifth of the nodes get no disk. The smaller disks fill up."""
 RECOVERY_TIMEOUT_S = 30.0
-"""Time allowed after the last fault for membership to recover, and again for leases to be released."""
+"""The timeout of each wait after the last fault: for all nodes to be alive, then for all read leases to be released."""
 CHILD_END_S = 5.0
 """Time allowed for a killed agent's child process to exit."""
 REPORT_INTERVAL_S = 10.0
@@ -40,7 +40,7 @@ MARKER = "KVMESH_SOAK"
 
 @dataclass(slots=True)
 class Outcome:
-    """The counters and findings of a run."""
+    """The results of a soak test: counts of operations and injected faults, and the failed checks (`findings`)."""
 
     seconds: float = 0.0
     counts: dict[str, int] = field(default_factory=dict)
@@ -75,7 +75,10 @@ def soak(
     is_encrypted: bool = False,
     report: Callable[[str], None],
 ) -> Outcome:
-    """Run one soak in `folder`."""
+    """Run random clients and faults against real agents for `seconds`, then check for leaks and corruption.
+
+    The agents' logs and disk tiers are stored in `folder`.
+    """
     rng = random.Random(f"{seed} soak")
     marker = uuid.uuid4().hex
     tally = Tally()
@@ -167,7 +170,7 @@ def _check_exit_was_injected(name: str, injector: FaultInjector, log: str) -> No
 
 
 def _account(proxied: ProxiedAgents) -> list[str]:
-    """Wait for the cluster to recover, check every node for leaks and corruption, and return the findings."""
+    """Wait for the cluster to recover, check every node for leaks and corruption, and return the failed checks."""
     findings: list[str] = []
     try:
         proxied.wait_alive(RECOVERY_TIMEOUT_S)
@@ -192,7 +195,7 @@ def _account(proxied: ProxiedAgents) -> list[str]:
         for space in SPACES:
             for seed in range(CHAINS):
                 node.mesh.delete_checked(chain_of(space, seed, CHUNKS_MAX))
-    next(iter(proxied.nodes.values())).mesh.purge(all=True)  # the remaining chunks of `Deleter` and `USERS`
+    next(iter(proxied.nodes.values())).mesh.purge(all=True)  # delete the remaining, per-tenant chunks on all nodes
     for node in proxied.nodes.values():
         store = node.stats("store")
         if store["chunks"] or store["used_bytes"] != store["quarantined_bytes"]:
@@ -201,7 +204,7 @@ def _account(proxied: ProxiedAgents) -> list[str]:
 
 
 def _verify_chunks(node: Node) -> list[str]:
-    """Verify the content of every chain prefix that a node holds."""
+    """Verify the bytes of every test prompt's prefix that `node` has cached. Return the first error, if any."""
     try:
         for space in SPACES:
             for seed in range(CHAINS):

@@ -29,12 +29,12 @@ from kvmesh.discovery.gossip.wire.messages import VERSIONS, Alive, Endpoint
 from tests.discovery.swim.support import RecordingApp, at
 
 DELAY_S = 0.002
-"""The one-way delay of every message during `SimulatedCluster.calm`."""
+"""The one-way network delay of every message while `SimulatedCluster.calm` delivers messages in order."""
 
 
 @dataclass(eq=False)
 class Process:
-    """One run of a node, from its start until it crashes or leaves."""
+    """One simulated process of a SWIM node, from its start until it crashes or leaves the cluster."""
 
     name: str
     endpoint: Endpoint
@@ -42,9 +42,9 @@ class Process:
     swim: Swim
     wake_at: float = NEVER
     state: str = "runs"
-    """One of "runs", "is paused", "crashed" and "departed"."""
+    """The process's lifecycle state: "runs", "is paused", "crashed" or "departed" (left gracefully)."""
     tokens: dict[int, Callable[[Event | None], None]] = field(default_factory=dict)
-    """Callbacks that respond to pending push/pulls, by token. Passing None fails the stream."""
+    """Callbacks that respond to pending inbound push/pulls, by request token. Passing None fails the TCP stream."""
     waiting: list[Event] = field(default_factory=list)
     """The events that arrived while the process was paused."""
 
@@ -77,7 +77,7 @@ class SimulatedCluster:
     # --- processes ------------------------------------------------------------------------------------------------
 
     def start(self, name: str, *, elsewhere: bool, incarnation: int) -> None:
-        """Start a process for a node that is down. `elsewhere` selects the second of the node's two addresses."""
+        """Start a process for a node that is down. With `elsewhere`, the node uses its alternate IP address."""
         self._starts += 1
         number = int(name[1:]) + (100 if elsewhere else 0)
         own = Alive(incarnation, name, at(number).ip, at(number).port, b"%d" % self._starts, VERSIONS)
@@ -90,7 +90,11 @@ class SimulatedCluster:
         return [process for process in self.processes.values() if process.state == "runs"]
 
     def feed(self, process: Process, event: Event) -> None:
-        """Handle one event and check the invariants. A paused process queues all events but timers."""
+        """Pass an event to a process's SWIM state machine, and perform the resulting actions.
+
+        Asserts that the next timer is scheduled and that no member's incarnation has decreased. A paused process queues
+        all events except timer events.
+        """
         if process.state == "is paused" and not isinstance(event, TimerFired):
             process.waiting.append(event)
         if process.state != "runs":
@@ -247,7 +251,7 @@ class SimulatedCluster:
     # --- convergence ----------------------------------------------------------------------------------------------
 
     def disagreements(self) -> list[str]:
-        """List where the running nodes' membership views differ from the truth or from each other."""
+        """List where the running nodes' membership views differ from the processes' real states or from each other."""
         found = []
         running = self.running()
         for name in self.names:

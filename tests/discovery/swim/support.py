@@ -1,7 +1,7 @@
-"""Helpers for the SWIM tests: message builders, a recording application, and a driver of one state machine.
+"""Helpers for the SWIM tests: message builders, a recorder of callbacks, and a driver of one state machine.
 
-A node's metadata is its start number as text (``b"3"``), so that the application can order restarts. Any other metadata
-cannot be ordered, like that of a non-kvmesh node.
+In these tests, a node's metadata is a restart counter in ASCII (``b"3"``), which shows which of two processes of the
+same name is newer. Non-numeric metadata has no order, like the metadata of a non-kvmesh node.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ PORT = 7946
 ME = Endpoint(bytes([10, 0, 0, 1]), PORT)
 STRANGER = Endpoint(bytes([10, 9, 9, 9]), PORT)
 WRONG_VERSIONS = bytes([1, 5, 5, 2, 4, 4])
-"""The protocol versions of a node whose application protocol is incompatible."""
+"""A memberlist version vector (``Vsn``) whose application (delegate) protocol is incompatible with kvmesh's."""
 
 
 def at(number: int) -> Endpoint:
@@ -55,7 +55,7 @@ def at(number: int) -> Endpoint:
 def alive(
     name: str, incarnation: int = 1, place: Endpoint | None = None, meta: bytes = b"1", versions: bytes = VERSIONS
 ) -> Alive:
-    """Build a node's alive message. The default address follows from the name, such as ``n5``."""
+    """Build a SWIM alive message. The address, `place`, defaults to 10.0.0.5 for the name ``n5``, and so on."""
     place = place or at(int(name[1:]))
     return Alive(incarnation, name, place.ip, place.port, meta, versions)
 
@@ -74,7 +74,7 @@ def pushed(
 
 
 class RecordingApp:
-    """An `Application` that records its callbacks."""
+    """A fake application layer on top of SWIM (memberlist's delegate) that records the callbacks that it receives."""
 
     def __init__(self) -> None:
         self.changes: list[tuple[str, NodeChange]] = []
@@ -103,9 +103,9 @@ class RecordingApp:
 
 
 class SwimDriver:
-    """Drives the SWIM state machine of ``n1`` in virtual time, and records its actions with their times in `done`.
+    """Runs the SWIM state machine of one node, named "n1", in virtual time. The test supplies the peers' messages.
 
-    The test supplies its peers' messages.
+    The actions that the state machine emits are recorded in `done`, with their times.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class SwimDriver:
     # --- input ----------------------------------------------------------------------------------------------------
 
     def feed(self, event: Event) -> list[Action]:
-        """Handle one event, and return the resulting actions except `SetTimer`."""
+        """Pass an event to the SWIM state machine, and return the resulting actions except `SetTimer`."""
         if self.wake_at <= self.now:
             self.wake_at = NEVER  # the timer has fired
         actions = self.swim.handle(event, self.now)
@@ -154,7 +154,7 @@ class SwimDriver:
         return recorded
 
     def hear(self, *messages: Message, source: Endpoint = STRANGER) -> list[Action]:
-        """Deliver one packet."""
+        """Deliver `messages` to the node under test in one gossip packet, and return the resulting actions."""
         return self.feed(PacketReceived(source, messages))
 
     def pull(self, *nodes: PushedNode, join: bool = False, state: bytes = b"", token: int = 7) -> list[Action]:
@@ -162,7 +162,7 @@ class SwimDriver:
         return self.feed(PushPullReceived(token, STRANGER, PushPull(join, nodes, state)))
 
     def exchanged(self, exchange: StartPushPull, *nodes: PushedNode, state: bytes = b"") -> list[Action]:
-        """Deliver the peer's response to a push/pull that ``n1`` started."""
+        """Deliver the peer's response to a push/pull that the node under test started."""
         return self.feed(PushPullAnswered(exchange.number, PushPull(False, nodes, state)))
 
     def stop(self) -> list[Action]:
@@ -171,7 +171,7 @@ class SwimDriver:
     def run(self, seconds: float, *, silent: Collection[str] | None = None) -> list[Action]:
         """Advance time, fire timers when they are due, and return the resulting actions.
 
-        By default no ping is acked. If `silent` is given, all nodes except those in it ack.
+        By default no ping is acked. If `silent` is given, every peer that is not named in `silent` acks.
         """
         until = self.now + seconds
         before = len(self.done)

@@ -1,7 +1,7 @@
-"""Packets and streams of a real ``serf agent`` (Debian's 0.9.4), captured on loopback.
+"""Gossip packets and TCP streams of a real ``serf agent`` (Debian's 0.9.4), captured on loopback.
 
-The agent was named a and had the tag role=web. A node named kv joined it, and pinged it with sequence number 77. One
-capture is unencrypted; the other used ``-encrypt`` with `KEY`.
+The Serf agent was named "a" and had the tag role=web. A node named "kv" joined it, and pinged it with sequence number
+77. The ``*_ENCRYPTED`` constants come from a second capture, which used Serf's ``-encrypt`` with `KEY`.
 """
 
 import base64

@@ -31,7 +31,10 @@ END = 257
 
 
 def seal(keyring: Keyring, plain: bytes, authenticated: bytes, version: int) -> bytes:
-    """Encrypt like `security.seal`. Version 0, which kvmesh only decrypts, pads the plaintext to whole blocks."""
+    """Encrypt a gossip payload in version 0 or 1 of memberlist's encryption format.
+
+    Version 0 pads the plaintext to 16-byte blocks. kvmesh decrypts that version, but never produces it.
+    """
     padding = 16 - len(plain) % 16 if version == 0 else 0
     return bytes([version]) + security.seal(keyring, plain + bytes([padding]) * padding, authenticated)[1:]
 
@@ -59,7 +62,7 @@ class Bits:
 
 
 def lzw(data: bytes) -> bytes:
-    """Compress `data`, with a clear code at the start and whenever the table is full, and an end code."""
+    """LZW-compress `data`. A clear code is written first and whenever the code table is full, and an end code last."""
     bits = Bits()
     width = 9
     last = END
@@ -102,7 +105,10 @@ def lzw(data: bytes) -> bytes:
 
 
 def lzw_zeros(codes: int) -> bytes:
-    """LZW-encode a long run of zeros. Between clear codes, each code is one zero longer than the last."""
+    """Build a decompression bomb: `codes` LZW codes that expand to a long run of zero bytes.
+
+    Each code expands to one byte more than the previous code, until the code table is full and is cleared.
+    """
     bits = Bits()
     bits.write(CLEAR, 9)
     width = 9
