@@ -37,7 +37,7 @@ SCRIPT = Path(sys.executable).with_name("kvmesh")
 
 
 command_tree = functools.cache(typer.main.get_command)
-"""Building the command tree takes longer than running most commands."""
+"""Typer's command tree builder, cached because building the tree takes longer than running most commands."""
 
 
 @functools.cache
@@ -46,7 +46,7 @@ def entry_point():
 
 
 def kvmesh_command(*arguments, env=None):
-    """Run a short-lived command through the script's entry point, in this process, which is faster than a new one."""
+    """Run a short-lived ``kvmesh`` command in this process, which is faster than starting a subprocess."""
     out, err = io.StringIO(), io.StringIO()
     with (
         mock.patch.dict(os.environ, {**ENVIRONMENT, **(env or {})}, clear=True),
@@ -81,7 +81,10 @@ def stop_all():
 
 
 def start(kind, *arguments, env=None):
-    """Start a long-running command. Returns its parsed ready line, and a function that stops it."""
+    """Start an agent, controller or router as a subprocess.
+
+    Returns the JSON line that the process prints once it is ready (parsed), and a function that stops the process.
+    """
     log = Path(tempfile.mkstemp(dir=FOLDER, suffix=f".{kind}.log")[1])
     process = subprocess.Popen(
         [SCRIPT, kind, *map(str, arguments), "--json"],

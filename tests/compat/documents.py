@@ -1,4 +1,4 @@
-"""The JSON documents that commands print and `Mesh` returns."""
+"""Collects the fields of the commands' ``--json`` output and of `Mesh`'s results, for the compatibility check."""
 
 import json
 import subprocess
@@ -41,13 +41,14 @@ keygen --reader: keygen --reader KEY
 doctor: doctor --agent ONE --memory 16MiB --mesh-port 0 --gossip-port 0
 doctor: doctor --peer GOSSIP
 """
-"""Each line has a document's name and a command that prints it. Words in capitals stand for files and addresses."""
+"""One line per JSON output to check: its name in released.json, then the ``kvmesh`` arguments that print it. Uppercase
+words are placeholders for files and addresses."""
 OWN_PROCESS = {"agent", "controller", "router", "demo", "bench wire", "drain"}
-"""Commands that are checked outside `COMMANDS`, because they need processes of their own."""
+"""Commands whose JSON output is checked separately from `COMMANDS`, because they need dedicated processes."""
 
 
 def sources(ready):
-    """The sources of all JSON documents, in the format of `fields.compare_sources`."""
+    """A (name, origin, function that reads the fields) tuple for each JSON output, for `fields.compare_sources`."""
     files = {name: f"{FOLDER}/{name.lower()}" for name in ("OUT", "NEW", "TRACE", "REQUESTS")}
     values = files | {
         "PROMPT": f"--tokens {FOLDER}/tokens.json --space {FOLDER}/space.json",
@@ -63,7 +64,7 @@ def sources(ready):
         "GOSSIP": ready["two"]["gossip_address"],
     }
 
-    running = [node for name, node in ready.items() if name != "static"]  # "static" has no gossip
+    running = [node for name, node in ready.items() if name != "static"]  # static membership: no gossip address
     found = [(f"ready line of {node['role']}s", node["name"], partial(fields_of, node)) for node in running]
 
     for line in COMMANDS.strip().splitlines():
@@ -102,14 +103,14 @@ def returned_fields(socket, name, part=None):
 
 
 def of_checks_file():
-    """The fields of checks.json. Its results are keyed by model, so they are compared as a list."""
+    """The fields of checks.json, the results file of ``kvmesh check``, ignoring the keys that identify models."""
     content = json.loads(Path(ENVIRONMENT["XDG_STATE_HOME"], "kvmesh/checks.json").read_text())
     return fields_of(content | {"models": list(content["models"].values())})
 
 
 @cache
 def of_bench_wire():
-    """The fields of ``kvmesh bench wire``. It runs on two new agents, because it fills their memory."""
+    """The JSON fields of ``kvmesh bench wire``. Uses two new agents, because the benchmark fills their memory."""
     left = start_node("agent", "left", "--memory", "80MiB")
     right = start_node("agent", "right", "--memory", "80MiB", "--join", left["gossip_address"])
     with kvmesh.connect(left["socket"]) as here, kvmesh.connect(right["socket"]) as there:
@@ -123,7 +124,7 @@ def of_bench_wire():
 
 @cache
 def of_drain():
-    """The fields of ``kvmesh drain``. It runs on two new agents, because the drained agent exits."""
+    """The JSON fields of ``kvmesh drain``. Uses two new agents, because the drained agent exits."""
     staying = start_node("agent", "stays", "--memory", "16MiB")
     leaving = start_node("agent", "goes", "--memory", "16MiB", "--join", staying["gossip_address"])
 
@@ -143,7 +144,7 @@ def of_demo():
 
 
 def uncovered(flags):
-    """The commands with --json that neither `COMMANDS` nor `OWN_PROCESS` covers."""
+    """The commands whose ``--json`` output is unchecked: listed in neither `COMMANDS` nor `OWN_PROCESS`."""
     known = [line.partition(": ")[2] for line in COMMANDS.strip().splitlines()]
     with_json = [
         command for command, command_flags in flags.items() if "--json" in command_flags and command not in OWN_PROCESS

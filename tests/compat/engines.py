@@ -1,7 +1,7 @@
-"""The settings that users pass to kvmesh through vLLM and SGLang, and kvmesh's counters in vLLM's metrics.
+"""Collects the vLLM and SGLang connectors' settings, request hints and metrics, for the compatibility check.
 
-Both engines load a kvmesh class by name and construct it with their own objects. Their modules are replaced by
-stand-ins here, so neither engine has to be installed. The stand-ins stay imported, so read these sources last.
+The engines' modules are stubbed, so neither engine has to be installed. The stubs stay in `sys.modules`, so run these
+checks after all others.
 """
 
 import logging
@@ -43,7 +43,7 @@ class StandInType(ABCMeta):
 
 
 class StandIn(ModuleType):
-    """A module that creates a class for any capitalized name. Lowercase names are imported as submodules."""
+    """A stub module that creates a stub class for any capitalized name. Lowercase names are imported as submodules."""
 
     __path__ = ()
     __version__ = "0"
@@ -57,7 +57,7 @@ class StandIn(ModuleType):
 
 
 class StandIns:
-    """An import hook that provides a `StandIn` for every module of vLLM and SGLang."""
+    """An import hook that provides a stub module for every module of vLLM and SGLang."""
 
     @staticmethod
     def find_spec(name, *_):
@@ -73,7 +73,8 @@ class StandIns:
 
 
 def sources():
-    """The sources of the engines' settings, hints and counters, in the format of `fields.compare_sources`."""
+    """(name, origin, function that reads the fields) tuples for `fields.compare_sources`: the connectors' settings,
+    request hints and Prometheus counters."""
     return [
         ("kv_connector_extra_config", "vLLM", partial(accepted_settings, connect_vllm)),
         ("hicache-storage-backend-extra-config", "SGLang", partial(accepted_settings, connect_sglang)),
@@ -97,7 +98,7 @@ def connect_vllm(config):
 
 def connect_encoder(config):
     transfer = SimpleNamespace(ec_connector_extra_config=config)
-    worker = ANYTHING  # the stand-in for vLLM's role enum returns this mock for every member
+    worker = ANYTHING  # the stub of vLLM's connector role enum returns this mock for every member
     import_from_engine("vllm", "MeshEncoderConnector")(mock.MagicMock(ec_transfer_config=transfer), worker)
 
 
@@ -107,8 +108,8 @@ def connect_sglang(config):
 
 
 def accepted_settings(connect):
-    """{name: kind} of the `SETTINGS` that a connector accepts."""
-    logging.disable()  # the stand-ins make the connectors log problems
+    """{name: JSON type} of the `SETTINGS` with which `connect` constructs a connector without a `ValueError`."""
+    logging.disable()  # the stubbed engine modules make the connectors log spurious problems
     found = {}
     for name, value in SETTINGS.items():
         with suppress(ValueError):
@@ -119,12 +120,12 @@ def accepted_settings(connect):
 
 
 def hints():
-    """{name: kind} of the request hints that the connector reads.
+    """{name: JSON type} of the retention hints that the vLLM connector reads from a request's `kv_transfer_params`.
 
     This calls an internal function, because the public interface needs a running vLLM.
     """
     try:
-        hint_of = import_from_engine("vllm.hints", "hint_of")  # its module in earlier releases, for --record
+        hint_of = import_from_engine("vllm.hints", "hint_of")  # the old module path, for --record on earlier releases
     except ModuleNotFoundError:
         hint_of = import_from_engine("vllm.scheduler.request_tracker", "hint_of")
     found = {name: hint_of(SimpleNamespace(kv_transfer_params={"kvmesh": {name: HINTS[name]}})) for name in HINTS}

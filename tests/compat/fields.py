@@ -1,6 +1,6 @@
-"""Flattens documents into tables {path: kind}, such as {"nodes": "array", "nodes[].name": "string"}, and compares them.
+"""Flattens JSON documents into {field path: JSON type} tables, and compares them with the released tables.
 
-Most tables describe JSON documents. Metrics, settings and the fields of requests use the same format.
+An example is {"nodes": "array", "nodes[].name": "string"}. Metrics, settings and HTTP requests use the same format.
 """
 
 import time
@@ -17,10 +17,10 @@ KINDS = {
     dict: "object",
 }
 NAMED_BY_CONTENT = {"received", "differs", "refused", "left_out", "inspection", "dp"}
-"""Objects whose keys are data, such as node or host names. Their content is not compared."""
+"""JSON objects whose keys are data, such as node names, rather than field names. Their content is not compared."""
 PAUSE_S = 0.2
 PAUSES = 100
-"""The number of retries for all sources together. Some fields appear late, such as a measured bandwidth."""
+"""The total number of retries, over all documents, to wait for fields that appear late, such as measured bandwidth."""
 
 
 def kind_of(value):
@@ -28,13 +28,13 @@ def kind_of(value):
 
 
 def joined(*kinds):
-    """The union of kinds: "string" and "number" give "number|string". "null" is dropped beside any other kind."""
+    """The union of JSON types: "string" and "number" give "number|string". "null" is kept only if it stands alone."""
     found = {alternative for kind in kinds for alternative in kind.split("|")}
     return "|".join(sorted(found - {"null"})) or "null"
 
 
 def fields_of(document, path=""):
-    """The table of a JSON document. A list has the fields that any of its elements has."""
+    """Flatten a JSON document into {field path: JSON type}. The fields of an array's elements are merged."""
     found = {path: kind_of(document)} if path else {}
     if isinstance(document, list):
         inner = [(f"{path}[]", element) for element in document]
@@ -50,7 +50,7 @@ def fields_of(document, path=""):
 
 
 def compare_fields(what, old, new):
-    """Check that every field of `old` is in `new`, with the same kinds. A null in `new` matches any kind."""
+    """Check that every field of `old` is in `new` and keeps its JSON types. A null in `new` matches any type."""
     gone = []
     for name, kind in sorted(old.items()):
         if name.startswith(tuple(gone)):
@@ -64,10 +64,10 @@ def compare_fields(what, old, new):
 
 
 def compare_sources(sources, old):
-    """Compare each source with the released fields in `old`, {document name: fields}, and return the current table.
+    """Check that each document still has its released fields, and return the current fields in the format of `old`.
 
-    `sources` lists (document name, origin, function that returns the fields), in calling order. A document with several
-    sources gets the fields that all of them have.
+    `old` is {document name: {field path: JSON type}}. `sources` lists (document name, origin, function that reads the
+    fields), in calling order. If a document has several sources, only the fields common to all are returned.
     """
     now = {}
     pauses = iter(range(PAUSES))
@@ -78,7 +78,7 @@ def compare_sources(sources, old):
             while not wanted.keys() <= found.keys() and next(pauses, None) is not None:
                 time.sleep(PAUSE_S)
                 found = read() | found
-        except Exception as error:  # noqa: BLE001 - a source that raises counts as a failed check
+        except Exception as error:  # noqa: BLE001 - any error in reading the fields is a failed check
             check(False, f"{what} ({where}) ended with {type(error).__name__}: {error}")
             continue
 

@@ -5,7 +5,7 @@ import re
 from tests.compat.commands import check, kvmesh_command
 
 CHANGED_DEFAULTS = {("explain", "--deadline"): None}
-"""The new default of each (command, flag) whose change the changelog announces."""
+"""{(command, flag): new default} for the defaults that may differ from a release's, as the changelog announces."""
 
 
 def help_of(*command):
@@ -30,7 +30,7 @@ def flags_in(text):
         takes_value = bool(re.match(r" ?\S", entry.removeprefix(flags)))
         variable = re.search(r"env var: (\w+)", rest)
         default = re.search(r"default: ([^;\]]+)", rest)
-        plain = default is not None and not default[1].startswith("(")  # parentheses hold a description, not a value
+        plain = default is not None and not default[1].startswith("(")  # "default: (...)" is prose, not a value
         known = [takes_value, variable and variable[1], default[1] if plain else None, "[required]" in rest]
         found |= dict.fromkeys(flags.split(", "), known)
     return found

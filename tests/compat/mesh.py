@@ -40,14 +40,17 @@ CHAT_WITH_A_CLOCK = [
 
 
 class JsonEngine(StubEngine):
-    """An engine that does not stream, as `kvmesh warm` expects."""
+    """A stub engine that returns one JSON response instead of a stream, as `kvmesh warm` expects."""
 
     async def _stream(self, request):
         return web.json_response({"usage": {"prompt_tokens": 9}})
 
 
 def open_mesh():
-    """Start the nodes, and return {name: ready line}. `MEMBERS` form one cluster; two more agents run alone."""
+    """Start a cluster of the nodes in `MEMBERS`, and two standalone agents.
+
+    Returns {node name: the parsed JSON line that the node printed once it was ready}.
+    """
     kvmesh_command("keygen", f"{FOLDER}/gossip.key")
     files = {"space.json": [SPACE], "tokens.json": [TOKENS], "trace": [REQUEST] * 9, "requests": CHAT_WITH_A_CLOCK}
     for name, content in files.items():
@@ -55,7 +58,7 @@ def open_mesh():
     Path(FOLDER, "text.txt").write_text(TEXT)
 
     ready = {"one": start_node("agent", "one", "--engine", open_engine())}
-    for name in ("two", "d", "f", "v"):  # `shell.py` uses d, f and v
+    for name in ("two", "d", "f", "v"):  # d, f and v are the disks of agents that `shell.py` starts
         Path(FOLDER, f"{name}.disk").mkdir()
 
     disk = ("--disk", f"{FOLDER}/two.disk:16MiB")
@@ -98,7 +101,10 @@ def tiny_model():
 
 
 def share_prompt(holder, reader):
-    """Fill the agents' statistics: `holder` stores five chunks and deletes one, and both agents get the other four."""
+    """Generate cache traffic between the agents at two sockets, so that their statistics are populated.
+
+    The agent at `holder` stores five chunks and deletes the last. Both agents then read the remaining four.
+    """
     import torch
 
     space = kvmesh.Namespace(**SPACE)

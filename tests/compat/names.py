@@ -21,9 +21,10 @@ MODULES = (
 ENGINES = ("vllm", "sglang")
 """The engines whose connectors are skipped if the engine is not installed."""
 PUBLIC_CONSTRUCTORS = {"kvmesh.Namespace", "kvmesh.TensorSpec", "kvmesh.engines.transformers.MeshModel"}
-"""The only classes outside `LIBRARY_PACKAGES` with a public constructor. Users get the other classes as results."""
+"""The classes outside `LIBRARY_PACKAGES` whose constructor signature is checked, because users call it."""
 LIBRARY_PACKAGES = {"kvmesh.transport", "kvmesh.discovery"}
-"""Packages whose constructors are public, except for classes that end in `REPORTS`, which may gain fields."""
+"""Packages in which constructor signatures are checked too. Statistics classes, whose names end in a `REPORTS` suffix,
+are exempt because they may gain fields."""
 REPORTS = ("Stats", "Counters", "Summary", "Totals")
 SPECIAL = ("__len__", "__getitem__", "__contains__", "__iter__", "__enter__", "__exit__", "__call__")
 SPECIAL += ("__aiter__", "__anext__", "__aenter__", "__aexit__")
@@ -39,7 +40,10 @@ PLAIN = (str, bytes, int, float, tuple, type(None))
 
 
 def parameters(function):
-    """A signature as [[name, kind, default as text or None], …] without self. A coroutine's begins with ["async"]."""
+    """A function's parameters as [[name, parameter kind, repr of the default or None], …], without self and cls.
+
+    For a coroutine function, the list begins with ["async"].
+    """
     found = [["async"]] if inspect.iscoroutinefunction(function) else []
     for parameter in inspect.signature(function).parameters.values():
         text = repr(parameter.default)
@@ -53,7 +57,8 @@ def parameters(function):
 
 
 def described(name, value, public):
-    """Describe a function by its parameters, a constant by its text, and a class as {"bases", "makes", "members"}.
+    """The released.json entry of a public object: a function's parameters, a constant's repr, or a class's bases,
+    constructor parameters ("makes") and members.
 
     `public` maps each class to its public names.
     """
@@ -101,7 +106,7 @@ def member(value, name):
 def names_now(old):
     """Return {full name: description} of the current API, and the engines that are not installed.
 
-    A name in `old` is included as long as its module has it, even if `__all__` omits it.
+    A released name (in `old`) is included as long as its module still has it, even if `__all__` omits it.
     """
     values = {}
     public = {}
@@ -150,7 +155,7 @@ def compare_parameters(what, old, new):
 
 
 def compare_member(what, old, new):
-    """Compare a function, method, constant or attribute with its released description."""
+    """Compare a function, method, constant or attribute with its entry in released.json, `old`."""
     if isinstance(old, list):
         if check(isinstance(new, list), f"{what} is no function any more"):
             compare_parameters(f"{what}()", old, new)

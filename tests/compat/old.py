@@ -1,4 +1,4 @@
-"""The source of the released commits, for tests that run them beside today's."""
+"""Extracts earlier kvmesh releases from git, for tests that run them together with the current code."""
 
 import io
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 PROTOCOLS = {"50b9dfe": 11, "6e52cd7": 12, "2fc4f29": 13, "121deb4f": 16}
-"""The agent protocol of each release that today's nodes must work with."""
+"""{release commit: its agent protocol version}, for the releases that the current code must interoperate with."""
 ROOT = Path(__file__).parents[2]
 
 
@@ -25,7 +25,7 @@ def extract(folder: Path, *paths: str, commit: str = "50b9dfe") -> Path:
 def environment(folder: Path, commit: str = "50b9dfe") -> dict[str, str]:
     """Extract a released kvmesh, and return the environment variables with which Python imports it.
 
-    The process must run outside this repository's root.
+    A process that uses these variables needs a working directory other than this repository's root.
     """
     extract(folder, "mesh", "transport", "discovery", commit=commit)
     for old, new in (("mesh", "kvmesh"), ("transport", "kvmesh/transport"), ("discovery", "kvmesh/discovery")):

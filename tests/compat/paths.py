@@ -1,4 +1,4 @@
-"""The HTTP endpoints: the fields of their requests and responses, and the metrics."""
+"""Collects the HTTP endpoints' request fields, response fields and metrics, for the compatibility check."""
 
 import json
 import re
@@ -29,7 +29,7 @@ SELECTION = {
     "cache_salt": "",
     "allowed_worker_ids": [1],
     "pinned_worker": {"worker_id": 1, "dp_rank": 0},
-    "router_config_override": {},  # a field of Dynamo's API that has no effect here
+    "router_config_override": {},  # a field of Dynamo's worker selection API that kvmesh ignores
 }
 RESERVATION = {"selection_id": "c", "worker_id": 1, "dp_rank": 0, "effective_prefill_tokens": 96, "isl_tokens": 96}
 REQUESTS = (
@@ -50,11 +50,11 @@ REQUESTS = (
     ("DELETE", "/workers/1", None),
 )
 INSPECT = ("POST", "/api/v1/inspect", PROMPT_QUERY | {"label": ""})
-"""The request that only agents serve."""
+"""A request to the inspect endpoint, which agents serve, but controllers and routers do not."""
 
 
 def chat_about(*documents):
-    """A chat request whose documents the router may reorder."""
+    """A chat request with a text part per document, marked so that the router may reorder the parts for cache hits."""
     parts = [{"type": "text", "text": text, "order": "any"} for text in documents]
     return {"model": "chat", "messages": [{"role": "user", "content": parts}]}
 
@@ -67,7 +67,7 @@ PROXIED = (
 
 
 def sources(ready):
-    """The sources of all HTTP endpoints, in the format of `fields.compare_sources`."""
+    """(name, origin, function that reads the fields) tuples of all HTTP endpoints, for `fields.compare_sources`."""
     two, controller, router = (ready[name] for name in ("two", "controller", "router"))
     found = []
     for host, address, requests in (
@@ -82,7 +82,7 @@ def sources(ready):
             if what in ("stats", "GET /metrics") and host == "agents":
                 what += " of agents"  # agents report more fields than other nodes
             elif what == "inspect":
-                what += " of agents"  # this agent lacks the prompt, so it returns fewer fields than the command
+                what += " of agents"  # the prompt is not cached here: fewer fields than from `kvmesh inspect`
             found.append((what, f"HTTP of {host}", partial(response_fields, summaries, address, *request)))
             if host == "agents" and len(request[2] or ()) > 1:
                 found.append((f"request of {' '.join(request[:2])}", host, partial(request_fields, address, *request)))
@@ -123,14 +123,14 @@ def metrics_in(text):
 
 
 def request_fields(address, method, path, body):
-    """{name: kind} of the request fields that an endpoint reads: those for which a wrong type gives status 400."""
+    """{name: JSON type} of the request fields that an endpoint parses, detected by a 400 for a wrongly typed value."""
     wrong = {name: [] if isinstance(value, dict) else {} for name, value in body.items()}
     refused = [name for name in body if ask(address, method, path, body | {name: wrong[name]})[0].status == 400]
     return {name: kind_of(body[name]) for name in refused}
 
 
 def declared_in(api):
-    """{field: kind} of the requests and responses that an OpenAPI document declares."""
+    """{field path: JSON type} of the requests and responses that an OpenAPI document declares."""
 
     def fields(schema, field):
         schema = api["components"]["schemas"][schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema

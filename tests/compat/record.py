@@ -2,7 +2,7 @@
 
 - `names`: the Python API, in the format of `names.py`;
 - `flags`: each command's flags, in the format of `flags.py`;
-- `fields`: the fields of documents, requests, settings and metrics, as {document name: {path: kind}}.
+- `fields`: the fields of documents, requests, settings and metrics, as {document name: {field path: JSON type}}.
 """
 
 import json
@@ -19,7 +19,7 @@ def load():
 
 
 def save(old, new):
-    """Write the current interface, `new`. Keep from `old` the names, flags and kinds that this run did not see."""
+    """Write the current interface, `new`, to released.json, keeping the API names, flags and field types of `old`."""
     flags = {command: old["flags"].get(command, {}) | found for command, found in new["flags"].items()}
     fields = {}
     for what, found in new["fields"].items():

@@ -1,4 +1,4 @@
-"""The settings of the TOML file with their types, and the valid choices of enumerated flags.
+"""Collects the TOML settings, their types and the choices of enumerated flags, for the compatibility check.
 
 No node starts here. Each setting gets an invalid value, which kvmesh must reject. This also detects a setting that is
 parsed but never passed on. A command whose settings are all accepted stops at a missing key file.
@@ -56,7 +56,8 @@ INVALID = {
     "stall-timeout": [-1, -1.5],
 }
 USED_LATE = {"key-file": ["x"], "state-dir": ["x"], "socket-group": ["x", 1]}
-"""Settings that are used too late to be rejected here. `shell.use_settings` checks their effects."""
+"""Settings that a node does not validate before it reads its key file, where this module's commands always fail.
+`shell.use_settings` checks their effects instead."""
 SWITCHES = {
     name: [True]
     for name in (
@@ -64,7 +65,7 @@ SWITCHES = {
         "no-breaks", "no-second-copies", "sort-tools", "ephemeral-disks",
     )
 }  # fmt: skip
-"""Boolean settings. `--help` shows their values from the file as the flags' defaults."""
+"""Boolean settings. They are checked through `--help`, which shows a value from the TOML file as the flag's default."""
 VALUES = {
     "profile": "lan wan local memberlist-lan",
     "membership": "gossip static",
@@ -80,13 +81,14 @@ VALUES = {
 
 
 def sources():
-    """The sources of the TOML settings and flag choices, in the format of `fields.compare_sources`."""
+    """(name, origin, function that reads the fields) tuples for `fields.compare_sources`: each command's TOML settings,
+    and the choices of enumerated flags."""
     found = [(f"TOML: [{name}]", f"kvmesh {name} --config", partial(names_in, name)) for name in COMMANDS]
     return [*found, ("values of flags", "kvmesh agent", accepted_choices)]
 
 
 def names_in(command):
-    """{name: kind} of the settings that a command reads from its TOML table."""
+    """{name: JSON type} of the settings that a command reads from its TOML table."""
     found = {}
     for name, values in (INVALID | USED_LATE | SWITCHES).items():
         if applied := [value for value in values if is_applied(command, name, value)]:
@@ -100,7 +102,10 @@ def accepted_choices():
 
 
 def uncovered(flags):
-    """Flags with an environment variable that no table here covers. ``--agent`` is an alias of ``--socket``."""
+    """The node flags that have an environment variable, but no test value in `INVALID`, `USED_LATE` or `SWITCHES`.
+
+    ``--config`` and ``--agent``, an alias of ``--socket``, are exempt.
+    """
     found = {flag for command in COMMANDS for flag, (_, variable, *_) in flags[command].items() if variable}
     return found - {f"--{name}" for name in ("config", "agent", *INVALID, *USED_LATE, *SWITCHES)}
 
@@ -116,6 +121,6 @@ def is_applied(command, name, value):
 
 def rejected_flag(command, *flags):
     """Run a command that must fail, and return the flag that its error message names."""
-    errors = kvmesh_command(command, *flags, *MISSING_KEY_FILE).stderr  # a log record under --log-format json
+    errors = kvmesh_command(command, *flags, *MISSING_KEY_FILE).stderr  # plain text, or JSON with --log-format json
     match = re.search(r'(?:^kvmesh: |"message": ")--([a-z-]+)', errors, re.MULTILINE)
     return match and match[1]

@@ -1,4 +1,4 @@
-"""Uses the CLI as shell scripts do. Each `use_*` function is a script written for an earlier release."""
+"""Checks that shell scripts written for earlier releases still work. Each `use_*` function mimics such a script."""
 
 import json
 import os
@@ -137,7 +137,7 @@ def use_commands(socket, controller):
 
 
 def use_disk():
-    """Chunks on disk survive a restart of the agent. Needs the files that `use_commands` writes."""
+    """Check that chunks on disk survive an agent's restart. Needs the files that `use_commands` writes."""
     flags = ["--mesh-port", 0, "--gossip-port", 0, "--http-port", "off", "--memory", "16MiB", "--state-dir", FOLDER]
     flags += ["--socket", f"{FOLDER}/d.sock", "--disk", f"{FOLDER}/d.disk:1MiB", "--disk-write", "all"]
     prompt = ["--tokens", f"{FOLDER}/t.json", "--space", f"{FOLDER}/s.json", "--agent", f"{FOLDER}/d.sock"]
@@ -170,7 +170,7 @@ def load_metadata(path):
 def use_settings(peer):
     """Start agents from a TOML file, environment variables and flags, and check their precedence.
 
-    `peer` is the gossip address that the TOML file joins.
+    `peer` is the gossip address for the TOML file's ``join`` setting.
     """
     Path(FOLDER, "all.toml").write_text(TOML.format(folder=FOLDER, peer=peer, group=os.getgid()))
     ready, stop = start("agent", "--config", f"{FOLDER}/all.toml")

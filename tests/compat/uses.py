@@ -1,4 +1,4 @@
-"""Uses the Python API as programs do. Each `use_*` function is a program written for an earlier release."""
+"""Checks that Python programs written for earlier releases still work. Each `use_*` function is such a program."""
 
 import asyncio
 import os
@@ -21,15 +21,17 @@ KEYS = {
     "key_of": "998ba6c4a43e6e17b2670e5c7e213484a7e21ffa3f2115cb886659cd81235eec",
     "chunk_bytes": 2048,
 }
-"""The released ID, keys and chunk size of the namespace in `use_keys`."""
+"""The namespace ID, chunk keys and chunk size in bytes that earlier releases compute for the inputs in `use_keys`."""
 CHECKS = Path(__file__).with_name("checks-1.json")
-"""The results that the first release with ``kvmesh check`` wrote for `tiny_model`, alone and as its own `sibling`."""
+"""A results file from the first release of ``kvmesh check``, for `tiny_model`. It covers non-prefix KV reuse, and
+cross-model KV reuse with the same model on both sides."""
 CHECKED_REVISION = "20d12ab83c1036ba54958fd0c16fc80e"
-"""The model's revision in `CHECKS`. It depends on the versions of torch and transformers, so `use_near` replaces it."""
+"""The model revision hash in checks-1.json. `use_near` substitutes the current hash, which depends on the installed
+versions of torch and transformers."""
 
 
 def use_keys():
-    """Nodes of two releases share chunks only if they compute the same keys."""
+    """Check that chunk keys are computed as in earlier releases. Otherwise mixed-version nodes share no KV cache."""
     import kvmesh
 
     space = kvmesh.Namespace(
@@ -183,7 +185,8 @@ def use_order(socket, router):
 
 
 def use_near(socket):
-    """Non-prefix KV reuse is refused without a passed check, and allowed by a check that an earlier release stored."""
+    """Check that non-prefix KV reuse (``near=``) is refused until the model has passed ``kvmesh check``, and that a
+    results file from an earlier release counts as a pass."""
     import torch
     from transformers import AutoModelForCausalLM
 

@@ -1,4 +1,4 @@
-"""Checks the documentation's links and names against the project: ``python -m tests.docs``, a step of ``make check``.
+"""Finds broken links and stale references to code in the docs: ``python -m tests.docs``, a step of ``make check``.
 
 | where | what is reported |
 |---|---|
@@ -65,7 +65,7 @@ class Project:
         return any(path.match(name) for path in self.files)
 
     def has_module(self, name: str) -> bool:
-        """Whether ``kvmesh.x.y`` is a module, or a name that one defines or exports."""
+        """Whether ``kvmesh.x.y`` is a module, or a name that a module defines or exports."""
         _, *parts = name.split(".")
         path = self.root if parts[0] in PACKAGE_FOLDERS else self.root / "mesh"
         for part in parts:
@@ -85,13 +85,13 @@ class Project:
 
 
 def anchors(page: Path) -> set[str]:
-    """The headings of a page, as GitHub names them in links."""
+    """The link anchors that GitHub generates for a Markdown page's headings."""
     headings = HEADING.findall(re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL))
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def wrong_names(project: Project, text: str) -> Iterator[Fault]:
-    """The modules and files that `text` names and that do not exist."""
+    """Yield an error for each kvmesh module or file that `text` mentions but that does not exist."""
     for found in MODULE.finditer(text):
         if not project.has_module(found[0]):
             yield found.start(), f"there is no {found[0]}"
@@ -101,8 +101,8 @@ def wrong_names(project: Project, text: str) -> Iterator[Fault]:
 
 
 def wrong_in_page(project: Project, page: Path, text: str) -> Iterator[Fault]:
-    """The long lines, unknown names and broken links of a Markdown page."""
-    written = GENERATED.sub(lambda part: "\n" * len(part[0]), text)  # a generated table cannot be made narrower
+    """Yield a Markdown page's errors: long lines, broken links, and nonexistent modules, files, tests or commands."""
+    written = GENERATED.sub(lambda part: "\n" * len(part[0]), text)  # generated tables have no line length limit
     yield from ((line.start(), f"a line of {len(line[0])} characters") for line in LONG_LINE.finditer(written))
 
     for test in TEST_NAME.finditer(text):

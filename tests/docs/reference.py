@@ -1,7 +1,7 @@
 """Generates docs/cli.md from the commands' help, and docs/python-api.md from the public docstrings.
 
-python -m tests.docs.reference            writes them: ``make docs``
-python -m tests.docs.reference --check    exits with 1 if one is stale: a step of ``make check``
+python -m tests.docs.reference            writes both pages: ``make docs``
+python -m tests.docs.reference --check    exits with 1 if a page is stale: a step of ``make check``
 """
 
 from __future__ import annotations
@@ -67,7 +67,8 @@ def cli_page() -> Iterator[str]:
     flags_of = dict(pair for names in COMMAND_GROUPS.values() for name in names for pair in flags_below(name, commands))
     uses = Counter(tuple(row.values()) for _, rows in flags_of.values() for row in rows)
 
-    # A flag that is identical in several commands goes under "Common flags": in its most frequent variant only.
+    # List a flag that is identical in several commands once, under "Common flags". If the flag has several such
+    # definitions, only the most frequent definition goes there.
     common: dict[str, dict[str, str]] = {}
     rows = [row for _, rows in flags_of.values() for row in rows if row["flag"].startswith("`--")]
     for row in sorted(rows, key=lambda row: -uses[tuple(row.values())]):
@@ -91,7 +92,7 @@ def cli_page() -> Iterator[str]:
 
 
 def flags_below(name: str, commands: Mapping[str, Any]) -> Iterator[tuple[str, tuple[str, list[dict[str, str]]]]]:
-    """A command and its subcommands: the name of each, with its help and the rows of its flags."""
+    """Yield (full command name, (help text, flag table rows)) for a command and, recursively, its subcommands."""
     command = commands[name.split()[-1]]
     flags = [flag for flag in command.params if not flag.hidden and flag.opts != ["--json"]]
     yield name, (command.help, [flag_row(flag, has_file=name in config.COMMANDS) for flag in flags])
@@ -106,7 +107,7 @@ def short_name(row: Mapping[str, str]) -> str:
 
 
 def flag_row(flag: Any, *, has_file: bool) -> dict[str, str]:
-    """The cells of a flag or an argument. `has_file`: the command takes ``--config``."""
+    """A flag's or argument's table row, as {column: text}. `has_file`: the command reads a TOML file (``--config``)."""
     is_option = flag.param_type_name == "option"
     words = [" / ".join([*flag.opts, *flag.secondary_opts]) if is_option else "", flag.metavar or ""]
     default = flag.default
@@ -126,7 +127,7 @@ def flag_row(flag: Any, *, has_file: bool) -> dict[str, str]:
 
 
 def table(given: Iterator[Mapping[str, str]]) -> str:
-    """The rows as Markdown, without the columns that are empty."""
+    """Format {column: text} rows as a Markdown table, omitting empty columns."""
     rows = list(given)
     headings = [heading for heading in rows[0] if any(row[heading] for row in rows)]
     lines = [headings, ["---"] * len(headings), *([row[heading] for heading in headings] for row in rows)]
@@ -135,7 +136,10 @@ def table(given: Iterator[Mapping[str, str]]) -> str:
 
 
 def prose(text: str) -> str:
-    """A docstring or help text as Markdown. Preformatted paragraphs (indented, or marked for click) become code."""
+    """Convert a docstring or help text to Markdown.
+
+    Paragraphs that are indented, or that begin with Click's no-rewrap marker, become code blocks.
+    """
     paragraphs = []
     for paragraph in inspect.cleandoc(text).split("\n\n"):
         if paragraph.startswith(("\b", "    ")):
@@ -177,14 +181,14 @@ def api_page() -> Iterator[str]:
 
 
 def object_section(name: str, value: Any) -> Iterator[str]:
-    """The paragraphs for a function, or for a class with its attributes and methods."""
+    """Yield the API reference's Markdown paragraphs for a function, or for a class with its attributes and methods."""
     yield f"## {name}"
     if not inspect.isclass(value):
         yield from (signature(name, value), prose(value.__doc__))
         return
 
     yield prose(value.__doc__)
-    if is_constructed := value.__name__ in ("Namespace", "TensorSpec", "MeshModel"):  # users create only these
+    if is_constructed := value.__name__ in ("Namespace", "TensorSpec", "MeshModel"):  # the public constructors
         yield signature(value.__name__, value.__init__)
         if not dataclasses.is_dataclass(value) and value.__init__.__doc__:
             yield prose(value.__init__.__doc__)
@@ -211,7 +215,7 @@ def method_section(cls: type, name: str) -> Iterator[str]:
 
 
 def attribute_docstrings(cls: type) -> Iterator[tuple[str, str]]:
-    """The public attributes that a class declares or its constructor sets, each with the string below it."""
+    """Yield (name, docstring) for a class's public attributes. Undocumented attributes of `__init__` are skipped."""
     (tree,) = ast.parse(inspect.getsource(cls)).body
     constructors = [node.body for node in tree.body if getattr(node, "name", "") == "__init__"]
     for body in (tree.body, *constructors):
@@ -224,13 +228,13 @@ def attribute_docstrings(cls: type) -> Iterator[tuple[str, str]]:
 
 
 class Verbatim(str):
-    """An annotation that a signature shows without quotes."""
+    """A string whose repr has no quotes, for printing type annotations and defaults in signatures."""
 
     __repr__ = str.__str__
 
 
 def signature(name: str, function: Any) -> str:
-    """A function's signature as a code block, with a line for each parameter if it is long."""
+    """A function's signature as a code block, with a line for each parameter if the signature is long."""
     found = inspect.signature(function)
     parts = []
     for parameter in found.parameters.values():
@@ -249,7 +253,7 @@ def signature(name: str, function: Any) -> str:
 
 
 def main(arguments: list[str], docs: Path = DOCS) -> str | None:
-    """Write the pages, or with ``--check`` return an error for those that are stale."""
+    """Write cli.md and python-api.md. With ``--check``, only return an error message if either is out of date."""
     stale = []
     for path, paragraphs in ((docs / "cli.md", cli_page()), (docs / "python-api.md", api_page())):
         text = "\n\n".join([MARK, *paragraphs]) + "\n"

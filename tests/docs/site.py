@@ -1,4 +1,4 @@
-"""MkDocs hooks that turn the repository's pages into the site.
+"""MkDocs hooks that turn the repository's Markdown pages into the docs site.
 
 - Files outside docs/ that the manual links to are added under project/.
 - The quick start is a page of its own, copied from the README's section.
@@ -20,20 +20,20 @@ README = ROOT / "README.md"
 QUICK_START = "quick-start.md"
 
 LINK = re.compile(r"(?<=\]\()([^)\s#:]+)(#[^)\s]*)?(?=\))")
-"""The path and the anchor of a relative link."""
+"""Matches the target of a relative Markdown link, and captures its path and its anchor."""
 HEADING = re.compile(r"^#(#+ )(.+)", re.MULTILINE)
-"""A heading below the title."""
+"""Matches a Markdown heading of level 2 or deeper."""
 MARKUP_OR_FLAG = re.compile(r"<pre\b.*?</pre>|<[^>]*>|(?<![\w-])(?P<flag>--[a-z][\w-]*)", re.DOTALL)
-"""Code blocks and HTML tags match as a whole, so that the flags inside them are skipped."""
+"""Matches a ``--flag`` in HTML. Code blocks and tags also match, as a whole, so that flags inside them are skipped."""
 
 
 def on_config(config):
-    """Name headings as GitHub does, so that one link works in both places."""
+    """Generate GitHub-style heading anchors, so that links work both on GitHub and on the docs site."""
     config.mdx_configs["toc"] = {"slugify": lambda heading, _: anchor_of(heading)}
 
 
 def on_files(files, config):
-    """Add the quick start, and all files that the pages link to, directly or through other pages."""
+    """Add to the docs site a quick start page, and every file outside docs/ that is reachable through links."""
     files.append(File.generated(config, QUICK_START, content=HEADING.sub(r"\1\2", quick_start())))
 
     pages = sorted(DOCS.glob("*.md"))
@@ -50,7 +50,7 @@ def on_files(files, config):
 
 
 def on_page_markdown(markdown, page, **_):
-    """Point each relative link at the place that its target has in the site."""
+    """Rewrite a page's relative links from repository paths to the corresponding paths on the docs site."""
     source = README if page.file.src_uri == QUICK_START else Path(page.file.abs_src_path)
     folder = os.path.dirname(page.file.src_uri)
     quick_start_anchors = {f"#{anchor_of(heading)}" for _, heading in HEADING.findall(quick_start())}
@@ -65,7 +65,7 @@ def on_page_markdown(markdown, page, **_):
 
 
 def on_page_content(html, **_):
-    """Mark the flags outside code blocks, since browsers would break a line at their hyphens."""
+    """Wrap each ``--flag`` outside code blocks in a span, so that CSS can prevent line breaks at its hyphens."""
     return MARKUP_OR_FLAG.sub(
         lambda match: f'<span class="flag">{match[0]}</span>' if match["flag"] else match[0], html
     )
@@ -83,7 +83,7 @@ def anchor_of(heading: str) -> str:
 
 
 def page_or_file(target: Path) -> Path:
-    """A link to a folder leads to its README."""
+    """Normalize a link's target path. A folder resolves to its README.md."""
     target = Path(os.path.normpath(target))
     return target / "README.md" if target.is_dir() else target
 

@@ -12,7 +12,7 @@ from tests.support.virtual_time import VirtualClock
 @pytest.fixture
 def agents(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalAgents]:
     """Runs agents in this process, connected by an in-memory network."""
-    folder = tmp_path_factory.mktemp("agents")  # short enough for unix sockets
+    folder = tmp_path_factory.mktemp("agents")  # a short path, since Unix socket paths have a length limit
     is_virtual = request.node.get_closest_marker("virtual_time")
     with VirtualClock() if is_virtual else nullcontext() as clock, LocalAgents(folder, clock) as running:
         yield running
@@ -21,6 +21,6 @@ def agents(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 @pytest.fixture
 def cli(capsys, monkeypatch):
     """Runs ``kvmesh`` commands in this process."""
-    from tests.mesh.cli.fakes import Cli  # the engines' environments, which load this file too, may lack typer
+    from tests.mesh.cli.fakes import Cli  # imported late: the vLLM and SGLang virtualenvs may lack typer
 
     return Cli(capsys, monkeypatch)

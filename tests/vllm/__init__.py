@@ -1,1 +1,1 @@
-"""The connector in real vLLM servers, on the CPU: ``make test-vllm``. They are skipped where vLLM is not installed."""
+"""Tests of the KV connector in real vLLM servers on the CPU: ``make test-vllm``. Skipped if vLLM is not installed."""

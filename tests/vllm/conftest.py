@@ -1,4 +1,4 @@
-"""Three engines that most tests share: two with an agent each, and a reference without the connector."""
+"""Fixtures for three vLLM servers that most tests share: two with a kvmesh agent each, and a reference without."""
 
 from __future__ import annotations
 
@@ -25,8 +25,11 @@ FLAGS = ("--max-num-batched-tokens", "256", "--max-num-seqs", "4")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip these tests without vLLM. Tests that start their own engines run before the shared engines start, because
-    six engines need more memory than some machines have. The test that kills a shared engine runs last."""
+    """Skip this folder's tests if vLLM is not installed, and set the order of the tests.
+
+    Tests that start their own engines run before the shared engines start, because six engines need more memory than
+    some machines have. The test that kills a shared engine runs last.
+    """
     items.sort(key=lambda item: ("engines" in getattr(item, "fixturenames", ()), "kills_engine" in item.keywords))
 
     here = Path(__file__).parent
@@ -44,7 +47,7 @@ def _nothing_leaks() -> None:
 
 @dataclass
 class Engines:
-    """Servers `a` and `b` with the agents of the same names, and the server `plain` without kvmesh."""
+    """The shared vLLM servers: `a` and `b` each have a kvmesh agent of the same name, and `plain` has no connector."""
 
     proxied: ProxiedAgents
     servers: Servers
@@ -52,12 +55,12 @@ class Engines:
     b: Server
     plain: Server
     events: dict[str, str]
-    """Where `a` and `b` publish their cache events."""
+    """By server name, the ZeroMQ endpoint on which vLLM publishes its KV events."""
     replays: dict[str, str]
-    """Where `a` and `b` replay missed cache events."""
+    """By server name, the ZeroMQ endpoint from which subscribers can request missed KV events."""
 
     def replace_agents(self, memory: str = AGENT_MEMORY) -> list[Node]:
-        """Give `a` and `b` new agents, which takes far less time than starting new servers."""
+        """Replace both vLLM servers' kvmesh agents with empty ones, which is far faster than restarting the servers."""
         for node in self.proxied.nodes.values():
             node.process.kill()
         nodes = self.proxied.agents("ab", memory=memory)
@@ -75,13 +78,13 @@ def _saves_to(server: Server, node: Node) -> bool:
 
 @pytest.fixture(scope="session")
 def model() -> str:
-    """SmolLM2-135M-Instruct by its name on the Hub, as people serve models. The first server downloads it."""
+    """The Hugging Face Hub ID of SmolLM2-135M-Instruct, since users serve models by ID. vLLM downloads the model."""
     return REPOSITORY
 
 
 @pytest.fixture(scope="session")
 def engines(tmp_path_factory: pytest.TempPathFactory, model: str) -> Iterator[Engines]:
-    """The shared engines, which start once for the whole session."""
+    """The three vLLM servers that tests share, started once per pytest session."""
     folder = tmp_path_factory.mktemp("engines")
     with ProxiedAgents(folder) as proxied, Servers(folder, model) as servers:
         events = {name: f"ipc://{folder}/{name}.events" for name in "ab"}

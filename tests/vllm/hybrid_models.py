@@ -1,4 +1,4 @@
-"""Tiny random hybrid models, whose output depends on the KV cache of every layer."""
+"""Tiny hybrid-attention models with random weights, whose output depends on the KV cache of every layer."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ COMMON = {"vocab_size": 1024, "num_attention_heads": 4, "num_key_value_heads": 2
 
 
 def gemma3() -> Any:
-    """Five layers with a window of 64 tokens, and one with full attention."""
+    """A tiny Gemma 3: five layers with a sliding window of 64 tokens, and one with full attention."""
     config = Gemma3TextConfig(
         **COMMON, hidden_size=128, intermediate_size=256, num_hidden_layers=6, sliding_window=64,
         max_position_embeddings=4096,
@@ -34,8 +34,8 @@ def gemma3() -> Any:
 
 
 def gpt_oss() -> Any:
-    """Alternating layers of 128-token windows and full attention, with attention sinks."""
-    # Each token uses all experts: rounding depends on the batch, and could flip a near tie between two of them.
+    """A tiny gpt-oss with attention sinks, and alternating layers of sliding-window and full attention."""
+    # Route each token to all MoE experts. Otherwise batch-dependent rounding could change which expert is chosen.
     config = GptOssConfig(
         **COMMON, hidden_size=256, intermediate_size=256, num_hidden_layers=4, num_local_experts=2,
         num_experts_per_tok=2, sliding_window=128, max_position_embeddings=8192,
@@ -44,7 +44,7 @@ def gpt_oss() -> Any:
 
 
 def qwen3_next() -> Any:
-    """Three layers of linear attention, and one of full attention."""
+    """A tiny Qwen3-Next: three layers of linear attention, and one of full attention."""
     config = Qwen3NextConfig(
         **COMMON, hidden_size=256, intermediate_size=512, num_hidden_layers=4, linear_conv_kernel_dim=4,
         linear_key_head_dim=128, linear_value_head_dim=128, linear_num_key_heads=2, linear_num_value_heads=4,
@@ -55,7 +55,7 @@ def qwen3_next() -> Any:
 
 
 def llama4() -> Any:
-    """Three layers that attend within chunks of 512 tokens, and one with full attention."""
+    """A tiny Llama 4: three layers with chunked local attention (512 tokens), and one with full attention."""
     config = Llama4TextConfig(
         **COMMON, hidden_size=256, intermediate_size=256, intermediate_size_mlp=256, num_hidden_layers=4,
         num_local_experts=2, attention_chunk_size=512, max_position_embeddings=4096, pad_token_id=0,
@@ -64,7 +64,7 @@ def llama4() -> Any:
 
 
 def llama(layers: int = 2) -> Any:
-    """Full attention alone."""
+    """A tiny Llama, with full attention in every layer."""
     config = LlamaConfig(
         **COMMON, hidden_size=256, intermediate_size=256, num_hidden_layers=layers, max_position_embeddings=8192
     )
@@ -72,7 +72,7 @@ def llama(layers: int = 2) -> Any:
 
 
 def with_few_words(model: Any) -> Any:
-    """Make the model generate only two different tokens, so that a random draft is often right."""
+    """Limit the model's greedy output to two token IDs, so that speculative decoding often accepts random drafts."""
     with torch.no_grad():
         model.lm_head.weight[2:] = 0
         model.lm_head.weight[1] = -model.lm_head.weight[0]
@@ -80,7 +80,7 @@ def with_few_words(model: Any) -> Any:
 
 
 def add_mtp(folder: Path) -> None:
-    """Give a saved Qwen3-Next an MTP module: a copy of its last layer."""
+    """Add a multi-token prediction (MTP) module to a Qwen3-Next checkpoint, by copying the model's last layer."""
     weights = load_file(folder / "model.safetensors")
     last, norm = "model.layers.3.", weights["model.norm.weight"]
     weights |= {name.replace(last, "mtp.layers.0."): tensor.clone() for name, tensor in weights.items() if last in name}
@@ -91,14 +91,14 @@ def add_mtp(folder: Path) -> None:
 
 
 def eagle3(target: Path, folder: Path) -> Path:
-    """An EAGLE-3 draft model for a saved model of width 256."""
+    """Save a random EAGLE-3 draft model to `folder`, for the checkpoint `target`, whose hidden size must be 256."""
     weights = load_file(save(with_few_words(llama(1)), folder, torch.float32) / "model.safetensors")
     weights = {
         name.removeprefix("model.").replace("layers.0.", "midlayer."): tensor for name, tensor in weights.items()
     }
     for name in (
         f"midlayer.self_attn.{part}_proj.weight" for part in "qkv"
-    ):  # these projections also take the embedding
+    ):  # EAGLE-3's QKV input is twice as wide: the token embedding and the hidden state
         weights[name] = weights[name].repeat(1, 2)
     weights |= {"midlayer.hidden_norm.weight": torch.ones(256), "fc.weight": torch.randn(256, 3 * 256) / 20}
     save_file(weights, folder / "model.safetensors", {"format": "pt"})
@@ -115,7 +115,7 @@ def _configure(folder: Path, **fields: Any) -> None:
 
 
 def save(model: Any, folder: Path, dtype: torch.dtype) -> Path:
-    """Write a model, with weights so large that tokens far back matter."""
+    """Save a model with its weight matrices scaled up, so that its output depends on distant tokens too."""
     with torch.no_grad():
         for parameter in model.parameters():
             if parameter.ndim >= 2:

@@ -1,4 +1,4 @@
-"""The kinds of hybrid model that tests serve, and two servers whose outputs are compared with a reference server's."""
+"""Test configurations of hybrid models, and helpers to compare vLLM's outputs with and without kvmesh."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ FLAGS = ("--skip-tokenizer-init", "--max-num-batched-tokens", "512", "--max-num-
 
 @dataclass(frozen=True)
 class Case:
-    """A kind of model, and what an engine needs for it."""
+    """A model architecture under test, with its dtype, chunk size and vLLM flags."""
 
     make: Callable[[], Any]
     dtype: torch.dtype
     chunk_tokens: int
     tolerance: float
-    """The largest accepted difference between log probabilities."""
+    """The largest accepted absolute difference from the reference server's log probabilities."""
     flags: Sequence[str] = field(default=())
     states: int = 0
-    """The number of recurrent states that a hit loads."""
+    """The number of recurrent (linear attention) states that a cache hit loads; 0 for a model without such layers."""
 
 
 CASES = {
@@ -45,12 +45,12 @@ CASES = {
 
 @dataclass
 class Hybrids:
-    """Servers `a` and `b` with an agent each, and a reference server without kvmesh."""
+    """The vLLM servers of one hybrid model: `a` and `b` with a kvmesh agent each, and the reference `plain` without."""
 
     case: Case
     proxied: ProxiedAgents
     start: Callable[..., Server]
-    """Starts another server, by default with `flags`."""
+    """A function that starts another vLLM server for the same model, by default with the flags in `flags`."""
     flags: Sequence[str]
     a: Server
     b: Server
@@ -64,12 +64,12 @@ class Hybrids:
         return answer
 
     def check(self, answer: Answer, right: Answer) -> None:
-        """Assert that two responses are equal, except for rounding."""
+        """Assert that two responses have the same tokens, and log probabilities within the model's tolerance."""
         assert answer.tokens == right.tokens
         assert answer.logprobs == pytest.approx(right.logprobs, abs=self.case.tolerance)
 
     def right(self, prompt: list[int], max_tokens: int) -> Answer:
-        """The response of vLLM without kvmesh."""
+        """The expected response to `prompt`, from the reference vLLM server without kvmesh."""
         return answer_of(self.plain, prompt, max_tokens)
 
     def uses_agent(self, server: Server) -> bool:
@@ -80,7 +80,7 @@ class Hybrids:
         return answer_of(server, prompt, 1).cached > 0
 
     def empty(self, server: Server) -> None:
-        """Wait for the server's saves, then clear vLLM's own prefix cache, so that later hits come from agents."""
+        """Wait for pending KV cache saves, then reset vLLM's own prefix cache, so that later hits come from kvmesh."""
         wait_until(server.idle, 60, f"{server.name} has saved all")
         assert json.load(server.post("/reset_prefix_cache")) == {"success": True}
         for node in self.proxied.nodes.values():

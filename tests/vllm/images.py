@@ -1,4 +1,4 @@
-"""Questions about images, to servers with a vision-language model."""
+"""Helpers that send chat requests with generated images to vLLM servers running a vision-language model."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ def picture(number: int) -> dict[str, Any]:
 
 
 def ask(server: Server, *numbers: int, timeout_s: float = REQUEST_TIMEOUT_S, **more: str) -> tuple[str, float]:
-    """Ask about the numbered images. Returns the response and its TTFT. `more`: extra fields of each image part."""
+    """Send a chat request with the image `picture(n)` for each of `numbers`. Returns (output text, TTFT in seconds).
+
+    `more` has extra fields for each image's content part.
+    """
     content = [*(picture(number) | more for number in numbers), {"type": "text", "text": "What is in this image?"}]
     body = {"model": MODEL, "max_tokens": 12, "temperature": 0, "ignore_eos": True, "stream": True}
     start, first_s, text = time.monotonic(), 0.0, ""
@@ -55,7 +58,7 @@ def ask(server: Server, *numbers: int, timeout_s: float = REQUEST_TIMEOUT_S, **m
 
 
 def wait_sharing(server: Server) -> None:
-    """Wait until the server is ready and has hashed its weights: before that it shares nothing."""
+    """Wait until the server is ready and its connector has hashed the model weights, which cache sharing requires."""
     server.wait_ready()
     wait_until(lambda: "has read the weights" in server.log, START_TIMEOUT_S, "the weights are read")
 
@@ -65,7 +68,7 @@ def encoded(server: Server) -> int:
 
 
 def encoder_flags(agent: Path | str, role: str = "ec_both") -> tuple[str, ...]:
-    """The flags of a server that shares encoder outputs through the agent with this socket."""
+    """The vLLM flags for sharing multimodal encoder outputs through the kvmesh agent whose socket path is `agent`."""
     config = {
         "ec_connector": "MeshEncoderConnector",
         "ec_connector_module_path": "kvmesh.engines.vllm",

@@ -1,8 +1,8 @@
-"""A vLLM server without kvmesh, which gives the expected responses. It starts only if one is not cached.
+"""Expected responses from a reference vLLM server without kvmesh, cached on disk so that the server rarely starts.
 
-Its answers are kept in ``.cache/vllm-reference``. They depend on the model's files, its flags, the installed packages
-and the CPU, and, through its prefix cache, on all earlier requests. So all of these are in the key. At the first
-request without a kept answer, the server is started and gets the earlier requests again.
+Responses are cached in ``.cache/vllm-reference``. They depend on the model's files, the server's flags, the installed
+packages, the CPU and, through vLLM's prefix cache, all earlier requests, so the cache key covers all of these. At the
+first request without a cached response, the server is started and the earlier requests are replayed.
 """
 
 from __future__ import annotations
@@ -24,8 +24,10 @@ RESET = {"reset": True}
 
 
 class Reference:
-    """`start()` starts the server, for the model in `folder` with `flags`. Other models that the flags name are in
-    `folder`, too."""
+    """A reference vLLM server whose responses are cached on disk. `start` is called only if the server is needed.
+
+    `flags` are the server's flags. `folder` contains the model, and any draft model that the flags name.
+    """
 
     def __init__(self, start: Callable[[], Server], folder: Path, flags: Sequence[str]) -> None:
         self._start = start
@@ -43,7 +45,7 @@ class Reference:
             self._server.wait_ready()
 
     def ask(self, prompt: Sequence[int], max_tokens: int = 48, **more: Any) -> Answer:
-        """As `Server.ask`."""
+        """The greedy completion of a prompt of token IDs: from the response cache, or else from the server."""
         with self._turn:
             request = {"prompt": list(prompt), "max_tokens": max_tokens, **more}
             self._add(request)
@@ -67,7 +69,7 @@ class Reference:
         self._history.update(json.dumps(request, sort_keys=True).encode())
 
     def _send_unsent(self) -> Answer:
-        """Returns the answer to the last request."""
+        """Start the server if needed, send it all requests that it has not seen, and return the last response."""
         self._server = self._server or self._start()
         self._server.wait_ready()
 

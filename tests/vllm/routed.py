@@ -20,7 +20,7 @@ from tests.vllm.servers import REQUEST_TIMEOUT_S, Servers
 
 CHUNK_TOKENS = 256
 PAUSE_S = 1.0
-"""The pause before each request, as while a tool runs. The cluster index then has the previous turn."""
+"""The delay before each request, like a tool call's, so that the previous turn's chunks reach the router's index."""
 
 
 class Turn(NamedTuple):
@@ -28,11 +28,11 @@ class Turn(NamedTuple):
     status: int
     reason: str
     cached_tokens: int
-    """The cached tokens that the engine reported."""
+    """The number of cached prompt tokens in the response's ``usage``."""
 
     @property
     def is_later(self):
-        """Whether the model has answered in its conversation before."""
+        """Whether this request is a follow-up turn: its conversation already contains assistant output."""
         items = self.body.get("messages") or self.body.get("input") or ()
         return any(item.get("role", "assistant") == "assistant" for item in items)
 
@@ -43,7 +43,7 @@ class Turn(NamedTuple):
 
 
 def found_share(turns, chunk_tokens=CHUNK_TOKENS):
-    """The fraction of the engine's cached chunks that the router found, over all turns but the first."""
+    """The fraction of the engine's cache hits, in chunks, that the router predicted, over all follow-up turns."""
     later = [(turn.found_chunks, turn.cached_tokens // chunk_tokens) for turn in turns if turn.is_later]
     assert {turn.status for turn in turns} == {200}
     assert len(later) >= 3
@@ -52,7 +52,7 @@ def found_share(turns, chunk_tokens=CHUNK_TOKENS):
 
 
 class Recorder(ThreadingHTTPServer):
-    """Passes each request to `router`, as HOST:PORT."""
+    """An HTTP proxy in front of `router` (HOST:PORT) that records each request's routing reason and cached tokens."""
 
     def __init__(self, router):
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -67,7 +67,7 @@ class Recorder(ThreadingHTTPServer):
         self.server_close()
 
     def send(self, path, bodies):
-        """Send a session's request bodies in order, and return their recorded turns."""
+        """Send a conversation's request bodies in order, and return a `Turn` record for each request."""
         self.turns.clear()
         for body in bodies:
             headers = {"Content-Type": "application/json"}

@@ -1,4 +1,4 @@
-"""A logits processor, in vLLM's workers, that forces the answers of `scripted_model`."""
+"""A vLLM logits processor that forces the model of `scripted_model` to output the tool calls that a prompt scripts."""
 
 import re
 from pathlib import Path
@@ -18,7 +18,7 @@ def answer_to(prompt):
     done = prompt[tasks[-1].end() :].count("<tool>")
     if done >= int(times):
         return "That was all.</think>Done.<|im_end|>"
-    call = call.replace('\\"', '"').replace("NUMBER", str(done))  # a client may have quoted the task
+    call = call.replace('\\"', '"').replace("NUMBER", str(done))  # undo a client's escaping of the JSON quotes
     return f"Step {done} is next.</think><tool_call>{call}</tool_call><|im_end|>"
 
 

@@ -1,7 +1,7 @@
-"""A tiny random model for real vLLM that thinks and calls tools as its prompt says (`scripted_answers`).
+"""A tiny random model for real vLLM, whose reasoning and tool calls are forced by `scripted_answers`.
 
-Its tokens are bytes. Like Qwen3.6's, its chat template has the tools first, allows one system message, shows thinking
-only after the user's last message, and ends with tokens that the next turn may lack.
+The tokenizer has one token per byte. Like Qwen3.6's, the chat template puts the tools first, allows one system message,
+renders reasoning only after the last user message, and ends with tokens that the next turn's prompt may lack.
 """
 
 import json
@@ -40,7 +40,10 @@ FLAGS = (
 
 
 def task(times, tool, **arguments):
-    """A user's message that has the model call a tool. In its arguments, NUMBER counts the calls."""
+    """A user message that makes the scripted model call `tool`, `times` times.
+
+    The text NUMBER in `arguments` is replaced by each call's index, from 0.
+    """
     return f"[[{times} {json.dumps({'name': tool, 'arguments': arguments})}]]"
 
 

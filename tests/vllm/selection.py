@@ -1,9 +1,9 @@
-"""Dynamo's selection service without its HTTP port, which anybody on the network could use.
+"""Runs Dynamo's worker selection service over stdin and stdout, since its HTTP port would be open to the network.
 
     PYTHON selection.py BLOCK_TOKENS EVENTS_URL …
 
-Workers are numbered from 1, in the order of the URLs. Each line of input has the token ids of a prompt, as JSON; it is
-answered with the service's choice.
+Workers are numbered from 1, in the order of their KV event URLs. Each input line has a prompt's token IDs as JSON. For
+each, the program prints a JSON line with the selected worker.
 """
 
 import asyncio

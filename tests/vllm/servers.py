@@ -4,7 +4,7 @@
         a = servers.start("a", agent.socket, core=0)
         answer = a.ask("Once upon a time", max_tokens=48)
 
-They run in the environment that ``KVMESH_VLLM`` names by its interpreter, with the tree's kvmesh.
+The servers use the Python interpreter in the environment variable ``KVMESH_VLLM``, and this checkout's kvmesh.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 PYTHON = os.environ.get("KVMESH_VLLM", "")
-"""The interpreter that has vLLM; empty: there is none."""
+"""The path of a Python interpreter with vLLM installed, or "" if there is none."""
 START_TIMEOUT_S = 240.0
 REQUEST_TIMEOUT_S = 180.0
 STOP_TIMEOUT_S = 20.0
@@ -41,9 +41,9 @@ class Answer:
 
     tokens: list[int]
     first_s: float
-    """Time to the first token."""
+    """The TTFT in seconds."""
     cached: int
-    """Tokens of the prompt that were not computed, by ``usage``."""
+    """The number of prompt tokens served from a cache: ``cached_tokens`` in the response's ``usage``."""
     finish: str
     logprobs: list[float] = field(default_factory=list)
     """The log probabilities of `tokens`, if they were requested."""
@@ -94,7 +94,7 @@ class Server:
         return urllib.request.urlopen(request, timeout=timeout_s)
 
     def ask(self, prompt: Sequence[int], max_tokens: int = 48, **more: Any) -> Answer:
-        """The greedy answer to a prompt of token ids."""
+        """Request the greedy completion of a prompt of token IDs. `more` has extra fields for the request body."""
         document = {
             "prompt": list(prompt),
             "max_tokens": max_tokens,
@@ -124,7 +124,7 @@ class Server:
         return Answer(tokens, first_s, cached, finish, logprobs)
 
     def metric(self, name: str, **labels: str) -> float:
-        """The sum of a counter or gauge over all its labels, or over those that match."""
+        """The sum of a Prometheus counter or gauge over all its series that match `labels`."""
         total = 0.0
         for line in self.get("/metrics").splitlines():
             if line.split("{")[0].split(" ")[0] == name and all(
@@ -134,7 +134,7 @@ class Server:
         return total
 
     def idle(self) -> bool:
-        """Whether the server has no request, and has saved or dropped every chunk that it computed."""
+        """Whether the server has no running or waiting request, and no KV cache chunk waiting to be saved."""
         chunks = {
             what: self.metric(f"vllm:kvmesh_{what}_chunks_total") for what in ("computed", "saved", "known", "dropped")
         }
@@ -147,7 +147,7 @@ class Server:
         for command in Path("/proc").glob("[0-9]*/cmdline"):
             with contextlib.suppress(OSError):
                 if os.getpgid(pid := int(command.parent.name)) == self._process.pid:
-                    # Python's resource tracker removes what the others leave in /dev/shm.
+                    # Spare Python's resource tracker, so that it removes the killed processes' files in /dev/shm.
                     os.kill(pid, signal.SIGCONT if b"resource_tracker" in command.read_bytes() else signal.SIGKILL)
         self._process.wait()
 
@@ -157,7 +157,7 @@ class Server:
             self._process.send_signal(signal.SIGTERM)
         with contextlib.suppress(ProcessLookupError):
             until = time.monotonic() + STOP_TIMEOUT_S
-            while time.monotonic() < until:  # its children need time to remove their shared memory
+            while time.monotonic() < until:  # wait for the server's children to free their shared memory and exit
                 self._process.poll()
                 os.killpg(self._process.pid, 0)
                 time.sleep(0.1)
@@ -169,7 +169,7 @@ class Servers:
     """The servers of one test; leaving the `with` block stops them."""
 
     def __init__(self, folder: Path, model: Path | str) -> None:
-        """`model`: its folder, or its name on the Hub."""
+        """`folder` receives the servers' logs. `model` is a checkpoint folder or a Hugging Face Hub ID."""
         self._folder = folder
         self._model = model
         self._servers: list[Server] = []
@@ -195,14 +195,20 @@ class Servers:
         port: int | None = None,
         wrapper: Sequence[str] = (),
     ) -> Server:
-        """Start a server on one core (or "0|1": a core for each worker), with the connector when there is an `agent`
-        (its socket). Most tests count whole chunks, so tails are off unless `extra` has them."""
+        """Start a vLLM server pinned to the CPU `core` ("0|1" gives each of two workers a core).
+
+        If `agent`, a socket path, is given, the server uses the kvmesh connector with the settings in `extra`.
+        ``tails`` (sharing the blocks after a prompt's last full chunk) is off by default, since most tests count whole
+        chunks.
+        """
         port = port or free_port()
         command = [PYTHON, "-m", "vllm.entrypoints.openai.api_server", "--model", str(self._model), "--port", str(port)]
         command += ["--host", "127.0.0.1", "--enable-prompt-tokens-details", "--disable-uvicorn-access-log"]
-        # On a CPU vLLM computes a float32 model in bfloat16 by default, and compiling takes minutes.
+        # Force float32, which vLLM on a CPU would downcast to bfloat16, and skip compilation, which takes minutes.
         command += ["--dtype", "float32", "--enforce-eager"]
-        if agent is None:  # vLLM 0.32 caches wrong states unless its default size is explicit: see `pin_block_size`
+        if agent is None:
+            # Without an explicit block size, vLLM 0.32 on a CPU caches recurrent states under the wrong tokens.
+            # The kvmesh connector has its own workaround, `pin_block_size`.
             command += ["--block-size", "128"]
         command += flags
         if agent is not None:

@@ -1,4 +1,5 @@
-"""Generates the requests of clients whose habits break their prefixes in known ways, in all three APIs."""
+"""Generates multi-turn conversations whose clients invalidate the prefix cache in known ways, such as with a timestamp
+in the system prompt. Supports the Chat Completions, Messages and Responses APIs."""
 
 import copy
 from random import Random
@@ -21,7 +22,10 @@ def tool(name):
 
 
 def edit(habit, body, turn, rng):
-    """Apply a client's habit to `body`. Returns the cause of the break, if this breaks the previous turn's prefix."""
+    """Modify the request `body` as a client with the behavior `habit` would, for example by reordering its tools.
+
+    If the change invalidates the previous turn's cached prefix, returns the cause that kvmesh should diagnose.
+    """
     messages = body["messages"]
     match habit:
         case "harmless":
@@ -71,7 +75,10 @@ def conversation(habit, rng):
 
 
 def log(seed, habits=HABITS):
-    """The interleaved requests of one conversation per habit, as (body, expected cause of a break or None)."""
+    """A request log that interleaves one conversation for each client behavior in `habits`.
+
+    Each entry is (request body, expected cause of its prefix cache miss or None).
+    """
     rng = Random(seed)
     running = [conversation(habit, rng) for habit in habits]
     return [next(turns) for turns in rng.sample(running * 6, 6 * len(running))]

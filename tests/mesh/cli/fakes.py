@@ -1,4 +1,4 @@
-"""Fakes for the CLI's tests, in place of the connections in `kvmesh.cli.options`: a cluster client and a mesh."""
+"""An in-process command runner for the CLI tests, and fakes of the clients that `kvmesh.cli.options` opens."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SPACE = {
     "model": "m", "revision": "r", "dtype": "float32", "layers": 1, "kv_heads": 1, "head_dim": 4, "chunk_tokens": 8
 }  # fmt: skip
 command_tree = functools.cache(typer.main.get_command)
-"""Building the commands takes longer than running most of them."""
+"""Typer's command tree builder, cached because building the tree takes longer than running most commands."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class CommandResult:
 
 
 class Cli:
-    """Runs commands in this process, with the environment variables for kvmesh, colors and width unset."""
+    """Runs ``kvmesh`` commands in this process, without the ``KVMESH_*``, color and width environment variables."""
 
     def __init__(self, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
         self._capsys = capsys
@@ -59,7 +59,7 @@ class Cli:
         self._monkeypatch.setattr(options, "open_cluster_client", client.open)
 
     def connect(self, mesh: FakeAgentClient) -> None:
-        """Make the commands that put, get, pin or evict chunks use `mesh`."""
+        """Make the commands that put, get, pin or evict chunks use the fake client `mesh` instead of a real agent."""
         self._monkeypatch.setattr(options, "open_mesh", mesh.open)
 
 
@@ -125,7 +125,7 @@ class PutResult:
 
 
 class FakeAgentClient:
-    """A fake `Mesh` that stores up to `room` chunks in a dict, and records the options of calls."""
+    """A fake `Mesh` (an agent's client) that stores up to `room` chunks in a dict, and records keyword arguments."""
 
     node = "n1"
 
@@ -200,7 +200,7 @@ class FakeAgentClient:
 
 
 class FakeHit:
-    """A get result whose chunks are all available immediately."""
+    """A fake result of `Mesh.get`, whose chunks are all available immediately."""
 
     def __init__(self, chunks: list[Any], reason: str, missing: tuple[str, ...]) -> None:
         self._chunks = chunks
@@ -221,7 +221,7 @@ class FakeHit:
 
 
 def findings_of(stats: Mapping[str, Any], check: str) -> list[Finding]:
-    """The findings of the doctor check named `check`, for a single agent with these statistics."""
+    """Run ``kvmesh doctor``'s checks on a fake agent that reports `stats`, and return the findings named `check`."""
     view = {"nodes": [{"name": "a", "role": "agent", "state": "alive", "address": "a:1", "meta": {}}]}
     findings = check_running(FakeClusterClient({"nodes": view, "stats": stats}))
     return [finding for finding in findings if finding.name == check]

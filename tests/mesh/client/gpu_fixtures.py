@@ -1,4 +1,7 @@
-"""Fixtures for copies between an agent and simulated GPUs. Importing `runtime` applies it to all tests of a module."""
+"""Fixtures for copies between an agent's host memory and simulated GPUs.
+
+`runtime` is an autouse fixture: importing it installs the simulated CUDA runtime for every test of a module.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def runtime(monkeypatch):
 
 @pytest.fixture
 def mesh(agents, monkeypatch):
-    """A client of an agent whose arena is registered with CUDA in 32 ranges."""
+    """A client of an agent whose 2 MiB of host memory get pinned (registered with CUDA) in 32 separate ranges."""
     monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
     agents.start("a", memory=2 * MIB, allocated=True)
     return agents.mesh("a")
@@ -41,7 +44,10 @@ def space_of(*shape, dtype="uint8"):
 
 
 def round_trip(mesh, number=0):
-    """Put GPU chunks that begin and end inside registered ranges, and copy them back as `MeshModel` does."""
+    """Store three GPU tensors as chunks, copy them back to the GPU as `MeshModel` does, and check their content.
+
+    The chunks straddle the boundaries of the host memory ranges that are registered with CUDA.
+    """
     space = space_of(3, 10_000, dtype="float32")
     contents = {key: torch.rand(10_000, 3).T for key in space.chain([number, 1, 2])}
     assert mesh.put(space, {key: GpuTensor(content, 3) for key, content in contents.items()}).stored == 3

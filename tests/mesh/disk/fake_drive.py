@@ -1,15 +1,18 @@
-"""A drive under `Volume` that loses any subset of its unsynced writes in a power cut. The real files are its cache.
+"""A simulated drive for the disk tier's `Volume`, which loses any subset of its unsynced writes in a power cut.
+
+The real files act as the page cache. The durable content is kept in memory.
 
 | rule | source |
 |---|---|
 | A write may be lost until its own file is synced. | write(2), NOTES; fsync(2), DESCRIPTION |
-| That holds with ``O_DIRECT`` too. | open(2): it "does not give the guarantees of the O_SYNC flag" |
-| And for a change of the file's size. | fsync(2), on `fdatasync` and `st_size` |
-| Unsynced writes land in any order, and in part. | sqlite.org/atomiccommit.html, "Hardware Assumptions" |
-| A later sync does not save the writes of a failed one. | PostgreSQL's manual, `data_sync_retry` |
-| Reads see those until they are dropped from the cache. | posix_fadvise(2), `POSIX_FADV_DONTNEED` |
+| An ``O_DIRECT`` write may be lost too. | open(2): it "does not give the guarantees of the O_SYNC flag" |
+| A change of the file's size may be lost too. | fsync(2), on `fdatasync` and `st_size` |
+| Unsynced writes persist in any order, and in part. | sqlite.org/atomiccommit.html, "Hardware Assumptions" |
+| A later sync does not persist the writes of a failed sync. | PostgreSQL's manual, `data_sync_retry` |
+| Reads see such lost writes until they leave the page cache. | posix_fadvise(2), `POSIX_FADV_DONTNEED` |
 
-Writes tear between pages of data, and between records. The latter is stricter than a drive, whose sector has several.
+Writes can be torn at page boundaries in the data file, and at record boundaries in the metadata file. The latter is
+stricter than a real drive, which writes a sector of several records atomically.
 """
 
 from __future__ import annotations
@@ -30,11 +33,11 @@ class Write(NamedTuple):
     file: str
     offset: int
     content: bytes | None
-    """None sets the file's size to `offset`."""
+    """The bytes written, or None for a truncation or extension of the file to `offset` bytes."""
 
 
 class Image(NamedTuple):
-    """The content of a disk's files."""
+    """A disk image: the bytes of the chunk data file and of the metadata records file."""
 
     data: bytes = b""
     records: bytes = b""
@@ -48,14 +51,14 @@ class Image(NamedTuple):
 
 
 class FakeDrive:
-    """Replaces the `os` module in `kvmesh.disk.volume`."""
+    """Replaces the `os` module in `kvmesh.disk.volume`, to track unsynced writes and inject I/O errors."""
 
     O_DIRECT = 0
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.failing: set[str] = set()
-        """The calls that fail with ``EIO``, such as "sync records"."""
+        """The operations that fail with ``EIO``, each as "<read|write|sync> <file name>"."""
         self.calls: list[str] = []
         self.boot(Image())
 
@@ -63,7 +66,7 @@ class FakeDrive:
         return getattr(os, name)
 
     def boot(self, image: Image) -> None:
-        """Start with `image` on the drive, and no unsynced writes."""
+        """Simulate a reboot: reset the files to the disk image `image`, with no unsynced writes."""
         self.synced = image
         self._unsynced: list[Write] = []
         self._steps: list[tuple[Image, list[Write]]] = []
@@ -74,7 +77,7 @@ class FakeDrive:
             (self.folder / "kvmesh" / name).write_bytes(content)
 
     def power_cuts(self) -> list[Image]:
-        """Every image that a power cut could have left, at any step since the last call."""
+        """Every disk image that a power cut could have left, at any moment since this method was last called."""
         images: set[Image] = set()
         for synced, unsynced in [*self._steps, (self.synced, self._unsynced)]:
             subsets = {synced}
@@ -111,7 +114,7 @@ class FakeDrive:
     def fdatasync(self, file: int) -> None:
         name = _name(file)
         writes = [write for write in self._unsynced if write.file == name]
-        self._steps.append((self.synced, self._unsynced))  # covers every power cut since the previous sync
+        self._steps.append((self.synced, self._unsynced))  # save the pre-sync state, for `power_cuts`
         self._unsynced = [write for write in self._unsynced if write.file != name]
 
         self._call("sync", file)

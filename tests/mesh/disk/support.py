@@ -1,4 +1,4 @@
-"""An agent with one disk, and prompts so large that only one fits into its memory."""
+"""Helpers for the disk tier's tests: an agent with one disk, and prompts so large that only one fits in its RAM."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from tests.support.chunks import SPACE, put
 
 MEMORY = 16 * SPACE.chunk_bytes
 PROMPT = 10
-"""The length of a prompt in chunks. Two such prompts do not fit into memory."""
+"""The length of a prompt in chunks. Two such prompts do not fit in the test agent's RAM cache."""
 
 
 class Node:
-    """An agent with a disk, and a client of it."""
+    """An in-process agent with a disk tier, and a client connected to that agent."""
 
     def __init__(self, agents: LocalAgents, folder: Path, name: str = "a", **settings: Any) -> None:
         settings = {"disk_write": "all", "disks": (f"{folder}:1MiB",)} | settings
@@ -43,7 +43,10 @@ class Node:
             time.sleep(0.005)
 
     def fill(self, chains: list[list[bytes]]) -> list[torch.Tensor]:
-        """Put each prompt, and wait until it is on disk. Returns the tensors, which are the same for all prompts."""
+        """Store prompts, each a list of chunk keys, and wait until they are on disk.
+
+        Returns the chunks' tensors, which are the same for all prompts.
+        """
         for written, chain in enumerate(chains, 1):
             tensors = put(self.mesh, SPACE, chain)
             self.wait_written(written * PROMPT)
@@ -70,7 +73,7 @@ def prompts(count: int) -> list[list[bytes]]:
 
 
 def read(mesh: Mesh, chain: list[bytes], expected: list[torch.Tensor]) -> int:
-    """Get a prompt and return its number of cached chunks. Checks their content, and that none came from a peer."""
+    """Read a prompt's chunks and return how many were found. Asserts that they equal `expected` and were local."""
     with mesh.get(SPACE, chain, deadline_s=5) as hit:
         assert all(torch.equal(hit[index], expected[index]) for index in range(hit.count))
         assert (hit.fetched, hit.bytes_moved) == (0, 0)
@@ -78,7 +81,10 @@ def read(mesh: Mesh, chain: list[bytes], expected: list[torch.Tensor]) -> int:
 
 
 def hold(monkeypatch: pytest.MonkeyPatch, method: str) -> tuple[threading.Event, threading.Event]:
-    """Block a method of `Volume`. Returns an event that is set when a call begins, and an event that resumes it."""
+    """Stall disk I/O by blocking a method of `Volume`.
+
+    Returns two events: the first is set when a call blocks, and setting the second lets the call continue.
+    """
     begun = threading.Event()
     resume = threading.Event()
     call = getattr(Volume, method)

@@ -1,4 +1,4 @@
-"""Simulates a `ReadPlan` and the peers that it reads from: deterministic, in virtual time, and without I/O.
+"""Runs a `ReadPlan`, which splits a fetch among peers, against simulated peers: deterministically, in virtual time.
 
 A peer serves one chunk at a time at `bytes_per_s`, round-robin over its open reads. Each message takes half a round
 trip.
@@ -36,19 +36,19 @@ MIB = 1 << 20
 
 @dataclass
 class SimHolder:
-    """The actual behavior of a simulated peer. `estimate` is the bandwidth that the plan assumes for it."""
+    """A simulated peer that serves chunks at `bytes_per_s`. `estimate` is the bandwidth that the read plan assumes."""
 
     bytes_per_s: float
     rtt_s: float = 0.001
     estimate: float | None = None
     spans: tuple[range, ...] | None = None
-    """The ranges of chunks that the peer advertises. None means the whole chain."""
+    """The ranges of chunk indexes that the peer advertises. None means all chunks of the fetch."""
     not_held: frozenset[int] = frozenset()
     """The chunks that the peer advertises but does not hold."""
     dies_at: float = float("inf")
-    """The time from which the peer's reads fail."""
+    """The simulated time, in seconds, from which reads from this peer fail."""
     stalls_at: float = float("inf")
-    """The time from which the peer sends nothing."""
+    """The simulated time, in seconds, from which this peer stops sending without reporting an error."""
     jitter: Sequence[float] = (1.0,)
     """Multipliers for the transfer times of successive chunks, used cyclically."""
     open: dict[int, list[int]] = field(default_factory=dict)
@@ -57,7 +57,7 @@ class SimHolder:
 
 
 class PlanSimulation:
-    """A read plan and its simulated peers. `run` continues until the fetch finishes."""
+    """A discrete-event simulation of one fetch, in which a `ReadPlan` schedules chunk reads from simulated peers."""
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class PlanSimulation:
         self.failures: Counter[int] = Counter()
         """For each chunk, the number of reads that failed to deliver it."""
         self.stopped: Counter[int] = Counter()
-        """The `failures` in which the plan stopped the read, for example because its peer was slow."""
+        """For each chunk, the number of reads that the plan cancelled before delivery. Included in `failures`."""
         self.finished_at = -1.0
         self.on_start: Callable[[StartRead], None] = lambda _start: None
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
@@ -103,7 +103,7 @@ class PlanSimulation:
 
     @property
     def prefix_times(self) -> list[float]:
-        """For each chunk, the time at which the prefix that ends with it was complete."""
+        """For each chunk, the simulated time by which it and all earlier chunks had arrived."""
         return list(itertools.accumulate((self.commits[chunk] for chunk in range(self.chunks)), max))
 
     def run(self) -> PlanSimulation:

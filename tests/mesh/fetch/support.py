@@ -40,7 +40,10 @@ def reader(
     memory: int = 16 * MIB,
     peers: dict[str, Agent] | None = None,
 ) -> Agent:
-    """Start agent "r", and the peers in `held` with their chunks. The chunk ``key`` has `content(space, key[0])`."""
+    """Start peers that store the chunks in `held`, {peer name: keys}, and return a new agent "r" that can fetch them.
+
+    A chunk's tensor is `content(space, key[0])`.
+    """
     peers = {} if peers is None else peers
     for name, keys in held.items():
         peers[name] = agents.start(name, memory=memory)
@@ -71,7 +74,7 @@ def fetch(agents: LocalAgents, agent: Agent, keys: Sequence[bytes], request: Fet
 
 
 def holds_intact(agents: LocalAgents, agent: Agent, space: kvmesh.Namespace, keys: Sequence[bytes]) -> bool:
-    """Whether `agent` holds the chunks of `keys` with the content that `reader` put."""
+    """Whether `agent` has every chunk of `keys` in memory, with the bytes that `reader` stored on the peers."""
 
     def check() -> bool:
         for key in keys:
@@ -85,14 +88,14 @@ def holds_intact(agents: LocalAgents, agent: Agent, space: kvmesh.Namespace, key
 
 
 def flip(agent: Agent, key: bytes) -> None:
-    """Corrupt one bit of a chunk in the agent's arena."""
+    """Corrupt one bit of a chunk in the agent's host memory cache."""
     chunk = agent.store.get(key)
     assert chunk is not None
     agent.arena.view(chunk.offset, 1)[0] ^= 0x40
 
 
 def after_arrivals(agents: LocalAgents, agent: Agent, count: int, callback: Callable[[], None]) -> None:
-    """Call `callback` on the event loop once `count` chunks have arrived."""
+    """Call `callback` on the event loop once `agent` has received `count` chunks from its peers."""
     land = agent.fetcher.flights.land
     arrived = 0
 
@@ -107,7 +110,8 @@ def after_arrivals(agents: LocalAgents, agent: Agent, count: int, callback: Call
 
 
 def assert_idle(agents: LocalAgents, agent: Agent) -> None:
-    """Wait until the agent has no reservations, and check that it has no quarantined memory, fetches or reads."""
+    """Wait until the agent has no memory reserved for incoming chunks. Then assert that no fetch or read is in
+    progress, and that no buffer of an abandoned read is still quarantined."""
     agents.wait_for(lambda: agent.store.stats().reserved_chunks == 0)
     stats = agents.do(agent.fetcher.stats)
     assert (stats["quarantined_bytes"], stats["flights"]) == (0, 0)
@@ -120,5 +124,5 @@ def wait_until_idle(agents: LocalAgents, agent: Agent) -> None:
 
 
 def waiter_count(agent: Agent) -> int:
-    """The total number of waiters for the agent's in-flight chunks."""
+    """The number of waiting requests, summed over all chunks that the agent is fetching."""
     return sum(len(flight.waiters) for flight in agent.fetcher.flights._by_key.values())

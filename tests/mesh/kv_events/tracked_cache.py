@@ -1,4 +1,4 @@
-"""Feeds an engine's KV events to an `EngineCache`, and records the chunks that it reports."""
+"""Feeds an engine's KV events to an `EngineCache`, and records which chunks it reports as cached on the GPU."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BLOCK = 4
 
 
 class TrackedGpuCache:
-    """An `EngineCache`, and in `held` the chunks that an index would list after applying its changes."""
+    """Wraps an `EngineCache`. `held` has the chunks that it reports as cached on the GPU, as {key: namespace ID}."""
 
     def __init__(self, spaces: dict[str, Namespace] | None = None) -> None:
         self.spaces = {"": SPACE} if spaces is None else spaces
@@ -43,6 +43,6 @@ class TrackedGpuCache:
 
 
 def prompt(first: int, end: int, **more: Any) -> dict[str, Any]:
-    """The event that stores the blocks `first` to `end` of `TOKENS`. A block's hash is 1000 plus its index."""
+    """A BlockStored KV event for the blocks [`first`, `end`) of `TOKENS`. A block's hash is 1000 plus its index."""
     parent = 1000 + first - 1 if first else None
     return stored(range(1000 + first, 1000 + end), TOKENS[first * BLOCK : end * BLOCK], parent, **more)

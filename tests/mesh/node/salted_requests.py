@@ -1,4 +1,4 @@
-"""Sends a request with a cache salt to a `SimulatedVllm`, and counts the tokens that it loads."""
+"""Sends a request with a cache salt to a `SimulatedVllm`, and counts the prompt tokens loaded from kvmesh."""
 
 from kvmesh.keys.namespace import salted
 from tests.mesh.engines.vllm.fixtures import text

@@ -1,11 +1,11 @@
-"""Starts a few in-process agents that know each other, and stores chunks on them."""
+"""Starts a small cluster of in-process agents, and stores chunks on them."""
 
 from tests.mesh.tiers.support import SPACE, Node
 from tests.support import content
 
 
 def nodes(agents, disks=(), **memories):
-    """Start a cluster with a node for each name=memory in chunks. Only the first node gets `disks`."""
+    """Start a cluster with one agent per keyword argument, ``name=RAM size in chunks``. Only the first gets `disks`."""
     started = []
     for name, memory in memories.items():
         join = tuple(node.name for node in started)

@@ -1,4 +1,4 @@
-"""Requests to ``/v1/responses`` that vLLM's releases convert differently."""
+"""Tool-calling requests to ``/v1/responses`` whose conversion to a chat prompt differs between vLLM releases."""
 
 from tests.support.sessions import SCHEMA
 

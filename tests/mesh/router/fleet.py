@@ -1,12 +1,14 @@
-"""Real proxies and pickers in front of stub engines, over loopback, for tests in virtual time.
+"""Runs the router's HTTP proxy and gateway endpoint picker in front of stub engines, on loopback, in virtual time.
 
-The stubs fail as vLLM 0.32 does: errors in a stream are events (``entrypoints/openai/*/serving.py``), a frozen core
-still sends ``response.created``, and a core that shuts down aborts new requests (``_reject_add_in_shutdown``).
+The stubs fail as vLLM 0.32 does: errors in a stream are server-sent events (``entrypoints/openai/*/serving.py``), a
+server with a hung engine core still sends ``response.created``, and an engine core that is shutting down aborts new
+requests (``_reject_add_in_shutdown``).
 
 An SGLang stub answers ``/ready`` as 0.5.23 and 1.0.1 do under a readiness probe: with an empty 503 while it is paused,
 and once ``/health`` has failed for 20 s (``health_generate`` in ``srt/entrypoints/http_server.py``, and ``is_ready``).
 
-An outage delays the data of open connections, and a new one repeats its SYN after 1, 2, 4, … s (RFC 6298, 2.1 and 5.5).
+A simulated network outage delays the data of open connections, and a new connection retransmits its SYN after 1, 2, 4,
+… s (RFC 6298, 2.1 and 5.5).
 """
 
 import asyncio
@@ -43,7 +45,7 @@ CHAT = "/v1/chat/completions"
 MESSAGES = "/v1/messages"
 RESPONSES = "/v1/responses"
 APIS = (CHAT, MESSAGES, RESPONSES)
-EVENTS = {  # for each API: the first event, an output event, an error and an abort
+EVENTS = {  # each API's server-sent events: (start of stream, output token, error, abort)
     CHAT: (
         {"choices": [{"delta": {"role": "assistant", "content": ""}}]},
         {"choices": [{"delta": {"content": "word"}}]},
@@ -81,10 +83,11 @@ async def listen(app, port):
 
 
 class Stub:
-    """A stub engine that can fail, and the load reports of its agent.
+    """A stub engine with injectable failures. It also produces the load reports that its agent would send to routers.
 
-    `mode` is "works", "fails", "frozen", "paused" or "drains". `reports` is "all", "old" (only the queue), or "" (no
-    agent). `kind` is "vllm", "sglang", or "sglang 0.4.0" for the connector of kvmesh 0.4.0, which reports no pause.
+    `mode` is "works", "fails", "frozen", "paused" or "drains". `reports` selects the load report: "all" (complete),
+    "old" (only the queue, as from an old connector), or "" (none: the engine has no agent). `kind` is "vllm", "sglang",
+    or "sglang 0.4.0" for SGLang with the connector of kvmesh 0.4.0, which does not report being paused.
     """
 
     def __init__(self, name, slots=64, reports="all", model="m", context_tokens=None, kind="vllm"):
@@ -109,7 +112,7 @@ class Stub:
         self._stepped_at = 0.0
         self.checked = []
         self.without_output = 0
-        """The open requests that have had no output."""
+        """The number of in-flight requests that have not produced their first token."""
         self.lists_models = asyncio.Event()
         self.lists_models.set()
         self._slots = asyncio.Semaphore(slots)
@@ -231,7 +234,7 @@ class Fleet(AsyncExitStack):
         super().__init__()
         self.stubs = stubs
         self.stall_s = 0
-        """If set, the event loop stalls once for this long, during the next connect to the last engine."""
+        """If nonzero, simulate one event loop stall of this many seconds during the next connect to ``stubs[-1]``."""
         self._stalled_s = 0
 
     async def __aenter__(self):
@@ -263,7 +266,7 @@ class Fleet(AsyncExitStack):
         await connect(socket, address)
 
     def cut_off(self, stubs, seconds, *, has_route=True):
-        """Drop all packets to these engines and their agents for a time."""
+        """Simulate a network outage of `seconds` that makes the engines in `stubs` and their agents unreachable."""
 
         def heal():
             for stub in stubs:

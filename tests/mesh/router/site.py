@@ -1,6 +1,7 @@
-"""Real routers and agents in this process, with engines that cache prompts and report their keys as the connector does.
+"""An in-process cluster of real routers and agents, with stub engines that cache prompts and report their chunk keys.
 
-An engine's tokens are the bytes of its template's text. So a test can give it a template that routers cannot guess.
+A stub's token IDs are the bytes of the prompt as rendered by its chat template. A test can replace that template with a
+template that routers cannot predict.
 """
 
 import asyncio
@@ -42,16 +43,17 @@ class Served(NamedTuple):
 
     tokens: int
     cached_chunks: int
-    """The prompt's chunks that this engine had cached before the request."""
+    """The number of the prompt's chunks that this engine had cached before the request."""
     session_id: str | None
-    """The session ID as the engine's scheduler receives it."""
+    """The request's session ID, after the connector has stripped any request hash (tag) that the router appended."""
     is_tagged: bool
 
 
 class CachingEngine(StubEngine):
     """A stub engine that stores each prompt's chunks in its agent.
 
-    `reports=False` simulates an old connector without request tags. `tp` is the tensor-parallel size.
+    `reports=False` simulates an old connector, which does not report each request's chunk keys for routers to learn.
+    `tp` is the tensor-parallel size.
     """
 
     def __init__(self, name, mesh, *, reports=True, tp=1, role="both"):
@@ -73,7 +75,7 @@ class CachingEngine(StubEngine):
         self.mesh.tell_load(self.queue_tokens, 100.0, serves=serves, url=self.url, role=self.role, report=report)
 
     def chains(self, path, document):
-        """A request's chunk keys by namespace, and its length in tokens."""
+        """Return ({namespace of each tensor-parallel rank: the prompt's chunk keys}, the prompt's length in tokens)."""
         tokens = self._tokens(path, document, self.template)
         tenant = salted("", document.get("cache_salt", ""))
         spaces = [replace(SPACE, shard=(rank, self.tp), tenant=tenant) for rank in range(self.tp)]
@@ -148,7 +150,10 @@ class Router:
         return self._agents.do(self.node.queries.stats)["router"]
 
     def send(self, path, body, **headers):
-        """Send a request, and wait until all routers know its prompt, as they would before a client's next turn."""
+        """Send a request through this router, and wait until all routers have learned where its prompt is cached.
+
+        The wait stands in for a client's pause between conversation turns.
+        """
 
         async def post():
             async with (
@@ -173,7 +178,7 @@ class Site(ExitStack):
         super().__init__()
         monkeypatch.setattr(loads, "LOAD_FRESH_S", 0.0)
         monkeypatch.setattr(process, "LOAD_FRESH_S", 0.01)
-        monkeypatch.setattr(loads, "LOAD_TIMEOUT_S", 5.0)  # a garbage collection stops all agents of this process
+        monkeypatch.setattr(loads, "LOAD_TIMEOUT_S", 5.0)  # a GC pause can delay in-process agents' load reports
         monkeypatch.setattr(process, "LOAD_TIMEOUT_S", 5.0)
 
         self.agents = agents
@@ -237,6 +242,9 @@ class Site(ExitStack):
         return sum(engine.tokenized for engine in self.engines.values())
 
     def wait_checked(self, router, requests):
-        """Wait until the router's self-check has covered `requests` requests. Returns the count of each outcome."""
+        """Wait until the router has compared its predicted chunk keys with the engines' keys for `requests` requests.
+
+        Returns {outcome of the comparison: number of requests}.
+        """
         wait_until(lambda: sum(router.stats()["checks"].values()) >= requests, 10, "the requests are checked")
         return {outcome: count for outcome, count in router.stats()["checks"].items() if count}

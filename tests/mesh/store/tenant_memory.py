@@ -10,7 +10,7 @@ PAGE = 4096
 
 
 class Memory:
-    """A store of 20 pages. A namespace's id is its tenant's name."""
+    """A chunk store of 20 pages of 4 KiB, with tenant quotas. A tenant's name doubles as its namespace ID."""
 
     def __init__(self, *quotas):
         self.now, self.numbers = 0.0, iter(range(10**9))

@@ -1,9 +1,9 @@
-"""A Hypothesis state machine that checks a cluster of real agents against a model of its guarantees.
+"""A Hypothesis state machine that checks the purge, retention, quota and drain guarantees on real agents.
 
-The cluster starts with the agents a, b and c, of which a and b have disks. b has quotas, and writes only chunks that
-were requested twice. Cache nodes join, and a restart may change a node's quotas. Rules draw numbers and map them to
-nodes, since the valid choices depend on the agents' threads. After each rule the cluster settles, and the invariants
-are checked.
+The cluster starts with the agents a, b and c, of which a and b have disks. b has tenant quotas, and writes a chunk to
+disk only if it was requested twice. Cache nodes (agents without engines) may join, and a restart may change a node's
+quotas. Rules draw integers and map them to nodes, since the valid choices depend on thread timing. After each rule, the
+machine waits for disk writes and index updates to finish, and then checks the invariants.
 """
 
 import contextlib
@@ -34,13 +34,14 @@ from tests.support import content
 from tests.support.agents import LocalAgents
 
 MEMORY, DISK, SHARE = 12, 24, 6
-"""The sizes of a node's memory, of a disk, and of the share that may be retained, in chunks."""
+"""In chunks: a node's RAM capacity, a disk's capacity, and the most that retention hints may protect on a node."""
 TTL_S, KEEP_S, STEP_S = 1000, 100_000, 2000
-"""`STEP_S` exceeds the TTL, and also the minute for which the labels of evicted chunks are remembered."""
+"""In seconds: a chunk's TTL, a retention hint's duration, and the clock jump of the `time_passes` rule. The jump
+exceeds the TTL, and also the minute for which agents remember the labels of evicted chunks."""
 SHARDS = [replace(SPACE, tenant=salted("acme", "u1"), shard=(rank, 2)) for rank in range(2)]
 SPACES = (SHARDS[0], replace(SPACE, model="other"), SHARDS[1])
 PROMPTS = [(space, space.chain([7] * 4 + [number] * 8)) for space in SPACES for number in (1, 2)]
-"""Prompts of three chunks. Those of one namespace share their first chunk."""
+"""(namespace, chunk keys) of three-chunk prompts. The two prompts of each namespace share their first chunk."""
 SELECTIONS = dict.fromkeys([("tenant", "acme"), ("salt", "u1")], PROMPTS[:2] + PROMPTS[4:])
 SELECTIONS |= {("model", "other"): PROMPTS[2:4]}
 SELECTIONS |= {("all", True): PROMPTS}
@@ -60,7 +61,10 @@ label = st.sampled_from(["x", "y"])
 
 
 def lost_in_drain_to_memories(node):
-    """Drain a node, and return the number of lost chunks. The peers' disks are disabled, since everything would fit."""
+    """Drain a node's chunks into its peers' RAM, and return the number of chunks lost.
+
+    The peers' disks are disabled meanwhile, because they would have space for every chunk.
+    """
     with mock.patch.object(DiskTier, "usable", []):
         return node.mesh.drain()["lost"]["chunks"]
 
@@ -77,9 +81,9 @@ class Cluster(RuleBasedStateMachine):
         self.numbers = itertools.count(100)
         self.live = []
         self.away = {}
-        """For each stopped node, the keys on its disk."""
+        """For each stopped node, the keys of the chunks on its disk."""
         self.labelled = defaultdict(set)
-        """By label: the keys of which a purge must find every copy."""
+        """For each label, the keys of the chunks that a purge by that label must delete from every node."""
         self.purged = set()
         self.retained = defaultdict(set)
         self.pinned = defaultdict(set)
@@ -99,7 +103,7 @@ class Cluster(RuleBasedStateMachine):
 
     def teardown(self):
         with self.stack:
-            if sys.exception() is None:  # end with purges, so that every run detects a lost label
+            if sys.exception() is None:  # purge each label at the end, to detect chunks that have lost their label
                 for label in "xy":
                     self.purge_label(0, label)
                 self.settled()
@@ -136,7 +140,7 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(at=number)
     def turn_over(self, at):
-        """Fill a node's memory with the prompts of new users of a TP 2 engine."""
+        """Force evictions by filling a node's RAM with new prompts, each with a new cache salt and two TP shards."""
         node = self._node(at)
         new = []
         for _ in range(MEMORY // 4):
@@ -186,7 +190,8 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(at=number)
     def drain_beside_second_copies(self, at):
-        """A new node gets a second copy and fills up. Another one drains a prompt that is older than that copy."""
+        """Check that a full peer evicts spare replicas ("second copies") to accept a draining node's only copy of a
+        prompt, even though that prompt is older than the replicas."""
         for _ in range(2):
             self._add(f"d{next(self.numbers)}", disks=())
         self.settled()
@@ -272,7 +277,10 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(at=number)
     def purge_beside_an_agent_without_labels(self, at):
-        """The agent lacks the labels feature, as commit 50b9dfe does. tests/compat runs that release itself."""
+        """Check that a purge by label is reported as incomplete while some agent does not support labels.
+
+        The agent imitates the release at commit 50b9dfe. tests/compat runs the real release.
+        """
         with mock.patch("kvmesh.node.process.LABELS_FEATURE", "old"):
             self._add(f"o{next(self.numbers)}", disks=())
         self.settled()
@@ -292,7 +300,8 @@ class Cluster(RuleBasedStateMachine):
     # --- node lifecycle --------------------------------------------------------------------------------------------
     @rule(at=number)
     def drain(self, at):
-        with mock.patch.object(Spiller, "_willing", return_value={}):  # a spill could evict what a peer confirmed
+        # Disable spilling to cache nodes, which could evict chunks that a peer has just accepted from the drain.
+        with mock.patch.object(Spiller, "_willing", return_value={}):
             self.settled()
             self._drain(self._node(at))
 
@@ -314,7 +323,10 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(is_volume_full=st.booleans())
     def stop_hosts_together(self, is_volume_full):
-        """Two full hosts drain beside full memories, and a cache node whose volume is empty or has stale chunks."""
+        """Drain two full nodes at once while their peers' RAM is full, and check that only stale chunks are lost.
+
+        A cache node (an agent without engines) offers a disk that is either empty or full of stale chunks.
+        """
         with mock.patch.object(Spiller, "_willing", return_value={}):
             for at in range(len(self.live)):
                 self.turn_over(at)
@@ -421,7 +433,8 @@ class Cluster(RuleBasedStateMachine):
         order = agent.store.order
         is_last_copy = chunk not in order.second_copies and not order.duplicates.has_other_holder(chunk.key)
         if is_last_copy and not order.is_idle(chunk):
-            # One evictable second copy is allowed, since it may be the prefix of the new chunk.
+            # Spare replicas ("second copies") must be evicted before a chunk's last copy. One evictable replica may
+            # remain, since it may be the parent of the chunk being stored.
             ends = [copy for copy in order.second_copies if copy.is_evictable and not copy.followers]
             self.displaced += ends[1:]
 
@@ -431,12 +444,13 @@ class Cluster(RuleBasedStateMachine):
             and not (chunk.is_duplicate or order.is_idle(chunk) or chunk in order.second_copies)
         ):
             ends = [other for other in order.chunks.values() if other.is_evictable and not other.followers]
-            # One evictable chunk over its quota is allowed, since it may be the prefix of the new chunk.
+            # Tenants over their quota must lose chunks first. One of their evictable chunks may remain, since it may
+            # be the parent of the chunk being stored.
             if sum(order.quotas.owners[end].excess_bytes > 0 for end in ends) > 1:
                 self.unfair.append(chunk)
 
     def _spill_now(self, node):
-        """Spill the node's coldest chunks, and wait until its cluster index is up to date."""
+        """Offer the node's coldest chunks to cache nodes, and wait until its index of its peers' chunks is current."""
         self.agents.run(node.agent.spiller._spill_window(time.monotonic() + 5))
         self.settled()
 
@@ -452,7 +466,8 @@ class Cluster(RuleBasedStateMachine):
             self.agents.run(source.agent.spiller._spill(Spill(target.name, held), SecondCopyQuery))
 
     def _protecting(self):
-        """The indexes of the nodes with the `PROTECTING` quotas, no failed disk, and no retained or pinned chunks."""
+        """The positions in `live` of the nodes whose quotas favor the tenant "protected" (`PROTECTING`), excluding
+        nodes with a failed disk or with retained or pinned chunks."""
         tables = {at: node.agent.store.retention for at, node in enumerate(self.live) if not self._is_broken(node)}
         return [
             at
@@ -477,7 +492,7 @@ class Cluster(RuleBasedStateMachine):
             node.settle()
 
     def _label(self, keys, label):
-        """Record that `keys` have `label`, except for keys on a stopped node's disk, which the label does not reach."""
+        """Expect a purge by `label` to delete `keys`, except keys on a stopped node's disk: that copy gets no label."""
         if label:
             self.labelled[label] |= set(keys).difference(*self.away.values())
 
@@ -485,7 +500,7 @@ class Cluster(RuleBasedStateMachine):
         before = {node: self._held(node) for node in self.live}
         try:
             report = (purge or self._node(at).mesh.purge)(**selection)
-        except kvmesh.CallerError:  # no node knows the model
+        except kvmesh.CallerError:  # the purge selects a model that no running node knows
             is_complete = not any(node.sizes for node in self.away)
         else:
             has_doubt = any(node.sizes for node in self.away) or any(map(self._is_broken, self.live))

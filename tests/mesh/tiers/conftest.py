@@ -1,4 +1,4 @@
-"""Fixtures for the tests of purges and labels."""
+"""A two-agent cluster fixture for the tests that label and purge chunks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Fills nodes with chunks of a given age, drains several at once, and compares their reports with the true loss."""
+"""Helpers to test drains, in which a departing node moves its chunks to peers.
+
+They fill nodes, drain several at once, and check the reported number of lost chunks against the actual number.
+"""
 
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
@@ -9,11 +12,11 @@ from tests.mesh.tiers.support import SPACE, chain
 class Drained(NamedTuple):
     reports: list
     lost: set
-    """The keys that some node had before, and no remaining node has."""
+    """The keys of the chunks that were cached before the drain, and that no remaining node has afterwards."""
 
 
 def fill(node, chunks, seeds, space=SPACE, *, age_s=0, length=4):
-    """Store new prompts, and then make all the node's chunks `age_s` older. Returns the new keys."""
+    """Store new prompts, then backdate the last use of all the node's chunks by `age_s`. Returns the new chunk keys."""
     keys = set()
     for _ in range(chunks // length):
         prompt = chain(next(seeds), length, space)

@@ -30,7 +30,7 @@ def chain(seed: int, chunks: int = 4, space: kvmesh.Namespace = SPACE) -> list[b
 
 
 class Node:
-    """An agent with disks, and a client of it. `disks` and `memory` are sizes in chunks of `SPACE`."""
+    """An in-process agent with disks, and its client. `disks` and `memory` are capacities in chunks of `SPACE`."""
 
     def __init__(self, agents: LocalAgents, name: str = "a", disks: Sequence[int] = (64,), **settings: Any) -> None:
         self.agents = agents
@@ -52,7 +52,8 @@ class Node:
             return
 
         self.agents.wait_for(lambda: all(disk.state != "loading" for disk in self.agent.disk.disks))
-        self.agents.wait_for(lambda: not self.agent.held.provenance.opening)  # provenance is read after the chunks
+        # Wait for the disks' provenance logs (tenants, model names, labels), which are loaded after the chunks.
+        self.agents.wait_for(lambda: not self.agent.held.provenance.opening)
 
     def stop(self) -> None:
         self.mesh.close()
@@ -72,7 +73,7 @@ class Node:
         ]
 
     def resume(self, snapshot: list[Path]) -> None:
-        """Restart the agent on the disks of a snapshot."""
+        """Restart the agent on the disk copies that `snapshot()` returned, as after a crash."""
         self.stop()
         self.folders = snapshot
         self.start()
@@ -100,14 +101,14 @@ class Node:
         return content.get(self.mesh, space, keys, 10)[0]
 
     def count(self, keys: Sequence[bytes]) -> int:
-        """The number of `keys` whose chunk, or a slice of it, is in some tier."""
+        """The number of `keys` whose chunk is in RAM or on disk, whole or as a slice of its layers or KV heads."""
         return self.agents.do(lambda: sum(map(self.agent.held.retention.holds, keys)))
 
     def disk(self, number: int = 0) -> dict[str, Any]:
         return self.mesh.stats()["disk"]["disks"][number]
 
     def readable(self, keys: Sequence[bytes]) -> int:
-        """The number of `keys` whose first or last bytes are still in the disks' data files."""
+        """The number of `keys` whose chunk is not erased: its first or last 64 bytes are in a disk's data file."""
         data = b"".join((folder / "kvmesh/data").read_bytes() for folder in self.folders)
         pages = [content.bytes_of(key, SPACE.chunk_bytes).tobytes() for key in keys]
         return sum(page[:64] in data or page[-64:] in data for page in pages)
@@ -122,7 +123,7 @@ def purge_through(agents: LocalAgents, controller: Any, **selection: Any) -> dic
 
 @contextmanager
 def held_up(method: str) -> Iterator[threading.Event]:
-    """Block a method of `Volume` until the context exits. The event is set when a call has begun."""
+    """Stall disk I/O by blocking a `Volume` method until the context exits. Yields an event, set once a call blocks."""
     began = threading.Event()
     may_continue = threading.Event()
     real = getattr(Volume, method)
