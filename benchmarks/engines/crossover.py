@@ -29,7 +29,7 @@ CHUNK_TOKENS = 256
 LENGTHS = (256, 512, 768, 1024, 1280, 1536)
 LINKS_MBIT = (1000, 250, 100)
 ROUNDS_MAX = 7
-"""A round over all lengths and links takes some 40 s."""
+"""The limit on benchmark rounds, since one round over all prefix lengths and links takes about 40 s."""
 FIRST_TOKEN = 1000
 TITLE = f"crossover: prefilling n tokens of {NAME} against fetching their KV cache from a peer"
 
@@ -41,7 +41,7 @@ def measured(
     folder: Path | None = None,
     chunk_tokens: int = CHUNK_TOKENS,
 ) -> list[Figure]:
-    """For each link, one figure per prefix length and one for the crossover."""
+    """For each link: fetch time against prefill time at each prefix length, and the length from which fetching wins."""
     model = load(folder or model_folder())
     tokens = torch.tensor([range_of(FIRST_TOKEN, max(lengths))])
     cache = compute(model, tokens)
@@ -56,7 +56,7 @@ def measured(
             for index, (name, rate) in enumerate(links.items())
         }
 
-        # Each link has its own mesh of two agents, so that a reader cannot choose another source.
+        # Each link has its own cluster of two agents, so that the fetching agent cannot choose another peer.
         readers = {}
         for index, name in enumerate([*links, "loopback"]):
             pair = agents(
@@ -89,7 +89,7 @@ def model_folder() -> Path:
 
 
 def load(folder: Path) -> Any:
-    """The model, as the demo's engines load it."""
+    """Load the transformers model in `folder` in float32, as the engines of ``kvmesh demo`` do."""
     from transformers import AutoModelForCausalLM
     from transformers.utils import logging
 
@@ -99,13 +99,13 @@ def load(folder: Path) -> Any:
 
 
 def compute(model: Any, tokens: torch.Tensor) -> Any:
-    """Prefill: the cache of `tokens`, and the one logit that the first new token needs."""
+    """Prefill `tokens` and return their KV cache. Only the last position's logits are computed, as in generation."""
     with torch.inference_mode():
         return model(input_ids=tokens, use_cache=True, logits_to_keep=1).past_key_values
 
 
 def space_of(cache: Any, chunk_tokens: int) -> kvmesh.Namespace:
-    """The namespace of chunks of this cache."""
+    """The kvmesh namespace (model, dtype and chunk shape) for this transformers KV cache."""
     keys = cache.layers[0].keys
     return kvmesh.Namespace(
         model=NAME, revision="benchmark", dtype=str(keys.dtype).removeprefix("torch."), layers=len(cache.layers),
@@ -114,14 +114,14 @@ def space_of(cache: Any, chunk_tokens: int) -> kvmesh.Namespace:
 
 
 def chunks_of(cache: Any, space: kvmesh.Namespace, chain: list[bytes]) -> dict[bytes, torch.Tensor]:
-    """The cache cut into chunks: [layers, K and V, kv_heads, tokens, head_dim]."""
+    """Split a KV cache into one chunk per key of `chain`, shaped [layers, K and V, kv_heads, tokens, head_dim]."""
     whole = torch.stack([torch.stack((layer.keys[0], layer.values[0])) for layer in cache.layers])
     size = space.chunk_tokens
     return {key: whole[..., index * size : (index + 1) * size, :].contiguous() for index, key in enumerate(chain)}
 
 
 def fetch(mesh: kvmesh.Mesh, space: kvmesh.Namespace, chain: list[bytes]) -> Prepared:
-    """A get of all of `chain` from another node, and the copy into memory of the engine's own."""
+    """The action to time: fetch the chunks with the keys `chain` from a peer, and copy them into one KV tensor."""
     size = space.chunk_tokens
     shape = list(next(iter(space.tensors.values())).shape)
     shape[-2] = size * len(chain)
@@ -139,7 +139,7 @@ def fetch(mesh: kvmesh.Mesh, space: kvmesh.Namespace, chain: list[bytes]) -> Pre
 
 
 def figures_of(link: str, measured: list[tuple[int, float, float]], space: kvmesh.Namespace) -> list[Figure]:
-    """The figures of one link. The last is the shortest measured length from which fetching always beats prefill."""
+    """One link's results: fetch time per prefix length, then the length from which fetching always beats prefill."""
     rows = [
         Figure(f"{length} tokens over {link}", fetched_s * 1e3, "ms", "prefill", computed_s * 1e3)
         for length, fetched_s, computed_s in measured

@@ -1,7 +1,7 @@
 """Sharing multimodal encoder outputs: ``python -m benchmarks.engines.encoder [--json] [--rounds N] [--only SECTION]``.
 
-- *served*: two vLLM servers with SmolVLM-256M, a core each, and the encoder connector alone.
-- *hooks*: the connector calls that vLLM's scheduler makes between two steps, with real agents and without vLLM.
+- *served*: TTFT on two vLLM servers with SmolVLM-256M and one core each, which share encoder outputs but no KV cache.
+- *hooks*: the latency of the connector calls that vLLM's scheduler makes, with real agents and without vLLM.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ROUNDS_MAX = 5
 PIXELS, OUTPUT = (4096, 1176), (1024, 3584)
 """The input and output shapes of Qwen2.5-VL-7B's encoder for an image of 896 by 896 pixels."""
 PROPAGATION_S = 1.0
-"""The wait until peers know of new chunks. An agent advertises them four times a second."""
+"""How long to wait after a save until peers know of the new chunks. An agent advertises them four times a second."""
 
 
 def served(rounds: int) -> list[Figure]:
@@ -64,7 +64,7 @@ def served(rounds: int) -> list[Figure]:
 
 
 def hooks(rounds: int, images: int = 8) -> list[Figure]:
-    """The scheduler's waits for the encoder outputs of several images that a peer holds, and while the agent hangs."""
+    """How long vLLM's scheduler waits for images' encoder outputs: from a peer, and while the local agent hangs."""
     inputs = {"pixel_values": SimpleNamespace(data=torch.rand(PIXELS).bfloat16())}
     output = torch.rand(OUTPUT).bfloat16()
     with (
@@ -102,7 +102,10 @@ def _outputs(agent: Agent) -> Iterator[EncoderOutputs]:
 
 
 def _schedule(lookups: OutputLookups, media: Sequence[Medium]) -> tuple[float, float]:
-    """Poll `lookups` each millisecond, as vLLM does. Returns the request's wait and the longest call, in seconds."""
+    """Poll for the encoder outputs of `media` each millisecond, as vLLM's scheduler does.
+
+    Returns the seconds until all lookups have finished, and the seconds of the slowest poll.
+    """
     start = time.perf_counter()
     longest_s = 0.0
     plan = list[object]()

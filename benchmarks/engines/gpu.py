@@ -2,8 +2,9 @@
 
 Runs an agent and the connector's worker, with the KV cache shapes of large models but without a model.
 
-- `bytes` saves, loads and compares while the GPU is busy. A wrong byte fails it, with exit status 1.
-- `speed` and `harm` need only torch. If vLLM is installed, `speed` also measures vLLM's own copy routine.
+- `bytes` saves, loads and compares KV cache while the GPU is busy. A wrong byte fails it, with exit status 1.
+- `speed` measures copy bandwidth, and `harm` how much the copies slow down other GPU work. Both need only torch.
+  If vLLM is installed, `speed` also measures vLLM's own copy routine.
 - `engine` starts vLLM servers with a small model. ``KVMESH_VLLM`` names the interpreter that has vLLM.
 - `counts` needs no GPU: it counts a load's kernels, waits and Python calls on a simulated GPU.
 """
@@ -52,7 +53,7 @@ SHAPES = (
 
 @contextmanager
 def client(memory: str) -> Iterator[Mesh]:
-    """A client of a new agent. Selects the last GPU, so that a stray allocation on the first one can be detected."""
+    """Start an agent and yield its client. Selects the last GPU, so that stray allocations on GPU 0 can be detected."""
     if not torch.cuda.is_available():
         raise Skip("torch sees no GPU here")
     used_before()
@@ -62,7 +63,7 @@ def client(memory: str) -> Iterator[Mesh]:
 
 
 def right_bytes(rounds: int) -> list[Figure]:
-    """Check saves of blocks that the GPU has yet to write, and loads into blocks that it has yet to clear."""
+    """Check that KV cache survives a save and a load byte for byte, while GPU writes to its blocks are still queued."""
     cases = list(itertools.product((1, 4), ORDERS, DTYPES))
     with client("256MiB") as mesh:
         for heads, order, dtype in cases:
@@ -72,7 +73,7 @@ def right_bytes(rounds: int) -> list[Figure]:
 
 
 def counts(rounds: int) -> list[Figure]:
-    """The kernels, waits and Python calls of one worker for a local hit of 50,000 tokens."""
+    """Count a worker's kernel launches, GPU synchronizations and Python calls for a 50,000-token local cache hit."""
     with pytest.MonkeyPatch.context() as patch:
         late_gpu.install(patch)
         with agents(["gpu"], memory="3200MiB") as (agent,):
@@ -97,7 +98,7 @@ def speed(rounds: int) -> list[Figure]:
 
 
 def copies(mesh: Mesh, shape: Shape, rounds: int, chunks: int = 8) -> list[Figure]:
-    """The bandwidth of loads, saves and both at once, compared with a plain pinned copy and with vLLM's routine."""
+    """GB/s of KV cache loads, saves and both at once. Baselines: a pinned-memory copy, and vLLM's own copy routine."""
     pair = CopyPair(mesh, shape, chunks)
     size = pair.size_bytes
     save = Prepared(pair.save, pair.renew)
@@ -152,7 +153,7 @@ def swap_blocks(cache: torch.Tensor, memory: torch.Tensor, *, loads: bool) -> Ca
 
 
 def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
-    """How much loads and memory registration slow down a model's steps on the same GPU."""
+    """How much KV cache loads, and registering host memory with CUDA, slow down a dummy model step on the same GPU."""
     copying = threading.Event()
     ended = threading.Event()
     idle = threading.Lock()
@@ -215,12 +216,12 @@ def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
 
 @functools.cache
 def used_before() -> int:
-    """`used_on_other_gpus` at the first call."""
+    """The bytes that were in use on all GPUs but the last before the benchmark began. The first call measures them."""
     return used_on_other_gpus()
 
 
 def used_on_other_gpus() -> int:
-    """The bytes in use on all GPUs but the last."""
+    """The bytes of GPU memory in use on all GPUs but the last, which is the benchmark's."""
     import pynvml
 
     pynvml.nvmlInit()
@@ -235,7 +236,10 @@ def in_thread(work: Callable[[], object]) -> None:
 
 
 def engine(rounds: int) -> list[Figure]:
-    """A small model's TTFT in vLLM after its prefix cache was reset. Also checks that all outputs are equal."""
+    """TTFT after a reset of vLLM's prefix cache: with kvmesh, with vLLM's own offloading, and with a full prefill.
+
+    Also checks that all servers generate the same tokens.
+    """
     if not PYTHON:
         raise Skip("KVMESH_VLLM does not name an interpreter that has vLLM")
     flags = ("--gpu-memory-utilization", "0.2", "--max-model-len", "4096")
@@ -246,7 +250,7 @@ def engine(rounds: int) -> list[Figure]:
     ):
         started = {"kvmesh": servers.start("kvmesh", Path(agent.mesh.socket), flags=flags)}
         started["neither"] = servers.start("neither", None, flags=flags)
-        if torch.cuda.is_available():  # vLLM offloads from GPUs alone
+        if torch.cuda.is_available():  # vLLM's own KV cache offloading needs a GPU
             started["offloading"] = servers.start("offloading", None, flags=(*flags, *OFFLOADING))
         times = first_tokens(started, min(rounds, 5))
 

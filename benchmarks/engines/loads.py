@@ -1,11 +1,12 @@
-"""An engine's local loads and saves: ``python -m benchmarks.engines.loads [--json] [--rounds N] [--only SECTION]``.
+"""Local KV cache loads and saves: ``python -m benchmarks.engines.loads [--json] [--rounds N] [--only SECTION]``.
 
 A real agent, chunks of their real sizes, and the eight checksum threads of a large host. No GPU or engine is needed.
 
-- `bus`: a vLLM worker's load in virtual time. The real worker decides what is hashed and copied when. A checksum takes
-  7 GB/s on each thread, and the bus 25. Python and the agent take no time, so the results are lower bounds.
-- `vllm`: the CPU time of that worker, without CUDA's own (`benchmarks.engines.null_gpu`).
-- `sglang`: the CPU time of SGLang's backend, on a stand-in for its host pool.
+- `bus`: a vLLM worker's KV cache load time on a virtual clock. The real worker schedules the checksums and copies.
+  Checksums run at 7 GB/s on each thread, and host-to-GPU copies at 25 GB/s. Python and the agent take no time, so the
+  results are lower bounds.
+- `vllm`: the CPU time of that worker's loads and saves, without CUDA's overhead (`benchmarks.engines.null_gpu`).
+- `sglang`: the CPU time of kvmesh's SGLang backend, with a fake of SGLang's host memory pool.
 """
 
 from __future__ import annotations
@@ -48,16 +49,16 @@ MODELS = {
 }
 LOAD_CHUNKS = dict.fromkeys(MODELS, 390) | {"Llama 8B": 96}
 BUS_GOALS = {"Llama 8B": 0.953, "gpt-oss at TP 8": 0.834, "gpt-oss at TP 8 in fp8": 0.834}
-"""A load may take 1.05 or 1.2 times as long as the bus alone."""
+"""By model, the goal for host-to-GPU copy time divided by total load time: a load may take 5 % or 20 % longer."""
 COPIES_GOAL = 0.556
-"""A load in SGLang may take 1.8 times the CPU time of one copy."""
+"""The goal for the CPU time of a plain memory copy divided by that of an SGLang load: 1 / 1.8."""
 PAGE_BYTES = 5 * MIB // 2
-"""64 tokens of Llama 70B at TP 8."""
+"""The size of one SGLang page: one rank's KV cache for 64 tokens of Llama 70B at TP 8."""
 
 
 @contextmanager
 def client(size_bytes: int) -> Iterator[Mesh]:
-    """A client with `THREADS` checksum threads, of a new agent that has room for `size_bytes`."""
+    """Start an agent whose cache can hold `size_bytes`, and yield a client that has `THREADS` checksum threads."""
     with (
         agents(["loads"], memory=f"{size_bytes // MIB + 8}MiB") as (agent,),
         ThreadPoolExecutor(THREADS) as threads,
@@ -68,7 +69,7 @@ def client(size_bytes: int) -> Iterator[Mesh]:
 
 @contextmanager
 def virtual_checksums(clock: null_gpu.Clock) -> Iterator[None]:
-    """Make checksums take virtual time, in the calling thread or in the next free thread of the pool."""
+    """Replace checksums by stubs that advance the virtual `clock`, and simulate their pool of `THREADS` threads."""
     threads_free_s = [0.0] * THREADS
 
     def hasher(buffer: memoryview) -> SimpleNamespace:
@@ -98,7 +99,11 @@ def virtual_checksums(clock: null_gpu.Clock) -> Iterator[None]:
 
 
 def bus(rounds: int, models: Sequence[str] = tuple(MODELS)) -> list[Figure]:
-    """The virtual time of a load, which is the same in every round. A load repeats the chunks of a single piece."""
+    """Each model's KV cache load time on a virtual clock, against the time of its host-to-GPU copies alone.
+
+    The result is deterministic, so `rounds` is unused. A long prompt is simulated by loading the same chunks
+    repeatedly.
+    """
     rows = []
     with client(PIECE_BYTES_MAX) as mesh, null_gpu.installed() as clock, virtual_checksums(clock):
         for model in models:
@@ -120,7 +125,7 @@ def bus(rounds: int, models: Sequence[str] = tuple(MODELS)) -> list[Figure]:
 
 
 def cpu_ms_per_gb(calls: Sequence[Call], reset: Call, size_bytes: int, rounds: int) -> list[float]:
-    """The median CPU time of each call, in all threads of this process. The first round warms up."""
+    """The median CPU time of each of `calls` in ms per GB, over all threads of this process, after a warm-up round."""
     seconds: list[list[float]] = [[] for _ in calls]
     for _ in range(1 + rounds):
         for call, samples in zip(calls, seconds, strict=True):
@@ -132,7 +137,7 @@ def cpu_ms_per_gb(calls: Sequence[Call], reset: Call, size_bytes: int, rounds: i
 
 
 def vllm(rounds: int, total_bytes: int = PIECE_BYTES_MAX) -> list[Figure]:
-    """The CPU time of a worker's load and save."""
+    """For each model, the CPU time that the vLLM connector's worker takes to load and to save 1 GB of KV cache."""
     rows = []
     with client(total_bytes) as mesh, null_gpu.installed():
         for model, kinds in MODELS.items():
@@ -146,7 +151,10 @@ def vllm(rounds: int, total_bytes: int = PIECE_BYTES_MAX) -> list[Figure]:
 
 
 class MHATokenToKVPoolHost:
-    """SGLang's pool of this name: a page is one range of K and one of V (``sglang/srt/mem_cache/pool_host/mha.py``)."""
+    """A fake of SGLang's host memory KV pool (``sglang/srt/mem_cache/pool_host/mha.py``).
+
+    Each page has one contiguous byte range for K, and one for V.
+    """
 
     page_size = 64
     layout = "page_first"
@@ -155,7 +163,7 @@ class MHATokenToKVPoolHost:
         self.memory = torch.ones(2, pages, PAGE_BYTES // 2, dtype=torch.uint8)
 
     def get_page_buffer_meta(self, indices: torch.Tensor) -> tuple[list[int], list[int]]:
-        """The addresses and sizes of the ranges of these tokens' pages."""
+        """The addresses and byte sizes of the K and V ranges of the pages that contain the token slots `indices`."""
         pages = (indices[:: self.page_size] // self.page_size).tolist()
         bases = [half.data_ptr() for half in self.memory]
         addresses = [base + page * PAGE_BYTES // 2 for page in pages for base in bases]
@@ -163,7 +171,7 @@ class MHATokenToKVPoolHost:
 
 
 def sglang(rounds: int, pages: int = PAGES_PER_CALL) -> list[Figure]:
-    """The CPU time of the backend's load and save, beside one copy of the same pages."""
+    """The CPU time that kvmesh's SGLang backend takes to load and to save 1 GB, against a plain memory copy."""
     size_bytes = pages * PAGE_BYTES
     pool = MHATokenToKVPoolHost(pages)
     space = null_gpu.byte_space(PAGE_BYTES)
@@ -173,7 +181,7 @@ def sglang(rounds: int, pages: int = PAGES_PER_CALL) -> list[Figure]:
 
     with client(size_bytes) as mesh:
         storage = PoolStorage(Backend(AgentLink(lambda: mesh), null_gpu.DEADLINE_S), HostPages(pool), lambda: space)
-        with mesh._connection() as connection:  # noqa: SLF001 - the baseline reads the same memory
+        with mesh._connection() as connection:  # noqa: SLF001 - the baseline copy reads the agent's shared memory
             arena = connection.arenas.readable
 
         def save() -> None:

@@ -1,10 +1,10 @@
-"""The vLLM connector's real worker, on a GPU that moves no bytes: each copy and kernel is a torch call on one element.
+"""Runs the vLLM connector's real worker on a fake GPU, whose copies and kernels are torch calls on a single element.
 
-The arena counts as registered, and checksums read real memory. CUDA's own time for a launch is missing. Time on the
-bus is virtual. "API" is the documentation of CUDA's runtime API.
+The agent's shared memory is treated as registered with CUDA, and checksums read real memory. CUDA's launch overhead is
+not simulated. Copies between host and GPU take virtual time.
 """
 
-# ruff: noqa: SLF001 - it builds by hand what a worker builds only on a GPU
+# ruff: noqa: SLF001 - this module sets up private worker state that the connector creates only on a real GPU
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ DEADLINE_S = 60
 
 
 class Layers(NamedTuple):
-    """One kind of full-attention layers in one worker."""
+    """The KV cache shape of a group of identical full-attention layers, in one tensor-parallel rank."""
 
     layers: int
     heads: int
@@ -42,13 +42,13 @@ class Layers(NamedTuple):
 
     @property
     def chunk_bytes(self) -> int:
-        """The bytes of 256 tokens."""
+        """The size of these layers' KV cache for one chunk of 256 tokens."""
         return math.prod(self)
 
 
 @dataclass
 class Clock:
-    """Virtual time, in seconds: the present, and the end of the last copy on the bus."""
+    """A virtual clock, in seconds: the current time, and the time at which the last queued GPU copy ends."""
 
     now_s: float = 0.0
     bus_free_s: float = 0.0
@@ -60,7 +60,7 @@ class Clock:
 
 @contextmanager
 def installed() -> Iterator[Clock]:
-    """Replace torch's copies, kernels and events."""
+    """Patch torch's copies, indexing kernels and CUDA events with the fake GPU's. Yields its virtual clock."""
     clock = Clock()
     source, target = torch.zeros(2, 1)
     real_copy = torch.Tensor.copy_
@@ -69,12 +69,13 @@ def installed() -> Iterator[Clock]:
         real_copy(target, source)
 
     def copy(into: torch.Tensor, *_: object, **__: object) -> None:
-        # API, "API synchronization behavior": an asynchronous copy of pinned memory returns before it is done.
+        # An asynchronous copy of pinned memory returns before it is done (CUDA Runtime API, "API synchronization
+        # behavior").
         kernel()
         clock.bus_free_s = max(clock.bus_free_s, clock.now_s) + into.nbytes / BUS_BYTES_PER_S
 
     class Event:
-        """API, cudaEventSynchronize: it waits for the work that cudaEventRecord has captured."""
+        """A fake CUDA event that waits for copies queued before `record` (CUDA Runtime API, cudaEventSynchronize)."""
 
         def __init__(self, **_: object) -> None:
             self._end_s = 0.0
@@ -94,7 +95,7 @@ def installed() -> Iterator[Clock]:
 
 
 def byte_space(chunk_bytes: int) -> kvmesh.Namespace:
-    """A namespace whose chunks are one token of flat bytes."""
+    """A kvmesh namespace in which each chunk covers one token, and is a flat array of `chunk_bytes` bytes."""
     tensors = {"pages": kvmesh.TensorSpec("uint8", (chunk_bytes,))}
     return kvmesh.Namespace(
         model="m", revision="1", dtype="uint8", layers=1, kv_heads=1, head_dim=1, chunk_tokens=1, tensors=tensors
@@ -102,7 +103,10 @@ def byte_space(chunk_bytes: int) -> kvmesh.Namespace:
 
 
 class _Link(AgentLink):
-    """A link to an agent that seems large, so that a load's pieces have their real size, and that replies at once."""
+    """An agent connection that reports a 256 GiB cache, so that loads request as many chunks at once as on a real host.
+
+    `open_load` blocks until the agent's reply has arrived, so that the agent takes no virtual time.
+    """
 
     @property
     def arena_bytes(self) -> int:
@@ -116,7 +120,10 @@ class _Link(AgentLink):
 
 
 class Worker:
-    """One rank, with one prompt of `chunks` chunks for each kind of layers. Use it within `installed`."""
+    """The connector's worker for one rank, which saves and loads one prompt of `chunks` chunks in each layer group.
+
+    Use it inside ``with installed():``.
+    """
 
     def __init__(self, socket: str, kinds: Sequence[Layers], chunks: int) -> None:
         self.size_bytes = chunks * sum(kind.chunk_bytes for kind in kinds)
@@ -149,32 +156,33 @@ class Worker:
         self._worker = MeshConnectorWorker(self._link, self._caches, 0)
 
     def save(self) -> None:
-        """Save the prompt."""
+        """Save the prompt's KV cache to the agent, and wait until the save has finished."""
         saves = [
             SaveJob(kind, kind, {0: part.slices[0][0]}, part.block_ids, DEADLINE_S, None)
             for kind, part in self._parts.items()
         ]
         self._worker.start_kv_transfers(StepPlan(saves=saves))
-        self._worker._savers.submit(time.monotonic).result()  # waits for the saves: the one thread runs jobs in order
+        # Wait for the saves by queueing a job behind them: the pool has a single thread.
+        self._worker._savers.submit(time.monotonic).result()
 
         report = self._worker.take_report()
         assert report is not None
         assert report.counts["saved_bytes"] == self.size_bytes
 
     def load(self, chunks: int | None = None) -> None:
-        """Load the prompt in this thread. `chunks`: repeat it up to this length."""
+        """Load the prompt's KV cache in this thread. With `chunks`, repeat the prompt until it has that many chunks."""
         parts = {kind: _repeated(part, chunks) if chunks else part for kind, part in self._parts.items()}
         stream = LoadStream(LoadJob("r", parts, True, DEADLINE_S, is_local=True), self._link, self._caches, 0)
         stream.run()
         assert all(stream.good_chunks(part) == part.chunks for part in parts.values())
 
     def delete(self) -> None:
-        """Delete the prompt from the agent."""
+        """Delete the prompt's chunks from the agent's cache."""
         for part in self._parts.values():
             self._mesh.delete(part.slices[0][0].keys)
 
     def close(self) -> None:
-        """Delete the prompt, and end the worker."""
+        """Delete the prompt's chunks from the agent's cache, and close the connector's worker."""
         self.delete()
         self._worker.close()
 

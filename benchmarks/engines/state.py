@@ -1,7 +1,7 @@
 """KV cache reuse for RAG: ``python -m benchmarks.engines.state [--json] [--rounds N] [--only SECTION]``.
 
-- *order*: the token hit rate of prompts whose documents follow Zipf's law, in the retriever's order and in the order of
-  `Mesh.order`. No model runs.
+- *order*: the token hit rate of prompts whose documents' popularity follows Zipf's law, in the retriever's order and
+  reordered for the longest cached prefix by `Mesh.order`. No model runs.
 - *served*: the TTFT of both orders on real vLLM servers behind the router.
 - *splice*: the accuracy and TTFT of non-prefix KV reuse with ``--model``, against a full prefill (state_splice.py).
 """
@@ -44,7 +44,7 @@ SERVED_REQUESTS = 16
 
 
 def order(rounds: int, requests: int = REQUESTS) -> list[Figure]:
-    """The hit rate with and without reordering, and the time of `Mesh.order` for 8 documents."""
+    """The token hit rate of RAG prompts with and without document reordering, and the latency of `Mesh.order`."""
     rows = []
     with agents(["a"], memory="64MiB") as (agent,):
         for chunk_tokens in CHUNKS:
@@ -101,7 +101,10 @@ def _write_nothing(_: object) -> None:
 
 
 def served(_: int) -> list[Figure]:
-    """TTFT on two servers for prompts with four of twelve documents. The two orders use different documents."""
+    """Median TTFT of RAG prompts on two vLLM servers, with and without the router's document reordering.
+
+    The two cases use different documents, so that neither gets cache hits from the other.
+    """
     if not PYTHON:
         raise Skip("vLLM is not installed: run make test-vllm, and set KVMESH_VLLM to its interpreter")
     with (
@@ -143,7 +146,10 @@ def _responds(url: str) -> bool:
 
 
 def _ttft_s(url: str, number: int, is_ordered: bool) -> float:
-    """The TTFT of request `number`, which draws the same document ranks with and without reordering."""
+    """Send a RAG request and return its TTFT. With `is_ordered`, the router may reorder the documents.
+
+    `number` seeds the choice of documents, whose popularity follows Zipf's law.
+    """
     rng = random.Random(number)
     weights = [1 / (rank + 1) for rank in range(SERVED_TEXTS)]
     wanted = sorted(range(SERVED_TEXTS), key=lambda text: rng.random() ** (1 / weights[text]), reverse=True)

@@ -2,17 +2,17 @@
 
 Each question has a prompt of four documents. Its full prefill is compared with these variants:
 
-- *composed* of documents that were computed ahead of time;
-- *alike*: the same with documents of one form, which differ only in a name and two numbers;
+- *composed*: the prompt's KV cache is assembled from documents that were prefilled ahead of time;
+- *alike*: as *composed*, but with documents from one template, which differ only in a name and two numbers;
 - *borrowed*: as *composed*, but with the KV cache of the base model from which the model was fine-tuned;
-- *a fact changed* and *a text cut out*: the new prompt is spliced from the old one;
+- *a fact changed* and *a text cut out*: an edited prompt reuses the KV cache of the original prompt;
 - *in reverse order*, with a full prefill. Nothing is approximate here: it shows how stable the model's answers are;
-- *errata*: the old documents stay, and a correction follows behind them. Does the model follow it?
+- *errata*: the old documents stay, and a correction is appended. Does the model answer with the corrected fact?
 
 The variants share the full prefills, which take most of the time. If a model's answers are short, the questions repeat
 with the documents in another order, until each variant has `POSITIONS_MIN` tokens to compare.
 
-TTFT is measured through the public `MeshModel.generate`, with documents that an agent holds.
+TTFT is measured through the public `MeshModel.generate`, with the documents' KV cache in a local agent.
 """
 
 from __future__ import annotations
@@ -63,7 +63,10 @@ GOALS: dict[str, dict[str, float]] = {
 
 
 def splice(rounds: int, name: str = MODEL) -> list[Figure]:
-    """Measure all variants. *borrowed* is omitted unless the model's name ends with `TUNED`."""
+    """Measure the accuracy and TTFT of non-prefix KV reuse with the model `name`, in each of this module's variants.
+
+    Reuse of the base model's KV cache is measured only if `name` ends with `TUNED`.
+    """
     from transformers import AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(name)
@@ -115,7 +118,8 @@ def splice(rounds: int, name: str = MODEL) -> list[Figure]:
             prompts.documents["correction"] = exact.ids(_correction(DOCUMENTS[document], fact, changed))
             corrected = prompts.prompt([*names, "correction"], question)
             cached = len(prompts.front) + sum(len(prompts.documents[title]) for title in names)
-            state = spliced(corrected[:-1], [], old.state[..., :cached, :])  # exact: a prefix is reused
+            # Only the unchanged prefix's KV cache is reused here, so the result is exact.
+            state = spliced(corrected[:-1], [], old.state[..., :cached, :])
             followed += has_fact(exact.answer(corrected, state), changed)
 
     errata = f"changed facts in the output, with a correction after the documents, {short_name}"
@@ -128,7 +132,10 @@ def splice(rounds: int, name: str = MODEL) -> list[Figure]:
 
 
 def alike(model: Any, tokenizer: Any) -> Comparison:
-    """``kvmesh check`` on product sheets, of which only the first sentence names the product."""
+    """Measure the accuracy of non-prefix KV reuse, as ``kvmesh check`` does, on nearly identical product descriptions.
+
+    Only the first sentence of each description names its product.
+    """
     random = Random(1)
     documents = {}
     questions = []
@@ -145,8 +152,10 @@ def alike(model: Any, tokenizer: Any) -> Comparison:
 
 
 def _first_tokens(model: Any, prompts: Prompts, rounds: int, short_name: str) -> list[Figure]:
-    """The TTFT of composed prompts, relative to a full prefill. An engine without a `revision` also reads all weights,
-    to see whether they have changed."""
+    """The TTFT of prompts assembled from their documents' precomputed KV cache, in percent of a full prefill's TTFT.
+
+    It is measured with and without a `revision`: without, `MeshModel` also reads all weights to detect changes.
+    """
     names = list(prompts.documents)[:PROMPT_DOCUMENTS]
     documents = [prompts.documents[title] for title in names]
     with (

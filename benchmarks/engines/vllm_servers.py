@@ -34,11 +34,11 @@ LONG_TOKENS = 2600
 LONG_CACHE = ("--num-gpu-blocks-override", "200", "--max-model-len", "4096", "--skip-tokenizer-init")
 SAVED_S = 60.0
 FILLING = 6
-"""The warm-up rounds that it takes to touch all cache memory once."""
+"""The number of warm-up prompts after which all cache memory has been written once, and causes no more page faults."""
 PROMPTS = 32
 SHORT_TOKENS = 300
 ROUNDS_MAX = 5
-"""A round takes half a minute."""
+"""The limit on benchmark rounds, since one round takes half a minute."""
 DECODING = 256
 STEP_SHARE_MAX = 0.08
 TITLE = "engines: vLLM with the connector"
@@ -63,7 +63,7 @@ def windows(rounds: int) -> list[Figure]:
 
 
 def steps(_rounds: int) -> list[Figure]:
-    """What the connector adds to a decode step: see `benchmarks.engines.step_cost`."""
+    """The CPU time in µs that the connector adds to a decode step, as `benchmarks.engines.step_cost` measures it."""
     if not PYTHON:
         raise Skip("vLLM is not installed: make test-vllm-classes")
     environment = os.environ | {"PYTHONPATH": f"{LINKS}:{Path(__file__).parents[2]}"}
@@ -81,7 +81,7 @@ def steps(_rounds: int) -> list[Figure]:
 def _shared(
     rounds: int, tokens: int, flags: Sequence[str] = SMALL_CACHE, model: Callable[[], Path] = model_folder
 ) -> tuple[float, float, float]:
-    """Three medians: the TTFT of new prompts, their TTFT on another node afterwards, and the load's part of that.
+    """Median seconds of: TTFT with a full prefill, TTFT with a remote cache hit, and that hit's KV cache load.
 
     Both caches are small, and are filled first: page faults on untouched memory would dominate a load's time.
     """
@@ -93,7 +93,7 @@ def _shared(
             prompt = _prompt(tokens)
             first = servers["a"].ask(prompt, max_tokens=1)
             wait_until(servers["a"].idle, SAVED_S, "the first node has stored its engine's KV cache")
-            time.sleep(1.0)  # an agent advertises new chunks four times a second
+            time.sleep(1.0)  # wait until node b knows of the new chunks: agents advertise them four times a second
 
             before = servers["b"].metric(LOAD_US)
             second = servers["b"].ask(prompt, max_tokens=1)
@@ -130,7 +130,7 @@ def _servers(
     plain: bool = False,
     model: Callable[[], Path] = model_folder,
 ) -> Iterator[tuple[dict[str, Server], list[Agent]]]:
-    """Start a server and an agent for each name. `plain` adds a server without the connector."""
+    """Start a vLLM server and an agent for each letter of `names`. `plain` adds a server without the connector."""
     if not PYTHON:
         raise Skip("vLLM is not installed: run make test-vllm, and set KVMESH_VLLM to its interpreter")
 
@@ -151,7 +151,10 @@ def _servers(
 
 
 def _grown(server: Server, name: str, before: float) -> float:
-    """Wait until a server's counter exceeds `before`, and return it. vLLM publishes counters with a later step."""
+    """Wait until the server's Prometheus counter `name` exceeds `before`, and return its value.
+
+    Sends short requests meanwhile, since vLLM publishes the connector's counters only in a later engine step.
+    """
     for _ in range(300):
         if (now := server.metric(name)) > before:
             return now

@@ -1,1 +1,1 @@
-"""Benchmarks of the router's overhead and of its routing rule."""
+"""Benchmarks of the router's overhead, and of the policy by which it chooses an engine."""

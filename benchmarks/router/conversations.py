@@ -1,8 +1,8 @@
-"""What long conversations cost `kvmesh router`: ``python -m benchmarks.router.conversations [--json]``.
+"""The router's CPU and memory use for long conversations: ``python -m benchmarks.router.conversations [--json]``.
 
-Real routers and agents serve 2 hosts of 4 engines with tensor parallelism 8, which compute nothing
-(`reporting_engine`). A conversation is a coding agent's: 20 tools, and a tool call of 1,000 tokens in each turn.
-Conversations take turns, one request at a time.
+Real routers and agents serve 2 hosts of 4 fake engines (`reporting_engine`) with tensor parallelism 8. Each
+conversation imitates a coding agent: it has 20 tools, and grows by a tool call of 1,000 tokens in each turn. Requests
+are sent one at a time, round robin over the conversations.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ ENGINES_PER_HOST: Final = 4
 START_TIMEOUT_S: Final = 60.0
 IDLE_S: Final = 10.0
 PAUSE_S: Final = 0.7
-"""The pause between two turns of a conversation, which stands for its tool call."""
+"""The pause between two requests of a conversation, which simulates the time that a tool call takes."""
 VLLM_PYTHON: Final = Path(sys.prefix, "vllm/bin/python")
 
 _random: Final = Random(0)
@@ -67,7 +67,7 @@ _TOOLS: Final = [
 ]
 _SYSTEM: Final = _encoded({"role": "system", "content": _text(3000)})
 _CALLS: Final = [_tool_call() for _ in range(1000)]
-"""Tool calls from which each conversation draws its history, in an order of its own."""
+"""Pregenerated tool calls with their results. Each conversation's initial history is a random sample of them."""
 
 
 class Conversation:
@@ -85,18 +85,19 @@ class Conversation:
 
 
 class RouterProcess(NamedTuple):
-    """A router's process."""
+    """A running router: the URL at which it accepts requests, and its process."""
 
     url: str
     process: psutil.Process
 
     def cpu_s(self) -> float:
         """The CPU time of all the router's threads."""
-        return time.clock_gettime(~self.process.pid << 3 | 2)  # clock_getcpuclockid(3); /proc has only ticks
+        # The clock id is computed as in clock_getcpuclockid(3). The CPU times in /proc are too coarse.
+        return time.clock_gettime(~self.process.pid << 3 | 2)
 
 
 class Site:
-    """The engines, and the routers that a section starts."""
+    """A benchmark deployment: starts fake engines and real routers, and sends requests through the routers."""
 
     def __init__(self, stack: AsyncExitStack, mesh: kvmesh.Mesh) -> None:
         self.engines: list[str] = []
@@ -108,7 +109,7 @@ class Site:
         stack.push_async_callback(self._client.close)
 
     async def add_engine(self, mesh: kvmesh.Mesh, *, stores: bool) -> None:
-        """Start an engine at the agent of `mesh`."""
+        """Start a fake engine that reports to the agent of the client `mesh`. With `stores`, it also saves chunks."""
         port = free_port()
         url = f"http://127.0.0.1:{port}"
         arguments = [str(mesh.socket), str(port), "stores" if stores else "forgets"]
@@ -116,7 +117,7 @@ class Site:
         self.engines.append(url)
 
     async def router(self, *more_flags: str, module: str = "kvmesh.cli") -> RouterProcess:
-        """Start ``kvmesh router`` through `module`, and wait until it is ready."""
+        """Start ``kvmesh router`` as ``python -m <module> router``, and wait until it is ready."""
         port = free_port()
         http_port = free_port()
         flags = node_flags(f"r{port}", self._folder)
@@ -128,7 +129,7 @@ class Site:
         return RouterProcess(f"http://127.0.0.1:{port}", process)
 
     async def vllm_router(self) -> RouterProcess:
-        """A vllm-router with its cache-aware policy."""
+        """Start vllm-router with its cache-aware policy in front of the engines, as the baseline."""
         if not VLLM_PYTHON.exists():
             raise Skip("there is no vllm-router: make test-vllm installs it")
 
@@ -179,7 +180,7 @@ class Site:
 
 @asynccontextmanager
 async def site(*, stores: bool) -> AsyncIterator[Site]:
-    """Start two agents with their engines. With `stores`, the engines put the chunks of their prompts."""
+    """Start two agents with their fake engines. With `stores`, the engines save their prompts' chunks to the agents."""
     async with AsyncExitStack() as stack:
         nodes = stack.enter_context(agents("ab", memory="1GiB"))
         deployment = Site(stack, nodes[0].mesh)
@@ -189,7 +190,10 @@ async def site(*, stores: bool) -> AsyncIterator[Site]:
 
 
 async def _cpu(rounds: int) -> list[Figure]:
-    """A router's CPU time per turn, including later work such as index updates, and excluding its idle CPU time."""
+    """The CPU time of kvmesh's router and of vllm-router, per follow-up request of a conversation and while idle.
+
+    The time per request includes deferred work such as index updates. The idle CPU time is subtracted from it.
+    """
     async with site(stores=True) as deployment:
         routers = [await deployment.router(), await deployment.vllm_router()]
         chats = [[Conversation() for _ in range(8)] for _ in routers]
@@ -217,9 +221,9 @@ async def _cpu(rounds: int) -> list[Figure]:
 
 
 async def _many(_rounds: int) -> list[Figure]:
-    """Tokenizer requests and router memory for `MANY` conversations, in one run.
+    """With `MANY` conversations: the share of second turns that need a ``/tokenize`` call, and the router's RSS growth.
 
-    The engines store no chunks, since those would not fit the agents.
+    The engines save no chunks, which would not fit into the agents' memory.
     """
     async with site(stores=False) as deployment:
         router = await deployment.router()
@@ -241,7 +245,10 @@ async def _many(_rounds: int) -> list[Figure]:
 
 
 async def _streams(_rounds: int) -> list[Figure]:
-    """The router's memory per open stream, in one run. All streams share one prompt, so that no table grows."""
+    """The router's resident memory per open response stream, in MiB.
+
+    All requests have the same prompt, so that the router's per-prompt state does not grow.
+    """
     counts = (20, 220)
     async with site(stores=True) as deployment:
         router = await deployment.router()
@@ -258,9 +265,9 @@ async def _streams(_rounds: int) -> list[Figure]:
 
 
 async def _replicas(rounds: int) -> list[Figure]:
-    """How often 16 conversations keep their engine if each request goes to a random one of four routers.
+    """The share of requests that reach their conversation's previous engine, through a random one of four routers.
 
-    The last turn goes to a newly started router.
+    A second result has the same share for one more turn, which goes to a newly started router.
     """
     async with site(stores=True) as deployment:
         routers = [await deployment.router() for _ in range(4)]

@@ -1,4 +1,7 @@
-"""The sections of `benchmarks.router.overhead` for large fleets: streamed events, decisions and idle stalls."""
+"""Router benchmarks for large fleets: CPU time per streamed token and per routing decision, and event loop stalls.
+
+`benchmarks.router.overhead` runs them.
+"""
 
 from __future__ import annotations
 
@@ -41,22 +44,22 @@ ENGINES: Final = 512
 SPACE: Final = SPACES[0]
 STREAMS: Final = 400
 STEPS: Final = 10
-"""Events for each stream in a round."""
+"""The number of server-sent events that each response stream gets in one benchmark round."""
 TOKENS: Final = 100_000
 OPEN_REQUESTS: Final = 16
-"""The open requests of each engine while decisions are timed."""
+"""The number of in-flight requests at each engine while routing decisions are timed."""
 DECISIONS_PER_REPORT: Final = 10
 IDLE_S: Final = 20.0
 """How long the idle router is observed: four rounds of health checks."""
 
 
 class HeldStreams:
-    """Engines in this process, whose responses stay open after their first event."""
+    """Fake engines in this process, whose streamed responses stay open after their first server-sent event."""
 
     def __init__(self, stack: AsyncExitStack) -> None:
         self.streams: list[asyncio.StreamWriter] = []
         self.checked: set[int] = set()
-        """The ports at which a router has asked for the models."""
+        """The ports of the engines whose ``/v1/models`` a router has requested, as it does in a health check."""
         self._stack = stack
 
     async def listen(self) -> str:
@@ -97,10 +100,10 @@ async def _open_stream(stack: AsyncExitStack, router: RouterProcess) -> asyncio.
 
 
 async def _events(rounds: int) -> list[Figure]:
-    """A router's CPU time per streamed event.
+    """The CPU time in µs that kvmesh's router and vllm-router take to forward one server-sent event.
 
-    Streams advance in lockstep: each gets its next event when all have arrived. Otherwise a proxy that falls behind
-    would read several events at once, and look cheap.
+    Streams advance in lockstep: each gets its next event when all clients have read the previous one. Otherwise a
+    router that falls behind would forward several events per read, and seem to need less CPU time per event.
     """
     async with AsyncExitStack() as stack:
         engine = HeldStreams(stack)
@@ -129,7 +132,10 @@ async def _events(rounds: int) -> list[Figure]:
 
 
 class BusyFleet:
-    """A router's decision logic in this process. All its hosts hold the system prompt, and two hold each session."""
+    """The router's engine selection, run in this process against a simulated fleet of busy engines.
+
+    All hosts have cached the system prompt, and two random hosts have cached most of each request's prompt.
+    """
 
     def __init__(self, hosts: int, engines_per_host: int) -> None:
         self._random = Random(0)
@@ -137,7 +143,7 @@ class BusyFleet:
         cluster = ClusterMap(random=self._random)
         self._replicas = {f"n{host}": cluster.open(f"n{host}") for host in range(hosts)}
 
-        no_session: Any = None  # a decision does no I/O
+        no_session: Any = None  # no HTTP session is needed: choosing an engine does no I/O
         self._pool = EnginePool(no_session, [])
         self._proxy = Proxy(self._pool, PromptRouter(cluster), lambda *_: None, no_session, RouterSettings())
         self._report()
@@ -149,7 +155,7 @@ class BusyFleet:
                 attempt.feed(b"{}")
 
     def decision_s(self) -> float:
-        """The mean CPU time of the decisions between two load reports, excluding the hashing of chunk keys."""
+        """Update the engines' load reports, and return the mean CPU time of a routing decision, without key hashing."""
         self._report()
         total_s = 0.0
         for _ in range(DECISIONS_PER_REPORT):
@@ -203,13 +209,17 @@ def _decisions(rounds: int) -> list[Figure]:
 
 
 async def _idle(_rounds: int) -> list[Figure]:
-    """The stalls and CPU time of an idle router, in one run. The engines share eight agents, to fit a small machine."""
+    """The longest event loop stall and the CPU utilization of a router that has `ENGINES` engines and no requests.
+
+    The engines share eight agents, so that the benchmark fits a small machine.
+    """
     async with AsyncExitStack() as stack:
         nodes = stack.enter_context(agents("abcdefgh", memory="64MiB"))
         engine = HeldStreams(stack)
         clients = {}
         for node in nodes * (ENGINES // len(nodes)):
-            with mock.patch("kvmesh.client.connection._process_id", uuid.uuid4().hex):  # as if in a process of its own
+            # Give each client its own process id, so that the agent counts it as a separate engine.
+            with mock.patch("kvmesh.client.connection._process_id", uuid.uuid4().hex):
                 mesh = stack.enter_context(kvmesh.connect(node.mesh.socket))
             clients[await engine.listen()] = mesh
 

@@ -1,4 +1,4 @@
-"""What `kvmesh router` adds to a request: ``python -m benchmarks.router.overhead [--json]``.
+"""The latency, CPU and memory overhead of `kvmesh router`: ``python -m benchmarks.router.overhead [--json]``.
 
 The router and nginx proxy the same requests to a stub engine. The router does all its usual work: it has the prompt
 tokenized, computes the chunk keys, and chooses between two nodes. Client, engine, router and nginx share this machine's
@@ -50,7 +50,7 @@ TOKENS: Final = 1024
 REQUESTS_PER_S: Final = 200
 STREAMS: Final = 1000
 PAUSE_S: Final = 0.5
-"""The pause between two events of a long stream."""
+"""The stub engine's pause between two server-sent events, in the benchmark of concurrent streams."""
 MANY: Final = 100_000
 WARM: Final = 10_000
 AT_ONCE: Final = 16
@@ -186,7 +186,7 @@ async def _wait_until_ready(deployment: Deployment) -> None:
 
 
 def breaks(rounds: int) -> list[Figure]:
-    """The router's CPU time per request, with and without its detection of cache breaks.
+    """The router's CPU time per request, with and without its detection of prompt changes that break prefix caching.
 
     The request is a coding agent's turn: about 200 messages of 2,000 bytes, and 20 tools. The router knows its tokens
     from the previous request.
@@ -250,7 +250,7 @@ def latency(rounds: int) -> list[Figure]:
 
 
 def streams(_rounds: int) -> list[Figure]:
-    """How many of `STREAMS` concurrent long streams complete, in one run."""
+    """How many of `STREAMS` concurrent, slowly streamed responses complete, through the router and through nginx."""
 
     async def measure(port: int) -> int:
         client = Client(port)
@@ -302,7 +302,7 @@ def decisions(rounds: int) -> list[Figure]:
 
     paths = {name: random.uniform(1e9, 1e10) for name in names}
     serves = {"m": descriptions.namespace_to_json(SPACE).decode()}
-    no_session: Any = None  # a decision does no I/O
+    no_session: Any = None  # no HTTP session is needed: choosing an engine does no I/O
     engines = EnginePool(no_session, [(name, f"http://{name}") for name in names])
     engines.loads = {name: NodeLoad(random.uniform(0, 50_000), 12_000.0, paths, serves) for name in names}
     for engine in engines.all():

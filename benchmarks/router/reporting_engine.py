@@ -1,8 +1,9 @@
-"""An engine that computes nothing: ``python -m benchmarks.router.reporting_engine SOCKET PORT stores|forgets``.
+"""A fake engine without a model: ``python -m benchmarks.router.reporting_engine SOCKET PORT stores|forgets``.
 
-It reports to its agent as vLLM's connector does: its load, and the keys of tagged requests in all shards.
-With ``stores`` it also puts its chunks, so that the cluster index has them. A token is four bytes of the messages'
-JSON. A response to a request with ``X-Hold`` stays open after its first event.
+Like vLLM's connector, it reports its load to its agent, and the chunk keys of all tensor-parallel ranks for each
+request that the router has tagged with a content hash. With ``stores`` it also saves the chunks, so that they appear in
+the cluster index. Every four bytes of the messages' JSON count as one token. The response to a request with the header
+``X-Hold`` stays open after its first server-sent event.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class _Request(msgspec.Struct):
 
 
 class ReportingEngine:
-    """An OpenAI-style HTTP server that responds at once, and reports to the agent behind `mesh`."""
+    """A fake OpenAI-style server that responds at once, and reports its load and chunk keys to a kvmesh agent."""
 
     def __init__(self, mesh: kvmesh.Mesh, port: int, *, stores: bool) -> None:
         self._mesh = mesh
@@ -50,7 +51,7 @@ class ReportingEngine:
         self._tokenized = 0
 
     async def run(self) -> None:
-        """Serve and report until the process is ended."""
+        """Serve HTTP requests, and send the agent periodic load reports, until the process is killed."""
         app = web.Application(client_max_size=1 << 26)
         app.router.add_get("/{path:health|v1/models}", self._models)
         app.router.add_post("/tokenize", self._tokenize)
@@ -82,7 +83,7 @@ class ReportingEngine:
         chains = {space: space.chain(tokens) for space in SPACES}
         if tag is not None:
             by_id = {space.id_bytes: keys for space, keys in chains.items()}
-            self._mesh._report_prompt(tag, len(tokens), by_id)  # noqa: SLF001 - as the connector does
+            self._mesh._report_prompt(tag, len(tokens), by_id)  # noqa: SLF001 - vLLM's connector calls it too
 
         for space, keys in chains.items() if self._stores else ():
             if new := [key for key in keys if key not in self._stored]:

@@ -1,7 +1,8 @@
-"""An engine that costs next to nothing: ``python -m benchmarks.router.stub_engine TOKENS``.
+"""A stub engine with canned responses, which uses almost no CPU: ``python -m benchmarks.router.stub_engine TOKENS``.
 
-It prints its port as one JSON line, and serves until its stdin ends. Each prompt has TOKENS tokens; each response is a
-stream of `PIECES` events, with ``?pause=SECONDS`` between them.
+It prints its port as one JSON line, and serves until its stdin closes. ``/tokenize`` returns TOKENS tokens for any
+prompt. Each completion is a stream of `PIECES` server-sent events; the query ``?pause=SECONDS`` adds a pause after
+each.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ END: Final = b"0\r\n\r\n"
 
 
 def whole_response(document: object) -> bytes:
-    """An HTTP response with this JSON."""
+    """The bytes of a complete HTTP 200 response with `document` as its JSON body."""
     body = json.dumps(document).encode()
     return _HEAD % (b"application/json", b"Content-Length: %d" % len(body)) + body
 

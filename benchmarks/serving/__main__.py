@@ -83,7 +83,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[Path, bool]:
-    """Validate the options and make the runs. Returns the folder of the results, and whether no run failed."""
+    """Validate the options and run the benchmarks. Returns the results folder, and whether no run failed."""
     if not 0 < options.scale <= 1:
         parser.error("--scale: more than 0, and at most 1")
     try:
@@ -108,7 +108,8 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[
     python = Path(os.environ.get("KVMESH_VLLM") or Path(sys.prefix, "vllm/bin/python")).absolute()
     model = long_model = Path()
     if python.is_file():
-        model = options.model.absolute() if options.model else small_model()  # before isolate() cuts the network
+        # Get the models before isolate() cuts off the network: creating one downloads a tokenizer.
+        model = options.model.absolute() if options.model else small_model()
         long_model = tiny_model() if options.pace else model
         isolate()
 
@@ -119,7 +120,8 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[
     hosts = Hosts()
     if testbed.pace is not None and python.is_file():
         try:
-            hosts = LinkedHosts(testbed.engines + 1, out / "logs")  # one more for the spare host
+            # The additional host is the spare, which replaces another in the workload agents-replace.
+            hosts = LinkedHosts(testbed.engines + 1, out / "logs")
         except RunError as error:
             parser.error(str(error))
 
@@ -129,7 +131,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run and report. The exit code is 1 if a system failed to run; a missed goal does not change it."""
+    """Run the benchmarks and print the report. Returns 1 if a system failed to run, but 0 if it only missed a goal."""
     parser = _parser()
     options = parser.parse_args(argv)
     folder, succeeded = (options.saved, True) if options.saved else _run(parser, options)

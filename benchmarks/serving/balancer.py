@@ -1,4 +1,4 @@
-"""The load balancers that any proxy offers. They know sessions and open requests, and nothing about caches."""
+"""Cache-unaware load balancing, as ordinary proxies offer it: round robin, least requests, sticky, bounded load."""
 
 from __future__ import annotations
 
@@ -8,32 +8,37 @@ from collections.abc import Hashable
 from typing import Final
 
 LOAD_FACTORS: Final = {"sticky": math.inf, "bound125": 1.25, "bound150": 1.5}
-"""A session leaves its target while the target's open requests exceed the mean by this factor: consistent hashing
-with bounded loads, as in HAProxy's ``hash-balance-factor`` and Envoy's ``hash_balance_factor``."""
+"""By sticky policy: the multiple of the mean in-flight requests at which a backend's requests overflow to the next.
+
+This imitates consistent hashing with bounded loads, as in HAProxy's ``hash-balance-factor`` and Envoy's
+``hash_balance_factor``.
+"""
 
 
 class Balancer:
-    """Chooses among the targets 0 to `count` - 1. `policy`: one of `LOAD_FACTORS`, "least" for the fewest open
-    requests, or anything else for round robin."""
+    """A load balancer over backends ("targets") that are numbered from 0 to `count` - 1.
+
+    `policy`: a sticky policy of `LOAD_FACTORS`, "least" for the fewest in-flight requests, or else round robin.
+    """
 
     def __init__(self, policy: str, count: int) -> None:
         self._policy = policy
         self._targets = tuple(range(count))
-        """The targets that are up. Another thread may replace the tuple."""
+        """The indexes of the available backends. Another thread may replace the tuple, through `add` or `remove`."""
         self._open: Counter[int] = Counter()
         self._homes: dict[Hashable, int] = {}
         self._turns = 0
 
     def add(self, target: int) -> None:
-        """Add a target. It gets new sessions, and requests that overflow from other targets."""
+        """Add a backend. With a sticky policy it gets only new sessions, and the overflow of busy backends."""
         self._targets = (*self._targets, target)
 
     def remove(self, target: int) -> None:
-        """Remove a target. Its sessions spread over the others."""
+        """Remove a backend. Its sessions are reassigned to the remaining backends at their next request."""
         self._targets = tuple(other for other in self._targets if other != target)
 
     def begin(self, session: Hashable) -> int:
-        """Choose a request's target, and count the request as open there until `end`."""
+        """Choose the backend for a request of `session`. The request counts as in flight there until `end`."""
         target = self._choose(session, self._targets)
         self._open[target] += 1
         return target

@@ -29,8 +29,10 @@ CAPTION_CHARS = 120
 
 
 def chart(report: Mapping[str, Any]) -> str:
-    """The chart of a `report.document`: our router, and the rivals that have run with all seeds. A bar is their
-    mean, and a line their range."""
+    """Draw the TTFT of kvmesh's router and of competing systems as an SVG bar chart, from a `report.document`.
+
+    A bar is the mean over the seeds, and a line their range. Systems without a valid run for every seed are omitted.
+    """
     results = Results(report["runs"], "agents")
     systems = [system for system in (ROUTER, *RIVALS) if isinstance(results.value(system, "ttft_mean_ms"), float)]
 

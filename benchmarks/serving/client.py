@@ -1,6 +1,6 @@
-"""``vllm bench serve``, once for each line of the input: a JSON list of its flags. Prints a line when a run has ended.
+"""Runs ``vllm bench serve`` once per line of stdin, a JSON list of flags, and prints each summary as a JSON line.
 
-A script for vLLM's interpreter. It stays alive between runs, since its imports take as long as a run.
+This script runs in vLLM's interpreter. It stays alive between runs, since importing vLLM takes as long as a run.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def _as_texts(get_samples: Any, flags: Any, tokenizer: Any, *more: Any, **named:
 
 
 def main() -> None:
-    """Run until the input ends. All that vLLM prints goes to stderr."""
+    """Run one benchmark per line of stdin. vLLM's own output goes to stderr, so that stdout has only the summaries."""
     with os.fdopen(os.dup(1), "w") as replies:
         os.dup2(2, 1)
         from vllm.benchmarks import serve

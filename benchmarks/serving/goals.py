@@ -1,4 +1,7 @@
-"""kvmesh's goals under load, as means over the seeds. A goal with missing or saturated runs is not measured."""
+"""kvmesh's performance goals in the serving benchmark, checked against the mean over all seeds.
+
+A goal is reported as not measured if runs are missing, or if it concerns timing and a run saturated the CPU.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +34,14 @@ COUNTS = (
     "cached_percent", "computed_tokens", "ideal_computed_tokens", "later_computed_tokens", "failed",
     "killed_node_percent",
 )  # fmt: skip
-"""The fields that stay valid if the cores were saturated, since they are not times."""
+"""The result fields that count tokens or requests. Unlike timings, they stay valid if the run saturated the CPU."""
 
 
 class Goal(NamedTuple):
-    """`system` reaches at least `times` the value of the best of `others`; for a time or a cost, at most that."""
+    """A performance goal: the metric `field` of `system` is at least `times` the best value among the systems `others`.
+
+    For a metric where lower is better, such as TTFT, it is at most that.
+    """
 
     workload: str
     field: str
@@ -43,7 +49,7 @@ class Goal(NamedTuple):
     others: Sequence[str]
     times: float
     on_own_seeds: bool = False
-    """The system need not have run with all seeds of the workload."""
+    """If true, compare only the seeds that `system` was run with, instead of requiring all seeds of the workload."""
 
 
 GOALS = (
@@ -67,14 +73,14 @@ GOALS = (
 
 
 class Results:
-    """The runs of one workload."""
+    """The run summaries of one workload, for averaging metrics over seeds and comparing systems."""
 
     def __init__(self, rows: Sequence[Row], workload: str) -> None:
         self._workload = workload
         self._rows = [row for row in rows if row["workload"] == workload]
 
     def value(self, system: str, field: str) -> float | str:
-        """A system's mean over all seeds of the workload, or why there is none."""
+        """The mean of the metric `field` for `system` over all seeds, or a message that says why it is unavailable."""
         rows = [row for row in self._rows if row["system"] == system]
         if not rows or {row["seed"] for row in rows} != {row["seed"] for row in self._rows}:
             return f"{system} was not run{' with every seed' * bool(rows)}"
@@ -85,21 +91,21 @@ class Results:
         return fmean(row[field] for row in rows)
 
     def extremes(self, system: str, field: str) -> tuple[float, float]:
-        """The lowest and the highest value of a system that has a `value`."""
+        """The minimum and maximum of the metric `field` over the runs of `system`, which must all be measured."""
         values = [row[field] for row in self._rows if row["system"] == system]
         return min(values), max(values)
 
     def label(self, system: str) -> str:
-        """A system's display name, with its number of failed requests: those have no TTFT, and so bias a comparison."""
+        """A system's display name, with its number of failed requests, since their missing TTFTs bias a comparison."""
         return SYSTEMS[system] + self._failures(system)
 
     def on_seeds_of(self, system: str) -> Results:
-        """The runs with the seeds with which `system` has run."""
+        """These results, restricted to the seeds that `system` was run with."""
         seeds = {row["seed"] for row in self._rows if row["system"] == system}
         return Results([row for row in self._rows if row["seed"] in seeds], self._workload)
 
     def against(self, goal: Goal) -> Figure:
-        """Compare the goal's system with the best of the goal's other systems."""
+        """Evaluate a goal: the metric of `goal.system`, with the best system of `goal.others` as the baseline."""
         name, unit = MEASURES[goal.field]
         figure = Figure(f"{name}, {goal.system}{self._failures(goal.system)}", None, unit)
 
@@ -118,7 +124,7 @@ class Results:
         return f" ({failed} failed)" if failed else ""
 
     def alone(self, name: str, system: str, field: str, unit: str, goal: float | None = None) -> Figure:
-        """A figure without a baseline."""
+        """A benchmark result with the mean of the metric `field` for `system`, not compared with another system."""
         value = self.value(system, field)
         return (
             Figure(name, None, unit, goal=goal, skipped=value)
@@ -128,7 +134,7 @@ class Results:
 
 
 def goal_figures(rows: Sequence[Row]) -> list[Figure]:
-    """The goals of the workloads that were chosen."""
+    """Evaluate the performance goals of each workload in the run summaries `rows`, as one benchmark result per goal."""
     figures = [
         replace(figure, name=f"{workload}: {figure.name}")
         for workload in dict.fromkeys(row["workload"] for row in rows)
@@ -163,17 +169,21 @@ def _goals(rows: Sequence[Row], workload: str) -> Iterator[Figure]:
 
 
 def _worst_seed(rows: Sequence[Row]) -> Figure:
-    """Our mean TTFT on the seed where it compares worst with that seed's best rival."""
+    """The mean TTFT with kvmesh's router, for the seed on which it compares worst with the best competing system."""
     goal = Goal("agents", "ttft_mean_ms", ROUTER, RIVALS, 1)
     seeds = sorted({row["seed"] for row in rows if row["workload"] == "agents"})
     figures = {seed: Results([row for row in rows if row["seed"] == seed], "agents").against(goal) for seed in seeds}
 
-    worst = min(seeds, key=lambda seed: figures[seed].ratio or 0.0)  # a seed without a comparison may be the worst
+    # A seed without a valid comparison counts as the worst, so that the goal is reported as not measured.
+    worst = min(seeds, key=lambda seed: figures[seed].ratio or 0.0)
     return replace(figures[worst], name=f"{figures[worst].name}, on its worst seed, {worst}")
 
 
 def _capacities(rows: Sequence[Row]) -> Iterator[Figure]:
-    """One figure for each rival and seed that has run with more conversations."""
+    """Compare how many conversations kvmesh and a competing system serve at the p90 TTFT target.
+
+    Yields one result for each competitor and seed that was run with a heavier variant of the workload ``agents``.
+    """
     raised = {(row["system"], row["seed"]) for row in rows if row["workload"] in AGENT_LOADS[1:]}
     for rival, seed in sorted(raised):
         if rival not in RIVALS:

@@ -1,8 +1,8 @@
-"""Where each engine and its cache run: on loopback, or in a network namespace with a link of limited bandwidth.
+"""Simulated hosts for the engines and their caches: loopback, or network namespaces with links of limited bandwidth.
 
-The namespaces share a bridge in the benchmark's own namespace (`processes.isolate`), so no packet leaves the machine.
-Each ends with the process that holds it. Only the KV cache is shrunk, and requests keep their size. So each host
-reaches the hub over a second link, which has no limit.
+The namespaces share a bridge in the benchmark's own namespace (`processes.isolate`), so no packet leaves the machine. A
+sleeping process keeps each namespace alive. Link bandwidth is scaled down with the KV cache, but HTTP requests keep
+their real size. So each host has a second, unlimited link to the client and the routers (`Hosts.hub`).
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from benchmarks.serving.processes import HOST, ISOLATED, Processes, RunError
 BRIDGE = "serving"
 SUBNET = "10.79.50"
 MTU_BYTES = 65_000
-"""Large packets: a real NIC segments them itself, and here that would take the engines' CPU."""
+"""A large MTU imitates a NIC's segmentation offload. Small packets would take CPU time from the engines."""
 SLOW_MTU_BYTES = 9000
 SLOW_LINK_BITS_PER_S = 500e6
-"""Slower links get the smaller packets, since their queues would hold only a few large ones."""
+"""Links below this bandwidth use `SLOW_MTU_BYTES`, since their queues would hold only a few packets of `MTU_BYTES`."""
 BURST_BYTES_MIN = 65_536
 QUEUE_MS = 20
 
@@ -28,10 +28,10 @@ class Hosts:
     """Hosts that all use loopback, without a bandwidth limit."""
 
     hub = HOST
-    """The address of the client, of routers and of a rival's central service."""
+    """The IP address of the benchmark client, the routers, and central services such as Mooncake's master."""
 
     def address(self, node: int) -> str:
-        """The address of a host."""
+        """The IP address of host number `node`."""
         return HOST
 
     def enter(self, node: int) -> list[object]:
@@ -42,7 +42,7 @@ class Hosts:
         """Set the bandwidth of the links between hosts, in each direction."""
 
     def close(self) -> None:
-        """Remove the hosts."""
+        """Delete the hosts' network namespaces, if there are any."""
 
 
 class LinkedHosts(Hosts):
@@ -60,7 +60,7 @@ class LinkedHosts(Hosts):
             _run(f"ip address add {self.hub}/24 dev {BRIDGE}")
             for node in range(count):
                 self._add(node)
-            self.limit_links(SLOW_LINK_BITS_PER_S)  # fails early if the kernel lacks tbf
+            self.limit_links(SLOW_LINK_BITS_PER_S)  # fail early if the kernel lacks tc's token bucket filter
         except BaseException:
             self.close()
             raise

@@ -1,4 +1,4 @@
-"""The benchmark's models: random Llamas with SmolLM2's tokenizer."""
+"""The serving benchmark's models: small Llamas with random weights and SmolLM2's tokenizer."""
 
 from __future__ import annotations
 
@@ -55,7 +55,10 @@ def _random_llama(*, layers: int, hidden_size: int, heads: int, context_tokens: 
 
 
 def token_bytes(folder: Path) -> int:
-    """The size of a token's KV cache in 16 bits, for a model with full attention. Raises `ValueError`."""
+    """The bytes of KV cache per token for the model in `folder`, assuming a 16-bit dtype and full attention.
+
+    Raises `ValueError` if the folder has no usable ``config.json``.
+    """
     try:
         config = json.loads((folder / "config.json").read_bytes())
         text = config.get("text_config", config)

@@ -1,4 +1,4 @@
-"""What ``kvmesh replay`` predicts for a run, from the trace that its router has recorded."""
+"""Predicts a run's prefilled tokens with the simulator ``kvmesh replay``, from the router's recorded request trace."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ from benchmarks.serving.testbed import (
 )
 
 WARM_UP_GAP_MS = 10_000
-"""The warm-up's prefills are faster than real ones. With this gap, they leave no queue in the replay."""
+"""The spacing of warm-up requests in the trace for ``kvmesh replay``.
+
+The benchmark speeds up prefill during its warm-up, so at their recorded times these requests would queue in the replay.
+"""
 SETTLING_MS = 60_000
 
 
 def cluster_flags(testbed: Testbed, profile: Profile, *, has_disks: bool) -> list[str]:
-    """The flags of ``kvmesh replay`` for the real cluster that a paced run stands for."""
+    """The ``kvmesh replay`` flags that describe the full-size cluster which the scaled-down testbed simulates."""
     timing = testbed.timing(profile)
     values = {
         "nodes": testbed.engines,
@@ -40,7 +43,10 @@ def cluster_flags(testbed: Testbed, profile: Profile, *, has_disks: bool) -> lis
 
 
 def predicted_computed_tokens(trace: Path, requests: int, flags: Sequence[str]) -> int:
-    """The prompt tokens that the trace's last `requests` requests would prefill. The others are the warm-up."""
+    """How many prompt tokens ``kvmesh replay`` prefills for the last `requests` requests of the trace.
+
+    The earlier requests only warm the simulated caches.
+    """
     lines = sorted(map(json.loads, trace.read_text().splitlines()), key=lambda line: line["timestamp"])
     warm_up = lines[:-requests]
 

@@ -30,14 +30,14 @@ ENVIRONMENT = {
     "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "LMCACHE_TRACK_USAGE": "false", "HF_HUB_OFFLINE": "1",
     "VLLM_HOST_IP": HOST, "GLOO_SOCKET_IFNAME": "lo", "MC_TCP_BIND_ADDRESS": HOST, "no_proxy": "*",
     "OMP_NUM_THREADS": "1",
-    "PYTHONHASHSEED": "0",  # the rivals' keys and the tokens of a trace depend on it
+    "PYTHONHASHSEED": "0",  # competing caches' keys, and the tokens generated for a trace, depend on hash()
 }  # fmt: skip
 
 _ports = itertools.count(21100)
 
 
 class RunError(Exception):
-    """A process has ended, or did not get ready. Its log says why."""
+    """A benchmark run has failed, for example because a server exited or did not become ready in time."""
 
 
 def isolate() -> None:
@@ -68,7 +68,7 @@ def child_environment() -> dict[str, str]:
 
 
 class Processes:
-    """Processes by name, each in a group of its own and with a log in `logs`."""
+    """Named child processes, each in its own process group and with a log file in the folder `logs`."""
 
     def __init__(self, logs: Path) -> None:
         logs.mkdir(parents=True, exist_ok=True)

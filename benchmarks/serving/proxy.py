@@ -1,7 +1,8 @@
-"""The proxy in front of every system: it balances requests, and records each response.
+"""The HTTP proxy between the load generator and the benchmarked system: it balances requests, and records responses.
 
-The client reports neither cached tokens nor a request's node, and cannot wait for a conversation's previous turn.
-Streams are parsed after the run, so that the proxy takes little CPU from the engines. Runs on one event loop.
+It is needed because ``vllm bench serve`` reports neither cached tokens nor the serving node, and cannot wait for a
+conversation's previous turn. Responses are parsed after the run, so that the proxy takes little CPU from the engines.
+Runs on one event loop.
 """
 
 from __future__ import annotations
@@ -29,23 +30,26 @@ JSON = {"Content-Type": "application/json"}
 
 @dataclass(slots=True)
 class Exchange:
-    """One request as it went over the wire."""
+    """The proxy's raw record of one request and its streamed response, which is parsed after the run."""
 
     node: str
     start_s: float
     reason: str = ""
     error: str = ""
     pieces: list[tuple[float, bytes]] = field(default_factory=list)
-    """The pieces of the response, each with its arrival time."""
+    """The response body as it was received: (monotonic arrival time, bytes) for each read."""
     prompt: Sequence[int] = ()
-    """The prompt's ids in the trace, used if the response lacks the prompt's token ids."""
+    """The prompt's block ids (``hash_ids``) in the trace, used if the response lacks the prompt's token ids."""
     expected_ttft_s: float = 0.0
 
 
 class Proxy:
-    """Sends completions to the one of `targets` that `balancer` chooses, and all else to `engine`. A session is a
-    conversation, or prompts with a common prefix. `on_request` gets the number of requests that were sent before.
-    `first_turns`: see `ClientPlan`."""
+    """Forwards each completion request to the URL of `targets` that `balancer` chooses, and other requests to `engine`.
+
+    For sticky balancing, a session is a conversation, or all prompts with a common prefix. `on_request` is called
+    before each completion request with the number sent so far. `ClientPlan` describes `previous_turns` and
+    `first_turns`.
+    """
 
     def __init__(
         self,
@@ -68,12 +72,13 @@ class Proxy:
 
     @contextlib.asynccontextmanager
     async def serving(self) -> AsyncIterator[str]:
-        """Serve within the block. Yields the proxy's URL."""
+        """Run the proxy's HTTP server for the duration of the ``async with`` block. Yields its URL."""
         app = web.Application(client_max_size=BODY_BYTES_MAX)
         app.add_routes([web.post("/v1/completions", self._complete), web.route("*", "/{path:.*}", self._pass_on)])
         runner = web.AppRunner(app, shutdown_timeout=1)
         port = free_port()
-        # A connection that an engine closes as it is reused would be a failed request that no system caused.
+        # No keep-alive: if an engine closed a connection just as it was reused, the failed request would wrongly count
+        # against the benchmarked system.
         connector = aiohttp.TCPConnector(limit=0, force_close=True)
         async with aiohttp.ClientSession(connector=connector, timeout=RESPONSE_TIMEOUT) as self._session:
             await runner.setup()
@@ -96,7 +101,8 @@ class Proxy:
 
     async def _complete(self, request: web.Request) -> web.StreamResponse:
         body = await request.read()
-        index = int(request.headers.get("x-request-id", "0").rpartition("-")[2])  # a trace's requests have ids
+        # For requests from a trace, the request id ends with the request's index in that trace.
+        index = int(request.headers.get("x-request-id", "0").rpartition("-")[2])
         if index in self._previous_turns:
             await self._ended[self._previous_turns[index]].wait()
         for first in range(self._first_turns if index >= self._first_turns else 0):
@@ -113,7 +119,7 @@ class Proxy:
     async def send(
         self, session: int | str, body: bytes, prompt: Sequence[int] = (), stream: web.StreamResponse | None = None
     ) -> None:
-        """Send one request while `serving`, record its response, and copy it to `stream`."""
+        """Forward one completion request, record its response, and copy that to `stream`. Call it inside `serving`."""
         self._on_request(len(self.exchanges))
         node = self._balancer.begin(session)
         exchange = Exchange(f"n{node}", time.monotonic(), prompt=prompt)
@@ -141,14 +147,17 @@ def parse_exchanges(
     id_tokens: int = 1,
     timelines: Mapping[str, Timeline] | None = None,
 ) -> list[Request]:
-    """The requests after the first `warm_up`, in the order in which they were sent. Times count from the first.
-    `id_tokens`: the length of an id in `Exchange.prompt`. `timelines`: those of the engines, by response id."""
+    """Parse the recorded responses into `Request` results, in sending order, without the first `warm_up` requests.
+
+    Times are relative to the start of the first returned request. `id_tokens` is the number of tokens per block id in
+    `Exchange.prompt`. `timelines` has the engines' timestamps of each request's TTFT stages, by response id.
+    """
     zero_s = exchanges[warm_up].start_s
     parsed = [_parse(exchange, zero_s) for exchange in exchanges]
     requests = [request for request, _ in parsed]
 
     for request, known in zip(requests, known_prefixes([prompt for _, prompt in parsed]), strict=True):
-        # An engine always computes the last token.
+        # Even with an ideal cache, vLLM computes the prompt's last token.
         request.ideal_tokens = max(0, min(known * id_tokens, request.prompt_tokens - 1))
 
         timeline = (timelines or {}).get(request.response_id)

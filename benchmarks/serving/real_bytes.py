@@ -1,7 +1,8 @@
-"""What kvmesh's checksums and encryption would cost at real size, on a host with 64 cores. Pure arithmetic.
+"""Estimates kvmesh's throughput with checksums and encryption, for a full-size KV cache on a host with 64 cores.
 
-Shrunk bytes take almost no CPU time, so a paced run slows kvmesh's bus and links instead, where these costs exceed
-theirs. The rivals neither verify nor encrypt. The constants are for Llama 8B's chunks of 32 MiB: they come from
+With simulated GPUs the KV cache is scaled down, so checksums and encryption take almost no CPU time. To account for
+them, the benchmark limits kvmesh's host-to-GPU and network bandwidth to these estimates. The competing systems neither
+verify nor encrypt. The constants are for Llama 8B's chunks of 32 MiB: they come from
 ``benchmarks.transfer.core_scaling`` and ``benchmarks.engines.loads`` (see "CPU cores" in docs/deployment.md).
 """
 
@@ -10,16 +11,16 @@ from __future__ import annotations
 from typing import Final
 
 THREADS: Final = 8
-"""With 64 cores, an agent has this many transfer threads in each direction, and a worker as many for checksums."""
+"""With 64 cores: the number of an agent's transfer threads per direction, and of a vLLM worker's checksum threads."""
 ENCRYPTED_CPU_S_PER_GB: Final = 1.3
 """The sending agent's CPU time for encrypted transfers, which exceeds the receiver's."""
 ENCRYPTED_GIL_S_PER_GB: Final = 1 / 7.0
-"""The receiving agent's GIL time for encrypted transfers, which exceeds the sender's."""
+"""How long the receiving agent holds the GIL per GB of encrypted transfer. The sender holds it for less time."""
 GIL_SHARE: Final = 0.75
-"""The share of the GIL that transfers can use. The agent's event loop needs the rest."""
+"""The fraction of time for which transfer threads can hold the GIL, which the agent's event loop also needs."""
 LOAD_CPU_S_PER_GB: Final = 0.15
 LOAD_BUS_FACTOR: Final = 1.04
-"""A load takes this much longer than its copies, since not all checksums overlap them."""
+"""A KV cache load's duration divided by that of its host-to-GPU copies: checksums overlap the copies only partly."""
 
 
 def encrypted_bytes_per_s(line_bytes_per_s: float) -> float:

@@ -1,4 +1,4 @@
-"""Saved runs as a JSON document, and that document as text of at most 80 columns."""
+"""Builds the serving benchmark's report from saved runs: as a JSON document, and as text of at most 80 columns."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ TOKENS_HEADINGS = (
 
 
 def document(runs: Sequence[Run]) -> dict[str, Any]:
-    """The machine and the figures, as every benchmark has them, and a row for each run."""
+    """The JSON report: the machine, the testbed, the result of each performance goal, and a summary of each run."""
     rows = [run.summary() for run in runs]
     machine = min((run.machine for run in runs), key=lambda here: here["time"])
     return {
@@ -57,7 +57,7 @@ def document(runs: Sequence[Run]) -> dict[str, Any]:
 
 
 def text(report: Mapping[str, Any]) -> str:
-    """The runs by workload and seed, their costs, the parts of their TTFT, and the goals."""
+    """Format the JSON report as text: tables of each run's metrics, resource use and TTFT breakdown, then the goals."""
     rows = report["runs"]
     measured = [row for row in rows if not row["skipped"]]
 
@@ -110,7 +110,8 @@ def _run_text(row: Row) -> str:
         "{ttft_mean_ms:.0f}/{ttft_p50_ms:.0f}/{ttft_p90_ms:.0f} {itl_mean_ms:.0f}/{itl_p99_ms:.0f} {busy_percent:.0f}"
     )
     words = cells.format_map(row).split()
-    words[5] = words[5] if WORKLOADS[row["workload"]].concurrency else "-"  # only two tokens are streamed
+    # Trace replays have no inter-token latency: their engines stream only the first and the last token.
+    words[5] = words[5] if WORKLOADS[row["workload"]].concurrency else "-"
 
     notes = [f"at scale {row['scale']:g}"] * (row["scale"] != 1)
     notes += ["the cores were saturated: its times do not count"] * row["is_saturated"]

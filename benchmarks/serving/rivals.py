@@ -26,14 +26,17 @@ from benchmarks.serving.testbed import DISK_TOKENS, REFERENCE_DISK_BYTES_PER_S
 
 TRANSFERRED = "vllm:external_prefix_cache_hits_total"
 DRAIN_S = 20.0
-"""How long Mooncake may move a leaving host's cache: kvmesh's default ``--shutdown-s``."""
+"""The time that Mooncake gets to move a leaving host's KV cache to other hosts: kvmesh's default ``--shutdown-s``."""
 DRAIN_CONCURRENCY = 4096
-"""Mooncake's default moves four blocks at a time."""
+"""How many blocks Mooncake may move at a time when it drains a host. Its default is only four."""
 LEASE_MS = 60_000
-"""A read fails if it outlasts its lease, and a long prompt takes longer than Mooncake's default."""
+"""Mooncake's read lease. A read fails if its lease expires, and loading a long prompt outlasts the default lease."""
 LMCACHE_FLAGS = ("--eviction-trigger-watermark=0.85", "--eviction-ratio=0.05", "--l2-prefetch-policy=retain")
-"""By default, LMCache evicts a fifth of its cache when it is 80 % full, and drops what it has fetched from a peer. It
-evicts only once a second, and a fetch that finds no room is a miss. So it must keep room for a whole prompt."""
+"""Make LMCache keep more of its cache: by default it evicts a fifth at 80 % full, and drops chunks fetched from peers.
+
+The watermark must leave free space for a whole prompt, since LMCache evicts only once a second, and a fetch into a full
+cache is a miss.
+"""
 
 
 class BehindVllmRouter(Deployment):
@@ -49,7 +52,7 @@ class BehindVllmRouter(Deployment):
 
 
 class NixlDeployment(BehindVllmRouter):
-    """Every other engine prefills and the others decode, with vLLM's NixlConnector (UCX over TCP)."""
+    """Disaggregation with vLLM's NixlConnector (UCX over TCP): even-numbered engines prefill, the others decode."""
 
     def prepare(self, system: str) -> list[str]:
         self._reset_engines(reset_external=False)
@@ -66,7 +69,7 @@ class NixlDeployment(BehindVllmRouter):
 
     def _start_cache(self, node: int) -> Connector:
         connector: dict[str, Any] = {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu"}
-        connector["kv_connector_extra_config"] = {"num_threads": 0}  # no thread pool beside its progress thread
+        connector["kv_connector_extra_config"] = {"num_threads": 0}  # NIXL runs only its progress thread, no pool
 
         return connector, self._installation.rival_environment() | {
             "UCX_TLS": "tcp",
@@ -77,11 +80,13 @@ class NixlDeployment(BehindVllmRouter):
 
 
 class RivalDeployment(BehindVllmRouter):
-    """A cache that vLLM empties through its connector. A system whose name ends with ``-router`` runs behind
-    vllm-router's prefix-aware policy."""
+    """Engines with a competing shared KV cache (LMCache or Mooncake), which vLLM's ``/reset_prefix_cache`` can empty.
+
+    A system whose name ends with ``-router`` runs behind vllm-router with its cache-aware policy.
+    """
 
     engine_flags = ("--enable-scale-out",)
-    """Without this, vllm-router gets no tokens, and silently routes by load alone."""
+    """Without this vLLM flag, vllm-router cannot get a prompt's token ids, and silently routes by load alone."""
 
     def prepare(self, system: str) -> list[str]:
         self.processes.stop("router")
@@ -116,7 +121,10 @@ class RivalDeployment(BehindVllmRouter):
 
 
 def check_routes_by_cache(send: Callable[[str], object], served: Callable[[], Counter[str]]) -> None:
-    """Raises `RunError` unless prompts return to their engines. `served`: each engine's requests so far."""
+    """Check that routing is cache-aware: raise `RunError` unless the repeats of each prompt all reach one engine.
+
+    The prompts must also spread over several engines. `served` returns each engine's request count so far.
+    """
     prompts = [" ".join(map(str, new_prompt()[:100])) for _ in range(8)]
     with ThreadPoolExecutor(len(prompts)) as pool:  # concurrently, so that the prompts spread over the engines
         list(pool.map(send, prompts))
@@ -136,13 +144,14 @@ class LMCacheDeployment(RivalDeployment):
     """An LMCache server for each engine. They find each other through a coordinator, and transfer peer-to-peer."""
 
     def shut_down_host(self) -> None:
-        """Also stop the host's LMCache server, after its engine. It deregisters, and moves nothing to its peers."""
+        """Stop the leaving host's engine, then its LMCache server, which deregisters and moves no chunks to peers."""
         super().shut_down_host()
         self.processes.terminate_after(f"lmcache{LEAVING_NODE}", f"engine{LEAVING_NODE}")
 
     def close(self) -> None:
         super().close()
-        for path in Path("/dev/shm").glob(f"*{self._scratch.name}*"):  # a server that was killed leaves its pool
+        # A killed LMCache server leaves its shared memory file behind.
+        for path in Path("/dev/shm").glob(f"*{self._scratch.name}*"):
             path.unlink(missing_ok=True)
 
     def _start_services(self) -> None:
@@ -178,8 +187,10 @@ class LMCacheDeployment(RivalDeployment):
 
 
 class LMCacheDiskDeployment(LMCacheDeployment):
-    """LMCache with its own simulated second tier, of the size and bandwidth of kvmesh's disk. The tier admits every
-    chunk, and concurrent reads each get the whole bandwidth."""
+    """LMCache with its mock L2 adapter as a disk tier, of the same size and bandwidth as kvmesh's disk tier.
+
+    The adapter stores every chunk, and concurrent reads each get the whole bandwidth.
+    """
 
     serves_one_run = True
 
@@ -194,10 +205,16 @@ class LMCacheDiskDeployment(LMCacheDeployment):
 
 
 class MooncakeDeployment(RivalDeployment):
-    """Mooncake Store over TCP: a master, and the pools inside the engines. Paced engines save to their own pool."""
+    """Mooncake Store over TCP: a master process, and a memory segment in each engine.
+
+    With simulated GPUs, each engine prefers its own segment for saves.
+    """
 
     def fill(self) -> None:
-        """Fill the caches, and wait for their leases to expire, or Mooncake would evict live conversations."""
+        """Fill the caches with filler conversations, and wait until Mooncake's leases on their blocks have expired.
+
+        Otherwise Mooncake would evict the measured conversations instead of the filler.
+        """
         super().fill()
         time.sleep(LEASE_MS / 1000)
 
@@ -225,7 +242,10 @@ class MooncakeDeployment(RivalDeployment):
         }
 
     def _drain(self) -> None:
-        """Run the master's drain job. The spare host's pool is mounted, but is no target until that host has joined."""
+        """Have Mooncake's master move the leaving host's KV cache to the other hosts, and wait `DRAIN_S` for that.
+
+        The spare host's segment is already mounted, but is left out because that host joins only later.
+        """
         segments = [call_worker(url, "mooncake_segment") for url in self.engines]
         leaving = segments.pop(LEAVING_NODE)
 

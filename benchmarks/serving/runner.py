@@ -1,4 +1,4 @@
-"""Runs the chosen workloads on the chosen systems, with as few starts as it can, and saves each run as it ends."""
+"""Runs the chosen workloads on the chosen systems, reuses servers between runs, and saves each run's results."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ DEPLOYMENTS: dict[str, type[Deployment]] = {
 def plan_runs(
     systems: Sequence[str], workloads: Sequence[str], seeds: Sequence[int], scale: float, testbed: Testbed
 ) -> list[Run]:
-    """The runs to make. Those that share servers alternate, so that a change of the machine's speed hits both."""
+    """One `Run` for each valid combination of seed, workload and system.
+
+    Systems that share servers alternate, so that a drift in the machine's speed affects them equally.
+    """
     here = machine()
     return [
         Run(system, workload, seed, here, scale, testbed=testbed)
@@ -77,7 +80,7 @@ def run_all(runs: Sequence[Run], installation: Installation, trace: Path | None,
 
 
 def deployment_of(system: str) -> type[Deployment]:
-    """The servers that a system needs."""
+    """The `Deployment` class that starts the servers for the benchmarked system of this name."""
     return DEPLOYMENTS.get(system) or DEPLOYMENTS[system.partition("-")[0]]
 
 
@@ -87,7 +90,7 @@ def _run_group(
     """Measure and save the runs that share one deployment. Returns whether all succeeded."""
     first = runs[0]
     done = 0
-    with tempfile.TemporaryDirectory(prefix="serving") as name:  # a short path, for sockets
+    with tempfile.TemporaryDirectory(prefix="serving") as name:  # Unix socket paths must be short
         deployment = deployment_of(first.system)(installation, profile, Path(name), out / "logs" / first.system)
         try:
             for run in map(replace, runs):

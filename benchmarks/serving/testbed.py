@@ -11,36 +11,43 @@ from benchmarks.serving.real_bytes import encrypted_bytes_per_s, verified_bytes_
 REFERENCE_TOKEN_BYTES: Final = 128 << 10
 REFERENCE_TOKENS_PER_S: Final = 5000.0
 REFERENCE_LINK_BITS_PER_S: Final = 25e9
-"""A paced run stands for Llama 3.1 8B in bfloat16, on hosts with this link."""
+"""The network bandwidth of the cluster that ``--pace`` simulates, whose hosts serve Llama 3.1 8B in bfloat16."""
 TRANSFER_SHARE: Final = REFERENCE_TOKEN_BYTES * 8 / REFERENCE_LINK_BITS_PER_S * REFERENCE_TOKENS_PER_S
-"""A token's transfer time on the reference hosts, as a share of its prefill time."""
+"""The time to transfer a token's KV cache between the simulated hosts, divided by the time to prefill the token."""
 REFERENCE_BUS_BYTES_PER_S: Final = 25e9
 """The bandwidth from the host's memory to the GPU."""
 REFERENCE_DISK_BYTES_PER_S: Final = 3e9
 DISK_TOKENS: Final = 4 << 20
-"""The size of a host's disk, in the systems that have one: 512 GiB."""
+"""The capacity of a host's disk tier, in tokens: 512 GiB of Llama 8B's KV cache."""
 REFERENCE_PROMPT_TOKENS: Final = 100_000
-"""Where prefill slows down with the position, `Pace.tokens_per_s` is the mean rate of a cold prompt of this length."""
+"""In long-prompt workloads, the uncached prompt length whose mean prefill rate equals `Pace.tokens_per_s`.
+
+A length is needed because the simulated prefill slows down as the context grows.
+"""
 REFERENCE_SLOWDOWN: Final = 4 * 32 * 32 * 128 / (2 * 8e9)
-"""The token at position p costs 1 + p times this as much as the first. A forward pass takes 2N + 4LHQp FLOPs a token,
-with N parameters, and L layers of H heads of size Q: a third of the training cost in appendix B of "PaLM: Scaling
-Language Modeling with Pathways" (Chowdhery et al., 2022)."""
+"""The growth of attention cost: prefill at position p costs ``1 + p * REFERENCE_SLOWDOWN`` times that at position 0.
+
+A forward pass takes 2N + 4LHQp FLOPs a token, with N parameters, and L layers of H heads of size Q: a third of the
+training cost in appendix B of "PaLM: Scaling Language Modeling with Pathways" (Chowdhery et al., 2022).
+"""
 TINY_TOKEN_BYTES: Final = 256
-"""The KV cache of a token in the model for long prompts."""
+"""The bytes of KV cache per token in `model.tiny_model`, which serves the workloads with long prompts."""
 
 
 class Profile(NamedTuple):
-    """How the servers of a paced run are set up for a workload."""
+    """A workload's server settings with simulated GPUs: cache capacities, speed, and support for long prompts."""
 
     gpu_tokens: int = 10_240
-    """The size of an engine's own cache."""
+    """The capacity of each engine's GPU KV cache, in tokens."""
     host_tokens: int = 65_536
-    """The size of a host's part of the shared cache."""
+    """The capacity of the shared KV cache in each host's memory, in tokens."""
     speed: float = 1.0
-    """A factor on the speed of the GPUs and the links."""
+    """A multiplier on the speed of the simulated GPUs and network links."""
     has_long_prompts: bool = False
-    """If true, the tiny model runs, prefill slows down with the position, and only the first and the last token of a
-    response are streamed: streaming all would saturate two cores."""
+    """If true, engines serve the long-context `model.tiny_model`, and prefill slows down as the context grows.
+
+    They also stream only the first and the last token of a response, since streaming all would saturate two CPU cores.
+    """
 
 
 class Pace(NamedTuple):
@@ -65,22 +72,25 @@ class Testbed:
     engines: int = 2
     pace: Pace | None = None
     model: str = ""
-    """The name of the user's model, which runs on GPUs. Empty: the benchmark's own, on the CPU."""
+    """The name of the ``--model`` that runs on real GPUs. If empty, the benchmark's small models run on the CPU."""
     token_bytes: int = 8 << 10
     """The size of one token's KV cache in the model for short prompts."""
     long_prefill_tokens: int = 0
-    """vLLM's ``long_prefill_token_threshold`` in a paced run; 0 is none."""
+    """vLLM's ``long_prefill_token_threshold`` with simulated GPUs; 0 disables it."""
 
     def token_bytes_of(self, profile: Profile) -> int:
-        """The KV cache of a token in the model that serves a profile."""
+        """The bytes of KV cache per token in the model that `profile` selects."""
         return TINY_TOKEN_BYTES if profile.has_long_prompts else self.token_bytes
 
     def shrink_factor(self, profile: Profile) -> float:
-        """How many real bytes of KV cache a byte of the run stands for."""
+        """Llama 8B's KV cache size divided by that of the small model that simulates it; 1 without ``--pace``."""
         return 1.0 if self.pace is None else REFERENCE_TOKEN_BYTES / self.token_bytes_of(profile)
 
     def timing(self, profile: Profile, *, is_verified: bool = False) -> dict[str, float]:
-        """The fields of `engine.gpu_timing.GpuTiming`. `is_verified`: loads pay for kvmesh's checksums."""
+        """The simulated GPU's step, prefill and copy times, as the fields of `engine.gpu_timing.GpuTiming`.
+
+        `is_verified` reduces the host-to-GPU bandwidth by the cost of kvmesh's checksums.
+        """
         assert self.pace is not None
         slowdown = REFERENCE_SLOWDOWN if profile.has_long_prompts else 0.0
         token_s = 1 / (self.pace.tokens_per_s * profile.speed)
@@ -95,11 +105,14 @@ class Testbed:
         }
 
     def bandwidth_share(self, profile: Profile) -> float:
-        """A bandwidth of the run, divided by the real one that it stands for."""
+        """The factor that converts a bandwidth of the full-size cluster into that of the scaled-down benchmark."""
         return profile.speed / self.shrink_factor(profile)
 
     def link_bits_per_s(self, profile: Profile, *, is_encrypted: bool = False) -> float:
-        """Each host's link in a paced run. The model's KV cache is small, so a slower link keeps `TRANSFER_SHARE`."""
+        """The bandwidth limit of each simulated host's network link.
+
+        It is scaled down with the KV cache, so that the ratio of transfer to prefill time stays `TRANSFER_SHARE`.
+        """
         assert self.pace is not None
         bits_per_s = REFERENCE_LINK_BITS_PER_S * self.pace.tokens_per_s / REFERENCE_TOKENS_PER_S
         if is_encrypted:

@@ -1,4 +1,4 @@
-"""Generated conversations in Mooncake's format. Knows no tokens: the client makes them from the ids."""
+"""Generates conversations in Mooncake's trace format. ``vllm bench serve`` turns their block ids into tokens."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ TURN_TOKENS = 400 + OUTPUT_TOKENS
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """Prompts as lists of ids."""
+    """A synthetic request trace. Each prompt is a list of block ids, and each id stands for `tokens_per_id` tokens."""
 
     prompts: list[list[int]]
     tokens_per_id: int
     output_tokens: int = OUTPUT_TOKENS
 
     def lines(self, seed: int) -> str:
-        """The trace for the client, which derives tokens from the ids alone: so each seed gets ids of its own."""
+        """The trace as JSON lines for ``vllm bench serve``.
+
+        vLLM derives the tokens from the block ids alone, so the ids include `seed` to give each seed different prompts.
+        """
         rows = (
             {
                 "timestamp": 0,
@@ -32,8 +35,10 @@ class Trace:
         return "".join(f"{json.dumps(row)}\n" for row in rows)
 
     def previous_turns(self) -> dict[int, int]:
-        """For each request that continues a conversation, the index of the turn before it. That turn's last id may
-        differ, since it stands for a block that was not full."""
+        """Map the index of each request that continues a conversation to the index of its previous turn.
+
+        Turns are matched by prefix, ignoring the earlier turn's last block id, which may stand for a partial block.
+        """
         return {
             index: earlier
             for index, ids in enumerate(self.prompts)
@@ -43,13 +48,13 @@ class Trace:
 
 
 def chat_trace(chats: int, turns: int, *, first_ids: int = 1, output_tokens: int = OUTPUT_TOKENS) -> Trace:
-    """Conversations that grow by a message and a response in each turn. The first is `first_ids` times as long."""
+    """A trace of `chats` conversations. Each starts with `first_ids` blocks of tokens, and adds one block per turn."""
     ids = turns + first_ids - 1
     random = Random(0)
     prompts = []
     for turn in range(turns):
-        # In a fixed order, round robin would send all turns of a chat to one engine. No chat moves far in the order,
-        # so that its last turn has mostly ended.
+        # Shuffle the chats, or round robin would send all turns of a chat to one engine. Shuffle them only slightly, so
+        # that a chat's previous turn has usually finished when its next turn is due.
         order = sorted(range(chats), key=lambda chat: chat + random.uniform(0, chats / 4))
         prompts += [list(range(chat * ids, chat * ids + turn + first_ids)) for chat in order]
     return Trace(prompts, TURN_TOKENS, output_tokens)

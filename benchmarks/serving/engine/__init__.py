@@ -1,1 +1,1 @@
-"""Modules for the servers under test, which have this folder on their path. They import nothing of the benchmark."""
+"""Modules that run inside the benchmarked servers, with this folder on ``sys.path``. They never import `benchmarks`."""

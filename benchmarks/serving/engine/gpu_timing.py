@@ -1,4 +1,4 @@
-"""How long the simulated GPU takes. Pure arithmetic."""
+"""The simulated GPU's timing model: the durations of prefill, decode and KV cache copies."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ class GpuTiming(NamedTuple):
     """The durations of a simulated GPU's work. `Testbed.timing` computes them."""
 
     step_s: float
-    """The fixed cost of a step."""
+    """The fixed duration of an engine step, to which the time for its tokens is added."""
     decode_token_s: float
     first_token_s: float
-    """The prefill of a token at the start of a prompt."""
+    """The time to prefill one token at position 0 of a prompt."""
     slowdown: float
-    """The token at position p takes 1 + p times this as long as the first: see `testbed.REFERENCE_SLOWDOWN`."""
+    """The growth of attention cost: prefilling the token at position p takes ``first_token_s * (1 + p * slowdown)``."""
     copy_token_s: float
-    """A token's copy from the host's memory to the GPU."""
+    """The time to copy one token's KV cache from host memory to the GPU."""
 
     def tokens_s(self, first: int, count: int) -> float:
-        """What a request adds to a step that computes `count` of its tokens, from position `first` on."""
+        """GPU seconds to compute `count` tokens of a request from position `first`. One token counts as a decode."""
         if count == 1:
             return self.decode_token_s
         return count * self.first_token_s * (1 + self.slowdown * (first + count / 2))

@@ -1,7 +1,7 @@
-"""The upper bound for any connector: one unbounded cache for all engines, whose lookups, loads and saves take no time.
+"""An ideal KV connector, as an upper bound: all engines share one unbounded cache with instant loads and saves.
 
-Engines mark the hashes of their computed blocks in a file that all of them map. A hit copies nothing, since a paced
-worker never reads its KV cache.
+Engines record the hashes of their computed blocks in a shared memory-mapped file. A hit copies nothing, since the
+simulated GPU (`paced_worker`) never reads its KV cache.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class OracleConnector(base.KVConnectorBase_V1):  # type: ignore[misc]
         return max(0, known * self._block_tokens - computed), False
 
     def build_connector_meta(self, _step: Any) -> Any:
-        """Mark the blocks that are complete."""
+        """Record each request's newly computed KV blocks in the shared hash table, so that they hit on all engines."""
         for request, marked in [*self._marked.items()]:
             done = max((request.num_computed_tokens - request.num_in_flight_tokens) // self._block_tokens, marked)
             for block_hash in request.block_hashes[marked:done]:

@@ -1,8 +1,9 @@
-"""A vLLM worker that takes a GPU's time and almost no CPU: ``--worker-cls paced_worker.PacedWorker``.
+"""A vLLM worker that sleeps as long as a GPU would compute: ``--worker-cls paced_worker.PacedWorker``.
 
-As on a GPU, a step returns when it is launched, connectors are polled then, and the scheduler is asynchronous. An
-engine's loads share one bus to the GPU. The API server, the scheduler, the paged cache, the connectors and the
-bytes that they move are real. The cache's content is meaningless: this measures time. ``PACE`` is `Testbed.timing`.
+As on a GPU, a step returns as soon as it is launched, connectors are polled at that moment, and scheduling is
+asynchronous. An engine's KV cache loads share one simulated host-to-GPU bus. The API server, the scheduler, the paged
+cache, the connectors and their transfers are real, but the KV cache's content is meaningless. The environment variable
+``PACE`` holds the result of `Testbed.timing` as JSON.
 """
 
 from __future__ import annotations
@@ -32,8 +33,10 @@ from vllm.v1.worker.kv_connector_model_runner_mixin import KVConnectorModelRunne
 TOKEN = 1000
 """The token id that every step samples."""
 PREFILL_SHARES = {"fill": 0.01, "warm-up": 0.15}
-"""The share of its real time that prefill takes before the run. A faster warm-up would outrun LMCache's eviction, which
-runs once a second, and so lose live conversations."""
+"""The factor on the simulated prefill time in each phase before the measurement, to shorten these phases.
+
+A faster warm-up would outrun LMCache's eviction, which runs once a second, and LMCache would lose active conversations.
+"""
 MADV_POPULATE_READ = 22
 MADV_POPULATE_WRITE = 23
 PACE = GpuTiming(**json.loads(os.environ["PACE"]))
@@ -52,7 +55,7 @@ class Event:
         self._end = GPU.busy_until
 
     def synchronize(self) -> None:
-        """Wait until the captured work has ended."""
+        """Sleep until the simulated GPU has finished the work that was launched before `record`."""
         _sleep_until(self._end)
 
 
@@ -70,14 +73,14 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
     """A worker that simulates a GPU's timing instead of running the model. It runs in the scheduler's process."""
 
     def load_model(self, *args: Any, **kwargs: Any) -> None:
-        """Load the model, and find vLLM's engine core among the callers."""
+        """Load the model, and find vLLM's `EngineCore` on the call stack, to get access to its scheduler."""
         super().load_model(*args, **kwargs)
         callers = (frame.frame.f_locals.get("self") for frame in inspect.stack(0))
         self._core: Any = next(caller for caller in callers if hasattr(type(caller), "preprocess_add_request"))
         self._timelines: Any = None
 
     def execute_model(self, step: Any) -> Any:
-        """Launch a step."""
+        """Run the KV connector's hooks for a scheduler step, and queue the step on the simulated GPU."""
         scheduled = step.num_scheduled_tokens
         requests = self._core.scheduler.requests
         if has_kv_transfer_group():
@@ -120,7 +123,11 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
         return self._launched
 
     def pace(self, phase: str, long_prefill_tokens: str) -> None:
-        """Begin a phase, which sets the prefill speed. Called through ``/collective_rpc`` while no request is open."""
+        """Set the simulated prefill speed for the benchmark phase `phase`, and vLLM's long-prefill threshold.
+
+        The first call also patches the scheduler and the connectors. Called through ``/collective_rpc`` on an idle
+        engine.
+        """
         if self._core.batch_queue is None:
             _schedule_as_on_gpu(self._core)
             _pace_connectors(self.vllm_config.cache_config.block_size)
@@ -134,11 +141,11 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
             _map_shared_memory()
 
     def take_timelines(self) -> Any:
-        """The request timelines that were recorded since the last call. Called through ``/collective_rpc``."""
+        """Return and clear the timestamps of each request's TTFT stages. Called through ``/collective_rpc``."""
         return self._timelines.take()
 
     def mooncake_segment(self) -> str:
-        """Called through ``/collective_rpc``: the name of this host's memory in Mooncake Store."""
+        """The name of this engine's memory segment in Mooncake Store. Called through ``/collective_rpc``."""
         return str(get_kv_transfer_group().connector_worker.store.get_hostname())
 
 
@@ -178,8 +185,9 @@ def _pace_connectors(block_tokens: int) -> None:
         from kvmesh.engines.vllm.worker.paged_cache import PagedCache
         from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 
+        # Scale down the bytes that a load requests at once, so that they are as many chunks as with a full-size model.
         piece_bytes = round(load_stream.PIECE_BYTES_MAX / float(os.environ["SHRINK_FACTOR"]))
-        setattr(load_stream, "PIECE_BYTES_MAX", piece_bytes)  # noqa: B010 - so a piece has as many chunks as a real one
+        setattr(load_stream, "PIECE_BYTES_MAX", piece_bytes)  # noqa: B010
 
         def write(call: Any, cache: Any, *args: Any) -> Any:
             end = _reserve_bus(len(args[-1][0]) * block_tokens)
@@ -205,12 +213,16 @@ def _pace_connectors(block_tokens: int) -> None:
 
         wrap(store.KVCacheStoreRecvingThread, "_handle_request", load)
         wrap(store.KVCacheStoreRecvingThread, "set_finished_request", finish)
-        worker = get_kv_transfer_group().connector_worker  # a segment's name has a port that Mooncake chooses
+        # Make Mooncake save to this engine's own segment, whose name has a port that is chosen only at run time.
+        worker = get_kv_transfer_group().connector_worker
         worker.store_replicate_config.preferred_segment = worker.store.get_hostname()
 
 
 def _pace_lmcache(scheduler_side: Any) -> None:
-    """Delay LMCache's loads by their copy to the GPU. Its lookup has already brought the chunks to this host."""
+    """Delay the completion of LMCache's loads by the simulated host-to-GPU copy time.
+
+    The copy can start at once, since LMCache's lookup has already fetched the chunks to this host.
+    """
     if type(scheduler_side).__name__ != "LMCacheMPConnector":
         return
 
@@ -235,7 +247,10 @@ def _pace_lmcache(scheduler_side: Any) -> None:
 
 
 def _reserve_bus(tokens: int) -> float:
-    """Queue a copy to the GPU, and return its end time. A thread that is up to 1 ms late leaves no gap on the bus."""
+    """Queue a simulated host-to-GPU copy of the KV cache of `tokens` tokens, and return its monotonic end time.
+
+    The start is backdated by up to 1 ms, so that a thread that wakes late leaves no idle gap between its copies.
+    """
     with GPU.lock:
         GPU.bus_until = max(GPU.bus_until, time.monotonic() - 0.001) + tokens * PACE.copy_token_s * (not GPU.is_warming)
         return float(GPU.bus_until)
@@ -247,7 +262,7 @@ def _sleep_until(end: float) -> None:
 
 
 def _map_shared_memory() -> None:
-    """Fault in the host's cache, as registering it with CUDA would."""
+    """Prefault large shared memory mappings, which hold the host's KV cache, as registering them with CUDA would."""
     for span, mode in (line.split()[:2] for line in Path("/proc/self/maps").read_text().splitlines()):
         start, end = (int(word, 16) for word in span.split("-"))
         if mode[3] == "s" and end - start >= 64 << 20:

@@ -18,7 +18,7 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
 
 
 class Timelines:
-    """The first time of each event, for the requests of one engine core."""
+    """Records when each request of a vLLM engine core first reaches each stage: arrival, lookup, load, prefill."""
 
     def __init__(self, core: Any) -> None:
         self._events: defaultdict[str, dict[str, float]] = defaultdict(dict)
@@ -30,11 +30,14 @@ class Timelines:
             wrap(core.scheduler, "_update_from_kv_xfer_finished", self._end_loads)
 
     def record(self, request_id: str, event: str, at: float | None = None) -> None:
-        """Note an event, by default at this moment."""
+        """Record that a request reached the stage `event` at time `at` (default: now). Only the first time is kept."""
         self._events[request_id].setdefault(event, time.monotonic() if at is None else at)
 
     def take(self) -> dict[str, dict[str, float]]:
-        """The timelines that reach a first token, by response id. vLLM's request id adds two parts to that."""
+        """Return the stage timestamps of the requests whose prefill has finished, and clear all records.
+
+        The keys are API response ids, which are vLLM's internal request ids without their last two suffixes.
+        """
         events, self._events = self._events, defaultdict(dict)
         return {
             request_id.rsplit("-", 2)[0]: timeline
@@ -60,6 +63,6 @@ class Timelines:
         return call(request, blocks, tokens)
 
     def _end_loads(self, call: Any, output: Any) -> None:
-        call(output)  # first, since a connector may add loads to it
+        call(output)  # before reading `finished_recving`, since the connector may add requests to it in this call
         for request_id in output.finished_recving or ():
             self.record(request_id, "loaded")
