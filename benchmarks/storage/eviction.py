@@ -1,25 +1,13 @@
-"""Segmented LRU beside LRU: the hit rates of ``kvmesh replay`` with each policy.
-
-python -m benchmarks.storage.eviction TRACE CHUNKS…
-
-CHUNKS is the memory of each of eight nodes behind kvmesh's router.
-"""
+"""Segmented LRU: the eviction policy that ``python -m benchmarks.replay_tables --only eviction`` compares with LRU."""
 
 from __future__ import annotations
 
-import contextlib
-import io
-import json
 import math
-import sys
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final
-from unittest import mock
 
-from kvmesh.cli import main as kvmesh
-from kvmesh.store import order
 from kvmesh.store.chunk import Chunk
 
 PROTECTED_SHARE: Final = 0.8
@@ -32,7 +20,7 @@ class SegmentedLruOrder:
         self._probation: OrderedDict[Chunk, None] = OrderedDict()
         self._protected: OrderedDict[Chunk, None] = OrderedDict()
         self._capacity = 0
-        """The most chunks that it has had."""
+        """The peak number of chunks, as an estimate of the store's capacity."""
 
     def add(self, chunk: Chunk) -> None:
         self._probation[chunk] = None
@@ -53,20 +41,3 @@ class SegmentedLruOrder:
 
     def victims(self) -> Iterator[Chunk]:
         return chain(self._probation, self._protected)
-
-
-def hit_rate(new_order: Callable[[], order.EvictionOrder], trace: str, chunks: str) -> float:
-    """In percent."""
-    arguments = ["replay", trace, "--json", "--nodes=8", f"--capacity-chunks={chunks}", "--policy=kvmesh"]
-    with mock.patch.object(order, "new_order", new_order), contextlib.redirect_stdout(io.StringIO()) as output:
-        if kvmesh(arguments):
-            raise RuntimeError("the replay has failed")
-
-    return float(100 * json.loads(output.getvalue())["hit_rate"])
-
-
-if __name__ == "__main__":
-    for size in sys.argv[2:]:
-        lru = hit_rate(order.LruOrder, sys.argv[1], size)
-        segmented = hit_rate(SegmentedLruOrder, sys.argv[1], size)
-        print(f"{size} chunks a node: LRU {lru:.2f} %, segmented LRU {segmented:.2f} %", flush=True)
