@@ -163,7 +163,7 @@ def test_docs_state_the_kv_bytes_per_token(start, fake_mesh, model):
     ]
     interval = engine.scheduler.connector._connector_scheduler._checkpoints.interval
     print(model, figures, interval * engine.scheduler.connector._chunk_tokens())
-    manual = (Path(__file__).parents[4] / "docs/vllm.md").read_text()
+    manual = (Path(__file__).parents[4] / "docs/vllm-models.md").read_text()
     assert re.findall(rf"^\| {model} .*\| (\S+) \| (\S+) \|$", manual, re.MULTILINE) == [tuple(figures)]
 
 
