@@ -203,16 +203,17 @@ $(MADE)/kubernetes: $(MADE)/venv
 	@$(call conda-create,kubernetes,kubernetes-server=1.34 kubernetes-client=1.34 etcd)
 	@touch $@
 
-# The Python version of the container image, with conda-forge's CPU build of torch. pip must keep that torch.
+# The Python version of the container image, with conda-forge's CPU build of torch. conda-forge has no build of
+# the pinned torch for that Python, so this environment pins another.
 IMAGE_PYTHON := $(shell sed -nE 's/^ARG BASE=.*python:([0-9.]+).*/\1/p' deploy/Containerfile)
-TORCH_RELEASE := $(patsubst torch==%+cpu,%,$(TORCH))
-$(MADE)/image-conda: $(MADE)/venv deploy/Containerfile constraints.txt
-	@$(call conda-create,image-python,python=$(IMAGE_PYTHON) pip pytorch-cpu=$(TORCH_RELEASE))
+IMAGE_TORCH := 2.14.1
+$(MADE)/image-conda: $(MADE)/venv deploy/Containerfile
+	@$(call conda-create,image-python,python=$(IMAGE_PYTHON) pip pytorch-cpu=$(IMAGE_TORCH))
 	@touch $@
 
 $(MADE)/image-python: $(MADE)/image-conda $(MADE)/package
 	@.venv/image-python/bin/python -m pip --disable-pip-version-check --quiet --quiet install \
-		--constraint <(sed 's/+cpu$$//' constraints.txt) --editable '.[dev,demo]'
+		--constraint <(sed 's/^torch==.*/torch==$(IMAGE_TORCH)/' constraints.txt) --editable '.[dev,demo]'
 	@touch $@
 
 # Ray goes into .venv/ray, outside the import path, since kvmesh does not depend on it.
