@@ -1,7 +1,8 @@
-"""Whether long prompts keep their hits, and what they cost: ``python -m benchmarks.engines.context [--json]``.
+"""Hit rate and CPU time of long prompts: ``python -m benchmarks.engines.context [--json]``.
 
 Real agents serve the connector of an engine with tensor parallelism 8, which computes nothing (`long_engine`). Tokens,
-chunks and seconds are those of Llama 70B. A chunk has 4 KiB instead of 10 MiB, and memory and links shrink alike.
+chunks and seconds are those of Llama 70B. A chunk has 4 KiB instead of 10 MiB, and memory sizes and link
+bandwidths are scaled down by the same factor.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from benchmarks.support.figures import Figure, Skip, main
 from tests.compat import old
 
 TITLE: Final = "context: prompts of up to a million tokens at TP 8, with real counts and tiny chunks"
-RELEASE: Final = "2fc4f29"
+RELEASE: Final = "121deb4f"
+"""The baseline for the scheduler's CPU time: 0.4.0, the oldest release whose modules `long_engine` can import."""
 HIT_GOAL: Final = 98.0
 TURNS_MAX: Final = 5
 REMOTE_CASES: Final = {
@@ -26,7 +28,7 @@ REMOTE_CASES: Final = {
     "it takes 45 s to load, and 150 s to prefill": (262_000, 45, 150),
     "it takes 10 s to load, and no prefill was measured": (262_000, 10, 0),
 }
-"""The arguments of `context_cases.remote_hit`."""
+"""For each condition of a hit from a peer, the arguments of `context_cases.remote_hit`."""
 
 
 def _case(name: str, *arguments: float, release: str = "") -> Any:
@@ -75,7 +77,7 @@ def _turns(rounds: int) -> list[Figure]:
             "ms",
             f"kvmesh {RELEASE}",
             1e3 * released[where],
-            goal_ratio=4.0,
+            goal_ratio=0.9,
         )
         for where, name in (("gpu", "GPU hit"), ("local", "local hit"))
     ]
