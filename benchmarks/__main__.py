@@ -44,7 +44,7 @@ SECTIONS = {
 """The benchmarks of ``make bench``: heading in benchmarks/README.md -> name for ``--only`` -> module."""
 MODULES = {name: module for section in SECTIONS.values() for name, module in section.items()}
 SPLICING = ("matching next tokens", "KL", "of ", "TTFT of MeshModel")
-"""Name prefixes of the results on non-prefix KV reuse, which are in docs/rag.md and not in the README's tables."""
+"""Name prefixes of the results on non-prefix KV reuse, which docs/performance.md has instead of the README."""
 
 
 def subjects() -> list[str]:
@@ -71,6 +71,8 @@ def markdown(document: Mapping[str, Any]) -> str:
     """Render the Markdown tables of benchmarks/README.md: each result that `_is_shown` selects, and its baseline."""
     host = document["machine"]
     where = f"{host['cpu']}, {host['cores']} cores, {host['memory_bytes'] / 2**30:.0f} GiB, Python {host['python']}"
+    if "kvmesh" in host:  # saved documents may lack the version
+        where = f"kvmesh {host['kvmesh']}, {where}"
     lines = [f"{where}, no GPU; medians of up to {document['rounds']} interleaved rounds."]
 
     for heading, names in SECTIONS.items():

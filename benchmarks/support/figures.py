@@ -37,6 +37,8 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+import kvmesh
+
 ROUNDS = 15
 TIME_UNITS = {"s": 1.0, "ms": 1e3, "µs": 1e6, "ns": 1e9}
 LESS_IS_BETTER = (*TIME_UNITS, "bytes", "MiB", "tokens", "nats", "lost", "% time", "% missed", "copies", "calls")
@@ -192,6 +194,7 @@ def machine() -> dict[str, Any]:
         "memory_bytes": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         "kernel": f"{platform.system()} {platform.release()}",
         "python": platform.python_version(),
+        "kvmesh": kvmesh.__version__,
         "load": round(os.getloadavg()[0], 1),
         "time": datetime.now(UTC).isoformat(timespec="seconds"),
     }

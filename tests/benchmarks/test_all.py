@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import kvmesh
 from benchmarks import __main__ as runner
 from benchmarks.__main__ import BEGIN, END, MODULES, SECTIONS, main, markdown, subjects, write
 from benchmarks.support.figures import Figure, machine, skipped
@@ -48,6 +49,7 @@ def test_every_benchmark_subject_is_listed_with_its_module() -> None:
 
 def test_markdown_table_lists_each_result_once_with_baseline_and_omits_goals() -> None:
     lines = markdown(DOCUMENT).splitlines()
+    assert lines[0].startswith(f"kvmesh {kvmesh.__version__}, ")
     assert lines[0].endswith("medians of up to 7 interleaved rounds.")
     assert lines[2] == "### Transfers"
     assert lines[6:] == [
