@@ -1,7 +1,8 @@
-"""The cases of `benchmarks.engines.context`.
+"""The individual measurements of the long-context benchmark, `benchmarks.engines.context`.
 
-``python -m benchmarks.engines.context_cases NAME [ARGUMENT …]`` prints the result of one as JSON. Each runs with
-whichever kvmesh its interpreter imports, so a release with the same connector modules can be measured too.
+``python -m benchmarks.engines.context_cases NAME [ARGUMENT …]`` runs the function NAME and prints its
+result as JSON. It uses whichever kvmesh the interpreter imports, so another release with the same
+connector modules can be measured too.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ MILLION: Final = 1_000_000
 USUAL: Final = 100_000
 TURN: Final = 2000
 SHORT: Final = 20_000
-"""The length of the warm-up prompts, with which an engine measures its prefill and an agent its link."""
+"""The length, in tokens, of the warm-up prompts from which an engine measures its prefill throughput, and an agent its
+network bandwidth."""
 WAIT_S: Final = 600.0
 
 
@@ -47,19 +49,20 @@ def _wait(condition: Callable[[], object]) -> None:
 
 @contextmanager
 def _node(tokens: int, *flags: str) -> Iterator[Agent]:
-    """An agent with memory for `tokens` tokens plus `USUAL`."""
+    """Start an agent whose RAM cache holds the KV cache of `tokens` tokens, plus `USUAL` tokens of headroom."""
     with agents(["a"], memory=_size(tokens + USUAL), flags=flags) as (agent,):
         _wait(lambda: not flags or agent.mesh.stats()["disk"]["states"]["used"])
         yield agent
 
 
 def _wait_written(agent: Agent) -> None:
-    time.sleep(1.0)  # the engine's report is sent by a thread
+    # Wait for the engine's background thread to report the request to the agent, which can trigger disk writes.
+    time.sleep(1.0)
     _wait(lambda: not agent.mesh.stats().get("disk", {}).get("unwritten_chunks"))
 
 
 def disk_hit(tokens: int) -> float:
-    """The share of a prompt that is loaded after three requests and the loss of the agent's memory."""
+    """The fraction of a prompt that is loaded from the disk tier after three requests for it and an agent restart."""
     prompt = text(tokens)
     with tempfile.TemporaryDirectory() as folder:
         flags = ("--disk", f"{folder}:{_size(tokens + USUAL)}")
@@ -70,13 +73,14 @@ def disk_hit(tokens: int) -> float:
 
         with _node(tokens, *flags) as agent, closing(LongEngine(agent.mesh.socket, tokens)) as engine:
             _wait(lambda: agent.mesh.stats()["disk"]["disks"][0]["loaded"])
-            time.sleep(2.0)  # the disk's chunks enter the index
+            time.sleep(2.0)  # wait for the restarted agent to add the chunks on its disk to the index
             return engine.answer(prompt).hit
 
 
 @contextmanager
 def _reader(prompts: list[list[int]], memory_tokens: int, bytes_per_s: float) -> Iterator[Agent]:
-    """An agent whose peer has these prompts, behind a link of this bandwidth."""
+    """Start two agents, cache `prompts` on the first, and yield the second. It has RAM for `memory_tokens` tokens, and
+    fetches from the first over a link throttled to `bytes_per_s`."""
     with ExitStack() as stack:
         port = free_port()
         ports = {"a": (port, stack.enter_context(throttled(port, bytes_per_s)))}
@@ -93,8 +97,9 @@ def _reader(prompts: list[list[int]], memory_tokens: int, bytes_per_s: float) ->
 
 
 def remote_hit(loads: int, memory_tokens: int, load_s: float, prefill_s: float) -> float:
-    """The lowest hit rate among `loads` concurrent loads from a peer. `load_s`: the duration of a single load.
-    `prefill_s`: the duration of a prompt's prefill, or 0 if no engine has measured one."""
+    """The lowest hit rate among `loads` requests that concurrently load their KV cache from a peer. `load_s`: one
+    prompt's transfer time on an otherwise idle link. `prefill_s`: one prompt's prefill time, or 0 for an engine that
+    has not measured its prefill throughput."""
     prompts = [text(USUAL, seed) for seed in range(loads)]
     pace = Pace(prefill_s / USUAL) if prefill_s else None
     with (
@@ -108,8 +113,11 @@ def remote_hit(loads: int, memory_tokens: int, load_s: float, prefill_s: float) 
 
 
 def slow_load() -> float:
-    """The share of a million tokens that is loaded at the pace of 25 Gbit/s: in 105 s. Their prefill takes 360 s, but
-    would take 45 s at the throughput of the engine's earlier prompt."""
+    """The hit rate of a million-token prompt whose transfer from a peer takes 105 s, as at 25 Gbit/s.
+
+    Loading beats the prefill, which takes 360 s. But extrapolating linearly from the engine's short warm-up prompt
+    would predict a prefill of only 45 s.
+    """
     prompt = text(MILLION)
     short = text(SHORT, 1)
     with (
@@ -122,7 +130,8 @@ def slow_load() -> float:
 
 
 def turn_cpu(rounds: int) -> dict[str, float]:
-    """The median CPU seconds in the scheduler's process for a turn after a million tokens: GPU hit and local hit."""
+    """The connector's median CPU seconds in the scheduler process for one chat turn after a million tokens of history.
+    Returns "gpu" for a history in the GPU prefix cache, and "local" for a history loaded from the local agent."""
     tokens = text(MILLION + 2 * rounds * TURN)
     spent = dict[str, list[float]](gpu=[], local=[])
     with _node(len(tokens)) as agent, closing(LongEngine(agent.mesh.socket, len(tokens), pace=LLAMA_70B)) as engine:
@@ -131,7 +140,7 @@ def turn_cpu(rounds: int) -> dict[str, float]:
             time.sleep(1.0)
             before_s = engine.scheduler_cpu_s
             request = engine.answer(tokens[: known + TURN], gpu_tokens=known if where == "gpu" else 0)
-            time.sleep(1.0)  # the helper threads finish
+            time.sleep(1.0)  # wait for the connector's background threads, so that their CPU time is counted
             if where == "gpu" or request.hit > 0.99:
                 spent[where].append(engine.scheduler_cpu_s - before_s)
     return {where: statistics.median(seconds) for where, seconds in spent.items()}
@@ -143,7 +152,7 @@ def _cpu_s(agent: Agent) -> float:
 
 
 def save_cpu(has_disk: int) -> list[float]:
-    """The agent's CPU seconds for a chunk, in the first and in the last tenth of a prefill of a million tokens."""
+    """The agent's CPU seconds per saved chunk, in the first and in the last tenth of a million-token prefill."""
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         flags = ("--disk", f"{folder}:{_size(MILLION + USUAL)}", "--disk-write", "all") if has_disk else ()
@@ -154,7 +163,7 @@ def save_cpu(has_disk: int) -> list[float]:
         request = engine.ask(text(MILLION))
         marks = []
         for tokens in (4 * TURN, USUAL, MILLION - USUAL, MILLION):
-            engine.run(until=lambda: request.num_computed_tokens >= tokens)  # noqa: B023 - called in this round
+            engine.run(until=lambda: request.num_computed_tokens >= tokens)  # noqa: B023 - used only in this iteration
             _wait_written(agent)
             marks.append((_cpu_s(agent), engine.counts["saved_chunks"]))
     return [(end[0] - first[0]) / (end[1] - first[1]) for first, end in (marks[:2], marks[2:])]

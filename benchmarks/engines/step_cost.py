@@ -1,7 +1,7 @@
-"""The connector's CPU time in a decode step, under vLLM's own scheduler and without a model. Prints it as JSON.
+"""Prints, as JSON, the connector's CPU time per decode step, under vLLM's real scheduler and without a model.
 
-On a GPU the scheduler's and the worker's threads set the inter-token latency. A script for vLLM's interpreter, which
-`benchmarks.engines.vllm_servers` runs.
+On a GPU, CPU time in the scheduler's and the worker's threads determines the inter-token latency.
+`benchmarks.engines.vllm_servers` runs this script with the Python interpreter that has vLLM installed.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from typing import Any
 from tests.support.agents import LocalAgents
 
 STEPS = 512
-"""The measured steps. Each request completes two chunks in them, so the mean includes its saves."""
+"""The number of decode steps measured. Each request fills two 256-token chunks, so the mean includes KV saves."""
 SCHEDULER_HOOKS = ("build_connector_meta", "update_connector_output", "take_events", "get_kv_connector_stats")
 WORKER_HOOKS = (
     "handle_preemptions", "bind_connector_metadata", "get_transfer_results", "get_block_ids_with_load_errors",
     "build_connector_worker_meta",
 )  # fmt: skip
 
-# These harnesses have no types, so they are imported where mypy does not follow.
+# These test harnesses have no type annotations, so they are imported dynamically to hide them from mypy.
 real_scheduler: Any = importlib.import_module("tests.mesh.engines.vllm.real_scheduler")
 random_cache: Any = importlib.import_module("tests.mesh.engines.vllm.random_cache")
 
@@ -43,14 +43,16 @@ def _time(owner: Any, names: tuple[str, ...], spent_ns: Counter[str], account: s
 
 
 def measure(folder: Path, requests: int) -> dict[str, float]:
-    """Mean µs of a step: in vLLM's scheduler without the connector, and in the connector's hooks on each side."""
+    """Mean CPU µs per decode step: in vLLM's scheduler excluding the connector ("vllm"), and in the connector's
+    "scheduler" and "worker" hooks."""
     transfer = real_scheduler.mesh_connector(socket=str(folder / "a.sock"), revision="r")
     engine = random_cache.RandomCacheVllm(
         folder, transfer, blocks=requests * 64, max_num_seqs=requests, max_num_batched_tokens=8192, max_model_len=1024
     )
 
     for number in range(requests):
-        prompt = [number + 1, *range(100, 160 + number % 256)]  # the lengths differ, so chunks end in different steps
+        # Vary the prompt lengths, so that the requests fill and save their KV chunks in different steps.
+        prompt = [number + 1, *range(100, 160 + number % 256)]
         engine.add(f"r{number}", prompt, STEPS + 128)
     while not all(request.num_output_tokens > 1 for request in engine.requests.values()):
         engine.step()

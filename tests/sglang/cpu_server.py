@@ -1,8 +1,8 @@
-"""SGLang's own server on a CPU, without its compiled kernels: ``python cpu_server.py FLAGS``.
+"""Runs the real SGLang server on a CPU, without its compiled kernels: ``python cpu_server.py FLAGS``.
 
-It differs from a server on a GPU in this alone: packages that it imports and does not call are empty, tensor indexing
-replaces the two kernels that copy between the device and the host pool, and host memory is not page-locked. SGLang's
-processes are forked from this one, so they have these changes too.
+The differences from a server on a GPU: packages that SGLang imports but never calls here are stubbed, tensor indexing
+replaces the two kernels that copy KV cache between the device and the host pool, and host memory is not page-locked.
+SGLang's subprocesses are forked from this process, so they inherit these patches.
 """
 
 import importlib.abc
@@ -43,7 +43,8 @@ class EmptyPackages(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
 
 def host_tokens(pool, side, layer, indices):
-    """Return one layer's keys (`side` 0) or values (1) in the host pool, and the index of these tokens in them."""
+    """Return a view of one layer's K (`side` 0) or V (`side` 1) cache in the host pool, and an index that selects the
+    tokens `indices` from that view."""
     buffer, page = pool.kv_buffer[side], (indices // pool.page_size, indices % pool.page_size)
     if pool.layout == "layer_first":
         return buffer[layer], indices
@@ -74,7 +75,8 @@ def main():
 
     from transformers.utils import is_torchvision_available
 
-    assert not is_torchvision_available()  # transformers caches the result, and so never imports the stub
+    # Call this before stubbing torchvision: transformers caches the result, and so never imports the stub.
+    assert not is_torchvision_available()
     sys.meta_path.insert(0, EmptyPackages())
 
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
@@ -82,9 +84,10 @@ def main():
 
     mha.MHATokenToKVPoolHost.load_to_device_per_layer = load
     mha.MHATokenToKVPoolHost.backup_from_device_all_layer = back_up
-    TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda _: 1  # for the padding of DP attention
+    # SGLang needs this fill value to pad batches under data-parallel attention.
+    TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda _: 1
     common._cuda_host_register = lambda *_, **__: None
-    base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # else 10 GiB must stay free
+    base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # by default SGLang requires 10 GiB of RAM to stay free
 
     multiprocessing.set_start_method("fork")
     multiprocessing.set_start_method = lambda *_, **__: None

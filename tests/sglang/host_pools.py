@@ -1,4 +1,4 @@
-"""Small instances of SGLang's host pools, other than that of multi-head attention."""
+"""Small instances of SGLang's host (CPU memory) KV pools for MLA, sparse attention, Mamba and other special layers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 
 from tests.mesh.engines.sglang.support import HEADS, LAYERS, PAGE, PAGES, host_pool
 
-if True:  # after the support module, which makes SGLang importable
+if True:  # import these after `support`, which stubs the torchvision that SGLang imports
     from sglang.srt.mem_cache import device_pool_info, memory_pool_host
     from sglang.srt.mem_cache.device_pool_info import (
         KVBufferLayout,
@@ -48,7 +48,7 @@ def latent(layout: str) -> Any:
 
 
 def uneven(layout: str) -> Any:
-    """A host pool whose keys and values have different widths."""
+    """A host KV pool whose K and V tensors have different head dimensions."""
     keys, values = (
         tuple(torch.zeros(PAGE, HEADS, width, dtype=torch.bfloat16) for _ in range(LAYERS)) for width in (8, 4)
     )
@@ -62,9 +62,9 @@ def uneven(layout: str) -> Any:
 
 
 def keys_only(layout: str) -> Any:
-    """A host pool for the keys of a sparse attention index, attached to a KV pool."""
+    """A host pool that stores only K tensors, for a sparse attention index. It is attached to an ordinary KV pool."""
     keys = [torch.zeros(PAGE, 1, 8, dtype=torch.bfloat16) for _ in range(LAYERS)]
-    if hasattr(device_pool_info, "IndexKeyBufferInfo"):  # SGLang 1.0
+    if hasattr(device_pool_info, "IndexKeyBufferInfo"):  # SGLang 1.0 added this class
         rows = device_pool_info.IndexKeyLayout.KEY_ROWS
         info = device_pool_info.IndexKeyBufferInfo(page_size=PAGE, buffers=(*keys,), compress_ratio=1, key_layout=rows)
         return MHATokenToKOnlyPoolHost(info, host_pool(layout), layout, pin_memory=False)
@@ -76,8 +76,8 @@ def keys_only(layout: str) -> Any:
 
 
 def indexer(layout: str) -> Any:
-    """A host pool for an indexer's keys and their scales, attached to an MLA pool."""
-    if hasattr(device_pool_info, "IndexKeyBufferInfo"):  # SGLang 1.0
+    """A host pool for the quantized keys and scales of the DeepSeek Sparse Attention (DSA) indexer."""
+    if hasattr(device_pool_info, "IndexKeyBufferInfo"):  # SGLang 1.0 added this class
         keys = device_pool_info.IndexKeyLayout.PAGED_FP8_KEYS_WITH_SCALES
         buffers = tuple(torch.zeros(2, keys.page_bytes(PAGE), dtype=torch.uint8) for _ in range(LAYERS))
         info = device_pool_info.IndexKeyBufferInfo(page_size=PAGE, buffers=buffers, compress_ratio=1, key_layout=keys)
@@ -123,7 +123,7 @@ def v4_paged(layout: str) -> Any:
 
 
 def v4_states(layout: str) -> Any:
-    """DeepSeek V4's host pool for the ring buffers of its compressors."""
+    """DeepSeek V4's host pool for the states of its KV compressors, which are ring buffers."""
     ring = SimpleNamespace(ring_size=2, kv_score_buffer=SimpleNamespace(kv_score=torch.zeros(8, 8)))
     ring.pages = torch.zeros(4, 64, dtype=torch.uint8)  # SGLang 1.0 reads this instead of `kv_score_buffer`
     layers = [ring] * LAYERS

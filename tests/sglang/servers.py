@@ -18,7 +18,7 @@ from tests.vllm.servers import REQUEST_TIMEOUT_S, Answer, Server
 
 PAGE = 64
 ADMIN_KEY = "test-admin"
-"""SGLang 1.0 updates weights only for this key."""
+"""The servers' ``--admin-api-key``, which SGLang 1.0 requires for weight updates."""
 BACKEND = {
     "backend_name": "kvmesh", "class_name": "MeshStorage", "module_path": "kvmesh.engines.sglang", "interface_v1": 1,
     "hicache_storage_pass_prefix_keys": True,
@@ -59,7 +59,8 @@ class SGLang(Server):
             config = BACKEND | {"socket": str(socket), "engine_url": f"http://127.0.0.1:{port}"}
             command += ["--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic"]
             command += ["--hicache-storage-backend-extra-config", json.dumps(config)]
-            command += ["--hicache-storage-prefetch-policy", "wait_complete"]  # a busy machine must not cost hits
+            # Make SGLang wait for each storage prefetch, so that a slow test machine does not turn hits into misses.
+            command += ["--hicache-storage-prefetch-policy", "wait_complete"]
 
         environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         environment |= {"SGLANG_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "DO_NOT_TRACK": "1"}
@@ -93,7 +94,7 @@ class SGLang(Server):
             Path(file).unlink(missing_ok=True)
 
     def flush(self):
-        """Flush the server's own caches, once it is idle."""
+        """Flush SGLang's own prefix cache, waiting up to 20 s for the server to become idle."""
         self.call("/flush_cache?timeout=20")
 
 

@@ -1,4 +1,5 @@
-"""The hosts of the steady-state test: a real agent, an engine with the real connector, and what the test observes."""
+"""The hosts of the steady-state cache test. Each has a real agent, a simulated engine with the real connector, and
+hooks that record the chunks that the agent stores and evicts."""
 
 from collections import Counter, OrderedDict, defaultdict
 from dataclasses import dataclass
@@ -20,25 +21,27 @@ QUOTAS = {"chat": 0.75, "batch": 0.25}
 @dataclass(frozen=True)
 class Setup:
     model: str = "full"
-    """"full", "windows" or "states"."""
+    """The model's layer types: "full" attention only, or with sliding "windows" or recurrent "states" added."""
     tp: int = 1
     has_tenants: bool = False
-    """Whether requests have cache salts and labels, and agents have quotas."""
+    """Whether the workload is multi-tenant: conversations carry cache salts and chunk labels, and agents enforce
+    per-tenant memory quotas."""
     has_hints: bool = False
     gpu_share: float = 0.2
-    """The engine's own cache, as a share of the agent's memory."""
+    """The capacity of the engine's GPU prefix cache, as a multiple of the agent's capacity (`memory_tokens`)."""
     memory_tokens: int = 250_000
     conversations: int = 6
     one_off_share: float = 0.25
-    """The share of requests that never get a second turn."""
+    """The approximate fraction of requests that are single-turn prompts, whose KV cache is never reused."""
     disk_write: str = ""
-    """If set, each host has a disk of `DISK_MEMORIES` times its memory."""
+    """The agents' ``--disk-write`` policy. If set, each host has a disk tier `DISK_MEMORIES` times the
+    size of its RAM cache."""
     has_cache_node: bool = False
 
     @property
     def kinds(self):
-        """The model's layers. At TP 1 a block fills one memory page, so tails and chunks have their real
-        proportions."""
+        """The model's layer types and their chunk sizes. At TP 1 a full-attention block fills one 4 KiB page, so
+        rounding to pages does not inflate single blocks relative to whole chunks."""
         size = 65_536 if self.tp == 1 else 16_384
         more = {"full": [], "windows": [Layers(2 * size, 1023)], "states": [Layers(3 * size, 1, is_state=True)]}
         return [Layers(size), *more[self.model]]
@@ -50,7 +53,7 @@ class Setup:
 
 
 class PromptKeys:
-    """The keys of some tokens in all namespaces of an engine."""
+    """The chunk keys of a token sequence, for each layer type and tensor-parallel rank of an engine."""
 
     def __init__(self, engine, tenant, tokens):
         self._engine = engine
@@ -67,12 +70,13 @@ class PromptKeys:
                 yield _tail_space(space, self._engine.specs[which], BLOCK).id_bytes
 
     def attention(self, first=0, end=None):
-        """The chunks of full attention, in prompt order."""
+        """The keys of the full-attention chunks from index `first` to `end`, for all ranks, in prompt order."""
         chains = [chain[first:end] for (kind, _), chain in self.chains.items() if not kind]
         return [key for keys in zip(*chains, strict=True) for key in keys]
 
     def checkpoint(self, chunks):
-        """The windows or states that a hit of `chunks` chunks needs."""
+        """The keys of the sliding-window or recurrent-state chunks needed to resume after a prefix of
+        `chunks` chunks."""
         keys = []
         for which, chain in self.chains.items():
             reach = self._engine.specs[which].reach or 0
@@ -80,7 +84,8 @@ class PromptKeys:
         return keys
 
     def tail(self, chunks):
-        """For each block after `chunks` chunks, its keys."""
+        """The keys of the single blocks that can extend a prefix hit of `chunks` whole chunks. Returns one tuple per
+        block, with a key for each layer type and rank."""
         if not self._engine.tail_tokens or not chunks:
             return []
 
@@ -92,7 +97,7 @@ class PromptKeys:
         return list(zip(*tails, strict=True))
 
     def hit_in(self, cache):
-        """The longest hit, in tokens."""
+        """The length, in tokens, of the longest prefix hit that `cache`, a container of chunk keys, can serve."""
         ranks = len(self._engine.workers)
         chunks = [*(key in cache for key in self.attention()), False].index(False) // ranks
         while not all(key in cache for key in self.checkpoint(chunks)):
@@ -102,13 +107,14 @@ class PromptKeys:
         return chunks * CHUNK + blocks * BLOCK
 
     def hit_bytes(self):
-        """What a hit of all whole chunks loads."""
+        """The bytes of KV cache that an engine loads when all of the prompt's whole chunks are cached."""
         reaches = {which: spec.reach or self.chunks * CHUNK for which, spec in self._engine.specs.items()}
         return sum(-(-reaches[which] // CHUNK) * space.chunk_bytes for which, space in self._spaces.items())
 
 
 class WatchedDisk:
-    """Observes an agent's disk, beside a reference LRU cache that gets the whole chunks of the hosts that use it."""
+    """Records the writes and evictions of an agent's disk tier. `reference` is a plain LRU cache for comparison, which
+    receives every whole chunk stored by the hosts that offload to this disk."""
 
     def __init__(self, folder, size_bytes, attention_bytes):
         folder.mkdir()
@@ -117,7 +123,7 @@ class WatchedDisk:
         self.faults = Counter()
         self.evicted = 0
         self.has = None
-        """Whether the disk's node still has a chunk that a host evicts from memory."""
+        """A function, set by `watch`, that looks up a chunk key on the node that owns this disk."""
         self._attention_bytes = attention_bytes
         self._children = defaultdict(set)
         self._parents = {}
@@ -148,7 +154,8 @@ class WatchedDisk:
 
 
 def start_cache_node(agents, setup):
-    """Start a cache node, and return its agent and its `WatchedDisk`."""
+    """Start a cache node (an agent that stores chunks offloaded by its peers). Returns the agent and its
+    `WatchedDisk`."""
     size_bytes = 3 * DISK_MEMORIES * setup.memory_bytes
     disk = WatchedDisk(agents.directory / "volume", size_bytes, setup.kinds[0].chunk_bytes)
     agent = agents.start("cache", memory=setup.memory_bytes, disks=(disk.flag,), is_cache_node=True)
@@ -158,7 +165,8 @@ def start_cache_node(agents, setup):
 
 class Host:
     def __init__(self, agents, name, setup, peers, tenants, volume=None):
-        """`tenants`: the quota's tenant for each namespace id. `volume`: the disk of a cache node."""
+        """`tenants`: maps each namespace id to the tenant whose quota it counts against. `volume`: the `WatchedDisk` of
+        the remote cache node that this host offloads to, if any."""
         self.name = name
         self.disk = volume
         quotas = tuple(f"{tenant}={share:.0%}" for tenant, share in QUOTAS.items() if setup.has_tenants)
@@ -194,7 +202,8 @@ class Host:
         self._unsent = watch_reports(self.engine)
 
     def gpu_hit(self, conversation, tokens):
-        """How many of a conversation's `tokens` reusable tokens the engine's own cache has."""
+        """The length, in tokens, of a conversation's hit in the simulated GPU prefix cache. `tokens`: the length of the
+        prefix that this host has computed or loaded before."""
         if conversation not in self._on_gpu:
             return 0
         return tokens if self.engine.tail_tokens else tokens // CHUNK * CHUNK
@@ -206,7 +215,7 @@ class Host:
             self._on_gpu.popitem(last=False)
 
     def is_quiet(self):
-        """Whether all lookups, reports and transfers have ended."""
+        """Whether this host has no cache lookup, engine-to-agent report, KV transfer or disk write in flight."""
         trackers = list(self.engine.planner._requests.values())
         lookups = [lookup for tracker in trackers for lookup in (tracker.lookup, tracker.newer) if lookup]
         if self._unsent or not all(lookup.done.is_set() for lookup in lookups):
@@ -233,7 +242,8 @@ class Host:
 
         def evicted(chunk):
             self._children[parents.pop(chunk.key)].remove(chunk.key)
-            if chunk.doomed:  # a tail's TTL is over
+            # Expired rather than evicted: the single blocks saved after a prompt's last whole chunk have a TTL.
+            if chunk.doomed:
                 self.references[tenants[chunk.space_id]].remove([chunk.key])
             elif chunk.size_bytes == attention_bytes and not (self.disk and self.disk.has(chunk.key)):
                 self.evicted.append(chunk.key)
@@ -245,7 +255,7 @@ class Host:
 
 
 def watch_reports(engine):
-    """Returns a set that is empty while the engine has sent all its reports."""
+    """Return a live set of the ids of the request reports that the engine has queued but not yet sent to its agent."""
     reporter = engine.planner._reporter
     queue_report = reporter.send
     send_report = reporter._send

@@ -1,4 +1,4 @@
-"""The steady-state test's reference: a plain LRU cache. It shares no code with the store."""
+"""A plain LRU cache, the baseline for cache hits in the steady-state test. It shares no code with the agent's store."""
 
 from collections import OrderedDict
 

@@ -1,6 +1,8 @@
-"""Seeded conversations on three hosts with full memory. Each turn is checked against the rules in `test_steady_state`.
+"""Runs seeded multi-turn conversations on three hosts whose caches are full, and checks the hit and eviction invariants
+of `test_steady_state` after each request.
 
-One request runs at a time, every `TICK_S` of virtual time, so a host's memory turns over in a few minutes.
+One request runs at a time, every `TICK_S` of virtual time, so a host's cache contents are replaced within
+a few virtual minutes.
 """
 
 import asyncio
@@ -22,7 +24,8 @@ TURNS_MAX = 40
 LONG_TOKENS = 50_000
 SYSTEM_PROMPT = text(3000, seed=0)
 THINK = [7, 8, 9]
-"""The end of each prompt. A turn that drops its thinking does not repeat it."""
+"""Tokens that end each prompt, like a reasoning model's ``<think>`` tag. When a conversation drops a response from its
+history, it drops these tokens too."""
 
 
 class BrokenRuleError(AssertionError):
@@ -46,16 +49,20 @@ class Conversation:
     is_retained: bool = False
     is_one_off: bool = False
     shared_tokens: int = len(SYSTEM_PROMPT)
-    """The length of the prefix that other conversations may share."""
+    """The length, in tokens, of the prefix that other conversations may share."""
     reusable: dict = field(default_factory=dict)
     """For each host, how many tokens of `history` that host has computed or loaded."""
     keys: PromptKeys | None = None
     prompt_tokens: list = field(default_factory=lambda: [0, 0])
-    """The length of each earlier prompt."""
+    """The length, in tokens, of each earlier prompt of the conversation, after two zeros as padding."""
 
     @property
     def first_own_chunk(self):
-        """The chunk from which on each dropped response, with its tails, is under a quarter of the unshared prefix."""
+        """The index of the first chunk that the test expects to be evicted early once the conversation moves or ends.
+
+        The store evicts a chunk early only if its side branches, such as a response dropped from the history, are at
+        most a quarter of the unshared prefix (`BRANCH_SHARE_MAX`). That holds from 20 chunks past the shared prefix.
+        """
         return self.shared_tokens // CHUNK + 20
 
 
@@ -70,7 +77,8 @@ class Traffic:
         self._live = []
         self._one_off_keys = set()
         self._unwanted = {}
-        """By host and conversation: the chunks that must be evicted before the last copy of any other chunk."""
+        """For each (host, conversation), the keys of the chunks left behind when the conversation moved away or ended.
+        The host must evict them before any chunk that has no other copy in the cluster."""
 
         self._tick = 0
         self._events = []
@@ -186,7 +194,8 @@ class Traffic:
         expected = keys.hit_in(source.references[conversation.quota])
         offloaded = self._offloaded_tokens(conversation, keys)
         host.queued.pop(conversation, None)
-        for waiting in host.queued.items():  # the engine repeats their lookups as it steps
+        # The engine repeats the cache lookups of queued requests, which marks their chunks as recently used.
+        for waiting in host.queued.items():
             self._use(host, *waiting)
         self._use(host, conversation, keys, is_running=True)
 
@@ -205,7 +214,8 @@ class Traffic:
         self._use(host, conversation, conversation.keys, is_running=True)
         self._agents.do(lambda: self._check(host, conversation, began_s))
 
-        for other in set(self.hosts) - {host}:  # a checkpoint moves with its reader
+        # Once this host has loaded the sliding-window or recurrent-state chunks, other hosts need not keep theirs.
+        for other in set(self.hosts) - {host}:
             other.references[conversation.quota].remove(keys.checkpoint(hit // CHUNK))
         if host is not source and hit >= conversation.reusable.get(source, hit + CHUNK) // CHUNK * CHUNK:
             self.counts["moves"] += 1
@@ -247,7 +257,7 @@ class Traffic:
             host.references[conversation.quota].remove(set(keys.attention()) - needed)
 
     def _use(self, host, conversation, keys, *, is_running=False):
-        """Mark the chunks that a request needs as used in the host's reference cache."""
+        """Mark the chunks that a request needs as recently used in the baseline LRU caches of the host and its disk."""
         reference = host.references[conversation.quota]
         chunks = keys.hit_in(host.store.order.chunks) // CHUNK
         interval = host.engine.planner._checkpoints.interval
@@ -259,12 +269,13 @@ class Traffic:
         if host.disk is not None:
             host.disk.reference.use(needed)
 
-        # With the smaller reference as its cache, the engine would save the chunks that only the agent still has.
+        # The baseline LRU is smaller than the agent's cache, and may have evicted chunks that the agent still has. Add
+        # them back, since an engine that used the baseline would recompute and save them.
         for chunk in filter(None, map(host.store.get, reversed(needed))):
             reference.put(chunk.key, chunk.size_bytes)
 
     def _settle(self):
-        """Wait until nothing is in flight, and every index is current."""
+        """Wait until no host has a lookup or transfer in flight, and all nodes' cluster indexes agree."""
 
         def is_settled():
             if not all(host.is_quiet() for host in self.hosts):
@@ -273,14 +284,15 @@ class Traffic:
             return len({frozenset((node.name, node.seq) for node in summary.nodes) for summary in maps}) == 1
 
         async def settle():
-            while not is_settled():  # noqa: ASYNC110 - threads change the condition
+            while not is_settled():  # noqa: ASYNC110 - polls state that other threads change
                 await asyncio.sleep(0.001)
 
         self._agents.run(settle())
 
-    # --- the rules ---------------------------------------------------------------------------------------------------
+    # --- checks of the cache invariants ------------------------------------------------------------------------------
     def _offloaded_tokens(self, conversation, keys):
-        """The hit that the disk or the cache node of a conversation's host must allow."""
+        """The prefix hit, in tokens, expected from the disk tier (local, or on a cache node) of the conversation's last
+        host, according to that disk's baseline LRU cache."""
         disk = conversation.home.disk
         tokens = 0 if disk is None else keys.hit_in(disk.reference)
         if self._setup.disk_write == "asked":
@@ -311,7 +323,8 @@ class Traffic:
         require(self._setup.has_hints or saved_tokens <= allowed_tokens, f"saved again: {saved_tokens} tokens")
 
     def _check_unwanted(self, host):
-        """Check that unwanted chunks are evicted first. One-off prompts represent last copies, in plain LRU order."""
+        """Check that the host evicts the chunks of moved or finished conversations before any chunk that has no other
+        copy. Chunks of single-turn prompts stand for such sole copies, since they age in plain LRU order."""
         has_lost_last_copy = not self._one_off_keys.isdisjoint(host.evicted)
         host.evicted.clear()
 

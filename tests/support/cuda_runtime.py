@@ -1,6 +1,7 @@
-"""The rules of CUDA's runtime for the simulated GPU (`late_gpu`), each with its source, and injectable faults.
+"""A fake CUDA runtime for the simulated GPU (`late_gpu`): device selection, pinned host memory and injectable faults.
 
-"API": the documentation of the runtime's API, as in ``cuda_runtime_api.h`` and ``driver_types.h`` of CUDA 12.9.
+Each imitated behaviour cites its source. "CUDA docs" means the documentation of the runtime API in
+``cuda_runtime_api.h`` and ``driver_types.h`` of CUDA 12.9.
 """
 
 from __future__ import annotations
@@ -47,17 +48,17 @@ class Runtime:
         """The size and flags of each registered range of host memory, by address."""
         self.faults: set[str] = set()
         self.faulty_gpus: set[int] | None = None
-        """The GPUs whose copies have the faults; None for all."""
+        """The indices of the GPUs whose host-device copies suffer the injected `faults`; None for all GPUs."""
         self.has_read_only = True
         self.pinned_copies = 0
         self.free_bytes = 1 << 30
         """The GPU memory that vLLM leaves free, before any host memory is registered."""
         self.allocated_bytes = 0
-        """The bytes of host pages that registration has faulted in."""
+        """The bytes of host memory that were not resident until `cudaHostRegister` faulted them in."""
         self.is_capturing = False
-        """Whether the main thread is capturing a CUDA graph, in the global mode."""
+        """Whether the main thread is capturing a CUDA graph with ``cudaStreamCaptureModeGlobal``."""
         self.violations: list[str] = []
-        """Harmful calls that real CUDA would not have prevented."""
+        """A message for each misuse that real CUDA would not have prevented, such as unmapping registered memory."""
         self.threads_on_gpu_0: set[str] = set()
         """The names of threads that used a GPU without calling `set_device`."""
         self.goes_on = threading.Event()
@@ -78,20 +79,22 @@ class Runtime:
         return self.free_bytes - sum(size for size, _ in list(self.registered.values())) // 512, 80 << 30
 
     def call(self, *, unsafe: bool = False) -> int:
-        """Apply the rules that hold for every runtime call, and return its error code."""
-        # API, cudaSetDevice: the device is current "for the calling host thread". Without one a call initialises the
-        # primary context of device 0, which took 534 MiB of an H100 (torchcomms, pull request 777).
+        """Simulate the start of any CUDA runtime call: record a thread that has not selected a device, and fail an
+        `unsafe` call during CUDA graph capture. Returns the CUDA error code, or 0."""
+        # CUDA docs, cudaSetDevice: the device is current "for the calling host thread". In a thread that
+        # has set no device, a call initialises the primary context of device 0, which took 534 MiB of an
+        # H100 (torchcomms, pull request 777).
         if not hasattr(self._thread, "device"):
             self.threads_on_gpu_0.add(threading.current_thread().name)
-        # API, cudaThreadExchangeStreamCaptureMode: while any other thread captures in the global mode, "this thread is
-        # prohibited from potentially unsafe API calls". cudaHostRegister is one, and spoils the capture (vLLM 0.35,
-        # v1/kv_offload/cpu/gpu_worker.py:798).
+        # CUDA docs, cudaThreadExchangeStreamCaptureMode: while another thread captures a graph in global mode, "this
+        # thread is prohibited from potentially unsafe API calls". cudaHostRegister is such a call, and invalidates the
+        # capture (vLLM 0.35, v1/kv_offload/cpu/gpu_worker.py:798).
         if unsafe and self.is_capturing:
             self.violations.append(f"{threading.current_thread().name} has spoiled the capture of a graph")
             return 900
         return 0
 
-    # --- registrations -----------------------------------------------------------------------------------------------
+    # --- registration (pinning) of host memory -----------------------------------------------------------------------
     def cudaHostRegister(self, address: int, size_bytes: int, flags: int) -> int:  # noqa: N802 - CUDA's name
         assert self.goes_on.wait(20)
         code = self.call(unsafe=True) or self._refusal(address, size_bytes, flags)
@@ -106,21 +109,22 @@ class Runtime:
     def _refusal(self, address: int, size_bytes: int, flags: int) -> int:
         if "registering is refused" in self.faults or ("registering fails midway" in self.faults and self.registered):
             return 2
-        if size_bytes >= CALL_BYTES_MAX:  # vLLM, issue 51080
+        if size_bytes >= CALL_BYTES_MAX:  # registering 512 GiB or more in one call fails (vLLM, issue 51080)
             return 1
-        if self._touched(address, size_bytes):  # API, cudaErrorHostMemoryAlreadyRegistered
+        # CUDA docs, cudaErrorHostMemoryAlreadyRegistered: registered ranges must not overlap.
+        if self._touched(address, size_bytes):
             return 712
-        # API, cudaHostRegisterReadOnly: "required in order to register memory mapped to the CPU as read-only"; on a
-        # device without support for it, cudaErrorNotSupported.
+        # CUDA docs, cudaHostRegisterReadOnly: the flag is "required in order to register memory mapped to the CPU as
+        # read-only". A device that does not support the flag returns cudaErrorNotSupported.
         if flags & READ_ONLY:
             return 0 if self.has_read_only else 801
         return 0 if "w" in _access(address) else 1
 
     def cudaHostUnregister(self, address: int) -> int:  # noqa: N802 - CUDA's name
-        # API, cudaHostUnregister: "The base address must be the same one specified to cudaHostRegister()".
+        # CUDA docs, cudaHostUnregister: "The base address must be the same one specified to cudaHostRegister()".
         code = self.call(unsafe=True) or (0 if self.registered.pop(address, None) else 713)
-        # API, cudaHostRegister: the memory "must be unregistered with cudaHostUnregister()". Unmapping does not do it,
-        # and the next mapping at that address would count as registered.
+        # CUDA docs, cudaHostRegister: the memory "must be unregistered with cudaHostUnregister()". Unmapping does not
+        # unregister the range, so the next mapping at that address would count as registered.
         if not _access(address):
             self.violations.append("memory was unmapped while it was registered")
         return self._result(code)
@@ -129,8 +133,9 @@ class Runtime:
         return ERRORS[code]
 
     def _result(self, code: int) -> int:
-        # API, cudaGetLastError: a thread keeps the error of any call until it is read. torch's binding does not read it
-        # (torch/csrc/cuda/shared/cudart.cpp), and its next kernel launch does (C10_CUDA_KERNEL_LAUNCH_CHECK).
+        # CUDA docs, cudaGetLastError: a thread's last error stays set until it is read. torch's cudart binding does not
+        # read the error (torch/csrc/cuda/shared/cudart.cpp), so the thread's next kernel launch raises it
+        # (C10_CUDA_KERNEL_LAUNCH_CHECK).
         if code:
             self._thread.error = code
         return code
@@ -139,9 +144,10 @@ class Runtime:
         ranges = [(first, first + size, flags) for first, (size, flags) in list(self.registered.items())]
         return [span for span in ranges if span[0] < address + size_bytes and address < span[1]]
 
-    # --- work --------------------------------------------------------------------------------------------------------
+    # --- kernel launches and copies ----------------------------------------------------------------------------------
     def launch(self, name: str, arguments: tuple[Any, ...]) -> None:
-        """Check a kernel launch, and raise where torch would."""
+        """Simulate torch's error check at a kernel launch: raise the thread's pending CUDA error, or an
+        injected fault."""
         self.call()
         if code := self._thread.__dict__.pop("error", 0):
             raise RuntimeError(f"CUDA error: {ERRORS[code]}")
@@ -150,16 +156,17 @@ class Runtime:
             raise RuntimeError("CUDA error: invalid configuration argument")
 
     def copy(self, host: torch.Tensor, *, is_up: bool, gpu: int) -> Callable[[Any, Any], object] | None:
-        """Check a host-device copy, and raise where torch would. Returns the faulty copy to run in its place, if
-        any."""
+        """Validate a host-device copy, and raise `RuntimeError` if CUDA would reject it. If an injected fault corrupts
+        the copy, returns the function to run in its place. `is_up`: whether the copy is from host to device."""
         self.call()
         first, end = host.data_ptr(), host.data_ptr() + host.nbytes
         touched = self._touched(first, host.nbytes)
         if not touched:
             return None
 
-        # A copy must lie within one registration, also if they are adjacent (LMCache, pull request 2413; vLLM 0.35,
-        # utils/host_memory.py:61). API, cudaHostRegisterReadOnly: the device does not write to such memory.
+        # A copy must lie within one registered range, even if two ranges are adjacent (LMCache, pull request 2413; vLLM
+        # 0.35, utils/host_memory.py:61). CUDA docs, cudaHostRegisterReadOnly: the device cannot write to memory that is
+        # registered as read-only.
         (left, right, flags), *_ = touched
         faults = self.faults if self.faulty_gpus is None or gpu in self.faulty_gpus else ()
         if first < left or right < end or (flags & READ_ONLY and not is_up) or "pinned copies raise" in faults:
@@ -175,9 +182,12 @@ class Runtime:
 
 
 def kernels_of(name: str, arguments: tuple[Any, ...]) -> int:
-    """torch halves the widest dimension of an indexing operation until each operand spans under 2 GiB. The kernel
-    computes the indexed dimension itself, in 64 bits. (aten/src/ATen: TensorIterator.cpp, ``can_use_32bit_indexing``
-    and ``SplitUntil32Bit``; native/cuda/IndexKernel.cu; native/cuda/Indexing.cu.)"""
+    """The number of CUDA kernels that torch launches for the operation `name`.
+
+    torch halves the widest dimension of an indexing operation until each operand spans under 2 GiB. The indexed
+    dimension does not count, since the kernel computes its offsets in 64 bits. (aten/src/ATen: TensorIterator.cpp,
+    ``can_use_32bit_indexing`` and ``SplitUntil32Bit``; native/cuda/IndexKernel.cu; native/cuda/Indexing.cu.)
+    """
     if name not in ("index_select", "index_copy_", "index_put_"):
         return 1
     cache, indexed = arguments[0], 0 if name == "index_put_" else arguments[1]
@@ -200,7 +210,7 @@ def _absent_bytes(address: int, size_bytes: int) -> int:
 
 
 def _access(address: int) -> str:
-    """The permissions of the mapping at an address; empty if there is none."""
+    """The permissions in /proc/self/maps, such as "rw-p", of the mapping at `address`; empty if it is unmapped."""
     for line in Path("/proc/self/maps").read_text().splitlines():
         span, access, _ = line.split(maxsplit=2)
         first, end = span.split("-")

@@ -1,4 +1,7 @@
-"""Counts the work of one load on the simulated GPU, whose KV cache spans as many addresses as a real one."""
+"""Counts the kernel launches, synchronizations and Python calls of one KV load on the simulated GPU.
+
+The KV cache spans as large an address range as a real one, since torch splits indexing kernels by that range.
+"""
 
 import mmap
 import sys
@@ -19,7 +22,8 @@ MAP_NORESERVE = 0x4000
 
 
 def load_counts(mesh, shape: Shape, chunks: int) -> Counter[str]:
-    """Count a load's batches, kernels and waits, and the calls from kvmesh's code to Python and built-in functions."""
+    """Load `chunks` KV chunks into the simulated GPU, and count the copy batches, kernel launches, stream
+    synchronizations, and function calls made by kvmesh's code."""
     memory = torch.frombuffer(mmap.mmap(-1, CACHE_BYTES, mmap.MAP_PRIVATE | MAP_NORESERVE), dtype=torch.uint8)
     layer_bytes = CACHE_BYTES // shape.layers >> 21 << 21
     counts = Counter()

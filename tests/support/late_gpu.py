@@ -28,7 +28,8 @@ from tests.support.cuda_runtime import Runtime, kernels_of
 
 CUDA = torch.device("cuda", 0)
 counts: Counter[str] = Counter()
-"""The device's operations so far: "kernels", "waits" for kvmesh's streams, and "copies over the bus"."""
+"""Counts of the simulated GPU's operations: "kernels" (launches), "waits" (synchronizations with kvmesh's streams) and
+"copies over the bus" (host-device copies)."""
 runtime = Runtime()
 _streams: weakref.WeakSet[Stream] = weakref.WeakSet()
 _lock = threading.RLock()
@@ -100,7 +101,7 @@ class Stream:
             self.begun += 1
 
     def run(self, until: int) -> None:
-        """Run queued jobs until `until` jobs of this stream are done."""
+        """Run queued jobs in order, stopping when the stream's count of finished jobs reaches `until`."""
         with _lock:
             while self.done < until:
                 self.done += 1
@@ -147,7 +148,7 @@ def use_stream(stream: Stream) -> None:
     _thread.stream = stream
 
 
-class stream:  # noqa: N801 - torch's name
+class stream:  # noqa: N801 - named like `torch.cuda.stream`
     """Replaces `torch.cuda.stream`: a context that sets the thread's current stream."""
 
     def __init__(self, chosen: Stream | None) -> None:
@@ -215,7 +216,8 @@ def _run(func: Any, args: Any, kwargs: Any) -> Any:
         func = func if spoil is None else _Spoiled(func, spoil)
     else:
         runtime.launch(name, plain)
-    if crosses and not waits:  # CUDA keeps only the address, and no reference to the host tensor
+    # An asynchronous CUDA copy keeps only the host tensor's address, and does not keep the tensor alive.
+    if crosses and not waits:
         pairs = zip(plain, args, strict=True)
         plain = tuple(value if isinstance(original, GpuTensor) else _by_address(value) for value, original in pairs)
 
@@ -227,7 +229,8 @@ def _run(func: Any, args: Any, kwargs: Any) -> Any:
     if func._schema.is_mutable:
         stream.put(lambda: func(*plain, **named))
     else:
-        output = torch.empty_like(func(*plain, **named))  # only the shape: the content is written when the stream runs
+        # Run the operation here only to get the output's shape. Its content is written when the stream runs.
+        output = torch.empty_like(func(*plain, **named))
         output.untyped_storage().fill_(0xEE)
         stream.put(lambda: output.copy_(func(*plain, **named)))
         result = GpuTensor(output, gpu)
@@ -256,8 +259,8 @@ def _by_address(value: Any) -> Any:
 
 
 def wait_until_unregistered() -> None:
-    """Wait for the threads that unregister dropped arenas. For hundreds of registered ranges, the fake takes
-    seconds."""
+    """Wait for the threads that call `cudaHostUnregister` on the shared memory that clients have released. With
+    hundreds of registered ranges, the fake CUDA runtime takes seconds."""
     from kvmesh.client import registration
 
     if runtime.registered:
@@ -288,7 +291,8 @@ def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
     patch.setattr(torch.Tensor, "pin_memory", lambda tensor: tensor)
     empty = torch.empty
     from_address = torch._C._construct_storage_from_data_pointer
-    patch.setattr(torch, "empty", lambda *size, **how: _call(empty, size, how))  # in every thread
+    # Patch `torch.empty` itself, so that every thread can allocate on the simulated GPU.
+    patch.setattr(torch, "empty", lambda *size, **how: _call(empty, size, how))
     patch.setattr(
         torch._C,
         "_construct_storage_from_data_pointer",

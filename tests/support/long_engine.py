@@ -1,4 +1,4 @@
-"""`SimulatedVllm`, configured for prompts of real length: by default eight workers, each with a link to a real agent.
+"""`SimulatedVllm` for prompts of realistic length: by default eight workers, each connected to a real agent.
 
 The block pool and the model of `SimulatedVllm` take quadratic time, so this module replaces both. Each request has a
 fixed range of blocks. A "prefill" writes each token's id into its block, and every load is checked against that.
@@ -44,7 +44,7 @@ TIMED_HOOKS = (
 
 
 class Pace(NamedTuple):
-    """The token at position p takes ``token_s + p * attention_s`` to prefill."""
+    """A model of prefill time: the token at position p takes ``token_s + p * attention_s`` seconds."""
 
     token_s: float
     attention_s: float = 0.0
@@ -54,11 +54,12 @@ class Pace(NamedTuple):
 
 
 LLAMA_70B = Pace(3.7e-5, 6.5e-10)
-"""At TP 8 and 4 PFLOP/s: 7 s for 100,000 tokens, 360 s for a million."""
+"""The modelled prefill time of Llama 70B at TP 8 and 4 PFLOP/s: 7 s for 100,000 tokens, 360 s for a million."""
 
 
 class Layers(NamedTuple):
-    """One kind of layers, in a KV cache group of its own. `chunk_bytes`: the size of one worker's chunk."""
+    """A layer type (full attention, sliding window or recurrent) with its own KV cache group. `chunk_bytes`: the size
+    of one worker's chunk. `reach`: how many preceding tokens a prefix hit needs; None for all."""
 
     chunk_bytes: int = CHUNK_BYTES
     reach: int | None = None
@@ -77,14 +78,15 @@ def text(tokens: int, seed: int = 0) -> list[int]:
 @dataclass(eq=False)
 class LongRequest(Request):
     final_tokens: Any = None
-    """The prompt and the whole response, as an array."""
+    """The token ids of the prompt and of the whole predetermined response, as a NumPy array."""
     gpu_tokens: int = 0
-    """The request's hit in the engine's own prefix cache."""
+    """The length, in tokens, of the request's hit in the engine's GPU prefix cache."""
     shared_prefix_boundary: int = 0
 
 
 class _SlotPool(Pool):
-    """Allocates nothing: a request arrives with its blocks, and no block is reused while it is saved."""
+    """A block pool that does no bookkeeping: each request arrives with a fixed range of blocks, and no block is reused
+    while the connector is saving it."""
 
     block_tokens = BLOCK
     state_tokens = CHUNK
@@ -103,11 +105,13 @@ class _SlotPool(Pool):
 
 
 class LongEngine(SimulatedVllm):
-    """An engine with blocks for `slots` requests of `tokens_max` tokens each. A prefill takes no real time, but
-    advances the scheduler's clock according to `pace`. Without a pace, the engine measures no prefill."""
+    """A simulated engine with KV blocks for `slots` requests of `tokens_max` tokens each. A prefill takes no real time,
+    but advances the connector's clock by the duration that `pace` gives. If `pace` is None, the connector does not
+    measure prefill throughput."""
 
     chunk_tokens = CHUNK
-    _pause_after_idle_step_s = 0.0  # `_forward` sleeps instead, so that a transfer can finish within its step
+    # Idle steps sleep in `_forward` instead, so that a KV transfer can finish in the step that started it.
+    _pause_after_idle_step_s = 0.0
 
     def __init__(
         self,
@@ -134,7 +138,8 @@ class LongEngine(SimulatedVllm):
         self._skipped_s = 0.0
         self._hooks_s = 0.0
         self.counts: Counter[str] = Counter()
-        """The counters of the workers' reports, and `plan_bytes`: the pickled size of all step plans."""
+        """The sums of the counters that the workers report each step, and "plan_bytes": the total pickled size of the
+        connector metadata sent to the workers."""
 
         super().__init__(
             mesh=None,
@@ -168,7 +173,7 @@ class LongEngine(SimulatedVllm):
         return [AgentLink(connect_to(self._socket)) for _ in range(count)]
 
     def _make_planner(self, settings: SchedulerSettings, **options: Any) -> MeshConnectorScheduler:
-        # Twice the blocks, since the connector lets only half of them wait for loads.
+        # Report twice the real block count: the connector lets pending KV loads occupy only half of the blocks.
         settings = replace(settings, num_blocks=2 * settings.num_blocks)
         if self._has_tails or len(self._layers) > 1:
             block_tokens = CHUNK if self._has_states else BLOCK
@@ -202,7 +207,7 @@ class LongEngine(SimulatedVllm):
         tenant: str = "",
         hint: Any = None,
     ) -> LongRequest:
-        """Submit a request that the connector looks up, but that is not scheduled before `dequeue`."""
+        """Announce a request to the connector, which starts its cache lookup. It is not scheduled until `dequeue`."""
         request = LongRequest(f"r{next(self._numbers)}", list(tokens), len(response), state="queued")
         request.final_tokens = np.array([*tokens, *response])
         request.kv_transfer_params = {"kvmesh": hint} if hint else None
@@ -214,7 +219,8 @@ class LongEngine(SimulatedVllm):
         return request
 
     def dequeue(self, request: LongRequest, gpu_tokens: int = 0) -> None:
-        """Give a request its slot. `gpu_tokens`: its hit in the engine's own prefix cache."""
+        """Make an enqueued request schedulable, and initialize its KV blocks. `gpu_tokens`: the length of its hit in
+        the engine's GPU prefix cache."""
         request.gpu_tokens = gpu_tokens // BLOCK * BLOCK
         request.state = "waiting"
         self.requests[request.request_id] = request
@@ -254,7 +260,8 @@ class LongEngine(SimulatedVllm):
 
     # --- the model ---------------------------------------------------------------------------------------------------
     def _step_tokens(self, request: Any, budget: int) -> int:
-        """With recurrent states, vLLM ends a step where it keeps one (``Scheduler._mamba_block_aligned_split``)."""
+        """The number of the request's tokens to compute in this step. With recurrent layers, a prefill step ends where
+        vLLM caches a state (``Scheduler._mamba_block_aligned_split``)."""
         first: int = request.num_computed_tokens
         ends: list[int] = [request.num_tokens]
         if request.num_output_tokens:
@@ -272,7 +279,9 @@ class LongEngine(SimulatedVllm):
             end = request.num_computed_tokens
             self._write(request, end - tokens, end)
 
-            for worker in self.workers:  # a real step takes longer than the saves of the one before
+            # Wait for each worker's queued KV saves. A real forward pass is slow enough for the previous step's saves
+            # to finish; the simulated one is not.
+            for worker in self.workers:
                 worker._savers.submit(int).result()
             if self._pace is not None:
                 self._skipped_s += max(self._pace.seconds(end - tokens, end) - (time.monotonic() - began_s), 0.0)
@@ -292,7 +301,7 @@ class LongEngine(SimulatedVllm):
                 assert (loaded == _expected(request, rank, first, end)).all(), "a wrong byte"
 
     def _tokens_in(self, request: Request, cache_id: CacheId) -> Any:
-        """The first 16 bytes of each token in a request's blocks, as one number."""
+        """A writable view of a request's KV blocks with one element per token: its first 16 bytes, as a complex128."""
         row = request.rows[cache_id[0]]
         return self._tensors[cache_id][row[0] : row[-1] + 1].flatten(0, 2).numpy().view("c16")[:, 0]
 

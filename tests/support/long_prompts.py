@@ -1,4 +1,4 @@
-"""Prompts with the chunk counts of real deployments, in chunks of one page."""
+"""Long prompts with as many KV chunks as in real deployments, but only 4 KiB per chunk."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def shard(rank: int, ranks: int = TP) -> kvmesh.Namespace:
 
 
 def chains(tokens: int, seed: int = 0, ranks: int = TP) -> list[list[bytes]]:
-    """The keys of one prompt for each shard. They are random, which is faster than hashing tokens."""
+    """The chunk keys of one prompt, as one list per tensor-parallel rank. Random keys save the time of
+    hashing tokens."""
     rng = random.Random(seed)
     return [[rng.randbytes(32) for _ in range(tokens // CHUNK_TOKENS)] for _ in range(ranks)]
 
@@ -38,5 +39,5 @@ def save(mesh: kvmesh.Mesh, prompt: list[list[bytes]]) -> None:
 
 
 def report(mesh: kvmesh.Mesh, prompt: list[list[bytes]]) -> None:
-    """Report one request to the agent, as an engine does."""
+    """Send the agent the report of a request's chunk keys and prompt length, as an engine does for each request."""
     mesh.report_request(shard(0, len(prompt)), prompt, prompt_tokens=len(prompt[0]) * CHUNK_TOKENS + 1)

@@ -1,4 +1,4 @@
-"""What ``kvmesh explain`` predicts for a `LongEngine`."""
+"""Runs the cache hit prediction of ``kvmesh explain`` for a prompt on a simulated engine (`LongEngine`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from tests.support.waiting import wait_until
 
 
 def explained(mesh: Mesh, engine: LongEngine, prompt: Sequence[int]) -> ExplainResponse:
-    """Wait until the agent has the idle engine's current `load_terms`, and return its prediction for the prompt."""
+    """Return the cache hit that ``kvmesh explain`` predicts for `prompt`. First waits until the idle engine has
+    reported its current prefill cost and load deadline (`load_terms`) to the agent."""
 
     def is_reported() -> bool:
         terms = [relayed["report"].get("load_terms") for relayed in mesh._ask(LoadQuery()).get("reports", ())]

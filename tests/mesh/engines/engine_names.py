@@ -1,7 +1,8 @@
-"""Every attribute that the connectors read from an engine's objects with a default.
+"""Every attribute that kvmesh's connectors read from vLLM's or SGLang's objects with a fallback default.
 
-A default hides a rename: the setting then drops out of the chunk keys, and nothing fails. So `test_engine_names` checks
-that this table is complete, and that each release has its names.
+If the engine renames such an attribute, the default hides the change: the setting drops out of the chunk
+keys, and nothing fails. So `test_engine_names` checks that this table is complete, and that each engine
+release has these attributes.
 """
 
 from typing import NamedTuple
@@ -9,12 +10,12 @@ from typing import NamedTuple
 
 class Read(NamedTuple):
     owners: str
-    """Class names, separated by spaces. Each of `names` must be a member of at least one of them."""
+    """Names of engine classes, separated by spaces. Each attribute in `names` must belong to at least one class."""
     names: str
     since: tuple = ()
     before: tuple = (999,)
-    """Outside the releases from `since` to `before` the names do not exist: the default is right, or another name is
-    read."""
+    """The first engine version that lacks these attributes. In versions outside ``since <= version < before``, the
+    connector's fallback default is correct, or the connector reads another attribute."""
 
 
 READ = {
@@ -58,7 +59,7 @@ READ = {
         Read("KVTransferConfig", "enable_kv_checksum", since=(0, 36)),
     ],
     "sglang": [
-        # SGLang makes `ServerArgs` from groups of fields.
+        # SGLang assembles `ServerArgs` from several classes of fields, so those classes are listed too.
         Read(
             "ServerArgs Model ExecKernel ExecMoe Observability Serving",
             "quantization kv_cache_dtype rl_quant_profile json_model_override_args modelopt_quant model_impl "

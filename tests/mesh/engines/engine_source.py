@@ -11,7 +11,7 @@ import pytest
 
 
 class Release:
-    """The source of one release of an engine. `folder`: its package."""
+    """The source code of one release of vLLM or SGLang. `folder`: the directory of its Python package."""
 
     def __init__(self, folder):
         self.folder = folder
@@ -34,9 +34,10 @@ class Release:
                 found.setdefault(name, []).append(path)
         return found
 
-    @functools.cache  # noqa: B019 - a release lives as long as the tests
+    @functools.cache  # noqa: B019 - no leak: `Release` objects live for the whole test run
     def members(self, name, seen=()):
-        """The fields, methods and attributes of the classes of this name, and of their bases. `name`: A or A.Inner."""
+        """The fields, methods and attributes of every class called `name`, including inherited ones. `name` may denote
+        a nested class, as in ``Outer.Inner``."""
         found = set()
         for path in self._files_by_class.get(name.partition(".")[0], ()) if name not in seen else ():
             nodes = [ast.parse(self.texts[path])]
@@ -62,11 +63,13 @@ def fields_of(node):
 
 @functools.cache
 def releases():
-    """The releases in ``KVMESH_RELEASES`` (``make test-releases``), or else the installed ones."""
+    """The vLLM and SGLang source trees listed in the environment variable ``KVMESH_RELEASES`` (set by
+    ``make test-releases``), or else the installed packages."""
     if folders := os.environ.get("KVMESH_RELEASES", "").split():
         return [Release(Path(folder)) for folder in folders]
     specs = filter(None, map(importlib.util.find_spec, ("vllm", "sglang")))
-    return [Release(Path(spec.origin).parent) for spec in specs if spec.origin]  # tests/vllm has no origin
+    # A spec without an origin is a namespace package, such as the folder tests/vllm, and not an installed engine.
+    return [Release(Path(spec.origin).parent) for spec in specs if spec.origin]
 
 
 def every_release(*engines):

@@ -1,8 +1,8 @@
-"""The environment variables that an engine's cache writers read, and that need not be in the namespace.
+"""Environment variables that vLLM's and SGLang's KV cache code reads, but that need not be hashed into chunk keys.
 
 They choose between kernels that read and write the same format, size buffers, or turn on checks. Some change rounding,
-as another batch size does. SGLang's ``MAMBA_…_DTYPE`` are in the namespace as the pool's dtypes, and vLLM's
-``ROCM_USE_AITER…`` as the attention backend. Names are without ``SGLANG_`` and ``VLLM_``.
+as a different batch size does. The keys already cover SGLang's ``MAMBA_…_DTYPE`` through the host pool's dtypes, and
+vLLM's ``ROCM_USE_AITER…`` through the attention backend. The prefixes ``SGLANG_`` and ``VLLM_`` are omitted.
 """
 
 SGLANG = """

@@ -11,7 +11,7 @@ from tests.support.agents import LocalAgents
 
 @contextmanager
 def no_answers(agents: LocalAgents) -> Iterator[None]:
-    """Block the agents' event loop: clients can connect, but get no response to their hello."""
+    """Block the agents' event loop: clients can connect, but their handshake gets no response."""
     go_on = threading.Event()
     agents._loop.call_soon_threadsafe(go_on.wait, 20)
     try:

@@ -105,7 +105,8 @@ def padded(*prompts: torch.Tensor, pad: int = 0) -> tuple[torch.Tensor, torch.Te
 
 
 class HitStandIn:
-    """A fake hit that yields its chunks one by one. With `fail_at`, it raises before the chunk of that index."""
+    """A fake result of `Mesh.get` that yields its chunks one by one. It raises `AgentUnavailableError` on reaching the
+    chunk at index `fail_at`."""
 
     def __init__(self, views: list[torch.Tensor], fetched: int, fail_at: int | None) -> None:
         self.views = views
@@ -130,13 +131,13 @@ class HitStandIn:
     def __exit__(self, *_: object) -> None:
         self.released = True
         for view in self.views:
-            view.fill_(float("nan"))  # exposes any use after the release
+            view.fill_(float("nan"))  # NaNs expose any code that reads a chunk after releasing it
         if self.ran_out:
             raise LeaseError("the leases of this hit ran out")
 
 
 class MeshStandIn:
-    """The methods of `kvmesh.Mesh` that the transformers engine calls, over a dict."""
+    """A dict-backed fake of `kvmesh.Mesh`, with only the methods that the transformers engine calls."""
 
     def __init__(self) -> None:
         self.socket = "/nonexistent/agent.sock"
@@ -151,11 +152,11 @@ class MeshStandIn:
         self.fail_at: int | None = None
         self.fetched = 0
         self.promised = 0
-        """By how many chunks a lookup overstates what a get returns."""
+        """The number of extra chunks that `lookup` reports as cached, although `get` will not return them."""
         self.closed = False
         self.arena_bytes = 1 << 30
         self.pieces: list[tuple[bytes, bool]] = []
-        """For each get, its parent key and whether its chunks are transient."""
+        """The `parent` and `is_transient` arguments of each call to `get`."""
 
     def lookup(
         self,

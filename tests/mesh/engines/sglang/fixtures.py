@@ -11,11 +11,11 @@ import pytest
 from tests.mesh.engines.sglang import support as engine
 from tests.support.agents import LocalAgents
 
-if True:  # after the support module, which makes SGLang importable
+if True:  # import this after `support`, which stubs SGLang if it is not installed
     from kvmesh.engines.sglang import MeshStorage, updates
 
 Attach = Callable[..., Any]
-"""``attach(agent, pool, **overrides)`` creates a backend and registers its pool, as SGLang does."""
+"""``attach(agent, pool, **overrides)`` creates a storage backend and registers its host KV pool, as SGLang does."""
 
 
 @pytest.fixture
@@ -26,7 +26,8 @@ def model(tmp_path: Path) -> Path:
 @pytest.fixture
 def attach(agents: LocalAgents, model: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Attach]:
     backends: list[Any] = []
-    monkeypatch.setattr(updates._updates, "seen", False)  # process-wide state, which is restored after the test
+    # Clear the process-wide flag that records a weight update; monkeypatch restores it after the test.
+    monkeypatch.setattr(updates._updates, "seen", False)
     monkeypatch.setenv("XDG_STATE_HOME", str(model.parent / "state"))
 
     def make(agent: str, pool: Any, *, args: Any = None, extra: dict[str, Any] | None = None, **config: Any) -> Any:

@@ -80,7 +80,7 @@ class _Metrics:
 
 
 class _Updater:
-    """A stub of SGLang's weight updater, with the methods that end every kind of weight update."""
+    """A stub of SGLang's weight updater, with the two methods through which all weight updates finish."""
 
     def flush_cache_after_weight_update(self, request: Any, success: bool, message: str) -> tuple[bool, str]:
         return success, message
@@ -95,13 +95,13 @@ class _Controller:
     """A stub of `HiCacheController`, which calls the storage backend."""
 
     def reset(self) -> None:
-        """SGLang calls this when it flushes its cache."""
+        """SGLang resets the controller when it flushes its KV cache. The stub does nothing."""
 
 
 class _Hooks:
     """A stub of SGLang's `HookRegistry`. It supports only hooks that run after a method."""
 
-    waiting: list[tuple[str, Callable[..., Any]]] = []  # noqa: RUF012 - shared by the process, as in SGLang
+    waiting: list[tuple[str, Callable[..., Any]]] = []  # noqa: RUF012 - one hook list per process, as in SGLang
 
     @classmethod
     def register(cls, target: str, hook: Callable[..., Any], _: Any) -> None:
@@ -159,7 +159,7 @@ class _Pool:
         return [run.data_ptr() for run in runs], [run.nbytes for run in runs]
 
 
-_Pool.__name__ = "MHATokenToKVPoolHost"  # the backend identifies pools by class name
+_Pool.__name__ = "MHATokenToKVPoolHost"  # kvmesh's storage backend identifies SGLang's host pools by class name
 
 
 def _stand_in() -> None:
@@ -197,7 +197,8 @@ def _without_torchvision() -> None:
     """Stub torchvision: SGLang needs it only for images, and its CPU build is not on PyPI."""
     from transformers.utils import is_torchvision_available
 
-    assert not is_torchvision_available()  # transformers caches the result, and so never imports the stub
+    # Call this before stubbing torchvision: transformers caches the result, and so never imports the stub.
+    assert not is_torchvision_available()
 
     class Absent(ModuleType):
         def __getattr__(self, name: str) -> Any:
@@ -222,8 +223,8 @@ else:
 
 # --- helpers for tests -----------------------------------------------------------------------------------------------
 def memory_to_spare() -> AbstractContextManager[None]:
-    """A context in which pools can be created with little free memory. By default SGLang requires 10 GB to stay
-    free."""
+    """A context in which SGLang's host pools can be created on a machine with little free RAM. By default SGLang
+    requires 10 GB to stay free."""
     if not REAL:
         return nullcontext()
     from sglang.srt.mem_cache.pool_host.base import host_memory_budget_scope
@@ -233,7 +234,7 @@ def memory_to_spare() -> AbstractContextManager[None]:
 
 
 def host_pool(layout: str, seed: int = 0) -> Any:
-    """A pool of `PAGES` pages of `PAGE` tokens, with random content."""
+    """An SGLang host KV pool with `PAGES` pages of `PAGE` tokens each, filled with random values."""
     with memory_to_spare():
         pool = _real_pool(layout) if REAL else _Pool(layout)
     content = torch.randn(pool.kv_buffer.shape, generator=torch.Generator().manual_seed(seed))
@@ -296,12 +297,14 @@ def save_model(folder: Path, weights: bytes = b"weights", **config: Any) -> Path
     fields = {"model_type": "llama", "num_hidden_layers": LAYERS, "hidden_size": 64, "torch_dtype": "bfloat16"}
     (folder / "config.json").write_text(json.dumps(fields | config))
     (folder / "model.safetensors").write_bytes(weights)
-    (folder / "adapter_config.json").write_text('{"lora_alpha": 16}')  # so that it also serves as a LoRA adapter
+    # This file lets tests use the model folder as a LoRA adapter too.
+    (folder / "adapter_config.json").write_text('{"lora_alpha": 16}')
     return folder
 
 
 def page_names(count: int, prompt: str = "prompt") -> list[str]:
-    """The names of a prompt's pages, as SGLang makes them: a chain of SHA-256 in hex."""
+    """Fake hashes for the first `count` KV pages of a prompt. As in SGLang, each is a SHA-256 hex digest that depends
+    on the previous page's hash."""
     names: list[str] = []
     for page in range(count):
         names.append(hashlib.sha256(f"{names[-1:]} {prompt} {page}".encode()).hexdigest())
@@ -309,22 +312,22 @@ def page_names(count: int, prompt: str = "prompt") -> list[str]:
 
 
 def places(*pages: int) -> torch.Tensor:
-    """The indices of all tokens of these pages of a pool."""
+    """The token indices that the given pages occupy in an SGLang host pool."""
     return torch.cat([torch.arange(page * PAGE, (page + 1) * PAGE) for page in pages])
 
 
 def contents(pool: Any, *pages: int) -> list[torch.Tensor]:
-    """Copies of these pages, read with the pool's own accessor."""
+    """Copies of the given KV pages of a host pool, read with the pool's `get_data_page`."""
     return [pool.get_data_page(page * PAGE, flat=True).clone() for page in pages]
 
 
 def equal(some: list[torch.Tensor], others: list[torch.Tensor]) -> bool:
-    """Whether these pages have the same bytes."""
+    """Whether two lists of KV pages have equal contents."""
     return len(some) == len(others) and all(map(torch.equal, some, others))
 
 
 def weights_read() -> None:
-    """Wait until every backend has fingerprinted its weights."""
+    """Wait for the threads in which the storage backends hash the model's weights."""
     for thread in threading.enumerate():
         if thread.name == "kvmesh-weights":
             thread.join(10)
@@ -342,13 +345,15 @@ def _updater() -> Any:
 
 
 def replace_weights() -> None:
-    """Make the call that ends most kinds of weight update in SGLang."""
+    """Simulate a weight update by calling `flush_cache_after_weight_update`, the last step of most of
+    SGLang's update methods."""
     request = SimpleNamespace(flush_cache=True, torch_empty_cache=False)
     assert _updater().flush_cache_after_weight_update(request, True, "done") == (True, "done")
 
 
 def replace_weights_by_rdma(*, begun: bool = True) -> bool:
-    """Make the call that ends a weight update written by another process. Returns whether SGLang accepted it."""
+    """Simulate a weight update that another process wrote by RDMA, by calling SGLang's `end_weight_update`. Returns
+    whether the call succeeded. `begun`: whether an update session is open."""
     updater = _updater()
     if begun:
         updater._session = SimpleNamespace(loaded_weights=False, selector="all")

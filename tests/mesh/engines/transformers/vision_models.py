@@ -11,7 +11,7 @@ from transformers import AutoConfig, AutoModelForImageTextToText
 from tests.mesh.engines.support import SMALL
 
 IMAGE = 60
-"""The id of the placeholder token that the encoder output replaces."""
+"""The id of the image placeholder token, whose embedding is replaced by the vision encoder's output."""
 TEXT = SMALL | {"max_position_embeddings": 512}
 VISION = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2, "patch_size": 8, "image_size": 32}
 KINDS: dict[str, dict[str, Any]] = {

@@ -1,8 +1,9 @@
-"""`RealSchedulerVllm` with the cache planner and allocator of vLLM 0.35 or later, and a model that verifies its cache.
+"""`RealSchedulerVllm` with the cache planner and allocator of vLLM 0.35+, and a fake model that verifies its KV cache.
 
-The bytes that the model writes for a token depend on the layer, the head and the token's prefix; in a draft model's
-layer also on the lookahead tokens. Rejected drafts leave other bytes. Before each step, every byte that a request would
-read is compared. Recurrent states move between blocks as in ``vllm/v1/worker/mamba_utils.py``.
+The bytes that the model writes for a token depend on the layer, the head and the token's prefix. In a speculative draft
+model's layer they also depend on the lookahead tokens. Rejected draft tokens leave invalid bytes. Before each step,
+every byte that a request would read is compared with its expected value. Recurrent states move between blocks as in
+``vllm/v1/worker/mamba_utils.py``.
 """
 
 import copy
@@ -27,7 +28,8 @@ from tests.mesh.engines.vllm.families import DRAFTS
 CHUNK = 32
 PRIME = 2**31 - 1
 REJECTED = PRIME
-"""Replaces the prefix hash of a rejected draft token, and gives bytes that no request may read."""
+"""Stands in for the prefix hash of a rejected speculative token, so that reading the token's KV cache
+fails the test."""
 
 
 class WrongBytesError(AssertionError):
@@ -36,24 +38,26 @@ class WrongBytesError(AssertionError):
 
 @dataclasses.dataclass
 class Sequence:
-    """The worker's view of a request."""
+    """The state that the fake model keeps for one request between steps."""
 
     request: Request
     tokens: list
-    """The prompt and the whole response, which depends only on the prompt."""
+    """The token ids of the prompt and of the whole response, which is derived from the prompt in advance."""
     hashes: np.ndarray
     computed: int = 0
     preemptions: int = -1
     final: int = 0
-    """The number of tokens whose lookahead is known, so that their KV cache in the draft layer is final."""
+    """The number of leading tokens whose KV cache in the draft model's layer is final, because the lookahead tokens
+    that it depends on are known."""
     known: int = 0
-    """The number of prompt tokens and sampled tokens."""
+    """The number of tokens known so far: the prompt plus the sampled output."""
     state_blocks: dict = dataclasses.field(default_factory=dict)
-    """By layer, the block that has the accepted recurrent state."""
+    """For each recurrent layer, the id of the block that holds the state after the last accepted token."""
 
 
 class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
-    """An engine for a model `family`, connected to a `FakeMesh`."""
+    """vLLM's scheduler with a fake model that verifies every KV cache byte that it reads. The model has the layers of
+    `family`, and the connector uses a `FakeMesh`."""
 
     tokens_max = 1024
 
@@ -61,9 +65,9 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
         self, folder, fake_mesh, family, rng, *, ahead=0, asynchronous=False, budget=64, blocks=400, partition=(),
         dcp=1, interleave=1, match_unit=None, **settings,
     ):  # fmt: skip
-        """`ahead`: the lookahead of a draft model, in tokens; 0 for none. `partition`: the layers of each pipeline
-        stage. `dcp`: the size of tensor and of decode context parallelism. Several workers need vLLM 0.36.
-        `match_unit`: ``--prefix-match-unit``."""
+        """`ahead`: a draft model's lookahead, in tokens; 0 for no draft model. `partition`: the number of layers in
+        each pipeline stage. `dcp`: both the tensor-parallel and the decode-context-parallel size. More than one worker
+        needs vLLM 0.36. `match_unit`: vLLM's ``--prefix-match-unit``."""
         self.rng = rng
         self.ahead = ahead
         self.dcp = dcp
@@ -72,7 +76,7 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
         self.layers = {f"model.layers.{number}.attn": layer for number, layer in enumerate(family.layers)}
 
         self.cache = {name: [] for name in self.layers}
-        """For each layer, its bytes on each rank of its pipeline stage."""
+        """For each layer name, the layer's KV cache as one byte array per rank of its pipeline stage."""
         self.sequences = {}
         self.weights = 0
         self.loaded_tokens = self.rejected = self.exported_states = 0
@@ -80,7 +84,8 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
         config = self._config(folder, budget, match_unit, settings)
         config.scheduler_config.async_scheduling = asynchronous
         config.cache_config.kv_cache_layout = family.layout
-        clock = itertools.count(0.0, 60.0)  # skips the pause before reconnecting to a lost agent
+        # This fake clock jumps 60 s per call, so `AgentLink` reconnects to a lost agent without a delay.
+        clock = itertools.count(0.0, 60.0)
 
         def link(_, **_log):
             return AgentLink(lambda: fake_mesh, clock=lambda: next(clock))
@@ -98,7 +103,7 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
             workers = [self._allocate(config, rank, own, family.layout) for rank, own in enumerate(by_worker)]
             drafts = DRAFTS if ahead else 0
             super().__init__(config, cache, workers, asynchronous=asynchronous, ahead=ahead, drafts=drafts)
-            self.run()  # the workers report their caches
+            self.run()  # lets the workers report their KV cache specs to the connector's scheduler side
 
     def _allocate(self, config, rank, cache_config, layout):
         """Allocate a worker's KV cache. Returns the worker's `VllmConfig`, `KVCacheConfig` and tensors."""
@@ -127,7 +132,8 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
         by_worker = [stage for stage in stages for _ in range(self.dcp)]
         config.cache_config.num_gpu_blocks_override = blocks
         groups = planning.get_global_kv_cache_groups(config, by_worker)
-        with mock.patch.object(planning, "_fit_and_check_kv_cache_memory"):  # tests choose small caches
+        # Skip vLLM's check that the KV cache is large enough: tests use small caches on purpose.
+        with mock.patch.object(planning, "_fit_and_check_kv_cache_memory"):
             return planning.plan_kv_cache(config, by_worker, [1 << 30] * len(by_worker), groups)
 
     def _config(self, folder, budget, match_unit, settings):
@@ -144,7 +150,7 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
         config.num_hash_lookahead_tokens = self.ahead
         return config
 
-    # --- the calls of vLLM's engine core for weight updates ----------------------------------------------------------
+    # --- the methods of vLLM's EngineCore that update weights --------------------------------------------------------
     def set_weight_version(self, weight_version):
         self.weight_version = weight_version
 
@@ -164,7 +170,7 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
         return request
 
     def answer(self, prompt, answer_tokens=4):
-        """Run a request to its end, and return the number of loaded tokens."""
+        """Run a request to completion, and return the number of tokens that the connector loaded."""
         before = self.loaded_tokens
         self.ask(prompt, answer_tokens)
         self.run()
@@ -187,7 +193,8 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
         ]
 
     def _forward(self, sequence, tokens, drafts):
-        """Check what a step of a request reads, and write what it computes. Returns the tokens that it samples."""
+        """Run one request's forward pass: verify the KV cache that it reads, and write the KV cache of its scheduled
+        tokens. Returns the sampled tokens."""
         request = sequence.request
         is_new = sequence.preemptions != request.num_preemptions
         if is_new:
@@ -208,7 +215,7 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
             row = np.array(rows[self.group_of[name]])
             if not layer.manager_cls.prefix_cacheable(layer.manager_config):
                 for cache in self.cache[name]:
-                    cache[row[row > 0]] = 0xEE  # this layer is never reused across requests
+                    cache[row[row > 0]] = 0xEE  # filler bytes: this layer is excluded from prefix caching
             elif layer.manager_cls is managers.MambaManager:
                 self._recur(name, row, sequence, start, tokens, drafts, is_new=is_new)
             elif layer.is_draft:
@@ -220,12 +227,14 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
         return sequence.tokens[end - accepted : end + 1] if samples else []
 
     def _attend(self, name, row, hashes, start, good, end):
-        """Run an attention layer from token `start` to `end`. Only the tokens in `good` get their final bytes."""
+        """Simulate an attention layer for the tokens from `start` to `end`: verify the KV cache that they attend to,
+        and write their own. Tokens in the range `good` get valid bytes; later tokens are marked `REJECTED`."""
         layer = self.layers[name]
         caches = self.cache[name]
         ratio = layer.spec.tokens_per_state
         ranks = self.dcp if layer.spec.dcp_sharded else 1
-        size = caches[0].shape[2] * ratio * ranks  # the planner may have enlarged the blocks
+        # Tokens per block, taken from the tensor because vLLM's planner may have enlarged the spec's block size.
+        size = caches[0].shape[2] * ratio * ranks
 
         first = extra = 0
         if layer.manager_cls is managers.SlidingWindowManager:
@@ -236,11 +245,14 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
 
         read, written = (np.arange(*ends) for ends in ((first, good.start), (good.start, end)))
         read, written = (tokens[(tokens + 1) % ratio == 0] for tokens in (read, written))
-        read = read[(read >= first + extra) | (row[read // size] > 0)]  # vLLM's own hits may lack the extra tokens
+        # After a hit in vLLM's own prefix cache, a window's `extra_retained_tokens` may be in null blocks. Do not
+        # verify those tokens.
+        read = read[(read >= first + extra) | (row[read // size] > 0)]
         assert row[written // size].all()
 
         def cells(tokens, rank):
-            """A rank's tokens, and their index in its cache (vLLM 0.36, ``v1/worker/gpu/block_table.py:404``)."""
+            """Return the tokens that `rank` stores under decode context parallelism, and their index into its KV cache
+            (vLLM 0.36, ``v1/worker/gpu/block_table.py:404``)."""
             tokens = tokens[tokens % size // ratio // self.interleave % ranks == rank % ranks]
             rounds, rest = np.divmod(tokens % size // ratio, self.interleave * ranks)
             return tokens, (row[tokens // size], slice(None), rounds * self.interleave + rest % self.interleave)
@@ -252,12 +264,13 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
             cache[where] = self._content(name, np.where(tokens < good.stop, hashes[tokens], REJECTED))
 
     def _recur(self, name, row, sequence, start, tokens, drafts, *, is_new):
-        """Run a recurrent layer. Each draft's state gets its own block; a state at a block's end is copied there."""
+        """Simulate a recurrent (Mamba) layer: verify the previous state, and write the new states. The state after each
+        draft token gets its own block. A state at a block boundary is copied into the block that ends there."""
         size = self.layers[name].spec.block_size
         running = start + tokens - drafts
         index = (start + tokens - 1) // size
         for rank, cache in enumerate(self.cache[name]):
-            hashes = sequence.hashes + rank  # each rank has other heads
+            hashes = sequence.hashes + rank  # ranks hold different heads, so their states must differ
             if start:
                 source = row[(start - 1) // size] if is_new else sequence.state_blocks[name]
                 self._check(name, cache[[source], :, 0], hashes[[start - 1]], [start - 1])
@@ -275,7 +288,7 @@ class CheckedModelVllm(real_scheduler.RealSchedulerVllm):
             self.exported_states += 1
 
     def _content(self, name, hashes):
-        """The expected bytes of a layer for these prefix hashes, as ``[tokens, heads, bytes]``."""
+        """The expected KV cache bytes of layer `name`, given each token's prefix hash: ``[tokens, heads, bytes]``."""
         _, heads, _, size = self.cache[name][0].shape
         cells = np.arange(heads * size).reshape(heads, size) + 4096 * list(self.layers).index(name) + 1
         return (hashes[:, None, None] * (cells * 2654435761 % 65521 + 1) % 1_000_003).astype(np.uint8)

@@ -12,7 +12,7 @@ from kvmesh.engines.vllm.messages import WorkerCacheSpec
 
 
 class FullAttentionSpec(Fields):
-    """A stub. The connector identifies vLLM's cache specs by class name."""
+    """A stub of vLLM's spec of full attention. It has vLLM's class name, by which the connector identifies specs."""
 
 
 class SlidingWindowSpec(Fields):

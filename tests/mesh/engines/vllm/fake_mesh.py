@@ -22,7 +22,8 @@ from kvmesh.transport.errors import AgentUnavailableError, LeaseError
 
 
 class FakeMesh:
-    """The methods of `kvmesh.Mesh` that the connector calls, over a dict that all engines share."""
+    """A dict-backed fake of `kvmesh.Mesh`, with the methods that the vLLM connector calls. A test's
+    engines share one instance."""
 
     def __init__(self, rng: random.Random | None = None) -> None:
         self.socket = "nowhere"
@@ -32,13 +33,14 @@ class FakeMesh:
         self.chunks: dict[bytes, torch.Tensor] = {}
         self.spaces: dict[bytes, Namespace] = {}
         self.fault_rate = 0.0
-        """The probability that a get has a random fault."""
+        """The probability that a call to `get` suffers a randomly chosen fault (see `faults`)."""
         self.faults: list[str] = []
-        """The faults of the next gets: "short" (half the chunks), "gone" (agent lost midway) or "lease" (expired)."""
+        """Faults to inject, one per upcoming call to `get`: "short" returns half the chunks, "gone" loses the agent
+        midway, and "lease" raises `LeaseError` when the chunks are released."""
         self.lookup_gate = threading.Event()
         """Lookups block while this event is cleared."""
         self.put_gate = threading.Event()
-        """Puts block while this event is cleared."""
+        """Calls to `put` block while this event is cleared."""
         self.lookup_gate.set()
         self.put_gate.set()
         self.gets: list[tuple[bytes, ...]] = []
@@ -48,7 +50,7 @@ class FakeMesh:
         self.puts: list[bytes] = []
         self.ttls: dict[bytes, float | None] = {}
         self.loads: list[int] = []
-        """The queued tokens in each of the engine's load reports."""
+        """The engine's queue length, in tokens, at each call to `tell_load`."""
         self.serves_all: bool | None = None
         self.kept: list[tuple[tuple[bytes, ...], float | None, str]] = []
         self._rng = rng or random.Random(0)
@@ -92,7 +94,7 @@ class FakeMesh:
         return held
 
     def _end_handover(self, _node, _handover_id, _end):
-        """Does nothing, like an agent of a release without handover signals."""
+        """Drop the notice that a disaggregated prefill has ended, as the real client does if its agent is too old."""
 
     def _handover_signals(self, _node, _cursor, _wait_s):
         return Signals("unsupported")
@@ -106,7 +108,7 @@ class FakeMesh:
         self.keep(chain.needed(), keep_s, until_used=until_used, label=label)
 
     def _report_waiting(self, chains):
-        """Does nothing: the fake never evicts."""
+        """Ignore the report of the chunks that queued requests need: the fake never evicts chunks."""
 
     def start_pinning(self, *paths: Any) -> None:
         """Does nothing: the fake's chunks stay in pageable memory."""
@@ -126,13 +128,13 @@ class FakeMesh:
         return len(chain)
 
     def changes(self, keys: Sequence[bytes]) -> None:
-        """Returns at once, like a responsive agent."""
+        """Stands in for polling the agent for cache changes. Returns at once, so the agent appears responsive."""
 
     def _model_spaces(self, model: str, revision: str) -> list[dict[str, Any]]:
         return [describe(space) | {"shard": list(space.shard)} for space in list(self.spaces.values())]
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Does nothing: the fake has no connection to an agent."""
 
 
 class _Hit:
@@ -155,7 +157,7 @@ class _Hit:
             raise LeaseError("the lease has run out")
 
     def close(self) -> None:
-        """Does nothing: the fake has no leases."""
+        """Does nothing: unlike a real hit, the fake holds no read leases on its chunks."""
 
     def _verify_ahead(self) -> None:
         """Does nothing: the fake has no checksums."""

@@ -1,4 +1,4 @@
-"""The KV caches of much-served open models, as vLLM 0.35's model code declares them, with few layers and small heads.
+"""The KV cache specs of popular open models, as vLLM 0.35's model code declares them, with few layers and small heads.
 
 Block sizes and windows are scaled down. Sources, in vLLM: ``model_executor/models/deepseek_v2.py`` (indexer),
 ``v1/attention/backends/mla/sparse_swa.py`` and ``models/deepseek_v4/`` (windows, compression, replay),
@@ -13,7 +13,7 @@ from vllm.v1.kv_cache_interface import AttentionSpec, MambaSpec, MLAAttentionSpe
 
 BF16, U8 = torch.bfloat16, torch.uint8
 DRAFTS = 3
-"""Draft tokens in a step."""
+"""The number of draft tokens per step in speculative decoding."""
 full = managers.FullAttentionManager.layer_config
 
 
@@ -22,10 +22,10 @@ class Family:
     layers: list
     layout: str = "LBNHC"
     draft: object = None
-    """The layer of the family's usual draft model. By default, a copy of the model's last layer."""
+    """The layer config of the draft model for speculative decoding. None means a copy of the model's last layer."""
 
     modules_max: int = 3
-    """The largest number of multi-token prediction (MTP) modules."""
+    """The largest number of multi-token prediction (MTP) modules to test this model family with."""
 
     def with_draft(self, ahead):
         """Add a draft layer with a lookahead of `ahead` tokens, and adjust the other layers as vLLM does."""
@@ -70,7 +70,7 @@ def deepseek_v4(*, replays):
     packed = {"alignment": 72, "state_content_bytes": 40}
     return [
         window(mla(32, U8, 8, **packed), 12, bounded_replay=replays),
-        window(mla(16, torch.float32, 4), 8, rebuilt_by_replay=replays),  # the compressor's states
+        window(mla(16, torch.float32, 4), 8, rebuilt_by_replay=replays),  # states of DeepSeek V4's KV compressor
         full(mla(32, U8, 32, tokens_per_state=4, **packed)),
         indexer(12, U8, block=32, tokens_per_state=4, alignment=72),
         full(mla(32, U8, 32, tokens_per_state=16, **packed)),

@@ -32,7 +32,8 @@ def text(tokens, seed=0):
 
 
 def traffic(start, fake_mesh, family, seed, **how):
-    """Run chats that move between two small engines, while some loads fail. Returns the engines."""
+    """Run random multi-turn chats on two engines with small KV caches, with preemptions and failing KV loads. Each turn
+    goes to a random engine. Returns the engines."""
     rng = random.Random(seed)
     probe = start(family, **how)
     blocks = sum(-(-400 // group.block_size) for group in probe.scheduler.kv_cache_config.kv_cache_groups[:2]) + 24

@@ -22,7 +22,7 @@ def fake_mesh(rng: random.Random) -> FakeMesh:
 
 @pytest.fixture
 def start(fake_mesh: FakeMesh, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    """A factory of engines that share `fake_mesh`. Their lookup timeout allows for a slow machine."""
+    """A factory of simulated engines that share `fake_mesh`. The cache lookup timeout is raised for slow machines."""
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     engines: list[SimulatedVllm] = []
 

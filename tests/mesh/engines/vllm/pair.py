@@ -8,7 +8,7 @@ from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.support.waiting import wait_until
 
 PAGE = 4096
-"""The bytes that a chunk of these engines takes in an agent's memory."""
+"""The bytes that one KV chunk of a `SimulatedVllm` occupies in an agent's memory: one memory page."""
 
 
 @pytest.fixture(autouse=True)
@@ -19,10 +19,10 @@ def patient(monkeypatch):
 
 
 class Pair:
-    """Two nodes with an engine each."""
+    """A cluster of two real agents, "a" and "b", each with a `SimulatedVllm` engine."""
 
     def __init__(self, agents, a=None, b=None, **how):
-        """`a`, `b`: the settings of each agent. `how`: the arguments of both engines."""
+        """`a`, `b`: the settings of agents "a" and "b". `how`: keyword arguments for both `SimulatedVllm` engines."""
         self.agents = agents
         agents.start("a", **a or {})
         agents.wait_alive(agents.start("b", join=("a",), **b or {}), "a")
@@ -30,7 +30,8 @@ class Pair:
         self.asked = {"a": 0, "b": 0}
 
     def answer(self, engine, tokens, **more):
-        """Run a request, and wait until the other node has indexed its chunks. Returns its row in `explain --last`."""
+        """Run a request on `engine`, and wait until the peer node's cluster index has the saved chunks. Returns the
+        request's record, as listed by ``kvmesh explain --last``."""
         engine.ask(tokens, 1, **more)
         engine.run()
         return self.last_row(engine)
@@ -64,8 +65,8 @@ def sources(row):
 
 
 def hand_over(pair, prompts, **hints):
-    """Send each prompt to both engines at once, as `kvmesh router` does. Returns the decoder's loaded tokens of
-    each."""
+    """Run disaggregated prefill: send each prompt to the prefill engine `pair.a` and the decode engine `pair.b` at
+    once, as ``kvmesh router`` does. Returns the number of tokens that the decode engine loaded for each prompt."""
     handover = Handover(1, node="a", wait_s=20).params()
     requests = [pair.b.ask(prompt, 4, kv_transfer_params=handover | hints) for prompt in prompts]
     for prompt in prompts:

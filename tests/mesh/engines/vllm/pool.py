@@ -1,4 +1,5 @@
-"""The block pool and prefix cache of `SimulatedVllm`, and the kinds of layers that its models have."""
+"""The block pool and prefix cache of `SimulatedVllm`, and its models' layer types: full attention,
+sliding window and recurrent."""
 
 from __future__ import annotations
 
@@ -9,12 +10,13 @@ from typing import Any
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID
 
 BLOCK = 4
-"""The tokens in a block."""
+"""The number of tokens in a KV cache block."""
 
 
 @dataclass(frozen=True)
 class Kind:
-    """Layers of one kind; see `kvmesh.engines.vllm.kinds`."""
+    """A layer type (full attention, sliding window or recurrent) and its KV cache `groups`. `reach`: how many preceding
+    tokens a prefix hit needs; None for all. See `kvmesh.engines.vllm.kinds`."""
 
     groups: tuple[int, ...]
     reach: int | None = None
@@ -33,14 +35,15 @@ class Pool:
 
     block_tokens = BLOCK
     state_tokens = BLOCK
-    """The block size of recurrent layers."""
+    """The block size of recurrent layers, in tokens."""
 
     def __init__(self, size: int, shares: bool, kinds: Sequence[Kind]) -> None:
         self.used = [1] + [0] * (size - 1)
         self.shares = shares
         self.kinds = {group: kind for kind in kinds for group in kind.groups}
         self.new: set[int] = set()
-        """Blocks that this step fills: no other request may begin with the states in them."""
+        """The blocks that entered the prefix cache in the current step. Their recurrent states are not computed yet, so
+        no other request may resume from them."""
         self._content: dict[tuple[int, tuple[int, ...]], int] = {}
         self._order = list(range(size))
         self.protected: set[int] = set()
@@ -62,7 +65,8 @@ class Pool:
             self._order.append(block)
 
     def is_cached(self, block: int, request: Any, tokens: int) -> bool:
-        return any(row[tokens // BLOCK - 1] == block for row in request.rows)  # a state is cached in its own step
+        # The block table is enough to check: a recurrent state enters the prefix cache in the step that computes it.
+        return any(row[tokens // BLOCK - 1] == block for row in request.rows)
 
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
         assert NULL_BLOCK_ID not in blocks
@@ -108,7 +112,7 @@ class Pool:
                     self.new.add(row[index])
 
     def _find(self, tokens: Sequence[int]) -> list[list[int]]:
-        """For each group, the blocks of the longest cached prefix of `tokens` that excludes the last token."""
+        """For each KV cache group, the block ids of the longest cached prefix of ``tokens[:-1]``."""
         ends = range(BLOCK, len(tokens), BLOCK)
         prefixes = [tuple(tokens[:end]) for end in ends]
         cached = [
@@ -124,25 +128,28 @@ class Pool:
         return [[] for _ in self.kinds]
 
     def _first_needed(self, group: int, tokens: int) -> int:
-        """The index of the first block that a group still reads after `tokens` tokens."""
+        """The index of the first block that a KV cache group still needs once `tokens` tokens are computed."""
         reach = self.kinds[group].reach
         return 0 if reach is None else max(0, tokens - reach) // BLOCK
 
     def _trimmed(self, group: int, tokens: int, row: Sequence[int]) -> list[int]:
-        """`row`, with null blocks in place of those that are not read after `tokens` tokens."""
+        """The block table `row`, with null blocks replacing the blocks that the KV cache group does not need once
+        `tokens` tokens are computed."""
         first = min(self._first_needed(group, tokens), len(row))
         return [NULL_BLOCK_ID] * first + list(row[first:])
 
     # --- the blocks of a request -------------------------------------------------------------------------------------
     def cached_prefix(self, request: Any) -> tuple[int, list[list[int]]] | None:
-        """The tokens and blocks of a request's prefix cache hit. None if this step has yet to compute its state."""
+        """A request's prefix cache hit: its length in tokens, and its block ids for each KV cache group. None if the
+        hit ends in a recurrent state that the current step has yet to compute."""
         rows = self._find(request.all_token_ids)
         if any(kind.is_state and rows[group] and rows[group][-1] in self.new for group, kind in self.kinds.items()):
             return None
         return len(rows[0]) * BLOCK, rows
 
     def admit(self, request: Any, cached: list[list[int]], cached_tokens: int, load_tokens: int) -> bool:
-        """Give a request its `cached` blocks, and blocks for its load. On False, the caller must free the request."""
+        """Give a request the `cached` blocks of its prefix cache hit, and allocate blocks for the tokens that the
+        connector will load. Returns False if too few blocks are free; the caller must then free the request."""
         end = cached_tokens + load_tokens
         request.rows = [self._trimmed(group, end, row) for group, row in enumerate(cached)]
         self._ref(request.blocks)
@@ -154,7 +161,8 @@ class Pool:
         return True
 
     def grow(self, request: Any, tokens: int) -> bool:
-        """Free the blocks that a request is done with, and allocate those for `tokens` tokens if enough are free."""
+        """Free the request's blocks that no later token needs, then extend its block tables to cover `tokens` tokens.
+        Returns False if too few blocks are free."""
         processed = request.num_computed_tokens - request.num_in_flight_tokens
         old = request.blocks
         request.rows = [self._trimmed(group, processed, row) for group, row in enumerate(request.rows)]
@@ -169,7 +177,7 @@ class Pool:
         return True
 
     def end_load(self, request: Any) -> None:
-        """Cache the blocks that a request's load has filled, and free the others."""
+        """After a KV load, add the filled blocks to the prefix cache, and free the request's unfilled blocks."""
         filled = request.num_computed_tokens // BLOCK
         self._unref([block for row in request.rows for block in row[filled:]])
         request.rows = [row[:filled] for row in request.rows]
@@ -179,7 +187,8 @@ class Pool:
         self._unref(request.blocks)
 
     def _extend(self, request: Any, tokens: int, *, loads: bool = False) -> None:
-        """Allocate blocks up to `tokens`. A recurrent state gets one, and a load only those of its last window."""
+        """Extend the request's block tables to cover `tokens` tokens. A recurrent group gets only the last block. With
+        `loads`, a sliding-window group gets only the blocks of the last window. Null blocks fill the gaps."""
         end = -(-tokens // BLOCK)
         for group, row in enumerate(request.rows):
             first = end - 1 if self.kinds[group].is_state else self._first_needed(group, tokens) if loads else len(row)

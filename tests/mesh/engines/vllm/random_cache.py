@@ -1,4 +1,4 @@
-"""`RealSchedulerVllm` with one worker, whose KV cache holds random numbers that only loads overwrite.
+"""`RealSchedulerVllm` with one worker, whose KV cache holds random numbers. Only the connector's loads write to it.
 
 Unlike `checked_model`, this module also works with releases of vLLM before 0.35.
 """
@@ -19,7 +19,8 @@ class RandomCacheVllm(real_scheduler.RealSchedulerVllm):
     """An engine that records each request's blocks, so that tests can compare them with another engine's."""
 
     def __init__(self, folder, transfer, *, windows=False, blocks=40, **arguments):
-        """`windows`: add sliding-window layers, which share the memory of the others. `arguments`: for `EngineArgs`."""
+        """`windows`: add sliding-window layers, which share the full-attention layers' tensors. `arguments`: passed to
+        vLLM's `EngineArgs`."""
         arguments = {"dtype": "float32", "block_size": BLOCK, "max_model_len": 512} | arguments
         config = real_scheduler.engine_config(folder, transfer, LAYERS + WINDOW_LAYERS, **arguments)
         config.cache_config.num_gpu_blocks = blocks
@@ -31,7 +32,7 @@ class RandomCacheVllm(real_scheduler.RealSchedulerVllm):
         super().__init__(config, cache_config, [(config, cache_config, self.cache)])
 
         self.held = {}
-        """For each request, its blocks of full attention."""
+        """For each request id, the block ids of its full-attention layers. Kept after the request ends."""
         self.window = {}
         """For each request, every sliding-window block that it has had, by index in its block table."""
         self.given_up = {}
@@ -54,9 +55,10 @@ class RandomCacheVllm(real_scheduler.RealSchedulerVllm):
 
 
 def _cache_config(blocks, *, windows):
-    """One KV cache group of full attention, and with `windows` one of sliding windows, for the installed vLLM."""
+    """A `KVCacheConfig` in the installed vLLM's format, with a full-attention group and, if `windows` is set, a
+    sliding-window group."""
     form = {"block_size": BLOCK, "num_kv_heads": 2, "head_size": 8, "dtype": torch.float32}
-    if hasattr(interface, "KVCacheLayerConfig"):  # from 0.35 on
+    if hasattr(interface, "KVCacheLayerConfig"):  # vLLM 0.35 or later
         from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager, SlidingWindowManager
 
         layer = FullAttentionManager.layer_config(interface.AttentionSpec(**form))

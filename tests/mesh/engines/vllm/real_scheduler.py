@@ -15,9 +15,10 @@ from vllm.platforms.cpu import CpuPlatform
 
 from tests.mesh.engines.vllm.worker_hooks import after_forward, before_forward
 
-vllm.platforms._current_platform = CpuPlatform()  # vLLM would derive the platform from how it was built
+# Force the CPU platform; otherwise vLLM would choose the platform that its wheel was built for.
+vllm.platforms._current_platform = CpuPlatform()
 
-if True:  # after the platform is set
+if True:  # these imports must come after vLLM's platform is set
     from vllm.config import KVTransferConfig
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
@@ -62,11 +63,12 @@ def mesh_connector(**settings):
 
 
 def engine_config(folder, transfer, layer_names, *, max_model_len, **arguments):
-    """Write a model's config.json into `folder`, and return its `VllmConfig`. `arguments`: those of `EngineArgs`."""
+    """Write a tiny Llama's config.json into `folder`, and return its `VllmConfig`. `arguments` go to `EngineArgs`."""
     positions = max(CONFIG["max_position_embeddings"], max_model_len)
     (folder / "config.json").write_text(json.dumps(CONFIG | {"max_position_embeddings": positions}))
 
-    with mock.patch.object(CpuPlatform, "check_and_update_config"):  # that method looks for compiled extensions
+    # Disable `check_and_update_config`, which looks for vLLM's compiled extensions.
+    with mock.patch.object(CpuPlatform, "check_and_update_config"):
         config = EngineArgs(
             model=str(folder), skip_tokenizer_init=True, enforce_eager=True, max_model_len=max_model_len,
             kv_transfer_config=KVTransferConfig(**transfer), **arguments,
@@ -76,7 +78,8 @@ def engine_config(folder, transfer, layer_names, *, max_model_len, **arguments):
 
 
 class RealSchedulerVllm:
-    """vLLM's `scheduler`, and the connector of each of its `workers`. A subclass implements `_run_model`."""
+    """A test engine made of vLLM's real scheduler and one KV connector per worker. Subclasses supply the forward pass
+    in `_run_model`."""
 
     def __init__(self, config, cache_config, worker_caches, *, asynchronous=False, ahead=0, drafts=0):
         """`worker_caches`: each worker's `VllmConfig`, `KVCacheConfig` and tensors by layer. `ahead`: a draft model's
@@ -101,14 +104,14 @@ class RealSchedulerVllm:
             self.scheduler.connector.set_xfer_handshake_metadata_pp_aware({(0, 0): handshake})
 
         kv_cache_utils.init_none_hash(_digest)
-        lookahead = [ahead] if ahead else []  # vLLM 0.32 lacks this parameter
+        lookahead = [ahead] if ahead else []  # vLLM 0.32's block hasher takes no lookahead argument
         self._hasher = kv_cache_utils.get_request_block_hasher(hash_block, _digest, *lookahead)
 
         self.requests = {}
         self.responses = {}
         """The ``kv_transfer_params`` of each finished request's response, by request id."""
         self.short_loads = 0
-        """The number of steps that reported a failed or partial load."""
+        """The number of engine steps in which the connector reported a failed or partial KV load."""
         self._output = None
 
     def add(self, name, prompt, answer_tokens, params=None):
@@ -139,7 +142,8 @@ class RealSchedulerVllm:
             worker.shutdown()
 
     def _prepare_cache(self, plan):
-        """Do what a worker does to its KV cache before it calls the step's first connector hook."""
+        """Lets subclasses change the KV cache, for example copy blocks, before the step's first
+        worker-side connector hook."""
 
     def _run_model(self, plan):
         """Run the forward pass. Returns the sampled tokens of each scheduled request."""

@@ -1,7 +1,8 @@
-"""KV caches with the layers, block sizes and widths of real models, under vLLM's planner and scheduler.
+"""KV caches with the layer counts, block sizes and head sizes of real models, under vLLM's planner and scheduler.
 
-They are those of one GPU, or one data-parallel rank. Sources: the models' config.json, and in vLLM
-``models/deepseek_v4/`` and ``model_executor/models/deepseek_v2.py`` for the fp8 formats. Nothing is computed or copied.
+The sizes are for one GPU, or one data-parallel rank. Sources: the models' config.json, and in vLLM
+``models/deepseek_v4/`` and ``model_executor/models/deepseek_v2.py`` for the fp8 formats. No KV data is
+computed or copied.
 """
 
 import mmap
@@ -65,7 +66,7 @@ MODELS = {
 
 
 def _untouched(size_bytes, _device):
-    """A cache that takes no memory, however large it is."""
+    """Allocate a KV cache buffer as an anonymous mapping, which takes no RAM until it is written."""
     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE
     return torch.frombuffer(mmap.mmap(-1, size_bytes, flags), dtype=torch.int8)
 
@@ -77,7 +78,7 @@ class SizeOnlyMesh(FakeMesh):
         super().__init__()
         self.arena_bytes = 1 << 40
         self.used = set()
-        """The keys that were saved, or that a request has reported as needed."""
+        """The keys of all chunks that the engine has saved, or has reported as needed by a request."""
 
     def report_request(self, space, chains, *, checkpoints, **report):
         self.used.update(*(chain.needed() for chain in map(RequestChain, chains, checkpoints)))
@@ -103,7 +104,8 @@ class _EmptyHit(_Hit):
 
 
 class RealSizeVllm(CheckedModelVllm):
-    """One engine with steps of 2,048 tokens. `model`: a name in `MODELS`, or a `Family`."""
+    """A test engine with a real model's KV cache sizes and a default budget of 2,048 tokens per step. `model`: a name
+    in `MODELS`, or a `Family`."""
 
     tokens_max = TOKENS_MAX
 
@@ -119,13 +121,13 @@ class RealSizeVllm(CheckedModelVllm):
             cache.write = lambda *_: bool
 
     def own_hit(self, prompt):
-        """The tokens of a prompt that vLLM's own prefix cache has."""
+        """The length, in tokens, of the prompt's hit in vLLM's own prefix cache."""
         parameters = real_scheduler.SamplingParams(max_tokens=1)
         request = real_scheduler.Request("probe", prompt, parameters, None, block_hasher=self._hasher)
         return self.scheduler.kv_cache_manager.get_computed_blocks(request)[1]
 
     def hit_bytes(self, tokens):
-        """The bytes that a full hit of a prompt of `tokens` tokens loads."""
+        """The bytes of KV cache that the connector loads for a fully cached prompt of `tokens` tokens."""
         size = self.scheduler.connector._chunk_tokens()
         return sum(
             space_of(cache, "m", "r", "", size).chunk_bytes * len(cache.window.needed_chunks(tokens // size, size))
@@ -133,14 +135,16 @@ class RealSizeVllm(CheckedModelVllm):
         )
 
     def chat(self, prompt, answer_tokens=1):
-        """Returns the loaded tokens, and the prompt with its answer."""
+        """Run a request to completion. Returns the number of tokens that the connector loaded, and the token ids of the
+        prompt and the response."""
         before = self.loaded_tokens
         request = self.ask(prompt, answer_tokens)
         self.run()
         return self.loaded_tokens - before, list(request.all_token_ids)
 
     def step(self):
-        """Run a step and wait for its saves, since a real step takes longer than the saves of the one before."""
+        """Run an engine step, then wait for the connector's KV saves. A real forward pass is slow enough for the
+        previous step's saves to finish; the fake one is not."""
         super().step()
         worker = self.workers[0]._worker_side.worker
         until = time.monotonic() + 10

@@ -1,7 +1,7 @@
-"""Every input of a vLLM request, by whether it changes the KV cache. `test_request_inputs` fails on an unlisted one.
+"""Classifies every input of a vLLM request by whether it changes the KV cache.
 
-If a new input changes the cache, add it to the chunk keys or to `kvmesh.engines.vllm.scheduler.sharing_rules`, and
-record that here.
+`test_request_inputs` fails if vLLM has an input that is not listed here. If a new input changes the KV cache, add it to
+the chunk keys or to `kvmesh.engines.vllm.scheduler.sharing_rules`, and record that here.
 """
 
 TRANSFER_PARAMS_THAT_CHANGE = {
@@ -26,8 +26,8 @@ ec_transfer_params kv_cache_report_mode
 diffusion_canvas_length diffusion_constrained diffusion_max_steps diffusion_pinned diffusion_seed_canvas
 ngram_size whitelist_token_ids window_size no_repeat_ngram_size eos_token_id max_page_tokens page_token_id <name>
 """
-"""The arguments of diffusion models and logits processors only affect sampling. ``<name>`` stands for a key that vLLM
-reads from a variable called ``name``."""
+"""Keys of ``extra_args`` that do not change the KV cache; the listed options of diffusion models and logits processors
+only affect sampling. ``<name>`` stands for a key that vLLM reads from a variable called ``name``."""
 
 FIELDS_THAT_CHANGE = {
     **dict.fromkeys(
@@ -52,4 +52,5 @@ drop_stale_output num_in_flight_tokens next_decode_eligible_step last_sched_seq 
 num_nans_in_logits prefill_stats spec_decode_metrics block_hashes _block_hasher has_failed_kv_load
 skip_reading_prefix_cache shared_prefix_boundary prefix_cache_hit_limit mrope_position_delta
 """
-"""`mrope_position_delta` is what a prefill engine reports of its media, not what a client sends."""
+"""Fields of vLLM's `Request` that do not change the KV cache. The field `mrope_position_delta` is an output that a
+prefill engine derives from the request's media, unlike the client's ``kv_transfer_params`` key of the same name."""

@@ -36,12 +36,12 @@ from tests.mesh.engines.vllm.pool import BLOCK, PLAIN, Kind, Pool
 
 LAYERS, HEADS, HEAD_DIM = 2, 4, 2
 CHUNK = 2 * BLOCK
-"""The tokens in a chunk."""
+"""The number of tokens in a chunk, the unit in which kvmesh stores KV cache."""
 PRIME = 65_521
 
 Specs = dict[CacheId, WorkerCacheSpec]
 Pages = list[dict[int, PagedCache]]
-"""For each worker, its paged cache for each kind of layers."""
+"""For each worker, one `PagedCache` per layer type (such as full attention or sliding window), by the type's index."""
 
 
 class InjectedError(Exception):
@@ -64,7 +64,7 @@ class Request:
     """The request's block ids, for each KV cache group."""
     state: str = "waiting"
     loaded_tokens: int = 0
-    """The tokens that were loaded successfully, summed over all of the request's loads."""
+    """The number of tokens whose KV cache the connector loaded successfully, summed over the request's loads."""
     load_from: int = 0
     offers: int = 0
     session_id: str | None = None
@@ -88,12 +88,13 @@ class Request:
 
     @property
     def hit(self) -> float:
-        """The share of the prompt that was loaded."""
+        """The request's hit rate: the fraction of its prompt tokens that the connector loaded."""
         return self.loaded_tokens / self.num_prompt_tokens
 
 
 class SimulatedVllm:
-    """An engine with `tp` workers in each of its pipeline `stages`. `planner` is the connector's scheduler side."""
+    """A simulated vLLM engine with `stages` pipeline stages of `tp` tensor-parallel workers each. Its attribute
+    `planner` is the connector's scheduler side."""
 
     chunk_tokens = CHUNK
     _pause_after_idle_step_s = 0.0005
@@ -132,7 +133,7 @@ class SimulatedVllm:
         self._model_heads = heads
         self._head_dim = head_dim
 
-        blocks += 1  # the null block
+        blocks += 1  # vLLM reserves block 0 as the null block
         self.pool = self._make_pool(blocks, shares, kinds)
         self.specs, pages = self._make_caches(blocks, kinds)
         self.link, *worker_links = self._make_links(1 + len(pages))
@@ -200,7 +201,8 @@ class SimulatedVllm:
         return MeshConnectorScheduler(self.lookups, self.pool, [*self.specs.values()], settings, **options)
 
     def _make_links(self, count: int) -> list[AgentLink]:
-        clock = itertools.count(0.0, 60.0)  # skips the pause before reconnecting to a lost agent
+        # This fake clock jumps 60 s per call, so `AgentLink` reconnects to a lost agent without a delay.
+        clock = itertools.count(0.0, 60.0)
         return [AgentLink(lambda: self.mesh, clock=lambda: next(clock))] * count
 
     # --- the interface for tests -------------------------------------------------------------------------------------
@@ -224,7 +226,7 @@ class SimulatedVllm:
         return request
 
     def wait_lookups(self) -> None:
-        """Wait for the lookups of all requests, so that the requests are admitted in their order of arrival."""
+        """Wait until every request's cache lookup has finished, so that requests are admitted in order of arrival."""
         for tracker in self.planner._requests.values():
             assert tracker.lookup is not None
             assert tracker.lookup.done.wait(10)
@@ -248,7 +250,8 @@ class SimulatedVllm:
             assert time.monotonic() < deadline, f"{self.requests} {self.planner.has_active_saves}"
 
     def set_in_planner(self, name: str, value: object) -> None:
-        """Replace an attribute, such as the clock, in the scheduler side and in each of its parts that has it."""
+        """Replace an attribute, such as the clock, on the connector's scheduler side and on each of its helper objects
+        that has the attribute."""
         for part in (self.planner, self.planner._loads, self.planner._request_lookups, self.planner._reporter):
             if hasattr(part, name):
                 setattr(part, name, value)
@@ -309,7 +312,8 @@ class SimulatedVllm:
         return scheduled
 
     def _step_tokens(self, request: Request, budget: int) -> int:
-        """The tokens to compute in a step. With recurrent layers it ends at a block boundary, whose state is cached."""
+        """The number of the request's tokens to compute in this step. With recurrent layers, steps are cut at block
+        boundaries, where the recurrent state can be cached."""
         start = request.num_computed_tokens
         end = min(start + budget, request.num_tokens)
         if any(kind.is_state for kind in self.pool.kinds.values()):
@@ -328,7 +332,8 @@ class SimulatedVllm:
         return [(group, request.rows[group][end // size - 1], end) for group in groups]
 
     def _admit(self, request: Request, budget: int) -> int | None:
-        """Start a waiting request, or its load. Returns the tokens to compute in this step; None if it must wait."""
+        """Schedule a waiting request, or start loading its KV cache. Returns the number of tokens to compute in this
+        step, or None if the request cannot run yet."""
         if not request.num_computed_tokens:
             if (prefix := self.pool.cached_prefix(request)) is None:
                 return None
@@ -349,13 +354,14 @@ class SimulatedVllm:
                 request.offers += 1
                 request.state = "loading"
                 request.load_from = computed
-                with contextlib.suppress(InjectedError):  # the connector logs what a hook raises, and vLLM continues
+                # The real connector catches and logs exceptions in its hooks, so vLLM continues.
+                with contextlib.suppress(InjectedError):
                     self.planner.update_state_after_alloc(request, request.rows, load)
                 return None
 
         tokens = self._step_tokens(request, budget)
         if not self.pool.grow(request, request.num_computed_tokens + tokens):
-            return None  # a loaded request keeps its blocks while it waits
+            return None  # too few free blocks; the request waits, and keeps any blocks that it has loaded
         request.state = "running"
         return tokens
 
@@ -373,7 +379,8 @@ class SimulatedVllm:
     def _end(self, request: Request) -> None:
         self.planner.request_finished(request, request.rows)
         self._finished.add(request.request_id)
-        if request.state != "loading":  # a loading request is freed once every worker has reported its load
+        # During a KV load, the request's blocks stay allocated until every worker has reported the load's end.
+        if request.state != "loading":
             self.pool.free_request(request)
             del self.requests[request.request_id]
         request.state = "over"
@@ -460,7 +467,7 @@ class SimulatedVllm:
 
     # --- the model ---------------------------------------------------------------------------------------------------
     def _forward(self, work: Sequence[tuple[Request, int]]) -> None:
-        """Write the scheduled tokens of each request, and verify the KV cache that they read."""
+        """Write the KV cache of each request's scheduled tokens, and verify the KV cache that those tokens read."""
         for request, tokens in work:
             self.check(request, request.num_computed_tokens - tokens, states=True)
         for request, tokens in work:
@@ -481,7 +488,8 @@ class SimulatedVllm:
                     layer[blocks, :, offsets] = values
 
     def check(self, request: Request, end: int, *, states: bool) -> None:
-        """Verify the cache that is read after a request's first `end` tokens: its recurrent `states`, or the rest."""
+        """Verify the cached data that a request needs to continue after its first `end` tokens: the recurrent states if
+        `states` is set, otherwise the attention layers' KV cache."""
         for group, kind in self.pool.kinds.items():
             if kind.is_state != states or not end:
                 continue

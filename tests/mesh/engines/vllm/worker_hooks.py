@@ -7,7 +7,7 @@ def before_forward(connector, metadata):
 
 
 def after_forward(connector, finished_request_ids):
-    """Returns the fields of vLLM's `KVConnectorOutput`."""
+    """Call the connector hooks that follow a forward pass. Returns the fields of vLLM's `KVConnectorOutput`."""
     connector.start_load_kv(None)
     connector.wait_for_save()
 
