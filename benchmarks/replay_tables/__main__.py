@@ -1,9 +1,9 @@
-"""Generates the tables of seeded replays in docs/performance.md, which also says where to get the traces.
+"""Generates the tables of ``kvmesh replay`` results in docs/performance.md. That page says where to get the traces.
 
     python -m benchmarks.replay_tables --chat TRACE --coding TRACE --write docs/performance.md
     python -m benchmarks.replay_tables --chat TRACE --only disks
 
-The replays run in virtual time, so their results do not depend on the machine's speed or load.
+A replay simulates a cluster in virtual time with a fixed seed, so the machine's speed and load do not affect it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DIRTY: Final = "-dirty"
 
 
 def product_commit(repository: Path = REPOSITORY) -> str:
-    """The last commit that changed the product's code, with the suffix `DIRTY` if that code has uncommitted changes."""
+    """The hash of the last commit to `PRODUCT_FOLDERS`, with the suffix `DIRTY` if they have uncommitted changes."""
 
     def git(*arguments: str) -> str:
         return subprocess.check_output(["git", *arguments, "--", *PRODUCT_FOLDERS], cwd=repository, text=True).strip()
@@ -45,12 +45,13 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Print the chosen tables, and write each into the page as soon as it is complete."""
+    """Print the selected tables. With ``--write``, also put each into that Markdown file as soon as it is complete."""
     parser = _parser()
     flags = parser.parse_args(arguments)
     names = flags.only or list(TABLES)
 
-    # The replays take minutes, so check the traces and the page's markers first.
+    # The replays take minutes, so first check that the trace files exist, and that the Markdown file has each table's
+    # begin and end markers.
     traces = {trace: getattr(flags, trace) for name in names for trace in TABLES[name].traces}
     for trace, path in traces.items():
         if path is None or not path.is_file():

@@ -1,4 +1,4 @@
-"""Renders a table as Markdown, and puts it between its markers in a page."""
+"""Renders a table as Markdown, and inserts it into a docs page between two HTML comments that mark its place."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ END: Final = "<!-- end of the generated table {name} -->"
 
 
 def markdown(rows: Iterable[list[str]], commit: str) -> str:
-    """A table whose header is the first of `rows`, followed by the commit that was replayed."""
+    """A Markdown table with the first of `rows` as its header, and a line that names the measured `commit`."""
     header, *body = rows
     lines = [_line(header), "|---" * len(header) + "|", *map(_line, body)]
     return "\n".join([*lines, "", f"Commit {commit}."])
 
 
 def replace_table(page: str, name: str, table: str) -> str:
-    """The text `page`, with `table` between the markers of `name`. Exits if a marker is missing."""
+    """`page`, with `table` between the `BEGIN` and `END` comments for `name`. Exits if either comment is missing."""
     begin = BEGIN.format(name=name)
     end = END.format(name=name)
 

@@ -1,4 +1,4 @@
-"""Runs ``kvmesh replay`` for the tables. Results are saved, so a replay that several tables show runs once."""
+"""Runs ``kvmesh replay`` and caches its results on disk, so that a replay shared by several tables runs only once."""
 
 from __future__ import annotations
 
@@ -24,12 +24,15 @@ Result = dict[str, Any]
 
 COMMON_FLAGS: Final = "--json --seed 1 --model Llama-3.1-70B"
 CHUNK_TOKENS: Final = {"chat": 512, "coding": 1024}
-"""The tokens per hash id of each trace."""
+"""For each trace, the number of prompt tokens that one entry of a request's ``hash_ids`` (one KV chunk) covers."""
 BATCH_PROMPT_CHUNKS: Final = 32
 
 
 class Replays:
-    """Replays `traces`, by name, and saves the results in `folder`, which must be specific to one version of kvmesh."""
+    """Runs ``kvmesh replay`` on the trace files in `traces` (name -> path), and caches the results in `folder`.
+
+    The cache key does not cover kvmesh's code, so use a separate folder for each commit.
+    """
 
     def __init__(self, traces: Mapping[str, Path], folder: Path) -> None:
         self._traces = traces
@@ -44,7 +47,11 @@ class Replays:
         has_batch_tenant: bool = False,
         new_order: Callable[[], order.EvictionOrder] = order.new_order,
     ) -> Result:
-        """The result of replaying the named trace with `flags`. `new_order` creates the eviction policy."""
+        """Run ``kvmesh replay`` on the named trace with the command-line `flags`, or return the cached result.
+
+        `has_batch_tenant` adds a second tenant's requests (`with_batch_tenant`). `new_order` creates the eviction
+        policy of each simulated node.
+        """
         path = self._traces[trace]
         if has_batch_tenant:
             requests = with_batch_tenant(read_trace(path), CHUNK_TOKENS[trace])
@@ -64,7 +71,7 @@ class Replays:
 
 
 def with_batch_tenant(requests: list[TracedRequest], chunk_tokens: int) -> list[TracedRequest]:
-    """`requests` as the tenant ``interactive``, mixed with a tenant ``batch`` that sends a new prompt each second."""
+    """Assign `requests` to the tenant ``interactive``, and add one unique prompt a second from a tenant ``batch``."""
     mixed = [msgspec.structs.replace(request, tenant="interactive") for request in requests]
 
     arrivals_ms = range(int(requests[0].timestamp), int(requests[-1].timestamp), 1000)
@@ -77,7 +84,7 @@ def with_batch_tenant(requests: list[TracedRequest], chunk_tokens: int) -> list[
 
 
 def _replay(trace: Path, flags: str) -> str:
-    """Run ``kvmesh replay`` in this process, and return what it prints."""
+    """Run ``kvmesh replay`` in this process, and return its standard output."""
     with contextlib.redirect_stdout(io.StringIO()) as output:
         exit_code = kvmesh(["replay", str(trace), *flags.split()])
 

@@ -1,4 +1,7 @@
-"""The tables: the replays of each, and the figures that it shows. Each function yields a header, then the rows."""
+"""Defines the tables of ``kvmesh replay`` results in docs/performance.md.
+
+Each public function runs the replays of one table, and yields its header row and then its data rows.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ SHORT_MEMORY: Final = "--nodes 8 --capacity-chunks 1500"
 
 
 def disks(replays: Replays) -> Rows:
-    """What a disk and retention hints add to a small memory."""
+    """Hit rate, mean TTFT and disk writes of a small RAM cache, with and without a disk tier and retention hints."""
     cases = {
         "memory only": "",
         "hints on 60 % of turns": "--keep 0.6",
@@ -46,7 +49,10 @@ def policies(replays: Replays) -> Rows:
 
 
 def memory(replays: Replays) -> Rows:
-    """Memory in engine hosts, in cache nodes and in one pool, behind the router and behind round robin."""
+    """Miss rate and mean TTFT by where the cache RAM is: in engine hosts, in cache-only nodes, or in one ideal pool.
+
+    Two rows replace KV-aware routing with round robin.
+    """
     cases = {
         "8 nodes of 1,500": SHORT_MEMORY,
         "8 nodes of 1,500, and 4 cache nodes of 3,000": f"{SHORT_MEMORY} --cache-nodes 4 --cache-chunks 3000",
@@ -60,14 +66,15 @@ def memory(replays: Replays) -> Rows:
         result = replays.run("coding", flags)
         yield [name, _percent(1 - result["hit_rate"]), _mean_ttft(result), _spill_rate(result)]
 
-    # This node prefills as fast as eight together, so its TTFT is not comparable.
+    # The ideal pool is one node with the RAM and prefill throughput of eight. It prefills each prompt eight times as
+    # fast, so its TTFT is not comparable and is left out.
     pooled = replays.run("coding", f"--nodes 1 --capacity-chunks 24000 --prefill {8 * PREFILL_TOKENS_PER_S}")
     yield ["one pooled cache of 24,000", _percent(1 - pooled["hit_rate"]), "", ""]
     yield ["an unbounded cache", _percent(1 - pooled["unbounded_hit_rate"]), "", ""]
 
 
 def quotas(replays: Replays) -> Rows:
-    """How well quotas protect a tenant from another tenant's batch job."""
+    """The miss rate of an interactive tenant that shares the cache with a batch job, for several per-tenant quotas."""
     cases = {
         "none": "",
         "90 % for the coding agents, 10 % for the batch job": "--quota interactive=90% --quota batch=10%",
@@ -92,7 +99,7 @@ def eviction(replays: Replays) -> Rows:
 
 
 class Table(NamedTuple):
-    """A table's function, and the names of the traces that it replays."""
+    """One generated table: the function that yields its rows, and the names of the request traces that it needs."""
 
     rows: Callable[[Replays], Rows]
     traces: tuple[str, ...]
@@ -120,7 +127,7 @@ def _mean_ttft(result: Result) -> str:
 
 
 def _spill_rate(result: Result) -> str:
-    """The mean bandwidth into one cache node; empty without cache nodes."""
+    """The mean GB/s of KV cache that engine hosts offload to each cache-only node; empty if there is no such node."""
     if not result["cache_nodes"]:
         return ""
 

@@ -1,8 +1,9 @@
-"""An ablation of the routing rule: ``python -m benchmarks.router.routing_terms CODING_TRACE CHAT_TRACE``.
+"""An ablation of the router's scoring function: ``python -m benchmarks.router.routing_terms CODING_TRACE CHAT_TRACE``.
 
-It replays the start of both traces (`kvmesh replay`) on 8 and 64 nodes, with ample and with short memory: with the
-whole rule, and with one term taken out at a time. The first trace is a coding agent's, with ids of 1,024 tokens. The
-second is Mooncake's conversation trace. Each replay takes about ten seconds.
+It simulates the first requests of both traces (`kvmesh replay`) on 8 and 64 nodes, with large and with small caches.
+It compares TTFT under the default scoring function with TTFT when one term at a time is disabled. The first trace is a
+coding agent's, with one block hash per 1,024 tokens. The second is Mooncake's conversation trace. Each replay takes
+about ten seconds.
 """
 
 from __future__ import annotations
@@ -25,20 +26,21 @@ from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 
 REQUESTS: Final = 3000
 TOKEN_BYTES: Final = 327_680
-"""The KV cache per token of Llama 70B in bfloat16."""
+"""The bytes of KV cache per token of Llama 70B in bfloat16."""
 CHUNK_TOKENS: Final = {"coding": 1024, "chat": 512}
 
 
 class Case(NamedTuple):
-    """A trace, and the cluster that it is replayed on."""
+    """One scenario of the ablation: a request trace, and the size and load of the simulated cluster."""
 
     trace: str
     nodes: int
     memory: str
     chunks: int
-    """The memory of each node, in chunks."""
+    """The capacity of each node's RAM cache, in KV chunks."""
     load: float
-    """See ``kvmesh replay --load``. It assumes an ideal hit rate, so it is lower where memory is short."""
+    """The prefill utilization (0 to 1) at an ideal hit rate, as in ``kvmesh replay --load``. Cases with small caches
+    use a lower value, because their misses add prefill work."""
 
 
 CASES: Final = (
@@ -55,16 +57,16 @@ WITHOUT: Final = {
     "prefill_weight": replace(DEFAULT, prefill_weight=1),
     "moving_queue_weight": replace(DEFAULT, moving_queue_weight=1),
     "scarce_fetch_weight": replace(DEFAULT, scarce_fetch_weight=1),
-    "evicted_share_max": replace(DEFAULT, evicted_share_max=-1),  # memory always counts as short
+    "evicted_share_max": replace(DEFAULT, evicted_share_max=-1),  # the router always assumes cache pressure
     "decode_tokens": replace(DEFAULT, decode_tokens=0),
     "burst_share": replace(DEFAULT, burst_share=inf),
     "tie_fetch_share": replace(DEFAULT, tie_fetch_share=1),
 }
-"""For each term of the rule, the parameters that turn it off."""
+"""For each term of the router's scoring function, the routing parameters with that term disabled."""
 
 
 def ttft_s(requests: list[TracedRequest], case: Case, parameters: RoutingParameters, seeds: range) -> dict[str, float]:
-    """Mean and p90 TTFT, each averaged over the seeds."""
+    """Replay `requests` once per seed, and return the mean and p90 TTFT in seconds, each averaged over the seeds."""
     chunk_tokens = CHUNK_TOKENS[case.trace]
     machine = Machine(
         defaults.PREFILL_TOKENS_PER_S,
@@ -95,7 +97,7 @@ def read_trace(path: Path) -> list[TracedRequest]:
 
 
 def main() -> None:
-    """Print one JSON line for each case and rule."""
+    """Print JSON lines: for each of `CASES`, the TTFT with default routing, then the TTFT ratio of each ablation."""
     parser = argparse.ArgumentParser(description=__doc__)
     for name in CHUNK_TOKENS:
         parser.add_argument(name, type=Path, help=f"the {name} trace")

@@ -14,7 +14,10 @@ PROTECTED_SHARE: Final = 0.8
 
 
 class SegmentedLruOrder:
-    """A new chunk is on probation, and a hit protects it. The protected segment overflows into probation."""
+    """Segmented LRU: new chunks enter the probationary segment, which is evicted first.
+
+    A hit promotes a chunk to the protected segment. When that is full, its least recently used chunk is demoted.
+    """
 
     def __init__(self) -> None:
         self._probation: OrderedDict[Chunk, None] = OrderedDict()
