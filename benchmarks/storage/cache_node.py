@@ -23,7 +23,7 @@ SPACE = space(4 << 20)
 MEMORY_CHUNKS = 64
 PROMPT_CHUNKS = 4
 PROMPTS = 3 * 2 * MEMORY_CHUNKS // PROMPT_CHUNKS
-"""The number of prompts in the working set, sized to three times the total RAM cache of the two ordinary agents."""
+"""The number of prompts in the working set: three times the two agents' RAM cache, not counting the cache node."""
 PUT_BYTES_PER_S = 400e6
 """The total rate at which the benchmark writes KV cache. Llama 3.1 8B produces this much at 3,000 tokens a second."""
 DEADLINE_S = 0.5

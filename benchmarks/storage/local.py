@@ -1,4 +1,4 @@
-"""How fast an engine stores and reads through its own agent: ``python -m benchmarks.storage.local [--json]``.
+"""Put and get throughput between an engine and its local agent: ``python -m benchmarks.storage.local [--json]``.
 
 `Mesh.put` copies chunks into the agent's shared-memory cache and computes their checksums. `Mesh.get` returns zero-copy
 views, which the engine copies out. The baseline is one plain copy of the same bytes, chunk by chunk. The cache is full

@@ -14,7 +14,7 @@ from tests.sim.process import Kind, Node, Process
 
 
 def static_kind(node: Node, random: Random) -> Membership:
-    """Create a membership for `node` that uses all-to-all pings instead of gossip."""
+    """Create the `StaticMembership` of `node`: a fixed peer list, with failure detection by all-to-all pings."""
     return StaticMembership(node.start.identity, node.start.seeds, head=lambda: _head_of(node), random=random)
 
 

@@ -114,7 +114,10 @@ class History:
         self._evidence = Evidence(self._fleet)
 
     def run(self) -> Counter[str]:
-        """Run the random faults and purges. Return the number of purges by outcome, such as "false success"."""
+        """Run the random faults and purges. Return the number of purges by outcome.
+
+        A "false success" reported completion, although a node that it could have known of still has matching chunks.
+        """
         events = {
             self._start_host: 5,
             self._stop_host: 3,

@@ -108,7 +108,7 @@ class FakeMesh:
         self.keep(chain.needed(), keep_s, until_used=until_used, label=label)
 
     def _report_waiting(self, chains):
-        """Ignore the report of the chunks that queued requests need: the fake never evicts chunks."""
+        """A no-op. A real agent would delay the eviction of these chunks, but the fake never evicts."""
 
     def start_pinning(self, *paths: Any) -> None:
         """Does nothing: the fake's chunks stay in pageable memory."""
