@@ -275,7 +275,9 @@ def _fds() -> set[Resource]:
 
 
 def _shared_memory() -> set[Resource]:
-    return {Resource(SHARED, name, name) for name in os.listdir("/dev/shm")}
+    # LLVM's OpenMP, which conda-forge's torch uses, registers each process here. Forked children leave their entry.
+    names = [name for name in os.listdir("/dev/shm") if not name.startswith("__KMP_REGISTERED_LIB_")]
+    return {Resource(SHARED, name, name) for name in names}
 
 
 def _is_foreign(name: str) -> bool:

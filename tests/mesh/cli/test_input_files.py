@@ -78,7 +78,7 @@ def test_ambiguous_file_is_rejected_unless_format_is_given(tmp_path):
         (gzip.compress(b" " * 20_000), "unpacks to more than"),
         (json.dumps(CHAT) + '\n{"model": "m", "mess', "line 2: invalid JSON"),
         (json.dumps([CHAT, CHAT], indent=1)[:-9], "invalid JSON"),
-        (json.dumps(CHAT) + "\n" + "[" * 5000, "line 2: invalid JSON: it is nested too deeply"),
+        (json.dumps(CHAT) + "\n" + "[" * 50_000, "line 2: invalid JSON: it is nested too deeply"),
     ],
     ids=lambda value: "file" if isinstance(value, bytes) else None,  # gzip writes the time into its header
 )
@@ -146,7 +146,7 @@ def test_replay_treats_same_block_id_after_different_prefixes_as_distinct(tmp_pa
 
 @pytest.mark.parametrize(
     ("text", "said"),
-    [("TIMESTAMP,ContextTokens\n1,2\n", "is CSV: a trace is"), ('{"text": "a"}', "hash_ids"), ("[" * 5000, "nested")],
+    [("TIMESTAMP,ContextTokens\n1,2\n", "is CSV: a trace is"), ('{"text": "a"}', "hash_ids"), ("[" * 50_000, "nested")],
 )
 def test_replay_describes_trace_format_on_error(tmp_path, capsys, text, said):
     assert said in replay(tmp_path, capsys, text)[1]
