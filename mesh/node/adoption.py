@@ -79,8 +79,9 @@ class Adopter:
         self._turn = asyncio.Lock()
         self._through = WriteThrough(store, disk, held)
         self.terms = AdoptedTerms(store, held, self._turn, lambda: self.is_stopping)
-        self._displaced: BoundedDict[Chunk, None] = BoundedDict(DISPLACED_REMEMBERED_MAX)
-        """The victims that were reported last. Offers whose writes overlap expect some of the same victims."""
+        self._displaced: BoundedDict[bytes, None] = BoundedDict(DISPLACED_REMEMBERED_MAX)
+        """The keys of the victims that were reported last. Offers whose writes overlap expect some of the same victims,
+        or one expects a chunk's copy in memory and another its copy on disk."""
 
     async def stop(self) -> None:
         """Decline further offers, and wait for the one in progress."""
@@ -119,6 +120,8 @@ class Adopter:
                     return BoundedAdoptAnswer(is_stopping=True)
 
                 fit, is_through = await self._make_room(query, now)
+                self._forget_displaced(fit.victims)
+
                 offered = list(self.terms.within_shares(query.chunks[: fit.chunks], page_aligned(query.chunk_bytes)))
                 new = await self._adopt_chunks(query, offered, now)
                 count = self._held.prefix_length([chunk.key for chunk in offered])
@@ -187,13 +190,19 @@ class Adopter:
             answer.free_bytes = self._store.extents.free_bytes + self._order.second_copy_bytes
             answer.coldest_idle_s = coldest_idle_s(self._store)
 
+    def _forget_displaced(self, victims: Iterable[Chunk]) -> None:
+        """A chunk that has been cached again since it was reported can be lost a second time."""
+        for chunk in victims:
+            if self._held.get(chunk.key):
+                self._displaced.pop(chunk.key, None)
+
     def _report_displaced(self, answer: BoundedAdoptAnswer, victims: Iterable[Chunk]) -> None:
         """Count the expected victims of an offer that no node has any more."""
         holders = self._disk.cluster.index.holders
         sizes = {}
         for chunk in victims:
-            if not (chunk in self._displaced or chunk.doomed or self._held.get(chunk.key) or holders(chunk.key)):
-                self._displaced.put(chunk, None)
+            if not (chunk.key in self._displaced or chunk.doomed or self._held.get(chunk.key) or holders(chunk.key)):
+                self._displaced.put(chunk.key, None)
                 sizes[chunk.key] = chunk.size_bytes
 
         answer.displaced_chunks = len(sizes)

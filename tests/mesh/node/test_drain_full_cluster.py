@@ -1,5 +1,6 @@
 """With room and time a drain loses nothing, on any node. Without room it loses the coldest chunks."""
 
+import asyncio
 import itertools
 import time
 from dataclasses import replace
@@ -8,6 +9,7 @@ from random import Random
 import pytest
 
 from kvmesh.node import adoption
+from kvmesh.node.write_through import WriteThrough
 from kvmesh.store.spill import Spill
 from kvmesh.transport.errors import CallerError, ProtocolError
 from tests.mesh.cli.fakes import Cli
@@ -231,3 +233,30 @@ def test_command_names_what_peers_have_evicted(start, capsys, monkeypatch):
 
     ran = Cli(capsys, monkeypatch)("drain", "--agent", host.mesh.socket)
     assert "peers had no free space, and evicted 8 colder chunks (64" in ran.err
+
+
+def test_overlapping_offers_report_a_chunk_that_was_in_memory_and_on_disk_once_per_drain(start, agents, monkeypatch):
+    finish = WriteThrough.finish
+
+    async def finish_late(*arguments):
+        await finish(*arguments)
+        await asyncio.sleep(0.1)  # the other offers evict their victims before this one reports its own
+
+    monkeypatch.setattr(WriteThrough, "finish", finish_late)
+    cache = start("cache", (32,), memory=32, is_cache_node=True)
+
+    def reorder_memory():
+        """Memory evicts the disk's second victim prompt first, so different offers evict its two copies."""
+        store = cache.agent.store
+        store.order.evict_first(map(store.get, chain(1, 4)))
+
+    for name in ("first", "second"):  # both drains displace the same keys
+        cache.mesh.delete(list(keys_on([cache])))
+        fill(cache, 32, itertools.count(), age_s=1000)
+        cache.settle()
+        agents.do(reorder_memory)
+
+        leaving = Node(agents, name, (), join=("cache",), memory=32)
+        fill(leaving, 16, SEEDS)
+        assert drain_together([leaving], [cache]).lost
+        leaving.stop()
