@@ -64,7 +64,7 @@ def bare_loops(sources):
     return found
 
 
-@pytest.mark.slow  # it parses all source
+@pytest.mark.long  # it parses all source
 def test_every_background_loop_is_supervised_or_explicitly_exempted():
     paths = [path for folder in ("mesh", "transport", "discovery") for path in (ROOT / folder).rglob("*.py")]
     assert bare_loops({str(path.relative_to(ROOT)): path.read_text() for path in paths}) == UNSUPERVISED.keys()

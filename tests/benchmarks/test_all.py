@@ -83,7 +83,7 @@ def test_from_option_renders_saved_results_without_running_benchmarks(
     assert capsys.readouterr().out == markdown(DOCUMENT) + "\n"
 
 
-@pytest.mark.slow  # a fresh interpreter runs a benchmark
+@pytest.mark.long  # a fresh interpreter runs a benchmark
 def test_run_prints_one_json_document(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(sys, "argv", ["benchmarks", "--json", "--only", "keys", "--rounds", "1"])
     assert main() == 0

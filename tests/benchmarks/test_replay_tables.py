@@ -43,7 +43,7 @@ def flags(tmp_path, page, monkeypatch):
     return [f"--write={page}", *(f"--{name}={path}" for name, path in traces.items())]
 
 
-@pytest.mark.slow  # up to twelve replays
+@pytest.mark.long  # up to twelve replays
 @pytest.mark.parametrize("name", TABLES)
 def test_only_the_chosen_table_is_replaced_and_the_manual_has_its_rows(name, flags, page):
     before = page.read_text()

@@ -475,7 +475,7 @@ def test_disk_is_compared_with_an_unbounded_cache(cached, met):
     assert verdicts(run("kvmesh-disk", "agents-tight", cached), of="kvmesh-disk") == [met]
 
 
-@pytest.mark.slow  # starts two processes
+@pytest.mark.long  # starts two processes
 def test_prediction_counts_only_the_requests_after_the_warm_up(tmp_path):
     common = {"kvmesh_trace": 1, "model": "m", "chunk_tokens": 256, "output_length": 0}
     lines = [

@@ -18,7 +18,7 @@ from tests.deploy.support import DEPLOY, ROOT, environment_of, settings_of, stag
 METADATA = "from setuptools import build_meta; build_meta.prepare_metadata_for_build_wheel('.')"
 
 
-@pytest.mark.slow  # fresh interpreters
+@pytest.mark.long  # fresh interpreters
 def test_sources_copied_into_image_build_and_slim_requirements_omit_torch(tmp_path: Path) -> None:
     for instruction, rest in stages()["build"]:
         *sources, target = rest.split()

@@ -44,7 +44,7 @@ def test_prometheus_config_and_rules_are_valid(tmp_path: Path) -> None:
     promtool("check", "config", tmp_path / "prometheus.yaml")  # also checks the rule files
 
 
-@pytest.mark.slow  # hours of virtual time
+@pytest.mark.long  # hours of virtual time
 def test_alert_rules_pass_promtool_unit_tests() -> None:
     promtool("test", "rules", Path(__file__).parent / "alerts_test.yaml")
 

@@ -78,7 +78,7 @@ def test_stopped_node_is_marked_left_and_ignores_saved_members_if_seeds_change(k
 
 
 @both
-@pytest.mark.slow  # waits for a suspicion timeout
+@pytest.mark.long  # waits for a suspicion timeout
 def test_killed_node_is_marked_failed_and_rejoins_after_restart(kind: str) -> None:
     async def scene(here: GossipCluster) -> None:
         a = await here.start("a", profile=FAST)

@@ -76,7 +76,7 @@ def test_fuzzer_detects_mismatch_between_whole_and_chunked_decoding() -> None:
         checks.in_pieces(Input(Target.STREAM, b"\x02\x81"), random.Random(1), OK)
 
 
-@pytest.mark.slow  # starts two processes
+@pytest.mark.long  # starts two processes
 def test_fuzz_command_prints_summary_and_replay_line() -> None:
     command = [sys.executable, "-m", "tests.fuzz", "--inputs", "3000", "--seed", str(SEED)]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

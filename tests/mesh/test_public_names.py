@@ -39,6 +39,7 @@ def test_public_api_matches_the_expected_list_and_has_docstrings() -> None:
         kvmesh.conect  # type: ignore[attr-defined]  # noqa: B018
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "absent"),
     [

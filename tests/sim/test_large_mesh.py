@@ -63,6 +63,7 @@ class ViewedCluster:
         return sum(isinstance(request, EntriesRequest) for _, _, request in self.asked)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "loss"), [(0, 0.0), (1, 0.05), (2, 0.1)])
 def test_cluster_index_at_capacity_indexes_each_node_completely_or_not_at_all(seed, loss):
     stock = SMALL_SNAPSHOT_COPIES + 1000

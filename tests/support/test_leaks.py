@@ -152,7 +152,7 @@ def inner(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytest.
 
 
 @pytest.mark.parametrize("named", LEAKS)
-@pytest.mark.slow  # the detector waits `SETTLE_S` before it reports a leak
+@pytest.mark.long  # the detector waits `SETTLE_S` before it reports a leak
 def test_a_leak_fails_the_test_that_leaked_and_no_other(inner: pytest.Pytester, named: str) -> None:
     source = LEAKS[named]
     inner.makepyfile(source)

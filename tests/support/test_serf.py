@@ -31,6 +31,7 @@ def test_two_serf_agents_join_and_one_leaves_without_warnings(tmp_path: Path) ->
         assert a.complaints() == []
 
 
+@pytest.mark.long
 def test_killed_serf_agent_is_marked_failed_in_time_and_log_errors_are_exposed(tmp_path: Path) -> None:
     with (
         SerfAgent("a", tmp_path, profile=LOCAL) as a,

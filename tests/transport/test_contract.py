@@ -359,6 +359,7 @@ def test_deadline_keeps_the_chunks_already_received(backend: str) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("closing", ["holder", "reader"])
 def test_read_ends_when_either_transport_is_closed_mid_transfer(backend: str, closing: str) -> None:
     async def attempt() -> bool:

@@ -44,6 +44,7 @@ def test_read_is_split_round_robin_across_lanes_without_splitting_a_chunk() -> N
     assert module._deal(parts, 2) == [[0, 1, 4, 5], [2, 3]]
 
 
+@pytest.mark.long
 def test_read_continues_on_other_lanes_when_one_connection_is_lost() -> None:
     async def main() -> None:
         source = Chunks.filled(64, 4 * MIB)

@@ -61,6 +61,7 @@ def test_byte_order_is_kept_across_handoffs_between_event_loop_and_sender_thread
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_messages_of_mixed_sizes_are_sent_in_order(rng: random.Random) -> None:
     sizes = (1, 100, 4 * KIB, 20 * KIB, LARGE)
 

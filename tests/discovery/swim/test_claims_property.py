@@ -419,7 +419,7 @@ class Attacked:
         assert len(membership.members()) == len(swim.table) - 1
 
 
-@pytest.mark.slow  # many long message sequences
+@pytest.mark.long  # many long message sequences
 @given(st.lists(ANYTHING, max_size=40))
 def test_arbitrary_input_keeps_swim_tables_bounded(happenings: list[object]):
     """The limits are lowered so that the input reaches them. All pending work must eventually expire."""

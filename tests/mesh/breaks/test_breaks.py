@@ -73,6 +73,7 @@ def test_log_analysis_finds_exactly_the_injected_prefix_breaks_and_causes(breaks
     assert [(row["request"], row["cause"]) for row in found] == [pair for pair in enumerate(causes, 1) if pair[1]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", PATHS)
 def test_router_counts_and_logs_the_same_prefix_breaks_as_log_analysis(agents, capsys, monkeypatch, caplog, path):
     with router(agents) as (node, post):

@@ -56,7 +56,7 @@ def test_map_command_aggregates_a_models_namespaces_and_replicas_in_one_row(cli,
     assert CHAT.id[:12] in cli("map", "--by", "namespace", *at(agents, "b")).out
 
 
-@pytest.mark.slow  # 20,000 copies
+@pytest.mark.long  # 20,000 copies
 def test_map_of_64_nodes_and_10000_salts_fits_one_screen(cli, monkeypatch):
     monkeypatch.setattr(cache_map, "SAMPLE_CHUNKS", 2000)
     cluster = ClusterMap(random=(random := Random(1)))

@@ -58,7 +58,7 @@ def test_replay_derives_kv_size_from_model_config_json(cli, tmp_path):
     assert json.loads(ran.out)["capacity_bytes"] == 8000 * 512 * 61 * 576
 
 
-@pytest.mark.slow  # starts a process
+@pytest.mark.long  # starts a process
 def test_startup_failure_is_logged_as_json(tmp_path):
     with Cluster(tmp_path) as cluster:
         ran = cluster.command("agent", "--log-format", "json", "--memory", "9000Ti", "--socket", str(tmp_path / "s"))

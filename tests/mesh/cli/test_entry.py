@@ -20,7 +20,7 @@ COMMANDS = [
 ]  # fmt: skip
 
 
-@pytest.mark.slow  # starts an interpreter
+@pytest.mark.long  # starts an interpreter
 def test_help_does_not_import_heavy_dependencies():
     heavy = ("numpy", "torch", "zmq", "transformers", "asyncio", "msgspec", "psutil", "safetensors", "rich")
     program = (

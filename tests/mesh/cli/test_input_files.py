@@ -131,6 +131,7 @@ def test_replay_infers_trace_block_size_unless_chunk_tokens_is_given(tmp_path, c
     assert (found["trace"]["chunk_tokens"], "it would fit --chunk-tokens 16" in notes) == (512, True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("step", "start"), [(0.5, 0), (60, 1.7e9)])
 def test_replay_warns_if_timestamps_look_like_seconds(tmp_path, capsys, step, start):
     text = json.dumps(trace(step=step, start=start))

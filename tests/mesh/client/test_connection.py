@@ -288,6 +288,7 @@ def test_finalizing_a_view_twice_does_not_release_another_view() -> None:
     to_agent.release.assert_called_once()
 
 
+@pytest.mark.long
 def test_send_timeout_on_stalled_agent_raises_but_keeps_leases_of_live_views(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:

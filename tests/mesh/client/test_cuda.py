@@ -55,7 +55,7 @@ def test_simulated_gpu_rejects_a_copy_spanning_two_registered_host_ranges(runtim
         host[1:4097].copy_(GpuTensor(torch.ones(4096, dtype=torch.uint8)))
 
 
-@pytest.mark.slow  # chunks of their real sizes
+@pytest.mark.long  # chunks of their real sizes
 @pytest.mark.parametrize(("layers", "heads"), [(32, 8), (80, 1)], ids=["8B", "70B at TP 8"])
 def test_chunk_spanning_several_registered_ranges_still_uses_pinned_copies(agents, runtime, layers, heads):
     agents.start("a", memory=64 * MIB, allocated=True)
@@ -326,6 +326,7 @@ def test_failed_self_test_falls_back_to_pageable_copies_and_is_reported(mesh, ag
     agents.wait_for(lambda: not agents.entered["a"].stats()["gpu"]["fallback_engines"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [4096, STEP, STEP + 4096, 5 * STEP])
 @pytest.mark.parametrize("taken", [0, 4096, STEP - 4096, STEP])
 def test_self_test_detects_faults_at_registration_boundaries_at_any_arena_offset(mesh, runtime, size, taken):
@@ -337,6 +338,7 @@ def test_self_test_detects_faults_at_registration_boundaries_at_any_arena_offset
     assert "corrupt data" in path.error
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["", *COPY_FAULTS])
 def test_mesh_model_saves_and_loads_despite_gpu_copy_faults(mesh, runtime, fault):
     from transformers.cache_utils import DynamicLayer

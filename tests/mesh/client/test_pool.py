@@ -53,6 +53,7 @@ def test_dead_clients_reservation_is_freed_even_if_its_forked_child_is_alive(age
         os.waitpid(child, 0)
 
 
+@pytest.mark.long
 def test_forked_child_unmaps_the_arena(agents: LocalAgents) -> None:
     agents.start("a")  # in this process, so it has the arena mapped as well
     before = Path("/proc/self/maps").read_text().count("kvmesh-arena")
@@ -171,6 +172,7 @@ def test_client_without_open_connection_detects_agent_exit(
     wait_until(lambda: not mesh._pool._arenas, 10, "the arena is let go of")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("free", range(5))
 def test_file_descriptor_limit_raises_a_clear_error(agents: LocalAgents, free: int) -> None:
     agents.start("a")

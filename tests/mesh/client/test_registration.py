@@ -87,6 +87,7 @@ def test_registration_is_postponed_while_unregistering_hangs(mesh, old, may_unre
     assert pinned_of(mesh).registered_bytes == ARENA_BYTES
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "more_bytes", [-TABLES_BYTES // 4, TABLES_BYTES // 4], ids=["before the self-test", "after it"]
 )
@@ -101,6 +102,7 @@ def test_capped_registration_continues_once_the_old_arena_is_released(mesh, old,
     assert pinned_of(mesh).registered_bytes == ARENA_BYTES
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("taken_bytes", "share"), [(0, 1), (TABLES_BYTES // 4, 0.75)])
 def test_new_arena_leaves_a_grown_engine_as_much_gpu_memory_as_it_had(mesh, old, runtime, taken_bytes, share):
     runtime.free_bytes = registration.FREE_BYTES_MIN // 2

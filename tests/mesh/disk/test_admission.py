@@ -78,6 +78,7 @@ def test_admission_filter_keeps_only_newest_pending_keys_up_to_its_limit(monkeyp
     assert list(filter(keys.is_wanted, chain)) == chain[-100:]
 
 
+@pytest.mark.long
 def test_long_prompt_is_written_to_disk_in_batches_on_second_request(node, monkeypatch):
     prompt, calls, submit = chains(250_000), [], DiskThreads.submit
     monkeypatch.setattr(DiskThreads, "submit", lambda *arguments: calls.append(1) or submit(*arguments))
@@ -104,6 +105,7 @@ def test_a_long_prompt_is_read_from_disk_in_batches(node, agents, monkeypatch):
     assert len(calls) < 390 / 4
 
 
+@pytest.mark.long
 def test_prompt_saved_after_its_second_request_is_written_to_disk_without_gaps(node):
     prompt = chains(250_000)
     for requested in (prompt, prompt, chains(1_000_000, seed=1)):

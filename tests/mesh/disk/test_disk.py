@@ -358,6 +358,7 @@ def test_deleting_chunks_from_disk_updates_peer_index(agents: LocalAgents, folde
     agents.wait(peer, lambda: [run.run_chunks for run in peer.node.discovery.map.runs(chain)] == [4])
 
 
+@pytest.mark.long
 def test_overfilled_disk_evicts_and_serves_newest_prompt(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder, disks=(f"{folder}:{25 * SPACE.chunk_bytes}",))
     chains = prompts(6)

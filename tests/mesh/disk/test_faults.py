@@ -160,6 +160,7 @@ def test_disk_that_hangs_on_open_does_not_block_agent_startup(agents, folder, ha
     assert "does not respond; the agent exits without it" in caplog.text
 
 
+@pytest.mark.long
 def test_injected_bit_flips_on_disk_are_all_detected(folder: Path, rng: Any) -> None:
     """A bit that flips on a disk never reaches a client."""
     size = 5000  # not a multiple of the page size

@@ -80,6 +80,7 @@ def test_disk_load_publish_and_withdrawal_do_bounded_work_per_loop_iteration(age
         assert max(by_turn.values()) <= 2000
 
 
+@pytest.mark.long
 def test_metadata_of_a_chunk_on_disk_takes_at_most_800_bytes_of_memory(agents, start):
     tracemalloc.start()
     try:
@@ -94,6 +95,7 @@ def test_metadata_of_a_chunk_on_disk_takes_at_most_800_bytes_of_memory(agents, s
     assert 300 < sum(trace.size for trace in own) / CHUNKS <= 800
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("selection", [{"all": True}, {"label": LABEL}])
 def test_incremental_purge_scans_each_chunk_once(agents, start, monkeypatch, selection):
     agent = start()
@@ -115,6 +117,7 @@ def test_incremental_purge_scans_each_chunk_once(agents, start, monkeypatch, sel
     assert len(disk_calls) < CHUNKS / 20
 
 
+@pytest.mark.long
 def test_new_purge_does_not_reuse_stale_scan_of_an_abandoned_purge(agents, start, monkeypatch):
     agent, mesh = start(), agents.mesh("a")
     monkeypatch.setattr(purger, "DELETE_S", 0.0)

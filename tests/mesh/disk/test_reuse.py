@@ -23,6 +23,7 @@ def request(node, keys, *, is_reported=False):
     return loaded
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_reported", [False, True], ids=["get", "engine's report"])
 @pytest.mark.parametrize("first_host", ["evicts", "is gone"])
 def test_third_turn_hits_wherever_the_first_two_ran(agents, first_host, is_reported):
@@ -55,6 +56,7 @@ def test_tails_are_not_written_even_if_retained_or_at_shutdown(agents):
     assert (node.count(keys), node.count(chain(1))) == (0, 4)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", [("top", "--once"), ("top", "--once", "--by", "disk"), ("doctor",)], ids=" ".join)
 @pytest.mark.parametrize(
     ("disk_write", "memory", "is_named"), [("asked", 16, True), ("asked", 64, False), ("all", 16, False)]

@@ -141,6 +141,7 @@ def test_closing_link_during_connect_leaks_no_connection(agents: LocalAgents, mo
     agents.wait_for(lambda: not agent.listener.clients)
 
 
+@pytest.mark.long
 def test_a_forked_child_has_a_connection_of_its_own(agents: LocalAgents) -> None:
     agents.start("a")
     chain = chain_of(SPACE, 3)

@@ -40,7 +40,7 @@ def clipped(holder: SimHolder, chunks: int) -> SimHolder:
     return holder
 
 
-@pytest.mark.slow  # a hundred plans and more
+@pytest.mark.long  # a hundred plans and more
 @settings(max_examples=150, deadline=None)
 @given(st.integers(1, 80), st.lists(unreliable(), min_size=1, max_size=5), st.floats(0.01, 2.0), SIZES)
 def test_plan_meets_deadline_despite_faults(chunks: int, holders: list[SimHolder], deadline: float, size: int) -> None:
@@ -106,7 +106,7 @@ def test_two_equal_holders_give_nearly_twice_the_rate(chunks: int, rate: float, 
         assert one_peer_s / two_peers_s >= 0.9 * 2
 
 
-@pytest.mark.slow  # a hundred plans and more
+@pytest.mark.long  # a hundred plans and more
 @settings(max_examples=100, deadline=None)
 @given(st.integers(1, 100), st.lists(unreliable(), min_size=1, max_size=3), st.integers(0, 3))
 def test_with_a_healthy_holder_a_chunk_is_lost_only_after_two_failures(

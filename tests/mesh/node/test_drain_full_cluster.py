@@ -48,6 +48,7 @@ def fail_offers(node, fails):
     node.agent.node.queries.reports.local = local._replace(adopt=adopt)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("disks", [(128,), (16, 112)], ids=["one disk", "two disks"])
 def test_engine_host_takes_a_drain_to_its_disk_and_keeps_its_own_chunks(start, disks):
     peer = start("peer", disks, disk_write="asked")
@@ -60,6 +61,7 @@ def test_engine_host_takes_a_drain_to_its_disk_and_keeps_its_own_chunks(start, d
     assert len(own & keys_on([peer])) == 16
 
 
+@pytest.mark.long
 def test_drain_through_to_disk_leaves_most_of_the_peers_memory_alone(start):
     peer = start("peer", (512,), memory=128, disk_write="asked")
     host = start("host", memory=256)
@@ -90,6 +92,7 @@ def test_persistent_volume_comes_before_a_larger_ephemeral_disk(start):
     assert (len(keys_on([volume])), len(keys_on([drive]))) == (24, len(cold))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("latest_kib", [4, 8, 16])
 def test_reads_from_disk_do_not_evict_chunks_that_have_yet_to_move(start, latest_kib):
     cache = start("cache", (512,), is_cache_node=True)
@@ -131,6 +134,7 @@ def test_stale_chunks_evict_no_recent_ones_from_a_full_volume(start):
     assert drain_together([host], [cache]).lost == stale
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_hosts_that_stop_together_lose_only_the_coldest_chunks(start, seed):
     rng = Random(seed)

@@ -60,6 +60,7 @@ def logs(caplog):
     caplog.set_level("INFO", "kvmesh.node.idle_copy")
 
 
+@pytest.mark.long
 def test_memory_and_disk_are_copied_and_the_host_keeps_its_chunks_with_their_ages(agents, idle, caplog):
     cache, host = cluster(agents)
     peer = Node(agents, "peer", (256,), join=("cache", "host"))
@@ -100,6 +101,7 @@ def test_copy_evicts_nothing_warmer(agents, idle, caplog):
     assert keys_on([cache]) == warm | hot
 
 
+@pytest.mark.long
 def test_copy_is_paced_begins_with_the_hottest_and_stops_when_an_engine_returns(agents, idle, monkeypatch, caplog):
     monkeypatch.setattr(drain, "COPY_BYTES_PER_S", 4 * SPACE.chunk_bytes / 100)
     cache, host = cluster(agents)
@@ -129,6 +131,7 @@ def test_chunks_that_arrive_later_are_copied_too(agents, idle, caplog):
     assert keys_on([cache]) == later
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", ["never had an engine", "has one", "it restarts", "persistent disks"])
 def test_other_hosts_copy_nothing(agents, idle, caplog, case):
     cache, host = cluster(agents, has_ephemeral_disks=case != "persistent disks")

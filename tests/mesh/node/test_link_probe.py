@@ -56,6 +56,7 @@ def _router(agents, link):
     agents._enter("r", open_router(settings, agents._opens("r")))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_router")
 @pytest.mark.parametrize("times_assumed", [3, 10, 1 / 3])
 def test_routers_know_a_link_after_five_minutes_without_a_fetch(agents, link, times_assumed):
@@ -70,6 +71,7 @@ def test_routers_know_a_link_after_five_minutes_without_a_fetch(agents, link, ti
     assert not agents.do(link.b.store.stats).chunks
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_router")
 def test_slow_peer_gets_a_second_chance(agents, link):
     link.bytes_per_s = 1e7
@@ -82,6 +84,7 @@ def test_slow_peer_gets_a_second_chance(agents, link):
     assert link.reported() == pytest.approx(3e9, rel=0.3)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_router")
 def test_link_that_is_too_slow_for_a_probe_is_probed_no_more_often_than_others(agents, link):
     link.bytes_per_s = 1e5
@@ -93,6 +96,7 @@ def test_link_that_is_too_slow_for_a_probe_is_probed_no_more_often_than_others(a
     assert link.reported() == pytest.approx(3e9, rel=0.3)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_router")
 def test_link_that_becomes_too_slow_for_a_probe_loses_its_fast_bandwidth(agents, link):
     agents.advance(30)

@@ -44,6 +44,7 @@ def engine(agents):
         yield lambda name, tp: stack.enter_context(closing(SimulatedVllm(agents.mesh(name), tp=tp, **how)))
 
 
+@pytest.mark.long
 def test_cpu_cost_of_requests_and_status_views_does_not_grow_with_salt_count(agents, monkeypatch):
     monkeypatch.setattr("kvmesh.queries.misses.SPACES_FRESH_S", 0.0)
     monkeypatch.setattr("kvmesh.node.agent.EXPIRY_SWEEP_S", 3600)
@@ -63,6 +64,7 @@ def test_cpu_cost_of_requests_and_status_views_does_not_grow_with_salt_count(age
     assert calls[1] < calls[0] + 3000, "one call for each new namespace would add 3,800"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("padding", [0, 9000], ids=["from entries", "from a snapshot"])
 def test_map_lists_the_largest_namespaces_and_each_shard_and_aggregates_the_rest(agents, padding):
     a, mesh = agents.start("a"), agents.mesh("a")
@@ -81,6 +83,7 @@ def test_map_lists_the_largest_namespaces_and_each_shard_and_aggregates_the_rest
     agents.wait_for(lambda: not b.node.discovery.map.sizes.sizes)
 
 
+@pytest.mark.long
 def test_kv_sharing_across_tp_sizes_still_works_after_many_cache_salts(agents, engine):
     agents.start("a")
     b, mesh = agents.start("b", join=("a",)), agents.mesh("a")
@@ -108,6 +111,7 @@ def test_namespace_description_is_dropped_with_its_last_chunk_and_connection(age
     assert idle.purge(tenant="acme")["chunks"] == 8
 
 
+@pytest.mark.long
 def test_provenance_file_does_not_grow_with_namespaces_that_hold_no_chunks(agents):
     node, sizes = Node(agents), []
     node.put(keys := chain(0, 8))

@@ -26,6 +26,7 @@ def terminate(node):
     node.stop()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "how",
     [

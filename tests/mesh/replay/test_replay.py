@@ -160,6 +160,7 @@ def test_hit_rate_matches_one_unbounded_cache_if_capacity_suffices() -> None:
     assert replayed(trace, nodes=4)["hit_rate"] >= 0.99 * unbounded(trace, 100)[0]
 
 
+@pytest.mark.long
 def test_kvmesh_policy_balances_load_and_is_within_5_percent_of_best_median_ttft() -> None:
     trace = made(300)
     speed = 60 * 0.7 * 4 * MACHINE.prefill_tokens_per_s / unbounded(trace, 100)[1]

@@ -42,7 +42,7 @@ def reached(engines, path):
     return "".join(engine.name for engine in engines if path in engine.paths())
 
 
-@pytest.mark.slow  # the router polls once a second
+@pytest.mark.long  # the router polls once a second
 @pytest.mark.parametrize("path", ["/is_sleeping", "/is_paused"])
 def test_an_engine_that_sleeps_gets_no_requests_until_it_wakes(path):
     async def nodes(ask):

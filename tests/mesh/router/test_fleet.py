@@ -25,6 +25,7 @@ async def test_engine_that_is_shutting_down_is_not_polled_for_sleep_status():
     assert ["/is_sleeping" in stub.checked for stub in fleet.stubs] == [False, True]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("picks", [False, True], ids=["proxy", "picker"])
 @pytest.mark.parametrize(("mode", "path"), [*(("fails", path) for path in APIS), ("drains", CHAT)])
 @virtual
@@ -36,6 +37,7 @@ async def test_engine_that_fails_mid_stream_receives_only_probe_requests(picks, 
     assert caplog.text.count("on a is suspect") == router.stats()["state_changes"]["suspect"] == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("picks", [False, True], ids=["proxy", "picker"])
 @pytest.mark.parametrize(
     ("path", "stream", "reports"), [*((path, True, "") for path in APIS), (CHAT, False, "old"), (CHAT, True, "all")]
@@ -57,6 +59,7 @@ async def test_poison_request_that_fails_on_every_engine_marks_none_unhealthy():
     assert [len(stub.asked) for stub in fleet.stubs] == [20, 20]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reports", ["all", "old"])
 @virtual
 async def test_new_router_avoids_an_engine_saturated_by_requests_from_elsewhere(reports):
@@ -101,6 +104,7 @@ async def test_a_model_without_a_live_engine_gets_503(reports):
         assert (len(router.engines.all()), router.stats()["unavailable_models"]) == (1, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
 @virtual
 async def test_two_routers_keep_their_invariants_under_random_faults(seed, rng):
@@ -215,6 +219,7 @@ class PassingFaults:
     ALL = (outage_of_the_router, outage_of_the_longest_context, outage_of_some_hosts, stall_of_the_router, pause, hang)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
 @virtual
 async def test_request_that_would_succeed_directly_succeeds_and_none_waits_at_a_hung_engine(seed, rng):

@@ -142,6 +142,7 @@ def test_later_turns_hit_the_cached_history_when_it_contains_an_image(site):
     assert_history_is_found(site, [router.send(CHAT, body) for body in bodies])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", [CHAT, *(pytest.param(path, marks=pytest.mark.long) for path in PATHS[1:])])
 def test_cached_history_is_found_across_several_routers_and_a_new_router(site, path):
     use_template(site, unguessable)
@@ -382,6 +383,7 @@ def test_persistent_self_check_failure_is_shown_in_top_with_a_suggested_fix(
     assert f'kvmesh_router_checks_total{{outcome="{outcome}"}} 4.0' in metrics
 
 
+@pytest.mark.long
 def test_tokenizing_is_spread_over_idle_engines(agents, monkeypatch):
     with Site(agents, monkeypatch, "abc") as site:
         router = site.router()
@@ -446,6 +448,7 @@ def test_router_does_not_hold_prompt_tokens_or_text_while_streaming(site, monkey
     assert size / 5 < 200_000
 
 
+@pytest.mark.long
 def test_long_cache_salts_of_rejected_requests_do_not_leak_router_memory(site):
     router = site.router()
     for engine in site.engines.values():

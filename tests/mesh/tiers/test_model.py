@@ -140,7 +140,7 @@ class Model:
         self.pinned = dict.fromkeys(key for key in self.pinned if key not in keys)
 
 
-@pytest.mark.slow  # hundreds of operations on real files
+@pytest.mark.long  # hundreds of operations on real files
 @pytest.mark.parametrize("run", range(3))
 def test_memory_and_two_disks_keep_their_invariants_under_random_operations(
     agents: LocalAgents, rng: random.Random, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, run: int

@@ -359,6 +359,7 @@ def test_remote_pages_count_as_misses_if_fetch_is_slower_than_prefill(agents, at
         assert at_b.batch_exists(names) == at_b.batch_exists_v2(names).kv_hit_pages == pages
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("tokens_per_s", "deadline_s", "pages"), [(10.0, None, 300), (1e9, None, 2), (1e9, 60.0, 300)])
 def test_explain_predicts_the_hit_that_sglang_is_told(agents, attach, tokens_per_s, deadline_s, pages) -> None:
     pair(agents)

@@ -178,6 +178,7 @@ def test_single_padded_prompt_reuses_cache() -> None:
     assert torch.equal(result.answers, ask(mesh, single).answers)
 
 
+@pytest.mark.long
 def test_rows_that_end_early_publish_output_without_padding() -> None:
     prompts = [prompt(2 * CHUNK, 1), prompt(2 * CHUNK, 2)]
     new = 3 * CHUNK
@@ -229,6 +230,7 @@ def test_fully_uncached_batch_prefills_each_token_once() -> None:
     assert work == 150
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["qwen2", "qwen3", "olmo2", "granite", "gpt2", "opt", "gpt_neox"])
 def test_padded_batch_works_with_rotary_and_learned_positions(kind: str) -> None:
     """With either kind of position embedding, the first real token of a padded row must have position 0."""

@@ -108,6 +108,7 @@ def test_zeroed_sliding_window_cache_changes_output() -> None:
     assert (result.tokens_reused, equal) == (80, False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", STATES)
 def test_recurrent_states_are_shared_with_equal_output(agents: LocalAgents, kind: str) -> None:
     agents.start("a")

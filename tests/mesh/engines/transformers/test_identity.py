@@ -48,6 +48,7 @@ WAYS: dict[str, Callable[[Any, torch.Tensor], Any]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_any_kind_of_weight_write_changes_namespace(way: str) -> None:
     mesh, model, other = MeshStandIn(), make_llama(seed=1), make_llama(seed=2)
@@ -171,6 +172,7 @@ REPLACED = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("what", REPLACED)
 def test_monkeypatched_function_disables_sharing(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     mesh, model = MeshStandIn(), make_llama()
@@ -185,6 +187,7 @@ def test_monkeypatched_function_disables_sharing(what: str, monkeypatch: pytest.
 
 
 # --- settings and conversions ----------------------------------------------------------------------------------------
+@pytest.mark.long
 def test_namespace_follows_dtype_conversion() -> None:
     mesh = MeshStandIn()
     for dtype in (torch.bfloat16, torch.float64, torch.float32):
@@ -302,6 +305,7 @@ CODE: dict[str, tuple[Callable[[Any], Any], str]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", CODE)
 def test_third_party_code_in_model_disables_sharing(kind: str) -> None:
     mesh, model = MeshStandIn(), make_llama()

@@ -44,6 +44,7 @@ def ask(engine: MeshModel, inputs: dict[str, Any], **more: Any) -> tuple[int, li
     return found.encoder_outputs_reused, found.answers[0].tolist()
 
 
+@pytest.mark.long
 def test_an_image_is_encoded_once(kind: str, engine: MeshModel) -> None:
     plain = [ask(engine, question(kind, seed), use_mesh=False)[1] for seed in (1, 2)]
     assert [ask(engine, question(kind, seed)) for seed in (1, 2, 1)] == [(0, plain[0]), (0, plain[1]), (1, plain[0])]

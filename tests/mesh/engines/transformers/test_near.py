@@ -203,6 +203,7 @@ def test_spliced_prompt_needs_one_forward_pass_for_first_token(monkeypatch: pyte
     assert passes == [2 * PIECE_SEAM_TOKENS + 9, 1, 1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attention", ["sdpa", "eager"])
 @pytest.mark.parametrize("borrows", [False, True], ids=["own state", "a sibling's"])
 def test_accuracy_check_uses_same_kv_cache_as_generate(attention: str, borrows: bool) -> None:

@@ -47,6 +47,7 @@ def test_sliding_windows_and_recurrent_states_are_saved_only_at_checkpoints(begi
     assert held_ends(pair, "a", request.all_token_ids) == [10, 20, 21, 25, 28]
 
 
+@pytest.mark.long
 def test_a_shared_prefix_hits_in_full_from_its_third_use_on(begin):
     pair, prefix = begin(), PROMPT[: 17 * CHUNK]
     pair.answer(pair.a, PROMPT)
@@ -91,6 +92,7 @@ def test_sliding_window_lost_by_agent_is_resaved_from_engine_cache(begin):
     assert held_ends(pair, "a", PROMPT) == [25]
 
 
+@pytest.mark.long
 def test_checkpoints_of_a_reused_prompt_are_written_to_disk(begin, tmp_path):
     (tmp_path / "disk").mkdir()
     pair = begin(a={"memory": 64 * PAGE, "disks": (f"{tmp_path / 'disk'}:4MiB",)})
@@ -111,6 +113,7 @@ def test_drain_moves_checkpoints_to_peer(begin):
     assert held_ends(pair, "b", PROMPT) == [10, 20, 21, 25]
 
 
+@pytest.mark.long
 def test_checkpoint_of_retained_prompt_survives_memory_pressure(begin):
     pair = begin(a={"memory": 100 * PAGE})
     pair.answer(pair.a, PROMPT, kv_transfer_params={"kvmesh": {"keep_s": 600}})
@@ -129,6 +132,7 @@ def test_windows_saved_at_every_chunk_by_older_releases_are_loaded(begin, agents
     assert pair.a.answer(PROMPT[: 17 * CHUNK + 1]).loaded_tokens == 17 * CHUNK
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("output_tokens", [0, 1, CHUNK + 1, 3 * CHUNK])
 def test_paused_engine_becomes_idle_and_saves_the_response_after_it_resumes(begin, output_tokens):
     pair = begin()

@@ -87,6 +87,7 @@ def start(agents):
 
 
 # --- short branches --------------------------------------------------------------------------------------------------
+@pytest.mark.long
 def test_tails_cost_live_conversations_no_chunk(start):
     a = start(memory_chunks=400)
     histories = [chunks(20, seed) for seed in range(4)]
@@ -101,6 +102,7 @@ def test_tails_cost_live_conversations_no_chunk(start):
     assert a.mesh.stats()["store"]["evicted"] > 300
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hint", [{}, {"keep_s": 600}], ids=["plain", "retained"])
 @pytest.mark.parametrize("end", ["moved", "finished"])
 def test_abandoned_conversation_goes_first_with_its_tails_and_dropped_responses(start, agents, end, hint):
@@ -140,6 +142,7 @@ def test_short_conversation_under_a_shared_prompt_is_no_short_branch(start, agen
 
 
 # --- queues ----------------------------------------------------------------------------------------------------------
+@pytest.mark.long
 @pytest.mark.parametrize("ahead", [0, QUEUE_HEAD_REQUESTS])
 def test_queued_request_keeps_its_prefix_while_memory_turns_over(start, agents, ahead):
     a = start()
@@ -171,6 +174,7 @@ def test_plain_lookup_is_no_use(start):
 
 
 # --- the engine's own cache ------------------------------------------------------------------------------------------
+@pytest.mark.long
 def test_turns_save_about_what_they_compute_if_the_gpu_caches_more_than_the_agent(start, agents, caplog):
     a = start(memory_chunks=256)
     histories = [a.answer(chunks(128, seed)).all_token_ids for seed in range(6)]
@@ -237,6 +241,7 @@ def test_request_links_the_transient_pieces_of_its_load_on_disk(start, agents, t
 
 
 # --- checkpoints -----------------------------------------------------------------------------------------------------
+@pytest.mark.long
 def test_superseded_checkpoints_are_not_retained_or_copied(start, agents):
     a, b = start("a", 1000, HYBRID), start("b", 1000, HYBRID, join=("a",))
     history = a.converse(chunks(20, 1), 12, keep_s=600)
@@ -265,6 +270,7 @@ def test_disk_gets_the_checkpoint_that_a_turn_uses_and_none_that_it_supersedes(s
     assert 34 in set(a.held(history, 1)) - set(a.held(history, 1, a.agent.disk))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hint", [{}, {"keep_s": 0}], ids=["alone", "beside finished conversations"])
 def test_checkpoint_of_a_shared_prefix_stays_as_long_as_its_conversations(start, hint):
     a = start("a", 260, HYBRID)
@@ -281,6 +287,7 @@ def test_checkpoint_of_a_shared_prefix_stays_as_long_as_its_conversations(start,
     assert a.answer(system + chunks(9, 4)).loaded_tokens == 12 * CHUNK
 
 
+@pytest.mark.long
 def test_label_covers_superseded_checkpoints_and_records_none_that_no_node_has(start, agents):
     a, b = start("a", 1000, HYBRID), start("b", 1000, HYBRID, join=("a",))
     history = a.converse(chunks(100, 1), 4)

@@ -14,6 +14,7 @@ from tests.support.chunks import SPACE
 SEGMENT = SEGMENT_CHUNKS * SPACE.chunk_tokens
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ahead", [0, 1, 3])
 def test_key_cache_matches_uncached_hashing_for_near_identical_prompts(rng, ahead):
     cache, base = KeyCache(), rng.choices(range(1000), k=4 * SEGMENT)

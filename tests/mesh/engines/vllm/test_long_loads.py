@@ -96,6 +96,7 @@ def after_each_piece(monkeypatch, call):
     monkeypatch.setattr(LoadStream, "_copy", lambda stream, piece: (copy(stream, piece), call(stream, piece)))
 
 
+@pytest.mark.long
 def test_prompt_twice_the_arena_size_loads_and_its_prefix_stays_cached(site, monkeypatch):
     prompt, blocked = text(TOKENS), []
     engine = site.reader_of([prompt], memory=PROMPT_BYTES // 2)
@@ -111,6 +112,7 @@ def test_prompt_twice_the_arena_size_loads_and_its_prefix_stays_cached(site, mon
     assert site.stats("b")["gets"]["prompt_tokens"]["peer"] == CHUNKS * CHUNK
 
 
+@pytest.mark.long
 def test_prompt_that_fits_in_arena_stays_cached_and_is_evicted_suffix_first(site):
     prompt = text(TOKENS)
     engine = site.reader_of([prompt])
@@ -122,6 +124,7 @@ def test_prompt_that_fits_in_arena_stays_cached_and_is_evicted_suffix_first(site
     assert [key for key in coldest if key in set(chain)] == chain[::-1]
 
 
+@pytest.mark.long
 def test_five_concurrent_loads_interleave_and_complete_with_small_arena(site, monkeypatch):
     prompts, pieces = [text(TOKENS, seed) for seed in range(5)], []
     engine = site.reader_of(prompts, memory=PROMPT_BYTES // 2)
@@ -139,6 +142,7 @@ def test_five_concurrent_loads_interleave_and_complete_with_small_arena(site, mo
     assert len({stream for stream, _ in pieces[:first_end] if stream._rank == worker}) == 5 > ENGINE_LOAD_THREADS
 
 
+@pytest.mark.long
 def test_load_completes_when_arena_is_almost_entirely_pinned(site):
     prompt = text(20_000)
     engine = site.reader_of([prompt], memory=4 * MIB)
@@ -149,6 +153,7 @@ def test_load_completes_when_arena_is_almost_entirely_pinned(site):
     assert site.answer(engine, prompt).loaded_tokens == len(prompt) // CHUNK * CHUNK
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pace", [SLOW, None], ids=["measured", "no prefill was measured"])
 def test_load_that_makes_progress_may_run_longer_than_stall_timeout(site, monkeypatch, pace):
     prompt = text(TOKENS)
@@ -162,6 +167,7 @@ def test_load_that_makes_progress_may_run_longer_than_stall_timeout(site, monkey
     assert site.answer(engine, prompt).loaded_tokens == CHUNKS * CHUNK
 
 
+@pytest.mark.long
 def test_configured_deadline_truncates_load_to_prefix_common_to_all_shards(site, monkeypatch):
     prompt, everybody = text(TOKENS), threading.Barrier(TP)
     engine = site.reader_of([prompt], deadline_s=60.0)
@@ -179,6 +185,7 @@ def test_configured_deadline_truncates_load_to_prefix_common_to_all_shards(site,
     assert site.stats("b")["fetch"]["landed"] == 128 * TP
 
 
+@pytest.mark.long
 def test_slow_load_is_accepted_once_long_prefill_cost_is_measured(site, monkeypatch):
     prompt, scale = text(250_000), 100
     engine = site.reader_of([prompt], 64 * MIB, pace=Pace(*(scale * cost_s for cost_s in LLAMA_70B)), step_tokens=2048)
@@ -196,6 +203,7 @@ def test_slow_load_is_accepted_once_long_prefill_cost_is_measured(site, monkeypa
     assert site.answer(engine, prompt).hit > 0.99
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("tp", "load_s", "prefill_s", "chunks"), [(1, 420, 2000, CHUNKS), (8, 1000, 700, 0)])
 def test_explain_prices_all_shards_against_the_prefill(site, monkeypatch, tp, load_s, prefill_s, chunks):
     """Llama 8B and 70B behind 25 Gbit/s, a hundred times slower."""
@@ -252,6 +260,7 @@ def test_scheduler_measures_and_reports_prefill_cost(site):
     wait_until(lambda: reported_s() == pytest.approx(pace.seconds(0, 1_000_000), rel=0.1), 10, "the agent has it")
 
 
+@pytest.mark.long
 def test_follow_up_turn_hashes_and_saves_only_its_new_tokens(site, monkeypatch):
     prompt, hashed, extend = text(TOKENS + 2000), [], Namespace.extend
     engine = site.engine("a", len(prompt), pace=LLAMA_70B)

@@ -70,7 +70,7 @@ def test_encoder_output_hit_requires_same_image_tenant_weights_and_row_count(sha
     assert shared.load("r", "image", 99, "green") is None
 
 
-@pytest.mark.slow  # two agents, and a link with a delay
+@pytest.mark.long  # two agents, and a link with a delay
 def test_encoder_output_is_loaded_from_a_high_latency_peer(tmp_path: Path) -> None:
     """With high latency, a first small read of only the output's width would make the peer seem too slow for the
     rest."""

@@ -25,6 +25,7 @@ def test_save_planning_during_decode_runs_only_near_chunk_boundaries(start, monk
     assert 10 <= len(planned) <= 3 * 10
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [{}, {"asynchronous": True}, {"ahead": 1}, {"tails": True}], ids=str)
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
 def test_skipping_save_planning_steps_does_not_change_which_chunks_are_saved(start, fake_mesh, monkeypatch, kinds, how):
