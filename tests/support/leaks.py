@@ -58,6 +58,7 @@ ALLOWED = {
         "/proc/": "psutil and NVML keep some open",
     },
     SHARED: {
+        "__KMP_REGISTERED_LIB_": "the OpenMP library of conda-forge's torch leaves one behind for each forked child",
         "faketime_": "belongs to the wall-clock test, which runs in parallel with others and checks for leaks itself",
     },
 }
@@ -275,9 +276,7 @@ def _fds() -> set[Resource]:
 
 
 def _shared_memory() -> set[Resource]:
-    # LLVM's OpenMP, which conda-forge's torch uses, registers each process here. Forked children leave their entry.
-    names = [name for name in os.listdir("/dev/shm") if not name.startswith("__KMP_REGISTERED_LIB_")]
-    return {Resource(SHARED, name, name) for name in names}
+    return {Resource(SHARED, name, name) for name in os.listdir("/dev/shm")}
 
 
 def _is_foreign(name: str) -> bool:
