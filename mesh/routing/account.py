@@ -84,6 +84,8 @@ class EngineAccount:
         """This router's requests that the last report includes."""
         self._reported_sequences = 0
         self._reported_prefill_s = 0.0
+        self._was_prefilling = False
+        """Whether a reported request had no output yet. If it was overdue, `_reported_prefill_s` may still be 0."""
         self._foreign_tokens = 0.0
         """The tokens of KV cache that other clients' requests occupy."""
 
@@ -159,6 +161,7 @@ class EngineAccount:
         self._reported = [sent for sent in (*self._ended, *self.open) if sent.sent_at <= reported_at < sent.ended_at]
         self._reported_sequences = sum(sent.sequences for sent in self._reported)
         self._reported_prefill_s = sum(sent.prefill_left_s(reported_at) for sent in self._reported)
+        self._was_prefilling = any(sent.prefill_s and sent.begun_at > reported_at for sent in self._reported)
 
         used_tokens = (load.report.blocks - load.report.free_blocks) * load.report.block_tokens
         self._foreign_tokens = max(used_tokens, 0) * self._foreign_requests / max(load.open_requests, 1)
@@ -262,7 +265,7 @@ class EngineAccount:
 
     def _prefill_wait_s(self, now: float) -> float:
         own_s = sum(sent.prefill_left_s(now) for sent in self.open if sent.begun_at > now) / self._load.ranks
-        is_all_ours = self._reported_prefill_s and not self._foreign_requests
+        is_all_ours = self._was_prefilling and not self._foreign_requests
         if is_all_ours and all(sent.begun_at <= now for sent in self._reported):
             return own_s  # the reported queue held only our requests, and all have finished prefill since
 

@@ -40,6 +40,23 @@ def test_kv_blocks_used_by_other_routers_add_to_the_wait():
     assert account(2, free_blocks=20).wait_s(1.0, prompt("a", 4)) > 0 == account(2, 60).wait_s(1.0, prompt("a", 4))
 
 
+@pytest.mark.parametrize("is_stream", [True, False])
+@pytest.mark.parametrize("reported_at", [1.5, 2.5], ids=["on time", "overdue"])
+@pytest.mark.parametrize("other_requests", [0, 1])
+def test_reported_queue_ends_with_our_request_unless_it_has_other_clients(is_stream, reported_at, other_requests):
+    engine = account()
+    request = SentRequest(prompt("a", 10), 1.0, is_stream)
+    engine.add(request, 1.0)
+
+    load = NodeLoad(1000, open_requests=1 + other_requests)
+    load.reported_at = reported_at
+    engine.correct(load, 1000.0)
+
+    request.begun_at = 2.6
+    engine.end(request, 2.6)
+    assert (engine.wait_s(2.7) > 0) == bool(other_requests)
+
+
 def test_gpu_cache_evicts_the_end_of_the_oldest_prompt_first():
     engine = account()
     for name in "abc":
