@@ -89,7 +89,9 @@ def test_persistent_volume_comes_before_a_larger_ephemeral_disk(start):
     fill(host, 24, SEEDS)
 
     assert not drain_together([host], [volume, drive]).lost
-    assert (len(keys_on([volume])), len(keys_on([drive]))) == (24, len(cold))
+    persistent = set(filter(volume.agent.disk.get, keys_on([volume])))
+    # The overflow may go to the ephemeral disk or to free memory, which rank alike.
+    assert (len(persistent), len(keys_on([volume, drive]) - persistent)) == (24, len(cold))
 
 
 @pytest.mark.long
