@@ -48,6 +48,7 @@ def test_the_image_has_no_compiler_and_runs_as_a_user_who_owns_its_folders(monke
     assert environment_of("vllm")["KVMESH_SOCKET"] == str(settings.socket)
 
 
+@pytest.mark.long
 def test_compose_file_is_valid_and_consistent(monkeypatch: pytest.MonkeyPatch) -> None:
     yaml = pytest.importorskip("yaml", reason="PyYAML is not installed: run `make setup`")
     schemas = pytest.importorskip("check_jsonschema.builtin_schemas", reason="check-jsonschema is not installed")

@@ -169,7 +169,7 @@ def test_ping_lost_soon_after_a_message_does_not_make_member_suspect() -> None:
     assert table.kinds() == []
 
 
-@pytest.mark.slow  # a whole day passes, second by second
+@pytest.mark.long  # a whole day passes, second by second
 def test_failed_member_is_pinged_less_often_and_eventually_forgotten() -> None:
     table = StaticDriver()
     table.hear_ping(peer())

@@ -13,6 +13,7 @@ from tests.sim.purge_history import History
 pytestmark = pytest.mark.slow  # many histories
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("histories", [50, pytest.param(2000, marks=pytest.mark.long)])
 def test_no_purge_succeeds_falsely_and_each_succeeds_in_a_healed_cluster(histories):
     counts = Counter()

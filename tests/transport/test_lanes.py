@@ -130,6 +130,7 @@ def test_node_gets_one_bandwidth_share_across_its_connections() -> None:
     run(test)
 
 
+@pytest.mark.long
 def test_frame_size_scales_with_connection_throughput() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: object) -> None:
         source.fill(4, 16 * MIB)

@@ -27,6 +27,7 @@ from tests.support.chunks import SPACE, chain_of, leases, pair, put, tensor
 THREADS = CLIENT_CONNECTIONS_MAX + 8
 
 
+@pytest.mark.long
 def test_mesh_client_is_thread_safe(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
@@ -162,6 +163,7 @@ def test_client_reconnects_after_agent_restart(agents: LocalAgents) -> None:
         assert torch.equal(hit[0], tensor(SPACE, 0))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ends", ["in order", "at once"])
 def test_pending_get_misses_on_agent_shutdown_and_raises_on_disconnect(agents: LocalAgents, ends: str) -> None:
     _, b = pair(agents)

@@ -102,6 +102,7 @@ def test_request_timeout_does_not_release_leases_of_live_tensor_views(
     agents.wait_for(lambda: a.store.stats().leases == 0)
 
 
+@pytest.mark.long
 def test_forked_child_does_not_release_its_parents_leases(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
@@ -242,6 +243,7 @@ def test_lease_limit_also_applies_to_local_hits(agents: LocalAgents, monkeypatch
     agents.wait_for(lambda: a.store.stats().leases == 0)
 
 
+@pytest.mark.long
 def test_prefetch_with_duplicate_key_is_rejected_and_later_get_succeeds(agents: LocalAgents) -> None:
     chain = chain_of(1)
     b = stalled_peer(agents, chain)

@@ -179,6 +179,7 @@ def test_paused_client_detects_expired_leases_before_reading(
         assert mesh.get(SPACE, CHAIN).count == 3, "the connection is in order: a late release means nothing"
 
 
+@pytest.mark.long
 def test_a_live_view_keeps_its_lease_after_the_mesh_was_closed(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = kvmesh.connect(agents.directory / "a.sock", lease_s=0.1)
@@ -219,6 +220,7 @@ def test_renewal_sent_before_its_get_request_does_not_expire_the_lease(
             assert hit[2].sum() == 2 * hit[2].numel()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("last", ["the block", "close", "a view"])
 def test_renewal_racing_with_release_does_not_invalidate_the_hit(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, last: str

@@ -27,6 +27,7 @@ from tests.support.chunks import SPACE, chain_of, leases, pair, put, tensor
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.long
 def test_dead_clients_reservation_is_freed_even_if_its_forked_child_is_alive(agents: LocalAgents) -> None:
     """A connection stays open until every copy of its socket is closed, so a forked child must not keep a copy."""
     a = agents.start("a")

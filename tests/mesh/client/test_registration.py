@@ -58,6 +58,7 @@ def drop(old):
     gc.collect()
 
 
+@pytest.mark.long
 def test_new_arena_is_registered_after_the_old_one_and_copies_do_not_wait(
     mesh, old, runtime, may_unregister, monkeypatch, caplog
 ):

@@ -35,7 +35,7 @@ def talk(node: Node, count: int) -> list[list[bytes]]:
     return [conversation(number, 3) for number in range(count)]
 
 
-@pytest.mark.slow  # hundreds of writes
+@pytest.mark.long  # hundreds of writes
 def test_losing_one_of_two_disks_leaves_about_half_of_conversations_intact(agents: LocalAgents) -> None:
     node = Node(agents, disks=(128, 128), memory=32)
     chains = talk(node, 20)

@@ -130,7 +130,7 @@ async def check_recovery(drive: FakeDrive, image: Image, survivors: set[str], pa
         assert (disk.state, disk.is_away, disk.health.errors) == ("used", False, 0)
 
 
-@pytest.mark.slow  # opens the disk after each possible power cut
+@pytest.mark.long  # opens the disk after each possible power cut
 @in_loop
 async def test_power_cut_at_any_step_costs_only_the_last_batches(drive):
     cuts: dict[Image, set[str]] = {}
@@ -192,7 +192,7 @@ async def test_delete_that_a_power_cut_interrupts_is_undone_or_completed(drive):
 
 
 @pytest.mark.parametrize(("names", "pinned", "survivors"), [("abcdeF", "aeF", "aeF"), ("abcDe", "aDe", "ae")])
-@pytest.mark.slow  # opens the disk after each possible power cut
+@pytest.mark.long  # opens the disk after each possible power cut
 @in_loop
 async def test_power_cut_while_shrinking_keeps_pinned_chunks(drive, names, pinned, survivors):
     """Only a pinned chunk that straddles the new end of the disk, as D does, may be lost."""

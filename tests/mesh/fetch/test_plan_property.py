@@ -71,7 +71,7 @@ def test_plan_meets_deadline_despite_faults(chunks: int, holders: list[SimHolder
     )
 
 
-@pytest.mark.slow  # a hundred plans and more
+@pytest.mark.long  # a hundred plans and more
 @settings(max_examples=150, deadline=None)
 @given(
     st.integers(1, 400),

@@ -115,6 +115,7 @@ def test_a_peer_cannot_drain_a_node(agents):
 
 
 @pytest.mark.parametrize(("room", "lost"), [(16, 0), (8, 4)])
+@pytest.mark.long  # a drain waits up to 10 s for a failed peer
 def test_drain_resends_chunks_taken_by_failed_peer(agents, monkeypatch, room, lost):
     monkeypatch.setattr(drain, "BATCHES_AT_ONCE", 1)
     a, b, c = nodes(agents, a=16, b=64, c=room)

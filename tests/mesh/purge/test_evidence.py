@@ -44,7 +44,7 @@ def test_purge_by_label_after_an_invalid_hint_finds_the_chunks_or_is_incomplete(
     assert (done["chunks"], done["complete"]) == outcome
 
 
-@pytest.mark.slow  # 500 puts
+@pytest.mark.long  # 500 puts
 def test_purge_with_a_typo_exits_with_0_and_suggests_names(agents, capsys, monkeypatch):
     node, cli = Node(agents, disks=(), memory=600, quotas=("chat=50%",)), Cli(capsys, monkeypatch)
     for number in range(500):

@@ -78,6 +78,7 @@ async def test_load_is_balanced_by_capacity_across_engines_with_different_slot_c
         assert all(result.is_ok for result in await traffic(lambda: fleet.ask(router, seconds=6, patience_s=7), 12, 3))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("reports", "patience_s"), [("all", 5), ("old", 12), ("", 12)])
 @virtual
 async def test_router_returns_429_when_the_wait_for_a_batch_slot_exceeds_max_wait(reports, patience_s):

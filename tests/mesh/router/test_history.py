@@ -85,6 +85,7 @@ def test_later_turns_hit_the_cached_history_without_being_tokenized(site, path, 
     assert site.wait_checked(router, 5) == ({"confirmed": 4, "mispredicted": 1} if is_misled else {"confirmed": 5})
 
 
+@pytest.mark.long
 def test_text_that_more_than_doubles_is_tokenized_and_keeps_its_engine_in_a_tie(site):
     router = site.router()
     for seed in range(12):
@@ -173,6 +174,7 @@ def test_a_decision_queries_only_the_agent_that_has_the_previous_turn(agents, mo
     assert len(nodes) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [pytest.param("old connectors", marks=pytest.mark.long), "no agents"])
 def test_session_affinity_holds_when_engines_do_not_report_chunk_keys(agents, monkeypatch, how):
     with Site(agents, monkeypatch, "abc" * (how == "old connectors"), reports=False) as site:
@@ -422,6 +424,7 @@ def router_bytes(work):
         tracemalloc.stop()
 
 
+@pytest.mark.long
 def test_router_does_not_hold_prompt_tokens_or_text_while_streaming(site, monkeypatch):
     monkeypatch.setattr("tests.mesh.router.site.put", lambda *_: None)
     router, streams = site.router(), []
@@ -495,6 +498,7 @@ def test_self_check_counts_a_hit_that_the_router_has_missed(site):
     wait_until(lambda: router.stats()["checks"]["mispredicted"] == 1, 10, "the miss is counted")
 
 
+@pytest.mark.long
 def test_new_router_finds_the_holder_of_a_conversation_if_engines_report_only_a_namespace(agents, monkeypatch):
     with Site(agents, monkeypatch, "abc", reports=False) as site:
         router = site.router()

@@ -46,7 +46,7 @@ def record(site, name, trace, path, bodies):
     return TraceFiles([trace]).recorded
 
 
-@pytest.mark.slow  # starts agents and routers
+@pytest.mark.long  # starts agents and routers
 @pytest.mark.parametrize("path", PATHS)
 def test_trace_has_the_engines_lengths_and_hits_across_a_restart(agents, monkeypatch, trace, path):
     bodies = list(BY_PATH[path]())

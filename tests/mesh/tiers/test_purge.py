@@ -35,7 +35,7 @@ def restart(a: Node, b: Node) -> None:
     a.agents.wait_alive(b.agent, "a")
 
 
-@pytest.mark.slow  # two nodes restart
+@pytest.mark.long  # two nodes restart
 @pytest.mark.parametrize(
     ("selection", "gone"),
     [

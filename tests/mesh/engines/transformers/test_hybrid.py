@@ -82,6 +82,7 @@ def test_hybrid_models_are_not_flagged_as_containing_third_party_code(kind: str)
     assert unknown_part(model_of(kind), named=False) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", WINDOWS)
 def test_sliding_window_cache_is_shared_with_equal_output(kind: str) -> None:
     shared, first = engine(MeshStandIn(), kind), prompt(94)

@@ -388,6 +388,7 @@ def test_generate_with_near_rejects_model_without_passed_accuracy_check(state: P
         engine.generate(ids, near=[text(60, 1)], max_new_tokens=2)
 
 
+@pytest.mark.long
 def test_unchecked_model_error_suggests_command_for_this_model(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

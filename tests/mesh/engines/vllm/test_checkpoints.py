@@ -40,6 +40,7 @@ def held_ends(pair, name, tokens):
     return pair.agents.do(lambda: [end for end, key in enumerate(keys, 1) if store.get(key)])
 
 
+@pytest.mark.long
 def test_sliding_windows_and_recurrent_states_are_saved_only_at_checkpoints(begin):
     pair = begin()
     request = pair.a.answer(PROMPT, 3 * CHUNK)
@@ -73,6 +74,7 @@ def test_prefetch_fetches_only_the_last_checkpoint(begin):
     assert not pair.b.planner.take_counts()["fetched_bytes"]
 
 
+@pytest.mark.long
 def test_handover_works_when_prefill_engine_hits_its_own_prefix_cache(begin):
     pair = begin()
     assert hand_over(pair, [PROMPT]) == [25 * CHUNK]
@@ -123,6 +125,7 @@ def test_checkpoint_of_retained_prompt_survives_memory_pressure(begin):
     assert pair.b.answer(PROMPT[:-CHUNK] + text(20, 9)).loaded_tokens == 21 * CHUNK
 
 
+@pytest.mark.long
 def test_windows_saved_at_every_chunk_by_older_releases_are_loaded(begin, agents):
     pair = begin()
     kinds = sorted(set(pair.a.pool.kinds.values()), key=lambda kind: (kind.reach is not None, kind.is_state))

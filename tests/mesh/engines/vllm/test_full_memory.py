@@ -122,6 +122,7 @@ def test_abandoned_conversation_goes_first_with_its_tails_and_dropped_responses(
     assert len(a.held(paused)) == 80
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["moved", "finished"])
 def test_short_conversation_under_a_shared_prompt_is_no_short_branch(start, agents, end):
     a, b = start(), start("b", join=("a",))

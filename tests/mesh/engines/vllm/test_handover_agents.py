@@ -38,6 +38,7 @@ def test_failed_handover_is_recorded_as_a_miss_on_the_decode_node(pair):
     assert [miss["reason"] for miss in row["misses"]] == ["handover_failed"]
 
 
+@pytest.mark.long
 def test_handover_works_for_prompts_cached_only_on_prefill_nodes_disk(agents, tmp_path):
     (tmp_path / "disk").mkdir()
     settings = {"memory": 40 * PAGE, "disks": (f"{tmp_path / 'disk'}:1MiB",), "disk_write": "all"}

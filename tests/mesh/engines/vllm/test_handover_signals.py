@@ -61,6 +61,7 @@ def test_prefill_engine_generates_the_handover_id_behind_other_proxies(agents):
         assert (wait.end, len(handover_in(responses[0]).id)) == (End.SHORT, 32)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("cause", "ends"),
     [
@@ -114,6 +115,7 @@ def test_engine_step_sleeps_only_while_all_requests_wait_for_handovers(pair):
     assert len(pauses) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_random_order_of_prefills_and_aborts_leaks_no_waiters_or_blocks(pair, seed):
     rng, requests, waits = random.Random(seed), [], []

@@ -217,6 +217,7 @@ def test_explain_prices_all_shards_against_the_prefill(site, monkeypatch, tp, lo
     assert site.answer(engine, prompt).loaded_tokens == chunks * CHUNK
 
 
+@pytest.mark.long
 def test_explain_names_the_reason_of_the_shard_that_ends_the_hit(site):
     prompt = text(20_000)
     engine = site.reader_of([prompt])
