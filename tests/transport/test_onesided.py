@@ -217,7 +217,9 @@ def test_read_falls_back_to_the_next_backend_and_later_reads_skip_the_failed_one
             assert stage.counters.fallbacks == 1
             assert (stage.counters.bytes_read_shm, stage.counters.bytes_read_nixl) == (0, 20 * MIB)
             assert stage.routes.backend(ADDRESS) == "nixl"
-            await wait_until_async(lambda: stage.fakes["shm"].remotes[0].closed, LONG_S, "the failed mover is closed")
+            await wait_until_async(
+                lambda: stage.fakes["shm"].remotes[0].closed, LONG_S, "the failed remote arena is closed"
+            )
             assert all(move.stopped for move in stage.fakes["shm"].transfers)
             assert len(await collect(stage.read(wanted, LONG_S))) == 20
             assert len(stage.fakes["shm"].remotes) == 1, "it is not tried again so soon"
