@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from kvmesh.node import adoption
+from kvmesh.node import adoption, drain
 from kvmesh.node.write_through import WriteThrough
 from kvmesh.store.spill import Spill
 from kvmesh.transport.errors import CallerError, ProtocolError
@@ -82,7 +82,9 @@ def test_drain_evicts_nothing_at_a_peer_beside_an_empty_volume(start):
     assert not peer.mesh.stats()["store"]["evicted"]
 
 
-def test_persistent_volume_comes_before_a_larger_ephemeral_disk(start):
+@pytest.mark.parametrize("batches_at_once", [1, drain.BATCHES_AT_ONCE])
+def test_persistent_volume_comes_before_a_larger_ephemeral_disk(start, monkeypatch, batches_at_once):
+    monkeypatch.setattr(drain, "BATCHES_AT_ONCE", batches_at_once)
     volume, drive = start("volume", (24,)), start("drive", (256,), has_ephemeral_disks=True)
     host = start("host", memory=32)
     cold = fill(host, 8, SEEDS, age_s=100)
@@ -90,8 +92,10 @@ def test_persistent_volume_comes_before_a_larger_ephemeral_disk(start):
 
     assert not drain_together([host], [volume, drive]).lost
     persistent = set(filter(volume.agent.disk.get, keys_on([volume])))
-    # The overflow may go to the ephemeral disk or to free memory, which rank alike.
+    # The overflow of concurrent offers may go to the ephemeral disk or to free memory, which rank alike.
     assert (len(persistent), len(keys_on([volume, drive]) - persistent)) == (24, len(cold))
+    if batches_at_once == 1:
+        assert (len(keys_on([volume])), len(keys_on([drive]))) == (24, len(cold))
 
 
 @pytest.mark.long
