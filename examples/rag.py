@@ -1,9 +1,8 @@
-r"""RAG on two nodes: several questions about one long document, which only the first node prefills.
+"""RAG on two nodes: several questions about one long document, which only the first node prefills.
 
     kvmesh agent --name a --socket a.sock &
     kvmesh agent --name b --socket b.sock --mesh-port 0 --gossip-port 0 --join 127.0.0.1:7951 &
-    python examples/rag.py HuggingFaceTB/SmolLM2-135M-Instruct a.sock b.sock docs/life-of-a-prompt.md \
-        "What is a chunk?" "What is a namespace?" "Which chunks are evicted first?"
+    python examples/rag.py HuggingFaceTB/SmolLM2-135M-Instruct a.sock b.sock [DOCUMENT.txt "A question?" …]
 
 Retrieval is left out: the document stands for its result. It comes before the question, so that all prompts share a
 prefix. Node a answers the first question, and node b all others in one batch, so give at least two.
@@ -17,10 +16,14 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from kvmesh.engines.transformers import Generation, MeshModel
 
-if len(sys.argv) < 7:
+DOCUMENT = Path(__file__).parents[1] / "docs/life-of-a-prompt.md"
+QUESTIONS = ["What is a chunk?", "What is a namespace?", "Which chunks are evicted first?"]
+
+if len(sys.argv) < 4:
     sys.exit(__doc__)
-name, socket_a, socket_b, file, *questions = sys.argv[1:]
-document = Path(file).read_text()
+name, socket_a, socket_b, *given = sys.argv[1:]
+document = (Path(given[0]) if given else DOCUMENT).read_text()
+questions = given[1:] or QUESTIONS
 
 tokenizer: Any = AutoTokenizer.from_pretrained(name)
 model = AutoModelForCausalLM.from_pretrained(name, dtype="float32")
