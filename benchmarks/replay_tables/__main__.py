@@ -57,6 +57,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if path is None or not path.is_file():
             parser.error(f"--{trace} must name a trace file")
     if flags.write:
+        if not flags.write.is_file():
+            parser.error("--write must name an existing page, such as docs/performance.md")
         for name in names:
             replace_table(flags.write.read_text(), name, "")
 
