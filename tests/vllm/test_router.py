@@ -129,11 +129,13 @@ def test_agent_distinguishes_engines_in_separate_pid_namespaces(tmp_path, model)
     with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
         agent, started = cluster.agent("a", memory="1GiB"), []
         for core, port in enumerate((free_port(), free_port())):
-            how = {"extra": {"engine_url": f"http://127.0.0.1:{port}"}, "flags": ["--served-model-name", f"m{core}"]}
+            flags = ["--served-model-name", f"m{core}", f"alias{core}"]
+            how = {"extra": {"engine_url": f"http://127.0.0.1:{port}"}, "flags": flags}
             started.append(
                 servers.start(str(core), agent.socket, core=core, port=port, wait=False, wrapper=container, **how)
             )
         with kvmesh.connect(agent.socket) as client:
-            wait_until(lambda: set(client.models()) == {"m0", "m1"}, 300, "both engines have reported")
+            names = {"m0", "alias0", "m1", "alias1"}
+            wait_until(lambda: set(client.models()) == names, 300, "both engines have reported")
             assert set(client.engine_urls()) == {server.url for server in started}
         assert len(re.findall(r"engine with pid (\d+) has connected", agent.log)) == 2

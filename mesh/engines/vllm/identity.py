@@ -16,7 +16,8 @@ import json
 import math
 import platform
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import urlsplit
@@ -279,11 +280,36 @@ def model_name(config: Any) -> str:
     return f"{getattr(text, 'model_type', 'model')} {layers}x{width}"
 
 
-def served_names(config: Any) -> list[str]:
-    """The served model names, which clients use in requests."""
+def served_names(config: Any, arguments: Sequence[str] = ()) -> list[str]:
+    """The served model names, which clients use in requests.
+
+    vLLM's configuration keeps only the first ``--served-model-name``, and with ``HF_HUB_OFFLINE`` it replaces a Hub id
+    by a local path. Both are recovered from the command line `arguments`, if these agree with the configuration.
+    """
     model = config.model_config
     names = getattr(model, "served_model_name", None) or model.model
-    return [names] if isinstance(names, str) else list(names)
+    if not isinstance(names, str):
+        return list(names)
+
+    given = _names_in(arguments)
+    if given[:1] == [names]:
+        return given
+
+    if snapshot := re.search(r"/models--([^/]+)/snapshots/[^/]+$", names):
+        hub_id = snapshot[1].replace("--", "/")
+        values = {argument.rpartition("=")[2] for argument in arguments}
+        if hub_id in values and names not in values:
+            return [hub_id]
+    return [names]
+
+
+def _names_in(arguments: Sequence[str]) -> list[str]:
+    """The values that follow the last ``--served-model-name``. vLLM also accepts underscores in its flags."""
+    names: list[str] = []
+    for index, argument in enumerate(arguments):
+        if argument.replace("_", "-") == "--served-model-name":
+            names = list(takewhile(lambda value: not value.startswith("-"), arguments[index + 1 :]))
+    return names
 
 
 def model_revision(config: Any, revision: str | None = None) -> str:

@@ -24,6 +24,7 @@ from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.weights import RevisionReader, adapter_fingerprint, files_version, local_model_path
 from kvmesh.keys.namespace import Namespace, salted
 from kvmesh.keys.namespace_set import NamespaceSet
+from kvmesh.protocol.messages import SERVED_MODELS_MAX
 from kvmesh.transport.errors import KVMeshError, UnsupportedModelError
 
 ADAPTERS_TOLD_MAX: Final = 32
@@ -120,7 +121,7 @@ class CacheSpaces:
 
         By served model name, and by name of each recently used LoRA adapter. Empty while the weights are read.
         """
-        models = [(name, None) for name in names]
+        models = [(name, None) for name in names[: SERVED_MODELS_MAX - ADAPTERS_TOLD_MAX]]
         adapters = [(adapter.lora_name, adapter) for adapter in list(self._seen)]
 
         by_name = {}

@@ -246,6 +246,33 @@ def test_served_models_include_base_model_and_requested_lora_adapters(weights: C
     assert served["poet"] == spaces.of(None, here)()[CACHE.id] != served["chat"] == served["other name"]
 
 
+def test_aliases_leave_room_for_adapters_in_a_load_report():
+    aliases = [f"alias {number}" for number in range(100)]
+    assert list(spaces_of("r").served(aliases)) == aliases[:32]
+
+
+SNAPSHOT = "/hub/models--org--m-8B/snapshots/12fd25f7"
+
+
+@pytest.mark.parametrize(
+    ("configured", "command", "served"),
+    [
+        (SNAPSHOT, "vllm serve org/m-8B --port 8000", ["org/m-8B"]),
+        (SNAPSHOT, "api_server.py --model=org/m-8B", ["org/m-8B"]),
+        ("/hub/models--gpt2/snapshots/12fd25f7", "vllm serve gpt2", ["gpt2"]),
+        (SNAPSHOT, f"vllm serve {SNAPSHOT} --tokenizer org/m-8B", [SNAPSHOT]),
+        (SNAPSHOT, "vllm serve --config server.yaml", [SNAPSHOT]),
+        ("a", "vllm serve org/m-8B --served-model-name a b_c -tp 2", ["a", "b_c"]),
+        ("a", "vllm serve org/m-8B --served-model-name x --served_model_name a b", ["a", "b"]),
+        ("a", "vllm serve --served-model-name=a org/m-8B", ["a"]),
+        ("a", "trainer.py --served-model-name other names", ["a"]),
+    ],
+)
+def test_served_names_that_vllms_configuration_loses_come_from_the_command_line(configured, command, served):
+    config = Fields(model_config=Fields(model=SNAPSHOT, served_model_name=configured))
+    assert identity.served_names(config, command.split()) == served
+
+
 def test_served_model_names_are_reported_with_or_without_draft_model() -> None:
     config = Fields(model_config=Fields(model="/m", served_model_name=["a", "b"]))
     assert identity.served_names(config) == ["a", "b"]
