@@ -13,8 +13,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from collections.abc import Callable, Sequence
 
 from kvmesh.disk.tier import DiskTier
 from kvmesh.fetch.directory import Directory
@@ -22,6 +21,7 @@ from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import with_parents
 from kvmesh.node.adopted_terms import AdoptedTerms
 from kvmesh.node.adoption_room import Fit, coldest_idle_s, fitting_chunks
+from kvmesh.node.displacement import Displacement
 from kvmesh.node.offers import pull
 from kvmesh.node.write_through import WriteThrough
 from kvmesh.protocol.queries import (
@@ -39,9 +39,6 @@ from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.store import Store
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.transport.bounded import BoundedDict
-
-DISPLACED_REMEMBERED_MAX: Final = 16_384
 
 
 class Adopter:
@@ -79,9 +76,7 @@ class Adopter:
         self._turn = asyncio.Lock()
         self._through = WriteThrough(store, disk, held)
         self.terms = AdoptedTerms(store, held, self._turn, lambda: self.is_stopping)
-        self._displaced: BoundedDict[bytes, None] = BoundedDict(DISPLACED_REMEMBERED_MAX)
-        """The keys of the victims that were reported last. Offers whose writes overlap expect some of the same victims,
-        or one expects a chunk's copy in memory and another its copy on disk."""
+        self.displacement = Displacement(held, lambda key: bool(disk.cluster.index.holders(key)))
 
     async def stop(self) -> None:
         """Decline further offers, and wait for the one in progress."""
@@ -103,7 +98,8 @@ class Adopter:
             self._held.provenance.learn(query.facts, labels_are_names=False)
             answer = BoundedAdoptAnswer(self.is_stopping)
         else:
-            answer = await self._take(query, now)
+            with self.displacement.offer():
+                answer = await self._take(query, now)
 
         self._report_room(answer)
         if isinstance(query, BoundedAdoptQuery):
@@ -120,8 +116,6 @@ class Adopter:
                     return BoundedAdoptAnswer(is_stopping=True)
 
                 fit, is_through = await self._make_room(query, now)
-                self._forget_displaced(fit.victims)
-
                 offered = list(self.terms.within_shares(query.chunks[: fit.chunks], page_aligned(query.chunk_bytes)))
                 new = await self._adopt_chunks(query, offered, now)
                 count = self._held.prefix_length([chunk.key for chunk in offered])
@@ -190,23 +184,10 @@ class Adopter:
             answer.free_bytes = self._store.extents.free_bytes + self._order.second_copy_bytes
             answer.coldest_idle_s = coldest_idle_s(self._store)
 
-    def _forget_displaced(self, victims: Iterable[Chunk]) -> None:
-        """A chunk that has been cached again since it was reported can be lost a second time."""
-        for chunk in victims:
-            if self._held.get(chunk.key):
-                self._displaced.pop(chunk.key, None)
-
-    def _report_displaced(self, answer: BoundedAdoptAnswer, victims: Iterable[Chunk]) -> None:
-        """Count the expected victims of an offer that no node has any more."""
-        holders = self._disk.cluster.index.holders
-        sizes = {}
-        for chunk in victims:
-            if not (chunk.key in self._displaced or chunk.doomed or self._held.get(chunk.key) or holders(chunk.key)):
-                self._displaced.put(chunk.key, None)
-                sizes[chunk.key] = chunk.size_bytes
-
-        answer.displaced_chunks = len(sizes)
-        answer.displaced_bytes = sum(sizes.values())
+    def _report_displaced(self, answer: BoundedAdoptAnswer, expected: Sequence[Chunk]) -> None:
+        lost = self.displacement.take(expected)
+        answer.displaced_chunks = len(lost)
+        answer.displaced_bytes = sum(chunk.size_bytes for chunk in lost)
 
     # --- spills and second copies ----------------------------------------------------------------------------------
     async def _take_second_copy(self, query: SecondCopyQuery, now: float) -> AdoptAnswer:

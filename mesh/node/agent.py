@@ -375,6 +375,7 @@ class Agent:
     def _evicting(self, chunk: Chunk) -> None:
         self.tenants.count_eviction(chunk.space_id)
         self.network.spiller.evicting(chunk)
+        self.adopter.displacement.evicted([chunk])
 
     def _on_evict(self, chunk: Chunk) -> None:
         self.tenants.recount(chunk.space_id)
@@ -394,6 +395,7 @@ class Agent:
         else:
             gone = [chunk.key for chunk in chunks if self.disk.get(chunk.key) is None]  # two disks may have a chunk
             self.journal_writer.removed_from_disks(gone)
+            self.adopter.displacement.evicted(chunks)
 
     def _in_gpu(self, change: GpuChange) -> None:
         """Record that a chunk was stored in the GPU of an engine, or removed from it."""

@@ -15,7 +15,7 @@ from kvmesh.transport.errors import CallerError, ProtocolError
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.tiers.drains import drain_together, fill, keys_on, wait_for_indexes
 from tests.mesh.tiers.support import SPACE, Node, chain, held_up
-from tests.support.content import KIB, space_of
+from tests.support.content import KIB, put, space_of
 from tests.support.proxied_agents import beside
 
 SEEDS = itertools.count(1000)
@@ -270,3 +270,36 @@ def test_overlapping_offers_report_a_chunk_that_was_in_memory_and_on_disk_once_p
         fill(leaving, 16, SEEDS)
         assert drain_together([leaving], [cache]).lost
         leaving.stop()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(4))
+def test_chunks_that_quotas_evict_in_place_of_the_expected_victims_are_reported(start, seed):
+    rng = Random(seed)
+    spaces = [replace(SPACE, tenant=f"tenant {number}") for number in range(4)]
+    peer = start("peer", (24,), memory=12, quotas=("0%",))
+    for _ in range(16):
+        fill(peer, 2, SEEDS, rng.choice(spaces), length=2, age_s=100)
+
+    leaving = start("leaving", memory=12)
+    for _ in range(6):
+        fill(leaving, 2, SEEDS, rng.choice(spaces), length=2)
+
+    assert drain_together([leaving], [peer]).lost  # `drain_together` compares the report with the true loss
+
+
+def test_chunks_that_an_engine_evicts_during_a_drain_are_not_reported(start, monkeypatch):
+    peer = start("peer", memory=16)
+    cold = fill(peer, 16, SEEDS, age_s=1000)
+    leaving = start("leaving", memory=16)
+    fill(leaving, 4, SEEDS)
+    real = adoption.pull
+
+    async def pull(*arguments, **named):
+        await real(*arguments, **named)
+        await asyncio.to_thread(put, peer.mesh, SPACE, chain(next(SEEDS), 8))
+
+    monkeypatch.setattr(adoption, "pull", pull)
+
+    assert leaving.mesh.drain(timeout_s=30)["displaced"]["chunks"] == 4
+    assert len(cold - keys_on([peer])) == 12
