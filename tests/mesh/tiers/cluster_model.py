@@ -415,7 +415,9 @@ class Cluster(RuleBasedStateMachine):
             self.agents.do(lambda node=node: self._check_namespaces(node.agent))
             held = self._held(node)
             assert not held & self.purged, f"{node.name} has a purged chunk"
-            assert self.retained[node] | self.pinned[node] <= held, f"{node.name} has lost a retained chunk"
+            assert self.retained[node] | self.pinned[node] <= held, (
+                f"{node.name} has lost a retained chunk; it gave up {node.agent.store.kept.given_up} for lack of room"
+            )
             assert all(map(node.agent.held.is_kept, self.retained[node])), f"{node.name} has ended a retention"
 
     # --- helpers ---------------------------------------------------------------------------------------------------
