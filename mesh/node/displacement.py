@@ -54,18 +54,17 @@ class Displacement:
             self._evicted.put(chunk.key, chunk)
 
     def take(self, expected: Sequence[Chunk]) -> list[Chunk]:
-        """The lost chunks of an offer that has ended, given the victims that it expected. None is returned twice."""
+        """The lost chunks of an offer that has ended, given the victims that it expected. Each loss counts once."""
         lost = {chunk.key: chunk for chunk in expected if self._is_new_loss(chunk)}
 
         stores = self._held.indexes()
         spared = (chunk for chunk in expected if any(store.get(chunk.key) is chunk for store in stores))
         spared_bytes = sum(chunk.size_bytes for chunk in spared)
-        for key, chunk in list(self._evicted.items()):
-            if key in lost or not self._is_new_loss(chunk):
-                del self._evicted[key]
-            elif spared_bytes > 0:
+        while spared_bytes > 0 and self._evicted:
+            key, chunk = self._evicted.popitem(last=False)
+            if key not in lost and self._is_new_loss(chunk):
                 spared_bytes -= chunk.size_bytes
-                lost[key] = self._evicted.pop(key)
+                lost[key] = chunk
 
         for key in lost:
             self._reported.put(key, None)
