@@ -303,6 +303,7 @@ class FetchDriver:
             parent=parent,
             speculative=True,
             is_transient=request.is_transient,
+            evicts_kept=request.evicts_kept,
             whole=whole,
             now=now,
         )

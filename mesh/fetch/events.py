@@ -35,6 +35,8 @@ class FetchRequest(msgspec.Struct, frozen=True):
     """The caller gives up if the holders send nothing for this long."""
     is_transient: bool = False
     """See `Chunk.is_transient`."""
+    evicts_kept: bool = True
+    """Whether retained chunks may be evicted as a last resort."""
 
     @classmethod
     def of(

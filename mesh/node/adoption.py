@@ -3,9 +3,11 @@
 `adoption_room` decides how many fit; a node with a disk counts its disk (`write_through`). A chunk keeps its age in
 every tier, so it is evicted here when it would have been there.
 
-A cache node also takes spills (`kvmesh.node.spill`), the chunks that a peer is about to evict. It always evicts to
-make room for a spill, and serves all peers concurrently. A second copy (a spare replica of a long session) may only use
-free memory or evict idle chunks. Runs on the agent's event loop.
+A cache node also takes spills (`kvmesh.node.spill`), the chunks that a peer is about to evict. It evicts chunks of
+any age for a spill, and serves all peers concurrently. A second copy (a spare replica of a long session) may only use
+free memory or evict idle chunks. No offer evicts a retained chunk from a node without a disk, where it would be lost.
+
+Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -250,7 +252,16 @@ class Adopter:
 
                 wanted = list(itertools.takewhile(labelled.__contains__, new))
                 deadline = now + query.within_s
-                await pull(self._fetcher, self._directory, owner, wanted, query, deadline, is_transient=is_transient)
+                await pull(
+                    self._fetcher,
+                    self._directory,
+                    owner,
+                    wanted,
+                    query,
+                    deadline,
+                    is_transient=is_transient,
+                    evicts_kept=bool(self._disk.usable),
+                )
             await self._held.peers.settle()  # another holder may have sent some
         finally:
             self._store.drop_owner(owner)

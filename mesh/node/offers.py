@@ -65,11 +65,14 @@ async def pull(
     offer: AdoptQuery,
     deadline: float,
     *,
-    is_transient: bool = False,
+    is_transient: bool,
+    evicts_kept: bool,
 ) -> None:
-    """Fetch `keys` from the node that offered them. `owner` must be registered with the store. `is_transient`: see
-    `Chunk`."""
-    request = FetchRequest(offer.space_id, offer.chunk_bytes, 1, deadline, is_transient=is_transient)
+    """Fetch `keys` from the node that offered them. `owner` must be registered with the store. `is_transient` and
+    `evicts_kept`: see `FetchRequest`."""
+    request = FetchRequest(
+        offer.space_id, offer.chunk_bytes, 1, deadline, is_transient=is_transient, evicts_kept=evicts_kept
+    )
     with directory.told(keys, [Run(offer.node, len(keys), "ram", 0)]):
         flights = fetcher.fetch(owner, keys, request)
 

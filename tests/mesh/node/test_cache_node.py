@@ -64,6 +64,43 @@ def test_cache_node_writes_all_spilled_chunks_to_disk(agents):
     assert mesh.a.get(prompts[0]) == 4
 
 
+@pytest.mark.parametrize(("disks", "taken"), [((), 6), ((64,), 8)])
+def test_spill_that_does_not_fit_beside_retained_chunks_loses_none_of_them(agents, disks, taken):
+    mesh = AgentWithCacheNode(agents, memory=12, disks=disks)
+    mesh.cache.put(retained := chain(1, 6))
+    assert mesh.cache.mesh.keep(retained, 1000) == 6
+
+    mesh.a.put(spilled := chain(2, 8))
+    agents.run(mesh.a.agent.spiller._spill(Spill("cache", list(map(mesh.a.agent.store.get, spilled)))))
+    assert (mesh.cache.count(retained), mesh.cache.count(spilled)) == (6, taken)
+
+
+@pytest.mark.parametrize("offer", ["spill", "drain"])
+def test_offer_evicts_no_retained_chunk_while_all_other_chunks_are_leased(agents, monkeypatch, offer):
+    mesh = AgentWithCacheNode(agents, memory=12)
+    mesh.cache.put(retained := chain(1, 6))
+    assert mesh.cache.mesh.keep(retained, 1000) == 6
+    mesh.cache.put(others := chain(2, 6))
+    mesh.a.put(offered := chain(3, 2))
+    store, real = mesh.cache.agent.store, adoption.pull
+
+    async def pull_beside_a_reader(*arguments, **named):
+        monkeypatch.setattr(adoption, "pull", real)
+        store.add_owner("reader")
+        store.lease("reader", others[-1], 0.0)  # this also protects its prefix
+        await real(*arguments, **named)
+        store.drop_owner("reader")
+
+    monkeypatch.setattr(adoption, "pull", pull_beside_a_reader)
+    if offer == "drain":
+        mesh.a.mesh.drain()  # a drain repeats a failed offer
+    else:
+        spill = Spill("cache", list(map(mesh.a.agent.store.get, offered)))
+        for _ in range(2):
+            agents.run(mesh.a.agent.spiller._spill(spill))
+    assert (mesh.cache.count(retained), mesh.cache.count(offered)) == (6, 2)
+
+
 def test_cache_node_is_marked_in_status_and_metrics_and_excluded_from_routing(agents):
     mesh = AgentWithCacheNode(agents)
     keys = mesh.put(range(8))[0]
