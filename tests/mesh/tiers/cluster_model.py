@@ -440,10 +440,12 @@ class Cluster(RuleBasedStateMachine):
             ends = [copy for copy in order.second_copies if copy.is_evictable and not copy.followers]
             self.displaced += ends[1:]
 
+        # A chunk that only passes through memory, to or from a disk, is evicted first. The disk applies its own quotas.
+        is_passing = chunk.is_transient and order.is_demoted(chunk)
         if (
             order.quotas
             and order.quotas.owners[chunk].excess_bytes <= 0
-            and not (chunk.is_duplicate or order.is_idle(chunk) or chunk in order.second_copies)
+            and not (is_passing or chunk.is_duplicate or order.is_idle(chunk) or chunk in order.second_copies)
         ):
             ends = [other for other in order.chunks.values() if other.is_evictable and not other.followers]
             # Tenants over their quota must lose chunks first. One of their evictable chunks may remain, since it may
