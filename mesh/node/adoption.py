@@ -78,7 +78,7 @@ class Adopter:
         self._turn = asyncio.Lock()
         self._through = WriteThrough(store, disk, held)
         self.terms = AdoptedTerms(store, held, self._turn, lambda: self.is_stopping)
-        self.displacement = Displacement(held, lambda key: bool(disk.cluster.index.holders(key)))
+        self.displacement = Displacement(held.get)
 
     async def stop(self) -> None:
         """Decline further offers, and wait for the one in progress."""
@@ -100,7 +100,7 @@ class Adopter:
             self._held.provenance.learn(query.facts, labels_are_names=False)
             answer = BoundedAdoptAnswer(self.is_stopping)
         else:
-            with self.displacement.offer():
+            with self.displacement.offer(query):
                 answer = await self._take(query, now)
 
         self._report_room(answer)
@@ -138,7 +138,7 @@ class Adopter:
             answer.has_failed = fit.is_full and is_opening
             answer.is_at_bound = not (count or fit.is_full)
 
-        self._report_displaced(answer, fit.victims)
+        answer.evicted = self.displacement.take(fit.victims)
         return answer
 
     async def _make_room(self, query: AdoptQuery, now: float) -> tuple[Fit, bool]:
@@ -185,11 +185,6 @@ class Adopter:
         else:
             answer.free_bytes = self._store.extents.free_bytes + self._order.second_copy_bytes
             answer.coldest_idle_s = coldest_idle_s(self._store)
-
-    def _report_displaced(self, answer: BoundedAdoptAnswer, expected: Sequence[Chunk]) -> None:
-        lost = self.displacement.take(expected)
-        answer.displaced_chunks = len(lost)
-        answer.displaced_bytes = sum(chunk.size_bytes for chunk in lost)
 
     # --- spills and second copies ----------------------------------------------------------------------------------
     async def _take_second_copy(self, query: SecondCopyQuery, now: float) -> AdoptAnswer:

@@ -370,6 +370,7 @@ class Agent:
         self.tenants.recount(chunk.space_id)
         self.held.admitted(chunk)
         self.network.spiller.admitted(chunk)
+        self.adopter.displacement.admitted(chunk)
         self.journal_writer.memory_changed(chunk, admitted=True)
 
     def _evicting(self, chunk: Chunk) -> None:

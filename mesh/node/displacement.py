@@ -1,8 +1,7 @@
-"""Counts the chunks that the cluster loses because this node evicts them for a peer's drain.
+"""Counts the chunks that the cluster loses because peers evict them for a drain.
 
-Engines keep storing chunks during a drain, so not every eviction is the drain's. Each offer counts the victims that it
-expected (`adoption_room`). Quotas may evict others instead, since each new chunk changes which tenant is furthest over
-its share. So other evictions count too, up to the size of the expected victims that were spared.
+Each peer reports the chunks that have left it (`Displacement`). The draining node decides which of them were last
+copies (`DisplacedChunks`), since it hears of each peer's evictions before the cluster index does.
 
 No I/O. Runs on the agent's event loop.
 """
@@ -10,66 +9,103 @@ No I/O. Runs on the agent's event loop.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final
 
+from kvmesh.protocol.queries import AdoptQuery, EvictedChunk
 from kvmesh.store.chunk import Chunk
-from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.transport.bounded import BoundedDict
 
-REMEMBERED_MAX: Final = 16_384
+REPORTED_MAX: Final = 16_384
+"""The most chunks in one response: as many 4 KiB pages as a full offer has."""
 
 
 class Displacement:
-    """`has_holder(key)`: whether the cluster index shows the chunk on any node."""
+    """The chunks that this node evicts for the drains of its peers.
 
-    def __init__(self, held: HeldChunks, has_holder: Callable[[bytes], bool]) -> None:
-        self._held = held
-        self._has_holder = has_holder
-        self._open_offers = 0
-        self._evicted: BoundedDict[bytes, Chunk] = BoundedDict(REMEMBERED_MAX)
+    Engines keep storing chunks during a drain, so not every eviction is the drain's. The victims that an offer expected
+    (`adoption_room`) always count. Quotas and overlapping offers may evict others, and those count too, as far as they
+    exceed the size of the chunks that came from elsewhere.
+
+    `is_held(key)`: whether this node has the chunk in any tier.
+    """
+
+    def __init__(self, is_held: Callable[[bytes], object]) -> None:
+        self._is_held = is_held
+        self._open_offers: list[set[bytes]] = []
+        """The keys of each open offer."""
+        self._evicted: BoundedDict[bytes, Chunk] = BoundedDict(REPORTED_MAX)
         """The chunks that have left memory or a disk during the open offers."""
-        self._reported: BoundedDict[bytes, None] = BoundedDict(REMEMBERED_MAX)
-        """The keys that were counted last. Offers whose writes overlap expect some of the same victims, or one expects
-        a chunk's copy in memory and another its copy on disk."""
+        self._other_bytes = 0
+        """The size of the chunks that memory has admitted during the open offers, and that none of them brought."""
 
     @contextlib.contextmanager
-    def offer(self) -> Iterator[None]:
+    def offer(self, query: AdoptQuery) -> Iterator[None]:
         """Record evictions while an offer is open."""
-        self._open_offers += 1
+        keys = {chunk.key for chunk in query.chunks}
+        self._open_offers.append(keys)
         try:
             yield
         finally:
-            self._open_offers -= 1
+            self._open_offers.remove(keys)
             if not self._open_offers:
                 self._evicted.clear()
+                self._other_bytes = 0
+
+    def admitted(self, chunk: Chunk) -> None:
+        """This chunk has entered memory."""
+        if self._open_offers and not any(chunk.key in keys for keys in self._open_offers):
+            self._other_bytes += chunk.size_bytes
 
     def evicted(self, chunks: Iterable[Chunk]) -> None:
         """These chunks are leaving memory or a disk."""
-        if not self._open_offers:
-            return
+        if self._open_offers:
+            for chunk in chunks:
+                self._evicted.put(chunk.key, chunk)
 
+    def take(self, expected: Iterable[Chunk]) -> list[EvictedChunk]:
+        """The chunks to report at the end of an offer, given the victims that it expected. Each is reported once."""
+        expected_keys = {chunk.key for chunk in expected}
+        gone = [chunk for chunk in self._evicted.values() if not (chunk.doomed or self._is_held(chunk.key))]
+        self._evicted.clear()
+
+        reported = []
+        for chunk in gone:
+            if self._other_bytes > 0 and chunk.key not in expected_keys:
+                self._other_bytes -= chunk.size_bytes
+            elif not chunk.whole:  # a slice is never a last copy
+                reported.append(EvictedChunk(bytes(chunk.key), chunk.size_bytes))
+        return reported
+
+
+class DisplacedChunks:
+    """The last copies that peers have evicted for this node's drain.
+
+    `moving`: the keys of the drain's own chunks, whose loss its ledger counts.
+    `holders(key)`: the peers that have a chunk according to the cluster index.
+    """
+
+    def __init__(self, moving: Container[bytes], holders: Callable[[bytes], Iterable[str]]) -> None:
+        self._moving = moving
+        self._holders = holders
+        self._lost: set[bytes] = set()
+        self._lost_bytes = 0
+        self._evicted_by: dict[bytes, set[str]] = {}
+        """For the chunks that still had another holder: the peers that have evicted them."""
+
+    def add(self, peer: str, chunks: Iterable[EvictedChunk]) -> None:
+        """Record that these chunks have left `peer`."""
         for chunk in chunks:
-            self._reported.pop(chunk.key, None)  # a chunk that was cached again can be lost again
-            self._evicted.put(chunk.key, chunk)
+            if chunk.key in self._moving or chunk.key in self._lost:
+                continue
 
-    def take(self, expected: Sequence[Chunk]) -> list[Chunk]:
-        """The lost chunks of an offer that has ended, given the victims that it expected. Each loss counts once."""
-        lost = {chunk.key: chunk for chunk in expected if self._is_new_loss(chunk)}
+            evicted_by = self._evicted_by.pop(chunk.key, set()) | {peer}
+            if evicted_by.issuperset(self._holders(chunk.key)):
+                self._lost.add(chunk.key)
+                self._lost_bytes += chunk.size_bytes
+            else:
+                self._evicted_by[chunk.key] = evicted_by
 
-        stores = self._held.indexes()
-        spared = (chunk for chunk in expected if any(store.get(chunk.key) is chunk for store in stores))
-        spared_bytes = sum(chunk.size_bytes for chunk in spared)
-        while spared_bytes > 0 and self._evicted:
-            key, chunk = self._evicted.popitem(last=False)
-            if key not in lost and self._is_new_loss(chunk):
-                spared_bytes -= chunk.size_bytes
-                lost[key] = chunk
-
-        for key in lost:
-            self._reported.put(key, None)
-        return list(lost.values())
-
-    def _is_new_loss(self, chunk: Chunk) -> bool:
-        key = chunk.key
-        return not (key in self._reported or chunk.doomed or self._held.get(key) or self._has_holder(key))
+    def summary(self) -> dict[str, int]:
+        """The number and the size of the lost chunks."""
+        return {"chunks": len(self._lost), "bytes": self._lost_bytes}

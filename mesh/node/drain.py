@@ -19,8 +19,8 @@ import asyncio
 import itertools
 import math
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -28,6 +28,7 @@ import msgspec
 from kvmesh.discovery import Discovery
 from kvmesh.discovery.membership import Member
 from kvmesh.disk.tier import DiskTier
+from kvmesh.node.displacement import DisplacedChunks
 from kvmesh.node.drain_batches import Batch, Batcher
 from kvmesh.node.drain_buffer import DrainBuffer
 from kvmesh.node.drain_ledger import DrainLedger
@@ -86,6 +87,7 @@ class Drain:
         self._peers = DrainPeers(discovery, call, served, self._is_target)
         self._buffer = DrainBuffer(store, disk, self._hand_over_early)
         self._ledger = DrainLedger(held)
+        self._displaced = DisplacedChunks(self._ledger.chunks, discovery.map.index.holders)
         self._batcher = Batcher(self._willing_holders)
         self._label_pages: list[list[bytes]] = []
 
@@ -95,7 +97,6 @@ class Drain:
         self._has_deferred = False
         """The current round has left chunks for a reason that may pass."""
         self._settled_bytes = 0
-        self._displaced = Counter(chunks=0, bytes=0)
         self._is_late = False
         self._summary: dict[str, Any] | None = None
 
@@ -128,7 +129,7 @@ class Drain:
 
         if self._summary is None:
             self._summary = self._ledger.summary()
-        return progress | self._summary | {"displaced": dict(self._displaced), "timed_out": self._is_late}
+        return progress | self._summary | {"displaced": self._displaced.summary(), "timed_out": self._is_late}
 
     # --- rounds ----------------------------------------------------------------------------------------------------
     async def _hand_over_in_time(self) -> None:
@@ -243,7 +244,7 @@ class Drain:
                 continue
 
             self._ledger.place(offered[: answer.chunks], peer.name, with_terms=self._offers_terms)
-            self._displaced.update(chunks=answer.displaced_chunks, bytes=answer.displaced_bytes)
+            self._displaced.add(peer.name, answer.evicted)
             tries.note(peer.name, answer)
             if self._is_copy and moves_bytes:
                 await asyncio.sleep(answer.chunks * chunks[0].size_bytes / COPY_BYTES_PER_S)
@@ -323,33 +324,59 @@ class Drain:
         ledger = self._ledger
         ledger.forget_peers(self._peers.take_lost())
 
-        keys_by_peer: defaultdict[str, list[bytes]] = defaultdict(list)
-        async for chunks in in_turns(list(ledger.chunks.values()), BATCHED_AT_ONCE):
-            if time.monotonic() >= deadline:
-                break
-            for chunk in chunks:
-                if chunk.key not in ledger.placed and (holders := self._willing_holders(chunk.key)):
-                    ledger.place([chunk], holders[0], with_terms=False)
-                if chunk.key in ledger.placed:
-                    keys_by_peer[ledger.placed[chunk.key]].append(chunk.key)
+        unconfirmed = list(ledger.chunks)
+        lacking: dict[bytes, set[str]] = {}
+        while unconfirmed:  # if a peer has evicted a chunk, another one may still have it
+            keys_by_peer = await self._keys_by_holder(unconfirmed, lacking, deadline)
+            peers = list(self._peers.willing.values())
+            missing = await asyncio.gather(
+                *(self._verify_peer(peer, keys_by_peer[peer.name], deadline) for peer in peers)
+            )
 
-        peers = list(self._peers.willing.values())
-        await asyncio.gather(*(self._verify_peer(peer, keys_by_peer[peer.name], deadline) for peer in peers))
+            unconfirmed = list(itertools.chain.from_iterable(missing))
+            for peer, keys in zip(peers, missing, strict=True):
+                for key in keys:
+                    lacking.setdefault(key, set()).add(peer.name)
 
         lost = self._peers.take_lost()
         ledger.forget_peers(lost)
         return not lost
 
-    async def _verify_peer(self, peer: Peer, keys: Sequence[bytes], deadline: float) -> None:
-        """Chunks that there is no time to ask about count as the peer has confirmed them before."""
+    async def _keys_by_holder(
+        self, keys: Sequence[bytes], lacking: Mapping[bytes, set[str]], deadline: float
+    ) -> defaultdict[str, list[bytes]]:
+        """Group `keys` by their peer in the ledger. A chunk without one is assigned to a holder from the cluster index,
+        except the peers that are known to be `lacking` it."""
+        ledger = self._ledger
+        keys_by_peer: defaultdict[str, list[bytes]] = defaultdict(list)
+        async for some in in_turns(keys, BATCHED_AT_ONCE):
+            if time.monotonic() >= deadline:
+                break
+
+            for key in some:
+                if key not in ledger.placed:
+                    holders = [name for name in self._willing_holders(key) if name not in lacking.get(key, ())]
+                    if not holders:
+                        continue
+                    ledger.place([ledger.chunks[key]], holders[0], with_terms=False)
+                keys_by_peer[ledger.placed[key]].append(key)
+        return keys_by_peer
+
+    async def _verify_peer(self, peer: Peer, keys: Sequence[bytes], deadline: float) -> list[bytes]:
+        """Returns the keys that the peer lacks. Chunks that there is no time to ask about count as the peer has
+        confirmed them before."""
+        missing: list[bytes] = []
         for start in range(0, len(keys), KEYS_AT_ONCE):
             within_s = min(deadline - time.monotonic(), VERIFY_S_MAX)
             if within_s <= 0:
-                return
+                break
 
             states = await ask_states(self._call, peer.member.address, keys[start : start + KEYS_AT_ONCE], within_s)
             if states is None:
                 if not start or time.monotonic() < deadline:
                     self._peers.lose(peer.name)
-                return
+                break
+
             self._ledger.correct(states)
+            missing += filter(self._ledger.is_unplaced, states)
+        return missing

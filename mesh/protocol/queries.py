@@ -491,6 +491,13 @@ class AdoptAnswer(msgspec.Struct):
     free_bytes: int = 0
 
 
+class EvictedChunk(msgspec.Struct, frozen=True, array_like=True):
+    """A chunk that a node has evicted from all its tiers."""
+
+    key: Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+    size_bytes: Annotated[int, msgspec.Meta(ge=0)]
+
+
 class BoundedAdoptAnswer(AdoptAnswer):
     """The response to a `BoundedAdoptQuery`. A node with a disk reports the room of its disks."""
 
@@ -502,9 +509,8 @@ class BoundedAdoptAnswer(AdoptAnswer):
     """The node stopped because of `evicts_idle_s`."""
     has_failed: bool = False
     """The node stopped for a reason that may pass, such as a failed fetch or a disk that is still opening."""
-    displaced_chunks: Annotated[int, msgspec.Meta(ge=0)] = 0
-    displaced_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """The last copies that the node has evicted to make room."""
+    evicted: list[EvictedChunk] = []
+    """The chunks that the node has evicted to make room."""
 
 
 class DrainQuery(_Query, frozen=True, tag="drain"):

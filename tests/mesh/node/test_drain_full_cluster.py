@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from kvmesh.discovery.journal.index import ChunkIndex
 from kvmesh.node import adoption, drain
 from kvmesh.node.write_through import WriteThrough
 from kvmesh.store.spill import Spill
@@ -286,6 +287,68 @@ def test_chunks_that_quotas_evict_in_place_of_the_expected_victims_are_reported(
         fill(leaving, 2, SEEDS, rng.choice(spaces), length=2)
 
     assert drain_together([leaving], [peer]).lost  # `drain_together` compares the report with the true loss
+
+
+def test_unexpected_victims_are_reported_if_no_engine_stores_chunks(start, monkeypatch):
+    real = adoption.fitting_chunks
+    monkeypatch.setattr(adoption, "fitting_chunks", lambda *arguments: real(*arguments)._replace(victims=[]))
+    peer = start("peer", memory=8)
+    fill(peer, 8, SEEDS, age_s=1000)
+    leaving = start("leaving")
+    fill(leaving, 4, SEEDS)
+
+    assert len(drain_together([leaving], [peer]).lost) == 4
+
+
+def test_chunk_that_two_peers_evict_is_reported_once_although_the_index_lags(start, monkeypatch):
+    peers = [start(name, memory=4) for name in ("first", "second")]
+    for peer in peers:
+        shared = fill(peer, 4, itertools.count(), age_s=1000)
+    leaving = start("leaving")
+    fill(leaving, 8, SEEDS)
+
+    real = ChunkIndex.holders
+    monkeypatch.setattr(
+        ChunkIndex, "holders", lambda index, key: ["first", "second"] if key in shared else real(index, key)
+    )
+    assert drain_together([leaving], peers).lost == shared
+
+
+def test_drained_chunk_that_its_new_holder_evicts_is_not_both_lost_and_displaced(start, monkeypatch):
+    peer = start("peer", memory=4)
+    leaving = start("leaving", memory=8)
+    cold = fill(leaving, 4, itertools.count(), age_s=1000)
+    fill(leaving, 4, SEEDS)
+    real = drain.Drain._round
+
+    async def round_after_a_disk_read(self):
+        """Hand over the cold prompt and evict it, as a read from the leaving node's disk does."""
+        store = leaving.agent.store
+        await self._hand_over_early([store.get(key) for key in reversed(chain(0))])
+        store.add_owner("disk")
+        store.reserve("disk", b"read", b"", 4 * SPACE.chunk_bytes, speculative=True)
+        store.drop_owner("disk")
+
+        await asyncio.to_thread(wait_for_indexes, [leaving, peer])
+        await real(self)
+
+    monkeypatch.setattr(drain.Drain, "_round", round_after_a_disk_read)
+    assert drain_together([leaving], [peer]).lost == cold
+
+
+def test_chunk_that_one_holder_drops_during_a_drain_is_found_on_another(start, monkeypatch):
+    nodes = {name: start(name) for name in ("first", "second", "leaving")}
+    keys = chain(next(SEEDS))
+    for node in nodes.values():
+        node.put(keys)
+    real = drain.Drain._verify
+
+    async def verify(self, deadline):
+        nodes[self._ledger.placed[keys[0]]].agent.store.delete(keys)
+        return await real(self, deadline)
+
+    monkeypatch.setattr(drain.Drain, "_verify", verify)
+    assert not drain_together([nodes["leaving"]], [nodes["first"], nodes["second"]]).lost
 
 
 def test_chunks_that_an_engine_evicts_during_a_drain_are_not_reported(start, monkeypatch):

@@ -18,6 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 from kvmesh.disk import terms
 from kvmesh.node import adoption
 from kvmesh.node.adoption_room import Fit, fitting_chunks
+from kvmesh.node.displacement import Displacement
 from kvmesh.node.write_through import WriteThrough
 from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.peer_labels import PeerLabels
@@ -144,7 +145,7 @@ FAULTS = {
     ),
     "a drain hides evictions": Fault(
         "the true loss",
-        (adoption.Adopter, "_report_displaced", lambda *_: None),
+        (Displacement, "take", lambda *_: []),
         [methodcaller("stop_hosts_together", is_volume_full=True)],
     ),
     "a fetch carries no labels": Fault(
