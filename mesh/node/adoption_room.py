@@ -35,7 +35,7 @@ def fitting_chunks(
     order = store.order
     offered_keys = {offered.key for offered in offer.chunks}
     candidates = (chunk for chunk in order.victims(offer.parent) if chunk.key not in offered_keys)
-    bound_s = offer.evicts_idle_s if isinstance(offer, BoundedAdoptQuery) else 0.0
+    bound_s = idle_bound_s(offer)
 
     room_bytes = store.extents.free_bytes - pending_bytes
     added_bytes = 0
@@ -74,6 +74,11 @@ def fitting_chunks(
             if order.quotas is not None:
                 freed_bytes[order.quotas.owners[victim]] += page_aligned(victim.size_bytes)
     return Fit(len(offer.chunks), victims)
+
+
+def idle_bound_s(offer: AdoptQuery) -> float:
+    """How long a chunk must have been idle for `offer` to evict it."""
+    return offer.evicts_idle_s if isinstance(offer, BoundedAdoptQuery) else 0.0
 
 
 def next_victims(store: Store, size_bytes: int) -> list[Chunk]:

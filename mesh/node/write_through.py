@@ -8,13 +8,14 @@ none of it. Runs on the agent's event loop.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Sequence
 from typing import Final
 
 from kvmesh.disk.disk import Disk
 from kvmesh.disk.tier import DiskTier
-from kvmesh.node.adoption_room import Fit, coldest_idle_s, fitting_chunks, next_victims
+from kvmesh.node.adoption_room import Fit, coldest_idle_s, fitting_chunks, idle_bound_s, next_victims
 from kvmesh.protocol.queries import AdoptQuery
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
@@ -56,7 +57,7 @@ class WriteThrough:
 
             count = min(fit.chunks, max(1, int(MEMORY_SHARE_MAX * self._store.room_bytes()) // extent_bytes))
             new_chunks = sum(self._held.get(chunk.key) is None for chunk in offer.chunks[:count])
-            victims = await self._save_victims(new_chunks * extent_bytes)
+            victims = await self._save_victims(new_chunks * extent_bytes, idle_bound_s(offer))
 
         fit = self._fit(offer, now)
         return Fit(min(count, fit.chunks), [*victims, *fit.victims], fit.is_full and fit.chunks <= count)
@@ -103,12 +104,12 @@ class WriteThrough:
         self._full_disks = [disk for disk in disks if merit(fits[disk]) < merit(best)]
         return best._replace(victims=[victim for fit in fits.values() for victim in fit.victims])
 
-    async def _save_victims(self, size_bytes: int) -> list[Chunk]:
+    async def _save_victims(self, size_bytes: int, bound_s: float) -> list[Chunk]:
         """Write the chunks that memory would evict for `size_bytes`. Returns them, and what they evict on the disks."""
         victims: dict[Chunk, None] = {}
         while True:
             due = next_victims(self._store, size_bytes)
-            saved = [chunk for chunk in due if chunk not in victims and self._is_worth_saving(chunk)]
+            saved = self._worth_saving([chunk for chunk in due if chunk not in victims], bound_s)
             victims.update(dict.fromkeys(due))
 
             saved_bytes = sum(page_aligned(chunk.size_bytes) for chunk in saved)
@@ -117,16 +118,27 @@ class WriteThrough:
             for chunk in saved:
                 self._disk.offloader.add(chunk.key, avoided=self._full_disks)
 
-            if not any(self._held.is_unwritten(chunk.key) for chunk in due):
+            unwritten = [chunk.key for chunk in due if self._held.is_unwritten(chunk.key)]
+            if not unwritten:
                 return list(victims)
-            await asyncio.sleep(WRITE_POLL_S)
 
-    def _is_worth_saving(self, chunk: Chunk) -> bool:
-        """Whether a chunk is only in memory, may be used again, and some disk has room or a colder chunk."""
-        order = self._store.order
-        if self._disk.get(chunk.key) or order.is_spare_copy(chunk) or self._disk.is_obsolete(chunk):
-            return False
+            # A chunk is no victim while it is being written, so looking again any sooner would save further chunks.
+            await self.wait_for_writes(unwritten, math.inf)
 
-        indexes = [disk.index for disk in self._disk.usable]
-        has_room = any(index.extents.fits(chunk.size_bytes) for index in indexes)
-        return has_room or any(coldest_idle_s(index) > order.idle_s(chunk) for index in indexes)
+    def _worth_saving(self, chunks: Sequence[Chunk], bound_s: float) -> list[Chunk]:
+        """The chunks that need a write, and for which the disks have free space, or a colder chunk that has been idle
+        for more than `bound_s`."""
+        free_bytes = self.free_bytes()
+        coldest_s = max((coldest_idle_s(disk.index) for disk in self._disk.usable), default=0.0)
+
+        saved = []
+        for chunk in filter(self._needs_write, chunks):
+            free_bytes -= page_aligned(chunk.size_bytes)
+            if free_bytes >= 0 or coldest_s > max(bound_s, self._store.order.idle_s(chunk)):
+                saved.append(chunk)
+        return saved
+
+    def _needs_write(self, chunk: Chunk) -> bool:
+        """Whether a chunk is only in memory, may be used again, and is of a kind that disks take."""
+        is_expendable = self._store.order.is_spare_copy(chunk) or self._disk.is_obsolete(chunk)
+        return self._disk.is_storable(chunk) and not (is_expendable or self._disk.get(chunk.key))

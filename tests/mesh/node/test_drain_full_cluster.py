@@ -289,6 +289,30 @@ def test_chunks_that_quotas_evict_in_place_of_the_expected_victims_are_reported(
     assert drain_together([leaving], [peer]).lost  # `drain_together` compares the report with the true loss
 
 
+@pytest.mark.parametrize("free_chunks", [1, 2, 3])
+def test_saving_a_peers_memory_does_not_overflow_its_disk_while_another_has_colder_chunks(
+    start, monkeypatch, free_chunks
+):
+    peer = start("peer", (8 + free_chunks,), memory=12, disk_write="asked")
+    on_disk = fill(peer, 8, SEEDS, age_s=100)
+    peer.agents.do(lambda: peer.agent.disk.want(list(on_disk)))
+    peer.settle()
+    fill(peer, 12, SEEDS)
+
+    stale = fill(other := start("other", memory=8), 8, SEEDS, age_s=1000)
+    fill(leaving := start("leaving"), 8, SEEDS)
+    disk = peer.agent.disk.disks[0]
+
+    async def write_slowly(chunks, real=disk.write):
+        await asyncio.sleep(0.03)
+        return await real(chunks)
+
+    monkeypatch.setattr(disk, "write", write_slowly)
+    assert drain_together([leaving], [peer, other]).lost <= stale
+    peer.settle()
+    assert peer.count(on_disk) == 8
+
+
 def test_unexpected_victims_are_reported_if_no_engine_stores_chunks(start, monkeypatch):
     real = adoption.fitting_chunks
     monkeypatch.setattr(adoption, "fitting_chunks", lambda *arguments: real(*arguments)._replace(victims=[]))
