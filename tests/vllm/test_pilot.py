@@ -7,6 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import kvmesh
 from benchmarks.support.package_path import LINKS
 from kvmesh.demo.model import cache_folder
 from tests.vllm.servers import PYTHON
@@ -14,6 +15,7 @@ from tests.vllm.servers import PYTHON
 PAGE = Path(__file__).parents[2] / "docs/pilot.md"
 STEP = re.compile(r"^```bash\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?", re.MULTILINE | re.DOTALL)
 """A block of commands, and the block of their output if one follows."""
+RELEASE = r"\d+\.\d+\.\d+"
 END_OF_STEP = "--- end of step"
 ISOLATED = ("unshare", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc")
 """The page's fixed ports are free in a new network namespace, and its background jobs end with the PID namespace."""
@@ -68,6 +70,13 @@ def without_numbers(output):
     return re.sub(r"\d[\d.,:]*( ?m?s\b|m\b)?", "N", output).split()
 
 
+def for_this_build(shown):
+    """The page shows a release. A version between releases is too long for 80 columns, so its column is hidden."""
+    if ".dev" not in kvmesh.__version__:
+        return shown
+    return re.sub(rf" (version|{RELEASE}) ", " ", shown)
+
+
 def cached_tokens(outputs):
     return [int(count) for count in re.findall(r'"cached_tokens":(\d+)', "".join(outputs))]
 
@@ -84,4 +93,4 @@ def test_pilot_commands_reach_a_hit_from_another_node(model):
     assert second_node >= 512
     assert re.search(rf"request +0 +0 +0 +{second_node} ", "".join(printed)), "explain attributes the hit to a peer"
     assert cached_tokens(printed) == cached_tokens(shown)
-    assert [*map(without_numbers, printed)] == [*map(without_numbers, shown)]
+    assert [*map(without_numbers, printed)] == [without_numbers(for_this_build(output)) for output in shown]
