@@ -81,6 +81,10 @@ def test_io_error_in_a_purge_counts_against_the_disk_and_the_next_purge_erases_t
     assert node.stats()["disks"][0]["state"] == "read only"
     assert node.stats()["errors"]
 
+    # A purge leaves a retry running in the background. Its error must arrive before the drive recovers.
+    [disk] = node.agent.disk.disks
+    agents.wait_for(lambda: not disk.is_erasing)
+
     drive.failing = set()
     assert node.mesh.purge(all=True)["complete"]
     assert not any(drive.synced.data)
