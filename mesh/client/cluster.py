@@ -117,9 +117,11 @@ class ClusterClient(ABC):
         ends_s = time.monotonic() + timeout_s
         while chain:
             chunks = self.inspect(chain)["chunks"]
-            evictable = [chunk for chunk in chunks if not (chunk.get("kept") or chunk.get("pinned"))]
-            if not any(chunk.get("unwritten") for chunk in evictable) or time.monotonic() >= ends_s:
-                return len(chain) - len(evictable)
+
+            # Until its last write ends, a disk retains the chain's end instead of its prefix: the count may yet fall.
+            is_writing = any(chunk.get("unwritten") and not chunk.get("pinned") for chunk in chunks)
+            if not is_writing or time.monotonic() >= ends_s:
+                return len(chain) - sum(not (chunk.get("kept") or chunk.get("pinned")) for chunk in chunks)
             time.sleep(0.05)
         return 0
 

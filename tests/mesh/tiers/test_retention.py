@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from contextlib import closing
@@ -30,6 +31,32 @@ def test_retention_budget_applies_on_disk_and_pin_reports_the_retained_count(
     assert (f"only {kept} of 12 chunks are retained" in ran.err) == (kept < 12)
     node.settle()
     assert (node.disk()["kept_bytes"], node.disk()["written"]) == (kept * SPACE.chunk_bytes, 12 if share else 0)
+
+
+@pytest.mark.parametrize("chunks", [10, 12], ids=["all seem retained", "some seem retained"])
+def test_retained_count_waits_for_the_last_write(agents, monkeypatch, chunks):
+    node, keys = Node(agents, disk_write="asked", keep_share=0.125), chain(0, chunks)
+    node.put(keys)
+    [disk] = node.agent.disk.disks
+    real_inspect = type(node.mesh).inspect
+    was_inspected = asyncio.Event()
+
+    async def write(batch, real=disk.write):
+        written = await real(batch)
+        if keys[-1] in written:
+            await was_inspected.wait()
+        return written
+
+    def inspect(mesh, keys):
+        document = real_inspect(mesh, keys)
+        agents.do(was_inspected.set)
+        return document
+
+    monkeypatch.setattr(disk, "write", write)
+    monkeypatch.setattr(type(node.mesh), "inspect", inspect)
+    node.mesh.keep(keys, 3600)
+    agents.wait_for(lambda: disk.has(keys[-1]))
+    assert node.mesh.count_retained(keys) == 8
 
 
 @pytest.mark.parametrize("hint", ["before", "after", "much later"])
