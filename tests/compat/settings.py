@@ -54,8 +54,9 @@ INVALID = {
     "quota": ["x", ["x"]],
     "quota-by": ["x"],
     "stall-timeout": [-1, -1.5],
+    "trace-size": ["x"],
 }
-USED_LATE = {"key-file": ["x"], "state-dir": ["x"], "socket-group": ["x", 1]}
+USED_LATE = {"key-file": ["x"], "state-dir": ["x"], "socket-group": ["x", 1], "trace": [f"{FOLDER}/x"]}
 """Settings that a node does not validate before it reads its key file, where this module's commands always fail.
 `shell.use_settings` checks their effects instead."""
 SWITCHES = {

@@ -197,6 +197,11 @@ def use_settings(peer):
     stop()
     check(ready["name"] == "from-variable" and ready["socket"] == f"{FOLDER}/v.sock", f"the variables' values: {ready}")
 
+    Path(FOLDER, "router.toml").write_text(f'[router]\ntrace = "{FOLDER}/recorded.jsonl"\n')
+    _, stop = start("router", "--config", f"{FOLDER}/router.toml", "--port", "0")
+    wait_until(Path(FOLDER, "recorded.jsonl").exists, 20, "the router opens the trace of the TOML file")
+    stop()
+
 
 def use_gossip_keys(socket):
     """Rotate the cluster key of a cluster with encrypted gossip."""

@@ -11,7 +11,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize(
-    ("commit", "released"), [*((commit, "router") for commit in old.PROTOCOLS), ("121deb4f", "agents")]
+    ("commit", "released"),
+    [*((commit, "router") for commit in old.PROTOCOLS), ("121deb4f", "agents"), ("9605edf8", "agents")],
 )
 def test_purge_waits_for_an_agent_that_only_the_router_remembers(tmp_path, commit, released):
     with Cluster(tmp_path, old.environment(tmp_path / "released", commit)) as earlier, Cluster(tmp_path) as today:

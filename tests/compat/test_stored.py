@@ -1,10 +1,12 @@
-"""The current agent can read the disk caches and state directories that earlier releases wrote.
+"""The current code can read the disk caches, state directories and traces that earlier releases wrote.
 
 The fixture directories ``disk-COMMIT`` and ``state-COMMIT`` were written by an agent built from that commit, and are
 never modified. Each disk cache has two chunks in each namespace of `STORED`. An engine served the first namespace
 under the model name "chat". Each state directory has the label "late", which names a prompt whose chunks the agent did
 not hold. ``state-2fc4f29`` also has a members file, as a crashed agent leaves it behind, and ``state-121deb4f`` the
-names of its peers.
+names of its peers. In ``state-9605edf8`` that file also has a roster, and that release's disk has the marker.
+
+``trace-COMMIT.jsonl`` is a router's trace of three turns of one conversation.
 """
 
 import shutil
@@ -12,8 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from kvmesh.cli.trace_files import TraceFiles
 from kvmesh.discovery.gossip.network import known_members
 from kvmesh.discovery.gossip.wire.messages import format_endpoint
+from kvmesh.node.former_peers import FormerPeersFile
 from tests.compat import old
 from tests.mesh.conftest import agents
 from tests.mesh.tiers.purge_targets import SPACES
@@ -36,7 +40,7 @@ def node(agents, request):
     return made
 
 
-@pytest.mark.parametrize("commit", ["6e52cd7", "2fc4f29", "121deb4f"])
+@pytest.mark.parametrize("commit", ["6e52cd7", "2fc4f29", "121deb4f", "9605edf8"])
 def test_state_directory_from_old_release_loads_with_all_labels(agents, commit):
     shutil.copytree(Path(__file__).with_name(f"state-{commit}"), agents.directory, dirs_exist_ok=True)
     node = Node(agents, disks=())
@@ -53,12 +57,29 @@ def test_members_file_from_old_release_yields_peer_names_and_addresses(tmp_path)
     assert (member.name, format_endpoint(member)) == ("peer", "127.0.0.1:33093")
 
 
-def test_agent_waits_for_the_peers_that_an_old_release_stored(agents):
-    shutil.copytree(Path(__file__).with_name("state-121deb4f"), agents.directory, dirs_exist_ok=True)
+@pytest.mark.parametrize("commit", ["121deb4f", "9605edf8"])
+def test_agent_waits_for_the_peers_that_an_old_release_stored(agents, commit):
+    shutil.copytree(Path(__file__).with_name(f"state-{commit}"), agents.directory, dirs_exist_ok=True)
 
     discovery = Node(agents, disks=()).agent.node.discovery
 
     assert agents.do(lambda: discovery.view_gap).absent == ["peer"]
+
+
+def test_roster_from_old_release_loads_whole():
+    roster = FormerPeersFile(Path(__file__).with_name("state-9605edf8") / "a.peers").roster
+
+    assert [(agent.name, agent.has_disks) for agent in roster.agents] == [("a", True)]
+    assert [(sighting.agent.name, sighting.seen_at) for sighting in roster.sightings] == [("peer", 1798945200.0)]
+    assert [(agent.name, agent.epoch) for agent in roster.awaited] == [("peer", 1798942844777)]
+
+
+def test_trace_from_old_release_loads_with_all_requests():
+    lines = TraceFiles([Path(__file__).with_name("trace-9605edf8.jsonl")]).recorded
+
+    assert [(line.input_length, len(line.hash_ids)) for line in lines] == [(4383, 17), (7248, 28), (10113, 39)]
+    assert {(line.model, line.kv_bytes_per_token) for line in lines} == {("m", 256)}
+    assert lines[2].hash_ids[:28] == lines[1].hash_ids
 
 
 def test_disk_cache_from_old_release_loads_with_all_chunks_and_pins(node):
