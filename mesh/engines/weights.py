@@ -12,6 +12,7 @@ import hashlib
 import json
 import logging
 import os
+import re
 import threading
 import time
 import uuid
@@ -29,6 +30,16 @@ T = TypeVar("T")
 WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 """The suffixes of weight files."""
 _NOT_WEIGHTS = ("training_args.bin", "optimizer.pt", "scheduler.pt", "tokenizer.bin")
+MISTRAL_FILES = "consolidated*.safetensors"
+_PATTERNS = {
+    "mistral": MISTRAL_FILES,
+    "npcache": "*.bin",
+    "pt": "*.pt",
+    "runai_streamer_sharded": "*.safetensors",
+    "sharded_state": "*.safetensors",
+}
+"""The files that these load formats read, whatever else the folder has (``model_loader/`` in vLLM and SGLang)."""
+_GGUF_PART = re.compile(r"-\d+(-of-\d+\.gguf)$")
 _USE_MODELSCOPE = ("VLLM_USE_MODELSCOPE", "SGLANG_USE_MODELSCOPE")
 _READ_BYTES = 16 << 20
 _NOT_CONTENT = frozenset(
@@ -81,12 +92,12 @@ class RevisionReader(Generic[T]):
             )
 
 
-def weights_fingerprint(path: Path) -> str:
+def weights_fingerprint(path: Path, load_format: str = "hf") -> str:
     """A content hash (32 hex digits) of the weights in the file or folder `path`.
 
     Raises `OSError` if they cannot be read, and `FileNotFoundError` if there are none.
     """
-    files = weight_files(path)
+    files = weight_files(path, load_format)
     digest = hashlib.blake2b(digest_size=16, person=b"kvmesh-files")
     # Only the content counts: the same weights may be in model.safetensors here and in weights.safetensors there.
     for content in sorted(map(_file_digest, files)):
@@ -94,28 +105,46 @@ def weights_fingerprint(path: Path) -> str:
     return digest.hexdigest()
 
 
-def weight_files(path: Path) -> list[Path]:
-    """The files in `path` that an engine loads: those in the index, if there is one.
+def weight_files(path: Path, load_format: str = "hf") -> list[Path]:
+    """The files in `path` that an engine loads with this ``--load-format``: usually those in the index.
 
     Other files hold duplicates, or an earlier checkpoint. Raises `OSError`, and `FileNotFoundError` if there
     are none.
     """
     if path.is_file():
-        return [path]
+        return _gguf_files(path) if path.suffix == ".gguf" else [path]
+    if load_format == "gguf":
+        raise FileNotFoundError(f"{path} is not a GGUF file")
 
-    files = [file for file in path.iterdir() if file.suffix in WEIGHTS and file.name not in _NOT_WEIGHTS]
-    safetensors = [file for file in files if file.suffix == ".safetensors"]
-    if safetensors:
-        index = path / "model.safetensors.index.json"
-        if index.exists():
-            files = [path / name for name in _indexed(index)]
-        else:
-            # consolidated.safetensors is a copy in Mistral's own format, and counts only if it is alone.
-            files = [file for file in safetensors if file.name != "consolidated.safetensors"] or safetensors
+    if load_format in _PATTERNS:
+        files = [file for file in path.glob(_PATTERNS[load_format]) if file.name not in _NOT_WEIGHTS]
+    else:
+        files = _hugging_face_files(path)
 
     if not files:
         raise FileNotFoundError(f"there are no weight files in {path}")
     return files
+
+
+def _gguf_files(path: Path) -> list[Path]:
+    """All parts of a GGUF model, of which the first may hold only metadata, and any multimodal projector beside it."""
+    name = _GGUF_PART.sub(r"\1", path.name)
+    beside = path.parent.glob("*.gguf")
+    return list({path, *(file for file in beside if _GGUF_PART.sub(r"\1", file.name) == name or "mmproj" in file.name)})
+
+
+def _hugging_face_files(path: Path) -> list[Path]:
+    files = [file for file in path.iterdir() if file.suffix in WEIGHTS and file.name not in _NOT_WEIGHTS]
+    safetensors = [file for file in files if file.suffix == ".safetensors"]
+    if not safetensors:
+        return files
+
+    index = path / "model.safetensors.index.json"
+    if index.exists():
+        return [path / name for name in _indexed(index)]
+
+    # consolidated.safetensors is a copy in Mistral's own format, and counts only if it is alone.
+    return [file for file in safetensors if file.name != "consolidated.safetensors"] or safetensors
 
 
 def processor_fingerprint(path: Path) -> str:

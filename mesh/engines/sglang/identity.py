@@ -56,8 +56,13 @@ _RARE_FIELDS = ("modelopt_quant", "enable_precise_embedding_interpolation")
 """More arguments like `_COMPUTE_FIELDS`, which most engines do not set."""
 _FROM_ELSEWHERE = ("modelopt_checkpoint_restore_path", "kt_weight_path", "forward_hooks")
 """The server arguments that load weights or code from outside the model's files."""
-_NOT_FROM_FILES = frozenset({"dummy", "jax", "private", "rdma", "remote", "remote_instance"})
-"""The load formats whose weights do not come from the model's files."""
+_FROM_FILES = frozenset(
+    {
+        "auto", "bitsandbytes", "fastsafetensors", "flash_rl", "gguf", "instanttensor", "layered", "mistral", "npcache",
+        "pt", "runai_streamer", "safetensors", "sharded_state",
+    }
+)  # fmt: skip
+"""The load formats whose weights come from the model's files."""
 _REPLICATED = DEEPSEEK_V4 | {"MLATokenToKVPoolHost", "DSAIndexerPoolHost", "QSAIndexerPoolHost"}
 """The pools that are equal on all ranks of tensor parallelism if the model has MLA."""
 _INDEXERS = DEEPSEEK_V4 | {"MHATokenToKOnlyPoolHost", "DSAIndexerPoolHost", "QSAIndexerPoolHost"}
@@ -135,7 +140,7 @@ def model_of(args: Any, *, name: str | None = None, revision: str | None = None)
     if revision is None and (code := code_fingerprint(_foreign_code(args))):
         computation["code"] = code
 
-    weights = revision or weights_fingerprint(local_model_path(args.model_path, args.revision, args.download_dir))
+    weights = revision or _loaded_weights(args, args.model_path, args.revision, args.load_format)
     v4_arguments = " ".join(str(getattr(args, field, None)) for field in _V4_FIELDS)
     return ServedModel(name, f"{weights}-{config_fingerprint(computation)}", _draft(args, revision), v4_arguments)
 
@@ -149,11 +154,18 @@ def _default_name(text_config: Mapping[str, Any]) -> str:
 
 def _check_identified_by_files(args: Any) -> None:
     """Raises `FileNotFoundError` if weights or code come from elsewhere than the model's files."""
-    if args.load_format in _NOT_FROM_FILES:
-        raise FileNotFoundError(f"load_format is {args.load_format}: the weights do not come from the model's files")
+    if '"pattern"' in str(getattr(args, "model_loader_extra_config", "")):
+        raise FileNotFoundError("a pattern in --model-loader-extra-config selects the weight files")
     for field in _FROM_ELSEWHERE:
         if getattr(args, field, None):
             raise FileNotFoundError(f"with --{field.replace('_', '-')}, the model's files do not identify it")
+
+
+def _loaded_weights(args: Any, name: str, hub_revision: str | None, load_format: str) -> str:
+    """The fingerprint of the weights that SGLang has loaded for the model `name`. Raises `OSError`."""
+    if load_format not in _FROM_FILES:
+        raise FileNotFoundError(f"load_format is {load_format}: the weights do not come from the model's files")
+    return weights_fingerprint(local_model_path(name, hub_revision, args.download_dir), load_format)
 
 
 def _computation(args: Any, config: Mapping[str, Any]) -> dict[str, Any]:
@@ -318,7 +330,8 @@ def _draft(args: Any, revision: str | None) -> str:
     path = args.speculative_draft_model_path
     weights = revision or "its own"
     if path and revision is None:
-        weights = weights_fingerprint(local_model_path(path, args.speculative_draft_model_revision))
+        load_format = getattr(args, "speculative_draft_load_format", None) or args.load_format
+        weights = _loaded_weights(args, path, args.speculative_draft_model_revision, load_format)
     return f"{args.speculative_algorithm} {weights}"
 
 

@@ -30,12 +30,8 @@ from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import kinds
 from kvmesh.engines.vllm.kinds import LayerKind
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
-from kvmesh.engines.weights import (
-    config_fingerprint,
-    local_model_path,
-    processor_fingerprint,
-    weights_fingerprint,
-)
+from kvmesh.engines.vllm.model_files import loaded_weights, model_folder
+from kvmesh.engines.weights import config_fingerprint, processor_fingerprint
 from kvmesh.keys.namespace import DTYPE_BYTES
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.protocol.handover import ROLES
@@ -44,13 +40,6 @@ from kvmesh.transport.errors import UnsupportedModelError
 
 _NO_DRAFT_LAYERS = ("ngram", "ngram_gpu", "suffix")
 """The speculative decoding methods that have no layers, and so no KV cache."""
-_FROM_FILES = frozenset(
-    {
-        "auto", "hf", "fastsafetensors", "instanttensor", "mistral", "npcache", "pt", "runai_streamer",
-        "runai_streamer_sharded", "safetensors", "sharded_state", "gguf", "bitsandbytes",
-    }
-)  # fmt: skip
-"""The load formats whose weights come from the model's files."""
 _KV_HEADS = re.compile(r"^(?!linear_).*(key_value_heads|kv_heads?|head_kv|query_group|attention_groups)")
 """Matches the config fields that count KV heads. Those of linear attention describe recurrent states instead."""
 _RARE_SETTINGS = (
@@ -319,12 +308,8 @@ def model_revision(config: Any, revision: str | None = None) -> str:
     Without one, the files are read, which may take seconds. Raises `OSError` if they are not found.
     """
     model = config.model_config
-    load = config.load_config
     inputs = _model_inputs(config)
-
-    load_format = getattr(load, "load_format", "auto")
-    if revision is None and load_format not in _FROM_FILES:
-        raise FileNotFoundError(f"load_format is {load_format}: the weights do not come from the model's files")
+    weights = revision or loaded_weights(model, config.load_config)
 
     speculative = getattr(config, "speculative_config", None)
     if speculative is not None and speculative.method not in _NO_DRAFT_LAYERS:  # the draft's layers are cached, too
@@ -335,10 +320,10 @@ def model_revision(config: Any, revision: str | None = None) -> str:
         inputs |= _media_inputs(config, media)
 
     if revision is None:
-        code = code_fingerprint(_foreign_code(model, _path(config, model)))
+        code = code_fingerprint(_foreign_code(model, model_folder(model, config.load_config)))
         if code:
             inputs["code"] = code
-    return f"{revision or weights_fingerprint(_path(config, model))}-{config_fingerprint(inputs)}"
+    return f"{weights}-{config_fingerprint(inputs)}"
 
 
 def _model_inputs(config: Any) -> dict[str, Any]:
@@ -377,7 +362,7 @@ def _media_inputs(config: Any, media: Any) -> dict[str, Any]:
         inputs["encoder"] = [encoder_dtype, scales]
 
     with contextlib.suppress(OSError):
-        inputs["processor"] = processor_fingerprint(_path(config, config.model_config))
+        inputs["processor"] = processor_fingerprint(model_folder(config.model_config, config.load_config))
     return inputs
 
 
@@ -394,17 +379,21 @@ def _foreign_code(model: Any, folder: Path) -> set[Path]:
 def _draft(config: Any, speculative: Any, revision: str | None) -> Any:
     """The configuration and weights that a draft model's KV cache depends on."""
     draft = getattr(speculative, "draft_model_config", None)
-    if draft is None or draft.model == config.model_config.model:
+    if draft is None or _is_part_of(draft, config.model_config):
         return "in the model"
     if revision:
         return [draft.hf_config.to_dict(), None]
-    return [draft.hf_config.to_dict(), weights_fingerprint(_path(config, draft))]
+
+    load = getattr(speculative, "draft_load_config", None) or config.load_config
+    return [draft.hf_config.to_dict(), loaded_weights(draft, load)]
 
 
-def _path(config: Any, model: Any) -> Path:
-    """The folder of a model's files. Raises `OSError`."""
-    return local_model_path(
-        model.model, getattr(model, "revision", None), getattr(config.load_config, "download_dir", None)
+def _is_part_of(draft: Any, model: Any) -> bool:
+    """Whether a draft's weights are in the model's own files, as with MTP."""
+    return (
+        draft.model == model.model
+        and getattr(draft, "model_weights", "") in ("", getattr(model, "model_weights", ""))
+        and getattr(draft, "revision", None) in (None, getattr(model, "revision", None))
     )
 
 
