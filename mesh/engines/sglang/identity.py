@@ -23,6 +23,7 @@ import torch
 
 from kvmesh.engines import format_variables
 from kvmesh.engines.foreign_code import code_fingerprint, model_code, package_code
+from kvmesh.engines.gpu_type import compute_capability
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.sglang.memory import DEEPSEEK_V4, HostPages
 from kvmesh.engines.weights import adapter_fingerprint, config_fingerprint, local_model_path, weights_fingerprint
@@ -252,12 +253,23 @@ def _layout(config: Any, version: str, pages: HostPages, pool_name: str) -> str:
         text += f" {device_dtype}"  # only indexer pools expose the fp8 dtype
     if torch.version.hip and pool.dtype.itemsize == 1:
         text += f" rocm {_rocm_fp8_dtype()}"
+    if not torch.version.hip and torch.cuda.is_available() and _is_packed(pages, device_dtype):
+        text += f" {compute_capability()}"
 
     if config.pp_size > 1:
         text += f" stage {config.pp_rank}/{config.pp_size}"
     if config.attn_cp_size > 1:
         text += f" context {config.attn_cp_rank}/{config.attn_cp_size}"
     return text + _environment(is_indexer=pages.kind in _INDEXERS)
+
+
+def _is_packed(pages: HostPages, device_dtype: str) -> bool:
+    """Whether the pages hold quantized numbers and their scales, for kernels that SGLang selects by the GPU."""
+    if pages.kind in DEEPSEEK_V4:
+        return False  # `_v4_format` names the GPU
+    if pages.kind == "DSAIndexerPoolHost":
+        return True  # its `dtype` may be that of the main pool
+    return "float4" in device_dtype or (pages.kind in _INDEXERS and pages.pool.dtype.itemsize == 1)
 
 
 def _v4_format(config: Any, model: ServedModel) -> str:

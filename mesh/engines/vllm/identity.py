@@ -26,6 +26,7 @@ import torch
 
 from kvmesh.engines import format_variables
 from kvmesh.engines.foreign_code import class_code, code_fingerprint, model_code, package_code
+from kvmesh.engines.gpu_type import compute_capability
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import kinds
 from kvmesh.engines.vllm.kinds import LayerKind
@@ -40,6 +41,15 @@ from kvmesh.transport.errors import UnsupportedModelError
 
 _NO_DRAFT_LAYERS = ("ngram", "ngram_gpu", "suffix")
 """The speculative decoding methods that have no layers, and so no KV cache."""
+_FP8_PER_TENSOR = 1
+"""vLLM's `KVQuantMode` of an fp8 cache whose scales belong to the model, and are not in the blocks."""
+_PLAIN_FP8_BACKENDS = frozenset(
+    {
+        "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN",
+        "CUTLASS_MLA", "FLASH_ATTN_MLA", "FLASHINFER_MLA", "FLASHMLA", "TRITON_MLA",
+    }
+)  # fmt: skip
+"""The attention backends that are known to store such a cache as one byte for each number, on every GPU."""
 _KV_HEADS = re.compile(r"^(?!linear_).*(key_value_heads|kv_heads?|head_kv|query_group|attention_groups)")
 """Matches the config fields that count KV heads. Those of linear attention describe recurrent states instead."""
 _RARE_SETTINGS = (
@@ -245,6 +255,9 @@ def _layout(config: Any, kind: LayerKind, cache: CacheShape, vllm_version: str, 
     elif machine == "cuda" and is_fp8 and not kind.is_state:
         layout += f" {fp8_dtype}"
 
+    if machine == "cuda" and not _is_plain_array(kind, backend):
+        layout += f" {compute_capability(cache.device)} {config.cache_config.kv_cache_layout}"
+
     if _has_slots_like_heads(spec):
         layout += f" slots {spec.num_head_slots}"
 
@@ -259,6 +272,21 @@ def _layout(config: Any, kind: LayerKind, cache: CacheShape, vllm_version: str, 
         layout += f" states {[*zip(spec.shapes, spec.dtypes, strict=True)]}"
         layout += format_variables.changed_variables(format_variables.VLLM_STATES)
     return layout + format_variables.changed_variables(format_variables.VLLM)
+
+
+def _is_plain_array(kind: LayerKind, backend: str) -> bool:
+    """Whether a block is known to be an array of heads, tokens and numbers, whose order `PagedCache` converts.
+
+    Other blocks are opaque bytes, which depend on vLLM's order and on the GPU's kernels. For example, an indexer's
+    scales are exponents on Blackwell and floats elsewhere (``mqa_logits_use_mx_scales``).
+    """
+    spec = kind.spec
+    if kind.is_state or spec.dtype.itemsize > 1:
+        return True
+
+    is_fp8 = getattr(spec, "kv_quant_mode", None) == _FP8_PER_TENSOR
+    is_packed = getattr(spec, "state_content_bytes", None) or getattr(spec, "num_head_slots", None)
+    return is_fp8 and not is_packed and backend in _PLAIN_FP8_BACKENDS
 
 
 def model_name(config: Any) -> str:

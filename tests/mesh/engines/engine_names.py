@@ -45,7 +45,7 @@ READ = {
         Read("ManagerConfig", "params", since=(0, 35)),
         Read("KVCacheGroup UniformTypeKVCacheSpecs", "prefix_cacheable prefix_replay_tokens kv_cache_specs"),
         Read("AttentionSpec FullAttentionSpec", "dtype page_size_bytes head_size head_size_v num_kv_heads"),
-        Read("AttentionSpec", "max_tp_shards num_head_slots"),
+        Read("AttentionSpec", "max_tp_shards num_head_slots kv_quant_mode state_content_bytes"),
         Read("MambaSpec", "shapes"),
         Read("MambaSpec", "mamba_cache_mode", before=(0, 35)),
         Read("MambaManager.Params", "enable_prefix_caching", since=(0, 35)),

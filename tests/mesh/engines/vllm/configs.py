@@ -70,7 +70,7 @@ def config_of(folder: Path, **changes: Any) -> Any:
         parallel_config=Fields(
             rank=0, tensor_parallel_size=1, pipeline_parallel_size=1, data_parallel_size=1, world_size=1
         ),
-        cache_config=Fields(cache_dtype="auto", enable_prefix_caching=True),
+        cache_config=Fields(cache_dtype="auto", enable_prefix_caching=True, kv_cache_layout="LBNHC"),
         speculative_config=None,
     )
     for name, value in changes.items():

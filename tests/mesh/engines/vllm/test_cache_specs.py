@@ -178,19 +178,25 @@ def test_tp_ranks_share_a_shard_only_if_kv_heads_are_replicated_in_every_layer(
 
 @pytest.mark.parametrize(
     ("cache_dtype", "dtype", "on_nvidia"),
-    [("fp8", torch.uint8, "fp8 torch.float8_e4m3fn"), ("auto", torch.bfloat16, "auto"), ("auto", torch.uint8, "auto")],
+    [
+        ("fp8", torch.uint8, "fp8 torch.float8_e4m3fn"),
+        ("auto", torch.bfloat16, "auto"),
+        ("auto", torch.uint8, "auto sm90 LBNHC"),
+    ],
     ids=["fp8", "bfloat16", "an indexer's"],
 )
 def test_nvidia_and_each_amd_format_have_their_own_layout(tmp_path, monkeypatch, cache_dtype, dtype, on_nvidia):
     config = config_of(tmp_path, cache_config__cache_dtype=cache_dtype)
-    [kind] = kinds_of(cache_config_of(attention(dtype=dtype)))
+    [kind] = kinds_of(cache_config_of(attention(dtype=dtype, kv_quant_mode=int(cache_dtype == "fp8"))))
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (9, 0))
     pages = Fields(device=torch.device("cuda", 0), layers=2, heads=4, head_bytes=1024)
     found = []
     for hip, fp8 in ((None, "torch.float8_e4m3fn"), ("7.0", "torch.float8_e4m3fn"), ("7.0", "torch.float8_e4m3fnuz")):
         monkeypatch.setattr(torch.version, "hip", hip)
-        found.append(identity.worker_cache_spec(config, kind, pages, VERSION, "ANY", number=0, fp8_dtype=fp8).layout)
+        spec = identity.worker_cache_spec(config, kind, pages, VERSION, "TRITON_ATTN", number=0, fp8_dtype=fp8)
+        found.append(spec.layout)
     assert len(set(found)) == 3
-    assert found[0] == f"vllm 0.35 ANY cuda FullAttentionSpec block 16 cache {on_nvidia}"
+    assert found[0] == f"vllm 0.35 TRITON_ATTN cuda FullAttentionSpec block 16 cache {on_nvidia}"
 
 
 # --- chunks ----------------------------------------------------------------------------------------------------------
