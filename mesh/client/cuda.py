@@ -67,19 +67,33 @@ class HostBytes(NamedTuple):
     """The bytes of chunks in the arena, as flat pieces that CUDA can each copy in one call."""
 
     pieces: list[torch.Tensor]
-    sizes: list[int]
-    is_pinned: bool
-    """Whether the memory is pinned. If so, copies are asynchronous, and the caller must synchronize their stream."""
+    are_pinned: list[bool]
+    """For each piece, whether it is in pinned memory."""
+
+    @property
+    def sizes(self) -> list[int]:
+        """The bytes of each piece."""
+        return [piece.nbytes for piece in self.pieces]
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether any piece is pinned. Its copy is asynchronous, and the caller must synchronize the stream."""
+        return any(self.are_pinned)
 
     def upload(self, into: torch.Tensor) -> None:
         """Copy to flat bytes on a GPU, in the current stream."""
-        for piece, part in zip(self.pieces, into.split_with_sizes(self.sizes), strict=True):
-            part.copy_(piece, non_blocking=self.is_pinned)
+        for is_pinned, piece, part in self._copies(into):
+            part.copy_(piece, non_blocking=is_pinned)
 
     def download(self, source: torch.Tensor) -> None:
         """Copy from flat bytes on a GPU, in the current stream."""
-        for piece, part in zip(self.pieces, source.split_with_sizes(self.sizes), strict=True):
-            piece.copy_(part, non_blocking=self.is_pinned)
+        for is_pinned, piece, part in self._copies(source):
+            piece.copy_(part, non_blocking=is_pinned)
+
+    def _copies(self, on_gpu: torch.Tensor) -> list[tuple[bool, torch.Tensor, torch.Tensor]]:
+        """Each piece with its part of `on_gpu`. Pageable ones come first: they would wait for all copies before."""
+        copies = zip(self.are_pinned, self.pieces, on_gpu.split_with_sizes(self.sizes), strict=True)
+        return sorted(copies, key=lambda copy: copy[0])
 
 
 class CopyPath:
@@ -111,7 +125,7 @@ class CopyPath:
         leave no transfer in flight when it raises.
         """
         try:
-            return copy(self._pinned(views) or _pageable(views))
+            return copy(self._host_bytes(views))
         except RuntimeError as error:
             fall_back(self.device.index, str(error))
             return copy(_pageable(views))
@@ -157,14 +171,27 @@ class CopyPath:
         finally:
             torch.cuda.current_stream(self.device).synchronize()
 
-    def _pinned(self, views: Sequence[torch.Tensor]) -> HostBytes | None:
-        spans = [(view.data_ptr(), view.nbytes) for view in views]
+    def _host_bytes(self, views: Sequence[torch.Tensor]) -> HostBytes:
+        """Choose the mapping for each view: the pinned one, if the view is within its registered part."""
         with _lock:
             passed = [] if self.error else list(self._passed.items())
-        for arena, pinned in passed:
-            if arena.address <= min(spans)[0] and sum(max(spans)) <= arena.address + pinned.registered_bytes:
-                return _pieces(pinned, spans, arena.address)
-        return None
+
+        def registered_arena(view: torch.Tensor) -> tuple[Arena, Arena] | None:
+            for arena, pinned in passed:
+                if 0 <= view.data_ptr() - arena.address <= pinned.registered_bytes - view.nbytes:
+                    return arena, pinned
+            return None
+
+        host = HostBytes([], [])
+        for mappings, neighbours in itertools.groupby(views, registered_arena):
+            if mappings is None:
+                part = _pageable(list(neighbours))
+            else:
+                arena, pinned = mappings
+                part = _pieces(pinned, [(view.data_ptr(), view.nbytes) for view in neighbours], arena.address)
+            host.pieces.extend(part.pieces)
+            host.are_pinned.extend(part.are_pinned)
+        return host
 
     def _prepare(self, mappings: Mappings, reserve: Reserve, on_end: Callable[[], None]) -> None:
         pinned = mappings.pinned
@@ -337,7 +364,7 @@ def fallback_error() -> str:
 
 
 def _pageable(views: Sequence[torch.Tensor]) -> HostBytes:
-    return HostBytes([view.view(-1).view(torch.uint8) for view in views], [view.nbytes for view in views], False)
+    return HostBytes([view.view(-1).view(torch.uint8) for view in views], [False] * len(views))
 
 
 def _pieces(pinned: Arena, spans: Sequence[tuple[int, int]], base: int = 0) -> HostBytes:
@@ -351,7 +378,7 @@ def _pieces(pinned: Arena, spans: Sequence[tuple[int, int]], base: int = 0) -> H
         start = address - base
         end = start + size_bytes
         cuts += itertools.pairwise((start, *range(start - start % STEP_BYTES + STEP_BYTES, end, STEP_BYTES), end))
-    return HostBytes([memory[start:end] for start, end in cuts], [end - start for start, end in cuts], True)
+    return HostBytes([memory[start:end] for start, end in cuts], [True] * len(cuts))
 
 
 def flat_bytes(arena: Arena) -> torch.Tensor:

@@ -13,7 +13,7 @@ GPU does not end it. The rules of CUDA that matter here:
 - Registering allocates the pages that are missing, and Linux charges them to the engine's cgroup. So only steps that
   the agent has allocated (`kvmesh.node.prefault`) are registered, and later calls add the others.
 - Registering takes GPU memory for page tables, 8 bytes for each 4 KiB (NVIDIA's driver 595.45, ``uvm_mmu.c``), after
-  the engine has sized its KV cache. So the cost is measured, and registering stops within `GPU_BYTES_MAX`.
+  the engine has sized its KV cache. So the cost is measured, and `gpu_budget` limits it.
 - Free memory also changes for other reasons: an engine in sleep mode releases its KV cache, which is not torch's
   memory. So registering pauses then, counts on the least free memory that it has seen, and ignores outliers of the
   cost.
@@ -40,6 +40,7 @@ from typing import Any, Final
 
 import torch
 
+from kvmesh.client import gpu_budget
 from kvmesh.store.arena import Arena
 from kvmesh.transport.limits import GIB, MIB
 
@@ -51,12 +52,6 @@ EXIT_WAIT_S: Final = 5.0
 UNREGISTER_STALL_S: Final = 5.0
 """Registering is left to a later call if the unregistering that it waits for makes no progress for this long."""
 UNREGISTER_POLL_S: Final = 0.02
-GPU_BYTES_MAX = 384 * MIB
-"""The GPU memory that page tables may take. vLLM leaves at least 1 GiB free, of which 512 MiB are for all that is not
-torch's (``vllm/v1/worker/extensible_kv_cache.py``)."""
-GPU_RESERVE_SHARE: Final = 0.1
-"""Page tables may exceed `GPU_BYTES_MAX` while this share of the GPU's memory stays free for the engine."""
-FREE_BYTES_MIN: Final = 256 * MIB
 COST_SHARE_ASSUMED: Final = 8 / 4096
 COST_SHARE_PLAUSIBLE: Final = 8 * COST_SHARE_ASSUMED
 """Measured costs (GPU bytes per registered byte) are clipped to this value, unless their median is higher."""
@@ -86,6 +81,8 @@ class _Registration:
     """The measured costs, in bytes of GPU memory per registered byte of host memory."""
     spare_bytes: float = math.inf
     """The least free GPU memory seen so far, counting the page tables as free."""
+    torch_bytes: int = 0
+    """What torch's allocator held at that moment."""
     is_capped: bool = False
     releases: int = 0
     """The length of `_releases` for which `spare_bytes` and `is_capped` hold."""
@@ -102,6 +99,12 @@ _exiting = threading.Event()
 # A finaliser may run in a thread that holds the lock. So these two are changed only by atomic operations.
 _unregistering: set[_Registration] = set()
 _releases: list[_Release] = []
+_budgets: dict[int, gpu_budget.EngineBudget] = {}
+
+
+def set_budget(device: int, budget: gpu_budget.EngineBudget) -> None:
+    """Say how this process's engine has divided the memory of a GPU. Call it before registering."""
+    _budgets[device] = budget
 
 
 def start_thread(device: int, work: Callable[[], object]) -> threading.Thread:
@@ -148,11 +151,7 @@ def register(
             steps = range(start, min(start + STEPS_MEASURED * step_bytes, end), step_bytes)
             if not _has_room(state, steps, cost_share(arena)):
                 state.is_capped = True
-                log.warning(
-                    "only %.1f of the %.1f GiB of the host memory cache are registered with CUDA, so other copies are "
-                    "slower: all would take %.0f MiB of GPU memory. Lower --gpu-memory-utilization or --memory",
-                    start / GIB, arena.size_bytes / GIB, arena.size_bytes * cost_share(arena) / MIB,
-                )  # fmt: skip
+                _warn_of_limit(arena, state)
                 break
 
             before = _outside_torch()
@@ -231,17 +230,36 @@ def _has_room(state: _Registration, steps: range, share: float) -> bool:
     taken_bytes = steps.start * share
     needed_bytes = steps.stop * share
     free_bytes, total_bytes = torch.cuda.mem_get_info()
-    state.spare_bytes = min(state.spare_bytes, free_bytes + taken_bytes)
+    if free_bytes + taken_bytes < state.spare_bytes:
+        state.spare_bytes = free_bytes + taken_bytes
+        state.torch_bytes = torch.cuda.memory_reserved()
 
-    kept_free: float = FREE_BYTES_MIN
-    if needed_bytes > GPU_BYTES_MAX:
-        kept_free = max(GPU_RESERVE_SHARE * total_bytes, 2 * GIB)
+    budget = _budgets.get(torch.cuda.current_device())
+    kept_free = math.inf
+    if gpu_budget.is_within(budget, needed_bytes):
+        kept_free = gpu_budget.kept_free_bytes(budget, needed_bytes, total_bytes, state.torch_bytes)
 
     # torch's allocator grows after the first registration, so a running engine may have less than that margin.
     for release in _releases:
         if release.device == torch.cuda.current_device() and steps.stop <= release.registered_bytes:
             kept_free = min(kept_free, release.free_bytes)
     return state.spare_bytes - needed_bytes >= kept_free
+
+
+def _warn_of_limit(arena: Arena, state: _Registration) -> None:
+    budget = _budgets.get(torch.cuda.current_device())
+    _, total_bytes = torch.cuda.mem_get_info()
+    needed_bytes = arena.size_bytes * cost_share(arena)
+    kept_free = gpu_budget.kept_free_bytes(budget, needed_bytes, total_bytes, state.torch_bytes)
+
+    log.warning(
+        "only %.1f of the %.1f GiB of the host memory cache are registered with CUDA, so other copies are slower: all "
+        "would take %.0f MiB of GPU memory. %s, or lower the agent's --memory",
+        arena.registered_bytes / GIB,
+        arena.size_bytes / GIB,
+        needed_bytes / MIB,
+        gpu_budget.remedy(budget, needed_bytes, total_bytes, needed_bytes + kept_free - state.spare_bytes),
+    )
 
 
 def _outside_torch() -> int:

@@ -152,9 +152,8 @@ def _gpu_copies(state: ClusterState) -> Iterator[Problem]:
                 f"process {lowest['pid']} has pinned {int(100 * lowest['ratio'])} % of the agent's memory; copies of "
                 "the rest are slower"
             )
-            yield problem(
-                "gpu_copies_slow", [node], evidence, "lower --gpu-memory-utilization, or the agent's --memory"
-            )
+            remedy = "lower --gpu-memory-utilization to the value in the engine's log, or the agent's --memory"
+            yield problem("gpu_copies_slow", [node], evidence, remedy)
 
 
 RULES: Final = (_small_memory, _evictions, _idle_disks, _disks, _full_indexes, _rdma, _gpu_copies)

@@ -284,7 +284,7 @@ def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
         "set_device": new.set_device, "current_device": new.current_device, "device_count": lambda: gpus,
         "is_available": lambda: True, "synchronize": _synchronize, "_sleep": lambda _: None,
         "get_device_name": lambda _: "simulated", "mem_get_info": new.mem_get_info, "memory_reserved": lambda: 0,
-        "get_device_capability": lambda _: (9, 0),
+        "get_device_capability": lambda _: (9, 0), "memory_allocated": lambda _: 0,
     }  # fmt: skip
     for name, value in replacements.items():
         patch.setattr(torch.cuda, name, value)
@@ -301,6 +301,7 @@ def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
     )
 
     patch.setattr(cuda, "_errors", {})
+    patch.setattr(registration, "_budgets", {})
     patch.setattr(registration, "_releases", [])
     patch.setattr(registration, "_unregistering", set())
     cuda.default_path.cache_clear()

@@ -16,6 +16,12 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+from kvmesh.client.gpu_budget import EngineBudget
+from kvmesh.transport.limits import GIB
+
+MARGIN_BYTES_MIN: Final = GIB
+MARGIN_SHARE: Final = 0.75
+"""Beside its activations, vLLM keeps this share of them free, or `MARGIN_BYTES_MIN` (``measure_kv_cache_bytes``)."""
 LINGER_S: Final = 5.0
 """How long an engine keeps its busy loop running after SIGTERM, in seconds, so that routers notice the shutdown. It
 exceeds an idle engine's report interval plus a router's poll interval."""
@@ -26,8 +32,13 @@ log = logging.getLogger("vllm.kvmesh")
 # --- the engine core, to which vLLM gives a connector no reference ----------------------------------------------------
 def calling_engine() -> Any:
     """The engine core that is constructing the caller; None if none is on the call stack."""
+    return _calling(lambda owner: hasattr(owner, "set_weight_version"))
+
+
+def _calling(is_wanted: Callable[[type], bool]) -> Any:
+    """The innermost object on the call stack whose class `is_wanted`; None if there is none."""
     frame = inspect.currentframe()
-    while frame is not None and not hasattr(type(frame.f_locals.get("self")), "set_weight_version"):
+    while frame is not None and not is_wanted(type(frame.f_locals.get("self"))):
         frame = frame.f_back
     return None if frame is None else frame.f_locals["self"]
 
@@ -127,6 +138,33 @@ def watch_weights(on_version: Callable[[str], None], on_worker_call: Callable[[A
     engine.set_weight_version = set_weight_version
     engine.collective_rpc = collective_rpc
     return True
+
+
+# --- the GPU worker, to which a connector has no reference either -----------------------------------------------------
+def memory_budget(torch_bytes: int) -> EngineBudget | None:
+    """How the worker that is registering its KV cache has divided its GPU. `torch_bytes`: torch's present allocations.
+
+    None if vLLM has not sized the cache by ``--gpu-memory-utilization``, or if this release keeps its sizes elsewhere.
+    """
+    worker = _calling(lambda owner: hasattr(owner, "determine_available_memory"))
+    snapshot = getattr(worker, "init_snapshot", None)
+    requested_bytes = getattr(worker, "requested_memory", None)
+    peak_bytes = getattr(worker, "peak_activation_memory", None)
+    if snapshot is None or requested_bytes is None or peak_bytes is None:
+        return None
+
+    settings = worker.cache_config
+    if settings.kv_cache_memory_bytes or settings.num_gpu_blocks_override:
+        return None
+
+    extensible = getattr(worker.model_runner, "extensible_kv_cache", None)  # it is sized again after the warm-up
+    peak_bytes = getattr(extensible, "reserved_headroom_bytes", peak_bytes)
+    margin_bytes = max(MARGIN_BYTES_MIN, int(MARGIN_SHARE * peak_bytes))
+    return EngineBudget(
+        utilization=getattr(settings, "resolved_gpu_memory_utilization", settings.gpu_memory_utilization),
+        withheld_bytes=int(snapshot.free_memory - requested_bytes - margin_bytes),
+        torch_peak_bytes=torch_bytes + max(peak_bytes, getattr(extensible, "torch_reserve_growth_bytes", 0)),
+    )
 
 
 # --- settings, which the scheduler reads right after it has constructed its connector ---------------------------------

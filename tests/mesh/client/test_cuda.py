@@ -17,7 +17,7 @@ import torch
 
 import kvmesh
 from kvmesh.cli.doctor.running import check_running
-from kvmesh.client import cuda, registration
+from kvmesh.client import cuda, gpu_budget, registration
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
@@ -208,11 +208,11 @@ def test_arena_registration_stops_early_and_warns_when_gpu_memory_is_low(
 ):
     _, cache = cache_of(2, 1, blocks=4)
     monkeypatch.setattr(registration, "STEPS_MEASURED", 4)
-    monkeypatch.setattr(registration, "GPU_BYTES_MAX", MIB // 512)
+    monkeypatch.setattr(gpu_budget, "GPU_BYTES_MAX", MIB // 512)
     runtime.free_bytes = free_bytes
     mesh.start_pinning(cache.gpu, wait=True)
     assert (len(runtime.registered), cache.gpu.has_passed()) == (steps, True)
-    assert caplog.text.count("Lower --gpu-memory-utilization") == (steps < 32)
+    assert caplog.text.count("more of the GPU's memory free") == (steps < 32)
 
     stats = wait_until(lambda: (stats := mesh.stats())["gpu"]["registered"] and stats, 10, "the agent knows")
     assert f"kvmesh_gpu_registered_ratio {steps / 32}".encode() in exposition_text(stats, {}, "")[0]
@@ -220,6 +220,27 @@ def test_arena_registration_stops_early_and_warns_when_gpu_memory_is_low(
     assert (finding.status, f"{100 * steps // 32} %" in finding.what) == (
         ("warning", True) if steps < 32 else ("ok", False)
     )
+
+
+def test_unregistered_chunks_leave_the_others_of_their_batch_pinned(mesh, runtime, monkeypatch):
+    monkeypatch.setattr(registration, "STEPS_MEASURED", 4)
+    monkeypatch.setattr(gpu_budget, "GPU_BYTES_MAX", 24 * STEP // 512)  # three quarters of the arena
+    path = cuda.CopyPath(torch.device("cuda", 3), STEP)
+    mesh.start_pinning(path, wait=True)
+
+    with mesh._connection() as connection:
+        chunks = cuda.flat_bytes(connection.arenas.writable).split(STEP)
+    batch = [chunks[index] for index in (3, 24, 23, 0)]
+    content = random_bytes(4 * STEP)
+    uploaded = GpuTensor(torch.zeros_like(content), 3)
+    runtime.pinned_copies = 0
+
+    path.run(batch, lambda host: path.download(host, GpuTensor(content, 3)))
+    path.run(batch, lambda host: path.upload(host, uploaded))
+
+    assert torch.equal(torch.cat(batch), content)
+    assert torch.equal(uploaded.cpu(), content)
+    assert (runtime.pinned_copies, path.error) == (6, "")
 
 
 def test_arena_is_not_registered_while_the_engine_is_in_sleep_mode(mesh, runtime, monkeypatch):

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from kvmesh.client import cuda, registration
+from kvmesh.client import cuda, gpu_budget, registration
 from tests.mesh.client.gpu_fixtures import MIB, STEP, mesh, round_trip, runtime
 from tests.support import late_gpu
 
@@ -32,7 +32,7 @@ def old(mesh, agents, runtime, monkeypatch):
     monkeypatch.setattr(registration, "STEPS_MEASURED", 4)
     monkeypatch.setattr(cuda, "REGISTER_AGAIN_S", 0.0)
     monkeypatch.setattr(cuda, "SELF_TEST_RETRY_S", 0.0)
-    runtime.free_bytes = registration.FREE_BYTES_MIN + TABLES_BYTES * 3 // 2
+    runtime.free_bytes = gpu_budget.FREE_BYTES_MIN + TABLES_BYTES * 3 // 2
     round_trip(mesh)
     held = [pinned_of(mesh)]
 
@@ -72,7 +72,7 @@ def test_new_arena_is_registered_after_the_old_one_and_copies_do_not_wait(
     late_gpu.wait_until_unregistered()  # also waits for the registration thread
     assert pinned_of(mesh).registered_bytes == ARENA_BYTES
     assert len(runtime.registered) == ARENA_BYTES // STEP
-    assert "Lower --gpu-memory-utilization" not in caplog.text
+    assert "are registered with CUDA" not in caplog.text
 
 
 def test_registration_is_postponed_while_unregistering_hangs(mesh, old, may_unregister, monkeypatch):
@@ -106,7 +106,7 @@ def test_capped_registration_continues_once_the_old_arena_is_released(mesh, old,
 @pytest.mark.long
 @pytest.mark.parametrize(("taken_bytes", "share"), [(0, 1), (TABLES_BYTES // 4, 0.75)])
 def test_new_arena_leaves_a_grown_engine_as_much_gpu_memory_as_it_had(mesh, old, runtime, taken_bytes, share):
-    runtime.free_bytes = registration.FREE_BYTES_MIN // 2
+    runtime.free_bytes = gpu_budget.FREE_BYTES_MIN // 2
     drop(old)
     late_gpu.wait_until_unregistered()
 

@@ -12,8 +12,9 @@ from typing import Any
 
 import torch
 
+from kvmesh.client import registration
 from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm import identity
+from kvmesh.engines.vllm import identity, internals
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.worker import forms
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
@@ -56,6 +57,8 @@ class WorkerSide:
                 self._config, self._cache_config, tensors, self._vllm_version, chunk_tokens=chunk_tokens_of()
             )
             caches = {spec.kind: cache for spec, cache in form_caches}
+            _set_gpu_budget(next(iter(caches.values())).device)
+
             self.worker = MeshConnectorWorker(self._link, caches, self._config.parallel_config.rank)
             on_start(self.worker)
             self._cache_specs = [spec for spec, _ in form_caches]
@@ -93,3 +96,13 @@ class WorkerSide:
             report = report or StepReport()
             report.cache_specs[self._config.parallel_config.rank] = self._cache_specs
         return report
+
+
+def _set_gpu_budget(device: torch.device) -> None:
+    """Let the registration of host memory use the GPU memory that the user has withheld from vLLM."""
+    if device.type != "cuda":
+        return
+
+    budget = internals.memory_budget(torch.cuda.memory_allocated(device))
+    if budget is not None:
+        registration.set_budget(device.index, budget)
