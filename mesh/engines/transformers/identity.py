@@ -57,6 +57,7 @@ class ModelIdentity:
         self._form = form_of(model)
         self._unsupported: str | None = None
         self._weights: Any = None
+        self._has_warned = False
         self.geometry: CacheGeometry
         self.space: Namespace
         self.states: Namespace | None
@@ -100,10 +101,22 @@ class ModelIdentity:
         self.geometry = inspect_model(self._model)
         self._make_space()
 
+    def _warn_on_gpu(self) -> None:
+        if self._has_warned or all(weight.device.type == "cpu" for weight in self._model.parameters()):
+            return
+
+        self._has_warned = True
+        log.warning(
+            "each request checksums all weights of %s, which on a GPU launches more kernels than a prefill: if the "
+            'weights do not change, pass revision="NAME" to MeshModel',
+            self._name,
+        )
+
     def _make_space(self) -> None:
         if self._revision is None:
             self._weights = weights_digest(self._model)  # first, so that changes during the next line are noticed later
             revision = fingerprint(self._model)
+            self._warn_on_gpu()
         else:
             revision = f"{self._revision}-{settings_fingerprint(self._model)}"
 

@@ -24,6 +24,7 @@ import torch
 
 from kvmesh.client import cuda
 from kvmesh.engines.vllm.worker.staging import StagingBuffer, StagingBuffers
+from kvmesh.transport.errors import UnsupportedModelError
 
 BlockIds = Sequence[Sequence[int]]
 Wait = Callable[[], object]
@@ -56,6 +57,7 @@ class GpuBlocks(cuda.CopyPath):
         `rows`: for each layer, the index of the list of block ids that it uses (see `PagedCache`).
         `awake`: returns a context manager that keeps the engine out of sleep mode during a copy.
         """
+        _refuse_deterministic_mode()
         self._pages = _Pages(_words(layers), rows)
         self._awake = awake
         self._heads = layers[0].shape[1]
@@ -177,6 +179,7 @@ class GpuBlocks(cuda.CopyPath):
     def _scatter(
         self, pages: _Pages, chunks: int, cut: _Cut, skip: int, block_ids: BlockIds, host: cuda.HostBytes
     ) -> Wait:
+        _refuse_deterministic_mode()  # a trainer in the engine's process may turn it on at any time
         flat = None if self.error else pages.flat
 
         def scatter(index: torch.Tensor, buffer: torch.Tensor) -> None:
@@ -274,6 +277,15 @@ class _Pages:
     def shaped(self, buffer: torch.Tensor, shape: Sequence[int]) -> torch.Tensor:
         """Flat bytes as an array of pages."""
         return buffer.view(self._dtype).view(*shape, *self._page)
+
+
+def _refuse_deterministic_mode() -> None:
+    """In that mode torch copies the whole target of a scatter, which is the KV cache or more."""
+    if torch.are_deterministic_algorithms_enabled():
+        raise UnsupportedModelError(
+            "with torch.use_deterministic_algorithms(True), a load would copy the whole KV cache: turn that off in "
+            "the engine's process"
+        )
 
 
 def _words(layers: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
