@@ -238,7 +238,8 @@ def in_thread(work: Callable[[], object]) -> None:
 def engine(rounds: int) -> list[Figure]:
     """TTFT after a reset of vLLM's prefix cache: with kvmesh, with vLLM's own offloading, and with a full prefill.
 
-    Also checks that all servers generate the same tokens.
+    In float32 on a CPU, all servers must generate the same tokens. On a GPU they have vLLM's defaults, and any hit may
+    round differently: the section ``bytes`` and ``kvmesh doctor --answers`` check correctness there.
     """
     if not PYTHON:
         raise Skip("KVMESH_VLLM does not name an interpreter that has vLLM")
@@ -246,7 +247,7 @@ def engine(rounds: int) -> list[Figure]:
     with (
         tempfile.TemporaryDirectory(prefix="kvmesh-bench-") as folder,
         agents(["gpu"], memory="2GiB") as (agent,),
-        Servers(Path(folder), model_folder()) as servers,
+        Servers(Path(folder), model_folder(), is_on_cpu=not torch.cuda.is_available()) as servers,
     ):
         started = {"kvmesh": servers.start("kvmesh", Path(agent.mesh.socket), flags=flags)}
         started["neither"] = servers.start("neither", None, flags=flags)
@@ -278,7 +279,7 @@ def first_tokens(servers: dict[str, Server], rounds: int) -> dict[str, float]:
             answers.append(again.tokens)
             if turn:
                 times[name].append(again.first_s)
-        if any(answer != answers[0] for answer in answers):
+        if not torch.cuda.is_available() and any(answer != answers[0] for answer in answers):
             raise AssertionError(f"the outputs differ: {answers}")
     return {name: statistics.median(taken) for name, taken in times.items()}
 

@@ -168,8 +168,9 @@ class Server:
 class Servers:
     """The servers of one test; leaving the `with` block stops them."""
 
-    def __init__(self, folder: Path, model: Path | str) -> None:
+    def __init__(self, folder: Path, model: Path | str, *, is_on_cpu: bool = True) -> None:
         """`folder` receives the servers' logs. `model` is a checkpoint folder or a Hugging Face Hub ID."""
+        self._is_on_cpu = is_on_cpu
         self._folder = folder
         self._model = model
         self._servers: list[Server] = []
@@ -204,9 +205,10 @@ class Servers:
         port = port or free_port()
         command = [PYTHON, "-m", "vllm.entrypoints.openai.api_server", "--model", str(self._model), "--port", str(port)]
         command += ["--host", "127.0.0.1", "--enable-prompt-tokens-details", "--disable-uvicorn-access-log"]
-        # Force float32, which vLLM on a CPU would downcast to bfloat16, and skip compilation, which takes minutes.
-        command += ["--dtype", "float32", "--enforce-eager"]
-        if agent is None:
+        if self._is_on_cpu:
+            # Force float32, which vLLM on a CPU would downcast to bfloat16, and skip compilation, which takes minutes.
+            command += ["--dtype", "float32", "--enforce-eager"]
+        if self._is_on_cpu and agent is None:
             # Without an explicit block size, vLLM 0.32 on a CPU caches recurrent states under the wrong tokens.
             # The kvmesh connector has its own workaround, `pin_block_size`.
             command += ["--block-size", "128"]
