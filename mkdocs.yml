@@ -44,6 +44,7 @@ nav:
       - Scale up and down: cluster.md
       - Monitor: monitoring.md
       - Delete data: purge.md
+      - Check the answers: answers.md
       - Troubleshoot: troubleshooting.md
   - Concepts:
       - The life of a prompt: life-of-a-prompt.md

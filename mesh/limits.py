@@ -19,6 +19,8 @@ connection."""
 CLIENT_REPLY_GRACE_S: Final = 5.0
 """How long after its own deadline a client waits for the agent's reply before it closes the connection."""
 GET_DEADLINE_DEFAULT_S: Final = 0.5
+ENGINE_SHARDINGS_S: Final = 10.0
+"""How long a vLLM engine remembers which tensor-parallel sizes of its model the cluster has."""
 ENGINE_DEADLINE_MIN_S: Final = 0.05
 """The shortest deadline that an engine derives. Below it, scheduling delays alone would turn a hit into a miss."""
 ENGINE_STALL_S_MAX: Final = 30.0

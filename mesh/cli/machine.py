@@ -36,6 +36,17 @@ Peer = Annotated[
     typer.Option(metavar="HOST:PORT", help="Check connectivity to the peer at this gossip address instead."),
 ]
 Gpu = Annotated[bool, typer.Option("--gpu", help="Check the correctness and bandwidth of GPU copies instead.")]
+Answers = Annotated[
+    bool, typer.Option("--answers", help="Check on running engines that a peer's KV cache changes no answer instead.")
+]
+Pairs = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="WRITER,READER",
+        help="For --answers: two nodes or engine URLs to try. Repeatable.",
+        show_default="each model, GPU type and TP size",
+    ),
+]
 Controller = Annotated[
     str | None,
     typer.Option(metavar="HOST:PORT", help="Check only the cluster, through the node at this mesh address."),
@@ -43,7 +54,7 @@ Controller = Annotated[
 
 DOCTOR_FLAGS_SHOWN = (
     "peer", "gpu", "controller", "config", "socket", "key_file", "label", "bind", "join", "mesh_port", "gossip_port",
-    "http_port", "memory", "huge_pages", "disk", "as_json",
+    "http_port", "memory", "huge_pages", "disk", "as_json", "answers", "pair",
 )  # fmt: skip
 
 
@@ -51,6 +62,8 @@ def doctor(
     *,
     peer: Peer = None,
     gpu: Gpu = False,
+    answers: Answers = False,
+    pair: Pairs = None,
     controller: Controller = None,
     config: Config = None,
     node: AgentNodeFlags,
@@ -61,11 +74,25 @@ def doctor(
 
     Pass any flags or --config that you would pass to the agent: doctor checks whether an agent would work with them.
     On the host of a router or controller, pass --key-file. The exit code is 1 only for a problem of this host.
+
+    Only --answers sends inference requests. It needs the cluster's --key-file, and any API key in the environment
+    variable KVMESH_ENGINE_API_KEY. Its exit code is 1 if answers change, and 2 if the check is not proven.
     """
+    if pair and not answers:
+        raise SettingsError("--pair selects the engines of --answers: give both")
+    if answers and (gpu or peer is not None):
+        raise SettingsError("--answers is a separate check: give it without --gpu and --peer")
     if gpu and peer is not None:
         raise SettingsError("--gpu and --peer are separate checks: give one of them")
     if controller is not None and (gpu or peer is not None):
         raise SettingsError("--controller is a separate check: give it without --gpu and --peer")
+
+    if answers:
+        from kvmesh.cli.doctor.answers import check_answers
+
+        socket = None if controller else agent_flags.socket
+        with options.open_cluster_client(socket, controller, node.key_file) as entry:
+            return check_answers(entry, node.key_file, pair or (), as_json=output.as_json)
 
     if gpu:
         findings = _gpus()

@@ -21,23 +21,27 @@ WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")
 """The metrics in which vLLM and SGLang count their queued requests."""
 
 
-class _RejectedError(CallerError):
+class RejectedError(CallerError):
     """The engine has responded with an error."""
 
     def __init__(self, status: int, response: bytes) -> None:
         super().__init__(_reason(status, response))
+        self.status = status
         self.is_missing_route = is_missing_route(status, response)
 
 
 class Engine:
     """The HTTP API of an inference engine."""
 
-    def __init__(self, url: str, api_key: str = "") -> None:
+    def __init__(self, url: str, api_key: str = "", *, rank: int | None = None) -> None:
+        """`rank`: the data-parallel rank that gets all requests; by default the engine chooses."""
         self.url = parse_url(url, flag="--engine")
         self.is_loopback = is_loopback(urllib.parse.urlsplit(self.url).hostname or "")
         self._headers = {"Content-Type": "application/json"}
         if api_key:
             self._headers["Authorization"] = f"Bearer {api_key}"
+        if rank is not None:
+            self._headers["X-data-parallel-rank"] = str(rank)
         self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         self._sleep_paths = list(SLEEP_PATHS)
         self._has_render = True
@@ -51,7 +55,7 @@ class Engine:
                 return bytes(response.read())
         except urllib.error.HTTPError as error:
             with error:
-                raise _RejectedError(error.code, error.read()) from None
+                raise RejectedError(error.code, error.read()) from None
         except (OSError, http.client.HTTPException) as error:
             why = getattr(error, "reason", error)
             raise UnreachableError(f"the engine at {self.url} does not respond ({why})") from None
@@ -71,7 +75,7 @@ class Engine:
                 continue
             try:
                 return plan.read(query, self.ask(query.path, query.body))
-            except _RejectedError as error:
+            except RejectedError as error:
                 why = str(error)
                 if error.is_missing_route:
                     self._has_render = False
@@ -82,7 +86,7 @@ class Engine:
     def _release(self) -> Release:
         try:
             return release_in(self.ask(VERSION))
-        except _RejectedError:
+        except RejectedError:
             return OLDEST
 
     def models(self) -> list[str]:

@@ -92,6 +92,10 @@ class NamespaceSet(msgspec.Struct, frozen=True):
                 members.append((member, group.window))
         return members
 
+    def kinds(self) -> list[Namespace]:
+        """One namespace of each group, without revision and tenant. Raises `NamespaceError`."""
+        return [_parsed(group.space) for group in self.groups]
+
     def hit_bytes(self, chunks: int) -> tuple[int, int]:
         """The bytes that a hit of `chunks` chunks loads: (per chunk for full-attention layers, per hit for all sliding
         windows and recurrent states). Raises `NamespaceError`."""

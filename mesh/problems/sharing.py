@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import functools
-import re
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from kvmesh.fetch.price import PRICE_SHARE
 from kvmesh.keys.descriptions import namespace_from_json
+from kvmesh.keys.differences import differences
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.problems.state import NO_STATS, ClusterState, problem
 from kvmesh.protocol.responses.problems import Problem
 from kvmesh.routing.node_load import NodeLoad, common_slowdown
 from kvmesh.transport.errors import NamespaceError
-from kvmesh.wording import counted, listed, short_hashes
+from kvmesh.wording import counted, listed
 
-MODEL_FIELDS: Final = ("model", "dtype", "lookahead_tokens")
-FORMAT_FIELDS: Final = ("layout", "chunk_tokens", "layers", "head_dim")
-"""With `MODEL_FIELDS` and the revision, what engines must agree on. The other fields follow from the TP size."""
 LONG_PROMPT_TOKENS: Final = 131_072
 """A link is judged by a prompt of this length, since later tokens take longer to prefill."""
 UNSAVED_REQUESTS_MIN: Final = 8
@@ -68,46 +65,27 @@ def _parsed(text: str) -> Namespace | None:
 
 def _differing_engines(state: ClusterState) -> Iterator[Problem]:
     for name, replicas in _replicas(state):
-        by_space: defaultdict[Namespace, list[_Replica]] = defaultdict(list)
+        by_space: defaultdict[tuple[Namespace, NamespaceSet], list[_Replica]] = defaultdict(list)
         for replica in replicas:
-            by_space[replica.space].append(replica)
+            by_space[replica.space, replica.spaces].append(replica)
         variants = sorted(by_space.values(), key=len, reverse=True)
 
         for variant in variants[1:]:
             same_tp_size = next(other for other in variants if other[0].space.shard == variant[0].space.shard)
             for usual in (variants[0], same_tp_size):
-                if differences := _differences(variant[0], usual[0]):
+                if fields := _differences(variant[0], usual[0]):
                     others = listed({replica.node for replica in usual})
-                    evidence = f"{name} shares no KV cache with its engines on {others}: {'; '.join(differences)}"
+                    evidence = f"{name} shares no KV cache with its engines on {others}: {'; '.join(fields)}"
                     remedy = "run the engines of one model with the same weights, release and settings"
                     yield problem("engines_differ", {replica.node for replica in variant}, evidence, remedy)
                     break
 
 
 def _differences(replica: _Replica, usual: _Replica) -> list[str]:
-    """The fields in which `replica` differs. The revision hashes most others, so it is named only if it alone does."""
-    ours = replica.space
-    theirs = usual.space
-    # A hybrid model's block size, and the shapes of its states, depend on the TP size.
-    has_own_format = ours.shard != theirs.shard and (len(replica.spaces.groups) > 1 or " states " in ours.layout)
-    fields = MODEL_FIELDS if has_own_format else MODEL_FIELDS + FORMAT_FIELDS
-
-    values = {field: (getattr(ours, field), getattr(theirs, field)) for field in fields}
-    differences = [f"{field} is {our!r}, not {their!r}" for field, (our, their) in values.items() if our != their]
-    if not differences and ours.revision != theirs.revision:
-        return [_revision_difference(ours.revision, theirs.revision)]
-    return differences
-
-
-def _revision_difference(ours: str, theirs: str) -> str:
-    """A connector's revision is ``WEIGHTS-CONFIGURATION``, followed by any weight updates."""
-    difference = short_hashes(f"revision is {ours!r}, not {theirs!r}")
-    our_parts, their_parts = (re.fullmatch(r"(.+)-[0-9a-f]{8,}( .*)?", revision) for revision in (ours, theirs))
-    if our_parts is None or their_parts is None:
-        return difference
-    if our_parts.groups() == their_parts.groups():
-        return f"{difference} (the same weights with another configuration, such as quantization)"
-    return f"{difference} (other weights)"
+    try:
+        return differences(replica.space, replica.spaces, usual.space, usual.spaces)
+    except NamespaceError:  # a newer engine may have further fields
+        return []
 
 
 def _slow_links(state: ClusterState) -> Iterator[Problem]:

@@ -48,7 +48,7 @@ def save_model(folder, seed, model_class=LlamaForCausalLM):
 class SGLang(Server):
     """An SGLang server process. `folder` holds its log and its state directory."""
 
-    def __init__(self, name, folder, model, socket=None, flags=()):
+    def __init__(self, name, folder, model, socket=None, flags=(), **settings):
         port = free_port()
         command = [sys.executable, Path(__file__).with_name("cpu_server.py"), "--model-path", model]
         command += ["--host", "127.0.0.1", "--port", port, "--nccl-port", free_port(), "--served-model-name", "m"]
@@ -56,7 +56,7 @@ class SGLang(Server):
         command += ["--max-total-tokens", 8192, "--page-size", PAGE, "--enable-cache-report", *flags]
         command += ["--admin-api-key", ADMIN_KEY]
         if socket is not None:
-            config = BACKEND | {"socket": str(socket), "engine_url": f"http://127.0.0.1:{port}"}
+            config = BACKEND | settings | {"socket": str(socket), "engine_url": f"http://127.0.0.1:{port}"}
             command += ["--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic"]
             command += ["--hicache-storage-backend-extra-config", json.dumps(config)]
             # Make SGLang wait for each storage prefetch, so that a slow test machine does not turn hits into misses.

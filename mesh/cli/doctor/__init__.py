@@ -13,4 +13,5 @@ Start at `checks`. The modules:
     agent_settings   the key file, HTTP port, engines, disks and seeds in an agent's flags
     probe            --peer: connectivity to one peer
     gpus             --gpu: correctness and bandwidth of GPU copies
+    answers          --answers: whether a hit from a peer changes answers
 """

@@ -34,7 +34,7 @@ from kvmesh.keys.heads import common_fields
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.request_chain import RequestChain
-from kvmesh.limits import ENGINE_DEADLINE_MIN_S, PREFETCH_DEADLINE_DEFAULT_S
+from kvmesh.limits import ENGINE_DEADLINE_MIN_S, ENGINE_SHARDINGS_S, PREFETCH_DEADLINE_DEFAULT_S
 from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, UnsupportedModelError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
@@ -48,8 +48,6 @@ QUEUE_HEAD_REQUESTS: Final = 8
 """How many requests at the head of vLLM's waiting queue have their chunks prefetched."""
 USE_INTERVAL_S: Final = 2.0
 """The lookups of a waiting request count as a use of its chunks at most this often."""
-ENGINE_SHARDINGS_S: Final = 10.0
-"""How long the list of the cluster's tensor-parallel sizes is cached."""
 
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
 

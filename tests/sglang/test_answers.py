@@ -1,0 +1,37 @@
+"""``kvmesh doctor --answers`` on real SGLang servers with SmolLM2."""
+
+import contextlib
+
+import pytest
+
+import kvmesh
+from tests.sglang.servers import SGLang, text
+from tests.support.answers import check_pair, smollm2
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
+
+
+def test_equal_weights_pass_and_the_base_models_under_the_same_revision_fail(tmp_path):
+    instruct = smollm2(tmp_path / "instruct")
+    models = {"a": instruct, "b": instruct, "base": smollm2(tmp_path / "base", is_base=True)}
+
+    with Cluster(tmp_path) as cluster, contextlib.ExitStack() as stack:
+        servers = []
+        for name, model in models.items():
+            agent = cluster.agent(name, memory="512MiB", join=[peer.gossip_address for peer in cluster.processes])
+            servers.append(SGLang(name, tmp_path, model, agent.socket, ["--dtype", "bfloat16"], revision="1"))
+            stack.callback(servers[-1].stop)
+
+        for server in servers:
+            server.wait_ready()
+            server.ask(text(300), 1)  # the first lookup compiles SGLang's hash function
+        mesh = stack.enter_context(kvmesh.connect(agent.socket))
+        wait_until(lambda: sum(len(model.engine_urls) for model in mesh.cluster_models()) >= 3, 60, "all report")
+
+        code, row = check_pair(cluster, agent, "a,b")
+        assert (code, row["reason"], row["loaded_tokens"]) == (0, "", 3072)
+
+        code, row = check_pair(cluster, agent, "base,b")
+        assert (code, row["verdict"]) == (1, "failed")

@@ -1,0 +1,36 @@
+"""Runs ``kvmesh doctor --answers`` on real engines, and provides two related checkpoints for them."""
+
+import json
+from pathlib import Path
+
+from huggingface_hub import close_session, snapshot_download
+
+from kvmesh.demo.model import REPOSITORY, cache_folder
+
+
+def smollm2(folder, *, is_base=False):
+    """A folder with SmolLM2-135M-Instruct. `is_base`: with the base model's weights, and nothing else changed."""
+
+    def downloaded(name):
+        files = ["*.json", "merges.txt", "model.safetensors"]
+        return Path(snapshot_download(name, cache_dir=cache_folder() / "huggingface/hub", allow_patterns=files))
+
+    files = {file.name: file for file in downloaded(REPOSITORY).iterdir()}
+    if is_base:
+        files["model.safetensors"] = downloaded(REPOSITORY.removesuffix("-Instruct")) / "model.safetensors"
+    close_session()
+
+    folder.mkdir()
+    for name, file in files.items():
+        (folder / name).symlink_to(file)
+    return folder
+
+
+def check_pair(cluster, agent, pair):
+    """The exit code, and the pair's row of ``--json``."""
+    ran = cluster.command("doctor", "--answers", "--json", "--agent", str(agent.socket), "--pair", pair, timeout_s=900)
+    assert ran.stdout, ran.stderr
+
+    [row] = json.loads(ran.stdout)["pairs"]
+    print({name: value for name, value in row.items() if name not in ("model", "writer", "reader", "reason")})
+    return ran.returncode, row
