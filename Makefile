@@ -135,7 +135,7 @@ nightly: $(MADE)/venv ## the slow suites; ARGS=--failed repeats failed parts
 	@$(BIN)/python -m tests.nightly $(ARGS)
 
 ##@ Test with real engines
-.PHONY: test-transformers test-vllm test-vllm-classes test-clients test-sglang test-newest test-releases
+.PHONY: test-transformers test-vllm test-vllm-classes test-cuda test-clients test-sglang test-newest test-releases
 .PHONY: test-newest-transformers test-newest-vllm test-newest-sglang
 
 test-transformers: $(MADE)/other-transformers $(MADE)/package ## the engine on the newest supported transformers
@@ -155,10 +155,18 @@ test-vllm-classes: $(MADE)/vllm $(MADE)/package ## the connectors on vLLM's sche
 	@echo "==> test-vllm-classes: $(VLLM)" >&2
 	@PYTHONPATH="$(LINKS)" $(VLLM_CLASSES) $(ARGS)
 
+# Runs a command in a network namespace with only loopback.
+OFFLINE := unshare --net --map-root-user bash -c 'ip link set lo up && exec "$$@"' -
+
+test-cuda: $(MADE)/software-gpu $(MADE)/dev $(MADE)/package ## vLLM's CUDA wheel, on a software GPU or a real one
+	@echo "==> test-cuda: $(VLLM_CUDA), in a network namespace with only loopback" >&2
+	@KVMESH_CUDA="$(CURDIR)/.venv/cuda" $(OFFLINE) $(BIN)/python -m pytest --timeout=900 --durations=10 \
+		$(if $(filter tests/%,$(ARGS)),,tests/cuda) $(ARGS)
+
 test-clients: $(MADE)/clients $(MADE)/vllm $(MADE)/dev $(MADE)/package ## real coding agents and SDKs, routed to real vLLM
 	@echo "==> test-clients: in a network namespace with only loopback" >&2
-	@KVMESH_CLIENTS="$(CURDIR)/.venv/clients" KVMESH_VLLM=.venv/vllm/bin/python unshare --net --map-root-user \
-		bash -c 'ip link set lo up && exec "$$@"' - $(BIN)/python -m pytest -rP tests/clients $(ARGS)
+	@KVMESH_CLIENTS="$(CURDIR)/.venv/clients" KVMESH_VLLM=.venv/vllm/bin/python $(OFFLINE) \
+		$(BIN)/python -m pytest -rP tests/clients $(ARGS)
 
 test-sglang: $(MADE)/sglang $(MADE)/package ## real SGLang servers on a CPU
 	@echo "==> test-sglang: $(SGLANG)" >&2

@@ -19,6 +19,7 @@ pytest_plugins = ["pytester", "tests.support.leak_plugin"]
 # line names them, as their make targets do.
 collect_ignore = [
     "clients",
+    "cuda",
     "hosts",
     "sglang",
     "vllm",

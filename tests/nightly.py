@@ -53,6 +53,7 @@ PARTS = {
     "vllm": Part(make("test-vllm", *(f"--ignore={path}" for path in HYBRID_TESTS), "tests/vllm")),
     "vllm-hybrid": Part(make("test-vllm", *HYBRID_TESTS)),
     "vllm-classes": Part(make("test-vllm-classes")),
+    "cuda": Part(make("test-cuda")),
     "clients": Part(make("test-clients")),
     "sglang": Part(make("test-sglang")),
     "releases": Part(make("test-releases")),

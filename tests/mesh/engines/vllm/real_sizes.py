@@ -2,7 +2,7 @@
 
 The sizes are for one GPU, or one data-parallel rank. Sources: the models' config.json, and in vLLM
 ``models/deepseek_v4/`` and ``model_executor/models/deepseek_v2.py`` for the fp8 formats. No KV data is
-computed or copied.
+computed or copied. ``make test-cuda`` compares these formats with those of vLLM's model classes on an H100.
 """
 
 import mmap
@@ -49,17 +49,17 @@ def recurrent(attention, *shapes):
     return MambaManager.layer_config(spec, enable_prefix_caching=True)
 
 
-_QWEN = gqa(4, 256, 784)
+_QWEN = gqa(4, 256, 832)
 _KIMI = mla(576, block=1920)
 _QWEN_STATE = recurrent(_QWEN, (3, 10240), (48, 128, 128))
 _KIMI_STATE = recurrent(_KIMI, (3, 12288), (32, 128, 128))
 MODELS = {
-    "Llama 3.1 8B": Family([full(gqa(8, 128))] * 32),
-    "Llama 3.3 70B": Family([full(gqa(8, 128))] * 80),
+    "Llama 3.1 8B": Family([full(gqa(8, 128, 64))] * 32),
+    "Llama 3.3 70B": Family([full(gqa(8, 128, 64))] * 80),
     "DeepSeek V3.2": Family([indexer(132, U8, block=64), full(mla(576, U8, 64, state_content_bytes=656))] * 61),
     "DeepSeek V4 Pro": deepseek_v4(61, 30, 31),
-    "Gemma 3 27B": Family([window(gqa(16, 128), 1024)] * 52 + [full(gqa(16, 128))] * 10),
-    "gpt-oss 120B": Family([window(gqa(8, 64), 128), full(gqa(8, 64))] * 18),
+    "Gemma 3 27B": Family([window(gqa(16, 128, 64), 1024)] * 52 + [full(gqa(16, 128, 64))] * 10),
+    "gpt-oss 120B": Family([window(gqa(8, 64, 64), 128), full(gqa(8, 64, 64))] * 18),
     "Qwen3.5 27B": Family(([_QWEN_STATE] * 3 + [full(_QWEN)]) * 16),
     "Kimi Linear 48B": Family([_KIMI_STATE] * 20 + [full(_KIMI)] * 7),
 }

@@ -23,10 +23,10 @@ if True:  # these imports need vLLM, so they follow the skip
 
 PROMPT_TOKENS = 16_400
 SMALL_CACHES = {
-    "DeepSeek V4 Pro": 3000, "Gemma 3 27B": 8000, "gpt-oss 120B": 7000, "Qwen3.5 27B": 160, "Kimi Linear 48B": 80,
+    "DeepSeek V4 Pro": 3000, "Gemma 3 27B": 2000, "gpt-oss 120B": 1750, "Qwen3.5 27B": 160, "Kimi Linear 48B": 80,
 }  # fmt: skip
 """For each model, the number of blocks of a GPU cache that holds only a few prompts."""
-LONG_CACHES = SMALL_CACHES | {"Gemma 3 27B": 9000, "gpt-oss 120B": 8000, "Qwen3.5 27B": 200}
+LONG_CACHES = SMALL_CACHES | {"Gemma 3 27B": 2250, "gpt-oss 120B": 2000, "Qwen3.5 27B": 200}
 """For each model, enough blocks for 110,000 tokens."""
 every_hybrid = pytest.mark.parametrize("model", SMALL_CACHES)
 
