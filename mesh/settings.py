@@ -359,7 +359,6 @@ class RouterSettings(NodeSettings):
     control_all: bool = False
     """Requests to sleep, wake or reset go to all engines, unless they name one."""
     access_log: bool = False
-    second_copies: bool = True
     analyses_breaks: bool = True
     sort_tools: bool = False
     stall_timeout_s: float = STALL_TIMEOUT_S_DEFAULT

@@ -20,13 +20,13 @@ HEADINGS = (
     LAYOUT.format("", "ok/", "cached", "ideal", "", "TTFT ms", "ITL ms", "cores"),
     LAYOUT.format("system", "failed", "%", "%", "req/s", "mean/p50/p90", "mean/p99", "busy %"),
 )
-COST_LAYOUT = "{:<17} {:>8} {:>11}" + " {:>8}" * len(CPU_GROUPS)
+COST_LAYOUT = "{:<17} {:>8}" + " {:>8}" * len(CPU_GROUPS)
 PART_LAYOUT = "{:<17}" + " {:>8}" * len(PARTS)
-COST_FIELDS = ("link_gb", "second_copy_gb", *(f"{group}_cpu_s" for group in CPU_GROUPS))
+COST_FIELDS = ("link_gb", *(f"{group}_cpu_s" for group in CPU_GROUPS))
 COST_HEADINGS = (
     "Costs: GB between hosts at real size, and CPU seconds as measured",
-    COST_LAYOUT.format("", "GB", "GB second", *["CPU s"] * len(CPU_GROUPS)),
-    COST_LAYOUT.format("system", "in all", "copies", *CPU_GROUPS),
+    COST_LAYOUT.format("", "GB", *["CPU s"] * len(CPU_GROUPS)),
+    COST_LAYOUT.format("system", "moved", *CPU_GROUPS),
 )
 PART_HEADINGS = (
     "The median request's TTFT, in ms; without a router, its column is plain HTTP",

@@ -121,13 +121,10 @@ def _preview(agent: Path | None, *, as_json: bool) -> int:
     for path in _opening_disks(stats):
         print_note(f"--disk {path} is still opening, so its chunks are not counted")
 
-    # Second copies (spare replicas of long sessions) are not moved, and peers evict their own to make room, so those
-    # count as free space. Agents of earlier releases do not report the size of their second copies.
-    store = stats["store"]
-    chunks = local["chunks"] - store.get("second_copies", 0)
-    size_bytes = local["bytes"] - store.get("second_copies_held_bytes", 0)
+    chunks = local["chunks"]
+    size_bytes = local["bytes"]
     peers = [node for node in nodes if node["answers"] and node["name"] != local["name"]]
-    free_bytes = sum(node["memory_bytes"] - node["held_bytes"] + node.get("second_copy_bytes", 0) for node in peers)
+    free_bytes = sum(node["memory_bytes"] - node["held_bytes"] for node in peers)
 
     disks = [tier for node in peers if (tier := node.get("disk"))]
     free_disk_bytes = sum(disk["size_bytes"] - disk["chunk_bytes"] for disk in disks)

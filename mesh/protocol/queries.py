@@ -410,19 +410,18 @@ class SpillQuery(AdoptQuery, frozen=True, tag="spill"):
 
 
 class SecondCopyQuery(SpillQuery, frozen=True, tag="second_copy"):
-    """Offers spare copies of chunks that the agent `node` continues to hold. The receiver fetches them only if it need
-    not evict anything valuable. Requires `SETS_FEATURE`."""
+    """From an agent up to 0.5.0: offers spare copies of its chunks. The response is always "full"."""
 
 
 class CopySessionQuery(_Query, frozen=True, tag="copy_session"):
-    """From a router of release 0.3: offer second copies of these chains to the agent `target`."""
+    """From a router of release 0.3: asks for spare copies of these chains on `target`. It is ignored."""
 
     target: str
     chains: Annotated[list[bytes], msgspec.Meta(max_length=RANKS_MAX)]
 
 
 class CopyPromptQuery(_Query, frozen=True, tag="copy_prompt"):
-    """From a router: offer a second copy of the prompt with this tag to the agent `target`."""
+    """From a router up to 0.5.0: asks for a spare copy of the prompt with this tag on `target`. It is ignored."""
 
     target: str
     tag: TagBytes

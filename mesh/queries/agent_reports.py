@@ -80,7 +80,6 @@ class AgentReports:
             tenants=self.local.tenants.largest(),
             spilled_chunks=store["spilled"],
             unspilled_chunks=store["unspilled"],
-            second_copy_bytes=store["second_copies_held_bytes"],
             recent=gets["recent"],
         )
 

@@ -135,7 +135,7 @@ class NodeUsage(msgspec.Struct):
     unspilled_chunks: int = 0
     """How many chunks with no other copy were evicted before they could be spilled to a cache node."""
     second_copy_bytes: int = 0
-    """The part of `held_bytes` that is second copies of other nodes' sessions."""
+    """Always 0, except on agents up to 0.5.0."""
     recent: RecentTokens | None = None
     """None: the node's release does not count them."""
 

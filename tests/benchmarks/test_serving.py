@@ -242,8 +242,8 @@ def test_report_and_chart_show_the_failed_request_count(system: str) -> None:
 
 @pytest.mark.parametrize(("workload", "gb"), [("agents", 512), ("chat", 16)])
 def test_inter_host_traffic_is_scaled_to_real_kv_cache_size_in_summary(workload: str, gb: int) -> None:
-    row = run("kvmesh-router", workload, testbed=PACED, link_bytes=10**9, second_copy_bytes=10**9 // 4).summary()
-    assert (row["link_gb"], row["second_copy_gb"]) == pytest.approx((gb, gb / 4))
+    row = run("kvmesh-router", workload, testbed=PACED, link_bytes=10**9).summary()
+    assert row["link_gb"] == pytest.approx(gb)
 
 
 def test_ttft_breakdown_is_derived_from_the_engine_timeline(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -384,7 +384,7 @@ def test_unrunnable_benchmark_is_reported_as_skipped(tmp_path: Path) -> None:
 
 def test_from_option_builds_report_from_saved_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for workload in WORKLOADS:
-        ours = run("kvmesh-nocopies", workload, seconds=9.0, killed_after=1)
+        ours = run("kvmesh-disk", workload, seconds=9.0, killed_after=1)
         ours.requests[0].ttft_parts_s = dict.fromkeys(PARTS, 10.0)
         ours.save(tmp_path)
         replace(ours, system="kvmesh-router").save(tmp_path)

@@ -1,6 +1,5 @@
-"""How eviction features interact: quotas, disks, shards and second copies, combined with cache nodes and drains."""
+"""How eviction features interact: quotas, disks and shards, combined with cache nodes and drains."""
 
-import time
 from contextlib import closing
 from dataclasses import replace
 from functools import cache
@@ -9,7 +8,7 @@ import pytest
 
 from kvmesh.cli.doctor.running import check_running
 from kvmesh.engines.vllm.worker import worker
-from kvmesh.store.eviction import IDLE_S
+from kvmesh.protocol import queries
 from tests.mesh.engines.vllm.simulated_vllm import SimulatedVllm
 from tests.mesh.tiers.support import SPACE, Node, chain
 
@@ -67,38 +66,15 @@ def test_doctor_warns_when_quota_settings_differ_between_agents(agents, caplog):
     assert [finding.what for finding in found] == ["other: --quota or --quota-by differs from that of a, same"]
 
 
-def second_copy(agents, taken, idle_s=0.0):
-    """Make `a` offer a session of 4 chunks to `b`, whose memory of 16 chunks already holds `taken`."""
-    a, b, answers = Node(agents, "a", disk_write="asked"), Node(agents, "b", (), join=("a",)), []
-    a.put(session := chain(0))
-    b.put(own := chain(1, taken))
-    agents.wait_alive(a.agent, "b")
-    agents.do(lambda: [setattr(chunk, "used_s", time.monotonic() - idle_s) for chunk in b.agent.store.hottest()])
+def test_second_copies_of_released_nodes_get_valid_replies_and_move_nothing(agents):
+    a = Node(agents, "a", ())
+    b = Node(agents, "b", (), join=("a",))
+    agents.wait_alive(b.agent, "a")
+    a.put(chain(0))
+    offered = [queries.OfferedChunk(bytes(key), 0.0) for key in chain(0)]
 
-    async def spill(*args, real=a.agent.spiller._spill):
-        answers.append(await real(*args))
+    reply = b.mesh._ask(queries.SecondCopyQuery("a", chunks=offered, chunk_bytes=SPACE.chunk_bytes, within_s=5))
 
-    a.agent.spiller._spill = spill
-    agents.do(lambda: a.agent.spiller.copy_session("b", [session]))
-    agents.wait_for(lambda: answers)
-    a.settle()
-    assert (a.disk()["written"], a.agent.store.order.duplicates._peer_reads) == (0, {})
-    return b, session, own
-
-
-@pytest.mark.parametrize(("taken", "idle_s", "held"), [(12, 0, (4, 12)), (16, 600, (0, 16)), (16, IDLE_S, (4, 12))])
-def test_a_second_copy_takes_only_free_or_idle_memory(agents, taken, idle_s, held):
-    b, session, own = second_copy(agents, taken, idle_s)
-    assert (b.count(session), b.count(own)) == held
-
-    copied = filter(None, map(b.agent.store.get, session))
-    assert agents.do(b.agent.stats)["store"]["second_copy_bytes"] == sum(chunk.size_bytes for chunk in copied)
-
-
-@pytest.mark.parametrize("is_used", [False, True])
-def test_second_copy_is_evicted_first_until_it_is_used(agents, is_used):
-    b, session, own = second_copy(agents, 12)
-    assert not is_used or b.get(session) == 4
-    b.settle()
-    b.put(chain(2))
-    assert (b.count(session), b.count(own)) == ((4, 8) if is_used else (0, 12))
+    assert (reply["chunks"], reply["is_full"]) == (0, True)
+    assert a.mesh._ask(queries.CopySessionQuery("b", [b"".join(chain(0))])) == {}
+    assert b.mesh.stats()["store"]["second_copies"] == b.count(chain(0)) == 0

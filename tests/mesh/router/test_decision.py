@@ -15,8 +15,6 @@ from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import salted
-from kvmesh.prompts.body import Body
-from kvmesh.prompts.hashes import hashes_of
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.router.engine import Attempt
 from kvmesh.router.pool import EnginePool
@@ -151,23 +149,6 @@ def test_engine_without_agent_is_assumed_to_cache_its_prompts_and_fetch_nothing(
     assert router.decide(request, {"a": 0}).engine.node == "a"
     found = router.decide(request, {"a": 9, "b": 0})
     assert (found.engine.node, found.reason) == ("b", "0 of 10 chunks cached, 10 assumed from earlier requests")
-
-
-@pytest.mark.parametrize(("bytes_per_s", "has_output", "copies"), [(1.0, True, 1), (1e12, True, 0), (1.0, False, 0)])
-def test_session_that_is_slow_to_fetch_is_replicated_after_its_request_is_served(
-    cluster, monkeypatch, bytes_per_s, has_output, copies
-):
-    monkeypatch.setattr("kvmesh.router.decision.COPIED_TOKENS_MIN", 0)
-    router, asked = Decider(cluster, a=load(), b=load(10**6, a=bytes_per_s)), []
-    selector = router._proxy.selector
-    selector.copy_session = lambda *call: asked.append(call)
-    history = selector.histories.history_of(hashes_of(Body(prompt="text " * 300), b""))
-
-    found = router.decide(InferenceRequest("m", "", TOKENS, history=history), {"a": 0, "b": 0})
-    with Attempt(found.engine, "m", found.work):
-        found.work.begun_at = 0.0 if has_output else inf
-        assert not asked
-    assert asked == [("a", "b", history.hashes.tag)] * copies
 
 
 def test_prompt_is_assumed_cached_before_the_cluster_index_shows_it(cluster: ClusterMap) -> None:

@@ -234,29 +234,6 @@ def test_turn_routed_away_from_a_busy_engine_prefetches_all_tp_shards(agents, mo
         agents.wait_for(lambda: all(target.store.get(key) is not None for chain in keys for key in chain))
 
 
-def test_session_replica_includes_the_latest_turn_for_all_tp_shards(agents, monkeypatch):
-    monkeypatch.setattr("kvmesh.router.decision.SLOW_MOVE_S", 0.0)
-    with Site(agents, monkeypatch, tp=8) as site:
-        use_template(site, unguessable)
-        router = site.router(second_copies=True)
-        bodies = list(sessions.chat(turns=2))
-        [home] = {router.send(CHAT, body).node for body in bodies}
-
-        [other] = set(site.nodes) - {home}
-        store, chains = agents.entered[other].store, site.engines[home].chains(CHAT, bodies[-1])[0].values()
-        agents.wait_for(lambda: all(store.get(key) is not None for chain in chains for key in chain))
-
-
-def test_short_session_gets_no_second_copy_on_a_slow_link(site, monkeypatch):
-    monkeypatch.setattr("kvmesh.router.decision.SLOW_MOVE_S", 0.0)
-    router, copies = site.router(), []
-    router.proxy.selector.copy_session = lambda *copy: copies.append(copy)
-    for prompt in ("a" * 3000, "b" * 3000, "c" * 5000):
-        assert not copies
-        router.send(COMPLETIONS, {"model": "m", "prompt": prompt})
-    wait_until(lambda: copies, 10, "the long session is copied")
-
-
 @pytest.mark.parametrize(("queue_tokens", "stays"), [(500, True), (2000, False)])
 def test_short_chat_moves_only_for_a_clear_gain(site, queue_tokens, stays):
     router = site.router()

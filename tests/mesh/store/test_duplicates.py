@@ -125,7 +125,7 @@ def test_short_branch_goes_with_its_duplicate_once_the_reader_has_stopped(after_
     assert node.next_victims(1) == [victim]
 
 
-def test_move_of_one_conversation_does_not_evict_another_of_which_the_reader_has_a_second_copy():
+def test_move_of_one_conversation_does_not_evict_another_that_the_reader_also_has():
     node = Node(pages=7)
     node.put([21], parent=11)
     node.read(CHAIN[1:], reader_has=[*CHAIN, 21])

@@ -26,8 +26,6 @@ from kvmesh.disk.tier import DiskTier
 from kvmesh.keys.namespace import salted
 from kvmesh.node.agent import Agent
 from kvmesh.node.spill import Spiller
-from kvmesh.protocol.queries import SecondCopyQuery
-from kvmesh.store.spill import Spill
 from tests.mesh.tiers import drains
 from tests.mesh.tiers.support import SPACE, Node, purge_through
 from tests.support import content
@@ -88,7 +86,6 @@ class Cluster(RuleBasedStateMachine):
         self.retained = defaultdict(set)
         self.pinned = defaultdict(set)
         self.unfair = []
-        self.displaced = []
         self.stack.enter_context(
             mock.patch.object(
                 Agent, "_evicting", lambda *call, real=Agent._evicting: self._evicting(*call) or real(*call)
@@ -183,40 +180,6 @@ class Cluster(RuleBasedStateMachine):
             del self.away[node]
             for peer in self.live:
                 peer.mesh.delete(keys)
-
-    @rule(at=number, which=prompt, to=number)
-    def copy_session(self, at, which, to):
-        self._copy_session(self._node(at), self._node(at + 1 + to % (len(self.live) - 1)), PROMPTS[which][1])
-
-    @rule(at=number)
-    def drain_beside_second_copies(self, at):
-        """Check that a full peer evicts spare replicas ("second copies") to accept a draining node's only copy of a
-        prompt, even though that prompt is older than the replicas."""
-        for _ in range(2):
-            self._add(f"d{next(self.numbers)}", disks=())
-        self.settled()
-        holder, leaving = self.live[-2:]
-        source = self._node(at)
-        space = SPACES[1]
-        old, session, own = (content.chain_of(space, next(self.numbers), chunks) for chunks in (2, 2, MEMORY - 2))
-
-        with mock.patch.object(Spiller, "_willing", return_value={}):
-            leaving.put(old, space)
-            for other in range(len(self.live) - 2):
-                self.turn_over(other)
-            if source not in (holder, leaving) and not self._is_broken(source):
-                source.put(session, space)
-                self._copy_session(source, holder, session)
-            holder.put(own, space)
-            has_copies = len(holder.agent.store.order.second_copies) == len(old)
-            lost = lost_in_drain_to_memories(leaving)
-        assert not (has_copies and lost), "a drain has lost a last copy beside a second copy"
-
-        for node in self.live:
-            node.mesh.delete([*old, *session, *own])
-        for node in (leaving, holder):
-            self._stop(node, is_killed=False)
-            del self.away[node]
 
     @rule(at=number, which=prompt, label=st.sampled_from(["", "x"]), ttl_s=st.sampled_from([None, TTL_S]))
     def keep(self, at, which, label, ttl_s):
@@ -410,7 +373,6 @@ class Cluster(RuleBasedStateMachine):
         self.agents.wait_for(agree)
 
         assert not self.unfair, "a tenant within its quota has lost a chunk to one over it"
-        assert not self.displaced, "a second copy has displaced a last one"
         for node in self.live:
             self.agents.do(lambda node=node: self._check_namespaces(node.agent))
             held = self._held(node)
@@ -433,19 +395,12 @@ class Cluster(RuleBasedStateMachine):
 
     def _evicting(self, agent, chunk):
         order = agent.store.order
-        is_last_copy = chunk not in order.second_copies and not order.duplicates.has_other_holder(chunk.key)
-        if is_last_copy and not order.is_idle(chunk):
-            # Spare replicas ("second copies") must be evicted before a chunk's last copy. One evictable replica may
-            # remain, since it may be the parent of the chunk being stored.
-            ends = [copy for copy in order.second_copies if copy.is_evictable and not copy.followers]
-            self.displaced += ends[1:]
-
         # A chunk that only passes through memory, to or from a disk, is evicted first. The disk applies its own quotas.
         is_passing = chunk.is_transient and order.is_demoted(chunk)
         if (
             order.quotas
             and order.quotas.owners[chunk].excess_bytes <= 0
-            and not (is_passing or chunk.is_duplicate or order.is_idle(chunk) or chunk in order.second_copies)
+            and not (is_passing or chunk.is_duplicate or order.is_idle(chunk))
         ):
             ends = [other for other in order.chunks.values() if other.is_evictable and not other.followers]
             # Tenants over their quota must lose chunks first. One of their evictable chunks may remain, since it may
@@ -463,11 +418,6 @@ class Cluster(RuleBasedStateMachine):
             return replica is not None and replica.seq == other.agent.journal.seq
 
         self.agents.wait_for(lambda: all(is_current(other) for other in self.live if other is not node))
-
-    def _copy_session(self, source, target, keys):
-        held = self.agents.do(lambda: list(itertools.takewhile(bool, map(source.agent.store.get, keys))))
-        if held and not source.agent.store.retention.expiring and not target.agent.settings.is_cache_node:
-            self.agents.run(source.agent.spiller._spill(Spill(target.name, held), SecondCopyQuery))
 
     def _protecting(self):
         """The positions in `live` of the nodes whose quotas favor the tenant "protected" (`PROTECTING`), excluding
@@ -528,12 +478,7 @@ class Cluster(RuleBasedStateMachine):
             self.agents.run(node.agent.leave())
 
         self.away[node] = self._held(node) if node.sizes and not is_broken else set()
-        order = node.agent.store.order
-        disk = node.agent.disk
-        spare = self.agents.do(lambda: [copy.key for copy in order.second_copies if order.is_spare_copy(copy)])
-        spare = [key for key in spare if not (disk.holds(key) or key in disk.offloader)]
         node.stop()
-        assert not any(map(disk.holds, spare)), "a second copy was written to a disk"
 
         node.folders = snapshot
         self.live.remove(node)

@@ -5,7 +5,6 @@ The model is in `cluster_model`. ``make test-model`` does a long run.
 
 import os
 import sys
-from collections import OrderedDict
 from operator import methodcaller
 from typing import NamedTuple
 from unittest import mock
@@ -110,11 +109,6 @@ def without_quotas(method):
     return call
 
 
-def counts_second_copies_by_age(store, *args, **named):
-    with mock.patch.object(store.order, "second_copies", OrderedDict()):
-        return fitting_chunks(store, *args, **named)
-
-
 A, B, C = range(3)
 SPILLS = methodcaller("add_cache_node", has_disk=False, at=B)
 FAULTS = {
@@ -132,11 +126,6 @@ FAULTS = {
         "a drain has lost a tenant",
         (adoption, "fitting_chunks", without_quotas(fitting_chunks)),
         [methodcaller("drain_a_protected_tenant_to_full_peers")],
-    ),
-    "a drain values second copies": Fault(
-        "beside a second copy",
-        (adoption, "fitting_chunks", counts_second_copies_by_age),
-        [methodcaller("drain_beside_second_copies", at=C)],
     ),
     "a drain ignores a volume's room": Fault(
         "beside room",

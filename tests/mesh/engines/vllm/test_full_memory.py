@@ -243,8 +243,8 @@ def test_request_links_the_transient_pieces_of_its_load_on_disk(start, agents, t
 
 # --- checkpoints -----------------------------------------------------------------------------------------------------
 @pytest.mark.long
-def test_superseded_checkpoints_are_not_retained_or_copied(start, agents):
-    a, b = start("a", 1000, HYBRID), start("b", 1000, HYBRID, join=("a",))
+def test_superseded_checkpoints_are_not_retained(start, agents):
+    a = start("a", 1000, HYBRID)
     history = a.converse(chunks(20, 1), 12, keep_s=600)
     periodic = [21, 22, 23, 24, 45, 46, 47, 48]
     assert len([end for end in a.held(history, 1) if end < 55]) > 30
@@ -252,11 +252,6 @@ def test_superseded_checkpoints_are_not_retained_or_copied(start, agents):
     kept = agents.do(lambda: {chunk.key for chunk in a.agent.store.kept.chunks})
     assert [end for end, key in enumerate(a.keys(history, 1)[:55], 1) if key in kept] == periodic
     assert a.mesh.stats()["store"]["kept_bytes"] < (68 + 2 * (8 + 10) + 6) * SIZE
-
-    a.learn_of(b)
-    agents.do(lambda: a.agent.spiller.copy_session("b", [a.keys(history, 1)]))
-    wait_until(lambda: 67 in b.held(history, 1), 10, "the second copy has arrived")
-    assert [end for end in b.held(history, 1) if end < 55] == periodic
 
 
 def test_disk_gets_the_checkpoint_that_a_turn_uses_and_none_that_it_supersedes(start, agents, tmp_path):
