@@ -36,7 +36,7 @@ UNSUPERVISED = {
 """Tasks and threads with a ``while`` loop that start without the supervisor."""
 TASKS = (
     "node.agent:Agent.sweep", "kv_events.gpu_events:EngineEvents.run", "purge.roster:Roster.run",
-    "node.adopted_terms:AdoptedTerms.release_pins", "node.spill:Spiller.run",
+    "migration.receiver.adopted_terms:AdoptedTerms.release_pins", "migration.sender.spill:Spiller.run",
     "sessions.listener:Listener._accept", "sessions.listener:Listener._watch_path",
     "web.overview:Overview.record_history", "router.process:RouterTasks._follow", "router.pool:EnginePool.watch",
     "router.pool:EnginePool.watch_sleep", "disk.threads:DiskThreads._work", "client.leases:LeaseRenewer._run",

@@ -19,13 +19,13 @@ from kvmesh.fetch.relay import Referrals
 from kvmesh.keys.descriptions import namespace_from_json
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.limits import PREFETCH_DEADLINE_DEFAULT_S
-from kvmesh.node.adoption import Adopter
-from kvmesh.node.drain import Drain
-from kvmesh.node.idle_copy import IdleCopy
-from kvmesh.node.leaving import Leaving
+from kvmesh.migration.leaving import Leaving
+from kvmesh.migration.receiver.adoption import Adopter
+from kvmesh.migration.sender.drain import Drain
+from kvmesh.migration.sender.idle_copy import IdleCopy
+from kvmesh.migration.sender.spill import Spiller
 from kvmesh.node.link_probe import LinkProbe
 from kvmesh.node.process import MeshProcess
-from kvmesh.node.spill import Spiller
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery, PrefetchSetQuery
 from kvmesh.protocol.responses.agent_stats import PathRow

@@ -14,7 +14,7 @@ from kvmesh.discovery import Journal
 from kvmesh.disk.disk import Disk
 from kvmesh.disk.tier import DiskTier
 from kvmesh.limits import DISK_OPEN_WAIT_SHARE
-from kvmesh.node.leaving import Leaving
+from kvmesh.migration.leaving import Leaving
 from kvmesh.settings import AgentSettings
 from kvmesh.store.store import Store
 

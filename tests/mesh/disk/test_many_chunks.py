@@ -195,7 +195,7 @@ def test_one_sweep_retention_call_clears_all_batches_of_expired_retentions(agent
 
 @pytest.mark.long
 def test_drain_offers_hottest_chunks_before_batching_the_rest_of_the_disk(agents, start, monkeypatch):
-    monkeypatch.setattr("kvmesh.node.drain.BATCHED_AT_ONCE", 400)
+    monkeypatch.setattr("kvmesh.migration.sender.drain.BATCHED_AT_ONCE", 400)
     agent = start(has_terms=False)
     agents.start("b", memory=400 * PAGE, join=("a",))
     agents.wait_alive(agent, "b")

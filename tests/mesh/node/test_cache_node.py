@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvmesh.node import adoption
+from kvmesh.migration.receiver import adoption
 from kvmesh.protocol.queries import PurgeQuery
 from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.settings import AgentSettings
@@ -20,7 +20,7 @@ ACME = replace(SPACE, tenant="acme")
 
 @pytest.fixture(autouse=True)
 def notices_cache_nodes_at_once(monkeypatch):
-    monkeypatch.setattr("kvmesh.node.spill.MEMBERS_FRESH_S", 0.02)
+    monkeypatch.setattr("kvmesh.migration.sender.spill.MEMBERS_FRESH_S", 0.02)
 
 
 class AgentWithCacheNode:

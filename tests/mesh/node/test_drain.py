@@ -5,7 +5,8 @@ from random import Random
 
 import pytest
 
-from kvmesh.node import adopted_terms, drain
+from kvmesh.migration.receiver import adopted_terms
+from kvmesh.migration.sender import drain
 from kvmesh.protocol import queries
 from kvmesh.transport.errors import CallerError, KVMeshError, ProtocolError
 from tests.mesh.node.small_cluster import nodes, put

@@ -9,8 +9,9 @@ from random import Random
 import pytest
 
 from kvmesh.discovery.journal.index import ChunkIndex
-from kvmesh.node import adoption, drain
-from kvmesh.node.write_through import WriteThrough
+from kvmesh.migration.receiver import adoption
+from kvmesh.migration.receiver.write_through import WriteThrough
+from kvmesh.migration.sender import drain
 from kvmesh.store.spill import Spill
 from kvmesh.transport.errors import CallerError, ProtocolError
 from tests.mesh.cli.fakes import Cli

@@ -17,7 +17,7 @@ QUOTAS = ("chat = 90%, batch=10%",)
 
 
 def test_spill_respects_quotas_and_causes_no_disk_write(agents, monkeypatch):
-    monkeypatch.setattr("kvmesh.node.spill.MEMBERS_FRESH_S", 0.02)
+    monkeypatch.setattr("kvmesh.migration.sender.spill.MEMBERS_FRESH_S", 0.02)
     a = Node(agents, "a", memory=32, quotas=QUOTAS, disk_write="asked")
     Node(agents, "cache", (), memory=256, is_cache_node=True, join=("a",))
     agents.wait_for(lambda: a.agent.spiller._sizes)

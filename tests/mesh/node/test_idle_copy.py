@@ -6,8 +6,8 @@ import time
 import pytest
 
 import kvmesh
-from kvmesh.node import drain
-from kvmesh.node.idle_copy import WITHOUT_ENGINE_S
+from kvmesh.migration.sender import drain
+from kvmesh.migration.sender.idle_copy import WITHOUT_ENGINE_S
 from tests.mesh.tiers.drains import fill, keys_on, wait_for_indexes
 from tests.mesh.tiers.support import SPACE, Node, chain
 
@@ -57,7 +57,7 @@ def wait_for_copies(agents, caplog, count=1):
 
 @pytest.fixture(autouse=True)
 def logs(caplog):
-    caplog.set_level("INFO", "kvmesh.node.idle_copy")
+    caplog.set_level("INFO", "kvmesh.migration.sender.idle_copy")
 
 
 @pytest.mark.long

@@ -24,8 +24,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 import kvmesh
 from kvmesh.disk.tier import DiskTier
 from kvmesh.keys.namespace import salted
+from kvmesh.migration.sender.spill import Spiller
 from kvmesh.node.agent import Agent
-from kvmesh.node.spill import Spiller
 from tests.mesh.tiers import drains
 from tests.mesh.tiers.support import SPACE, Node, purge_through
 from tests.support import content
@@ -71,7 +71,7 @@ class Cluster(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.stack = contextlib.ExitStack()
-        self.stack.enter_context(mock.patch("kvmesh.node.spill.MEMBERS_FRESH_S", 0.05))
+        self.stack.enter_context(mock.patch("kvmesh.migration.sender.spill.MEMBERS_FRESH_S", 0.05))
         self.agents = self.stack.enter_context(
             LocalAgents(Path(self.stack.enter_context(tempfile.TemporaryDirectory())))
         )

@@ -15,10 +15,10 @@ from hypothesis.errors import Flaky, HypothesisException
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from kvmesh.disk import terms
-from kvmesh.node import adoption
-from kvmesh.node.adoption_room import Fit, fitting_chunks
-from kvmesh.node.displacement import Displacement
-from kvmesh.node.write_through import WriteThrough
+from kvmesh.migration.adoption_room import Fit, fitting_chunks
+from kvmesh.migration.displacement import Displacement
+from kvmesh.migration.receiver import adoption
+from kvmesh.migration.receiver.write_through import WriteThrough
 from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.store.label_table import pack_labels

@@ -11,8 +11,8 @@ from typing import Any, Final
 from kvmesh.disk.tier import DiskTier
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.limits import DISK_OPEN_WAIT_SHARE
-from kvmesh.node.adoption import Adopter
-from kvmesh.node.drain import Drain
+from kvmesh.migration.receiver.adoption import Adopter
+from kvmesh.migration.sender.drain import Drain
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.store import Store
 from kvmesh.transport.errors import CallerError

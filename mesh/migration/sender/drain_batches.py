@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from kvmesh.node.offers import continues
+from kvmesh.migration.offers import continues
 from kvmesh.protocol.queries import SECONDS_MAX, OfferedChunk
 from kvmesh.store.chunk import Chunk
 from kvmesh.tiers.held_chunks import HeldChunks

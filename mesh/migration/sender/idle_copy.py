@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvmesh.discovery import Discovery
-from kvmesh.node.drain import Drain
+from kvmesh.migration.sender.drain import Drain
 from kvmesh.protocol.queries import cache_bytes_of
 from kvmesh.routing.engine_loads import EngineLoads
 from kvmesh.store.chunk import Chunk

@@ -1,9 +1,9 @@
-"""Takes over the chunks of a peer that drains (`kvmesh.node.drain`), with their labels and terms (`adopted_terms`).
+"""Takes over the chunks of a peer that drains (`sender.drain`), with their labels and terms (`adopted_terms`).
 
 `adoption_room` decides how many fit; a node with a disk counts its disk (`write_through`). A chunk keeps its age in
 every tier, so it is evicted here when it would have been there.
 
-A cache node also takes spills (`kvmesh.node.spill`), the chunks that a peer is about to evict. It evicts chunks of
+A cache node also takes spills (`sender.spill`), the chunks that a peer is about to evict. It evicts chunks of
 any age for a spill, and serves all peers concurrently. No offer evicts a retained chunk from a node without a disk,
 where it would be lost.
 
@@ -21,11 +21,11 @@ from kvmesh.disk.tier import DiskTier
 from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import with_parents
-from kvmesh.node.adopted_terms import AdoptedTerms
-from kvmesh.node.adoption_room import Fit, coldest_idle_s, fitting_chunks
-from kvmesh.node.displacement import Displacement
-from kvmesh.node.offers import pull
-from kvmesh.node.write_through import WriteThrough
+from kvmesh.migration.adoption_room import Fit, coldest_idle_s, fitting_chunks
+from kvmesh.migration.displacement import Displacement
+from kvmesh.migration.offers import pull
+from kvmesh.migration.receiver.adopted_terms import AdoptedTerms
+from kvmesh.migration.receiver.write_through import WriteThrough
 from kvmesh.protocol.queries import (
     AdoptAnswer,
     AdoptQuery,

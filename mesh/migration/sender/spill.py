@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from kvmesh.discovery import Discovery
-from kvmesh.node.offers import ANSWER_S, BATCH_BYTES, continues, facts_of
+from kvmesh.migration.offers import ANSWER_S, BATCH_BYTES, continues, facts_of
 from kvmesh.protocol.queries import (
     AdoptAnswer,
     Call,

@@ -4,7 +4,7 @@ With room and time, a drain loses nothing on any node. Without room, the cluster
 
 Chunks go in batches (`drain_batches`): first pinned and retained chunks with their prefixes, then the most recently
 used. A batch goes to a peer that has it already, which moves no bytes but carries retention, labels and recency.
-Otherwise `drain_peers` chooses. If a peer declines (`kvmesh.node.adoption`), the next one is tried. If a peer fails,
+Otherwise `drain_peers` chooses. If a peer declines (`receiver.adoption`), the next one is tried. If a peer fails,
 its chunks are offered to others, and it is tried again while it is alive and chunks are left. Chunks whose pin or
 retention no peer can honour are offered once more without it. Finally the peers are queried for the chunks they hold,
 since later batches may have evicted earlier ones.
@@ -28,12 +28,12 @@ import msgspec
 from kvmesh.discovery import Discovery
 from kvmesh.discovery.membership import Member
 from kvmesh.disk.tier import DiskTier
-from kvmesh.node.displacement import DisplacedChunks
-from kvmesh.node.drain_batches import Batch, Batcher
-from kvmesh.node.drain_buffer import DrainBuffer
-from kvmesh.node.drain_ledger import DrainLedger
-from kvmesh.node.drain_peers import PROBE_S, DrainPeers, Peer, Tries
-from kvmesh.node.offers import ANSWER_S, KEYS_AT_ONCE, facts_of, late_label_pages
+from kvmesh.migration.displacement import DisplacedChunks
+from kvmesh.migration.offers import ANSWER_S, KEYS_AT_ONCE, facts_of, late_label_pages
+from kvmesh.migration.sender.drain_batches import Batch, Batcher
+from kvmesh.migration.sender.drain_buffer import DrainBuffer
+from kvmesh.migration.sender.drain_ledger import DrainLedger
+from kvmesh.migration.sender.drain_peers import PROBE_S, DrainPeers, Peer, Tries
 from kvmesh.protocol.queries import AdoptQuery, BoundedAdoptAnswer, Call, ask_states, cache_bytes_of
 from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk

@@ -15,7 +15,7 @@ from typing import Final
 
 from kvmesh.disk.disk import Disk
 from kvmesh.disk.tier import DiskTier
-from kvmesh.node.adoption_room import Fit, coldest_idle_s, fitting_chunks, idle_bound_s, next_victims
+from kvmesh.migration.adoption_room import Fit, coldest_idle_s, fitting_chunks, idle_bound_s, next_victims
 from kvmesh.protocol.queries import AdoptQuery
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final
 
 from kvmesh.disk.tier import DiskTier
-from kvmesh.node.adoption_room import next_victims
+from kvmesh.migration.adoption_room import next_victims
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.store import Store

@@ -1,0 +1,1 @@
+"""The side of a migration that takes offered chunks. Start at `adoption`."""

@@ -1,0 +1,1 @@
+"""The side of a migration that offers chunks: `drain`, `spill` and `idle_copy`."""
