@@ -1,7 +1,7 @@
-"""``kvmesh doctor --answers``: checks on running engines that a hit from a peer changes no answer.
+"""Checks through two engines' API that a hit from a peer changes no answer.
 
 A checksum proves that a reader gets the writer's bytes. Only a comparison of results shows that they mean the same to
-both engines. Start at `trial`. The modules:
+both engines. This is ``kvmesh doctor --answers``. Start at `trial`. The modules:
 
     replicas      the cluster's engines, and connections to their agents
     pairs         which engines to try with each other

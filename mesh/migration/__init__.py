@@ -1,4 +1,4 @@
-"""Moves chunks between agents without a request: drains, spills to cache nodes, and an idle host's copy.
+"""Moves chunks between agents: drains, spills to cache nodes, and an idle host's copy.
 
 The holder offers a batch, and the receiver fetches as much of it as fits.
 
