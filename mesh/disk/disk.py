@@ -22,9 +22,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvmesh.disk import loading
-from kvmesh.disk.batches import Found, read_chunks, write_chunks
+from kvmesh.disk.batches import write_chunks
 from kvmesh.disk.eraser import Eraser
 from kvmesh.disk.health import DiskHealth, is_hung
+from kvmesh.disk.reader import DiskReader, without_thread
 from kvmesh.disk.record import RECORD_BYTES, Consistency
 from kvmesh.disk.record_writer import RecordWriter
 from kvmesh.disk.spaces import SpaceDescriptions
@@ -64,6 +65,7 @@ class _Files(NamedTuple):
     records: RecordWriter
     eraser: Eraser
     verifier: Verifier
+    reader: DiskReader
 
 
 class Disk:
@@ -102,8 +104,6 @@ class Disk:
         self._deleted: set[bytes] = set()
         self._unpinned: set[bytes] = set()
         """Deletes and unpins that came before the disk was loaded, and are applied then."""
-        self._read: list[bytes] = []
-        """The keys of the chunks that were read for a request since the last `touch`."""
         self._removed: list[Chunk] | None = None
         """See `_removing`."""
 
@@ -194,8 +194,8 @@ class Disk:
             self.health.put_out(str(error))
             return []
 
-        self._opened = self._new_files(volume, contents)
         self.index = index
+        self._opened = self._new_files(volume, contents)
         self._files.eraser.add(contents.to_erase)
 
         async for chunks in in_turns(contents.chunks, LOADED_AT_ONCE):
@@ -242,7 +242,7 @@ class Disk:
     async def write(self, writes: Sequence[tuple[Chunk, memoryview]]) -> set[bytes]:
         """Store a batch of chunks, whose bytes are in their views until this returns. Returns the keys of those that
         are on the disk. Do not cancel it: the thread would still use the views."""
-        volume, records, eraser, _ = self._files
+        volume, records, eraser, *_ = self._files
         eraser.resume()
         while eraser.task is not None:
             await asyncio.wait([eraser.task])
@@ -281,55 +281,24 @@ class Disk:
     def read(
         self, wants: Sequence[Want], done: Callable[[list[tuple[Outcome, int]]], None], *, is_use: bool = True
     ) -> Future[None]:
-        """Read a batch of chunks, or slices of them, in a reader thread.
-
-        `done` is then called on the event loop, with an (outcome, checksum) pair for each chunk. The returned future
-        can be cancelled until a thread starts the batch; in that case `done` is not called.
-        `is_use`: False if the chunks only move to another node, and keep their age.
-        """
-        loop = asyncio.get_running_loop()
-        leases = [self._lease(want) for want in wants]
-        reads = [(lease, want) for lease, want in zip(leases, wants, strict=True) if isinstance(lease, Chunk)]
-
-        def read() -> None:
-            loop.call_soon_threadsafe(end, read_chunks(self._files.volume, reads))
-
-        def end(found: list[Found]) -> None:
-            if is_use:
-                self._read += [chunk.key for chunk, _ in reads]
-
-            results = iter(found)
-            done([self._end_read(lease, next(results)) if isinstance(lease, Chunk) else (lease, 0) for lease in leases])
-
-        def release() -> None:
-            for chunk, _ in reads:
-                self.index.release(self, chunk)
-
-        def release_if_cancelled(future: Future[None]) -> None:
-            if future.cancelled():
-                loop.call_soon_threadsafe(release)
-
-        if not reads:  # nothing to read, so bypass the reader threads, which may be hung
-            future = Future[None]()
-            future.set_result(None)
-            loop.call_soon(end, [])
-            return future
-
-        future = self._readers.submit(read)
-        future.add_done_callback(release_if_cancelled)
-        return future
+        """See `DiskReader.read`."""
+        if self._opened is None:
+            return without_thread(lambda: done([(Outcome.NOT_HELD, 0)] * len(wants)))
+        return self._opened.reader.read(wants, done, is_use=is_use)
 
     def touch(self, keys: Sequence[bytes], *, is_hit: bool = False) -> None:
         """Mark `keys`, and the chunks read since the last call, as recently used (`Store.touch_piece`).
 
         Later calls of `sweep` persist the new last-use times in the records.
         """
+        if self._opened is None:
+            return
+
         finished = self._retention.finished
-        read = [key for key in reversed(self._read) if key not in finished]
-        self._read = []
+        read = [key for key in reversed(self._opened.reader.take_used()) if key not in finished]
 
         for used, are_hits in ((read, True), (keys, is_hit)):
-            if used and self._opened is not None:
+            if used:
                 self.index.touch_piece(used, is_hit=are_hits)
                 self._opened.records.save_later(self._held(reversed(used)))
 
@@ -451,7 +420,8 @@ class Disk:
         )
         eraser = Eraser(volume, self.writer, records, self.health.note_error)
         verifier = Verifier(volume, self._readers, contents.consistency, table_length)
-        return _Files(volume, records, eraser, verifier)
+        reader = DiskReader(self.index, volume, self._readers, verifier, self.health, self.counts)
+        return _Files(volume, records, eraser, verifier, reader)
 
     async def _read_when_unlocked(self, index: Store) -> tuple[Volume, loading.Contents, dict[str, Any]]:
         """The disk's files, their contents, and the descriptions of their namespaces."""
@@ -495,7 +465,7 @@ class Disk:
         log.info("--disk %s has chunks of an earlier release: the purge reads them once to verify them", self.path)
         verifier = self._files.verifier
         try:
-            await verifier.verify(list(self.index.order.chunks.values()), self._check_read)
+            await verifier.verify(list(self.index.order.chunks.values()), self._files.reader.check)
             self._erase_holes()
         finally:
             self._verifying = None
@@ -596,44 +566,6 @@ class Disk:
         finally:
             self._removed = outer
             self.on_change(removed, False)
-
-    def _lease(self, want: Want) -> Chunk | Outcome:
-        """Lease the requested chunk for a read, or return the `Outcome` that says why it cannot be read."""
-        chunk = self.index.lease(self, want.key, time.monotonic())
-        if chunk is None:
-            return Outcome.NOT_HELD
-        if chunk.size_bytes != want.whole_bytes:
-            self.index.release(self, chunk)
-            return Outcome.WRONG_SIZE
-        return chunk
-
-    def _end_read(self, chunk: Chunk, found: Found) -> tuple[Outcome, int]:
-        self.index.release(self, chunk)
-        self._check_read(chunk, found)
-        if isinstance(found, int):
-            self.counts["read"] += 1
-            self.counts["read_bytes"] += chunk.size_bytes
-            return Outcome.LANDED, found
-
-        return Outcome.CORRUPT if found is None and chunk.corrupt else Outcome.NOT_HELD, 0
-
-    def _check_read(self, chunk: Chunk, found: Found) -> None:
-        """Remove a chunk that is unreadable or corrupt, and update the disk's health."""
-        if isinstance(found, OSError):
-            self.health.note_error(found)
-            self.index.quarantine(chunk)
-        if self.index.get(chunk.key) is not chunk:
-            return
-
-        verifier = self._files.verifier
-        if found is not None:
-            verifier.discard(chunk)
-        elif chunk in verifier:
-            self.index.delete([chunk.key])
-            self.health.note_stale_record()
-        else:
-            self.index.quarantine(chunk)
-            self.health.note_corrupt_chunk()
 
     def _save_spaces(self, spaces: dict[str, Any]) -> None:
         """Save the namespace descriptions, in the writer thread. Errors are only logged: they are just for display."""

@@ -1,0 +1,43 @@
+"""What a node advertises in its metadata, so that peers send it only what it understands."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+PURGE_FEATURE: Final = "purge"
+"""The metadata key by which a node advertises that it accepts `PurgeQuery`."""
+RELAY_FEATURE: Final = "relay"
+"""Feature flag: the node accepts `RelayQuery`."""
+DRAIN_FEATURE: Final = "drain"
+"""Feature flag: the node accepts `AdoptQuery`."""
+HANDOVER_FEATURE: Final = "handover"
+"""Feature flag: the node accepts `AwaitQuery`."""
+SIGNALS_FEATURE: Final = "signals"
+"""Feature flag: the node accepts `EndHandoverQuery` and `SignalsQuery`."""
+LABELS_FEATURE: Final = "labels"
+"""Feature flag: the node accepts `LabelsQuery` and `RosterQuery`."""
+ROSTER_FEATURE: Final = "roster"
+"""Feature flag: the node keeps a roster whatever its role, and accepts `FullRosterQuery`."""
+PROMPTS_FEATURE: Final = "prompts"
+"""Feature flag: the node accepts `PromptListQuery`, `PromptKeysQuery`, `PromptBreakQuery` and `CopyPromptQuery`."""
+PROBE_FEATURE: Final = "probe"
+"""Feature flag: the node accepts `ProbeQuery`."""
+ROOM_FEATURE: Final = "room"
+"""Feature flag: the node accepts `BoundedAdoptQuery`."""
+EXPLAIN_FEATURE: Final = "explain"
+"""Feature flag: the node accepts `ExplainLoadQuery`."""
+PROBLEMS_FEATURE: Final = "problems"
+"""Feature flag: the node accepts `ProblemsQuery`."""
+DISKS_META: Final = "disks"
+"""The metadata key under which an agent with `LABELS_FEATURE` advertises its number of disks."""
+CACHE_META: Final = "cache"
+"""The metadata key for a cache node's capacity in bytes (memory plus disks). Only cache nodes accept `SpillQuery`."""
+QUOTAS_META: Final = "quotas"
+"""The metadata key under which an agent with ``--quota`` advertises a digest of its tenant quotas."""
+
+
+def cache_bytes_of(meta: Mapping[str, str]) -> int:
+    """A cache node's capacity in bytes, read from its metadata; 0 for other nodes."""
+    size = meta.get(CACHE_META, "")
+    return int(size) if size.isdecimal() else 0

@@ -1,0 +1,69 @@
+"""The queries that prepare a fetch: prefetches, relays and probes of a link."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from kvmesh.keys.namespace_set import RANKS_MAX, AttentionWindow
+from kvmesh.protocol.queries.base import Query
+from kvmesh.transport.limits import KEY_BYTES
+
+PROBE_BYTES_MAX: Final = 32 << 20
+PROBE_CHUNKS_MAX: Final = 256
+
+
+class PrefetchQuery(Query, frozen=True, tag="prefetch"):
+    """Start fetching a chain from peers, because a local engine will soon load it. `space` is the namespace as JSON."""
+
+    space: bytes
+    keys: bytes
+    prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
+
+
+class PrefetchSetQuery(Query, frozen=True, tag="prefetch_set"):
+    """Like `PrefetchQuery`, but with one chain for each of the engine's namespaces. Requires `SETS_FEATURE`."""
+
+    chains: Annotated[list[tuple[bytes, bytes, AttentionWindow]], msgspec.Meta(min_length=1, max_length=RANKS_MAX)]
+    prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
+
+
+class RelayQuery(Query, frozen=True, tag="relay"):
+    """Tells a holder that the agent `node` is starting to fetch these chunks, and asks whether an earlier reader can
+    relay them instead."""
+
+    node: Annotated[str, msgspec.Meta(max_length=256)]
+    keys: bytes
+
+
+class Referral(msgspec.Struct):
+    """The response to a `RelayQuery`. The counts are lengths of prefixes of the query's keys."""
+
+    held: int = 0
+    """How many of the chunks the holder has. It may name the querying agent as a relay only for those."""
+    node: str = ""
+    """The name of the node to fetch from instead; empty if there is no relay."""
+    chunks: int = 0
+    depth: Annotated[int, msgspec.Meta(ge=0, lt=1 << 20)] = 0
+    """The number of relay hops between the holder and the querying agent."""
+
+
+class ProbeQuery(Query, frozen=True, tag="probe"):
+    """Name chunks in memory that the sender may read to measure the link: at most `size_bytes`, or else one chunk."""
+
+    size_bytes: Annotated[int, msgspec.Meta(gt=0, le=PROBE_BYTES_MAX)]
+
+
+class ProbeAnswer(msgspec.Struct):
+    """The response to a `ProbeQuery`: the key and the size of each chunk."""
+
+    chunks: Annotated[
+        list[
+            tuple[
+                Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)],
+                Annotated[int, msgspec.Meta(gt=0)],
+            ]
+        ],
+        msgspec.Meta(max_length=PROBE_CHUNKS_MAX),
+    ]

@@ -1,0 +1,122 @@
+"""The queries of a purge: its steps, the labels of chunks, and the rosters of agents."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from kvmesh.discovery.view import ViewGap
+from kvmesh.protocol.queries.base import Query
+from kvmesh.protocol.queries.features import (
+    DISKS_META,
+)
+
+PURGE_STEP_S: Final = 7.0
+
+
+class PurgeQuery(Query, frozen=True, tag="purge"):
+    """One step of a purge (`kvmesh.client.purge`) on the agent `node`, to which any other node passes it on. It goes
+    only to agents that advertise `PURGE_FEATURE`."""
+
+    by: Literal["model", "tenant", "salt", "label", "all"]
+    value: str
+    unattributed: bool = False
+    """Also match chunks whose owner is unknown."""
+    node: str = ""
+    step: Literal["find", "count", "delete", "erase", "wait", "forget"] = "count"
+    served: list[tuple[str, str, str]] = []
+    """The served name, model and revision of each model that any node's engines have served."""
+    keys: bytes = b""
+    """The keys of the chunks that any node has given the label; for an empty label, of those whose labels were lost."""
+    offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)] = 0
+
+
+class PurgeAnswer(msgspec.Struct):
+    """The result of one step of a purge on one node."""
+
+    chunks: int = 0
+    size_bytes: int = 0
+    unattributed: int = 0
+    is_busy: bool = False
+    """The node has more to delete or to erase."""
+    away: list[str] = []
+    """Disks and files that the node could not reach."""
+    epoch: int = 0
+    keys: bytes = b""
+    served: list[tuple[str, str, str]] = []
+    models: list[str] = []
+    """The models of the node's namespaces."""
+    shared: int = 0
+    """How many of `chunks` have too many labels to tell apart, so that any label may match them."""
+    similar: list[str] = []
+    """If a "count" step matched nothing: similar names to suggest, from those that the node knows in plain text."""
+
+
+class LabelsQuery(Query, frozen=True, tag="labels"):
+    """Return the labels of the chunks `keys` to a peer that is fetching them. If `added` is set (labels encoded by
+    `pack_labels`), add those labels to the chunks."""
+
+    keys: bytes
+    added: bytes = b""
+
+
+class LabelsAnswer(msgspec.Struct):
+    """Each distinct set of labels (`pack_labels`), with the indexes of its keys. Unknown chunks are left out."""
+
+    sets: list[tuple[bytes, list[int]]] = []
+
+
+class KnownAgent(msgspec.Struct, frozen=True, tag="agent"):
+    """One incarnation (name and epoch) of an agent, which may no longer be running."""
+
+    name: Annotated[str, msgspec.Meta(max_length=256)]
+    epoch: int
+    has_disks: bool
+    is_gone: bool = False
+    """The agent is gone for good: it cannot rejoin with chunks from this incarnation."""
+
+    @classmethod
+    def of_member(cls, name: str, epoch: int, state: str, meta: Mapping[str, str]) -> KnownAgent:
+        """The record of a member. An older release does not advertise its disks, so it is assumed to have some."""
+        has_disks = meta.get(DISKS_META) != "0"
+        return cls(name, epoch, has_disks, is_gone=state == "left" and not has_disks)
+
+    def supersedes(self, other: KnownAgent | None) -> bool:
+        """Whether this record is newer than `other`, which has the same name."""
+        return other is None or (self.epoch, self.is_gone) > (other.epoch, other.is_gone)
+
+
+class RosterQuery(Query, frozen=True, tag="roster"):
+    """The agents that the agent `node` knows of, present or not. Other nodes forward the query. `gone`: agents that
+    `node` is to record as gone."""
+
+    node: str
+    gone: list[KnownAgent] = []
+
+
+class RosterAnswer(msgspec.Struct):
+    """The response to a `RosterQuery`."""
+
+    agents: list[KnownAgent] = []
+    """The agents in the node's saved roster."""
+    members: list[KnownAgent] = []
+    """The other agents that the node knows of: its members, and those that it remembers for a limited time."""
+    is_joining: bool = False
+    """The node's view of the cluster is incomplete. Clients of release 0.3 and before read this instead of
+    `view_gap`."""
+    view_gap: ViewGap | None = None
+
+
+class FullRosterQuery(RosterQuery, frozen=True, tag="full_roster"):
+    """Like `RosterQuery`, for a `node` of any role and release. The receiver must advertise `ROSTER_FEATURE`."""
+
+
+class FullRosterAnswer(RosterAnswer):
+    """The response to a `FullRosterQuery`."""
+
+    sightings: list[tuple[KnownAgent, float]] | None = None
+    """The agents without disks, each with the seconds since it was last seen. None if the node's release lacks them."""
+    routers: dict[str, int] = {}
+    """The epochs of the routers and controllers that the node sees alive, by name."""
