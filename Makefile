@@ -218,11 +218,11 @@ endif
 # The two Hypothesis searches get a separate run: among other tests, xdist gives both to the same worker.
 test-model: $(MADE)/dev $(MADE)/package ## purge, drain and restarts against a model
 	@$(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py -k "not random_operations" $(ARGS)
-	@KVMESH_MODEL_EXAMPLES=150 $(BIN)/python -m pytest -v -n 2 tests/mesh/tiers/test_cluster_model.py \
+	@$(BIN)/python -m pytest --long-form -v -n 2 tests/mesh/tiers/test_cluster_model.py \
 		-k random_operations $(ARGS)
 
 test-steady: $(MADE)/dev $(MADE)/package ## conversations in full caches against a plain LRU
-	@KVMESH_STEADY_LONG=1 $(BIN)/python -m pytest -q -n 2 tests/steady $(ARGS)
+	@$(BIN)/python -m pytest --long-form -q -n 2 tests/steady $(ARGS)
 
 test-vm: $(MADE)/dev $(MADE)/package $(MADE)/vm ## RDMA, the systemd unit and a power cut, under QEMU
 	@echo "==> test-vm: Debian's kernel under software emulation, without a NIC" >&2

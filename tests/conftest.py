@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["pytester", "tests.support.leak_plugin"]
+pytest_plugins = ["pytester", "tests.support.leak_plugin", "tests.support.lockstep_plugin"]
 
 # Suites that need more than .venv, and would only be skipped in `make test`. pytest collects them only if its command
 # line names them, as their make targets do.

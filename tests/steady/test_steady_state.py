@@ -14,22 +14,14 @@
 ``make test-steady`` runs 20 seeds, and disables each mechanism in `UNDONE` in turn to show that a rule then fails.
 """
 
-import contextlib
-import os
-
 import pytest
 
 from kvmesh.keys.request_chain import RequestChain
-from tests.mesh.conftest import agents
-from tests.mesh.engines.vllm.pair import patient
 from tests.steady.hosts import Setup
-from tests.steady.traffic import BrokenRuleError, Traffic
+from tests.steady.traffic import BrokenRuleError, open_traffic
 
-__all__ = ["agents", "patient"]
+pytestmark = [pytest.mark.long, pytest.mark.lockstep, pytest.mark.timeout(900)]
 
-pytestmark = [pytest.mark.long, pytest.mark.virtual_time, pytest.mark.timeout(900)]
-
-IS_LONG_FORM = bool(os.environ.get("KVMESH_STEADY_LONG"))
 FULL = Setup()
 WINDOWS = Setup("windows")
 HINTS = Setup("states", has_hints=True)
@@ -86,32 +78,35 @@ UNDONE = {
 """For each cache mechanism: a setup that needs it, the failure expected without it, and the patch that disables it."""
 
 
-def run(agents, setup, seed):
-    with contextlib.closing(Traffic(agents, setup, seed)) as traffic:
+def pytest_generate_tests(metafunc):
+    """Without ``--long-form``, only the first few cases of each test run."""
+    for name, cases, short in (("seed", range(len(SETUPS)), 2), ("tier", OFFLOADING, 1), ("cure", UNDONE, 0)):
+        if name in metafunc.fixturenames:
+            metafunc.parametrize(name, list(cases)[: None if metafunc.config.getoption("long_form") else short])
+
+
+def run(setup, seed):
+    with open_traffic(setup, seed) as traffic:
         traffic.run()
     return traffic.counts
 
 
-@pytest.mark.parametrize("seed", range(len(SETUPS) if IS_LONG_FORM else 2))
-def test_full_cache_keeps_live_conversations(agents, seed):
-    counts = run(agents, SETUPS[seed], seed)
+def test_full_cache_keeps_live_conversations(seed):
+    counts = run(SETUPS[seed], seed)
 
     assert all(counts[what] for what in ("promised loads", "moves", "queued", "forks")), counts
 
 
-@pytest.mark.parametrize("tier", list(OFFLOADING)[: None if IS_LONG_FORM else 1])
-def test_full_disk_keeps_conversations_that_memory_has_evicted(agents, tier):
-    counts = run(agents, OFFLOADING[tier], 0)
+def test_full_disk_keeps_conversations_that_memory_has_evicted(tier):
+    counts = run(OFFLOADING[tier], 0)
 
     assert all(counts[what] for what in ("offloaded tokens", "evicted from disks", "moves")), counts
     assert counts["offloaded tokens missed"] <= 0.1 * counts["offloaded tokens"], counts
 
 
-@pytest.mark.skipif(not IS_LONG_FORM, reason="make test-steady")
-@pytest.mark.parametrize("cure", UNDONE)
-def test_a_rule_breaks_without_each_cure(agents, monkeypatch, cure):
+def test_a_rule_breaks_without_each_cure(monkeypatch, cure):
     setup, rule, target, replacement = UNDONE[cure]
     monkeypatch.setattr(target, replacement)
 
     with pytest.raises(BrokenRuleError, match=rule):
-        run(agents, setup, SETUPS.index(setup))
+        run(setup, SETUPS.index(setup))

@@ -6,16 +6,20 @@ a few virtual minutes.
 """
 
 import asyncio
+import contextlib
 import heapq
 import itertools
 import random
+import tempfile
 import time
 from collections import Counter
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from kvmesh.keys.namespace import salted
 from kvmesh.store.label_table import label_set
 from tests.steady.hosts import Host, PromptKeys, start_cache_node
+from tests.support.agents import LocalAgents
 from tests.support.long_engine import CHUNK, text
 
 TICK_S = 3.0
@@ -66,6 +70,16 @@ class Conversation:
         return self.shared_tokens // CHUNK + 20
 
 
+@contextlib.contextmanager
+def open_traffic(setup, seed):
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LocalAgents(Path(folder)) as agents,
+        contextlib.closing(Traffic(agents, setup, seed)) as traffic,
+    ):
+        yield traffic
+
+
 class Traffic:
     def __init__(self, agents, setup, seed):
         self.counts = Counter()
@@ -101,9 +115,9 @@ class Traffic:
         for host in self.hosts:
             host.engine.close()
 
-    def run(self):
+    def run(self, until=bool):
         self._begin(self._new_conversation(30_000, TURNS_MAX))
-        while not self._is_done():
+        while not (self._is_done() or until()):
             while len(self._live) < self._setup.conversations:
                 self._begin(self._fork() or self._new_conversation(self._rng.randrange(5000, 30_000), self._turns()))
 
@@ -112,7 +126,7 @@ class Traffic:
             else:
                 self._tick, _, action, arguments = heapq.heappop(self._events)
                 action(*arguments)
-            self._agents.advance(TICK_S)
+            time.sleep(TICK_S)
 
     def _is_done(self):
         least_bytes = min(host.counts["admitted_bytes"] for host in self.hosts)

@@ -33,6 +33,8 @@ from dataclasses import dataclass, field
 
 import zmq
 
+from tests.support import lockstep
+
 SETTLE_S = 2.0
 SHARED = "/dev/shm entry"
 _marked: list[str] = []
@@ -133,6 +135,9 @@ def warm_up() -> None:
         return  # a nested pytest run (pytester) shares this process, so the setup is already done
     os.environ[MARKER] = uuid.uuid4().hex
     _marked.append(os.environ[MARKER])
+    if lockstep.scheduler is not None:
+        return  # that thread waits inside C, so it would never give up its turn
+
     with zmq.Context() as context, context.socket(zmq.PUSH) as push, context.socket(zmq.PULL) as pull:
         pull.bind("inproc://warm-up")
         push.connect("inproc://warm-up")

@@ -71,7 +71,6 @@ class Cluster(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.stack = contextlib.ExitStack()
-        self.stack.enter_context(mock.patch("kvmesh.migration.sender.spill.MEMBERS_FRESH_S", 0.05))
         self.agents = self.stack.enter_context(
             LocalAgents(Path(self.stack.enter_context(tempfile.TemporaryDirectory())))
         )

@@ -3,16 +3,13 @@
 The model is in `cluster_model`. ``make test-model`` does a long run.
 """
 
-import os
-import sys
 from operator import methodcaller
 from typing import NamedTuple
 from unittest import mock
 
 import pytest
 from hypothesis import Phase, seed, settings
-from hypothesis.errors import Flaky, HypothesisException
-from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+from hypothesis.stateful import run_state_machine_as_test
 
 from kvmesh.disk import terms
 from kvmesh.migration.adoption_room import Fit, fitting_chunks
@@ -27,57 +24,33 @@ from kvmesh.store.spill import SpillPlanner
 from kvmesh.tiers.peer_reads import PeerReads
 from kvmesh.transport.errors import CallerError
 from tests.mesh.tiers.cluster_model import TTL_S, Cluster
+from tests.support import lockstep
 
-EXAMPLES = int(os.environ.get("KVMESH_MODEL_EXAMPLES", "0"))
-SEARCHES = 2 if EXAMPLES else 1
-"""The number of searches, each of `EXAMPLES` examples. Two let two workers share a long run."""
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(360 + 10 * EXAMPLES)]
+pytestmark = [pytest.mark.slow, pytest.mark.lockstep, pytest.mark.timeout(1800)]
 
 
-def run(machine=Cluster, search=0):
-    """Run the model, and raise its first failure.
-
-    Threads make the replay of a failure differ, and Hypothesis would then report only that difference.
-    """
-    ends = []
-
-    class Recorded(machine):
-        def teardown(self):
-            try:
-                super().teardown()
-            finally:
-                ends.append(sys.exception())
-
-    how = settings(
-        max_examples=EXAMPLES or 12, stateful_step_count=30, phases=[Phase.generate], report_multiple_bugs=False
-    )
-    try:
-        run_state_machine_as_test(seed(search)(Recorded) if search else Recorded, settings=how)
-    except Flaky as flaky:
-        failures = (end for end in ends if isinstance(end, Exception) and not isinstance(end, HypothesisException))
-        raise next(failures, flaky) from None
-
-
-@pytest.mark.parametrize("replay_fails_at", [1, 3, 5, None])
-def test_original_failure_is_reported_even_if_its_replay_is_flaky(replay_fails_at):
-    class Racy(RuleBasedStateMachine):
-        steps, fails_at = 0, 3
-
-        @rule()
-        def step(self):
-            self.steps += 1
-            if self.steps == Racy.fails_at:
-                Racy.fails_at = replay_fails_at
-                raise AssertionError(f"step {self.steps}")
-
-    with pytest.raises(AssertionError, match="step 3"):
-        run(Racy)
+def pytest_generate_tests(metafunc):
+    if "search" in metafunc.fixturenames:  # two searches let two workers share a long run
+        metafunc.parametrize("search", range(2 if metafunc.config.getoption("long_form") else 1))
 
 
 @pytest.mark.long  # hundreds of restarts, purges and drains
-@pytest.mark.parametrize("search", range(SEARCHES))
-def test_cluster_keeps_its_invariants_under_random_operations(search):
-    run(search=search)
+def test_cluster_keeps_its_invariants_under_random_operations(pytestconfig, search):
+    schedule = pytestconfig.getoption("schedule")
+
+    @seed(2 * schedule + search)
+    class Replayed(Cluster):
+        def __init__(self):
+            lockstep.restart(schedule)  # Hypothesis repeats a failing example, and expects the same failure
+            super().__init__()
+
+    how = settings(
+        max_examples=150 if pytestconfig.getoption("long_form") else 12,
+        stateful_step_count=30,
+        phases=[Phase.generate],
+        report_multiple_bugs=False,
+    )
+    run_state_machine_as_test(Replayed, settings=how)
 
 
 class Fault(NamedTuple):
