@@ -536,6 +536,7 @@ class Disk:
             self._files.eraser.add([(offset, chunk.size_bytes, None)])
             return None
 
+        copy.may_end_prompt = chunk.may_end_prompt
         self._files.records.add(copy)
         self.index.retain([key], pins=True)
         if key in self._retention.finished:

@@ -90,7 +90,8 @@ class Chains:
 
         branches = [child for child in self.children(fork) if child.key not in trunk]
         for chunk in branches:
-            is_wanted = chunk.key in self._prompt_ends or chunk.pinned or chunk.is_kept or chunk.used_s > unused_since_s
+            ends_prompt = chunk.key in self._prompt_ends or chunk.may_end_prompt
+            is_wanted = ends_prompt or chunk.pinned or chunk.is_kept or chunk.used_s > unused_since_s
             if is_wanted or len(branches) + chunk.followers > BRANCH_CHUNKS_MAX:
                 return None
             branches += self.children(chunk.key)

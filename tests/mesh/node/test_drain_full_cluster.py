@@ -391,3 +391,30 @@ def test_chunks_that_an_engine_evicts_during_a_drain_are_not_reported(start, mon
 
     assert leaving.mesh.drain(timeout_s=30)["displaced"]["chunks"] == 4
     assert len(cold - keys_on([peer])) == 12
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("how", ["drain", "spill"])
+def test_last_copy_that_came_by_an_offer_is_no_short_branch(start, agents, how):
+    holder = start("holder", memory=100, is_cache_node=how == "spill")
+    fill(holder, 100, SEEDS, age_s=100)
+    first = start("first", memory=100)
+    reader = start("reader", memory=100)
+    agents.do(reader.agent.leaving.decline_offers)
+
+    tokens = SPACE.chunk_tokens
+    moving, staying = (SPACE.chain([1] * 32 * tokens + [end] * 7 * tokens) for end in (2, 3))
+    for keys in (moving, staying):
+        first.put(keys)
+        if how == "spill":
+            agents.run(first.agent.spiller._spill(Spill("holder", list(map(first.agent.store.get, keys)))))
+    if how == "drain":
+        first.mesh.drain()
+    first.stop()
+
+    wait_for_indexes([holder, reader])
+    assert reader.get(moving) == 39
+    agents.advance(3)
+    fill(holder, 20, SEEDS)
+
+    assert holder.count(staying) == 39
