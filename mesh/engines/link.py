@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvmesh.client.connection import forget_in_child
 from kvmesh.limits import ARENA_BYTES_DEFAULT
+from kvmesh.protocol.queries import LoadQuery
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, LeaseError
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
 ENGINE_CONNECT_TIMEOUT_S: Final = 0.5
 """The connect timeout in seconds: the longest that a request waits for the handshake with the agent."""
+DISKS_CHECK_S: Final = 10.0
 ENGINE_RECONNECT_INTERVAL_MIN_S: Final = 1.0
 """The initial backoff in seconds: how long an engine bypasses the mesh after the first failure."""
 ENGINE_RECONNECT_INTERVAL_MAX_S: Final = 4.0
@@ -69,6 +71,9 @@ class AgentLink:
         clock: Callable[[], float] = time.monotonic,
         log: logging.Logger | None = None,
     ) -> None:
+        self.has_disks_for_engines = False
+        """Whether the agent has working disks, with which it holds more than its engines cache: see `check_disks`."""
+
         self._connect = connect
         self._mesh = mesh
         self._clock = clock
@@ -77,6 +82,7 @@ class AgentLink:
         self._retry_at = 0.0
         self._reason = ""
         self._is_lost = False
+        self._disks_due_at = 0.0
         self._log = log or logging.getLogger(__name__)
         self._closed = False
         forget_in_child.add(self)
@@ -131,6 +137,17 @@ class AgentLink:
                 return OpenLoad(self, mesh.get(space, keys, **terms))
         except KVMeshError as error:
             return OpenLoad(self, error.with_traceback(None))
+
+    def check_disks(self, mesh: Mesh) -> None:
+        """Update `has_disks_for_engines`, if that is due. It then waits for the agent, and may raise `KVMeshError`."""
+        if time.monotonic() < self._disks_due_at:
+            return
+        self._disks_due_at = time.monotonic() + DISKS_CHECK_S
+
+        load = mesh._ask(LoadQuery())  # noqa: SLF001 - no public API
+        disk_bytes = load.get("disk_bytes", 0)
+        engines_bytes = sum(relayed["report"].get("cache_bytes", 0) for relayed in load.get("reports", ()))
+        self.has_disks_for_engines = disk_bytes > 0 and mesh.arena_bytes + disk_bytes > engines_bytes
 
     @property
     def arena_bytes(self) -> int:

@@ -2,6 +2,7 @@
 
 Saving again repairs the loss of a peer, and refills an agent that has restarted. But if the engines of a host cache
 more than their agent holds, every turn finds its history evicted, and saving it evicts the next conversation's.
+With disks that hold it all there is no limit: a history is then saved again once, and stays on a disk.
 """
 
 from __future__ import annotations
@@ -32,6 +33,9 @@ class ResaveLimit:
 
     def allows(self, lost_bytes: int, computed_bytes: int) -> bool:
         """Whether a request may save the part of its prefix that only the engine has. Call it for every request."""
+        if self._link.has_disks_for_engines:
+            return True
+
         memory_bytes = self._link.arena_bytes
         burst_bytes = BURST_SHARE * memory_bytes
         epoch = self._link.agent_epoch

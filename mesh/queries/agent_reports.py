@@ -37,6 +37,7 @@ class AgentReports:
         is_draining = self.local.held.handovers.is_draining
         load = self.local.engines.load(time.monotonic(), rates, is_draining=is_draining)
         load.prompt_seq = self.local.prompts.seq
+        load.disk_bytes = self.local.held.disk_bytes
         return load
 
     def gets(self, count: int) -> LastGetsResponse:

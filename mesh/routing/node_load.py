@@ -79,6 +79,8 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     """See `ReportedPrompts.seq`. Older nodes neither send nor read it."""
     evicted_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
     """See `MemoryPressure`. Older nodes neither send nor read it."""
+    disk_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The size of the node's working disks. Older nodes neither send nor read it."""
     report: EngineReport = NO_REPORT
     """The engine's own report; set only on per-engine loads returned by `of`. Like `reported_at`, it is not sent."""
     reported_at: float = 0.0

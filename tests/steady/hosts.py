@@ -34,8 +34,9 @@ class Setup:
     one_off_share: float = 0.25
     """The approximate fraction of requests that are single-turn prompts, whose KV cache is never reused."""
     disk_write: str = ""
-    """The agents' ``--disk-write`` policy. If set, each host has a disk tier `DISK_MEMORIES` times the
+    """The agents' ``--disk-write`` policy. If set, each host has a disk tier `disk_memories` times the
     size of its RAM cache."""
+    disk_memories: int = DISK_MEMORIES
     has_cache_node: bool = False
 
     @property
@@ -173,7 +174,7 @@ class Host:
         settings = {"memory": setup.memory_bytes, "join": peers, "quotas": quotas, "keep_share": KEEP_SHARE}
 
         if setup.disk_write:
-            size_bytes = DISK_MEMORIES * setup.memory_bytes
+            size_bytes = setup.disk_memories * setup.memory_bytes
             self.disk = WatchedDisk(agents.directory / f"{name}-disk", size_bytes, setup.kinds[0].chunk_bytes)
             self.agent = agents.start(name, **settings, disks=(self.disk.flag,), disk_write=setup.disk_write)
             self.disk.watch(agents, self.agent)

@@ -110,3 +110,13 @@ def test_a_rule_breaks_without_each_cure(monkeypatch, cure):
 
     with pytest.raises(BrokenRuleError, match=rule):
         run(setup, SETUPS.index(setup))
+
+
+def test_disk_holds_conversations_that_hit_in_gpus_which_cache_more_than_memory():
+    """The usual large host: TP 8, GPUs that cache more than its memory, and a disk that holds more than both."""
+    setup = Setup(tp=8, memory_tokens=140_000, gpu_share=1.7, disk_write="asked", disk_memories=7)
+
+    with open_traffic(setup, seed=0) as traffic:
+        hits = traffic.hits_without_gpu_cache(conversations=12, tokens=16_000, turns=5)
+
+    assert hits == 12

@@ -128,6 +128,28 @@ class Traffic:
                 action(*arguments)
             time.sleep(TICK_S)
 
+    def hits_without_gpu_cache(self, conversations, tokens, turns):
+        """Let conversations take turns on one host, which then loses its GPU cache. Returns how many still hit."""
+        host = self.hosts[0]
+        histories = [self._text(tokens) for _ in range(conversations)]
+        self._tenants.update(dict.fromkeys(PromptKeys(host.engine, "", []).namespace_ids(), ""))
+
+        def take_turn(history, gpu_tokens):
+            history += self._text(tokens // 100)
+            request = host.engine.enqueue(history)
+            self._settle()
+
+            host.engine.dequeue(request, gpu_tokens)
+            host.engine.run(timeout_s=60)
+            self._settle()
+            time.sleep(TICK_S)
+            return request.loaded_tokens
+
+        for _, (number, history) in itertools.product(range(turns), enumerate(histories)):
+            take_turn(history, host.gpu_hit(number, len(history)))
+            host.cache_on_gpu(number, len(history))
+        return sum(take_turn(history, 0) >= tokens for history in histories)
+
     def _is_done(self):
         least_bytes = min(host.counts["admitted_bytes"] for host in self.hosts)
         return least_bytes >= TURNOVERS * self._setup.memory_bytes and self.counts["long turns"] >= 10

@@ -187,6 +187,7 @@ class PoolStorage:
                 missing = _missing(mesh, space, chain, on_this_node=on_this_node) if chain else []
                 missing = [index for index in missing if names[index] in self._index]
 
+                self._link.check_disks(mesh)
                 page_bytes = space.chunk_bytes * space.shard[1]
                 if not (on_this_node or self._resaves.allows(len(missing) * page_bytes, computed_pages * page_bytes)):
                     return

@@ -311,6 +311,7 @@ class Reporter:
         report = self._rate.add_to(report)
         self._about["report"] = msgspec.structs.replace(report, load_terms=self._load_terms(mesh), **health)
         mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
+        self._lookups.link.check_disks(mesh)
 
     def _load_terms(self, mesh: Mesh) -> LoadTerms:
         nodes = [node for _, node in sorted(self._lookups.nodes.items())]

@@ -17,7 +17,7 @@ from kvmesh.keys.descriptions import describe
 from kvmesh.keys.heads import PAGES
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
-from kvmesh.protocol.queries import Signals
+from kvmesh.protocol.queries import LoadQuery, Signals
 from kvmesh.transport.errors import AgentUnavailableError, LeaseError
 
 
@@ -112,6 +112,11 @@ class FakeMesh:
 
     def start_pinning(self, *paths: Any) -> None:
         """Does nothing: the fake's chunks stay in pageable memory."""
+
+    def _ask(self, query: LoadQuery) -> dict[str, Any]:
+        """The load report of an agent without disks."""
+        assert query == LoadQuery()
+        return {}
 
     def tell_load(self, queue_tokens: int, prefill_tokens_per_s: float | None, **more: Any) -> None:
         self.serves_all = more["serves_all"]
