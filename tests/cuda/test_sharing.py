@@ -4,13 +4,14 @@ import contextlib
 import json
 import re
 import shlex
+import string
 import urllib.request
 
 import pytest
 import torch
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
-from tokenizers.pre_tokenizers import Whitespace
+from tokenizers.pre_tokenizers import Split
 from transformers import PreTrainedTokenizerFast
 
 from tests.cuda.hosts import PHYSICAL_GPUS, ROOT, prompt
@@ -27,8 +28,9 @@ def tiny(make, folder):
     torch.manual_seed(0)
     model = hybrid_models.save(make(), folder / "model", torch.bfloat16)
 
-    words = Tokenizer(WordLevel({str(number): number for number in range(1024)}, "0"))
-    words.pre_tokenizer = Whitespace()
+    vocabulary = [*string.ascii_letters, *map(str, range(1024))][:1024]
+    words = Tokenizer(WordLevel({word: number for number, word in enumerate(vocabulary)}, "0"))
+    words.pre_tokenizer = Split("", "isolated")
     PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(model)
     return model
 

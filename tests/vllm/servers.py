@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import time
@@ -153,6 +154,7 @@ class Server:
 
     def stop(self) -> None:
         """Stop the server and its children: SIGTERM, and SIGKILL after a timeout."""
+        segments = self._shared_memory()
         if self._process.poll() is None:
             self._process.send_signal(signal.SIGTERM)
         with contextlib.suppress(ProcessLookupError):
@@ -163,6 +165,18 @@ class Server:
                 time.sleep(0.1)
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
+
+        # vLLM kills workers that are slow to exit, and those leave their message queues behind.
+        for segment in segments:
+            Path(segment).unlink(missing_ok=True)
+
+    def _shared_memory(self) -> set[str]:
+        segments = set()
+        for maps in Path("/proc").glob("[0-9]*/maps"):
+            with contextlib.suppress(OSError):
+                if os.getpgid(int(maps.parent.name)) == self._process.pid:
+                    segments.update(re.findall(r"/dev/shm/psm_\w+", maps.read_text()))
+        return segments
 
 
 class Servers:
