@@ -55,6 +55,14 @@ def test_chain_fetched_by_peer_is_evicted_first_from_its_end(read):
     assert node.order.duplicates.evicted == 3
 
 
+def test_chain_stays_a_duplicate_if_it_moves_on_and_returns_to_its_first_reader():
+    node = Node()
+    node.read(CHAIN)
+    node.read(CHAIN, reader_has=[])  # the second reader has evicted its copy again
+
+    assert node.next_victims(4) == [13, 12, 11, 3]
+
+
 @pytest.mark.parametrize(
     "needs_it",
     [
