@@ -13,7 +13,7 @@ from tests.steady.hosts import Setup
 from tests.steady.traffic import open_traffic
 from tests.support import lockstep, lockstep_plugin
 
-pytestmark = pytest.mark.long  # each run is a process
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]  # each run is a process
 
 
 def record(monkeypatch, events, hook):
@@ -44,7 +44,6 @@ def history(monkeypatch):
 
 def test_equal_schedules_give_equal_histories(request, monkeypatch):
     if lockstep.scheduler is not None:  # one of the processes below
-        lockstep.restart(request.config.getoption("schedule"))
         print("history", hashlib.sha256(repr(history(monkeypatch)).encode()).hexdigest())
         return
 
@@ -53,7 +52,12 @@ def test_equal_schedules_give_equal_histories(request, monkeypatch):
     runs = [
         subprocess.Popen(command + flags, stdout=subprocess.PIPE, text=True) for flags in ([], [], ["--schedule=-1"])
     ]
-    outputs = [run.communicate()[0] for run in runs]
+    try:
+        outputs = [run.communicate()[0] for run in runs]
+    finally:
+        for run in runs:
+            run.kill()
+            run.wait()
 
     assert not any(run.returncode for run in runs), outputs
     first, second, other = (re.search(r"history (\w+)", output)[1] for output in outputs)

@@ -22,15 +22,17 @@ def command(config, test):
 
 
 @pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    if lockstep.scheduler is not None:
+        lockstep.restart(item.config.getoption("schedule"))
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem):
-    if not pyfuncitem.get_closest_marker("lockstep"):
+    if lockstep.scheduler is not None or not pyfuncitem.get_closest_marker("lockstep"):
         return None
 
     config = pyfuncitem.config
-    if lockstep.scheduler is not None:
-        lockstep.restart(config.getoption("schedule"))
-        return None
-
     words = command(config, pyfuncitem.nodeid)
     ran = subprocess.run([*words, "-q", "--tb=short"], cwd=config.rootpath, capture_output=True, text=True)
     if ran.returncode or "1 passed" not in ran.stdout:
