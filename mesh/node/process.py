@@ -52,9 +52,11 @@ from kvmesh.protocol.queries import (
     EXPLAIN_FEATURE,
     HANDOVER_FEATURE,
     LABELS_FEATURE,
+    LEVEL_META,
     PROBE_FEATURE,
     PROBLEMS_FEATURE,
     PROMPTS_FEATURE,
+    PROTOCOL_LEVEL,
     PURGE_FEATURE,
     QUOTAS_META,
     RELAY_FEATURE,
@@ -287,6 +289,7 @@ def _member_meta(bind: str, settings: NodeSettings) -> dict[str, str]:
     )
     meta = host_facts().to_meta() | _security_meta(bind, settings)
     meta |= {"version": __version__, PURGE_FEATURE: "1", FEATURES: ",".join(features)}
+    meta[LEVEL_META] = str(PROTOCOL_LEVEL)
     if not isinstance(settings, AgentSettings):
         return meta
 

@@ -54,7 +54,7 @@ from kvmesh.protocol.queries.views import (
     TopQuery,
     UsageQuery,
 )
-from kvmesh.transport.errors import PeerError, ProtocolError
+from kvmesh.transport.errors import CallerError, PeerError, ProtocolError
 
 CALL_PREFIX = b"Q"
 AnswerT = TypeVar("AnswerT")
@@ -112,9 +112,19 @@ ClusterQuery = (
 _decoder: msgspec.msgpack.Decoder[ClusterQuery] = msgspec.msgpack.Decoder(ClusterQuery)
 
 
-def encode(query: ClusterQuery) -> bytes:
-    """A query as bytes."""
-    return msgspec.msgpack.encode(query, enc_hook=plain)
+def encode(query: ClusterQuery, level: int = 0) -> bytes:
+    """A query as bytes, for a node of this protocol `level`. Raises `CallerError` if that is too low for it."""
+    unknown = {name: added for name, added in query.added_fields.items() if added.level > level}
+    if not unknown:
+        return msgspec.msgpack.encode(query, enc_hook=plain)
+
+    defaults = dict(zip(reversed(query.__struct_fields__), reversed(query.__struct_defaults__), strict=False))
+    for name, added in unknown.items():
+        if added.is_binding and getattr(query, name) != defaults[name]:
+            raise CallerError(f"this node's kvmesh is too old for {name}: upgrade it")
+
+    known = msgspec.structs.astuple(query)[: -len(unknown)]
+    return msgspec.msgpack.encode([query.__struct_config__.tag, *known], enc_hook=plain)
 
 
 def encode_checked(query: ClusterQuery) -> bytes:
@@ -133,11 +143,14 @@ def decode(body: bytes) -> ClusterQuery:
 
 
 async def ask_peer(
-    call: Call, address: str, query: ClusterQuery, answer: type[AnswerT], timeout_s: float
+    call: Call, address: str, query: ClusterQuery, answer: type[AnswerT], timeout_s: float, *, level: int = 0
 ) -> AnswerT | None:
-    """Query the node at `address`. Returns None if the call fails or times out, or the reply is not an `answer`."""
+    """Query the node at `address`. Returns None if the call fails or times out, or the reply is not an `answer`.
+
+    `level`: that node's protocol level, for `encode`.
+    """
     try:
-        reply = await call(address, CALL_PREFIX + encode(query), timeout_s=timeout_s)
+        reply = await call(address, CALL_PREFIX + encode(query, level), timeout_s=timeout_s)
         return msgspec.json.decode(reply, type=answer)
     except (PeerError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+PROTOCOL_LEVEL: Final = 1
+"""Rises with each release that adds a query or a field. Gossip's metadata has no room for further feature flags."""
+LEVEL_META: Final = "level"
 PURGE_FEATURE: Final = "purge"
 """The metadata key by which a node advertises that it accepts `PurgeQuery`."""
 RELAY_FEATURE: Final = "relay"
@@ -35,6 +38,12 @@ CACHE_META: Final = "cache"
 """The metadata key for a cache node's capacity in bytes (memory plus disks). Only cache nodes accept `SpillQuery`."""
 QUOTAS_META: Final = "quotas"
 """The metadata key under which an agent with ``--quota`` advertises a digest of its tenant quotas."""
+
+
+def level_of(meta: Mapping[str, str]) -> int:
+    """A node's `PROTOCOL_LEVEL`, read from its metadata; 0 for releases up to 0.5.0."""
+    level = meta.get(LEVEL_META, "")
+    return int(level) if level.isdecimal() else 0
 
 
 def cache_bytes_of(meta: Mapping[str, str]) -> int:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, NAMESPACE_ID_BYTES
 from kvmesh.keys.namespace_set import RANKS_MAX
 from kvmesh.protocol.prompt_tags import TagBytes
-from kvmesh.protocol.queries.base import Query
+from kvmesh.protocol.queries.base import AddedField, Query
 from kvmesh.transport.limits import CHUNK_BYTES_MAX, DEADLINE_MAX_S, KEY_BYTES
 
 ADOPTED_CHUNKS_MAX: Final = 256
@@ -17,7 +17,7 @@ SECONDS_MAX: Final = 1e12
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
 
 
-class OfferedChunk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class OfferedChunk(msgspec.Struct, frozen=True, array_like=True):
     """A chunk that a draining node offers, with its retention settings. Times are relative, since clocks differ."""
 
     key: Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
@@ -51,6 +51,10 @@ class BoundedAdoptQuery(AdoptQuery, frozen=True, tag="bounded_adopt"):
 
     evicts_idle_s: Seconds = 0.0
     """Evict only chunks that have been idle this long. `SECONDS_MAX`: use only free space."""
+    is_memory_only: bool = False
+    """Use only free memory, and wait for no disk."""
+
+    added_fields: ClassVar = {"is_memory_only": AddedField(level=1)}
 
 
 class SpillQuery(AdoptQuery, frozen=True, tag="spill"):
@@ -106,6 +110,8 @@ class BoundedAdoptAnswer(AdoptAnswer):
     """The node stopped for a reason that may pass, such as a failed fetch or a disk that is still opening."""
     evicted: list[EvictedChunk] = []
     """The chunks that the node has evicted to make room."""
+    free_memory_bytes: int | None = None
+    """What the node can take without waiting for a disk. Nodes of level 0 do not say."""
 
 
 class DrainQuery(Query, frozen=True, tag="drain"):
