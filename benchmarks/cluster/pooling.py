@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -173,6 +173,35 @@ def rolling(_rounds: int, nodes: int = 4) -> list[Figure]:
     ]
 
 
+def drain(_rounds: int, count: int = 200, chunk_bytes: int = 10 << 20) -> list[Figure]:
+    """The throughput of a drain to a peer's free memory, beside that of a fetch of the same chunks."""
+    namespace = space(chunk_bytes)
+    with agents(["host", "peer"], memory=str(count * chunk_bytes), transports=ZMQ_ONLY) as (host, peer):
+        host.mesh.put(namespace, held := chunks(namespace, count))
+        keys = list(held)
+        wait_until_known(peer.mesh, keys)
+
+        def fetch() -> None:
+            with peer.mesh.get(namespace, keys, deadline_s=60, verify=False):
+                pass
+
+        def throughput(move: Callable[[], object]) -> float:
+            peer.mesh.delete(keys)
+            time.sleep(1)  # until the host's index knows that
+
+            began = time.monotonic()
+            move()
+            seconds = time.monotonic() - began
+            if peer.mesh.lookup(namespace, keys).local != count:
+                raise RuntimeError("not all chunks have moved")
+            return count * chunk_bytes / seconds / 1e9
+
+        fetch()  # touches the peer's memory
+        fetched = throughput(fetch)
+        drained = throughput(host.mesh.drain)
+    return [Figure("a drain to free memory", drained, "GB/s", "a fetch", fetched, goal_ratio=0.8)]
+
+
 def join(_rounds: int, peers: int = 100, stock: int = 250_000) -> list[Figure]:
     """An agent's longest stall while it joins `peers` peers with `stock` chunks each, and its lookup hit rate
     afterwards. Its index of the peers' chunks has capacity for only 40 % of them."""
@@ -287,6 +316,7 @@ SECTIONS = {
     "replay": replayed,
     "hot": hot,
     "rolling": rolling,
+    "drain": drain,
     "join": join,
     "journals": journals,
     "tenants": tenants,

@@ -88,6 +88,11 @@ class Leaving:
         """Whether a drain has begun."""
         return self._running is not None
 
+    @property
+    def is_receiving(self) -> bool:
+        """Whether a peer's offer is in progress, whose chunks this node must hand on too."""
+        return self._adopter.is_busy
+
     def decline_offers(self) -> None:
         """Take no more chunks from peers that drain or spill."""
         self._adopter.is_stopping = True

@@ -85,8 +85,14 @@ class NetworkParts:
 
         self.adopter = Adopter(settings, store, disk, held, self.fetcher, self.directory, catalog.adopt)
         new_drain = functools.partial(Drain, discovery, transport.call, store, disk, held, catalog.description)
-        new_copy = functools.partial(new_drain, is_copy=True)
-        self.idle_copy = IdleCopy(discovery, engines, new_copy, held.hottest, lambda: self.adopter.is_stopping)
+        self.idle_copy = IdleCopy(
+            discovery,
+            engines,
+            loads=lambda: node.queries.views.route.loads(),
+            new_copy=lambda may_evict: new_drain(is_copy=True, may_evict=may_evict),
+            held_chunks=held.hottest,
+            is_stopping=lambda: self.adopter.is_stopping,
+        )
 
         self.leaving = Leaving(store, disk, self.fetcher, self.adopter, new_drain, held.hottest)
         self.leaving.on_draining = held.handovers.drain

@@ -67,7 +67,7 @@ class Shutdown:
     async def _drain(self, leaving: Leaving, deadline: float) -> None:
         chunks = len(self._journal.holdings) or len(self._store.order.chunks)
         may_have_more = self._has_ephemeral_disks and bool(self._disk.opening)
-        if not (chunks or may_have_more or leaving.has_drained):
+        if not (chunks or may_have_more or leaving.has_drained or leaving.is_receiving):
             return
 
         within_s = deadline - time.monotonic()

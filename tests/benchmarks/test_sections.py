@@ -228,6 +228,7 @@ def test_cluster_benchmarks_run_at_small_scale(monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setenv("KVMESH_TRACE", str(tmp_path / "trace"))
     monkeypatch.delenv("KVMESH_BASELINE", raising=False)
     assert pooling.replayed(1)[1].ratio == 1
+    assert pooling.drain(1, count=8, chunk_bytes=256 << 10)[0].value > 0
     assert pooling.join(1, peers=5, stock=10_000)[1].value == 20
     assert pooling.journals(1, peers=4, seconds=1)[1].value > 0
 

@@ -1,7 +1,7 @@
 """Takes over the chunks of a peer that drains (`sender.drain`), with their labels and terms (`adopted_terms`).
 
-`adoption_room` decides how many fit; a node with a disk counts its disk (`write_through`). A chunk keeps its age in
-every tier, so it is evicted here when it would have been there.
+`adoption_room` decides how many fit. Free memory takes them first, and a disk the rest (`write_through`). A chunk keeps
+its age in every tier, so it is evicted here when it would have been there.
 
 A cache node also takes spills (`sender.spill`), the chunks that a peer is about to evict. It evicts chunks of
 any age for a spill, and serves all peers concurrently. No offer evicts a retained chunk from a node without a disk,
@@ -13,9 +13,11 @@ Runs on the agent's event loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Literal
 
 from kvmesh.disk.tier import DiskTier
 from kvmesh.fetch.directory import Directory
@@ -40,6 +42,9 @@ from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.store import Store
 from kvmesh.tiers.held_chunks import HeldChunks
+
+_Route = Literal["memory", "behind", "through"]
+"""Where drained chunks go: only to memory, to a disk after the response, or to a disk before it."""
 
 
 class Adopter:
@@ -76,6 +81,11 @@ class Adopter:
         self.terms = AdoptedTerms(store, held, self._turn, lambda: self.is_stopping)
         self.displacement = Displacement(held.get)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a drain's offer is in progress."""
+        return self._turn.locked()
+
     async def stop(self) -> None:
         """Decline further offers, and wait for the one in progress."""
         self.is_stopping = True
@@ -108,16 +118,18 @@ class Adopter:
         deadline = now + query.within_s
         passing: list[Chunk] = []
         try:
-            async with self._turn:
+            async with self._in_turn(deadline):
                 if self.is_stopping:
                     return BoundedAdoptAnswer(is_stopping=True)
 
-                fit, is_through = await self._make_room(query, now)
+                fit, route = await self._make_room(query, now)
                 offered = list(self.terms.within_shares(query.chunks[: fit.chunks], page_aligned(query.chunk_bytes)))
                 new = await self._adopt_chunks(query, offered, now)
                 count = self._held.prefix_length([chunk.key for chunk in offered])
-                if is_through:
+                if route == "through":
                     passing = self._through.begin(new)
+                elif route == "behind":
+                    self._through.write_behind(new, holds=self._settings.is_cache_node)
 
                 # The next offer's check of the retention budget depends on the disks' usage.
                 await self._through.wait_for_writes([chunk.key for chunk in offered if chunk.keep], deadline)
@@ -136,22 +148,56 @@ class Adopter:
         answer.evicted = self.displacement.take(fit.victims)
         return answer
 
-    async def _make_room(self, query: AdoptQuery, now: float) -> tuple[Fit, bool]:
-        """How much of an offer fits, and whether it goes to a disk. Raises `TimeoutError` if the disks are slow."""
+    @contextlib.asynccontextmanager
+    async def _in_turn(self, deadline: float) -> AsyncIterator[None]:
+        """Wait for the earlier offers. Raises `TimeoutError` at `deadline`, so that the sender gets a response."""
+        async with asyncio.timeout_at(deadline):
+            await self._turn.acquire()
+        try:
+            yield
+        finally:
+            self._turn.release()
+
+    async def _make_room(self, query: AdoptQuery, now: float) -> tuple[Fit, _Route]:
+        """How much of an offer fits, and where it goes. Raises `TimeoutError` if the disks are slow."""
         self._held.provenance.learn(query.facts, labels_are_names=True)  # quotas need the tenant
 
         for key, used_s in _last_uses(query, now).items():
             self._order.used_at(key, used_s)
             self._disk.used_at(key, used_s)
 
+        if self._disk.usable:
+            count = self._chunks_within(query, self._free_memory_bytes())
+            is_memory_only = isinstance(query, BoundedAdoptQuery) and query.is_memory_only
+            if is_memory_only or count > self._chunks_within(query, 0):
+                writes_all = self._settings.is_cache_node or self._settings.disk_write == "all"
+                has_disk_space = self._chunks_within(query, self._through.free_bytes()) >= count
+                return Fit(count, []), "behind" if writes_all and has_disk_space else "memory"
+
         unpinned_bytes = self._store.capacity_bytes - self._store.pins.extent_bytes
         if self._disk.usable and query.chunk_bytes <= unpinned_bytes:
             fit = await self._through.prepare(query, now)
-            # An engine host's memory takes what is too cold for its disks. A cache node confirms only what is written.
+            # An engine host's memory takes what is too cold for its disks. A cache node takes only what it writes.
             if fit.chunks or not fit.is_full or self._settings.is_cache_node:
-                return fit._replace(is_full=fit.is_full and self._settings.is_cache_node), True
+                return fit._replace(is_full=fit.is_full and self._settings.is_cache_node), "through"
 
-        return fitting_chunks(self._store, query, self._held.get, now), False
+        return fitting_chunks(self._store, query, self._held.get, now), "memory"
+
+    def _chunks_within(self, query: AdoptQuery, room_bytes: int) -> int:
+        """How many of the first offered chunks are here already, or fit into `room_bytes`."""
+        missing = [index for index, chunk in enumerate(query.chunks) if self._held.get(chunk.key) is None]
+        fitting = room_bytes // page_aligned(query.chunk_bytes)
+        return missing[fitting] if fitting < len(missing) else len(query.chunks)
+
+    def _free_memory_bytes(self) -> int:
+        """A cache node takes only what it will write, and reports the evictions of a full disk after the write."""
+        free_bytes = self._store.extents.free_bytes
+        if self._settings.is_cache_node and self._disk.usable:
+            return min(free_bytes, self._through.free_bytes())
+        return free_bytes
+
+    def _is_persistent(self) -> bool:
+        return bool(self._disk.usable) and not self._settings.has_ephemeral_disks
 
     async def _adopt_chunks(self, query: AdoptQuery, offered: Sequence[OfferedChunk], now: float) -> Sequence[bytes]:
         """Fetch the missing chunks of `offered`, and apply their ages and terms. Returns the keys that were missing."""
@@ -171,11 +217,13 @@ class Adopter:
         return new
 
     def _report_room(self, answer: BoundedAdoptAnswer) -> None:
+        answer.free_memory_bytes = self._free_memory_bytes()
+        answer.is_persistent = self._is_persistent()
+
         disks = self._disk.usable
         if disks:
             answer.free_bytes = self._through.free_bytes()
             answer.coldest_idle_s = max(coldest_idle_s(disk.index) for disk in disks)
-            answer.is_persistent = not self._settings.has_ephemeral_disks
         else:
             answer.free_bytes = self._store.extents.free_bytes
             answer.coldest_idle_s = coldest_idle_s(self._store)

@@ -1,8 +1,8 @@
 """Writes the chunks of a draining peer through this node's memory to its disks.
 
-The disks decide how much fits. Memory is only a buffer: the chunks that make room for it are written first, and the
-drained ones are its next victims once they are on disk. So a drain of any size displaces little from memory, and loses
-none of it. Runs on the agent's event loop.
+Once memory is full, the disks decide how much fits. Memory is then only a buffer: the chunks that make room for it are
+written first, and the drained ones are its next victims once they are on disk. So a drain of any size displaces little
+from memory, and loses none of it. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvmesh.disk.disk import Disk
@@ -38,12 +39,19 @@ class WriteThrough:
         """The drained chunks in memory that wait for their write."""
         self._full_disks: list[Disk] = []
         """The disks that suit the current offer less than another one."""
+        self._behind: deque[tuple[Chunk, bool]] = deque()
+        """The chunks of `write_behind` that wait for their write, each with whether it is held in memory."""
+        self._behind_bytes = 0
 
     def free_bytes(self) -> int:
         """The free space of the disks, once their queues are written."""
         free_bytes = sum(disk.index.extents.free_bytes for disk in self._disk.usable)
-        queued = (chunk for chunk in self._passing if self._disk.offloader.is_waiting(chunk.key))
-        return max(0, free_bytes - sum(page_aligned(chunk.size_bytes) for chunk in queued))
+        queued = [chunk for chunk in self._passing if self._disk.offloader.is_waiting(chunk.key)]
+
+        # `_behind` may be all of memory, which is too much to look through for each offer.
+        waiting = min(self._disk.offloader.waiting - len(queued), len(self._behind))
+        behind_bytes = self._behind_bytes * waiting // max(1, len(self._behind))
+        return max(0, free_bytes - _extent_bytes(queued) - behind_bytes)
 
     async def prepare(self, offer: AdoptQuery, now: float) -> Fit:
         """Make room in memory for as much of an offer as fits there and on a disk. Raises `TimeoutError` if the disks
@@ -51,7 +59,7 @@ class WriteThrough:
         extent_bytes = page_aligned(offer.chunk_bytes)
         async with asyncio.timeout_at(now + offer.within_s):
             fit = self._fit(offer, now)
-            while self._passing and (fit.is_full or self._store.room_bytes() < extent_bytes):
+            while (self._passing or self._behind) and (fit.is_full or self._store.room_bytes() < extent_bytes):
                 await asyncio.sleep(WRITE_POLL_S)  # once they are written, they may give way
                 fit = self._fit(offer, now)
 
@@ -69,6 +77,28 @@ class WriteThrough:
         for chunk in chunks:
             self._disk.offloader.add(chunk.key, avoided=self._full_disks)
         return chunks
+
+    def write_behind(self, keys: Sequence[bytes], *, holds: bool) -> None:
+        """Queue the writes of chunks that have taken free memory. `holds`: nothing may evict them before that."""
+        if not self._behind:
+            asyncio.get_running_loop().call_later(WRITE_POLL_S, self._release_written)
+
+        for chunk in filter(None, map(self._store.begin_copy if holds else self._store.get, keys)):
+            self._behind.append((chunk, holds))
+            self._behind_bytes += page_aligned(chunk.size_bytes)
+            self._disk.offloader.add(chunk.key)
+
+    def _release_written(self) -> None:
+        while self._behind:
+            chunk, is_held = self._behind[0]
+            if self._disk.usable and self._held.is_unwritten(chunk.key):
+                asyncio.get_running_loop().call_later(WRITE_POLL_S, self._release_written)
+                return
+
+            self._behind.popleft()
+            self._behind_bytes -= page_aligned(chunk.size_bytes)
+            if is_held:
+                self._store.end_copy(chunk)
 
     async def finish(self, chunks: Sequence[Chunk], deadline: float) -> None:
         """Wait for the writes that `begin` has queued. Memory then evicts those chunks first."""
@@ -112,7 +142,7 @@ class WriteThrough:
             saved = self._worth_saving([chunk for chunk in due if chunk not in victims], bound_s)
             victims.update(dict.fromkeys(due))
 
-            saved_bytes = sum(page_aligned(chunk.size_bytes) for chunk in saved)
+            saved_bytes = _extent_bytes(saved)
             for disk in self._disk.usable:
                 victims.update(dict.fromkeys(next_victims(disk.index, saved_bytes)))
             for chunk in saved:
@@ -141,3 +171,7 @@ class WriteThrough:
     def _needs_write(self, chunk: Chunk) -> bool:
         """Whether a chunk is only in memory, may be used again, and is of a kind that disks take."""
         return self._disk.is_storable(chunk) and not (self._disk.is_obsolete(chunk) or self._disk.get(chunk.key))
+
+
+def _extent_bytes(chunks: Iterable[Chunk]) -> int:
+    return sum(page_aligned(chunk.size_bytes) for chunk in chunks)

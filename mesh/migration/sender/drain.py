@@ -1,13 +1,15 @@
 """Drains an agent: before it leaves, its peers fetch the chunks that only it has.
 
-With room and time, a drain loses nothing on any node. Without room, the cluster loses its coldest chunks.
+Whenever a drain ends, what has moved is the hottest part. With room and time it loses nothing on any node.
 
 Chunks go in batches (`drain_batches`): first pinned and retained chunks with their prefixes, then the most recently
-used. A batch goes to a peer that has it already, which moves no bytes but carries retention, labels and recency.
-Otherwise `drain_peers` chooses. If a peer declines (`receiver.adoption`), the next one is tried. If a peer fails,
-its chunks are offered to others, and it is tried again while it is alive and chunks are left. Chunks whose pin or
-retention no peer can honour are offered once more without it. Finally the peers are queried for the chunks they hold,
-since later batches may have evicted earlier ones.
+used conversations (`drain_plan`). A batch goes to a peer that has it already, which moves no bytes but carries
+retention, labels and recency. Otherwise `drain_peers` chooses. If a peer declines (`receiver.adoption`) or fails, the
+next one is tried, and then the batch is retried in its place (`drain_retries`). Chunks whose pin or retention no peer
+can honour move without it, in their ordinary turn.
+
+The drain starts again from the hottest chunk whenever one that it has passed needs another offer: its peer has failed,
+a new peer has room, or a stalled batch may work again. In the end it verifies the result (`drain_verifier`).
 
 A *copy* (`idle_copy`) is a slow drain to the cache nodes alone. This node keeps its chunks, and their pins and
 retention. Runs on the agent's event loop.
@@ -16,11 +18,11 @@ retention. Runs on the agent's event loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import math
 import time
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -29,12 +31,15 @@ from kvmesh.discovery import Discovery
 from kvmesh.discovery.membership import Member
 from kvmesh.disk.tier import DiskTier
 from kvmesh.migration.displacement import DisplacedChunks
-from kvmesh.migration.offers import ANSWER_S, KEYS_AT_ONCE, facts_of, late_label_pages
+from kvmesh.migration.offers import ANSWER_S, facts_of, late_label_pages
 from kvmesh.migration.sender.drain_batches import Batch, Batcher
 from kvmesh.migration.sender.drain_buffer import DrainBuffer
 from kvmesh.migration.sender.drain_ledger import DrainLedger
-from kvmesh.migration.sender.drain_peers import PROBE_S, DrainPeers, Peer, Tries
-from kvmesh.protocol.queries import AdoptQuery, BoundedAdoptAnswer, Call, ask_states, cache_bytes_of
+from kvmesh.migration.sender.drain_peers import ANY_ROOM, FREE_ROOM, PROBE_S, DrainPeers, Peer, Room, Tries
+from kvmesh.migration.sender.drain_plan import PLANNED_AT_ONCE, conversations
+from kvmesh.migration.sender.drain_retries import Retries
+from kvmesh.migration.sender.drain_verifier import DrainVerifier
+from kvmesh.protocol.queries import AdoptQuery, BoundedAdoptAnswer, Call, cache_bytes_of
 from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.store import Store
@@ -45,18 +50,12 @@ from kvmesh.turns import in_turns
 
 BATCH_S: Final = 30.0
 BATCHES_AT_ONCE: Final = 4
-BATCHED_AT_ONCE: Final = 8192
-"""The number of chunks that are planned and sent in one go. A disk may hold more than can be moved within the time
-limit, so they are not all planned up front."""
 VERIFY_SHARE: Final = 0.1
 VERIFY_S_MAX: Final = 5.0
 """The final verification gets `VERIFY_SHARE` of the drain's time limit, capped at `VERIFY_S_MAX` seconds."""
 RETRY_S: Final = 0.25
-COPY_RETRY_S: Final = 10.0
-PATIENCE_SHARE: Final = 0.25
-PATIENCE_S_MAX: Final = 10.0
-"""For this share of its time limit, and at most this long, a drain rather waits for a peer that has failed than evicts
-chunks on the others."""
+COPY_STALL_S: Final = 60.0
+"""A copy has no deadline. It gives up after this long in which no peer has taken a chunk."""
 COPY_BYTES_PER_S: Final = 512 * MIB
 """A sixth of a 25 Gbit/s link. It copies 256 GiB within the ten minutes after which Kubernetes' Cluster Autoscaler
 removes an unneeded node by default."""
@@ -75,27 +74,30 @@ class Drain:
         description_of: Callable[[bytes], bytes],
         *,
         is_copy: bool = False,
+        may_evict: bool = True,
     ) -> None:
+        """`may_evict`: False if peers are to take only what fits into their free space."""
         self.is_done = False
         self._discovery = discovery
         self._call = call
         self._held = held
         self._description_of = description_of
         self._is_copy = is_copy
+        self._may_evict = may_evict
 
         served = [msgspec.json.encode(fact) for fact in held.provenance.served]
-        self._peers = DrainPeers(discovery, call, served, self._is_target)
+        self._peers = DrainPeers(discovery, call, served, self._is_target, self._on_found, self._on_lost)
         self._buffer = DrainBuffer(store, disk, self._hand_over_early)
         self._ledger = DrainLedger(held)
         self._displaced = DisplacedChunks(self._ledger.chunks, discovery.map.index.holders)
-        self._batcher = Batcher(self._willing_holders)
+        self._retries = Retries()
         self._label_pages: list[list[bytes]] = []
 
         self._deadline = math.inf
         """When the offers must end."""
-        self._offers_terms = not is_copy
-        self._has_deferred = False
-        """The current round has left chunks for a reason that may pass."""
+        self._must_restart = False
+        self._has_passed_over = False
+        """Since the last start, a batch has found no room."""
         self._settled_bytes = 0
         self._is_late = False
         self._summary: dict[str, Any] | None = None
@@ -106,18 +108,18 @@ class Drain:
 
     async def run(self, chunks: Sequence[Chunk], deadline: float) -> None:
         """Hand over `chunks`, the most valuable first."""
-        within_s = deadline - time.monotonic()
-        self._deadline = deadline - min(VERIFY_SHARE * within_s, VERIFY_S_MAX)
-        self._peers.patience_s = min(PATIENCE_SHARE * within_s, PATIENCE_S_MAX)
+        verify_s = min(VERIFY_SHARE * (deadline - time.monotonic()), VERIFY_S_MAX)
+        self._deadline = deadline - verify_s
+        self._note_progress()
         self._label_pages = late_label_pages(self._held)
         try:
-            async for some in in_turns(chunks, BATCHED_AT_ONCE):
+            async for some in in_turns(chunks, PLANNED_AT_ONCE):
                 self._ledger.add(some)
 
-            is_confirmed = False
-            while not (is_confirmed or self._is_late):
-                await self._hand_over_in_time()
-                is_confirmed = await self._verify(deadline)
+            self._must_restart = True
+            while self._must_restart and not self._is_late:
+                await self._hand_over_until(deadline - verify_s / 2)  # late responses still count
+                await DrainVerifier(self._ledger, self._peers, self._call, self._willing_holders, deadline).run()
         finally:
             self.is_done = True
 
@@ -131,44 +133,60 @@ class Drain:
             self._summary = self._ledger.summary()
         return progress | self._summary | {"displaced": self._displaced.summary(), "timed_out": self._is_late}
 
-    # --- rounds ----------------------------------------------------------------------------------------------------
-    async def _hand_over_in_time(self) -> None:
+    # --- the order -------------------------------------------------------------------------------------------------
+    async def _hand_over_until(self, cancelled_at: float) -> None:
         probing = supervised_task("probing a drain's peers", self._peers.keep_probing)
         try:
-            async with asyncio.timeout_at(self._deadline if math.isfinite(self._deadline) else None):
-                while await self._hand_over_all():
-                    await asyncio.sleep(COPY_RETRY_S if self._is_copy else RETRY_S)
-                    if not self._has_deferred:
-                        await self._peers.changed.wait()
+            async with asyncio.timeout_at(cancelled_at if math.isfinite(cancelled_at) else None):
+                while self._must_restart and self._has_time():
+                    await self._hand_over_all()
+                    await self._wait_for_another_try()
         except TimeoutError:
             self._is_late = True
         finally:
             probing.cancel()
             await asyncio.wait([probing])
 
-    async def _hand_over_all(self) -> bool:
-        """Offer the chunks that no peer has. Returns whether a later try may do better."""
+    async def _hand_over_all(self) -> None:
+        """Offer the chunks that no peer has, from the most valuable one on, until a restart is due."""
         ledger = self._ledger
-        peers = self._peers
-        peers.changed.clear()
-        ledger.forget_peers(peers.take_lost())
-        self._has_deferred = False
-        self._offers_terms = not self._is_copy
+        self._must_restart = False
+        self._has_passed_over = False
+        self._settled_bytes = sum(ledger.chunks[key].size_bytes for key in ledger.placed)
 
         await self._hand_over_late_labels()
-        await self._round()
+        if not self._is_copy:
+            await self._send([*ledger.pinned, *ledger.kept], is_urgent=True)
+        await self._send(list(ledger.chunks), is_urgent=False)
 
-        may_keep_terms = (self._has_deferred or peers.silent or peers.changed.is_set()) and peers.is_patient()
-        if self._offers_terms and ledger.has_unplaced_terms:
-            if may_keep_terms:
-                self._has_deferred = True
-            else:
-                self._offers_terms = False
-                await self._round()
+    async def _wait_for_another_try(self) -> None:
+        """After the last batch: retry the stalled ones, or wait for a silent peer that may have room for the rest."""
+        if self._must_restart or self._retries.resume(has_another_moved=False):
+            self._must_restart = True
+            return
 
-        ledger.forget_peers(peers.take_lost())
-        may_improve = self._has_deferred or bool(peers.silent) or peers.changed.is_set()
-        return may_improve and (ledger.has_unplaced_chunks or bool(self._label_pages))
+        if self._label_pages or (self._has_passed_over and self._ledger.has_unplaced_chunks):
+            while self._peers.silent and self._may_continue():  # noqa: ASYNC110 - also ends at the deadline
+                await asyncio.sleep(RETRY_S)
+
+    def _on_found(self) -> None:
+        self._must_restart |= self._has_passed_over or bool(self._label_pages)
+
+    def _on_lost(self, peer: str) -> None:
+        self._must_restart |= self._ledger.forget_peer(peer)
+
+    def _note_progress(self) -> None:
+        self._must_restart |= self._retries.resume(has_another_moved=True)
+        if self._is_copy:
+            self._deadline = time.monotonic() + COPY_STALL_S
+
+    def _has_time(self) -> bool:
+        """Whether another offer can be made. Call it only if there is one to make: otherwise the drain is not late."""
+        self._is_late |= time.monotonic() + ANSWER_S >= self._deadline
+        return not self._is_late
+
+    def _may_continue(self) -> bool:
+        return not self._must_restart and self._has_time()
 
     async def _hand_over_late_labels(self) -> None:
         """Hand over the records of labels that were attached to chunks after they were stored (`late_labels`).
@@ -181,44 +199,46 @@ class Drain:
             while pages and await self._peers.ask(peer, AdoptQuery(name, pages[-1]), PROBE_S) is not None:
                 pages.pop()
 
-    async def _round(self) -> None:
-        ledger = self._ledger
-        self._settled_bytes = sum(ledger.chunks[key].size_bytes for key in ledger.placed)
-        self._batcher.batch_of.clear()
+    async def _send(self, keys: Sequence[bytes], *, is_urgent: bool) -> None:
+        """Hand over the unplaced chunks of `keys` with their prefixes, a few batches at a time."""
+        batcher = Batcher(self._willing_holders)
+        slots = asyncio.Semaphore(1 if self._is_copy else BATCHES_AT_ONCE)
+        plan = conversations(self._unplaced(keys, is_urgent=is_urgent), self._held.last_use, self._owner_of)
 
-        async def work(batches: Iterator[Batch]) -> None:
-            for batch in batches:
-                before = self._batcher.batch_of.get(batch.chunks[0].parent)
-                if before is not None and before is not batch:
-                    await before.ended.wait()
+        async def send(batch: Batch) -> None:
+            if batch.before is not None:
+                await batch.before.ended.wait()
+            await self._hand_over(batch)
 
-                await self._hand_over(batch)
-                self._settled_bytes += sum(chunk.size_bytes for chunk in batch.chunks)
-                batch.ended.set()
+            self._settled_bytes += sum(chunk.size_bytes for chunk in batch.chunks)
+            batch.ended.set()
+            slots.release()
 
-        met = set(ledger.placed)
-        urgent = [*ledger.pinned, *ledger.kept] if self._offers_terms else []
-        for keys, is_urgent in ((urgent, True), (list(ledger.chunks), False)):
-            async for some in in_turns(keys, BATCHED_AT_ONCE):
-                batches = iter(self._batches(some, met, is_urgent=is_urgent))
-                await asyncio.gather(*(work(batches) for _ in range(1 if self._is_copy else BATCHES_AT_ONCE)))
+        async with asyncio.TaskGroup() as sending, contextlib.aclosing(plan):
+            async for strands in plan:
+                for batch in batcher.interleaved(strands, is_urgent=is_urgent):
+                    await slots.acquire()
+                    if not self._may_continue():
+                        return
+                    sending.create_task(send(batch))
 
-    def _batches(self, keys: Sequence[bytes], met: set[bytes], *, is_urgent: bool) -> list[Batch]:
-        """Group the chunks of `keys` and their ancestors into batches, parents first. Skips the keys in `met`, the set
-        of already visited keys, which it extends."""
-        batches: list[Batch] = []
-        for key in keys:
+    async def _unplaced(self, keys: Sequence[bytes], *, is_urgent: bool) -> AsyncIterator[list[Chunk]]:
+        """The chunks of `keys` and their ancestors that need an offer, parents first."""
+        met = set(self._ledger.placed)
+        async for some in in_turns(keys, PLANNED_AT_ONCE):
             moving = []
-            for chunk in reversed(list(lineage(self._ledger.chunks, key, met))):
-                if not is_urgent and (holder := self._sufficient_holder(chunk)):
-                    self._ledger.place([chunk], holder)
-                    self._settled_bytes += chunk.size_bytes
-                else:
-                    moving.append(chunk)
+            for key in some:
+                for chunk in reversed(list(lineage(self._ledger.chunks, key, met))):
+                    if not is_urgent and (holder := self._sufficient_holder(chunk)):
+                        self._ledger.place([chunk], holder, with_terms=False)
+                        self._settled_bytes += chunk.size_bytes
+                    else:
+                        moving.append(chunk)
+            yield moving
 
-            if moving:
-                batches += self._batcher.add(moving, math.inf if is_urgent else self._held.last_use(key))
-        return batches
+    def _owner_of(self, space_id: bytes) -> Hashable:
+        origin = self._held.provenance.origins.get(space_id)
+        return origin and (origin.model, origin.revision, origin.tenant, origin.salt)
 
     # --- one batch -------------------------------------------------------------------------------------------------
     async def _hand_over_early(self, victims: list[Chunk]) -> None:
@@ -226,53 +246,68 @@ class Drain:
         unplaced = [chunk for chunk in reversed(victims) if self._ledger.is_unplaced(chunk.key)]
         moving = [chunk for chunk in unplaced if not self._sufficient_holder(chunk)]
         for batch in Batcher(self._willing_holders).add(moving, -math.inf):
-            await self._hand_over(batch, is_early=True)
+            await self._hand_over(batch)
 
-    async def _hand_over(self, batch: Batch, *, is_early: bool = False) -> None:
+    async def _hand_over(self, batch: Batch) -> None:
+        """Offer a batch until it has moved, all peers have declined it, or it is stalled."""
         chunks = batch.chunks
         tries = Tries()
         while chunks := list(itertools.dropwhile(self._is_settled, chunks)):
-            peer, evicts_idle_s = self._choose_peer(batch, chunks[0], tries, is_early=is_early)
-            if peer is None:
-                break
+            first = chunks[0]
+            may_continue = self._has_time() if batch.is_early else self._may_continue()
+            if not (may_continue and self._retries.allows(first.key)):
+                return
 
-            moves_bytes = peer.name != batch.holder
-            run = list(itertools.takewhile(lambda chunk: not self._is_settled(chunk), chunks))
-            async with self._buffer.holding(run, loads=moves_bytes and not is_early) as offered:
-                answer = await self._offer_to(peer, batch, offered, evicts_idle_s)
-            if answer is None:
-                continue
+            peer, room = self._choose_peer(batch, first, tries)
+            if peer is not None:
+                await self._try_peer(peer, room, batch, chunks, tries)
+            elif tries.failed or (self._peers.silent and not self._peers.willing):
+                tries = Tries()
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._has_passed_over = True
+                return
 
-            self._ledger.place(offered[: answer.chunks], peer.name, with_terms=self._offers_terms)
+    async def _try_peer(self, peer: Peer, room: Room, batch: Batch, chunks: list[Chunk], tries: Tries) -> None:
+        moves_bytes = peer.name != batch.holder
+        run = list(itertools.takewhile(lambda chunk: not self._is_settled(chunk), chunks))
+        async with self._buffer.holding(run, loads=moves_bytes and not batch.is_early) as offered:
+            answer = await self._offer_to(peer, batch, offered, room)
+
+        if answer is not None:
+            self._ledger.place(offered[: answer.chunks], peer.name, with_terms=batch.has_terms and not self._is_copy)
             self._displaced.add(peer.name, answer.evicted)
-            tries.note(peer.name, answer)
-            if self._is_copy and moves_bytes:
-                await asyncio.sleep(answer.chunks * chunks[0].size_bytes / COPY_BYTES_PER_S)
+        elif peer.name in self._peers.stopping:
+            return
+        else:
+            answer = BoundedAdoptAnswer(has_failed=True)
 
-        await asyncio.sleep(0)
+        had_failed = bool(tries.failed)
+        tries.note(peer.name, answer, room)
+        if tries.failed and not had_failed:
+            self._retries.note_failure(run[0].key)
+        if answer.chunks and moves_bytes:
+            self._note_progress()
+        if self._is_copy and moves_bytes:
+            await asyncio.sleep(answer.chunks * run[0].size_bytes / COPY_BYTES_PER_S)
 
     def _is_settled(self, chunk: Chunk) -> bool:
         return chunk.key in self._ledger.placed or self._held.get(chunk.key) is None
 
-    def _choose_peer(self, batch: Batch, first: Chunk, tries: Tries, *, is_early: bool) -> tuple[Peer | None, float]:
-        """The best peer for the rest of a batch, which begins with `first`, and the `evicts_idle_s` of its offer."""
+    def _choose_peer(self, batch: Batch, first: Chunk, tries: Tries) -> tuple[Peer | None, Room]:
+        """The best peer for the rest of a batch, which begins with `first`, and the room that it may use there."""
         holder = self._peers.willing.get(batch.holder)
         if holder is not None and holder.name not in tries.excluded:
-            return holder, 0.0
-
-        self._has_deferred |= bool(tries.failed)
-        if not is_early and self._ledger.is_unplaced(first.parent) and not self._willing_holders(first.parent):
-            return None, 0.0  # useless without its prefix
-
-        awaits_peer = bool(self._peers.silent or tries.failed) and not is_early and self._peers.is_patient()
-        self._has_deferred |= awaits_peer
+            return holder, ANY_ROOM if self._may_evict else FREE_ROOM
+        if not batch.is_early and self._ledger.is_unplaced(first.parent) and not self._willing_holders(first.parent):
+            return None, FREE_ROOM  # useless without its prefix
 
         idle_s = batch.idle_s(self._held, first, time.monotonic())
-        home = self._ledger.placed.get(first.parent, "") if self._batcher.is_continuation(first) else ""
-        return self._peers.choose(first.size_bytes, idle_s, home, tries, may_evict=not awaits_peer)
+        home = self._ledger.placed.get(first.parent, "") if batch.is_continuation(first) else ""
+        return self._peers.choose(first.size_bytes, idle_s, home, tries, may_evict=self._may_evict)
 
     async def _offer_to(
-        self, peer: Peer, batch: Batch, chunks: Sequence[Chunk], evicts_idle_s: float
+        self, peer: Peer, batch: Batch, chunks: Sequence[Chunk], room: Room
     ) -> BoundedAdoptAnswer | None:
         """The peer's response to an offer; see `DrainPeers.ask`."""
         now = time.monotonic()
@@ -281,7 +316,10 @@ class Drain:
         query = AdoptQuery(
             node=self._discovery.identity.name,
             facts=facts_of(self._held, chunks, peer.member),
-            chunks=[batch.offered(self._held, chunk, now, with_terms=self._offers_terms) for chunk in chunks],
+            chunks=[
+                batch.offered(self._held, chunk, now, with_terms=batch.has_terms and not self._is_copy)
+                for chunk in chunks
+            ],
             parent=bytes(first.parent),
             space_id=first.space_id,
             description=self._description_of(first.space_id),
@@ -294,7 +332,7 @@ class Drain:
         self._held.peer_reads.expect(keys, "copy")
 
         # The call outlasts the deadline, since a timeout there would not be the peer's fault.
-        answer = await self._peers.ask(peer, query, max(0.0, within_s) + ANSWER_S, evicts_idle_s)
+        answer = await self._peers.offer(peer, query, max(0.0, within_s) + VERIFY_S_MAX, room)
         self._held.peer_reads.expect(keys, "request")
         return answer
 
@@ -304,6 +342,9 @@ class Drain:
 
     def _holders(self, key: bytes) -> list[str]:
         """The peers that have a chunk according to the cluster index, and are not known to fail or stop."""
+        if self._discovery.map.index.holders(key) in ([], [self._discovery.identity.name]):
+            return []  # the usual case, which needs no ranking
+
         peers = self._peers
         names = (run.node for run in self._discovery.map.runs([key], exclude={self._discovery.identity.name}))
         return [name for name in names if name not in peers.silent and name not in peers.stopping]
@@ -316,65 +357,3 @@ class Drain:
         if not self._peers.old or self._willing_holders(chunk.key):
             return ""
         return min(self._peers.old.intersection(self._holders(chunk.key)), default="")
-
-    async def _verify(self, deadline: float) -> bool:
-        """Ask the peers which of the chunks they hold, and correct the ledger. Returns False if one has failed."""
-        ledger = self._ledger
-        ledger.forget_peers(self._peers.take_lost())
-
-        unconfirmed = list(ledger.chunks)
-        lacking: dict[bytes, set[str]] = {}
-        while unconfirmed:  # if a peer has evicted a chunk, another one may still have it
-            keys_by_peer = await self._keys_by_holder(unconfirmed, lacking, deadline)
-            peers = list(self._peers.willing.values())
-            missing = await asyncio.gather(
-                *(self._verify_peer(peer, keys_by_peer[peer.name], deadline) for peer in peers)
-            )
-
-            unconfirmed = list(itertools.chain.from_iterable(missing))
-            for peer, keys in zip(peers, missing, strict=True):
-                for key in keys:
-                    lacking.setdefault(key, set()).add(peer.name)
-
-        lost = self._peers.take_lost()
-        ledger.forget_peers(lost)
-        return not lost
-
-    async def _keys_by_holder(
-        self, keys: Sequence[bytes], lacking: Mapping[bytes, set[str]], deadline: float
-    ) -> defaultdict[str, list[bytes]]:
-        """Group `keys` by their peer in the ledger. A chunk without one is assigned to a holder from the cluster index,
-        except the peers that are known to be `lacking` it."""
-        ledger = self._ledger
-        keys_by_peer: defaultdict[str, list[bytes]] = defaultdict(list)
-        async for some in in_turns(keys, BATCHED_AT_ONCE):
-            if time.monotonic() >= deadline:
-                break
-
-            for key in some:
-                if key not in ledger.placed:
-                    holders = [name for name in self._willing_holders(key) if name not in lacking.get(key, ())]
-                    if not holders:
-                        continue
-                    ledger.place([ledger.chunks[key]], holders[0], with_terms=False)
-                keys_by_peer[ledger.placed[key]].append(key)
-        return keys_by_peer
-
-    async def _verify_peer(self, peer: Peer, keys: Sequence[bytes], deadline: float) -> list[bytes]:
-        """Returns the keys that the peer lacks. Chunks that there is no time to ask about count as the peer has
-        confirmed them before."""
-        missing: list[bytes] = []
-        for start in range(0, len(keys), KEYS_AT_ONCE):
-            within_s = min(deadline - time.monotonic(), VERIFY_S_MAX)
-            if within_s <= 0:
-                break
-
-            states = await ask_states(self._call, peer.member.address, keys[start : start + KEYS_AT_ONCE], within_s)
-            if states is None:
-                if not start or time.monotonic() < deadline:
-                    self._peers.lose(peer.name)
-                break
-
-            self._ledger.correct(states)
-            missing += filter(self._ledger.is_unplaced, states)
-        return missing

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from kvmesh.migration.offers import continues
+from kvmesh.migration.sender.drain_plan import Strand
 from kvmesh.protocol.queries import SECONDS_MAX, OfferedChunk
 from kvmesh.store.chunk import Chunk
 from kvmesh.tiers.held_chunks import HeldChunks
@@ -20,8 +22,27 @@ class Batch:
     holder: str
     """A peer that already has these chunks, according to the cluster index; empty if none has."""
     used_s: float
-    """The last use of the chunk that they lead up to. Infinite if that is pinned or retained."""
+    """The last use of the chunk that they lead up to. Infinite if that is pinned or retained, and minus infinity
+    if the batch `is_early`."""
+    before: Batch | None
+    """The batch that has the parent of the first chunk."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def is_early(self) -> bool:
+        """Whether it goes ahead of its turn, since memory must evict it."""
+        return self.used_s == -math.inf
+
+    @property
+    def has_terms(self) -> bool:
+        """Whether it carries pins and retention. In their ordinary turn, peers have declined those before."""
+        return math.isinf(self.used_s)
+
+    def is_continuation(self, chunk: Chunk) -> bool:
+        """Whether one of its chunks belongs to its parent's conversation, and does not branch off a shared prefix."""
+        if chunk is not self.chunks[0]:
+            return not self.holder
+        return self.before is not None and not self.before.holder and self.before.chunks[-1].key == chunk.parent
 
     def idle_s(self, held: HeldChunks, chunk: Chunk, now: float) -> float:
         """The idle time to report in an offer, by which peers rank the chunk."""
@@ -47,30 +68,31 @@ class Batcher:
     """Builds batches. `holders_of(key)`: the peers that take offers and have the chunk."""
 
     def __init__(self, holders_of: Callable[[bytes], Sequence[str]]) -> None:
-        self.batch_of: dict[bytes, Batch] = {}
+        self._batch_of: dict[bytes, Batch] = {}
         self._holders_of = holders_of
 
+    def interleaved(self, strands: Iterable[Strand], *, is_urgent: bool) -> list[Batch]:
+        """The batches of one conversation, by their position in its prompt."""
+        positions: dict[Batch, int] = {}
+        for strand in strands:
+            position = strand.start
+            for batch in self.add(strand.chunks, math.inf if is_urgent else strand.end_used_s):
+                positions[batch] = position
+                position += len(batch.chunks)
+        return sorted(positions, key=positions.__getitem__)
+
     def add(self, chunks: Iterable[Chunk], used_s: float) -> list[Batch]:
-        """Add chunks, parents first, to the batches that have not ended. Returns the new batches."""
-        batches = []
+        """Make batches of these chunks, which are given parents first."""
+        batches: dict[Batch, None] = {}
         for chunk in chunks:
-            batch = self.batch_of.get(chunk.parent)
+            batch = self._batch_of.get(chunk.parent)
             holders = self._holders_of(chunk.key)
             holder = batch.holder if batch is not None and batch.holder in holders else min(holders, default="")
 
-            is_open = batch is not None and batch.holder == holder and not batch.ended.is_set()
-            if batch is None or not is_open or not continues(batch.chunks, chunk):
-                batch = Batch([], holder, used_s)
-                batches.append(batch)
+            if batch is None or batch not in batches or batch.holder != holder or not continues(batch.chunks, chunk):
+                batch = Batch([], holder, used_s, before=batch)
+                batches[batch] = None
 
             batch.chunks.append(chunk)
-            batch.used_s = used_s
-            self.batch_of[chunk.key] = batch
-        return batches
-
-    def is_continuation(self, chunk: Chunk) -> bool:
-        """Whether a chunk belongs to the conversation of its parent, and does not branch off a shared prefix."""
-        before = self.batch_of.get(chunk.parent)
-        if before is None or before.holder:
-            return False
-        return before is self.batch_of.get(chunk.key) or before.chunks[-1].key == chunk.parent
+            self._batch_of[chunk.key] = batch
+        return list(batches)

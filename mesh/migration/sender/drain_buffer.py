@@ -33,6 +33,8 @@ class DrainBuffer:
         self._disk = disk
         self._save = save
         self._loading = asyncio.Lock()
+        self._held_chunks = 0
+        self._released = asyncio.Event()
 
     @contextlib.asynccontextmanager
     async def holding(self, chunks: Sequence[Chunk], *, loads: bool) -> AsyncIterator[Sequence[Chunk]]:
@@ -42,12 +44,18 @@ class DrainBuffer:
 
         def hold() -> None:
             others = [chunk.key for chunk in chunks if chunk.key not in held]
-            held.update((copy.key, copy) for copy in map(self._store.begin_copy, others) if copy is not None)
+            for copy in filter(None, map(self._store.begin_copy, others)):
+                held[copy.key] = copy
+                self._held_chunks += 1
 
         try:
             if loads:
                 async with self._loading:  # holding chunks changes the victims of another offer's load
                     hold()
+                    while self._lacks_room(chunks[0]) and self._held_chunks > len(held):
+                        self._released.clear()
+                        await self._released.wait()
+
                     loaded = await self._load([chunk for chunk in chunks if chunk.key not in held])
                     hold()
 
@@ -60,6 +68,11 @@ class DrainBuffer:
             for copy in held.values():
                 self._store.end_copy(copy)
             self._store.order.evict_first(filter(None, map(self._store.get, loaded)))
+            self._held_chunks -= len(held)
+            self._released.set()
+
+    def _lacks_room(self, chunk: Chunk) -> bool:
+        return self._store.get(chunk.key) is None and self._store.room_bytes() < page_aligned(chunk.size_bytes)
 
     async def _load(self, chunks: Sequence[Chunk]) -> list[bytes]:
         """Read the first of these chunks from the disks. Returns their keys."""

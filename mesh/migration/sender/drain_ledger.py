@@ -56,11 +56,6 @@ class DrainLedger:
                 self.kept[key] = None
 
     @property
-    def has_unplaced_terms(self) -> bool:
-        """Whether a pinned or retained chunk is on no peer."""
-        return any(key not in self.placed for key in (*self.pinned, *self.kept))
-
-    @property
     def has_unplaced_chunks(self) -> bool:
         """Whether a chunk is on no peer, and can still be moved."""
         return any(key not in self.placed and self._held.get(key) for key in self.chunks)
@@ -73,14 +68,17 @@ class DrainLedger:
         """Record that `peer` holds these chunks. `with_terms`: whether the offer included their pins and retention."""
         for chunk in chunks:
             self.placed[chunk.key] = peer
-            if not with_terms:
-                self._lost_pins.add(chunk.key)
-                self._lost_keeps.add(chunk.key)
+            for wanted, lost in ((self.pinned, self._lost_pins), (self.kept, self._lost_keeps)):
+                if with_terms:
+                    lost.discard(chunk.key)
+                elif chunk.key in wanted:
+                    lost.add(chunk.key)
 
-    def forget_peers(self, failed: set[str]) -> None:
-        """Mark the chunks that were handed to the `failed` peers as not yet handed over."""
-        if failed:
-            self.placed = {key: peer for key, peer in self.placed.items() if peer not in failed}
+    def forget_peer(self, failed: str) -> bool:
+        """Mark the chunks that were handed to this peer as not yet handed over. Returns whether there were any."""
+        count = len(self.placed)
+        self.placed = {key: peer for key, peer in self.placed.items() if peer != failed}
+        return len(self.placed) < count
 
     def correct(self, states: Mapping[bytes, ChunkState]) -> None:
         """Apply what a peer reports of the chunks that it has taken."""

@@ -1,11 +1,10 @@
 """The peers of one drain: which of them take chunks, how much room each has, and which is best for a batch.
 
-Free space comes first, that of persistent disks before memory and ephemeral disks. If no peer has any, the peer with
-the coldest chunks evicts them. Other hosts may be draining to the same peers, so what a peer has reported may be stale.
-Each offer therefore says how cold a chunk must be for the peer to evict it.
+Free memory comes first, since it takes chunks as fast as the link. Free disk space follows, persistent before
+ephemeral. If no peer has any, the peer with the coldest chunks evicts them. Other hosts may be draining to the same
+peers, so what a peer has reported may be stale. Each offer therefore says which `Room` the peer may use.
 
-A *silent* peer is a live member that has not responded. It is probed again, and may have room. So for a while no other
-peer evicts anything. Runs on the agent's event loop.
+A *silent* peer is a live member that has not responded. It is probed again. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
@@ -16,13 +15,14 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from kvmesh.discovery import Discovery
 from kvmesh.discovery.membership import Member
 from kvmesh.protocol.queries import (
+    DISKS_META,
     DRAIN_FEATURE,
     ROOM_FEATURE,
     SECONDS_MAX,
@@ -31,6 +31,7 @@ from kvmesh.protocol.queries import (
     BoundedAdoptQuery,
     Call,
     ask_peer,
+    level_of,
 )
 from kvmesh.transport.throttle import Throttle
 
@@ -40,10 +41,25 @@ COLDEST_SHARE: Final = 0.8
 """A peer may evict chunks that have been idle for this share of the time of the coldest on any peer. An exact order
 would scatter each conversation over the peers."""
 FAILED_FETCHES_MAX: Final = 3
-"""A peer whose fetches fail this often in a row counts as silent."""
+AVOIDED_S: Final = 5.0
+"""A peer whose fetches have failed `FAILED_FETCHES_MAX` times in a row is the last choice for so long."""
+HUNG_S: Final = 4.0
+"""An offer may rightly take long. It is given up once its peer has left a probe unanswered for this long."""
 WARNING_INTERVAL_S: Final = 60.0
 
 log = logging.getLogger(__name__)
+
+
+class Room(NamedTuple):
+    """What a peer may use for an offer. See `BoundedAdoptQuery`."""
+
+    evicts_idle_s: float
+    is_memory_only: bool = False
+
+
+FREE_MEMORY: Final = Room(SECONDS_MAX, is_memory_only=True)
+FREE_ROOM: Final = Room(SECONDS_MAX)
+ANY_ROOM: Final = Room(0.0)
 
 
 @dataclass(slots=True, eq=False)
@@ -52,11 +68,13 @@ class Peer:
 
     member: Member
     free_bytes: int = 0
+    free_memory_bytes: int = 0
     coldest_idle_s: float = 0.0
     is_persistent: bool = False
     full_from_s: float = math.inf
     """The peer has no room for chunks that have been idle this long or longer."""
     failed_fetches: int = 0
+    avoided_until: float = -math.inf
 
     @property
     def name(self) -> str:
@@ -71,14 +89,17 @@ class Tries:
     excluded: set[str] = field(default_factory=set)
     """They have declined or failed, and get no further offer of it."""
     failed: set[str] = field(default_factory=set)
+    without_memory: set[str] = field(default_factory=set)
     at_bound: set[str] = field(default_factory=set)
 
-    def note(self, name: str, answer: BoundedAdoptAnswer) -> None:
+    def note(self, name: str, answer: BoundedAdoptAnswer, room: Room) -> None:
         """Record a peer's response."""
         if answer.chunks:
             self.at_bound.clear()
 
-        if answer.is_at_bound and name not in self.at_bound:
+        if answer.is_at_bound and room.is_memory_only:
+            self.without_memory.add(name)
+        elif answer.is_at_bound and name not in self.at_bound:
             self.at_bound.add(name)
         elif answer.is_full or not answer.chunks:
             self.excluded.add(name)
@@ -87,45 +108,45 @@ class Tries:
 
 
 class DrainPeers:
-    """The other agents for which `is_target` holds. `facts`: provenance records that each probe carries."""
+    """The other agents for which `is_target` holds. `facts`: provenance records that each probe carries.
+
+    `on_found()`: a peer begins to take chunks. `on_lost(name)`: a peer may have lost what it has taken.
+    """
 
     def __init__(
-        self, discovery: Discovery, call: Call, facts: list[bytes], is_target: Callable[[Member], bool]
+        self,
+        discovery: Discovery,
+        call: Call,
+        facts: list[bytes],
+        is_target: Callable[[Member], bool],
+        on_found: Callable[[], None],
+        on_lost: Callable[[str], None],
     ) -> None:
         self.willing: dict[str, Peer] = {}
         self.silent: set[str] = set()
         self.stopping: set[str] = set()
         self.old: set[str] = set()
         """Peers too old to accept drained chunks. Chunks that they already hold do not count as lost."""
-        self.changed = asyncio.Event()
-        """Set when a peer begins to take chunks, falls silent, or is given up."""
-        self.patience_s = 0.0
-        """How long a failed peer keeps the others from evicting, from the drain's first failure on."""
 
-        self._failed_at = math.inf
         self._warnings = Throttle(WARNING_INTERVAL_S)
-        self._lost: set[str] = set()
+        self._watches: dict[str, asyncio.Task[None]] = {}
+        self._on_found = on_found
+        self._on_lost = on_lost
         self._discovery = discovery
         self._call = call
         self._probe = AdoptQuery(discovery.identity.name, facts)
         self._is_target = is_target
 
-    def is_patient(self) -> bool:
-        """Whether a peer that has failed is still worth waiting for. The first call starts `patience_s`."""
-        self._failed_at = min(self._failed_at, time.monotonic())
-        return time.monotonic() < self._failed_at + self.patience_s
-
-    def take_lost(self) -> set[str]:
-        """The peers that have failed since the last call. One that has left in order has handed its chunks on."""
-        lost = {name for name in self._lost if not (member := self._discovery.member(name)) or member.state != "left"}
-        self._lost = set()
-        return lost
-
     async def keep_probing(self) -> None:
-        """Look for peers that return or join. Never returns."""
-        while True:
-            await asyncio.sleep(PROBE_PAUSE_S)
-            await self.probe()
+        """Look for peers that return or join. Never returns. It must run while offers are made."""
+        try:
+            while True:
+                await asyncio.sleep(PROBE_PAUSE_S)
+                await self.probe()
+        finally:
+            for watching in self._watches.values():
+                watching.cancel()
+            self._watches.clear()
 
     async def find(self, within_s: float) -> bool:
         """Probe until a peer takes chunks. False if none is left that might, or after `within_s`."""
@@ -141,9 +162,7 @@ class DrainPeers:
         agents = (member for member in self._discovery.members() if member.role == "agent" and self._is_target(member))
         live = [agent for agent in agents if agent.state in ("alive", "suspect") and agent.name != self._probe.node]
         self.old = {agent.name for agent in live if not agent.has_feature(DRAIN_FEATURE)}
-        if gone := self.silent - {agent.name for agent in live}:
-            self.silent -= gone
-            self.changed.set()
+        self.silent &= {agent.name for agent in live}
 
         async def probe(peer: Peer) -> bool:
             if await self.ask(peer, self._probe, min(within_s, PROBE_S)) is None:
@@ -151,64 +170,91 @@ class DrainPeers:
 
             self.willing[peer.name] = peer
             self.silent.discard(peer.name)
-            self.changed.set()
+            self._on_found()
             return True
 
         settled = {*self.willing, *self.stopping, *self.old}
         return any(await asyncio.gather(*(probe(Peer(agent)) for agent in live if agent.name not in settled)))
 
+    async def offer(self, peer: Peer, query: AdoptQuery, within_s: float, room: Room) -> BoundedAdoptAnswer | None:
+        """Like `ask`, but it ends early if the peer hangs. The peer stays watched afterwards."""
+        watching = self._watches.get(peer.name)
+        if watching is None or watching.done():
+            watching = self._watches[peer.name] = asyncio.create_task(self._watch(peer))
+
+        asking = asyncio.create_task(self.ask(peer, query, within_s, room))
+        try:
+            await asyncio.wait([asking, watching], return_when=asyncio.FIRST_COMPLETED)
+            return asking.result() if asking.done() else None
+        finally:
+            asking.cancel()
+
     async def ask(
-        self, peer: Peer, query: AdoptQuery, within_s: float, evicts_idle_s: float = 0.0
+        self, peer: Peer, query: AdoptQuery, within_s: float, room: Room = ANY_ROOM
     ) -> BoundedAdoptAnswer | None:
         """Send an offer, and record the peer's room. None if the peer is stopping, or does not respond."""
         if peer.member.has_feature(ROOM_FEATURE):
-            query = BoundedAdoptQuery(**msgspec.structs.asdict(query), evicts_idle_s=evicts_idle_s)
+            query = BoundedAdoptQuery(**msgspec.structs.asdict(query), **room._asdict())
 
-        answer = await ask_peer(self._call, peer.member.address, query, BoundedAdoptAnswer, within_s)
+        level = level_of(peer.member.meta)
+        ends_at = time.monotonic() + query.within_s
+        answer = await ask_peer(self._call, peer.member.address, query, BoundedAdoptAnswer, within_s, level=level)
         if answer is None:
             self.lose(peer.name)
             return None
         if answer.is_stopping:
-            self.willing.pop(peer.name, None)
-            self.silent.discard(peer.name)
-            self.stopping.add(peer.name)
-            self.changed.set()
+            self._note_stopping(peer.name)
             return None
 
         peer.free_bytes = answer.free_bytes
+        peer.free_memory_bytes = _free_memory_bytes(peer.member, answer)
         peer.coldest_idle_s = answer.coldest_idle_s
         peer.is_persistent = answer.is_persistent
         if answer.is_full and answer.chunks < len(query.chunks):
             peer.full_from_s = min(peer.full_from_s, query.chunks[answer.chunks].idle_s)
 
-        peer.failed_fetches = peer.failed_fetches + 1 if answer.has_failed and not answer.chunks else 0
+        # The offers that the drain's deadline cuts off say nothing about the peer.
+        has_failed = answer.has_failed and not answer.chunks and time.monotonic() < ends_at
+        peer.failed_fetches = peer.failed_fetches + 1 if has_failed else 0
         if peer.failed_fetches >= FAILED_FETCHES_MAX:
-            self._suspend(peer.name, "cannot fetch or store chunks")
+            peer.avoided_until = time.monotonic() + AVOIDED_S
+            self._warn(peer.name, "cannot fetch or store chunks")
         return answer
 
     def lose(self, name: str) -> None:
         """Record that a peer does not respond, so that it may have lost what it has taken."""
-        if name in self.willing:
-            self._lost.add(name)
-        self._suspend(name, "does not respond")
+        self.willing.pop(name, None)
+        member = self._discovery.member(name)
+        if name in self.stopping or (member is not None and member.state == "left"):
+            return  # it has handed its chunks on
+
+        self.silent.add(name)
+        self._warn(name, "does not respond")
+        self._on_lost(name)
 
     def choose(
         self, size_bytes: int, idle_s: float, home: str, tries: Tries, *, may_evict: bool
-    ) -> tuple[Peer | None, float]:
-        """The best peer for a chunk, and the `evicts_idle_s` of its offer.
+    ) -> tuple[Peer | None, Room]:
+        """The best peer for a chunk, and the room that it may use there.
 
         `home`: the peer with the preceding chunks of the same conversation. The branches of a shared prefix have none,
         so they spread out.
         """
         open_peers = (peer for name, peer in self.willing.items() if name not in tries.excluded)
         peers = [peer for peer in open_peers if idle_s < peer.full_from_s]
+        peers = [peer for peer in peers if peer.avoided_until <= time.monotonic()] or peers
+
+        untried = (peer for peer in peers if peer.name not in tries.without_memory)
+        if with_memory := [peer for peer in untried if peer.free_memory_bytes >= size_bytes]:
+            best = max(with_memory, key=lambda peer: (peer.is_persistent, peer.name == home, peer.free_memory_bytes))
+            return best, FREE_MEMORY
 
         with_room = [peer for peer in peers if peer.free_bytes >= size_bytes and peer.name not in tries.at_bound]
         if with_room:
             best = max(with_room, key=lambda peer: (peer.is_persistent, peer.name == home, peer.free_bytes))
-            return best, SECONDS_MAX
+            return best, FREE_ROOM
         if not (peers and may_evict):
-            return None, 0.0
+            return None, FREE_ROOM
 
         cold_s = COLDEST_SHARE * max(peer.coldest_idle_s for peer in peers)
         cold = (peer for peer in peers if peer.coldest_idle_s >= cold_s)
@@ -216,15 +262,31 @@ class DrainPeers:
 
         # A peer that has met a bound just now may need several victims for one chunk. Its coldest is still the best.
         others = [] if best.name in tries.at_bound else [peer for peer in peers if peer is not best]
-        return best, COLDEST_SHARE * max((peer.coldest_idle_s for peer in others), default=0.0)
+        return best, Room(COLDEST_SHARE * max((peer.coldest_idle_s for peer in others), default=0.0))
 
-    def _suspend(self, name: str, why: str) -> None:
-        """Make no offers to a peer until it responds to a probe."""
-        if self.willing.pop(name, None) is not None:
-            self.changed.set()
-        if name in self.stopping:
-            return
+    async def _watch(self, peer: Peer) -> None:
+        """Returns when a peer hangs, or has gone."""
+        while True:
+            await asyncio.sleep(PROBE_S)
+            answer = await ask_peer(self._call, peer.member.address, self._probe, BoundedAdoptAnswer, HUNG_S)
+            if answer is None:
+                self.lose(peer.name)
+                return
+            if answer.is_stopping:
+                self._note_stopping(peer.name)
 
-        self.silent.add(name)
+    def _note_stopping(self, name: str) -> None:
+        self.willing.pop(name, None)
+        self.silent.discard(name)
+        self.stopping.add(name)
+
+    def _warn(self, name: str, why: str) -> None:
         if self._warnings.is_due(name, time.monotonic()):
             log.warning("the peer %s %s; it is tried again while it is alive", name, why)
+
+
+def _free_memory_bytes(member: Member, answer: BoundedAdoptAnswer) -> int:
+    """Agents up to 0.5.0 report only `free_bytes`, which is memory if they have no disk."""
+    if answer.free_memory_bytes is not None:
+        return answer.free_memory_bytes
+    return answer.free_bytes if member.meta.get(DISKS_META) == "0" else 0

@@ -87,17 +87,17 @@ def test_drain_evicts_nothing_at_a_peer_beside_an_empty_volume(start):
 @pytest.mark.parametrize("batches_at_once", [1, drain.BATCHES_AT_ONCE])
 def test_persistent_volume_comes_before_a_larger_ephemeral_disk(start, monkeypatch, batches_at_once):
     monkeypatch.setattr(drain, "BATCHES_AT_ONCE", batches_at_once)
-    volume, drive = start("volume", (24,)), start("drive", (256,), has_ephemeral_disks=True)
+    volume, drive = start("volume", (16 + 24,)), start("drive", (256,), has_ephemeral_disks=True)
     host = start("host", memory=32)
+    own = fill(volume, 16, SEEDS) | fill(drive, 16, SEEDS)  # free memory would come first
     cold = fill(host, 8, SEEDS, age_s=100)
     fill(host, 24, SEEDS)
 
     assert not drain_together([host], [volume, drive]).lost
-    persistent = set(filter(volume.agent.disk.get, keys_on([volume])))
-    # The overflow of concurrent offers may go to the ephemeral disk or to free memory, which rank alike.
-    assert (len(persistent), len(keys_on([volume, drive]) - persistent)) == (24, len(cold))
+    persistent = set(filter(volume.agent.disk.get, keys_on([volume]) - own))
+    assert (len(persistent), len(keys_on([volume, drive]) - own - persistent)) == (24, len(cold))
     if batches_at_once == 1:
-        assert (len(keys_on([volume])), len(keys_on([drive]))) == (24, len(cold))
+        assert keys_on([drive]) - own == cold
 
 
 @pytest.mark.long
@@ -127,6 +127,10 @@ def test_stale_chunks_keep_their_age_on_disk_and_give_way_to_recent_ones(start, 
     first.stop()
     if restarts or how == "shutdown":
         cache.restart()
+
+    if how == "shutdown":  # an engine host's free memory would take the drain
+        agents.do(lambda: cache.agent.disk.bring(list(stale), is_use=False) and None)
+        agents.wait_for(lambda: all(map(cache.agent.store.get, stale)))
 
     second = Node(agents, "second", (), join=("cache",), memory=32)
     recent = fill(second, 16, SEEDS, age_s=100)
@@ -173,6 +177,7 @@ def test_live_peer_is_tried_again(start, monkeypatch, what, has_peer):
     peers = [start("peer")] if has_peer else []
     for node in (*peers, host):
         fill(node, 16, SEEDS)
+    colder = keys_on(peers) if has_peer else set()
     host.mesh.pin(list(keys_on([host]))[:1])
     failures = itertools.count()
     real = adoption.pull
@@ -185,7 +190,7 @@ def test_live_peer_is_tried_again(start, monkeypatch, what, has_peer):
     fail_offers(cache, lambda query: what == ("offer" if query.chunks else "probe") and next(failures) < 2)
 
     drained = drain_together([host], [cache, *peers])
-    assert not drained.lost
+    assert drained.lost <= colder  # no time is spent on waiting while a peer takes chunks
     assert not drained.reports[0]["lost"]["pinned"]
 
 
@@ -206,7 +211,7 @@ def test_drain_waits_for_a_volume_that_is_still_opening(start, agents):
     assert keys_on([cache]) == keys
 
 
-def test_peer_that_never_responds_delays_evictions_on_others_only_for_a_while(start, caplog):
+def test_peer_that_never_responds_does_not_hold_up_evictions_on_others(start, caplog):
     silent, peer, host = start("silent"), start("peer"), start("host")
     fill(peer, 16, SEEDS, age_s=100)
     fill(host, 16, SEEDS)
@@ -344,7 +349,7 @@ def test_drained_chunk_that_its_new_holder_evicts_is_not_both_lost_and_displaced
     leaving = start("leaving", memory=8)
     cold = fill(leaving, 4, itertools.count(), age_s=1000)
     fill(leaving, 4, SEEDS)
-    real = drain.Drain._round
+    real = drain.Drain._hand_over_all
 
     async def round_after_a_disk_read(self):
         """Hand over the cold prompt and evict it, as a read from the leaving node's disk does."""
@@ -357,7 +362,7 @@ def test_drained_chunk_that_its_new_holder_evicts_is_not_both_lost_and_displaced
         await asyncio.to_thread(wait_for_indexes, [leaving, peer])
         await real(self)
 
-    monkeypatch.setattr(drain.Drain, "_round", round_after_a_disk_read)
+    monkeypatch.setattr(drain.Drain, "_hand_over_all", round_after_a_disk_read)
     assert drain_together([leaving], [peer]).lost == cold
 
 
@@ -366,13 +371,13 @@ def test_chunk_that_one_holder_drops_during_a_drain_is_found_on_another(start, m
     keys = chain(next(SEEDS))
     for node in nodes.values():
         node.put(keys)
-    real = drain.Drain._verify
+    real = drain.DrainVerifier.run
 
-    async def verify(self, deadline):
+    async def verify(self):
         nodes[self._ledger.placed[keys[0]]].agent.store.delete(keys)
-        return await real(self, deadline)
+        return await real(self)
 
-    monkeypatch.setattr(drain.Drain, "_verify", verify)
+    monkeypatch.setattr(drain.DrainVerifier, "run", verify)
     assert not drain_together([nodes["leaving"]], [nodes["first"], nodes["second"]]).lost
 
 

@@ -2,12 +2,14 @@
 
 import itertools
 import time
+from unittest import mock
 
 import pytest
 
 import kvmesh
+from kvmesh.migration.receiver import adoption
 from kvmesh.migration.sender import drain
-from kvmesh.migration.sender.idle_copy import WITHOUT_ENGINE_S
+from kvmesh.migration.sender.idle_copy import RESTART_S, WITHOUT_ENGINE_S
 from tests.mesh.tiers.drains import fill, keys_on, wait_for_indexes
 from tests.mesh.tiers.support import SPACE, Node, chain
 
@@ -24,8 +26,8 @@ def cluster(agents, *, volume=256, has_ephemeral_disks=True, **settings):
     return cache, host
 
 
-def start_engine(host):
-    host.mesh.tell_load(0, 8000, serves={"m": SPACE})
+def start_engine(host, model="m"):
+    host.mesh.tell_load(0, 8000, serves={model: SPACE})
     host.mesh.stats()
 
 
@@ -117,6 +119,43 @@ def test_copy_is_paced_begins_with_the_hottest_and_stops_when_an_engine_returns(
     assert keys_on([cache]) == hottest
     assert "has stopped" in caplog.text
     assert not host.mesh.stats()["store"]["leases"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("other_model", ["m", "another"])
+def test_copy_takes_only_free_room_while_the_engine_may_be_restarting(agents, idle, caplog, other_model):
+    cache, host = cluster(agents, volume=32)
+    other = Node(agents, "other", (), join=("cache", "host"))
+    start_engine(other, other_model)
+    last_copies = fill(cache, 24, SEEDS, age_s=400)
+    warm = fill(host, 8, SEEDS, age_s=100)
+    hot = fill(host, 8, SEEDS)
+
+    idle(host)
+    wait_for_copies(agents, caplog)
+    if other_model == "m":
+        agents.advance(RESTART_S - 2 * WITHOUT_ENGINE_S)
+        assert keys_on([cache]) == last_copies | hot
+
+        agents.advance(2 * WITHOUT_ENGINE_S)
+        wait_for_copies(agents, caplog, 2)
+
+    assert warm | hot <= keys_on([cache])
+
+
+@pytest.mark.long
+def test_copy_gives_up_on_a_cache_node_whose_fetches_keep_failing(agents, idle, caplog, monkeypatch):
+    monkeypatch.setattr(adoption, "pull", mock.AsyncMock())
+    _, host = cluster(agents)
+    fill(host, 8, SEEDS)
+
+    idle(host, WITHOUT_ENGINE_S + drain.COPY_STALL_S + 10)
+    wait_for_copies(agents, caplog)
+    tries = adoption.pull.call_count
+    agents.advance(3 * WITHOUT_ENGINE_S)
+
+    assert adoption.pull.call_count == tries > 0
+    assert "the copy has given up" in caplog.text
 
 
 def test_chunks_that_arrive_later_are_copied_too(agents, idle, caplog):

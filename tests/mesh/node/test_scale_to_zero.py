@@ -5,6 +5,7 @@ import threading
 import pytest
 
 from tests.mesh.cli.fakes import Cli
+from tests.mesh.tiers.drains import wait_for_indexes
 from tests.mesh.tiers.support import SPACE, Node, chain, held_up
 
 PROMPTS = [chain(seed) for seed in range(12)]
@@ -39,9 +40,10 @@ def terminate(node):
     ],
     ids=["room in memory", "one chunk of memory", "room on disk", "a long prompt", "host with disk", "from its disk"],
 )
-def test_cache_node_persists_all_drained_chunks_before_the_engine_host_exits(agents, how):
+def test_cache_node_persists_all_drained_chunks(agents, how):
     cache, host = cluster(agents, **how)
     agents.run(host.agent.leave())
+    cache.settle()  # what free memory has taken is written after the response
     crashed = cache.snapshot()
     host.stop()
 
@@ -50,8 +52,9 @@ def test_cache_node_persists_all_drained_chunks_before_the_engine_host_exits(age
     assert sum(map(cache.get, how.get("prompts", PROMPTS))) == 48
 
 
-def test_cache_node_acknowledges_drained_chunks_only_after_writing_them_to_disk(agents):
-    _, host = cluster(agents, prompts=PROMPTS[:1])
+def test_cache_node_with_full_memory_acknowledges_drained_chunks_only_after_writing_them(agents):
+    cache, host = cluster(agents, prompts=PROMPTS[:1])
+    cache.turn_over(16)
     draining = threading.Thread(target=host.mesh.drain)
 
     with held_up("write") as began:
@@ -60,6 +63,30 @@ def test_cache_node_acknowledges_drained_chunks_only_after_writing_them_to_disk(
         draining.join(0.2)
         assert draining.is_alive()
     draining.join(10)
+
+
+def test_cache_node_that_stops_right_after_a_drain_writes_what_it_has_taken(agents):
+    cache, host = cluster(agents, cache_memory=64)
+    with held_up("write"):
+        terminate(host)
+    terminate(cache)
+
+    cache.start()
+    assert sum(map(cache.get, PROMPTS)) == 48
+
+
+@pytest.mark.parametrize("second_disks", [(), (256,)], ids=["without a disk", "with an ephemeral disk"])
+def test_volume_gets_everything_when_hosts_stop_one_after_another(agents, second_disks):
+    cache, host = cluster(agents, cache_memory=8)
+    second = Node(agents, "second", second_disks, memory=128, join=("cache", "host"), has_ephemeral_disks=True)
+    wait_for_indexes([cache, host, second])
+
+    terminate(host)
+    assert sum(map(second.count, PROMPTS)) >= 40
+    terminate(second)
+    cache.settle()
+
+    assert all(cache.agent.disk.get(key) for keys in PROMPTS for key in keys)
 
 
 def test_drain_to_a_small_disk_keeps_the_most_valuable_chunks_and_logs_the_loss(agents, caplog):
@@ -75,6 +102,7 @@ def test_drain_to_a_small_disk_keeps_the_most_valuable_chunks_and_logs_the_loss(
 def test_cache_node_disk_evicts_the_coldest_drained_chunks_first(agents):
     cache, host = cluster(agents, cache_memory=64, cache_disk=48)
     terminate(host)
+    cache.settle()
 
     cache.put(chain(100))
     assert [agents.do(lambda keys=keys: cache.agent.disk.prefix_length(keys, 0)) for keys in PROMPTS] == [0] + [4] * 11

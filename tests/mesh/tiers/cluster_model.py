@@ -24,6 +24,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 import kvmesh
 from kvmesh.disk.tier import DiskTier
 from kvmesh.keys.namespace import salted
+from kvmesh.migration.sender.drain import BATCHES_AT_ONCE
 from kvmesh.migration.sender.spill import Spiller
 from kvmesh.node.agent import Agent
 from tests.mesh.tiers import drains
@@ -309,6 +310,28 @@ class Cluster(RuleBasedStateMachine):
                 del self.away[node]
         self._node(0).mesh.purge(label="none", gone=[node.name for node in (*hosts, cache)])
 
+    @rule(timeout_s=st.sampled_from([2, 3, 5]), failing_fetch=number, has_disk=st.booleans())
+    def drain_with_too_little_time(self, timeout_s, failing_fetch, has_disk):
+        """Check that a drain moves the hottest conversations, although one fetch fails, and reports what it moved."""
+        with mock.patch.object(Spiller, "_willing", return_value={}):
+            self._add(f"k{next(self.numbers)}", disks=(3 * DISK,), is_cache_node=True)
+            how = {"disks": (2 * DISK,), "has_ephemeral_disks": True} if has_disk else {"disks": (), "memory": 2 * DISK}
+            self._add(f"d{next(self.numbers)}", **how)
+            cache, host = self.live[-2:]
+            conversations = drains.store_conversations(host, DISK // 2, self.numbers, UNSALTED[2::2], 2)
+            self.settled()
+
+            fetches = itertools.count()
+            with drains.slow_link(0.15, fails=lambda _: next(fetches) == failing_fetch):
+                report = host.mesh.drain(timeout_s=timeout_s)
+            assert report["timed_out"]
+            drains.check_hottest_part(conversations, report, self.live[:-1], in_flight=2 * BATCHES_AT_ONCE)
+
+            for node in (host, cache):
+                self._stop(node, is_killed=True)
+                del self.away[node]
+        self._node(0).mesh.purge(label="none", gone=[host.name, cache.name])
+
     @rule(at=number)
     def kill(self, at):
         if len(self.live) > 2:
@@ -465,9 +488,9 @@ class Cluster(RuleBasedStateMachine):
             self.pinned[node] -= deleted
         return is_complete
 
-    def _add(self, name, disks, **settings):
+    def _add(self, name, disks, memory=MEMORY, **settings):
         join = tuple(node.name for node in self.live)
-        self.live.append(Node(self.agents, name, disks, memory=MEMORY, join=join, shutdown_s=5.0, **settings))
+        self.live.append(Node(self.agents, name, disks, memory=memory, join=join, shutdown_s=5.0, **settings))
 
     def _stop(self, node, *, is_killed):
         is_broken = self._is_broken(node)

@@ -3,9 +3,13 @@
 They fill nodes, drain several at once, and check the reported number of lost chunks against the actual number.
 """
 
+import asyncio
+import contextlib
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
+from unittest import mock
 
+from kvmesh.migration.receiver import adoption
 from tests.mesh.tiers.support import SPACE, chain
 
 
@@ -62,3 +66,47 @@ def drain_together(leaving, staying):
     assert reported == len(lost), f"the true loss is {len(lost)} chunks: {reports}"
     assert not any(report["timed_out"] for report in reports)
     return Drained(reports, lost)
+
+
+@contextlib.contextmanager
+def slow_link(chunk_s, fails=lambda keys: False):
+    """Drained chunks share a link on which each takes `chunk_s`. A fetch gets nothing if `fails(its keys)`."""
+    link = asyncio.Lock()
+
+    async def pull(fetcher, directory, owner, keys, query, deadline, real=adoption.pull, **named):
+        if not keys or fails(keys):
+            return
+
+        await real(fetcher, directory, owner, keys, query, deadline, **named)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline), link:
+                await asyncio.sleep(chunk_s * len(keys))
+
+    with mock.patch.object(adoption, "pull", pull):
+        yield
+
+
+def store_conversations(node, count, seeds, shards, length):
+    """Returns the chains of each new conversation, one for each of the namespaces `shards`; the most recent first."""
+    conversations = []
+    for _ in range(count):
+        seed = next(seeds)
+        conversations.insert(0, [chain(seed, length, space) for space in shards])
+        for space, keys in zip(shards, conversations[0], strict=True):
+            node.put(keys, space)
+    return conversations
+
+
+def check_hottest_part(conversations, report, peers, in_flight):
+    """Check that the peers have the most recent conversations, apart from `in_flight` chunks, as the report says.
+    Returns how many conversations are whole."""
+    held = keys_on(peers)
+    moved = [key in held for chains in conversations for keys in chains for key in keys]
+
+    assert sum(row["chunks"] for row in report["nodes"]) == sum(moved), f"the true gain is {sum(moved)}: {report}"
+    assert report["lost"]["chunks"] == moved.count(False), report
+
+    sizes = [sum(key in held for keys in chains for key in keys) for chains in conversations]
+    whole = next((rank for rank, size in enumerate(sizes) if size < len(moved) // len(sizes)), len(sizes))
+    assert sum(sizes[whole + 1 :]) <= in_flight, f"a drain has skipped hotter chunks: {sizes}"
+    return whole

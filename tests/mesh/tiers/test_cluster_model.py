@@ -21,6 +21,7 @@ from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.store.label_table import pack_labels
 from kvmesh.store.retention import RetentionTable
 from kvmesh.store.spill import SpillPlanner
+from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.tiers.peer_reads import PeerReads
 from kvmesh.transport.errors import CallerError
 from tests.mesh.tiers.cluster_model import TTL_S, Cluster
@@ -109,6 +110,11 @@ FAULTS = {
         "the true loss",
         (Displacement, "take", lambda *_: []),
         [methodcaller("stop_hosts_together", is_volume_full=True)],
+    ),
+    "a drain begins with the coldest chunks": Fault(
+        "skipped hotter",
+        (HeldChunks, "hottest", lambda *arguments, real=HeldChunks.hottest: real(*arguments)[::-1]),
+        [methodcaller("drain_with_too_little_time", timeout_s=5, failing_fetch=0, has_disk=False)],
     ),
     "a fetch carries no labels": Fault(
         "purged chunk",
