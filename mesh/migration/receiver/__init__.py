@@ -1,1 +1,4 @@
-"""The side of a migration that takes offered chunks. Start at `adoption`."""
+"""Takes the chunks that peers offer.
+
+Start at `adoption`.
+"""

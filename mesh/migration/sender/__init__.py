@@ -1,1 +1,4 @@
-"""The side of a migration that offers chunks: `drain`, `spill` and `idle_copy`."""
+"""Offers chunks to peers.
+
+Start at `drain`, `spill` or `idle_copy`.
+"""

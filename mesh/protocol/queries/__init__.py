@@ -1,4 +1,4 @@
-"""Queries about the cluster, for `kvmesh nodes`, `map`, `locate`, `route`, `explain`, `top` and `keys`.
+"""Defines the queries that clients and peers send to a node.
 
 An agent accepts them on its unix socket. Agents and controllers accept them on the mesh port, in a call that begins
 with `CALL_PREFIX`. A query is a tagged msgpack array. `kvmesh.queries.query_handler` answers with a JSON document.

@@ -8,6 +8,8 @@ import pytest
 from tests.mesh.engines.sglang import support as engine
 from tests.mesh.engines.sglang.fixtures import attach, model
 from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
+from tests.mesh.tiers.drains import keys_on
+from tests.mesh.tiers.support import Node
 from tests.support.waiting import wait_until
 
 if True:  # after the support module, which makes SGLang importable
@@ -158,3 +160,16 @@ def test_lost_pages_are_resaved_only_within_the_limit(saved, monkeypatch):
     save_last(storage)
 
     assert not storage.batch_exists(NAMES)
+
+
+@pytest.mark.parametrize("disks", [(), (1024,)], ids=["memory", "disk"])
+def test_limit_on_resaves_does_not_apply_beside_a_large_disk(agents, attach, monkeypatch, disks):
+    monkeypatch.setattr("kvmesh.engines.resaves.BURST_SHARE", 0)
+    node = Node(agents, "a", disks)
+    storage = attach("a", host_pool("page_first"))
+    assert all(storage.batch_set_v1(NAMES[:3], places(0, 1, 2)))
+    node.mesh.delete(list(keys_on([node])))
+
+    save_last(storage)
+
+    assert storage.batch_exists(NAMES) == (4 if disks else 0)
