@@ -78,7 +78,7 @@ def test_each_nightly_job_is_a_make_target():
 
 
 def test_each_suite_that_make_test_leaves_out_is_run_by_another_target():
-    suites = ("clients", "sglang", "vllm", "vm", "helm", "image", "ray")
+    suites = ("clients", "cuda", "sglang", "vllm", "vm", "helm", "image", "ray")
     dry_run = ["make", "--dry-run", "ARGS=", "hosts", *(f"test-{suite}" for suite in suites)]
     words = subprocess.check_output(dry_run, cwd=nightly.ROOT, text=True).split()
 

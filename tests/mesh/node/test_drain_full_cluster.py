@@ -13,41 +13,16 @@ from kvmesh.migration.receiver import adoption
 from kvmesh.migration.receiver.write_through import WriteThrough
 from kvmesh.migration.sender import drain
 from kvmesh.store.spill import Spill
-from kvmesh.transport.errors import CallerError, ProtocolError
+from kvmesh.transport.errors import CallerError
 from tests.mesh.cli.fakes import Cli
-from tests.mesh.tiers.drains import drain_together, fill, keys_on, wait_for_indexes
+from tests.mesh.tiers.drains import drain_together, fail_offers, fill, keys_on, start, wait_for_indexes
 from tests.mesh.tiers.support import SPACE, Node, chain, held_up
 from tests.support.content import KIB, put, space_of
 from tests.support.proxied_agents import beside
 
+__all__ = ["start"]
+
 SEEDS = itertools.count(1000)
-
-
-@pytest.fixture
-def start(agents):
-    """A function that starts a node and joins it to the earlier ones. Only drains move its chunks."""
-    started = []
-
-    def start(name, disks=(), **settings):
-        node = Node(agents, name, disks, join=tuple(other.name for other in started), **settings)
-        node.agent.spiller._willing = dict
-        started.append(node)
-        wait_for_indexes(started)
-        return node
-
-    return start
-
-
-def fail_offers(node, fails):
-    """Make a node fail the probes and offers for which `fails(query)` is true."""
-    local = node.agent.node.queries.reports.local
-
-    async def adopt(query):
-        if fails(query):
-            raise ProtocolError("it has failed")
-        return await local.adopt(query)
-
-    node.agent.node.queries.reports.local = local._replace(adopt=adopt)
 
 
 @pytest.mark.long

@@ -12,8 +12,15 @@ from kvmesh.migration import offers
 from kvmesh.migration.sender import drain_plan
 from kvmesh.migration.sender.drain import BATCHES_AT_ONCE
 from kvmesh.migration.sender.drain_retries import FAILURES_MAX, RETRIES_MAX
-from tests.mesh.node.test_drain_full_cluster import fail_offers, start
-from tests.mesh.tiers.drains import check_hottest_part, fill, keys_on, slow_link, store_conversations
+from tests.mesh.tiers.drains import (
+    check_hottest_part,
+    fail_offers,
+    fill,
+    keys_on,
+    slow_link,
+    start,
+    store_conversations,
+)
 from tests.mesh.tiers.support import SPACE
 
 __all__ = ["start"]

@@ -9,14 +9,44 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 from unittest import mock
 
+import pytest
+
 from kvmesh.migration.receiver import adoption
-from tests.mesh.tiers.support import SPACE, chain
+from kvmesh.transport.errors import ProtocolError
+from tests.mesh.tiers.support import SPACE, Node, chain
 
 
 class Drained(NamedTuple):
     reports: list
     lost: set
     """The keys of the chunks that were cached before the drain, and that no remaining node has afterwards."""
+
+
+@pytest.fixture
+def start(agents):
+    """A function that starts a node and joins it to the earlier ones. Only drains move its chunks."""
+    started = []
+
+    def start(name, disks=(), **settings):
+        node = Node(agents, name, disks, join=tuple(other.name for other in started), **settings)
+        node.agent.spiller._willing = dict
+        started.append(node)
+        wait_for_indexes(started)
+        return node
+
+    return start
+
+
+def fail_offers(node, fails):
+    """Make a node fail the probes and offers for which `fails(query)` is true."""
+    local = node.agent.node.queries.reports.local
+
+    async def adopt(query):
+        if fails(query):
+            raise ProtocolError("it has failed")
+        return await local.adopt(query)
+
+    node.agent.node.queries.reports.local = local._replace(adopt=adopt)
 
 
 def fill(node, chunks, seeds, space=SPACE, *, age_s=0, length=4):

@@ -82,7 +82,7 @@ def test_lost_pages_are_not_resaved_after_weight_update(saved):
 def slow_weights(monkeypatch):
     """Delay the fingerprinting of weights until the test calls the fixture's function."""
     may_end, read, wait = threading.Event(), identity.weights_fingerprint, engine.weights_read
-    monkeypatch.setattr(identity, "weights_fingerprint", lambda path: may_end.wait(10) and read(path))
+    monkeypatch.setattr(identity, "weights_fingerprint", lambda *source: may_end.wait(10) and read(*source))
     monkeypatch.setattr(engine, "weights_read", lambda: may_end.is_set() and wait())
     return lambda: (may_end.set(), wait())
 

@@ -23,6 +23,7 @@ import kvmesh.engines.vllm
 from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.engines.vllm.scheduler.arrivals import ARRIVALS_MAX
 from kvmesh.protocol.prompt_tags import PromptTag, with_tag
+from kvmesh.protocol.queries import PromptKeysQuery
 from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.stalled_agents import no_answers
 from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
@@ -466,7 +467,8 @@ def test_prompt_tag_is_stripped_from_session_id_and_reported_with_chunk_keys(sta
     agents.wait_for(lambda: table.tags() == [tag.prompt])
     lookup = engine.scheduler._connector_scheduler._requests["first"].lookup
     [space] = lookup.by_cache.values()
-    assert [*map(list, table.chains(tag.prompt))] == [space.chain(request.all_token_ids)]
+    [reported] = table.keys(PromptKeysQuery(tag.prompt, all_chains=True), now=0).chains
+    assert reported.keys == b"".join(space.chain(request.all_token_ids))
 
 
 @pytest.mark.parametrize(("is_adaptive", "slice_tokens"), [(False, 512), (True, 0)])
