@@ -151,6 +151,7 @@ class ReaderAndHolder:
         """Pass an RPC from the reader directly to the serving node, and record its message type tag in `calls`."""
         assert address == ADDRESS
         self.calls.append(request[3])
+        await asyncio.sleep(0)  # a real call lets other tasks run
         if self.silent:
             await asyncio.sleep(timeout_s)
         if self.unreachable or self.silent:

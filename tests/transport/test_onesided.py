@@ -111,7 +111,9 @@ def test_number_of_concurrently_leased_batches_is_limited(monkeypatch: pytest.Mo
     asyncio.run(main())
 
 
-def test_concurrent_shard_reads_stay_within_the_holders_lease_limit() -> None:
+def test_concurrent_shard_reads_stay_within_the_holders_lease_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvmesh.transport.onesided.leases.RELEASE_GATHER_S", LONG_S)  # as if the reads were fast
+
     async def main() -> None:
         count = LEASES_PER_READER_MAX + 1
         async with ReaderAndHolder(Chunks.filled(count, 1000)) as stage:

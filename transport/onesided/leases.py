@@ -34,6 +34,8 @@ LEASED_CHUNKS_MAX: Final = 1 << 18
 """The most chunks on lease at once, across all readers."""
 RELEASE_GATHER_S: Final = 0.02
 """How long a reader batches lease releases before it sends them in one call."""
+RELEASES_GATHERED_MAX: Final = LEASES_PER_READER_MAX // 4
+"""The holder's limit counts these leases, and also those in use and those whose release is on its way."""
 RELEASE_TIMEOUT_S: Final = 1.0
 """The timeout of the call that releases leases. If it fails, they expire."""
 
@@ -205,7 +207,7 @@ class LeaseReleaser:
         which that holder knows us."""
         _, leases = self._waiting.setdefault(reader, (call, []))
         leases.append(released)
-        if len(leases) == LEASES_PER_READER_MAX:
+        if len(leases) == RELEASES_GATHERED_MAX:
             self._release_all()
         elif self._timer is None:
             self._timer = self._loop.call_later(RELEASE_GATHER_S, self._release_all)
