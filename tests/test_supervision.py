@@ -30,6 +30,7 @@ UNSUPERVISED = {
     "mesh/provenance/fact_log.py _save": "the same",
     "discovery/gossip/network/network.py _write": "the same",
     "mesh/fetch/driver.py _watch": "it ends with its fetch, which has a deadline",
+    "mesh/migration/sender/drain_peers.py _watch": "it ends with its drain, and the next offer starts it again",
     "mesh/node/agent_process.py wait": "it only has the name of a method with a loop",
     "transport/route_table.py close": "the same",
 }

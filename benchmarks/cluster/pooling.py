@@ -181,9 +181,9 @@ def drain(_rounds: int, count: int = 200, chunk_bytes: int = 10 << 20) -> list[F
         keys = list(held)
         wait_until_known(peer.mesh, keys)
 
-        def fetch() -> None:
-            with peer.mesh.get(namespace, keys, deadline_s=60, verify=False):
-                pass
+        def fetch() -> int:
+            with peer.mesh.get(namespace, keys, deadline_s=60, verify=False) as hit:
+                return len(hit)  # waits for the last chunk
 
         def throughput(move: Callable[[], object]) -> float:
             peer.mesh.delete(keys)

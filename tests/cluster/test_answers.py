@@ -183,5 +183,5 @@ def test_missing_cluster_key_is_named(doctor, monkeypatch):
 def test_plain_doctor_sends_no_inference_request(cluster, doctor):
     _, printed, _ = doctor()
 
-    assert "reports to the agent" in printed
+    assert "reports to the agent" in " ".join(printed.split())
     assert cluster.writer.paths == cluster.reader.paths == []

@@ -9,12 +9,14 @@ import time
 import tracemalloc
 from collections import Counter
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from benchmarks.storage.large_disk import LABEL, PAGE, write_disk
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.disk.threads import DiskThreads
+from kvmesh.migration.sender import drain, drain_plan
 from kvmesh.protocol.queries import PurgeQuery
 from kvmesh.purge import purger
 from kvmesh.store import retention
@@ -195,7 +197,9 @@ def test_one_sweep_retention_call_clears_all_batches_of_expired_retentions(agent
 
 @pytest.mark.long
 def test_drain_offers_hottest_chunks_before_batching_the_rest_of_the_disk(agents, start, monkeypatch):
-    monkeypatch.setattr("kvmesh.migration.sender.drain.BATCHED_AT_ONCE", 400)
+    monkeypatch.setattr(drain, "PLANNED_AT_ONCE", 400)
+    monkeypatch.setattr(drain_plan, "WINDOW_CHUNKS", 400)
+    monkeypatch.setattr(drain_plan, "_strands", planning := mock.AsyncMock(wraps=drain_plan._strands))
     agent = start(has_terms=False)
     agents.start("b", memory=400 * PAGE, join=("a",))
     agents.wait_alive(agent, "b")
@@ -204,9 +208,10 @@ def test_drain_offers_hottest_chunks_before_batching_the_rest_of_the_disk(agents
     batched_at_offer, adopt = [], agents.entered["b"].adopter._take
 
     async def noting(*arguments):
-        batched_at_offer.append(len(agent.leaving._running[0]._batcher.batch_of))
+        batched_at_offer.append(sum(len(call.args[0]) for call in planning.call_args_list))
         return await adopt(*arguments)
 
     agents.entered["b"].adopter._take = noting
     assert agents.mesh("a").drain()["lost"]["chunks"] == CHUNKS - 400
-    assert (batched_at_offer[0], agents.entered["b"].held.prefix_length(hottest)) == (400, 400)
+    assert batched_at_offer[0] <= drain.BATCHES_AT_ONCE * 400 < CHUNKS
+    assert agents.entered["b"].held.prefix_length(hottest) == 400
