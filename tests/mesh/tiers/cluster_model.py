@@ -511,7 +511,7 @@ class Cluster(RuleBasedStateMachine):
     def _start(self, node, how):
         if how == "without state":
             (self.agents.directory / f"{node.name}.provenance").unlink(missing_ok=True)
-        if how == "under a new name" and (not node.sizes or (node.folders[0] / "kvmesh").exists()):
+        if how == "under a new name" and (not node.sizes or (node.folders[0] / "kvmesh/head").exists()):
             node.name = f"{node.name[0]}{next(self.numbers)}"
 
         node.settings["join"] = tuple(other.name for other in self.live)
