@@ -63,6 +63,19 @@ def test_chain_stays_a_duplicate_if_it_moves_on_and_returns_to_its_first_reader(
     assert node.next_victims(4) == [13, 12, 11, 3]
 
 
+def test_chain_stays_a_duplicate_if_it_returns_to_a_node_that_had_kept_its_prefix():
+    node = Node()
+    first_home = 4
+    node.holders.update(dict.fromkeys(map(key, CHAIN[:2]), first_home))
+    node.read(CHAIN)
+    node.holders[key(13)] |= first_home
+    node.put([50])
+
+    node.holders.update(dict.fromkeys(map(key, CHAIN), first_home))  # the reader has evicted its copy
+
+    assert node.next_victims() == [13, 12, 11, 3]
+
+
 @pytest.mark.parametrize(
     "needs_it",
     [
