@@ -7,7 +7,7 @@ from collections import defaultdict
 
 import pytest
 
-from kvmesh.store.duplicates import READER_SHOWS_S
+from kvmesh.store.duplicates import READ_PAUSE_S, READER_SHOWS_S
 from kvmesh.store.eviction import Eviction
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
@@ -74,6 +74,17 @@ def test_chain_stays_a_duplicate_if_it_returns_to_a_node_that_had_kept_its_prefi
     node.holders.update(dict.fromkeys(map(key, CHAIN), first_home))  # the reader has evicted its copy
 
     assert node.next_victims() == [13, 12, 11, 3]
+
+
+@pytest.mark.parametrize(("lacking", "victims"), [(1, [18, 17, 16]), (4, [3, 2, 1])], ids=["a tail", "half of it"])
+def test_chain_is_a_duplicate_only_if_the_end_that_its_reader_has_evicted_is_short(lacking, victims):
+    chain = list(range(11, 19))
+    node = Node(pages=11)
+    node.put(chain[3:], parent=13)
+    node.read(chain, reader_has=chain[:-lacking])
+    node.now += READ_PAUSE_S
+
+    assert node.next_victims() == victims
 
 
 @pytest.mark.parametrize(
