@@ -102,6 +102,6 @@ def _named(name: str, replicas: Sequence[Replica]) -> list[Replica]:
     wanted = parse_url(name, flag="--pair") if "://" in name else name
     found = [replica for replica in replicas if wanted in (replica.node, replica.url)]
     if not found:
-        known = listed([str(replica) for replica in replicas]) if replicas else "none"
-        raise SettingsError(f"--pair: {name!r} has no engine that can be tried. These can: {known}")
+        others = f"These can: {listed(list(map(str, replicas)))}" if replicas else "Nor has any other node"
+        raise SettingsError(f"--pair: {name!r} has no engine that can be tried. {others}")
     return found

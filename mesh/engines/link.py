@@ -140,9 +140,9 @@ class AgentLink:
 
     def check_disks(self, mesh: Mesh) -> None:
         """Update `has_disks_for_engines`, if that is due. It then waits for the agent, and may raise `KVMeshError`."""
-        if time.monotonic() < self._disks_due_at:
+        if self._clock() < self._disks_due_at:
             return
-        self._disks_due_at = time.monotonic() + DISKS_CHECK_S
+        self._disks_due_at = self._clock() + DISKS_CHECK_S
 
         load = mesh._ask(LoadQuery())  # noqa: SLF001 - no public API
         disk_bytes = load.get("disk_bytes", 0)

@@ -110,7 +110,7 @@ class Drain:
         """Hand over `chunks`, the most valuable first."""
         verify_s = min(VERIFY_SHARE * (deadline - time.monotonic()), VERIFY_S_MAX)
         self._deadline = deadline - verify_s
-        self._note_progress()
+        self._extend_copy()
         self._label_pages = late_label_pages(self._held)
         try:
             async for some in in_turns(chunks, PLANNED_AT_ONCE):
@@ -175,8 +175,7 @@ class Drain:
     def _on_lost(self, peer: str) -> None:
         self._must_restart |= self._ledger.forget_peer(peer)
 
-    def _note_progress(self) -> None:
-        self._must_restart |= self._retries.resume(has_another_moved=True)
+    def _extend_copy(self) -> None:
         if self._is_copy:
             self._deadline = time.monotonic() + COPY_STALL_S
 
@@ -286,8 +285,10 @@ class Drain:
         tries.note(peer.name, answer, room)
         if tries.failed and not had_failed:
             self._retries.note_failure(run[0].key)
+        if answer.chunks:
+            self._extend_copy()
         if answer.chunks and moves_bytes:
-            self._note_progress()
+            self._must_restart |= self._retries.resume(has_another_moved=True)
         if self._is_copy and moves_bytes:
             await asyncio.sleep(answer.chunks * run[0].size_bytes / COPY_BYTES_PER_S)
 

@@ -123,12 +123,13 @@ class IdleCopy:
 
         document = copy.document()
         copied_chunks = sum(node["chunks"] for node in document["nodes"])
+        no_room = "did not fit" if may_evict else "did not fit into their free space"
         log.info(
             "copied: %d chunks are on other nodes, which evicted %d colder ones; %d %s",
             copied_chunks,
             document["displaced"]["chunks"],
             document["lost"]["chunks"],
-            "were not taken" if document["timed_out"] else "did not fit",
+            "were not taken" if document["timed_out"] else no_room,
         )
         if document["timed_out"]:
             log.warning("the copy has given up: no cache node took a chunk for %.0f s", COPY_STALL_S)

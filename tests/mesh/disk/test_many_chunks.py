@@ -198,6 +198,7 @@ def test_one_sweep_retention_call_clears_all_batches_of_expired_retentions(agent
 @pytest.mark.long
 def test_drain_offers_hottest_chunks_before_batching_the_rest_of_the_disk(agents, start, monkeypatch):
     monkeypatch.setattr(drain, "PLANNED_AT_ONCE", 400)
+    monkeypatch.setattr(drain, "BATCHES_AT_ONCE", 1)  # otherwise it plans ahead for its other slots
     monkeypatch.setattr(drain_plan, "WINDOW_CHUNKS", 400)
     monkeypatch.setattr(drain_plan, "_strands", planning := mock.AsyncMock(wraps=drain_plan._strands))
     agent = start(has_terms=False)
@@ -213,5 +214,5 @@ def test_drain_offers_hottest_chunks_before_batching_the_rest_of_the_disk(agents
 
     agents.entered["b"].adopter._take = noting
     assert agents.mesh("a").drain()["lost"]["chunks"] == CHUNKS - 400
-    assert batched_at_offer[0] <= drain.BATCHES_AT_ONCE * 400 < CHUNKS
+    assert batched_at_offer[0] == 400
     assert agents.entered["b"].held.prefix_length(hottest) == 400

@@ -1,5 +1,6 @@
 """With ``--ephemeral-disks``, a host without an engine copies its cache to the cache nodes, and stays in service."""
 
+import asyncio
 import itertools
 import time
 from unittest import mock
@@ -156,6 +157,26 @@ def test_copy_gives_up_on_a_cache_node_whose_fetches_keep_failing(agents, idle, 
 
     assert adoption.pull.call_count == tries > 0
     assert "the copy has given up" in caplog.text
+
+
+@pytest.mark.long
+def test_copy_does_not_give_up_while_a_cache_node_confirms_what_it_has(agents, idle, caplog, monkeypatch):
+    cache, host = cluster(agents, memory=64)
+    missing = fill(host, 4, SEEDS, age_s=100)
+    for node in (cache, host):
+        fill(node, 40, itertools.count())
+    wait_for_indexes([cache, host])
+
+    async def take_slowly(*arguments, real=adoption.Adopter._take):
+        await asyncio.sleep(drain.COPY_STALL_S / 6)  # stands for the many batches of a large cache
+        return await real(*arguments)
+
+    monkeypatch.setattr(adoption.Adopter, "_take", take_slowly)
+    idle(host, WITHOUT_ENGINE_S + 2 * drain.COPY_STALL_S)
+    wait_for_copies(agents, caplog)
+
+    assert "given up" not in caplog.text
+    assert missing <= keys_on([cache])
 
 
 def test_chunks_that_arrive_later_are_copied_too(agents, idle, caplog):
