@@ -70,7 +70,7 @@ def purge(
         raise SettingsError("a purge cannot be undone: confirm it with --yes, or preview it with --dry-run")
 
     ((flag, value),) = selector.items()
-    selection = "--all" if everything else f"--{flag} {value!r}"
+    selection = {"all": "--all", "salt": "that --salt"}.get(flag, f"--{flag} {value!r}")  # a salt is a secret
     may_be_typo = not (everything or gone)
     arguments: dict[str, Any] = selector | {"unattributed": unattributed, "gone": gone or ()}
 

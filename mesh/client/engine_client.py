@@ -198,6 +198,16 @@ class EngineClient(AgentClient):
             )
             self._call(connection, request, protocol.CountReply)
 
+    def _mark_pages(self, keys: Sequence[bytes], mark: int) -> None:
+        """Send a `MarkRequest`, unless the mark is unknown or the agent is too old for it."""
+        if not (keys and mark):
+            return
+
+        with self._connection() as connection:
+            if connection.welcome.version >= protocol.MARKS_VERSION:
+                request = protocol.MarkRequest(connection.next_id(), pack_keys(keys), mark)
+                self._call(connection, request, protocol.CountReply)
+
     @property
     def _agent_epoch(self) -> int:
         """Changes when the agent has restarted."""

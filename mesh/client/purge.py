@@ -1,7 +1,7 @@
 """Deletes chunks on every node, and reports success only if every node confirms it. The steps, in order:
 
     census    list the agents that any agent, router or controller knows of, whether online or not
-    find      ask all nodes to resolve the selection: a label to its chunk keys, a served name to its models
+    find      ask all nodes to resolve the selection: a label or salt to chunk keys, a served name to its models
     delete    delete on each node. Engines may store new matches, so find and delete repeat until nothing is found
     erase     erase the free ranges of all disks; the step `wait` polls until that is done
     census    again, for the agents that have joined or become known meanwhile
@@ -23,8 +23,18 @@ from typing import Any, Final, cast
 import msgspec
 
 from kvmesh.client.census import NAMES_SHOWN_MAX, SILENT, Census, has_feature
+from kvmesh.keys.prompts import SGLANG_LAYOUT
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
-from kvmesh.protocol.queries import LABELS_FEATURE, PURGE_FEATURE, KnownAgent, NodesQuery, PurgeAnswer, PurgeQuery
+from kvmesh.protocol.queries import (
+    LABELS_FEATURE,
+    PURGE_FEATURE,
+    KnownAgent,
+    MapQuery,
+    NodesQuery,
+    PurgeAnswer,
+    PurgeQuery,
+)
+from kvmesh.protocol.queries.features import SALT_MARKS_LEVEL, level_of
 from kvmesh.protocol.responses.nodes import NodesResponse
 from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
@@ -35,6 +45,9 @@ SIMILAR_SHOWN_MAX: Final = 3
 POLL_S: Final = 0.05
 TOO_OLD: Final = "its kvmesh is too old to purge: upgrade it"
 NO_LABELS: Final = "its kvmesh is too old to know the labels of chunks that it has fetched: upgrade it"
+NO_MARKS: Final = "its kvmesh is too old to know the salts of SGLang's pages: upgrade it, or purge their --model"
+SGLANG_MODELS: Final = "\0sglang"
+"""A served name that no engine has."""
 JOINED: Final = "it has joined meanwhile: repeat the purge"
 
 
@@ -83,6 +96,9 @@ class Purge:
             if self.query.by in ("label", "all"):
                 self._forget()
 
+        if self.query.by == "salt":
+            self._doubt_agents_without_marks(census)
+
         has_own_matches = any(node.chunks > node.shared for node in self.nodes)
         similar = self._count_again() if dry_run or not has_own_matches else []
         return {
@@ -117,6 +133,26 @@ class Purge:
         with_labels = {agent["name"] for agent in agents if has_feature(agent, LABELS_FEATURE)}
         if with_labels:
             self._note_doubts(dict.fromkeys(census.live_agents.keys() - with_labels, NO_LABELS))
+
+    def _doubt_agents_without_marks(self, census: Census) -> None:
+        """An agent up to 0.5.0 takes SGLang's pages as unsalted, so count them there by their models.
+
+        Only the cluster index tells a model's engine. A model that it does not list may be SGLang's.
+        """
+        taking_part = (node for node in self.nodes if node.name not in self.given_up)
+        older = [node for node in taking_part if level_of(census.members[node.name]["meta"]) < SALT_MARKS_LEVEL]
+        if not older:
+            return
+
+        spaces = self.ask(MapQuery())["namespaces"]
+        of_sglang = [space for space in spaces if str(space.get("layout")).startswith(SGLANG_LAYOUT)]
+        served = sorted({(SGLANG_MODELS, space["model"], space.get("revision", "")) for space in of_sglang})
+
+        for node in older:
+            unlisted = set(self._step(node, "find", by="model").models) - {space["model"] for space in spaces}
+            for model in (SGLANG_MODELS, *unlisted):
+                if self._step(node, "count", by="model", value=model, served=served, unattributed=False).chunks:
+                    node.problem = node.problem or NO_MARKS
 
     def _note_late_joiners(self, census: Census) -> None:
         listed = {node.name for node in self.nodes}
@@ -174,7 +210,7 @@ class Purge:
 
     def _round(self, step: str) -> list[NodePurge]:
         """Count or delete on each node. Returns the nodes that had matches."""
-        selections = list(self._selections())
+        selections = list(self._selections(step))
         busy = []
         for node in self.nodes:
             chunks_before = node.chunks
@@ -193,20 +229,22 @@ class Purge:
             node.bytes += answer.size_bytes
             node.shared += answer.shared
             if not answer.is_busy:
-                node.unattributed += answer.unattributed
+                if self.query.by != "salt" or not fields:  # an older agent counts them for each page of keys
+                    node.unattributed += answer.unattributed
                 return
 
-    def _selections(self) -> Iterator[dict[str, Any]]:
+    def _selections(self, step: str) -> Iterator[dict[str, Any]]:
         """The fields of the queries that together select all matching chunks."""
         if self.query.by == "model":
             yield {"served": self._served_models()}
         elif self.query.by == "label":
             labelled = self._keys(self.query.value)
             unknown = [key for key in self._keys("") if key not in labelled]
-            for value, keys in ((self.query.value, list(labelled)), ("", unknown)):
-                for start in range(0, len(keys), CHAIN_CHUNKS_MAX):
-                    yield {"value": value, "keys": pack_keys(keys[start : start + CHAIN_CHUNKS_MAX])}
+            yield from _pages(self.query.value, list(labelled))
+            yield from _pages("", unknown)
         else:
+            if self.query.by == "salt" and step == "delete":  # copies without their mark, and fetches in flight
+                yield from _pages(self.query.value, list(self._keys(self.query.value)))
             yield {}
 
     def _served_models(self) -> list[tuple[str, str, str]]:
@@ -220,8 +258,8 @@ class Purge:
             raise CallerError(f"no node knows the model {self.query.value!r}; they know {known}")
         return served
 
-    def _keys(self, label: str) -> dict[bytes, None]:
-        """Collect the chunk keys with this label from all nodes.
+    def _keys(self, value: str) -> dict[bytes, None]:
+        """Collect the chunk keys with this label or salt from all nodes.
 
         Each node is asked twice, because a chunk may move to a node that was already asked, and be evicted from its
         source. The order in which the nodes list the keys is preserved, so that their disks erase adjacent ranges.
@@ -229,7 +267,7 @@ class Purge:
         keys: dict[bytes, None] = {}
         for node in self.nodes * 2:
             offset = 0
-            while page := unpack_keys(self._step(node, "find", value=label, offset=offset).keys):
+            while page := unpack_keys(self._step(node, "find", value=value, offset=offset).keys):
                 keys.update(dict.fromkeys(page))
                 offset += len(page)
         return keys
@@ -261,6 +299,11 @@ class Purge:
         elif answer.away:
             node.problem = f"{', '.join(sorted(set(answer.away)))} cannot be reached: see `kvmesh doctor` there"
         return answer
+
+
+def _pages(value: str, keys: list[bytes]) -> Iterator[dict[str, Any]]:
+    for start in range(0, len(keys), CHAIN_CHUNKS_MAX):
+        yield {"value": value, "keys": pack_keys(keys[start : start + CHAIN_CHUNKS_MAX])}
 
 
 def _absence(agent: KnownAgent, state: str | None) -> str:

@@ -51,7 +51,8 @@ class Record(NamedTuple):
     is_pinned: int
     kept_until_s: float = 0.0
     made_s: float = 0.0
-    is_kept_until_used: int = 0
+    flags: int = 0
+    """Bit 0: the retention ends with the next use. The bits above it: the salt mark of an SGLang page."""
     labels: bytes = bytes(LABEL_SET_BYTES)
     """See `pack_labels`."""
 

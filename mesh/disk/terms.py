@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 
 from kvmesh.disk.record import Record
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.label_table import pack_labels, unpack_labels
+from kvmesh.store.label_table import mark_in, pack_labels, unpack_labels, with_mark, without_mark
 from kvmesh.store.retention import Keep, RetentionTable
 
 
@@ -20,6 +20,7 @@ def record_of(chunk: Chunk, table: RetentionTable) -> Record:
     now = time.monotonic()
     key = chunk.key
     keep = table.kept.get(key)
+    labels = table.labels.sets.get(key, 0)
 
     return Record(
         key,
@@ -33,8 +34,8 @@ def record_of(chunk: Chunk, table: RetentionTable) -> Record:
         is_pinned=int(chunk.pinned),
         kept_until_s=0.0 if keep is None else wall + keep.until_s - now,
         made_s=chunk.made_s,
-        is_kept_until_used=int(keep is not None and keep.until_used),
-        labels=pack_labels(table.labels.sets.get(key, 0)),
+        flags=mark_in(labels) << 1 | (keep is not None and keep.until_used),
+        labels=pack_labels(without_mark(labels)),
     )
 
 
@@ -62,10 +63,13 @@ def restore_terms(
             table.begin(key, pinned=bool(record.is_pinned) and not is_unpinned, expires_s=expires_s)
 
         if is_kept:
-            keep = Keep(shift_s + record.kept_until_s, bool(record.is_kept_until_used))
+            keep = Keep(shift_s + record.kept_until_s, bool(record.flags & 1))
             table.kept[key] = table.kept[key].merged(keep) if key in table.kept else keep
 
-        if saved_labels := unpack_labels(record.labels):
+        saved_labels = unpack_labels(record.labels)
+        if mark := record.flags >> 1:
+            saved_labels = with_mark(saved_labels, mark)
+        if saved_labels:
             labels[key] = labels[key] | saved_labels if key in labels else saved_labels
 
         if has_changed or is_unpinned or (record.expires_s and key not in table.expiring):

@@ -17,7 +17,7 @@ from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.protocol.queries import ADOPTED_CHUNKS_MAX, LABELS_FEATURE, AdoptQuery
 from kvmesh.provenance.facts import Labelled, Named
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.label_table import label_set
+from kvmesh.store.label_table import label_set, without_mark
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.transport.limits import MIB
 
@@ -47,7 +47,8 @@ def facts_of(held: HeldChunks, chunks: Sequence[Chunk], receiver: Member | None)
 
     if not stores_labels:  # an older peer takes display names as labels, so mark chunks with more labels as unknown
         sent = {key: label_set(name) for name, named_keys in names.items() for key in named_keys}
-        facts.append(Labelled("", [key for key in keys if held.retention.labels.sets.get(key, 0) & ~sent.get(key, 0)]))
+        sets = held.retention.labels.sets
+        facts.append(Labelled("", [key for key in keys if without_mark(sets.get(key, 0)) & ~sent.get(key, 0)]))
 
     origin = held.provenance.origins.get(chunks[0].space_id)
     if origin is not None:

@@ -29,6 +29,7 @@ import msgspec
 
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
+from kvmesh.keys.salt_marks import MARK_BITS, UNMARKED
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX, SESSION_SPACES_MAX
 from kvmesh.protocol.engine_report import REPORT_BYTES_MAX
 from kvmesh.protocol.frames import LENGTH, framed
@@ -62,6 +63,8 @@ REGISTERED_VERSION: Final = 16
 CHECKPOINTS_VERSION: Final = 17
 """The version that added `WaitingReport`, `RequestReport.checkpoints`, `PrefetchRequest.parent`, and the last three
 fields of `KeepRequest`."""
+MARKS_VERSION: Final = 18
+"""The version that added `MarkRequest`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500
@@ -263,6 +266,13 @@ class KeepRequest(Message, frozen=True, tag="keep"):
     """With `until_used`: a chunk that only the conversation's next turn will need. Its use ends the whole hint."""
 
 
+class MarkRequest(Message, frozen=True, tag="mark"):
+    """Give SGLang's pages their salt mark, also if they are saved within a minute; answered by `CountReply`."""
+
+    keys: bytes
+    mark: Annotated[int, msgspec.Meta(gt=UNMARKED, lt=1 << MARK_BITS)]
+
+
 class DeleteRequest(Message, frozen=True, tag="delete"):
     """Remove this node's copies; answered by `CountReply` when the disks have recorded it."""
 
@@ -431,6 +441,7 @@ Request = (
     | LookupRequest
     | PinRequest
     | KeepRequest
+    | MarkRequest
     | DeleteRequest
     | LoadReport
     | RequestReport

@@ -21,8 +21,17 @@ from typing import Any, Final
 from kvmesh.discovery import Discovery
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import LABELS_FEATURE, Call, LabelsAnswer, LabelsQuery, ask_peer
+from kvmesh.protocol.queries.features import SALT_MARKS_LEVEL, level_of
 from kvmesh.provenance.known_agents import KnownAgents
-from kvmesh.store.label_table import PENDING, UNKNOWN, LabelSet, pack_labels, unpack_labels
+from kvmesh.store.label_table import (
+    LABEL_SET_BYTES,
+    PENDING,
+    UNKNOWN,
+    LabelSet,
+    pack_labels,
+    unpack_labels,
+    without_mark,
+)
 from kvmesh.store.retention import RetentionTable
 from kvmesh.transport.tasks import spawn
 
@@ -153,7 +162,7 @@ class PeerLabels:
         for index, key in enumerate(keys):
             labels = self._table.sets.get(key, 0)
             if self._holds(key) and not labels & PENDING:
-                indexes_by_set[labels].append(index)
+                indexes_by_set[labels if query.with_marks else without_mark(labels)].append(index)
         return LabelsAnswer([(pack_labels(labels), indexes) for labels, indexes in indexes_by_set.items()])
 
     async def settle(self) -> None:
@@ -173,7 +182,12 @@ class PeerLabels:
         if member is None or not member.has_feature(LABELS_FEATURE):
             return dict.fromkeys(keys, UNKNOWN)
 
-        answer = await ask_peer(self._call, member.address, LabelsQuery(pack_keys(keys), added), LabelsAnswer, ANSWER_S)
+        level = level_of(member.meta)
+        if len(added) > LABEL_SET_BYTES and level < SALT_MARKS_LEVEL:
+            return {}
+
+        query = LabelsQuery(pack_keys(keys), added, with_marks=True)
+        answer = await ask_peer(self._call, member.address, query, LabelsAnswer, ANSWER_S, level=level)
         if answer is None:
             return {}
 

@@ -8,7 +8,6 @@ still served.
 from __future__ import annotations
 
 import asyncio
-import functools
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
@@ -16,11 +15,12 @@ from difflib import get_close_matches
 from typing import Final, Protocol
 
 from kvmesh.keys.descriptions import tag_of
+from kvmesh.keys.salt_marks import UNMARKED, salt_mark
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import PurgeAnswer, PurgeQuery
-from kvmesh.provenance.facts import Origin, Provenance
+from kvmesh.purge.matching import Verdict, has_salt_marks, verdict_of
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.label_table import PENDING, SATURATED_BITS, label_set
+from kvmesh.store.label_table import PENDING, SATURATED_BITS, label_set, mark_in, without_mark
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.turns import in_turns
@@ -35,9 +35,6 @@ SAVE_S: Final = 2.0
 FENCE_S: Final = 60.0
 """A purge stops blocking fetches of its matching chunks after this long without a delete step, because its client is
 presumably gone."""
-
-Verdict = Callable[[bytes, bytes], bool | None]
-"""Whether the purge matches a chunk, given its namespace id and key; None if this node cannot know."""
 
 
 class TaggedPrompts(Protocol):
@@ -76,8 +73,8 @@ class NodePurger:
         self._held = held
         self._facts = held.provenance
         self._tenant_names = tenant_names
-        self._found: dict[str, list[bytes]] = {}
-        """By label: the matching keys, which a client reads page by page."""
+        self._found: dict[tuple[str, str], list[bytes]] = {}
+        """By selection: the matching keys, which a client reads page by page."""
         self._deletions: dict[tuple[str, str, bytes], _Deletion] = {}
 
     def unfenced(self, space_id: bytes, keys: Sequence[bytes]) -> Sequence[bytes]:
@@ -115,8 +112,8 @@ class NodePurger:
     async def _step(self, query: PurgeQuery) -> PurgeAnswer:
         facts = self._facts
         match query.step:
-            case "find" if query.by == "label":
-                return PurgeAnswer(keys=pack_keys(await self._page(query.value, query.offset)))
+            case "find" if query.by in ("label", "salt"):
+                return PurgeAnswer(keys=pack_keys(await self._page(query)))
             case "find":
                 served = [(fact.name, fact.model, fact.revision) for fact in facts.served]
                 return PurgeAnswer(served=served, models=list({origin.model for origin in facts.origins.values()}))
@@ -136,15 +133,26 @@ class NodePurger:
             if by == query.by and value in (query.value, ""):
                 del self._deletions[by, value, keys]
 
-    async def _page(self, label: str, offset: int) -> list[bytes]:
-        """One page of the keys that have `label` on this node, or were given it here after they were stored."""
-        if not offset or label not in self._found:
-            self._found[label] = await self._find(label)
+    async def _page(self, query: PurgeQuery) -> list[bytes]:
+        """One page of the keys that have a label or a salt mark on this node. Other nodes' copies may lack it."""
+        selection = query.by, tag_of(query.value)
+        if not query.offset or selection not in self._found:
+            finding = self._find(query.value) if query.by == "label" else self._find_pages(query)
+            self._found[selection] = await finding
 
-        page = self._found[label][offset : offset + CHAIN_CHUNKS_MAX]
+        page = self._found[selection][query.offset : query.offset + CHAIN_CHUNKS_MAX]
         if not page:
-            del self._found[label]
+            del self._found[selection]
         return page
+
+    async def _find_pages(self, query: PurgeQuery) -> list[bytes]:
+        spaces = {space_id for space_id in self._facts.origins if has_salt_marks(self._facts, space_id)}
+        if not spaces:
+            return []
+
+        verdict = self._verdict(query)
+        matches = await self._scan(query, lambda space_id, key: space_id in spaces and verdict(space_id, key))
+        return list(matches.sizes)
 
     async def _find(self, label: str) -> list[bytes]:
         sets = self._held.retention.labels.sets
@@ -209,9 +217,13 @@ class NodePurger:
         return answer
 
     async def _scan(self, query: PurgeQuery, verdict: Verdict) -> _Matches:
+        candidates = self._candidates(query)
+        if query.by == "salt":
+            await self._held.peers.settle()  # pages that were just fetched get their marks
+
         sizes: dict[bytes, int] = {}
         unattributed: set[bytes] = set()
-        async for chunks in in_turns(self._candidates(query), READ_AT_ONCE):
+        async for chunks in in_turns(candidates, READ_AT_ONCE):
             for chunk in chunks:
                 if not chunk.space_id:  # a client's scratch memory
                     continue
@@ -225,8 +237,8 @@ class NodePurger:
         return _Matches(sizes, len(unattributed))
 
     def _candidates(self, query: PurgeQuery) -> list[Chunk]:
-        """The chunks to test: all of them, or for a purge by label only the page of keys that this query carries."""
-        if query.by == "label":
+        """The chunks to test: all of them, or only the page of keys that this query carries."""
+        if query.by == "label" or query.keys:
             return self._held.copies_of(dict.fromkeys(unpack_keys(query.keys)))
         return self._held.copies()
 
@@ -236,15 +248,20 @@ class NodePurger:
         answer.size_bytes += sum(sizes.values())
         if query.by == "label":
             sets = self._held.retention.labels.sets
-            answer.shared += sum(sets.get(key, 0).bit_count() > SATURATED_BITS for key in sizes)
+            answer.shared += sum(without_mark(sets.get(key, 0)).bit_count() > SATURATED_BITS for key in sizes)
 
     async def _forget_prompts(self, query: PurgeQuery, verdict: Verdict) -> None:
         """Delete the tags (content hashes) of all prompts that may match, even if their chunks are gone: a leftover tag
         would let someone confirm a guessed prompt. Deleting a tag needlessly only costs a router one tokenization."""
         listed = set(unpack_keys(query.keys))
+        sets = self._held.retention.labels.sets
 
         def is_purged(space_id: bytes, keys: Sequence[bytes]) -> bool:
-            return not listed.isdisjoint(keys) if query.by == "label" else verdict(space_id, b"") is not False
+            if query.by == "label" or listed:
+                return not listed.isdisjoint(keys)
+            if query.by == "salt" and has_salt_marks(self._facts, space_id):
+                return not keys or mark_in(sets.get(keys[0], 0)) in (UNMARKED, salt_mark(query.value))
+            return verdict(space_id, b"") is not False
 
         async for tags in in_turns(self._prompts.tags(), DELETED_AT_ONCE):
             for tag in tags:
@@ -265,38 +282,4 @@ class NodePurger:
         return [by_folded[folded] for folded in get_close_matches(query.value.casefold(), by_folded)]
 
     def _verdict(self, query: PurgeQuery) -> Verdict:
-        if_unknown = True if query.unattributed else None
-        if query.by == "label":
-            listed = set(unpack_keys(query.keys))
-            if_listed = True if query.value else if_unknown  # the empty label lists chunks with unknown labels
-            return lambda _, key: key in listed and if_listed
-
-        @functools.cache
-        def of_space(space_id: bytes) -> bool | None:
-            is_match = _matches(self._facts, space_id, query)
-            return if_unknown if is_match is None else is_match
-
-        return lambda space_id, _: of_space(space_id)
-
-
-def _matches(facts: Provenance, space_id: bytes, query: PurgeQuery) -> bool | None:
-    """Whether the purge matches the chunks of a namespace; None if this node cannot know."""
-    origin = facts.origins.get(space_id)
-    if query.by == "all" or origin is None:
-        return query.by == "all" or None
-    if query.by == "model":
-        names = {name for name, model, revision in query.served if _is_of(origin, model, revision)}
-        if query.value in (origin.model, *names):
-            return True
-        return False if names or not origin.layout.startswith("vllm") else None  # it may be served under any name
-    if (origin.tenant if query.by == "tenant" else origin.salt) == tag_of(query.value):
-        return True
-    return None if origin.salt is None else False
-
-
-def _is_of(origin: Origin, model: str, revision: str) -> bool:
-    """Whether the namespace `origin` belongs to this model and revision.
-
-    LoRA adapters, updated weights and encoder outputs append words to their model's revision, so match by prefix."""
-    is_model = origin.model in (model, f"{model} encoder", f"{model} encoder widths")
-    return is_model and f"{origin.revision} ".startswith(f"{revision} ")
+        return verdict_of(query, self._facts, self._held.retention)

@@ -220,6 +220,10 @@ class Session(asyncio.Protocol):
             case protocol.KeepRequest():
                 chain = request_chain(unpack_keys(request.keys), request.checkpoints)
                 return protocol.CountReply(request.id, context.local.held.keep(chain, request))
+            case protocol.MarkRequest():
+                keys = unpack_keys(request.keys)
+                context.local.held.mark(keys, request.mark)
+                return protocol.CountReply(request.id, len(keys))
             case protocol.DeleteRequest():
                 self._spawn_checked(self._confirm, request.id, context.local.held.delete(unpack_keys(request.keys)))
 

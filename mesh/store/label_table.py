@@ -4,6 +4,9 @@ A chunk may have any number of labels, and its disk record has 104 bytes for the
 never misses a label. With 20 labels, the false-positive rate is 1 in a million. With 300 labels, most queries are
 false positives, so any purge is likely to delete such a widely shared prefix. ``|`` merges sets; 0 is the empty set.
 
+The bits above the filter hold the salt mark of an SGLang page (`kvmesh.keys.salt_marks`). A key has only one possible
+mark, so it merges and travels as labels do, but it is exact.
+
 Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's event loop.
 """
 
@@ -15,6 +18,7 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias
 
+from kvmesh.keys.salt_marks import MARK_BITS
 from kvmesh.store.awaited import AwaitedChunks
 
 LabelSet: TypeAlias = int
@@ -29,6 +33,10 @@ SATURATED_BITS: Final = 8 * LABEL_SET_BYTES // 3
 PENDING: Final = 2
 """Flag bit: the chunk was just fetched, and its holder has not reported its labels yet."""
 
+_FILTER_BITS: Final = 8 * LABEL_SET_BYTES
+_FILTER_MASK: Final = (1 << _FILTER_BITS) - 1
+_MARK_BYTES: Final = 4
+
 
 @functools.lru_cache(1024)
 def label_set(label: str) -> LabelSet:
@@ -40,17 +48,45 @@ def label_set(label: str) -> LabelSet:
     return sum({4 << number % (8 * LABEL_SET_BYTES - 2) for number in numbers})
 
 
+@functools.lru_cache(1024)
+def with_mark(labels: LabelSet, mark: int) -> LabelSet:
+    """`labels` with a salt mark. Cached, so that the pages of a prompt share one object."""
+    return labels | mark << _FILTER_BITS
+
+
+def without_mark(labels: LabelSet) -> LabelSet:
+    """Only the Bloom filter and the flags."""
+    return labels & _FILTER_MASK
+
+
+def mark_in(labels: LabelSet) -> int:
+    """The salt mark; 0 if there is none."""
+    return labels >> _FILTER_BITS
+
+
 def pack_labels(labels: LabelSet) -> bytes:
-    """Encode for a disk record or a peer. `UNKNOWN` is inverted, since earlier releases write zeros."""
+    """Encode for a disk record or a peer. `UNKNOWN` is inverted, since earlier releases write zeros.
+
+    A salt mark follows the filter. A disk record has another place for it.
+    """
     if labels & PENDING:
         labels = labels & ~PENDING | UNKNOWN
-    return (labels ^ UNKNOWN).to_bytes(LABEL_SET_BYTES, "little")
+
+    size_bytes = LABEL_SET_BYTES + (_MARK_BYTES if mark_in(labels) else 0)
+    return (labels ^ UNKNOWN).to_bytes(size_bytes, "little")
 
 
 @functools.lru_cache(1024)
 def unpack_labels(packed: bytes) -> LabelSet:
     """The inverse of `pack_labels`. Cached, so that the chunks of a prompt share one object."""
-    return int.from_bytes(packed[:LABEL_SET_BYTES], "little") & ~PENDING ^ UNKNOWN
+    labels = int.from_bytes(packed[:LABEL_SET_BYTES], "little") & ~PENDING ^ UNKNOWN
+    mark = int.from_bytes(packed[LABEL_SET_BYTES : LABEL_SET_BYTES + _MARK_BYTES], "little")
+    return with_mark(labels, mark % (1 << MARK_BITS))
+
+
+@functools.lru_cache(1024)
+def _merged(old: LabelSet, added: LabelSet, without: LabelSet) -> LabelSet:
+    return old & ~without | added
 
 
 class LabelTable:
@@ -76,7 +112,7 @@ class LabelTable:
         changed = []
         for key in keys:
             old = self.sets.get(key, 0)
-            new = old & ~without | labels if old else labels
+            new = _merged(old, labels, without) if old else labels
             if new != old and (old or key in self._expected or self._holds(key)):
                 changed.append(key)
                 self.sets[key] = new

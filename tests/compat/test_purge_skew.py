@@ -1,8 +1,13 @@
 """Purges beside the real routers and agents of released commits."""
 
+from dataclasses import replace
+
 import pytest
 
 import kvmesh
+from kvmesh.client.purge import NO_MARKS
+from kvmesh.keys.prompts import SGLANG_LAYOUT, prompt_chain
+from kvmesh.keys.salt_marks import salt_mark
 from tests.compat import old
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
@@ -28,3 +33,28 @@ def test_purge_waits_for_an_agent_that_only_the_router_remembers(tmp_path, commi
             assert [node["name"] for node in mesh.purge(all=True)["nodes"] if node["problem"]] == ["away"]
             assert mesh.purge(all=True, gone=["away"])["complete"]
             assert mesh.purge(all=True)["complete"]
+
+
+@pytest.mark.parametrize("commit", ["6e52cd7", "9605edf8"])
+def test_purge_by_salt_fails_while_a_released_agent_has_pages_of_sglang(tmp_path, commit):
+    plain = kvmesh.Namespace("m", "r", "float32", 1, 1, 4, chunk_tokens=4)
+    space, chain = prompt_chain(replace(plain, revision="s", layout=f"{SGLANG_LAYOUT}1.0.1"), range(12), "acme")
+
+    with Cluster(tmp_path, old.environment(tmp_path / "released", commit)) as earlier, Cluster(tmp_path) as today:
+        released = earlier.agent("old")
+        current = today.agent("new", join=[released.gossip_address])
+        with kvmesh.connect(released.socket) as at_old, kvmesh.connect(current.socket) as at_new:
+            at_old.put(plain, dict.fromkeys(plain.chain(range(12)), lambda _: None))
+            wait_until(lambda: at_new.purge(salt="acme")["confirmed"] == ["new", "old"], 20, "other engines pass")
+
+            at_new._mark_pages(chain, salt_mark("acme"))
+            at_new.put(space, dict.fromkeys(chain, lambda _: None))
+            wait_until(lambda: at_old.lookup(space, chain).chunks == 3, 20, "it is in the index")
+            with at_old.get(space, chain, deadline_s=10) as hit:
+                assert hit.count == 3
+            wait_until(lambda: len(at_new.locate(chain)["holders"]) == 2, 20, "both have it")
+
+            for mesh in (at_new, at_old):
+                result = mesh.purge(salt="acme", unattributed=True)
+                assert (result["complete"], [node["problem"] for node in result["nodes"]]) == (False, [None, NO_MARKS])
+            assert at_new.lookup(space, chain).local == 0

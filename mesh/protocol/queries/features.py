@@ -8,6 +8,8 @@ from typing import Final
 PROTOCOL_LEVEL: Final = 1
 """Rises with each release that adds a query or a field. Gossip's metadata has no room for further feature flags."""
 LEVEL_META: Final = "level"
+SALT_MARKS_LEVEL: Final = 1
+"""From this level on, an agent keeps the salt marks of SGLang's pages."""
 PURGE_FEATURE: Final = "purge"
 """The metadata key by which a node advertises that it accepts `PurgeQuery`."""
 RELAY_FEATURE: Final = "relay"

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Final, Literal
+from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 
 from kvmesh.discovery.view import ViewGap
-from kvmesh.protocol.queries.base import Query
-from kvmesh.protocol.queries.features import (
-    DISKS_META,
-)
+from kvmesh.protocol.queries.base import AddedField, Query
+from kvmesh.protocol.queries.features import DISKS_META, SALT_MARKS_LEVEL
 
 PURGE_STEP_S: Final = 7.0
 
@@ -29,7 +27,8 @@ class PurgeQuery(Query, frozen=True, tag="purge"):
     served: list[tuple[str, str, str]] = []
     """The served name, model and revision of each model that any node's engines have served."""
     keys: bytes = b""
-    """The keys of the chunks that any node has given the label; for an empty label, of those whose labels were lost."""
+    """The keys of the chunks that any node has given the label; for an empty label, of those whose labels were lost.
+    For a salt: those of SGLang's pages that match on any node."""
     offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)] = 0
 
 
@@ -60,6 +59,10 @@ class LabelsQuery(Query, frozen=True, tag="labels"):
 
     keys: bytes
     added: bytes = b""
+    with_marks: bool = False
+    """The response is to include salt marks."""
+
+    added_fields: ClassVar = {"with_marks": AddedField(SALT_MARKS_LEVEL)}
 
 
 class LabelsAnswer(msgspec.Struct):

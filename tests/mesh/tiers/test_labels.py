@@ -193,7 +193,8 @@ def test_purge_command_tells_the_user_when_no_chunk_matches(agents, cli, flag):
     node = Node(agents)
     node.put(chain(0), label="acme")
     ran = cli("purge", flag, "acne", "--yes", "--agent", node.mesh.socket)
-    assert (ran.code, f"no cached chunk matches {flag} 'acne'" in ran.err) == (0, True)
+    selection = "that --salt" if flag == "--salt" else f"{flag} 'acne'"
+    assert (ran.code, f"no cached chunk matches {selection}" in ran.err) == (0, True)
 
 
 def test_dry_run_displaces_no_late_label_and_a_displaced_one_is_counted(agents, monkeypatch):

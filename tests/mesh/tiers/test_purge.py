@@ -17,6 +17,7 @@ from kvmesh.disk.volume import Volume
 from kvmesh.keys.namespace import salted, unsalted
 from kvmesh.protocol import queries
 from kvmesh.provenance import facts as provenance
+from kvmesh.purge import matching
 from kvmesh.purge import purger as node_purge
 from kvmesh.transport.errors import ProtocolError
 from tests.mesh.cli.fakes import Cli
@@ -266,5 +267,5 @@ def test_version_1_provenance_file_is_still_readable(agents: LocalAgents) -> Non
     agents.wait_for(lambda: bool(facts.late_labels))
     assert list(facts.late_labels["handbook"]) == chain(0, 2, space)
     for by, value in (("tenant", "acme"), ("salt", "u1"), ("model", "llama")):
-        assert node_purge._matches(facts, space.id_bytes, queries.PurgeQuery(by, value))
+        assert matching._matches(facts.origins[space.id_bytes], queries.PurgeQuery(by, value))
     assert list(facts.served) == [provenance.Served("chat", "llama", "w12")]
