@@ -340,8 +340,8 @@ class RouterSettings(NodeSettings):
     """The settings of a router."""
 
     map_entries: int = CONTROLLER_MAP_ENTRIES
-    port: int = ROUTER_PORT_DEFAULT
-    """The port for requests to engines. 0: any free port."""
+    port: int | Literal["off"] = ROUTER_PORT_DEFAULT
+    """The port for requests to engines. 0: any free port. "off": the router is only an endpoint picker."""
     backends: tuple[str, ...] = ()
     """Engines, ``NAME=URL`` each, with the name of their agent's node."""
     max_wait_s: float = inf
@@ -371,7 +371,8 @@ class RouterSettings(NodeSettings):
 
     def __post_init__(self) -> None:
         NodeSettings.__post_init__(self)
-        parse_port(str(self.port), flag="--port")
+        if parse_optional_port(str(self.port), flag="--port") == "off" and self.gateway_port is None:
+            raise SettingsError("--port off leaves the router without requests: give --gateway-port too")
         if not self.stall_timeout_s > 0:
             raise SettingsError(f"--stall-timeout {self.stall_timeout_s}: use a number of seconds above 0")
         if not self.max_wait_s > 0:
@@ -464,11 +465,14 @@ def parse_port(text: str, *, flag: str = "--mesh-port", zero: str = "any free on
 
 def parse_http_port(text: str | None) -> int | Literal["off"] | None:
     """The value of ``--http-port``; None if it was not given."""
-    if text is None:
-        return None
+    return None if text is None else parse_optional_port(text, flag="--http-port")
+
+
+def parse_optional_port(text: str, *, flag: str) -> int | Literal["off"]:
+    """A port, 0 or "off"."""
     if text == "off":
         return "off"
-    return parse_port(text, flag="--http-port", zero="any free one; off for none")
+    return parse_port(text, flag=flag, zero="any free one; off for none")
 
 
 def parse_transports(text: str) -> tuple[str, ...]:
@@ -542,3 +546,10 @@ def parse_address(text: str, *, flag: str, port: int = MESH_PORT_DEFAULT) -> tup
     if not match or not 0 < int(match[3]) <= 65535:
         raise SettingsError(f"{flag} {text!r} is not an address: write HOST:PORT, for example 127.0.0.1:{port}")
     return match[1] or match[2], int(match[3])
+
+
+def with_default_port(text: str, port: int) -> str:
+    """``HOST:PORT`` for a host name or IP address. Other text is returned unchanged."""
+    if ":" in text and _ip(text) is not None:
+        return f"[{text}]:{port}"
+    return f"{text}:{port}" if re.fullmatch(r"[^\[\]:/\s]+|\[.+\]", text) else text

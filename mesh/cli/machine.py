@@ -24,6 +24,7 @@ from kvmesh.settings import (
     parse_port,
     parse_size,
     socket_default,
+    with_default_port,
 )
 from kvmesh.transport.errors import KVMeshError, SettingsError
 
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 Peer = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", help="Check connectivity to the peer at this gossip address instead."),
+    typer.Option(metavar="HOST[:PORT]", help="Check connectivity to the peer at this gossip address instead."),
 ]
 Gpu = Annotated[bool, typer.Option("--gpu", help="Check the correctness and bandwidth of GPU copies instead.")]
 Answers = Annotated[
@@ -97,6 +98,7 @@ def doctor(
     if gpu:
         findings = _gpus()
     elif peer is not None:
+        peer = with_default_port(peer, GOSSIP_PORT_DEFAULT)
         findings = [*_probe(peer, node.key_file, node.label), *_speed(peer, agent_flags.socket)]
     elif controller is not None:
         findings = _cluster(controller, node.key_file)

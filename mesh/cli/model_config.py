@@ -112,6 +112,10 @@ def size_by_config(path: Path, kv_dtype: str) -> TokenSize:
     except (msgspec.ValidationError, ValueError, RecursionError) as error:
         raise SettingsError(f"--model {path} is not a model's config.json: {error}; {SET_SIZE}") from None
 
+    modelopt = path.with_name("hf_quant_config.json")
+    if kv_dtype == "auto" and whole.quantization_config is None and modelopt.exists():
+        whole = msgspec.structs.replace(whole, quantization_config=_modelopt_quantization(modelopt))
+
     size_bytes = _token_bytes(whole, kv_dtype)
     if size_bytes <= 0:
         raise SettingsError(f"--model {path} lacks num_hidden_layers, num_attention_heads or hidden_size: {SET_SIZE}")
@@ -120,6 +124,16 @@ def size_by_config(path: Path, kv_dtype: str) -> TokenSize:
     if model_type in KNOWN_TYPES:
         return TokenSize(size_bytes)
     return TokenSize(size_bytes, f"kvmesh does not know the cache of the model_type {model_type!r}")
+
+
+def _modelopt_quantization(path: Path) -> dict[str, Any]:
+    """Older ModelOpt checkpoints keep their quantization in a file of its own, which vLLM reads too."""
+    data = read_bytes(path, flag="--model")
+    try:
+        fields = msgspec.convert(json.loads(decode_text(data)), dict[str, Any])
+        return msgspec.convert(fields.get("quantization", fields), dict[str, Any])
+    except (msgspec.ValidationError, ValueError, RecursionError) as error:
+        raise SettingsError(f"--model: {path} cannot be read: {error}; give --kv-cache-dtype") from None
 
 
 def _token_bytes(whole: _Config, kv_dtype: str) -> int:

@@ -38,7 +38,11 @@ if TYPE_CHECKING:
 
 class Hit:
     """The result of `Mesh.get`: the cached prefix of a chain. Iterate over it or index it for read-only, zero-copy
-    views of its chunks. Use it in a `with` block, in one thread. `wanted` is the number of chunks requested."""
+    views of its chunks. Use it in a `with` block, in one thread. `wanted` is the number of chunks requested.
+
+    **Writing to a view crashes the process** with a segmentation fault, since torch has no read-only tensors. Change a
+    copy instead: `hit[0].clone().mul_(2)`.
+    """
 
     def __init__(
         self,
@@ -133,6 +137,8 @@ class Hit:
 
         Raises `CorruptChunkError` on a checksum mismatch, and `LeaseError` if the hit was released or has expired.
         """
+        if not hasattr(index, "__index__"):
+            raise TypeError(f"a hit takes the number of one chunk, not {index!r}: for several, use list(hit)[a:b]")
         if self._final is None:
             self._wait_for(index)
         if self._closed:

@@ -213,7 +213,9 @@ def _namespaces(
     """The namespaces, the largest first, each with its prefixes."""
     by_namespace = defaultdict(list)
     for prefix in prefixes:
-        by_namespace[prefix["namespace_id"]].append(_prefix(prefix, names, cluster))
+        row = _prefix(prefix, names, cluster)
+        if any(row["held"]):  # in a full cache, most prefixes that have had hits are gone
+            by_namespace[prefix["namespace_id"]].append(row)
 
     return [
         _space(space, names, served) | {"prefixes": by_namespace[space.namespace_id.hex()]}

@@ -73,3 +73,22 @@ def test_documented_vllm_commands_enable_prompt_tokens_details():
             assert "--enable-prompt-tokens-details" in command, path
     for name in ("compose.yaml", "engine-pod.yaml", "helm/templates/NOTES.txt"):
         assert "--enable-prompt-tokens-details" in (root / "deploy" / name).read_text()
+
+
+def test_older_modelopt_checkpoint_declares_its_fp8_cache_in_a_file_of_its_own(tmp_path):
+    llama = {"model_type": "llama", "num_hidden_layers": 80, "num_key_value_heads": 8, "head_dim": 128}
+    (tmp_path / "config.json").write_text(json.dumps(llama))
+    (tmp_path / "hf_quant_config.json").write_text('{"quantization": {"kv_cache_quant_algo": "FP8"}}')
+
+    assert [size_by_config(tmp_path, dtype)[0] for dtype in ("auto", "bfloat16")] == [163_840, 327_680]
+
+
+@pytest.mark.parametrize(
+    ("peer", "address"),
+    [("node2", "node2:7951"), ("node2:1", "node2:1"), ("::1", "[::1]:7951"), ("[::1]", "[::1]:7951")],
+)
+def test_peer_of_doctor_has_the_default_gossip_port(cli, monkeypatch, peer, address):
+    probed = []
+    monkeypatch.setattr("kvmesh.cli.machine._probe", lambda peer, *_: probed.append(peer) or [])
+    cli("doctor", "--peer", peer)
+    assert probed == [address]
