@@ -18,7 +18,7 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.node.host import TIMES, host_facts
 from kvmesh.protocol import queries
-from kvmesh.protocol.engine_report import LoadTerms
+from kvmesh.protocol.engine_report import REFUSAL, LoadTerms
 from kvmesh.routing.node_load import EngineStatus, NodeLoad
 from kvmesh.settings import is_loopback
 from kvmesh.transport.errors import KVMeshError
@@ -101,6 +101,8 @@ class Agents:
             return "has no known URL: pass it to that agent's --engine"
         if is_loopback(urlsplit(status.url).hostname or "") and member["meta"].get("boot") != self._boot_id:
             return "is a loopback URL of another host: give that agent's --engine an address that this host can reach"
+        if load.of(status.url).report.has_notice(REFUSAL):
+            return "shares nothing: kvmesh doctor says why"
         if status.model not in load.of(status.url).serves:
             return "shares nothing yet: wait until it has read its weights, and see its log"
         return ""

@@ -31,7 +31,7 @@ from kvmesh.cli.output import (
 from kvmesh.cli.problems import problem_lines, read_problems
 from kvmesh.cli.prompts import PromptFlags
 from kvmesh.protocol.responses.locate import PrefixHolder
-from kvmesh.protocol.responses.nodes import MemberRow, NodesResponse
+from kvmesh.protocol.responses.nodes import MemberRow, NodesResponse, state_text
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ NODE_COLUMNS: tuple[Column[MemberRow], ...] = (
 
 
 def _engines(node: MemberRow) -> str:
-    states = Counter(f"{engine['model']} {engine['state']}".strip() for engine in node.get("engines", ()))
+    states = Counter(f"{engine['model']} {state_text(engine)}".strip() for engine in node.get("engines", ()))
     return ", ".join(text if count == 1 else f"{count}x {text}" for text, count in states.items()) or NOTHING
 
 

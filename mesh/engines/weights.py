@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import os
 import re
 import threading
@@ -23,6 +22,7 @@ from typing import Any, BinaryIO, Generic, TypeVar
 import xxhash
 
 from kvmesh.engines.digest_cache import cached_digest
+from kvmesh.engines.notices import Notices
 from kvmesh.transport.errors import UnsupportedModelError
 
 T = TypeVar("T")
@@ -58,15 +58,13 @@ may cost cache hits, but never correctness."""
 class RevisionReader(Generic[T]):
     """Identifies an engine's weights in a background thread. Until that is done, `value` is None."""
 
-    def __init__(
-        self, read: T | Callable[[], T], unnamed: Callable[[str], T], log: logging.Logger, config: str
-    ) -> None:
+    def __init__(self, read: T | Callable[[], T], unnamed: Callable[[str], T], notices: Notices, config: str) -> None:
         """`read`: the value itself, or a function that reads it. A function runs in the background.
         `unnamed`: the fallback if reading fails: builds the value from a random revision that no other engine has.
         `config`: the name of the configuration in which a user can set a revision, for the warning message."""
         self.value: T | None = None
         self._unnamed = unnamed
-        self._log = log
+        self._notices = notices
         self._config = config
 
         if callable(read):
@@ -78,17 +76,16 @@ class RevisionReader(Generic[T]):
         began_s = time.monotonic()
         try:
             self.value = read()
-            self._log.info("kvmesh has read the weights in %.1f s", time.monotonic() - began_s)
+            self._notices.log.info("kvmesh has read the weights in %.1f s", time.monotonic() - began_s)
         except UnsupportedModelError as error:
-            self._log.warning("kvmesh does not share this engine's KV cache: %s", error)
+            self._notices.refuse(str(error))
         except Exception as error:  # noqa: BLE001 - the exception type depends on the model's source
             # Use a random revision: no other engine is known to have the same weights.
             self.value = self._unnamed(f"unknown {uuid.uuid4().hex}")
-            self._log.warning(
-                "kvmesh cannot identify the weights (%s), so it shares this engine's KV cache with no other engine: "
-                'set "revision" in %s, to the same value on all nodes',
-                error,
-                self._config,
+            self._notices.warn(
+                f"kvmesh cannot identify the weights ({error}), so it shares this engine's KV cache with no other "
+                "engine",
+                f'set "revision" in {self._config}, to the same value on all nodes',
             )
 
 

@@ -10,18 +10,24 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvmesh.problems.state import NO_STATS, ClusterState, PooledEngine, problem
+from kvmesh.protocol.engine_report import REFUSAL, START_S
+from kvmesh.protocol.queries.features import level_of
 from kvmesh.protocol.responses.nodes import EngineRow
 from kvmesh.protocol.responses.problems import Problem
 from kvmesh.routing.loads import is_loopback_url
+from kvmesh.routing.node_load import NO_LOAD
 from kvmesh.wording import counted, listed
 
-RESTART_S: Final = 600.0
-"""An engine that has shut down in order is only a warning for this long: a large model takes minutes to restart."""
 REFUSAL_REMEDIES: Final = {
     "version": "upgrade kvmesh in these engines",
     "user": "run the agent as the engine's user, or with --socket-group",
 }
 RESTART_REMEDY: Final = "see the engine's log, and restart it"
+DOWN_REMEDY: Final = f"{RESTART_REMEDY}. To stop one in order, send SIGTERM; vLLM needs a --shutdown-timeout for that"
+HEADLESS_REMEDY: Final = (
+    "spell --data-parallel-address or --dist-init-addr the same on all hosts of that server, and check the URL of its "
+    "first host"
+)
 URL_REMEDY: Final = (
     "set the agent's --engine, or the connector's engine_url, to a URL by which routers reach that engine"
 )
@@ -33,27 +39,40 @@ def _connectors(state: ClusterState) -> Iterator[Problem]:
             name = f"engine {engine['url'] or engine['model']}"
             if engine["state"] == "absent":
                 remedy = "start it with the connector and the agent's socket; if it has both, its log says why"
-                yield problem("engine_absent", [node], f"{name} has not connected to the agent", remedy)
+                is_late = (state.agents[node].get("up_s") or 0.0) >= START_S
+                yield problem("engine_absent", [node], f"{name} has not connected to the agent", remedy, alerts=is_late)
             elif engine["state"] == "stalled":
                 yield problem("engine_stalled", [node], f"{name} makes no progress", RESTART_REMEDY, "problem")
-            elif engine["state"] == "down":
-                is_recent = _may_be_restarting(state, node, engine)
-                yield problem(
-                    "engine_down", [node], f"{name} is down", RESTART_REMEDY, "warning" if is_recent else "problem"
-                )
+            elif engine["state"] == "down" and not _has_left(state, node, engine):
+                yield problem("engine_down", [node], f"{name} is down", DOWN_REMEDY, "problem")
 
 
-def _may_be_restarting(state: ClusterState, node: str, engine: EngineRow) -> bool:
-    return any(
-        process["url"] == engine["url"] and process["leaving"] and process["since_s"] < RESTART_S
-        for process in state.stats.get(node, NO_STATS).engines
-    )
+def _has_left(state: ClusterState, node: str, engine: EngineRow) -> bool:
+    """Whether an engine has exited in order. An agent up to 0.5.0 says so only in its statistics."""
+    if level_of(state.agents[node]["meta"]):
+        return engine.get("stopped", False)
+
+    processes = [process for process in state.stats.get(node, NO_STATS).engines if process["url"] == engine["url"]]
+    return bool(processes) and processes[-1]["leaving"]
+
+
+def _notices(state: ClusterState) -> Iterator[Problem]:
+    for node, load in state.loads.items():
+        for relayed, report in load.decoded_reports:
+            name = relayed.url if len(load.engines) > 1 and relayed.url else report.model
+            for notice in report.notices:
+                evidence = f"{name}: {notice.reason}" if name else notice.reason
+                if notice.kind == REFUSAL:
+                    yield problem("connector_refusal", [node], evidence, notice.remedy, "problem")
+                else:
+                    yield problem("connector_warning", [node], evidence, notice.remedy, alerts=False)
 
 
 def _refused_connectors(state: ClusterState) -> Iterator[Problem]:
     """The counts never fall, so they matter only while the node lacks an engine."""
     for node, stats in state.stats.items():
-        if {engine["state"] for engine in state.engines_of(node)} == {"up"}:
+        states = {engine["state"] for engine in state.engines_of(node)}
+        if states and states.isdisjoint(("absent", "down")):
             continue
 
         for reason, remedy in REFUSAL_REMEDIES.items():
@@ -75,7 +94,9 @@ def _ambiguous_engines(state: ClusterState) -> Iterator[Problem]:
             evidence = f"several engines count as the one at {listed(shared_urls)}, so only that one gets requests"
         else:
             continue
-        yield problem("engines_ambiguous", [node], evidence, "give each engine's connector its own engine_url")
+
+        remedy = "give each engine's connector its own engine_url; if each rank has a port, set engine_ports"
+        yield problem("engines_ambiguous", [node], evidence, remedy)
 
 
 def _unrouted_engines(state: ClusterState) -> Iterator[Problem]:
@@ -97,7 +118,12 @@ def _unrouted_engines(state: ClusterState) -> Iterator[Problem]:
 
             severity = state.severity_on(node, *routers)
             possible_urls = {url} if url else set(load.engines) - others
-            if not possible_urls:
+            if load.of(url).newest_report.is_headless:
+                evidence = (
+                    f"the headless ranks of {engine['model']} have no API server, so routers send them no requests"
+                )
+                yield problem("no_engine_url", [node], evidence, HEADLESS_REMEDY, severity)
+            elif not possible_urls:
                 evidence = f"the engine of {engine['model']} has no URL, so routers send it no requests"
                 yield problem("no_engine_url", [node], evidence, URL_REMEDY, severity)
             elif all(map(is_loopback_url, possible_urls)) and not _is_one_host(state, node, routers):
@@ -147,18 +173,36 @@ def _router_verdicts(state: ClusterState) -> Iterator[Problem]:
         if verdict == "down":
             severity = state.severity_on(node) if engine else "warning"
             remedy = "check that URL's host and port, the engine's --host, and the firewall"
-            yield problem("engine_unreachable", [node], f"{url} does not respond to {at_routers}", remedy, severity)
+            if engine and state.loads[node].of(url).newest_report.is_headless:
+                remedy = HEADLESS_REMEDY
+
+            evidence = f"{url} does not respond to {at_routers}"
+            may_be_starting = engine is not None and severity == "warning"
+            yield problem("engine_unreachable", [node], evidence, remedy, severity, alerts=not may_be_starting)
         elif verdict == "suspect":
             yield problem("engine_failing", [node], f"{url} fails the requests of {at_routers}", RESTART_REMEDY)
-        elif engine and pooled.base_models and set(pooled.base_models).isdisjoint(state.loads[node].of(url).serves):
+        elif engine and _serves_another(pooled, {engine["model"], *state.loads[node].of(url).serves}):
             evidence = f"the engine serves {engine['model']}, but {url} serves {listed(pooled.base_models)}"
             yield problem("wrong_engine_url", [node], evidence, URL_REMEDY)
+
+
+def _serves_another(pooled: PooledEngine, reported_names: set[str]) -> bool:
+    return bool(pooled.base_models) and any(reported_names) and reported_names.isdisjoint(pooled.base_models)
+
+
+def _failing_adapters(state: ClusterState) -> Iterator[Problem]:
+    for pool in state.routers.values():
+        for pooled in pool.engines:
+            if pooled.failing_adapters and pooled.state == "up":
+                evidence = f"{pooled.url} fails the requests for the LoRA adapter {listed(pooled.failing_adapters)}"
+                remedy = "see the engine's log; load the adapter again, or unload it"
+                yield problem("engine_failing", [pooled.node], evidence, remedy)
 
 
 def _is_explained(state: ClusterState, node: str, url: str) -> bool:
     """Whether an engine that is not known to run has left with its node, or its agent reports what is wrong."""
     has_gone = node in state.members and node not in state.agents
-    return has_gone or any(engine["url"] == url for engine in state.engines_of(node))
+    return has_gone or any(engine.url == url for engine in state.loads.get(node, NO_LOAD).statuses)
 
 
 def _routers(state: ClusterState) -> Iterator[Problem]:
@@ -175,5 +219,6 @@ def _routers(state: ClusterState) -> Iterator[Problem]:
 
 
 RULES: Final = (
-    _connectors, _refused_connectors, _ambiguous_engines, _unrouted_engines, _shared_urls, _router_verdicts, _routers,
+    _connectors, _notices, _refused_connectors, _ambiguous_engines, _unrouted_engines, _shared_urls, _router_verdicts,
+    _failing_adapters, _routers,
 )  # fmt: skip

@@ -32,8 +32,10 @@ def _merged(problems: Iterable[Problem]) -> list[Problem]:
     merged: dict[tuple[str, ...], Problem] = {}
     for problem in problems:
         problem["evidence"] = problem["evidence"][:EVIDENCE_CHARS_MAX]
+        problem["remedy"] = problem["remedy"][:EVIDENCE_CHARS_MAX]
         key = problem["cause"], problem["severity"], problem["evidence"], problem["remedy"]
         first = merged.setdefault(key, problem)
+        first["alerts"] |= problem["alerts"]
         first["nodes"] = sorted({*first["nodes"], *problem["nodes"]})
     return sorted(merged.values(), key=lambda problem: (problem["nodes"], problem["evidence"]))
 
@@ -46,6 +48,7 @@ def _shortened(problems: list[Problem], own_name: str) -> list[Problem]:
 
     summary = rest[0].copy()
     summary["nodes"] = sorted({node for problem in rest for node in problem["nodes"]})
+    summary["alerts"] = any(problem["alerts"] for problem in rest)
     summary["evidence"] = f"{len(rest):,} more of this kind, which kvmesh doctor lists on those nodes"
 
     summarized = set(map(id, rest))

@@ -106,7 +106,7 @@ def _unreachable_nodes(state: ClusterState) -> Iterator[Problem]:
     for name, member in state.members.items():
         if name in callers and member["state"] == "alive":
             evidence = f"alive, but its mesh port {member['address']} does not respond to {listed(callers[name])}"
-            remedy = "open that port for TCP, and check the node's --advertise and its CPU load"
+            remedy = "open that port for TCP, and check the node's --advertise, its CPU load, and the MTU of the path"
             yield problem("node_unreachable", [name], evidence, remedy)
 
 

@@ -44,7 +44,7 @@ def _small_memory(state: ClusterState) -> Iterator[Problem]:
                 f"({size_text(memory_bytes)}), so the agent evicts conversations before they do"
             )
             remedy = f"start the agent with --memory {math.ceil(MEMORY_FACTOR * cache_bytes / GIB)}GiB or more"
-            yield problem("memory_small", [node], evidence, remedy)
+            yield problem("memory_small", [node], evidence, remedy, alerts=False)
 
 
 def _evictions(state: ClusterState) -> Iterator[Problem]:
@@ -56,7 +56,7 @@ def _evictions(state: ClusterState) -> Iterator[Problem]:
     if all_tokens >= lost_tokens >= max(EVICTED_TOKENS_MIN, EVICTED_SHARE_MAX * all_tokens):
         evidence = f"{lost_tokens / all_tokens:.0%} of the cluster's recent prompt tokens were lost to eviction"
         remedy = "add --memory or a --disk; kvmesh router --trace and kvmesh replay tell how much"
-        yield problem("evictions", [node for node, tokens in evicted.items() if tokens], evidence, remedy)
+        yield problem("evictions", [node for node, tokens in evicted.items() if tokens], evidence, remedy, alerts=False)
 
 
 def _idle_disks(state: ClusterState) -> Iterator[Problem]:
@@ -67,7 +67,7 @@ def _idle_disks(state: ClusterState) -> Iterator[Problem]:
 
             wear = f"{size_text(idle['bytes_a_day'])} a day, {idle['writes_a_day']:,.1f} times the disks' size"
             remedy = f"--disk-write all keeps them, but would write {wear}; most drives are rated for once a day"
-            yield problem("disk_idle", [node], evidence, remedy)
+            yield problem("disk_idle", [node], evidence, remedy, alerts=False)
 
 
 def _disks(state: ClusterState) -> Iterator[Problem]:
@@ -90,8 +90,9 @@ def disk_problem(node: str, disk: ReportedDisk) -> Problem | None:
         return problem("disk_fault", [node], f"{disk.path}: read-only after an error", "check the agent's log")
 
     if disk.writes_a_day > DISK_WRITES_A_DAY_MAX:
-        remedy = "most drives are rated for 1 per day: use --disk-write asked, or a larger SIZE"
-        return problem("disk_wear", [node], f"{disk.path}: {disk.writes_a_day:.2g} drive writes per day", remedy)
+        remedy = "most drives are rated for 1 per day: check this one's rating, add disks, or drop --disk-write all"
+        evidence = f"{disk.path}: {disk.writes_a_day:.2g} drive writes per day"
+        return problem("disk_wear", [node], evidence, remedy, alerts=False)
     return None
 
 
@@ -153,7 +154,7 @@ def _gpu_copies(state: ClusterState) -> Iterator[Problem]:
                 "the rest are slower"
             )
             remedy = "lower --gpu-memory-utilization to the value in the engine's log, or the agent's --memory"
-            yield problem("gpu_copies_slow", [node], evidence, remedy)
+            yield problem("gpu_copies_slow", [node], evidence, remedy, alerts=False)
 
 
 RULES: Final = (_small_memory, _evictions, _idle_disks, _disks, _full_indexes, _rdma, _gpu_copies)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections import defaultdict
+import math
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
@@ -13,6 +14,7 @@ from kvmesh.keys.differences import differences
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.problems.state import NO_STATS, ClusterState, problem
+from kvmesh.protocol.engine_report import PRIVATE, REFUSAL, START_S
 from kvmesh.protocol.responses.problems import Problem
 from kvmesh.routing.node_load import NodeLoad, common_slowdown
 from kvmesh.transport.errors import NamespaceError
@@ -21,6 +23,7 @@ from kvmesh.wording import counted, listed
 LONG_PROMPT_TOKENS: Final = 131_072
 """A link is judged by a prompt of this length, since later tokens take longer to prefill."""
 UNSAVED_REQUESTS_MIN: Final = 8
+NAMED_REQUESTS_MIN: Final = 8
 UNSAVED_CHUNKS_MIN: Final = 16
 SPACES_KEPT_MAX: Final = 1024
 _GBIT_BYTES: Final = 1e9 / 8
@@ -32,6 +35,8 @@ class _Replica(NamedTuple):
     node: str
     space: Namespace
     load: NodeLoad
+    url: str
+    """Empty if the node has one engine."""
 
     @property
     def spaces(self) -> NamespaceSet:
@@ -43,11 +48,15 @@ def _replicas(state: ClusterState) -> list[tuple[str, list[_Replica]]]:
     groups: defaultdict[tuple[str, str], list[_Replica]] = defaultdict(list)
     for node, load in sorted(state.loads.items()):
         running = {load.serves.get(engine.model) for engine in load.statuses if engine.state == "up"}
-        for engine in load.by_engine.values() or [load]:
+        for url, engine in load.by_engine.items() or [("", load)]:
+            reports = [report for relayed, report in load.decoded_reports if url in ("", relayed.url)]
+            if any(report.has_notice(PRIVATE) or report.has_notice(REFUSAL) for report in reports):
+                continue  # its connector says why it does not share
+
             for name, text in engine.serves.items():
                 is_running = engine is not load or text in running
                 if is_running and " lora " not in text and (space := _parsed(text)):
-                    groups[name, space.tenant].append(_Replica(node, space, engine))
+                    groups[name, space.tenant].append(_Replica(node, space, engine, url))
 
     distinct: dict[object, tuple[str, list[_Replica]]] = {}
     for (name, _), replicas in groups.items():
@@ -77,8 +86,45 @@ def _differing_engines(state: ClusterState) -> Iterator[Problem]:
                     others = listed({replica.node for replica in usual})
                     evidence = f"{name} shares no KV cache with its engines on {others}: {'; '.join(fields)}"
                     remedy = "run the engines of one model with the same weights, release and settings"
-                    yield problem("engines_differ", {replica.node for replica in variant}, evidence, remedy)
+                    nodes = {replica.node for replica in variant}
+                    yield problem(
+                        "engines_differ", nodes, evidence, remedy, alerts=not _rolls_out(state, variant, usual)
+                    )
                     break
+
+
+def _rolls_out(state: ClusterState, some: list[_Replica], others: list[_Replica]) -> bool:
+    """Whether all engines of one group have started after those of the other, and one of them recently."""
+    newer, older = sorted(sorted(_age_s(state, replica) for replica in group) for group in (some, others))
+    return newer[-1] <= older[0] and newer[0] < START_S
+
+
+def _age_s(state: ClusterState, replica: _Replica) -> float:
+    processes = state.stats.get(replica.node, NO_STATS).engines
+    ages_s = (process["since_s"] for process in processes if replica.url in ("", process["url"]))
+    return min(ages_s, default=math.inf)
+
+
+def _differing_names(state: ClusterState) -> Iterator[Problem]:
+    """Separate names for the same weights may be intended, so they count only if one of them is never requested."""
+    requests: Counter[str] = Counter()
+    for pool in state.routers.values():
+        for pooled in pool.engines:
+            requests.update(dict.fromkeys(pooled.base_models, pooled.statuses.get("200", 0)))
+
+    by_weights: defaultdict[tuple[str, str, str], dict[str, set[str]]] = defaultdict(dict)
+    for name, replicas in _replicas(state):
+        for replica in replicas:
+            space = replica.space
+            by_weights[space.model, space.revision, space.tenant].setdefault(name, set()).add(replica.node)
+
+    for nodes_by_name in by_weights.values():
+        usual = max(nodes_by_name, key=requests.__getitem__)
+        for name, nodes in nodes_by_name.items():
+            if requests.get(name) == 0 and requests[usual] >= NAMED_REQUESTS_MIN:
+                evidence = f"{name} gets no requests, while the same weights get {requests[usual]:,} as {usual}"
+                remedy = "if they are replicas, give them the same --served-model-name"
+                yield problem("names_differ", nodes, evidence, remedy, alerts=False)
 
 
 def _differences(replica: _Replica, usual: _Replica) -> list[str]:
@@ -147,4 +193,4 @@ def _only_producers(state: ClusterState) -> Iterator[Problem]:
             yield problem("nothing_loaded", {replica.node for replica in replicas}, evidence, "set kv_role to kv_both")
 
 
-RULES: Final = (_differing_engines, _slow_links, _unsaved, _only_producers)
+RULES: Final = (_differing_engines, _differing_names, _slow_links, _unsaved, _only_producers)

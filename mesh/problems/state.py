@@ -87,6 +87,8 @@ class PooledEngine(msgspec.Struct, frozen=True):
     name: str = ""
     why: str = ""
     base_models: tuple[str, ...] = ()
+    failing_adapters: tuple[str, ...] = ()
+    statuses: dict[str, int] = {}
 
 
 class RouterPool(msgspec.Struct, frozen=True):
@@ -156,6 +158,21 @@ class ClusterState:
         return "problem" if min(ages_s, default=0.0) >= SETTLED_S else "warning"
 
 
-def problem(cause: Cause, nodes: Iterable[str], evidence: str, remedy: str, severity: Severity = "warning") -> Problem:
+def problem(
+    cause: Cause,
+    nodes: Iterable[str],
+    evidence: str,
+    remedy: str,
+    severity: Severity = "warning",
+    *,
+    alerts: bool = True,
+) -> Problem:
     """One result of a rule. `evidence` is shown after the names of `nodes`."""
-    return {"cause": cause, "severity": severity, "nodes": sorted(nodes), "evidence": evidence, "remedy": remedy}
+    return {
+        "cause": cause,
+        "severity": severity,
+        "nodes": sorted(nodes),
+        "evidence": evidence,
+        "remedy": remedy,
+        "alerts": alerts,
+    }

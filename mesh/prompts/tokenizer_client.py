@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
 import aiohttp
 
+from kvmesh.loop_lag import timeout_without_lag
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan, is_missing_route
 from kvmesh.prompts.vllm_release import VERSION, Release, release_in
 
@@ -40,7 +42,8 @@ class TokenizerClient:
     async def tokens(self, engine: str, plan: TokenPlan, headers: Mapping[str, str]) -> PromptTokens | None:
         """The tokens of a prompt, or None if the engine has no endpoint for that. Raises one of `NO_TOKENS`."""
         if plan.depends_on_release:
-            release = await self._release(engine, headers, self._timeout(plan.size_bytes))
+            async with self._timeout(plan.size_bytes):
+                release = await self._release(engine, headers)
             plan = plan.for_release(release)
 
         given = plan.given_tokens()
@@ -64,11 +67,11 @@ class TokenizerClient:
                 refusal = None  # break the cycle via the traceback, which would keep the request body alive
         return None
 
-    def _timeout(self, size_bytes: int) -> aiohttp.ClientTimeout:
-        return aiohttp.ClientTimeout(total=min(self._timeout_s + size_bytes / BYTES_PER_S_MIN, TIMEOUT_S_MAX))
+    def _timeout(self, size_bytes: int) -> AbstractAsyncContextManager[None]:
+        return timeout_without_lag(min(self._timeout_s + size_bytes / BYTES_PER_S_MIN, TIMEOUT_S_MAX))
 
-    async def _release(self, engine: str, headers: Mapping[str, str], timeout: aiohttp.ClientTimeout) -> Release:
-        async with self._session.get(engine + VERSION, headers=headers, timeout=timeout, **self._options) as response:
+    async def _release(self, engine: str, headers: Mapping[str, str]) -> Release:
+        async with self._session.get(engine + VERSION, headers=headers, **self._options) as response:
             return release_in(await response.read())
 
     async def _post(self, url: str, body: bytes, headers: Mapping[str, str]) -> bytes | None:
@@ -80,7 +83,7 @@ class TokenizerClient:
 
         headers = {**headers, "Content-Type": "application/json"}
         timeout = self._timeout(len(body))
-        async with self._session.post(url, data=body, headers=headers, timeout=timeout, **self._options) as response:
+        async with timeout, self._session.post(url, data=body, headers=headers, **self._options) as response:
             data = await response.read()
             if is_missing_route(response.status, data):
                 if len(self._missing_routes) >= MISSING_ROUTES_MAX:

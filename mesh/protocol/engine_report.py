@@ -6,7 +6,7 @@ router code that reads it, and works through older agents. Every field has a def
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -15,7 +15,15 @@ WELL_MEASURED_TOKENS: Final = 2048
 """A prefill throughput measured over fewer tokens is dominated by per-step overhead, so it is trusted less."""
 RATE_FRESH_S: Final = 30.0
 """A measured prefill throughput has full weight for this long; the weight then falls to zero at twice this age."""
+STALL_S: Final = 30.0
+"""An engine has stalled if it has work, and takes no step for this long."""
+START_S: Final = 1800.0
+"""How long an engine may take to download and load a large model, and to compile its kernels."""
+REFUSAL: Final = "refusal"
+PRIVATE: Final = "private"
 
+ReportedState = Literal["stalled", "leaving", "starting", "asleep", "up"]
+"""An engine's state by its own report. A server has the first of these that one of its ranks has."""
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 
@@ -36,6 +44,15 @@ class LoadTerms(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether vLLM can take its heads from the chunks of other tensor-parallel sizes."""
     hosts: tuple[tuple[str, Annotated[int, msgspec.Meta(ge=1, le=1024)]], ...] = ()
     """If it spans hosts: the agent and the number of workers of each, in the order of their ranks."""
+
+
+class Notice(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A connector's warning, in its own words."""
+
+    reason: str
+    remedy: str
+    kind: str = ""
+    """`REFUSAL`: the connector shares nothing. `PRIVATE`: since a weight update or reset, it shares with no other."""
 
 
 class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -91,6 +108,25 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     cache_bytes: Count = 0
     """The memory that the agent would need for the contents of this engine's own cache on its host."""
     load_terms: LoadTerms | None = None
+    model: str = ""
+    """The served name of the base model. It is known before the engine has a namespace, and without one."""
+    is_starting: bool = False
+    """The engine's API server may not listen yet."""
+    notices: tuple[Notice, ...] = ()
+
+    def state(self, age_s: float = 0.0) -> ReportedState:
+        """The engine's state, if it has sent nothing for `age_s` after this report."""
+        if self.is_starting and age_s < START_S:
+            return "starting"
+        if self.since_step_s is not None and age_s + (0.0 if self.is_paused else self.since_step_s) >= STALL_S:
+            return "stalled"
+        if self.is_leaving:
+            return "leaving"
+        return "asleep" if self.is_paused else "up"
+
+    def has_notice(self, kind: str) -> bool:
+        """Whether the connector has a notice of this kind."""
+        return any(notice.kind == kind for notice in self.notices)
 
     @property
     def rate_weight(self) -> float:

@@ -13,6 +13,7 @@ import aiohttp
 from aiohttp import hdrs
 from yarl import URL
 
+from kvmesh.loop_lag import timeout_without_lag
 from kvmesh.node.addresses import join_host_port
 from kvmesh.router.headers import LINE_BYTES_MAX, VIA
 
@@ -26,14 +27,21 @@ HOST_GONE_S: Final = 18
 """TCP gives up on a host that has been unresponsive for this long. So does a request that cannot connect to it."""
 
 
+class _Connector(aiohttp.TCPConnector):
+    async def _wrap_create_connection(self, *args: Any, **kwargs: Any) -> Any:
+        """The step that aiohttp's own ``sock_connect`` would limit."""
+        async with timeout_without_lag(CONNECT_TIMEOUT_S):
+            return await super()._wrap_create_connection(*args, **kwargs)
+
+
 def open_session(*, keep: bool = True) -> aiohttp.ClientSession:
     """An HTTP client session for requests to engines. It adds only a ``Via`` header, and stores no cookies.
 
     `keep`: reuse connections. That is faster, but an engine may close one just as the next request is sent."""
     reuse: dict[str, Any] = {"keepalive_timeout": IDLE_S} if keep else {"force_close": True}
     return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0, socket_factory=_open_socket, **reuse),
-        timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
+        connector=_Connector(limit=0, socket_factory=_open_socket, **reuse),
+        timeout=aiohttp.ClientTimeout(total=None),
         cookie_jar=aiohttp.DummyCookieJar(),
         headers={hdrs.VIA: VIA},
         skip_auto_headers=(hdrs.ACCEPT, hdrs.ACCEPT_ENCODING, hdrs.USER_AGENT, hdrs.CONTENT_TYPE),
@@ -75,6 +83,6 @@ async def address_of(url: URL) -> str:
         return join_host_port(str(ip_address(url.host or "")), url.port or 0)
 
     resolving = asyncio.get_running_loop().getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
-    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+    async with timeout_without_lag(CONNECT_TIMEOUT_S):
         first = min(await resolving)  # prefer IPv4 over IPv6
     return join_host_port(*first[4][:2])

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Self
 
+from kvmesh.router.connections import IDLE_S
 from kvmesh.router.engine_state import EngineState, Verdict
 from kvmesh.router.response_reader import ResponseReader
 from kvmesh.routing.account import EngineAccount, SentRequest
@@ -57,6 +58,8 @@ class Engine:
     """The router can learn chunk keys from this engine: it accepts request tags, and its agent responds."""
     is_backend: bool = False
     """``--backend`` names the engine, and no agent reports for it."""
+    shares_nothing: bool = False
+    """Its connector has refused to share, so the engine gets requests by load, and no part in a handover."""
     is_new: bool = True
     """The engine has not listed its models since it was discovered or was last down."""
     watchers: set[Callable[[Verdict], None]] = field(default_factory=set)
@@ -198,7 +201,9 @@ class Attempt:
         """If the attempt failed before any output, count that as an engine failure. Such errors are not counted by
         default, since the request itself may be at fault."""
         has_restarted = self.engine.state.started_at > self._work.sent_at
-        if self.fault and not self.has_output and self._is_inference and not has_restarted:
+        # A router that is late sends on idle connections that the engine has closed meanwhile.
+        was_late = self.response is None and self.engine.state.lagged_at > self._work.sent_at - IDLE_S
+        if self.fault and not self.has_output and self._is_inference and not (has_restarted or was_late):
             self._fail()
 
     def __enter__(self) -> Self:
@@ -213,7 +218,7 @@ class Attempt:
 
         is_abandoned = not self.broken and (self.response is None or not self.response.is_decided)
         state.ended(self._work.sent_at, now, is_stream=self._is_stream, is_abandoned=is_abandoned)
-        if self.fault:
+        if self.fault and not self._model:
             state.doubts += 1
         if self.has_output and self.fault:
             self._fail()

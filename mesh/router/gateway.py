@@ -145,7 +145,6 @@ class EndpointPicker:
             request = request._replace(is_inference=True)
         exchange.model = request.model[:LOGGED_CHARS_MAX]
         exchange.is_stream = request.is_stream
-        exchange.record.model = exchange.model
         exchange.record.is_inference = request.is_inference
 
         excluded = [engine for engine in self._proxy.engines.all() if not _is_ready(engine, exchange.subset)]

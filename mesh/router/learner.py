@@ -139,7 +139,7 @@ class KeyLearner:
 
         Returns the task that fetches them; None if the engine reports none.
         """
-        if blind_cause and not engine.is_backend:
+        if blind_cause and not (engine.is_backend or engine.shares_nothing):
             self._check.count("blind", blind_cause)
 
         if engine.tag_header and len(self._tasks) < LEARNING_MAX:
@@ -148,7 +148,7 @@ class KeyLearner:
             task.add_done_callback(report_error)
             return task
 
-        if not blind_cause and not engine.is_backend:
+        if not blind_cause and not (engine.is_backend or engine.shares_nothing):
             self._check.count("unreported", self._why_unreported(engine))
         if analysis is not None:
             analysis.finish()

@@ -22,15 +22,17 @@ import msgspec
 from yarl import URL
 
 from kvmesh.limits import STALL_TIMEOUT_S_DEFAULT
+from kvmesh.loop_lag import LoopLag, timeout_without_lag
+from kvmesh.protocol.engine_report import REFUSAL
 from kvmesh.router.connections import CONNECT_TIMEOUT_S, UNREACHABLE, address_of, is_cut_off, is_own_fault
 from kvmesh.router.engine import Engine
 from kvmesh.router.engine_state import STATES, EngineState, State
+from kvmesh.router.known_models import KnownModels
 from kvmesh.router.refusal import error_text
 from kvmesh.router.request_size import count_in
 from kvmesh.router.response_reader import FAILED
 from kvmesh.router.tagging import TAG_HEADERS
 from kvmesh.routing import parameters
-from kvmesh.routing.engine_loads import SERVED_KEPT_S
 from kvmesh.routing.node_load import NO_LOAD, NO_REPORT, NodeLoad
 from kvmesh.routing.sleep import SLEEP_FRESH_S, SleepProbe
 from kvmesh.transport.throttle import ThrottledLog
@@ -38,13 +40,13 @@ from kvmesh.transport.throttle import ThrottledLog
 CHECK_INTERVAL_S: Final = 5.0
 CHECK_INTERVAL_MIN_S: Final = 0.2
 """The shortest time between two checks, even if many requests fail."""
-MODELS_TIMEOUT: Final = aiohttp.ClientTimeout(total=2 * CONNECT_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
+MODELS_TIMEOUT_S: Final = 2 * CONNECT_TIMEOUT_S
 CHECKS_AT_ONCE: Final = 4
 CHECKS_PAUSE_S: Final = 0.01
 """The pause after each `CHECKS_AT_ONCE` checks have started: 512 engines take 1.3 s."""
 MODELS_KEPT_MAX: Final = 64
 """In a large fleet, the most models whose lists of eligible engines are cached between two load reports."""
-LOST_MODELS_MAX: Final = 1024
+SHORT_OF_CPU: Final = "the router is short of CPU, which delays all requests: give it a whole core, or add a router"
 KEY_HEADERS: Final = ("authorization", "x-api-key")
 
 log = logging.getLogger(__name__)
@@ -87,10 +89,11 @@ class EnginePool:
         self.changes: Counter[str] = Counter(dict.fromkeys(STATES, 0))
         """How often an engine has entered each state."""
 
+        self.lag = LoopLag(self._discount_lag)
+
         self._backends = dict.fromkeys(backends)
         self._known = {(node, url, 0): self._new(node, url, 0) for node, url in self._backends}
-        self._lost_models: dict[str, float] = {}
-        """The models of engines that were removed from the pool, each with the time until which it counts as known."""
+        self.models = KnownModels(self._known.values(), lambda: self.loads.values())
 
         self._must_check = asyncio.Event()
         self._by_url = _by_url(self._known.values())
@@ -111,6 +114,7 @@ class EnginePool:
         An engine can serve without its agent. So it stays in the pool until its state is "forgotten", even if its agent
         is gone, has restarted or rejects it.
         """
+        self.lag.check()
         self.loads = loads
         now = time.monotonic()
         listed = [*self._backends, *((node, url) for node, load in loads.items() for url in load.engines)]
@@ -125,6 +129,12 @@ class EnginePool:
         self._by_url = _by_url(self._known.values())
         self._eligible.clear()
         self._warn_of_unassigned_engines()
+
+    def _discount_lag(self, lag_s: float) -> None:
+        for engine in self._known.values():
+            engine.state.lagged(lag_s, time.monotonic())
+        if self.lag.is_lasting:
+            self._warnings.warn(SHORT_OF_CPU)
 
     def _warn_of_unassigned_engines(self) -> None:
         nodes = {node for node, load in self.loads.items() if load.has_unassigned_engines}
@@ -168,6 +178,7 @@ class EnginePool:
         if load is not None or not engine.is_up:
             engine.tag_header = report.tag_header if report and report.tag_header in TAG_HEADERS else ""
         engine.reports_keys = bool(engine.tag_header) and load is not None
+        engine.shares_nothing = report is not None and report.has_notice(REFUSAL)
         engine.is_backend = load is None and (engine.node, engine.url) in self._backends
 
         engine.state.polled(report, now, is_listed=is_listed, has_agent=load is not None)
@@ -175,17 +186,24 @@ class EnginePool:
 
     def _remove(self, key: tuple[str, str, int], lost_models: Iterable[str], now: float) -> None:
         self._suspects.discard(self._known.pop(key))
-        lost = self._lost_models | dict.fromkeys(lost_models, now + SERVED_KEPT_S)
-        self._lost_models = dict(list(lost.items())[-LOST_MODELS_MAX:])
+        self.models.lose(lost_models, now)
 
     def _new(self, node: str, url: str, rank: int) -> Engine:
-        def on_change(state: State, why: str) -> None:
-            self.changes[state] += 1
+        def update_suspects() -> None:
             self._eligible.clear()
-            if state == "suspect":
+            if engine.state.name == "suspect" or (engine.state.name == "up" and engine.state.failing_adapters):
                 self._suspects = self._suspects | {engine}
             else:
                 self._suspects = self._suspects - {engine}
+
+        def on_adapters(failing: list[str]) -> None:
+            update_suspects()
+            if failing:
+                log.warning("%s on %s fails the requests for the LoRA adapters %.200r", engine.name, node, failing)
+
+        def on_change(state: State, why: str) -> None:
+            self.changes[state] += 1
+            update_suspects()
             if state == "down":
                 engine.is_new = True
                 engine.account.gpu.clear()
@@ -193,7 +211,8 @@ class EnginePool:
             level = logging.WARNING if state in ("suspect", "down") else logging.INFO
             log.log(level, "%s on %s is %s: %s", engine.name, node, state, why)
 
-        engine = Engine(node, url, rank, state=EngineState(on_change), is_backend=(node, url) in self._backends)
+        health = EngineState(on_change, on_adapters)
+        engine = Engine(node, url, rank, state=health, is_backend=(node, url) in self._backends)
         return engine
 
     def load_of(self, engine: Engine) -> NodeLoad | None:
@@ -217,20 +236,6 @@ class EnginePool:
         """The engines with the URL of `server`."""
         return self._by_url.get(server.url, [])
 
-    def unavailable_models(self) -> set[str]:
-        """The models that this router or an agent has seen, and that no live engine serves."""
-        now = time.monotonic()
-        engines = self.all()
-        known = {name for name, until in self._lost_models.items() if until > now}
-        known.update(name for engine in engines for name in engine.models)
-        # An engine keeps reporting an adapter that was unloaded.
-        known.update(
-            name for load in self.loads.values() for name, space in load.serves.items() if " lora " not in space
-        )
-
-        live = [engine for engine in engines if engine.is_up and engine.state.name != "leaving"]
-        return {name for name in known if not any(engine.may_have(name) for engine in live)}
-
     def eligible(self, model: str, excluded: Collection[Engine] = (), *, may_probe: bool = True) -> list[Engine]:
         """The engines that could take a request for `model`.
 
@@ -243,7 +248,7 @@ class EnginePool:
         The returned list may be cached, so do not mutate it.
         """
         now = time.monotonic() if may_probe else -inf
-        is_probe_due = any(engine.state.admits(engine.known_name(model), now) for engine in self._suspects)
+        is_probe_due = any(engine.state.wants_probe(engine.known_name(model), now) for engine in self._suspects)
         if len(self._known) <= parameters.DEFAULT.compared_engines_max or is_probe_due:
             return self._find_eligible(model, excluded, now)
 
@@ -279,7 +284,7 @@ class EnginePool:
 
         serving = [engine for engine in engines if model in engine.models]
         serving = serving or [engine for engine in engines if not engine.models and engine.is_up]
-        if serving or model in self.unavailable_models():
+        if serving or model in self.models.unavailable():
             return serving
         return engines
 
@@ -291,7 +296,7 @@ class EnginePool:
             engine
             for engine in self.all()
             if engine.state.admits(engine.known_name(model), now) and self.has_working_agent(engine)
-            if engine.may_have(model) and engine not in excluded
+            if engine.may_have(model) and engine not in excluded and not engine.shares_nothing
         ]
 
         roles = {"decode": ("prefill", "both"), "both": ("prefill",)}.get(decoder.role, ())
@@ -391,7 +396,10 @@ class EnginePool:
         is_gone = is_silent = False
         try:
             address = await address_of(URL(server.url))
-            async with self.session.get(f"{server.url}/v1/models", timeout=MODELS_TIMEOUT, headers=key) as answer:
+            async with (
+                timeout_without_lag(MODELS_TIMEOUT_S),
+                self.session.get(f"{server.url}/v1/models", headers=key) as answer,
+            ):
                 cards = _models(await answer.read())
                 status = answer.status
             fault = f"status {status}" if status in FAILED else ""
@@ -436,12 +444,14 @@ class EnginePool:
         models = {card.id for card in cards}
         if models != engine.models:
             self._eligible.clear()
+            self.models.unload(set(engine.models) - models)
             if any(other.is_checked and not (other.models or other.wants_key) for other in self._known.values()):
                 self.check_soon()  # `_must_list_models` may now hold for it
 
         engine.models = models
         engine.base_models = {card.id for card in cards if card.parent is None}
         engine.is_new = False
+        engine.state.listed(models, time.monotonic())
 
         context_tokens = max((count_in(card.max_model_len) for card in cards), default=0)
         if context_tokens != engine.context_tokens:

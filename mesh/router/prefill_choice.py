@@ -71,6 +71,9 @@ class PrefillChooser:
         own_prefill_s: float,
     ) -> Prefill | NoPrefill:
         """Choose the prefill engine for `decoder`, whose own prefill would take `own_prefill_s`."""
+        if decoder.shares_nothing:
+            return NoPrefill("the engine's connector shares nothing")
+
         pool = self._engines
         engines = pool.prefillers(model, decoder, excluded)
         if not engines:

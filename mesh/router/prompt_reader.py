@@ -181,6 +181,8 @@ class PromptReader:
 
         await self._engines.read_models(key_headers, head.model or "")
         request = _with_head(request, head)
+        if self._engines.models.is_alias(request.model):
+            request = request._replace(model="", alias=request.model)
         if request.response_id:
             return request._replace(fallback="stored_response")
 

@@ -43,7 +43,7 @@ _REMEDIES: Final = {
     "no_url": "the engines of a host cannot be told apart; set engine_url in each connector's settings",
     "no_report": "check that their agents are up, and that no proxy before the engines removes the session header",
     "no_agent": "no engine's agent responds; see `kvmesh nodes`",
-    "no_namespace": "no engine reports their model; check that the engines run with the connector",
+    "no_namespace": "no engine reports their model; check its name, and that the engines' connectors share",
     "no_tokenizer": "the engines have no /tokenize, or a proxy in front of them hides it",
     "tokenizer_error": "the engines serve them, but refuse to tokenize them; --log-level debug shows the status",
     "tokenizer_timeout": "the engines tokenize too slowly; set VLLM_USE_FASTOKENS=1, or raise --api-server-count",

@@ -23,6 +23,7 @@ import aiohttp
 import msgspec
 from aiohttp import hdrs, web
 
+from kvmesh.loop_lag import timeout_without_lag
 from kvmesh.prompts.body import PATHS
 from kvmesh.protocol.responses.stats import RouterStats
 from kvmesh.router import stored_responses
@@ -37,7 +38,7 @@ from kvmesh.router.forwarding import BegunResponse, pass_on, send, until_decided
 from kvmesh.router.headers import VIA, to_engine
 from kvmesh.router.learner import AskAgent, KeyLearner, ask_nobody
 from kvmesh.router.model_name import decompressed
-from kvmesh.router.pool import KEY_HEADERS, MODELS_TIMEOUT, EnginePool
+from kvmesh.router.pool import KEY_HEADERS, MODELS_TIMEOUT_S, EnginePool
 from kvmesh.router.prompt_reader import INFERENCE, PromptReader
 from kvmesh.router.refusal import in_api_form, refusal
 from kvmesh.router.request_size import count_in
@@ -132,7 +133,11 @@ class Proxy:
 
         key = {name: value for name, value in headers.items() if name.lower() in KEY_HEADERS}
         plain = decompressed(body, headers.get("content-encoding", ""))
-        return await self._prompts.read(target, plain, key, analyse)
+        request = await self._prompts.read(target, plain, key, analyse)
+
+        record.model = (request.model or request.alias)[:LOGGED_CHARS_MAX]
+        record.is_known_model = bool(request.model) and self.engines.models.is_known(request.model)
+        return request
 
     def has_begun(self, record: Record, decision: Decision) -> None:
         """Record that an engine's response has begun; `record` has its status. The request is analysed after the client
@@ -160,7 +165,7 @@ class Proxy:
 
     def no_engine(self, model: str) -> web.Response:
         """The error for a request that no engine can take."""
-        if not (self.engines.all() or self.engines.unavailable_models()):
+        if not (self.engines.all() or self.engines.models.unavailable()):
             return refusal(503, NO_ENGINE, retry_after_s=RETRY_AFTER_S)
 
         why = self.engines.why_unavailable(model)
@@ -235,7 +240,6 @@ class Proxy:
                 body = with_sorted_tools(body)
 
         prompt = await self.read(target, body, request.headers, record)
-        record.model = prompt.model[:LOGGED_CHARS_MAX]
         record.is_inference = prompt.is_inference
         if is_plain and prompt.has_transfer_params:
             body = without_handover(body, has_roles=self.engines.has_roles)
@@ -316,7 +320,7 @@ class Proxy:
         if not tries.is_first or holder is not None:
             return False
         others = self.engines.eligible(model, {*tries.excluded, engine}, may_probe=False)
-        return any(other.state.name == "up" for other in others)
+        return any(other.state.name == "up" and model not in other.state.failing_adapters for other in others)
 
     def _has_longer_context(self, prompt: InferenceRequest, tries: Tries, engine: Engine) -> bool:
         """Whether a request that `engine` has refused gets one more try, at an engine with a larger context."""
@@ -415,9 +419,10 @@ class Proxy:
         cors: dict[str, str] = {}
 
         async def ask(engine: Engine) -> None:
-            async with self.engines.session.get(
-                f"{engine.url}/v1/models", headers=headers, timeout=MODELS_TIMEOUT
-            ) as answer:
+            async with (
+                timeout_without_lag(MODELS_TIMEOUT_S),
+                self.engines.session.get(f"{engine.url}/v1/models", headers=headers) as answer,
+            ):
                 try:
                     for card in msgspec.json.decode(await answer.read(), type=dict[str, Any])["data"]:
                         known = cards.setdefault(card["id"], card)

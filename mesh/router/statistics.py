@@ -1,7 +1,7 @@
 """A router's metrics and access log. `kvmesh.web.metrics` exports the metrics to Prometheus.
 
-No client-chosen string becomes a label: a model counts by name only if an engine lists it. An engine's counters are
-dropped when it leaves the pool. No I/O except logging.
+No client-chosen string becomes a label: a model counts by name only if an engine has listed it. An engine's counters
+are dropped when it leaves the pool. No I/O except logging.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.protocol.responses.stats import RequestStats, RoutedEngine
 from kvmesh.router.breaks import Analysis, BreakCounts
 from kvmesh.router.engine import Engine
-from kvmesh.router.pool import EnginePool
+from kvmesh.router.pool import SHORT_OF_CPU, EnginePool
 from kvmesh.router.self_check import SelfCheck
 from kvmesh.routing.account import SentRequest
 
@@ -40,8 +40,8 @@ class Record:
     """One request, from its first byte to the end of its response."""
 
     __slots__ = (
-        "analysis", "began_s", "engine", "expected_s", "is_inference", "model", "on_accepted", "reason", "status",
-        "ttft_s", "work",
+        "analysis", "began_s", "engine", "expected_s", "is_inference", "is_known_model", "model", "on_accepted",
+        "reason", "status", "ttft_s", "work",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class Record:
         """The engine whose response the client gets."""
         self.status = CLIENT_LEFT
         self.model = self.reason = ""
-        self.is_inference = False
+        self.is_inference = self.is_known_model = False
         self.ttft_s: float | None = None
         """Known only for streamed responses."""
         self.expected_s: float | None = None
@@ -122,7 +122,7 @@ class Statistics:
 
     def _count_model(self, record: Record) -> None:
         name = record.model
-        is_listed = record.engine is not None and name in record.engine.models
+        is_listed = record.is_known_model if record.engine is None else name in record.engine.models
         if name not in self._by_model and not (is_listed and len(self._by_model) < METRICS_MODELS_MAX):
             name = OTHER_MODELS
         if name not in self._by_model:
@@ -135,14 +135,18 @@ class Statistics:
 
     def document(self, pool: EnginePool, body_bytes: int) -> RequestStats:
         """All counters, for the stats query."""
+        checks = self.self_check.document()
+        if pool.lag.is_lasting:
+            checks["warnings"].insert(0, SHORT_OF_CPU)
+
         return {
             "engines": [_engine_document(engine) for engine in pool.all()],
             "state_changes": dict(pool.changes),
-            "unavailable_models": len(pool.unavailable_models()),
+            "unavailable_models": len(pool.models.unavailable()),
             "statuses": _by_text(self._own_statuses),
             "decisions": dict(self.decisions),
             "fallbacks": dict(self.fallbacks),
-            **self.self_check.document(),
+            **checks,
             "retries": self.retries,
             "breaks": None if self.breaks is None else self.breaks.document(),
             "body_bytes": body_bytes,
@@ -185,6 +189,7 @@ def _engine_document(engine: Engine) -> RoutedEngine:
         "state": engine.state.name,
         "why": "" if engine.state.name == "up" else engine.state.why,
         "base_models": sorted(engine.base_models),
+        "failing_adapters": engine.state.failing_adapters,
         "open_requests": engine.running_requests,
         "name": engine.name,
         "statuses": _by_text(engine.statuses),

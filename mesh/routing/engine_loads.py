@@ -10,13 +10,13 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from statistics import fmean
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, get_args
 from urllib.parse import urlsplit
 
 import msgspec
 
 from kvmesh.keys.namespace_set import NamespaceSet
-from kvmesh.protocol.engine_report import EngineReport, read_report
+from kvmesh.protocol.engine_report import REFUSAL, EngineReport, ReportedState, read_report
 from kvmesh.protocol.responses.agent_stats import EngineProcess
 from kvmesh.routing.memory_pressure import MemoryPressure
 from kvmesh.routing.node_load import NO_REPORT, EngineStatus, NodeLoad, RelayedReport
@@ -30,9 +30,9 @@ RATE_KEPT_S: Final = 600.0
 SERVED_KEPT_S: Final = 86_400.0
 """How long an engine's list of models stays valid. An idle engine reports nothing, but its chunks are still cached."""
 REPLACED_S: Final = 600.0
-"""How long an exited engine stays listed as down if another engine on the node serves its model. An engine that
-``--engine`` names stays listed beyond this time."""
-STALLED_S: Final = 30.0
+"""How long an exited engine stays listed if it has left in order, or if another engine on the node serves its model. An
+engine that ``--engine`` names stays listed beyond this time."""
+_WORST_FIRST: Final = get_args(ReportedState)
 
 
 class ProcessId(NamedTuple):
@@ -60,6 +60,8 @@ class _Process:
     rate: float = 0.0
     rate_at: float = -math.inf
     serves: dict[str, str] = field(default_factory=dict)
+    model: str = ""
+    """The name of its base model. A connector that shares nothing has no `serves`."""
     serves_all: bool = False
     serves_at: float = -math.inf
     url: str = ""
@@ -75,10 +77,29 @@ class _Process:
     has_ended: bool = False
     """The process has closed its last connection."""
     connected_at: float = 0.0
+    """When it connected, or else last said that it is starting."""
     is_leaving: bool = False
 
     def has_queue(self, now: float) -> bool:
         return now - self.queue_at < QUEUE_KEPT_S
+
+    @property
+    def is_engine(self) -> bool:
+        return self.serves_at > -math.inf
+
+    def apply(self, report: EngineReport, now: float, *, has_url: bool) -> None:
+        self.port = 0 if has_url or report.is_headless else report.port
+        self.rank = report.rank
+        self.is_leaving = report.is_leaving
+
+        if report.is_starting:
+            self.connected_at = now
+        if report.model or report.notices:
+            self.model = self.model or report.model
+            self.serves_at = now
+        if report.has_notice(REFUSAL):
+            self.serves = {}
+            self.namespaces = None
 
 
 class EngineLoads:
@@ -142,6 +163,7 @@ class EngineLoads:
             process.rate_at = now
         if serves:
             process.serves = serves
+            process.model = next(iter(serves))
             process.serves_all = serves_all
             process.serves_at = now
         if url:
@@ -154,9 +176,7 @@ class EngineLoads:
             process.report = report
             process.report_at = now
         if decoded is not None:
-            process.port = 0 if url or decoded.is_headless else decoded.port
-            process.rank = decoded.rank
-            process.is_leaving = decoded.is_leaving
+            process.apply(decoded, now, has_url=bool(url))
         if process.port:
             self._match_ports(now)
 
@@ -189,7 +209,7 @@ class EngineLoads:
         process = self._processes.pop(engine, None) or _Process()
         process.has_ended = False
         if len(self._processes) >= ENGINES_MAX:
-            del self._processes[min(self._processes, key=lambda name: bool(self._processes[name].serves))]
+            del self._processes[min(self._processes, key=lambda name: self._processes[name].is_engine)]
 
         self._processes[engine] = process
         return process
@@ -206,7 +226,7 @@ class EngineLoads:
         for name, process in self._processes.items():
             if name._replace(url="") == engine:
                 process.report = b""
-                process.has_ended = bool(process.serves)
+                process.has_ended = process.is_engine
 
     def load(self, now: float, paths: Mapping[str, float], *, is_draining: bool = False) -> NodeLoad:
         """The load of the node. `paths`: see `NodeLoad`."""
@@ -264,7 +284,7 @@ class EngineLoads:
     def served(self, now: float) -> list[dict[str, str]]:
         """The namespaces of each engine by model name: first its base model, then its LoRA adapters. Engines that have
         ended count only if none is running."""
-        serving = self._serving(now)
+        serving = [process for process in self._serving(now) if process.serves]
         running = [process for process in serving if not process.has_ended]
         return [process.serves for process in running or serving]
 
@@ -292,7 +312,18 @@ class EngineLoads:
         }
 
     def _serving(self, now: float) -> list[_Process]:
-        return [process for process in self._processes.values() if now - process.serves_at < SERVED_KEPT_S]
+        """The engines. One that has left in order does not turn into an absent one of ``--engine``."""
+        return [
+            process
+            for process in self._processes.values()
+            if now - process.serves_at < SERVED_KEPT_S or (process.is_leaving and self._is_named(process))
+        ]
+
+    def _is_named(self, process: _Process) -> bool:
+        """Whether this is the last engine that has run at a URL of ``--engine``."""
+        same_url = [other for other in self._processes.values() if other.is_engine and other.url == process.url]
+        is_last = bool(same_url) and same_url[-1] is process
+        return is_last and (process.url in self.urls if process.url else len(self.urls) == 1)
 
     def _fresh_urls(self, now: float) -> list[str]:
         return [process.url for process in self._processes.values() if now - process.url_at < QUEUE_KEPT_S]
@@ -306,7 +337,7 @@ class EngineLoads:
         reported_urls = self._fresh_urls(now)
         unclaimed_urls = [url for url in self.urls if url not in reported_urls]
         without_url = [process for process in self._serving(now) if not (process.url or process.has_ended)]
-        models = {next(iter(process.serves)) for process in without_url}
+        models = {process.model for process in without_url}
         if len(unclaimed_urls) == 1 and len(models) <= 1:
             return unclaimed_urls[0]
         return ""
@@ -326,18 +357,22 @@ class EngineLoads:
     def _statuses(self, now: float, default_url: str) -> tuple[EngineStatus, ...]:
         """The status of the engine at each URL. A running process replaces one that has ended."""
         serving = self._serving(now)
-        running_models = {model for process in serving if not process.has_ended for model in process.serves}
+        running = [process for process in serving if not process.has_ended]
+        running_models = {model for process in running for model in (process.model, *process.serves)}
 
         statuses: dict[str, EngineStatus] = {}
-        for process in sorted(serving, key=lambda process: not process.has_ended):
+        for process in serving:
             url = process.url or default_url
-            model = next(iter(process.serves))
-            reported_at = process.report_at if process.report else process.serves_at
-            age_s = now - reported_at
-            if not process.has_ended:
-                statuses[url or model] = EngineStatus(url, model, _state_of(read_report(process.report), age_s))
-            elif age_s < REPLACED_S or model not in running_models or url in self.urls:
-                statuses[url or model] = EngineStatus(url, model, "down")
+            is_old = now - process.serves_at >= REPLACED_S and url not in self.urls
+            if process.has_ended and not (is_old and process.model in running_models):
+                has_left = process.is_leaving
+                statuses[url or process.model] = EngineStatus(url, process.model, "down", has_left, has_left and is_old)
+
+        states = [
+            EngineStatus(process.url or default_url, process.model, _state_of(process, now)) for process in running
+        ]
+        for status in sorted(states, key=lambda status: -_WORST_FIRST.index(status.state)):
+            statuses[status.url or status.model] = status
 
         return (*statuses.values(), *self._absent(statuses))
 
@@ -364,12 +399,8 @@ class EngineLoads:
         }
 
 
-def _state_of(report: EngineReport | None, age_s: float) -> str:
-    """The `EngineStatus.state` of a running process."""
-    report = report or NO_REPORT
-    if report.since_step_s is not None and report.since_step_s + age_s > STALLED_S:
-        return "stalled"
-    return "leaving" if report.is_leaving else "up"
+def _state_of(process: _Process, now: float) -> ReportedState:
+    return (read_report(process.report) or NO_REPORT).state(now - process.report_at)
 
 
 def _mean_load(processes: Collection[_Process], now: float) -> NodeLoad:

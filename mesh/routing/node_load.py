@@ -16,7 +16,7 @@ import msgspec
 from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.price import PrefillCost
 from kvmesh.keys.namespace_set import NamespaceSet
-from kvmesh.protocol.engine_report import EngineReport, read_report
+from kvmesh.protocol.engine_report import REFUSAL, EngineReport, read_report
 from kvmesh.protocol.responses.nodes import EngineRow
 
 Positive = Annotated[float, msgspec.Meta(gt=0)]
@@ -30,14 +30,17 @@ class RelayedReport(msgspec.Struct):
     report: msgspec.Raw
 
 
-class EngineStatus(msgspec.Struct, frozen=True):
+class EngineStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """An engine as its agent sees it."""
 
     url: str
     model: str
     state: str
-    """``up``; ``leaving``; ``stalled``: no step or report for `STALLED_S`; ``down``: it has disconnected; ``absent``:
-    ``--engine`` names it, but it has never reported."""
+    """A `ReportedState`; ``down``: it has disconnected; ``absent``: ``--engine`` names it, but it never reported."""
+    has_left: bool = False
+    """It is down after an orderly exit."""
+    is_forgotten: bool = False
+    """No view lists it. Routers still know its model, and that the node has no engine for it."""
 
 
 NO_REPORT: Final = EngineReport()
@@ -158,6 +161,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
                 queue_tokens=fmean(report.queue_tokens for _, report in aged_reports),
                 open_requests=round(fmean(report.open_requests for _, report in aged_reports)),
                 prefill_tokens_per_s=newest.prefill_tokens_per_s or older_rate,
+                serves={} if newest.has_notice(REFUSAL) else shared.serves,
                 by_engine={},
                 ranks=len(aged_reports),
                 report=newest,
@@ -202,7 +206,20 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
 
     def engine_rows(self) -> list[EngineRow]:
         """`statuses`, for the *nodes* query."""
-        return [{"url": engine.url, "model": engine.model, "state": engine.state} for engine in self.statuses]
+        rows = []
+        for engine in self.statuses:
+            row: EngineRow = {"url": engine.url, "model": engine.model, "state": engine.state}
+            if engine.has_left:
+                row["stopped"] = True
+            if not engine.is_forgotten:
+                rows.append(row)
+        return rows
+
+    @functools.cached_property
+    def base_models(self) -> set[str]:
+        """The names that the node's engines serve or have served, without LoRA adapters."""
+        shared = {name for name, space in self.serves.items() if " lora " not in space}
+        return shared | {engine.model for engine in self.statuses if engine.model}
 
     @property
     def is_down(self) -> bool:

@@ -63,6 +63,8 @@ class InferenceRequest(NamedTuple):
     """The request's limit on its response; 0 if it has none."""
     refused_context_tokens: int = 0
     """The ``max_model_len`` of an engine that has refused the request, which may be too long for it."""
+    alias: str = ""
+    """The request's name for the model, if no engine lists it and `model` was left empty."""
 
     @property
     def is_blind(self) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from prometheus_client import exposition
@@ -42,6 +42,7 @@ METRICS: Final = (
     MetricSpec("build_info", "Always 1; the label has the version of kvmesh", "build", "version"),
     MetricSpec("nodes", "Cluster members known to this node, by state", "members", "state"),
     MetricSpec("problems", "Nodes of the cluster that have a problem, by its cause", "problems", "cause"),
+    MetricSpec("alerting_problems", "The same, without advice, starts and rollouts", "alerting_problems", "cause"),
     MetricSpec("join_refused", "1 if the cluster at --join refuses this node, as with a wrong key", "join_refused"),
     MetricSpec("task_errors_total", "Internal errors of background tasks; the log has each", "task_errors"),
     MetricSpec("limits_reached_total", "Times that a limit cut or refused work", "limits_reached", "limit"),
@@ -119,7 +120,7 @@ class _Families(Collector):
 
 
 def exposition_text(
-    stats: StatsResponse, states: Mapping[MemberState, int], accept: str, problems: Iterable[Problem] = ()
+    stats: StatsResponse, states: Mapping[MemberState, int], accept: str, problems: Collection[Problem] = ()
 ) -> tuple[bytes, str]:
     """Render the response body of a Prometheus scrape, and its content type.
 
@@ -127,6 +128,7 @@ def exposition_text(
     `accept`: the ``Accept`` header of the request.
     """
     values = {**stats, **_derived(stats), "problems": _nodes_by_cause(problems)}
+    values["alerting_problems"] = _nodes_by_cause(problem for problem in problems if problem["alerts"])
     values["members"] = {state: states.get(state, 0) for state in MemberState}
 
     families = [_family(metric, values) for metric in METRICS + CACHE_NODE_METRICS]

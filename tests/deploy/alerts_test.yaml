@@ -15,7 +15,9 @@ tests:
       - {series: 'kvmesh_missed_chunks_total{job="kvmesh", instance="a", reason="evicted"}', values: 0+10x180}
       - {series: 'kvmesh_missed_chunks_total{job="kvmesh", instance="a", reason="other_namespace"}', values: 0x180}
       - {series: 'kvmesh_refused_connections_total{job="kvmesh", instance="a", reason="no_key"}', values: 0x60 1x120}
-      - {series: 'kvmesh_clients{job="kvmesh", instance="a"}', values: 2x60 0x5 2x115}
+      - {series: 'kvmesh_clients{job="kvmesh", instance="a"}', values: 2x60 0x120} # scaled down
+      - {series: 'kvmesh_clients{job="kvmesh", instance="b"}', values: 0x180}
+      - {series: 'kvmesh_cache_node_info{job="kvmesh", instance="b"}', values: 1x180}
       - {series: 'kvmesh_map_refused_chunks_total{job="kvmesh", instance="a"}', values: 0x180}
       - {series: 'kvmesh_store_chunks_total{job="kvmesh", instance="a", event="corrupt"}', values: 0x180}
       - {series: 'kvmesh_gossip_health{job="kvmesh", instance="a"}', values: 0x60 2x5 0x115}
@@ -68,7 +70,7 @@ tests:
       - {series: 'kvmesh_start_time_seconds{job="kvmesh", instance="a"}', values: 0+1x180}
       - {series: 'kvmesh_found_chunks_total{job="kvmesh", instance="a", source="local"}', values: 0+60x180}
       - {series: 'kvmesh_missed_chunks_total{job="kvmesh", instance="a", reason="evicted"}', values: 0+30x180}
-      - {series: 'kvmesh_missed_chunks_total{job="kvmesh", instance="a", reason="other_namespace"}', values: 0+1x180}
+      - {series: 'kvmesh_alerting_problems{job="kvmesh", instance="a", cause="engines_differ"}', values: 1x180}
       - {series: 'kvmesh_refused_connections_total{job="kvmesh", instance="a", reason="wrong_key"}', values: 0+1x180}
       - {series: 'kvmesh_clients{job="kvmesh", instance="a"}', values: 0x180}
       - {series: 'kvmesh_map_refused_chunks_total{job="kvmesh", instance="a"}', values: 0+1x180}
@@ -77,7 +79,7 @@ tests:
       - {series: 'kvmesh_join_refused{job="kvmesh", instance="a"}', values: 1x180}
       - {series: 'kvmesh_disks{job="kvmesh", instance="a", state="out_of_use"}', values: 0x60 1x120}
       - {series: 'kvmesh_router_engines{job="kvmesh", instance="r", state="up"}', values: 0x180}
-      - {series: 'kvmesh_router_requests_total{job="kvmesh", instance="r", status="502"}', values: 0+6x180}
+      - {series: 'kvmesh_router_requests_total{job="kvmesh", instance="r", status="503"}', values: 0+6x180}
       - {series: 'kvmesh_router_requests_total{job="kvmesh", instance="r", status="200"}', values: 0+60x180}
       - {series: 'kvmesh_router_decisions_total{job="kvmesh", instance="r", reason="load_only"}', values: 0+60x180}
       - {series: 'kvmesh_router_fallbacks_total{job="kvmesh", instance="r", reason="no_agent"}', values: 0+30x180}
@@ -98,7 +100,6 @@ tests:
           - {labels: '{alertname="KvmeshConnectionsRefused"}', value: 1}
           - {labels: '{alertname="KvmeshNoEngine"}', value: 1}
           - {labels: '{alertname="KvmeshEnginesDiffer"}', value: 1}
-          - {labels: '{alertname="KvmeshMemorySmall"}', value: 1}
           - {labels: '{alertname="KvmeshMapFull"}', value: 1}
           - {labels: '{alertname="KvmeshChunksDamaged"}', value: 1}
           - {labels: '{alertname="KvmeshJoinRefused"}', value: 1}
@@ -112,10 +113,10 @@ tests:
   - name: a lasting problem fires once for the cluster, and a passing one does not
     interval: 1m
     input_series:
-      - {series: 'kvmesh_problems{job="kvmesh", instance="a", cause="no_engine_url"}', values: 1x60}
-      - {series: 'kvmesh_problems{job="kvmesh", instance="b", cause="no_engine_url"}', values: 1x60}
-      - {series: 'kvmesh_problems{job="kvmesh", instance="a", cause="engines_differ"}', values: 2x60}
-      - {series: 'kvmesh_problems{job="kvmesh", instance="a", cause="engine_down"}', values: 0x50 1x10}
+      - {series: 'kvmesh_alerting_problems{job="kvmesh", instance="a", cause="no_engine_url"}', values: 1x60}
+      - {series: 'kvmesh_alerting_problems{job="kvmesh", instance="b", cause="no_engine_url"}', values: 1x60}
+      - {series: 'kvmesh_alerting_problems{job="kvmesh", instance="a", cause="engines_differ"}', values: 2x60}
+      - {series: 'kvmesh_alerting_problems{job="kvmesh", instance="a", cause="engine_down"}', values: 0x50 1x10}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 1h

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import logging
 import re
 from typing import Any
 
 import pytest
 
+from kvmesh.engines.notices import Notices
 from kvmesh.engines.sglang import identity as sglang_identity
 from kvmesh.engines.vllm import identity
 from kvmesh.settings import HTTP_PORT_DEFAULT, AgentSettings, RouterSettings, parse_size
@@ -100,7 +102,9 @@ def test_sglang_pod_has_the_same_agent_socket_setup_as_the_vllm_pod():
     assert {"name": "KVMESH_SOCKET", "value": environment_of("vllm")["KVMESH_SOCKET"]} in container["env"]
 
     extra = json.loads(container["args"][-1].replace("$(POD_IP)", "10.1.0.5"))
-    assert sglang_identity.settings(extra) == {"engine_url": "http://10.1.0.5:8000"}
+    assert sglang_identity.settings(extra, Notices(logging.getLogger("sglang.kvmesh"))) == {
+        "engine_url": "http://10.1.0.5:8000"
+    }
 
 
 def test_engine_pod_creates_socket_host_path_if_agent_has_not_yet():

@@ -95,7 +95,7 @@ def test_every_dashboard_query_and_alert_series_returns_data(tmp_path: Path) -> 
         (tmp_path / "kvmesh-token").write_text(cluster.command("keygen", "--token", str(key)).stdout)
         flags = ("--key-file", str(key), "--http-port", "0")
         nodes = [cluster.controller("c", flags=flags)]
-        for name, more in (("a", ()), ("b", ("--disk", f"{tmp_path}:1MiB"))):
+        for name, more in (("a", ()), ("b", ("--cache-node", "--disk", f"{tmp_path}:1MiB"))):
             nodes.append(cluster.agent(name, join=[nodes[0].gossip_address], flags=flags + more))
         engine = ThreadingHTTPServer(("127.0.0.1", 0), EngineHandler)
         threading.Thread(target=engine.serve_forever, kwargs={"poll_interval": 0.05}).start()

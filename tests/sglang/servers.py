@@ -19,6 +19,11 @@ from tests.vllm.servers import REQUEST_TIMEOUT_S, Answer, Server
 PAGE = 64
 ADMIN_KEY = "test-admin"
 """The servers' ``--admin-api-key``, which SGLang 1.0 requires for weight updates."""
+CPU_FLAGS = ("--device=cpu", "--attention-backend=torch_native", "--dtype=float32", "--max-total-tokens=8192")
+ENVIRONMENT = {
+    "SGLANG_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "DO_NOT_TRACK": "1", "HF_HUB_OFFLINE": "1",
+    "OMP_NUM_THREADS": "1",
+}  # fmt: skip
 BACKEND = {
     "backend_name": "kvmesh", "class_name": "MeshStorage", "module_path": "kvmesh.engines.sglang", "interface_v1": 1,
     "hicache_storage_pass_prefix_keys": True,
@@ -52,8 +57,7 @@ class SGLang(Server):
         port = free_port()
         command = [sys.executable, Path(__file__).with_name("cpu_server.py"), "--model-path", model]
         command += ["--host", "127.0.0.1", "--port", port, "--nccl-port", free_port(), "--served-model-name", "m"]
-        command += ["--device", "cpu", "--attention-backend", "torch_native", "--dtype", "float32"]
-        command += ["--max-total-tokens", 8192, "--page-size", PAGE, "--enable-cache-report", *flags]
+        command += [*CPU_FLAGS, "--page-size", PAGE, "--enable-cache-report", *flags]
         command += ["--admin-api-key", ADMIN_KEY]
         if socket is not None:
             config = BACKEND | settings | {"socket": str(socket), "engine_url": f"http://127.0.0.1:{port}"}
@@ -63,8 +67,7 @@ class SGLang(Server):
             command += ["--hicache-storage-prefetch-policy", "wait_complete"]
 
         environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-        environment |= {"SGLANG_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "DO_NOT_TRACK": "1"}
-        environment |= {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "XDG_STATE_HOME": str(folder / f"{name}.xdg")}
+        environment |= ENVIRONMENT | {"XDG_STATE_HOME": str(folder / f"{name}.xdg")}
         super().__init__(name, list(map(str, command)), port, environment, folder / f"{name}.sglang.log")
 
     def ask(self, prompt, max_tokens=8, **more):
@@ -82,14 +85,20 @@ class SGLang(Server):
         return json.loads(text) if text.startswith("{") else text
 
     def stop(self):
-        """Stop the server, and remove the files that SGLang leaves in /dev/shm."""
+        self._end(super().stop)
+
+    def kill(self):
+        self._end(super().kill)
+
+    def _end(self, end):
+        """End the server, and remove the files that SGLang leaves in /dev/shm."""
         files = set()
         for maps in Path("/proc").glob("[0-9]*/maps"):
             with contextlib.suppress(OSError):
                 if os.getpgid(int(maps.parent.name)) == self._process.pid:
                     files.update(re.findall(r"/dev/shm/sglang_loads_\S+", maps.read_text()))
 
-        super().stop()
+        end()
         for file in files:
             Path(file).unlink(missing_ok=True)
 

@@ -135,6 +135,18 @@ def test_cached_prompt_hits_only_with_the_same_cache_salt(lab):
     check(lab, lab.b, prompt, 384, cache_salt="é")
 
 
+def test_purge_of_a_salt_leaves_nothing_of_it_to_load(lab):
+    prompt = text(1000)
+    for salt in ("acme", "other"):
+        turn = [*prompt, *lab.a.ask(prompt, 100, cache_salt=salt).tokens]
+        wait_saved(lab, "b", turn, salt)
+    lab.a.flush()
+
+    assert kvmesh(lab, "b", "purge", "--salt", "acme", "--yes")["chunks"] == len(turn) // PAGE
+    check(lab, lab.b, prompt, 0, cache_salt="acme")
+    check(lab, lab.b, prompt, 960, cache_salt="other")
+
+
 def test_top_and_explain_count_each_request_once(lab, tmp_path):
     def top():
         return kvmesh(lab, "b", "top")
@@ -176,7 +188,7 @@ def test_router_keeps_all_turns_of_a_chat_on_one_node(lab, more):
         assert len(nodes) == 1
 
 
-def conversation(path):
+def conversation(path, model):
     """Four turns of 600 tokens each."""
     messages = [{"role": "user", "content": words(1200)}]
     for _ in range(4):
@@ -185,19 +197,20 @@ def conversation(path):
             COMPLETIONS: {"prompt": " ".join(message["content"] for message in messages)},
         }
         limit = {"max_output_tokens" if path == RESPONSES else "max_tokens": 8}
-        yield {"model": "m", **limit, **prompt.get(path, {"messages": messages})}
+        yield {"model": model, **limit, **prompt.get(path, {"messages": messages})}
         messages = [*messages, {"role": "assistant", "content": words(4)}, {"role": "user", "content": words(600)}]
 
 
+@pytest.mark.parametrize("model", ["m", "default"])
 @pytest.mark.parametrize("path", PATHS)
-def test_later_turns_are_routed_by_the_keys_that_the_engine_reports(lab, path):
+def test_later_turns_are_routed_by_the_keys_that_the_engine_reports(lab, path, model):
     def stats():
         with open_cluster_client(None, lab.router_address, None) as client:
             return client.stats()["router"]
 
     before = stats()
     with Recorder(lab.router.removeprefix("http://")) as front:
-        turns = front.send(path, conversation(path))
+        turns = front.send(path, conversation(path, model))
 
     wait_until(lambda: stats()["checks"]["confirmed"] == before["checks"]["confirmed"] + 4, 20, "all are confirmed")
     assert stats()["prompts_read_by"]["history"] == before["prompts_read_by"]["history"] + 3

@@ -12,9 +12,9 @@ groups:
       # The causes that are left out have alerts of their own.
       - alert: KvmeshProblem
         expr: >
-          max by (job, cause) (kvmesh_problems{
-          cause!~"join_refused|node_failed|udp_blocked|engines_differ|engine_failing|no_engines",
-          cause!~"routing_degraded|evictions|disk_fault|index_full|rdma_off"}) > 0
+          max by (job, cause) (kvmesh_alerting_problems{
+          cause!~"join_refused|node_failed|udp_blocked|engines_differ|no_engines",
+          cause!~"routing_degraded|disk_fault|index_full|rdma_off"}) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -47,9 +47,10 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses connections: {{ $labels.reason }}"
 
+      # A host whose engines were scaled down counts after a day.
       - alert: KvmeshNoEngine
-        expr: kvmesh_clients == 0
-        for: 30m
+        expr: kvmesh_clients == 0 and max_over_time(kvmesh_clients[1d]) == 0 unless kvmesh_cache_node_info
+        for: 1h
         labels: {severity: info}
         annotations:
           summary: "No engine is connected to {{ $labels.instance }}"
@@ -72,23 +73,11 @@ groups:
           summary: "{{ $labels.instance }} reads over TCP instead of RDMA: see kvmesh doctor"
 
       - alert: KvmeshEnginesDiffer
-        expr: >
-          rate(kvmesh_missed_chunks_total{reason="other_namespace"}[15m]) > 0
-          or on (job) max by (job) (kvmesh_problems{cause="engines_differ"}) > 0
+        expr: max by (job) (kvmesh_alerting_problems{cause="engines_differ"}) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "Engines of one model cannot reuse each other's KV cache: see kvmesh doctor"
-
-      - alert: KvmeshMemorySmall
-        expr: >
-          sum by (job) (rate(kvmesh_missed_chunks_total{reason=~"evicted|no_room"}[1h]))
-          > 0.2 * (sum by (job) (rate(kvmesh_found_chunks_total[1h]))
-          + sum by (job) (rate(kvmesh_missed_chunks_total[1h])))
-        for: 1h
-        labels: {severity: info}
-        annotations:
-          summary: "More than 20% of requested chunks miss because of eviction or a full cache"
 
       - alert: KvmeshMapFull
         expr: rate(kvmesh_map_refused_chunks_total[15m]) > 0
@@ -118,15 +107,17 @@ groups:
           summary: "{{ $labels.instance }} is slow in gossip probes: the host may be overloaded"
 
       - alert: KvmeshRouterNoEngine
-        expr: kvmesh_router_engines{state="up"} == 0
+        expr: sum without (state) (kvmesh_router_engines{state=~"up|asleep"}) == 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "The router {{ $labels.instance }} has no engine that is up and awake"
+          summary: "The router {{ $labels.instance }} has no engine that works"
 
-      # Remove this rule if your models scale to zero. A retired model counts for a day.
+      # A retired model counts only while clients still request it.
       - alert: KvmeshModelUnavailable
-        expr: kvmesh_router_unavailable_models > 0
+        expr: >
+          kvmesh_router_unavailable_models > 0
+          and on (instance) rate(kvmesh_router_requests_total{node="", status="503"}[5m]) > 0
         for: 2m
         labels: {severity: critical}
         annotations:

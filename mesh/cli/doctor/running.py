@@ -34,7 +34,8 @@ _CAUSES_BY_CHECK: Final[dict[str, tuple[Cause, ...]]] = {
         "engines_ambiguous", "no_engine_url", "loopback_engine_url", "shared_engine_url", "wrong_engine_url",
         "engine_unreachable",
     ),
-    "routing": ("no_engines", "routing_degraded"),
+    "connector": ("connector_refusal", "connector_warning"),
+    "routing": ("no_engines", "routing_degraded", "names_differ"),
     "sharing": ("engines_differ", "nothing_saved", "nothing_loaded"),
     "bandwidth": ("slow_link",),
     "cache size": ("memory_small", "evictions"),
@@ -91,8 +92,10 @@ def _summary(view: NodesResponse, *, has_problems: bool) -> Iterator[Finding]:
 
 def _working_parts(own: MemberRow, stats: StatsResponse) -> Iterator[Finding]:
     for engine in own.get("engines", ()):
-        if engine["state"] in ("up", "leaving"):
-            name = " at ".join(filter(None, (engine["model"], engine["url"])))
+        name = " at ".join(filter(None, (engine["model"], engine["url"])))
+        if engine.get("stopped"):
+            yield Finding("engine", "note", f"{name} was stopped")
+        elif engine["state"] in ("starting", "up", "asleep", "leaving"):
             yield Finding("engine", "ok", f"{name} is {engine['state']}, and reports to the agent")
 
     if "disk" in stats:

@@ -14,9 +14,11 @@ Each process of SGLang makes one backend, and calls it from threads of its own.
     pool_storage.py  finds, loads and saves the pages of one host pool
     memory.py        copies pages between a host pool and the arena
     page_index.py    where pages are in a host pool, to save them again
+    salts.py         the salts of pages, for purges
     spaces.py        the namespaces, and when they change
     clears.py        counts how many times the storage was cleared on this node
     identity.py      what a page's bytes depend on
+    arguments.py     warns of server arguments that cost hits
     updates.py       notices that the engine's weights were replaced
     steps.py         watches the scheduler's queue and requests
     reports.py       reports them to the agent, for routers and statistics

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ import torch
 from kvmesh.engines import format_variables
 from kvmesh.engines.foreign_code import code_fingerprint, model_code, package_code
 from kvmesh.engines.gpu_type import compute_capability
+from kvmesh.engines.notices import Notices
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.sglang.memory import DEEPSEEK_V4, HostPages
 from kvmesh.engines.weights import adapter_fingerprint, config_fingerprint, local_model_path, weights_fingerprint
@@ -31,8 +31,6 @@ from kvmesh.keys.namespace import DTYPE_BYTES, Namespace, TensorSpec
 from kvmesh.keys.prompts import SGLANG_LAYOUT
 from kvmesh.settings import parse_url
 from kvmesh.transport.errors import UnsupportedModelError
-
-log = logging.getLogger("sglang.kvmesh")
 
 KV = "kv"
 """SGLang's name of the pool that every model has. There may be others: for the keys of an indexer, the cache of a draft
@@ -91,14 +89,14 @@ class ServedModel:
     """The values of `_V4_FIELDS`."""
 
 
-def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
+def settings(extra: Mapping[str, Any], notices: Notices) -> dict[str, Any]:
     """kvmesh's settings, from ``--hicache-storage-backend-extra-config``. Raises `ValueError`.
 
     A newer SGLang may add settings of its own, so unknown ones do not stop its start.
     """
     unknown = ", ".join(sorted(extra.keys() - _SETTINGS.keys() - _SGLANG_SETTINGS))
     if unknown:
-        log.warning("kvmesh ignores %s in %s; valid: %s", unknown, EXTRA_CONFIG, ", ".join(_SETTINGS))
+        notices.warn(f"kvmesh ignores {unknown} in {EXTRA_CONFIG}", f"use only {', '.join(_SETTINGS)}")
 
     checked = check_settings({name: extra[name] for name in extra if name in _SETTINGS}, _SETTINGS, EXTRA_CONFIG)
     if checked.get("engine_url"):

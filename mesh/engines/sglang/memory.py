@@ -52,8 +52,8 @@ class HostPages:
             [first] = self.page_buffers(torch.arange(self.page_tokens))
         except Exception as error:  # noqa: BLE001 - each pool has its own error for a layout that no storage can use
             raise UnsupportedModelError(
-                f"the pages of a {self.kind} cannot be read in the layout {pool.layout}: start SGLang with "
-                f"--hicache-mem-layout page_first ({error})"
+                f"the pages of a {self.kind} cannot be read in the layout {pool.layout} ({error}): start SGLang with "
+                "--hicache-mem-layout page_first"
             ) from None
         self.page_bytes = sum(size for _, size in first)
         self.size_bytes = int(getattr(pool, "size", 0)) // self.page_tokens * self.page_bytes

@@ -32,6 +32,7 @@ from kvmesh.engines.outage import NO_ROOM, Outage
 from kvmesh.engines.resaves import ResaveLimit
 from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_pages, hash_pages
 from kvmesh.engines.sglang.page_index import PageIndex, PageOverwrittenError
+from kvmesh.engines.sglang.salts import PageSalts
 from kvmesh.fetch.load_choice import PAGES_PER_CALL, call_deadline_s, count_pages
 from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.keys.namespace_set import AttentionWindow
@@ -75,6 +76,7 @@ class Backend:
     is_reported: Callable[[], bool] = lambda: False
     """Whether requests are reported, so that the agent does not count lookups and loads too."""
     stats: TransferStats = field(default_factory=TransferStats)
+    salts: PageSalts = field(default_factory=PageSalts)
     last_error: str = ""
 
 
@@ -152,16 +154,16 @@ class PoolStorage:
                 self._index.note(names[:count], host_indices, hashes, weights)
         return [index < count for index in range(len(names))]
 
-    def save(self, names: Sequence[str], host_indices: torch.Tensor, before: str | None = None) -> list[bool]:
+    def save(self, names: Sequence[str], host_indices: torch.Tensor, prefix: Sequence[str] = ()) -> list[bool]:
         """Copy pages out of the pool. Returns for each page whether this node's agent has it, or may get it later.
 
-        `before`: the page before these, if it is known. It lets a full agent recognize a prompt's prefix, which
-        it evicts last.
+        `prefix`: the pages before these, if they are known. They tell the salt, and let a full agent recognize a
+        prompt's prefix, which it evicts last.
         """
         buffers = self._page_buffers(names, host_indices)
         weights = self._backend.weights()
         hashes: dict[int, Hashes] = {}
-        saved = self._save(names, functools.partial(_page_writers, buffers, hashes), before)
+        saved = self._save(names, functools.partial(_page_writers, buffers, hashes), prefix)
 
         with self._no_errors("a save"):
             if self.pages is not None:
@@ -198,7 +200,15 @@ class PoolStorage:
                     found = {key: place for key, place in places.items() if place}
                     with suppress(PageOverwrittenError):
                         if found and weights == self._backend.weights() and space == self.space():
+                            self._mark(mesh, list(found), names[0])
                             mesh.put(space, dict.fromkeys(found, self._index.writer(found)))
+
+    def mark(self, names: Sequence[str]) -> None:
+        """Mark all pages of a prompt with its salt: those that nodes have, and those that are about to be saved."""
+        space = self.space() if names else None
+        if space is not None:
+            with self._link.use() as mesh:
+                self._mark(mesh, _keys(space, names), names[0])
 
     def load_flat(self, names: Sequence[str], targets: Sequence[torch.Tensor | None]) -> list[torch.Tensor | None]:
         """Like `load`, but into page-sized tensors. For a target of None, allocates a tensor of the pool's dtype.
@@ -231,6 +241,9 @@ class PoolStorage:
         return self._save(names, lambda chain: {key: functools.partial(copy, index) for index, key in enumerate(chain)})
 
     # --- internals -------------------------------------------------------------------------------------------------
+    def _mark(self, mesh: Mesh, keys: Sequence[bytes], first_page: str) -> None:
+        mesh._mark_pages(keys, self._backend.salts.mark_of(first_page))  # noqa: SLF001 - no public API
+
     def _deadline(self, pages: int) -> float:
         return call_deadline_s(pages * self.pages.page_tokens, self._backend.deadline_s)
 
@@ -288,7 +301,7 @@ class PoolStorage:
                 count = loaded.count
         return count
 
-    def _save(self, names: Sequence[str], writers: Writers, before: str | None = None) -> list[bool]:
+    def _save(self, names: Sequence[str], writers: Writers, prefix: Sequence[str] = ()) -> list[bool]:
         start = time.monotonic()
         stored = 0
         with self._no_errors("a save"):
@@ -298,11 +311,12 @@ class PoolStorage:
 
             assert space.chunk_bytes == self.pages.page_bytes
             chain = with_parents(_keys(space, names))
-            if before is not None:
-                chain[0].parent = space.key_of(before.encode())
+            if prefix:
+                chain[0].parent = space.key_of(prefix[-1].encode())
 
             try:
                 with self._link.use() as mesh:
+                    self._mark(mesh, chain, (prefix or names)[0])
                     result = mesh.put(space, writers(chain))
                     stored = mesh.lookup(space, chain).local if result.refused else len(chain)
             except AgentUnavailableError:

@@ -1,11 +1,13 @@
 """The background thread that does kvmesh's work for each SGLang request, outside SGLang's storage calls.
 
-Each rank saves again the pages that SGLang found in its own cache and that the mesh lacks. The first rank also reports
-to the agent the engine's load, its models, where each prompt's KV cache came from, and retention hints.
+Each rank marks a request's pages with its salt, and saves again those that SGLang found in its own cache and that the
+mesh lacks. The first rank also reports to the agent the engine's load, its models, where each prompt's KV cache came
+from, and retention hints.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import queue
 import time
@@ -18,6 +20,7 @@ import msgspec
 from kvmesh import limits_reached
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.link import AgentLink
+from kvmesh.engines.notices import Notices
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.resaves import MemoryCheck
 from kvmesh.engines.sglang.identity import KV
@@ -91,10 +94,10 @@ class TaggedRequest(NamedTuple):
 
 
 class FinishedRequest(NamedTuple):
-    """The event that a request with a retention hint has finished."""
+    """The event that a request has finished. `prompt` includes its output."""
 
     prompt: Prompt
-    hint: Hint
+    hint: Hint | None
 
 
 Report = EngineLoad | TaggedRequest | StartedRequest | FinishedRequest
@@ -124,11 +127,16 @@ class Reporter:
         link: AgentLink,
         pools: Callable[[], Mapping[str, PoolStorage]],
         serving: Serving | None,
+        notices: Notices,
         deadline_s: float | None = None,
     ) -> None:
         self._link = link
         self._pools = pools
         self._serving = serving
+        self._notices = notices
+        self._is_leaving = False
+        self.starts_until = 0.0
+        """Until then, the API server may not listen yet. The scheduler's thread sets it."""
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
         self.rate = PrefillRate(deadline_s=deadline_s)
         self._load = EngineLoad()
@@ -144,6 +152,12 @@ class Reporter:
         if self._queue.qsize() < REPORTS_QUEUED_MAX:
             self._queue.put(report)
 
+    def leave(self) -> None:
+        """Report that the engine exits in order. The calling thread sends this, since the process is about to end."""
+        self._is_leaving = True
+        with contextlib.suppress(KVMeshError):
+            self._tell_load_only()
+
     def close(self) -> None:
         """End the thread, which reads the host pools. Close the link first, since the agent may hang."""
         self._is_closed = True
@@ -157,6 +171,8 @@ class Reporter:
                 space = pools[KV].space() if KV in pools else None
                 if space is not None:
                     self._handle(report, pools, space)
+                elif isinstance(report, EngineLoad):
+                    self._tell_load_only()
             except KVMeshError as error:
                 log.debug("a report to the agent failed: %s", error)
             except Exception:
@@ -180,8 +196,10 @@ class Reporter:
             return self._report_keys(report, pools, space)
 
         names = report.prompt.names(space.chunk_tokens)
+        for pool in pools.values():
+            pool.mark(names)
         if isinstance(report, FinishedRequest):
-            return self._keep(pools, names, report.hint)
+            return None if report.hint is None else self._keep(pools, names, report.hint)
 
         if report.label:  # SGLang saves pages without their request: the agent labels them as they arrive
             self._keep(pools, names, Hint(label=report.label))
@@ -199,8 +217,9 @@ class Reporter:
             return
 
         load = self._load
-        cache_bytes = pools[KV].pages.size_bytes * space.shard[1]
-        report = msgspec.structs.replace(serving.add_server(self._with_health(load)), cache_bytes=cache_bytes)
+        pages = pools[KV].pages
+        cache_bytes = max(pages.size_bytes, load.report.blocks * pages.page_bytes) * space.shard[1]  # host or GPU
+        report = msgspec.structs.replace(self._with_health(load, serving), cache_bytes=cache_bytes)
         lookahead_tokens = int(load.is_bigram)
         served = {serving.name(): replace(space, lookahead_tokens=lookahead_tokens)}
         stage_spaces = NamespaceSet.of(
@@ -219,13 +238,29 @@ class Reporter:
                 serves=served,
                 url=serving.url,
                 open_requests=load.report.open_requests,
-                report=self.rate.add_to(report),
+                report=self._notices.add_to(self.rate.add_to(report)),
                 serves_all=len(pools) == serving.stages == 1,
                 # This process does not know the other pipeline stages. The cost model treats them like this one.
                 namespaces=NamespaceSet(stage_spaces.groups * serving.stages, is_local=serving.stages == 1),
             )
 
-    def _with_health(self, load: EngineLoad) -> EngineReport:
+    def _tell_load_only(self) -> None:
+        """Report an engine that has no namespace, so that routers still send it requests by load."""
+        serving = self._serving
+        if serving is None:
+            return
+
+        report = msgspec.structs.replace(self._with_health(self._load, serving), tag_header="")
+        with self._link.use(has_reply=False) as mesh:
+            mesh.tell_load(
+                report.queue_tokens,
+                self.rate.measured_tokens_per_s,
+                url=serving.url,
+                open_requests=report.open_requests,
+                report=self._notices.add_to(self.rate.add_to(report)),
+            )
+
+    def _with_health(self, load: EngineLoad, serving: Serving) -> EngineReport:
         """The scheduler's last report, with whether it is paused or stalled now. A pause does not count as a stall."""
         now = time.monotonic()
         is_paused = load.is_paused()
@@ -233,7 +268,14 @@ class Reporter:
             self._paused_at = now
 
         since_step_s = now - max(load.made_at, self._paused_at) if load.report.open_requests else 0.0
-        return msgspec.structs.replace(load.report, since_step_s=since_step_s, is_paused=is_paused)
+        return msgspec.structs.replace(
+            serving.add_server(load.report),
+            model=serving.name(),
+            since_step_s=since_step_s,
+            is_paused=is_paused,
+            is_starting=now < self.starts_until and not self._is_leaving,
+            is_leaving=self._is_leaving,
+        )
 
     def _report_keys(self, request: TaggedRequest, pools: Mapping[str, PoolStorage], space: Namespace) -> None:
         """Report a tagged prompt's chunk keys for all pools and ranks, as `_tell_load` describes them."""

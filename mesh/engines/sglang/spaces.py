@@ -10,25 +10,24 @@ Thread-safe.
 
 from __future__ import annotations
 
-import logging
 import threading
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from kvmesh.engines.notices import Notices
 from kvmesh.engines.sglang import clears
 from kvmesh.engines.sglang.identity import EXTRA_CONFIG, ServedModel
 from kvmesh.engines.weights import RevisionReader
 from kvmesh.keys.namespace import Namespace
 
-log = logging.getLogger("sglang.kvmesh")
-
 
 class PoolSpaces:
     """Builds and caches the namespaces of an engine's pools. `find` identifies its model (`identity.model_of`)."""
 
-    def __init__(self, find: Callable[[], ServedModel], tenant: str = "") -> None:
+    def __init__(self, find: Callable[[], ServedModel], notices: Notices, tenant: str = "") -> None:
+        self._notices = notices
         self.weights = ""
         """A suffix of the revision, which changes with each weight update."""
         self._clears = 0
@@ -38,7 +37,7 @@ class PoolSpaces:
         self._model = RevisionReader(
             lambda: self._with_clears(find(), tenant),
             lambda revision: ServedModel("unnamed", revision),
-            log,
+            notices,
             EXTRA_CONFIG,
         )
 
@@ -62,6 +61,9 @@ class PoolSpaces:
 
     def weights_changed(self) -> None:
         """Switch to private namespaces: the weights were replaced by unknown ones."""
+        remedy = 'restart the engine, or attach the backend again with the same new "revision" on all replicas'
+        self._notices.set_private("the weights were updated", remedy)
+
         self.weights = f" changed {uuid.uuid4().hex}"
         self._known.clear()
 
@@ -81,11 +83,10 @@ class PoolSpaces:
         try:
             earlier = clears.read(path)
         except (OSError, ValueError) as error:
-            log.warning(
-                "kvmesh cannot read how often the storage was cleared, so it shares this engine's KV cache with no "
-                "other engine: repair or delete %s (%s)",
-                path,
-                error,
+            self._notices.warn(
+                f"kvmesh cannot read how often the storage was cleared ({error}), so it shares this engine's KV cache "
+                "with no other engine",
+                f"repair or delete {path}",
             )
             return replace(model, revision=f"unknown {uuid.uuid4().hex}")
 
@@ -102,8 +103,9 @@ class PoolSpaces:
             if self._clears_path is not None:
                 clears.raise_to(self._clears_path, self._clears)
         except (OSError, ValueError) as error:
-            log.warning(
-                "kvmesh cannot record that the storage was cleared, so a restarted engine will find the pages again: "
-                "set XDG_STATE_HOME to a writable folder, or run kvmesh purge (%s)",
-                error,
+            self._notices.warn(
+                f"kvmesh cannot record that the storage was cleared ({error}), so a restarted engine will find the "
+                "pages again",
+                "set XDG_STATE_HOME to a writable folder, or run kvmesh purge",
+                topic="unrecorded clear",
             )

@@ -1,6 +1,6 @@
 """Watches the queue, the prefill time and the requests of SGLang's scheduler, which storage backends cannot see.
 
-Three of its methods are hooked, as in `updates`. The hooks run in the scheduler's thread. They read a few attributes,
+Four of its methods are hooked, as in `updates`. The hooks run in the scheduler's thread. They read a few attributes,
 pass plain values to a `reports.Reporter`, and never raise.
 """
 
@@ -13,39 +13,65 @@ import pkgutil
 import sys
 import time
 import weakref
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
-from kvmesh.engines.hints import hint_in, marks_warm_up
+from kvmesh.engines.hints import Hint, hint_in, marks_warm_up
+from kvmesh.engines.notices import Notices
 from kvmesh.engines.sglang.reports import EngineLoad, FinishedRequest, Prompt, Reporter, StartedRequest, TaggedRequest
-from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.engines.sglang.salts import PageSalts
+from kvmesh.protocol.engine_report import START_S, EngineReport
 from kvmesh.protocol.prompt_tags import RESPONSE_ID_PREFIX, SGLANG_0_HEADER, split_tag
 
 log = logging.getLogger("sglang.kvmesh")
 
 LOAD_INTERVAL_S: Final = 0.25
 """The interval between load reports while the engine only decodes."""
+LISTEN_S: Final = 60.0
+"""The API server listens within this time of the scheduler's first step, and before its first request."""
+NOTICED_S: Final = 8.0
+"""By then the routers' health checks have found that it listens."""
 _MODULE: Final = "sglang.srt.managers.scheduler"
 _HEALTH_CHECK: Final = "HEALTH_CHECK"
 """The id prefix of SGLang's own requests for ``/health``."""
 
 
+@dataclass(slots=True)
+class _OpenRequest:
+    """A request until its end was reported. SGLang may free it before that, also without finishing it."""
+
+    request: weakref.ref[Any]
+    prompt: Prompt
+    output_ids: Sequence[int]
+    """SGLang's own sequence, to which it appends."""
+    has_started: bool = False
+    hint: Hint | None = None
+
+
 class StepWatcher:
     """Turns the steps of one scheduler into reports."""
 
-    def __init__(self, reporter: Reporter) -> None:
+    def __init__(self, reporter: Reporter, salts: PageSalts, notices: Notices) -> None:
         self.is_active = False
         """Whether the scheduler hooks are installed and have not failed."""
         self._reporter = reporter
         self._tag_header = _routing_key_header()
-        self._queued: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._started: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._hinted: list[tuple[Any, FinishedRequest]] = []
+        self._salts = salts
+        self._notices = notices
+        self._known: weakref.WeakKeyDictionary[Any, _OpenRequest] = weakref.WeakKeyDictionary()
+        self._open: list[_OpenRequest] = []
         self._prefilled = (0, 0)
         self._was_prefill = self._is_idle = False
         self._report_at = 0.0
         self._waiting_since: dict[str, float] = {}
+
+    def activate(self) -> None:
+        """Called once the hooks are installed."""
+        self.is_active = True
+        self._reporter.starts_until = time.monotonic() + START_S
 
     def queue(self, scheduler: Any, request: Any) -> None:
         """Called just before `request` enters the scheduler's queue.
@@ -53,18 +79,19 @@ class StepWatcher:
         If a router has tagged the request, reports the tag, and restores the client's original routing key before the
         scheduling policy reads it.
         """
-        if not self.is_active or request in self._queued:  # it enters again after a retraction
+        if not self.is_active or request in self._known:  # it enters again after a retraction
             return
 
+        self._reporter.starts_until = min(self._reporter.starts_until, time.monotonic() + NOTICED_S)
         try:
-            self._queued.add(request)
+            prompt = self._track(scheduler, request).prompt
             request.routing_key, tag = split_tag(request.routing_key)
             if tag is None and request.rid.startswith(RESPONSE_ID_PREFIX):
                 _, tag = split_tag(request.rid)
             if tag is not None:
-                self._reporter.send(TaggedRequest(_prompt_of(scheduler, request, request.origin_input_ids), tag))
+                self._reporter.send(TaggedRequest(prompt, tag))
         except Exception as error:  # noqa: BLE001 - other releases may fail in any way
-            self._give_up(error)
+            self.give_up(error)
 
     def step(self, scheduler: Any, batch: Any) -> None:
         """Called just before the scheduler runs `batch`, or with None when the scheduler is idle."""
@@ -75,8 +102,9 @@ class StepWatcher:
             is_prefill = batch is not None and batch.forward_mode.is_extend_without_speculative()
             if is_prefill:
                 for request in batch.reqs:
-                    if request not in self._started and not request.rid.startswith(_HEALTH_CHECK):
-                        self._start(scheduler, request)
+                    tracked = self._known.get(request) or self._track(scheduler, request)
+                    if not tracked.has_started and not request.rid.startswith(_HEALTH_CHECK):
+                        self._start(request, tracked)
 
             is_idle = batch is None
             changed = is_prefill or self._was_prefill or self._is_idle != is_idle
@@ -88,31 +116,56 @@ class StepWatcher:
                 self._report_load(scheduler, batch, running_tokens)
                 self._report_finished(scheduler)
         except Exception as error:  # noqa: BLE001 - other releases may fail in any way
-            self._give_up(error)
+            self.give_up(error)
 
-    def _give_up(self, error: Exception) -> None:
+    def leave(self) -> None:
+        """Called when the scheduler has left its loop in order."""
+        try:
+            self._reporter.leave()
+        except Exception:
+            log.exception("internal error in kvmesh: the engine's exit was not reported")
+
+    def give_up(self, error: Exception) -> None:
+        """Stop following a scheduler that differs from those of the supported releases."""
         self.is_active = False
+        self._reporter.starts_until = 0.0
         self._reporter.send(EngineLoad())
-        log.warning("kvmesh cannot follow this engine's scheduler, so routers do not know its load (%r)", error)
+        self._notices.warn(
+            f"kvmesh cannot follow this engine's scheduler ({error!r:.120}), so routers do not know its load, and its "
+            "pages get no labels, hints or salt marks",
+            "upgrade kvmesh, or use an older SGLang",
+        )
 
-    def _start(self, scheduler: Any, request: Any) -> None:
-        self._started.add(request)
+    def _track(self, scheduler: Any, request: Any) -> _OpenRequest:
+        tokens = request.origin_input_ids[:]
+        prompt = Prompt(tokens, request.extra_key or "", request.cache_salt or "", _is_bigram(scheduler))
+        self._note_salt(prompt, scheduler.page_size)
+
+        tracked = self._known[request] = _OpenRequest(weakref.ref(request), prompt, request.output_ids)
+        self._open.append(tracked)
+        return tracked
+
+    def _note_salt(self, prompt: Prompt, page_tokens: int) -> None:
+        start = prompt._replace(tokens=prompt.tokens[: page_tokens + prompt.is_bigram])
+        for first_page in start.names(page_tokens):
+            self._salts.add(first_page, prompt.salt)
+
+    def _start(self, request: Any, tracked: _OpenRequest) -> None:
         params = request.sampling_params.custom_params
-        prompt = _prompt_of(scheduler, request, request.origin_input_ids)
         engine_tokens = request.cached_tokens_device + request.cached_tokens_host
         loaded_tokens = request.cached_tokens_storage
 
-        hint = hint_in(params, "custom_params", log)
-        label = hint.label if hint else ""
-        self._reporter.send(StartedRequest(prompt, engine_tokens, loaded_tokens, marks_warm_up(params), label))
-        if hint is not None:
-            self._hinted.append((request, FinishedRequest(prompt, hint)))
+        tracked.has_started = True
+        tracked.hint = hint_in(params, "custom_params", log)
+        label = tracked.hint.label if tracked.hint else ""
+        self._reporter.send(StartedRequest(tracked.prompt, engine_tokens, loaded_tokens, marks_warm_up(params), label))
 
     def _report_load(self, scheduler: Any, batch: Any, running_tokens: int) -> None:
         total = (scheduler.total_prefill_uncached_tokens, scheduler.total_prefill_busy_us)
         tokens, busy_us = (now - before for now, before in zip(total, self._prefilled, strict=True))
         self._prefilled = total
         self._report_at = time.monotonic() + LOAD_INTERVAL_S
+        self._reporter.starts_until = min(self._reporter.starts_until, time.monotonic() + LISTEN_S)
 
         queue_tokens = scheduler.load_inquirer.get_num_waiting_uncached_tokens() + running_tokens
         running: set[int] = set()
@@ -142,20 +195,31 @@ class StepWatcher:
         self._reporter.send(load._replace(prefilled_tokens=tokens, prefilled_s=busy_us / 1e6))
 
     def _report_finished(self, scheduler: Any) -> None:
-        """Report the finished requests with hints, which cover the output too. SGLang drops some aborted requests
-        without finishing them, so all count as finished once it is idle."""
-        hinted = self._hinted
-        self._hinted = []
-        for request, report in hinted:
-            if request.finished() or (self._is_idle and not scheduler.waiting_queue):
-                tokens = [*request.origin_input_ids, *request.output_ids[:-1]]  # the last token has no KV cache
-                self._reporter.send(report._replace(prompt=_prompt_of(scheduler, request, tokens)))
+        """Report the finished requests, since salts and hints cover the output too. SGLang drops some aborted requests
+        without finishing them, so all that have started count as finished once it is idle."""
+        is_drained = self._is_idle and not scheduler.waiting_queue
+        were_open = self._open
+        self._open = []
+
+        for tracked in were_open:
+            request = tracked.request()
+            if request is not None:
+                tracked.output_ids = request.output_ids
+
+            if request is None or request.finished() or (is_drained and tracked.has_started):
+                self._finish(tracked, scheduler.page_size)
             else:
-                self._hinted.append((request, report))
+                self._open.append(tracked)
 
+    def _finish(self, tracked: _OpenRequest, page_tokens: int) -> None:
+        if tracked.hint is None and not tracked.output_ids:
+            return
 
-def _prompt_of(scheduler: Any, request: Any, tokens: Any) -> Prompt:
-    return Prompt(tokens[:], request.extra_key or "", request.cache_salt or "", _is_bigram(scheduler))
+        tokens: Any = tracked.prompt.tokens[:]
+        tokens.extend(tracked.output_ids[:-1])  # the last token has no KV cache
+        whole = tracked.prompt._replace(tokens=tokens)
+        self._note_salt(whole, page_tokens)  # the output of a short prompt completes its first page
+        self._reporter.send(FinishedRequest(whole, tracked.hint))
 
 
 def _routing_key_header() -> str:
@@ -208,6 +272,7 @@ def watch(watcher: StepWatcher) -> None:
         "_add_request_to_queue": (_before_queue, HookType.BEFORE),
         "run_batch": (_before_batch, HookType.BEFORE),
         "on_idle": (_when_idle, HookType.AFTER),
+        "release_host_resources": (_before_exit, HookType.BEFORE),  # SGLang skips it after a crash
     }
     try:
         for name in hooks.keys() - _hooked:
@@ -217,9 +282,9 @@ def watch(watcher: StepWatcher) -> None:
             _hooked.add(name)
         HookRegistry.apply_hooks()
     except Exception as error:  # noqa: BLE001 - other releases may fail in any way
-        log.warning("kvmesh cannot follow this engine's scheduler, so routers do not know its load (%r)", error)
+        watcher.give_up(error)
     else:
-        watcher.is_active = True
+        watcher.activate()
         _watchers.add(watcher)
 
 
@@ -235,3 +300,8 @@ def _before_batch(scheduler: Any, batch: Any, *_: Any, **__: Any) -> None:
 
 def _when_idle(_result: Any, scheduler: Any, *_: Any, **__: Any) -> None:
     _before_batch(scheduler, None)
+
+
+def _before_exit(*_: Any, **__: Any) -> None:
+    for watcher in _watchers:
+        watcher.leave()

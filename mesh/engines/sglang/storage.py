@@ -23,8 +23,10 @@ from sglang.srt.mem_cache import hicache_storage as interface
 from sglang.version import __version__
 
 from kvmesh.engines.link import AgentLink, connect_to
+from kvmesh.engines.notices import Notices
 from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.sglang import identity, steps
+from kvmesh.engines.sglang.arguments import warn_of_arguments, warn_of_page_size
 from kvmesh.engines.sglang.identity import KV
 from kvmesh.engines.sglang.memory import HostPages
 from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
@@ -39,11 +41,6 @@ from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.transport.errors import UnsupportedModelError
 
 log = logging.getLogger("sglang.kvmesh")
-
-_PAGE_TOKENS_GOOD = 16
-"""With smaller pages a warning is logged."""
-_LATE_SAVES = {"write_back": "when the GPU evicts it", "write_through_selective": "at its second hit"}
-"""When a page is saved, by write policy (``sglang/srt/mem_cache/unified_cache/unified_tree_core.py``)."""
 
 
 class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
@@ -65,7 +62,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         """Called by SGLang. Raises `ValueError` for a wrong setting."""
         del kwargs  # SGLang's factory passes none
         self._config = storage_config
-        self._settings = identity.settings(storage_config.extra_config or {})
+        self._notices = Notices(log)
+        self._settings = identity.settings(storage_config.extra_config or {}, self._notices)
 
         self._link = AgentLink(connect_to(self._settings.get("socket")), log=log)
         self._backend = Backend(
@@ -78,19 +76,19 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         self._is_off = False
         """True after `close`, and if one of the pools cannot be shared."""
 
-        self._spaces = PoolSpaces(self._find_model, self._settings.get("tenant", ""))
-        if call_after_updates(self._spaces.weights_changed) and "revision" not in self._settings:
+        self._spaces = PoolSpaces(self._find_model, self._notices, self._settings.get("tenant", ""))
+        if call_after_updates(self._spaces.weights_changed, self._notices) and "revision" not in self._settings:
             self._spaces.weights_changed()  # an earlier update left the model's files outdated
 
         is_first = _is_first_rank(storage_config)
         if is_first:
-            warn_if_untested("SGLang", __version__, log)
+            warn_if_untested("SGLang", __version__, self._notices)
 
         serving = Serving(_served_name, self._settings.get("engine_url", ""), storage_config.pp_size, _add_server)
         self._reporter = Reporter(
-            self._link, self._shared_pools, serving if is_first else None, self._backend.deadline_s
+            self._link, self._shared_pools, serving if is_first else None, self._notices, self._backend.deadline_s
         )
-        self._steps = steps.StepWatcher(self._reporter)
+        self._steps = steps.StepWatcher(self._reporter, self._backend.salts, self._notices)
         steps.watch(self._steps)
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
@@ -123,8 +121,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         if not self._config.is_storage_writer:
             return [True] * len(keys)  # another rank stores the same pages
         if not self._steps.is_active:  # otherwise `Reporter` saves the prefix again when a request starts
-            self._pool(KV).save_again(getattr(extra_info, "prefix_keys", None) or (), computed_pages=len(keys))
-        return self._pool(KV).save(keys, host_indices, _before(extra_info))
+            self._pool(KV).save_again(_prefix(extra_info), computed_pages=len(keys))
+        return self._pool(KV).save(keys, host_indices, _prefix(extra_info))
 
     def batch_get(self, keys: list[str], target_locations: Any = None, target_sizes: Any = None) -> list[Any]:
         """Copy pages into tensors of their size. Returns None for each page that is not there."""
@@ -167,8 +165,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
     def batch_set_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         """As `batch_set_v1`, for several pools. SGLang skips it on ranks whose pages are only replicas."""
-        before = _before(extra_info)
-        return self._each(transfers, lambda pool, keys, host_indices: pool.save(keys, host_indices, before))
+        prefix = _prefix(extra_info)
+        return self._each(transfers, lambda pool, keys, host_indices: pool.save(keys, host_indices, prefix))
 
     # --- the rest --------------------------------------------------------------------------------------------------
     def clear(self) -> None:
@@ -202,14 +200,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         from sglang.srt.runtime_context import get_server_args
 
         args = get_server_args()
-        if self._settings.get("engine_url") and getattr(args, "disaggregation_mode", "null") != "null":
-            log.warning(
-                "this server refuses the plain requests that kvmesh's router sends: remove engine_url from %s, and put "
-                "SGLang's gateway in front of prefill and decode servers",
-                identity.EXTRA_CONFIG,
-            )
         if _is_first_rank(self._config):
-            _warn_of_misses(args)
+            warn_of_arguments(args, self._notices, has_url=bool(self._settings.get("engine_url")))
         return identity.model_of(args, name=self._settings.get("model"), revision=self._settings.get("revision"))
 
     def _add(self, name: str, host_pool: Any) -> None:
@@ -218,16 +210,12 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
             pages = HostPages(host_pool)
         except UnsupportedModelError as error:
             if not self._is_off:
-                log.warning("kvmesh does not share this engine's KV cache: %s", error)
+                self._notices.refuse(str(error))
             self._is_off = True  # the other pools are of no use without this one
             return
 
-        if name == KV and pages.page_tokens < _PAGE_TOKENS_GOOD:
-            log.warning(
-                "SGLang's pages have %d tokens, and each page is an entry in the cluster index: start SGLang with "
-                "--page-size 64",
-                pages.page_tokens,
-            )
+        if name == KV:
+            warn_of_page_size(pages.page_tokens, self._notices)
 
         def make(model: identity.ServedModel) -> Namespace:
             tenant = self._settings.get("tenant", "")
@@ -301,29 +289,6 @@ def _is_first_rank(config: Any) -> bool:
     return bool(config.tp_rank == config.pp_rank == config.attn_cp_rank == 0)
 
 
-def _warn_of_misses(args: Any) -> None:
-    """Warn of server arguments under which other engines miss what this one has computed."""
-    if getattr(args, "disaggregation_decode_enable_offload_kvcache", False):
-        # ``sglang/srt/disaggregation/decode_kvcache_offload_manager.py``, which has no write policy
-        log.warning(
-            "prefill servers miss the pages that this decode server offloads if the model has a sparse-attention "
-            "indexer, if they use EAGLE or MTP, or, except with MLA, if their tensor-parallel size differs"
-        )
-        return
-
-    policy = getattr(args, "hicache_write_policy", "")
-    if policy == "write_back" and getattr(args, "hicache_host_memory_mode", "") == "buffer_only":
-        return  # SGLang writes through instead (``sglang/srt/arg_groups/hicache_hook.py``)
-
-    if policy in _LATE_SAVES:
-        log.warning(
-            "with --hicache-write-policy %s, SGLang saves a page only %s, and peers miss it until then: use "
-            "write_through",
-            policy,
-            _LATE_SAVES[policy],
-        )
-
-
 def _add_server(report: EngineReport) -> EngineReport:
     """A copy of `report` that identifies this rank's API server.
 
@@ -346,7 +311,6 @@ def _served_name() -> str:
     return str(getattr(args, "served_model_name", None) or args.model_path)
 
 
-def _before(extra_info: Any) -> str | None:
-    """The name of the page before this call's pages, if SGLang passes it (``hicache_storage_pass_prefix_keys``)."""
-    names = getattr(extra_info, "prefix_keys", None)
-    return names[-1] if names else None
+def _prefix(extra_info: Any) -> Sequence[str]:
+    """The names of the pages before this call's, if SGLang passes them (``hicache_storage_pass_prefix_keys``)."""
+    return getattr(extra_info, "prefix_keys", None) or ()

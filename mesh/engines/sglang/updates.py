@@ -10,13 +10,12 @@ SGLang lets plug-ins hook any of its functions (``sglang/srt/plugins``). These a
 
 from __future__ import annotations
 
-import logging
 import pkgutil
 import weakref
 from collections.abc import Callable
 from typing import Any
 
-log = logging.getLogger("sglang.kvmesh")
+from kvmesh.engines.notices import Notices
 
 _UPDATER = "sglang.srt.managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager"
 _UPDATED = (f"{_UPDATER}.flush_cache_after_weight_update", f"{_UPDATER}.end_weight_update")
@@ -30,6 +29,8 @@ class _Updates:
         self.seen = False
         """Whether the weights have been replaced in this process."""
         self.hooked = False
+        self.error = ""
+        """Why the hooks could not be installed."""
         self.listeners: list[weakref.WeakMethod[Callable[[], None]]] = []
 
     def updated(self, result: Any, *_: Any, **__: Any) -> None:
@@ -50,7 +51,7 @@ class _Updates:
 _updates = _Updates()
 
 
-def call_after_updates(listener: Callable[[], None]) -> bool:
+def call_after_updates(listener: Callable[[], None], notices: Notices) -> bool:
     """Register the bound method `listener`, by weak reference, to be called whenever saved pages may be stale: after a
     weight update, and after each later cache flush.
 
@@ -59,6 +60,9 @@ def call_after_updates(listener: Callable[[], None]) -> bool:
     if not _updates.hooked:
         _updates.hooked = True
         _add_hooks()
+    if _updates.error:
+        reason = f"kvmesh cannot detect weight updates in this engine ({_updates.error})"
+        notices.warn(reason, "restart it after each one")
 
     _updates.listeners = [known for known in _updates.listeners if known() is not None]
     _updates.listeners.append(weakref.WeakMethod(listener))
@@ -75,4 +79,4 @@ def _add_hooks() -> None:
             HookRegistry.register(target, hook, HookType.AFTER)
         HookRegistry.apply_hooks()
     except Exception as error:  # noqa: BLE001 - other releases may fail in any way
-        log.warning("kvmesh cannot detect weight updates in this engine: restart it after each one (%s)", error)
+        _updates.error = repr(error)

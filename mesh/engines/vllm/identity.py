@@ -86,21 +86,22 @@ def unsupported_reason(config: Any, cache_config: Any, vllm_version: str) -> str
 
 def unknown_release(vllm_version: str, error: Exception) -> str:
     """The reason for not sharing, if this vLLM release lacks something that kvmesh needs."""
-    return f"kvmesh does not support vLLM {vllm_version} ({type(error).__name__}: {error})"
+    cause = f"{type(error).__name__}: {error}"
+    return f"kvmesh does not support vLLM {vllm_version} ({cause}): upgrade kvmesh, or use an older vLLM"
 
 
 def _unsupported_reason(config: Any, cache_config: Any) -> str | None:
     if not config.cache_config.enable_prefix_caching:
         return (
-            "vLLM's prefix caching is off. Either this model does not support it, or it was disabled: "
-            "then start vLLM without --no-enable-prefix-caching"
+            "vLLM's prefix caching is off: start vLLM without --no-enable-prefix-caching, if this model supports "
+            "prefix caching"
         )
     if not config.model_config.is_prefix_caching_supported:
         return "vLLM does not support prefix caching for this model or pooling type"
 
     size = getattr(config.parallel_config, "prefill_context_parallel_size", 1)
     if size > 1:
-        return f"prefill_context_parallel_size is {size}: kvmesh supports only decode context parallelism"
+        return f"prefill_context_parallel_size is {size}, and only decode context parallelism is supported: set it to 1"
     return kinds.unsupported_reason(cache_config)
 
 

@@ -58,6 +58,21 @@ def shutdown_watch() -> Callable[[], bool]:
     return is_leaving
 
 
+def pause_watch() -> Callable[[], bool]:
+    """A function that returns whether the calling engine is paused or sleeps (``EngineCore.is_sleeping``)."""
+    engine = calling_engine()
+    if not hasattr(engine, "is_sleeping"):
+        return lambda: False
+
+    engine_ref = weakref.ref(engine)
+
+    def is_paused() -> bool:
+        core: Any = engine_ref()
+        return hasattr(core, "scheduler") and bool(core.is_sleeping())
+
+    return is_paused
+
+
 def linger_watch(config: Any, is_leaving: Callable[[], bool]) -> Callable[[], bool]:
     """Return a function that tells whether an engine that has received SIGTERM must keep its busy loop running, because
     routers may not have noticed the shutdown yet.

@@ -19,11 +19,11 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import uuid
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvmesh.engines.notices import Notices
 from kvmesh.engines.vllm import internals
 
 DEFAULT_VERSIONS: Final = ("", "default")
@@ -35,20 +35,38 @@ UPDATE_CALLS: Final = (
 )  # fmt: skip
 """The methods of vLLM's workers that change weights (``vllm/v1/worker/gpu_worker.py``)."""
 
-log = logging.getLogger("vllm.kvmesh")
+_AFTER_RESET: Final = (
+    "a sleep, pause or reset may have changed the weights",
+    'restart the engine. If its weights never change, set "fixed_weights": true, or from vLLM 0.34 on use '
+    "/sleep?reset_connector=false",
+)
+_AFTER_UPDATE: Final = (
+    "the weights were updated",
+    'restart the engine; or set "training_run", and give each update a new weight_version',
+)
+_OLD_BLOCKS: Final = (
+    "vLLM's prefix cache has blocks of older weights",
+    "pause the engine with clear_cache=true for the next weight version",
+)
 
 
 class WeightUpdates:
     """Tracks the weight updates of one engine. `run`: the user's name for the training run, if any."""
 
-    def __init__(self, run: str, is_cache_empty: Callable[[], bool], on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, run: str, is_cache_empty: Callable[[], bool], on_change: Callable[[], None], notices: Notices
+    ) -> None:
         """`on_change` is called when `name` has changed."""
         self._run = run
+        self._notices = notices
         self._is_cache_empty = is_cache_empty
         self._on_change = on_change
         self._versions: set[str] = set(DEFAULT_VERSIONS)
         self._new_name = ""
         """The shareable name of a newly set weight version. It can be adopted only until the next forward pass."""
+        self._why_private: tuple[str, str] | None = None
+        """The reason and remedy of a notice that is due."""
+        self._was_updated = False
         self.name = ""
         """The suffix of the revision that identifies updated weights. Empty before the first update."""
         self.own_name = ""
@@ -57,13 +75,15 @@ class WeightUpdates:
     def update_began(self) -> None:
         """Stop sharing with other engines, because the weights are about to change."""
         self._new_name = ""
+        self._was_updated = True
         self._stop_sharing()
 
     def version_set(self, version: str) -> None:
         """Handle a newly set weight version: stop sharing, and resume under the version's name if that is safe."""
         self.update_began()
         if self._run and version in self._versions:
-            log.warning("kvmesh shares no KV cache until the next weight version: %.80r is not a new one", version)
+            self._why_private = f"the weight version {version!r:.80} is not a new one", "set a new weight_version"
+            self._tell()
         elif self._run:
             self._versions.add(version)
             name = json.dumps([self._run, version])
@@ -81,20 +101,29 @@ class WeightUpdates:
         """Adopt a new version's name if vLLM's prefix cache is empty: vLLM does not always report a reset."""
         if self._new_name and self.name != self._new_name and self._is_cache_empty():
             self.name = self._new_name
+            self._why_private = None
+            self._notices.end_private()
             self._on_change()
 
     def forward_pass(self) -> None:
         """Called for each step that computes tokens. After that, it is too late to adopt a new version's name."""
         if self._new_name and self.name != self._new_name:
-            log.warning(
-                "kvmesh shares no KV cache until the next weight version: vLLM's prefix cache has blocks of older "
-                "weights. Pause the engine with clear_cache=true for each update"
-            )
+            self._why_private = _OLD_BLOCKS
         self._new_name = ""
+        self._tell()
 
     def _stop_sharing(self) -> None:
+        self._why_private = _AFTER_UPDATE if self._was_updated else _AFTER_RESET
+        if not self._run:  # a training run usually sets its next version before the next forward pass
+            self._tell()
+
         self.name = self.own_name = f"reset {uuid.uuid4().hex}"
         self._on_change()
+
+    def _tell(self) -> None:
+        if self._why_private is not None:
+            self._notices.set_private(*self._why_private)
+            self._why_private = None
 
 
 def watch_engine(updates: WeightUpdates) -> bool:

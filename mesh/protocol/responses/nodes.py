@@ -7,11 +7,18 @@ from kvmesh.protocol.responses.problems import Problem
 
 
 class EngineRow(TypedDict):
-    """An engine as its agent sees it. `state` is up, leaving, stalled, down or absent."""
+    """An engine as its agent sees it. `state` is starting, up, asleep, leaving, stalled, down or absent."""
 
     url: str
     model: str
     state: str
+    stopped: NotRequired[bool]
+    """It is down after an orderly exit."""
+
+
+def state_text(engine: EngineRow) -> str:
+    """An engine's state for people."""
+    return "stopped" if engine.get("stopped") else engine["state"]
 
 
 class MemberRow(TypedDict):

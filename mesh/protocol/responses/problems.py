@@ -2,6 +2,8 @@
 
 from typing import Final, Literal, TypedDict, get_args
 
+from kvmesh.protocol.responses import Added
+
 Cause = Literal[
     "join_refused",
     "not_joined",
@@ -18,6 +20,8 @@ Cause = Literal[
     "engine_refused",
     "engine_down",
     "engine_stalled",
+    "connector_refusal",
+    "connector_warning",
     "engines_ambiguous",
     "no_engines",
     "no_engine_url",
@@ -27,6 +31,7 @@ Cause = Literal[
     "engine_unreachable",
     "engine_failing",
     "routing_degraded",
+    "names_differ",
     "engines_differ",
     "nothing_saved",
     "nothing_loaded",
@@ -53,6 +58,8 @@ class Problem(TypedDict):
     nodes: list[str]
     evidence: str
     remedy: str
+    alerts: Added[bool]
+    """False for advice, and while a start or a rollout may explain the fault."""
 
 
 class ProblemsResponse(TypedDict):

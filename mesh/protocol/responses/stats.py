@@ -71,6 +71,7 @@ class RoutedEngine(TypedDict):
     state: str
     why: Added[str]
     base_models: Added[list[str]]
+    failing_adapters: Added[list[str]]
     open_requests: int
     statuses: dict[str, int]
     failures: int

@@ -53,7 +53,7 @@ READ = {
         Read("SchedulerOutput", "kv_connector_block_state"),
         Read("BlockPool", "hash_block_size"),
         Read("ProcessorInputs", "mm_uuid_items"),
-        Read("EngineCore", "set_weight_version scheduler preprocess_add_request"),
+        Read("EngineCore", "set_weight_version scheduler preprocess_add_request is_sleeping"),
         Read("Scheduler", "defer_block_free"),
         Read("Worker", "determine_available_memory init_snapshot requested_memory peak_activation_memory"),
         Read("GPUModelRunner", "extensible_kv_cache", since=(0, 34)),

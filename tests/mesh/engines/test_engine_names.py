@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from kvmesh.engines.notices import Notices
 from kvmesh.engines.releases import NEWEST_TESTED, warn_if_untested
 from kvmesh.engines.vllm.scheduler.request_tracker import REQUEST_FIELDS
 from tests.mesh.engines.engine_names import NOT_OF_A_CLASS, READ
@@ -85,9 +86,9 @@ def test_engine_release_has_every_listed_attribute(release):
      ("vLLM", "dev", 0), ("SGLang", "0.5.23.post1", 0), ("SGLang", "1.0.1", 0), ("SGLang", "1.0.2", 1)],
 )  # fmt: skip
 def test_a_release_newer_than_the_tested_ones_gets_one_warning(caplog, engine, version, warnings):
-    warn_if_untested.cache_clear()
+    notices = Notices(logging.getLogger("engine"))
     for _ in range(2):
-        warn_if_untested(engine, version, logging.getLogger("engine"))
+        warn_if_untested(engine, version, notices)
     assert caplog.text.count(f"{engine} {version} is newer than") == warnings
 
 

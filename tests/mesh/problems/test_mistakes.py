@@ -11,7 +11,8 @@ from kvmesh.fetch.rates import PeerPath
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.problems import engines, state
-from kvmesh.protocol.engine_report import EngineReport, LoadTerms
+from kvmesh.problems.sharing import NAMED_REQUESTS_MIN
+from kvmesh.protocol.engine_report import PRIVATE, REFUSAL, EngineReport, LoadTerms, Notice
 from kvmesh.protocol.prompt_tags import VLLM_HEADER
 from kvmesh.queries import health_poll
 from kvmesh.router.engine_state import FAILURES_MAX
@@ -157,14 +158,13 @@ def test_restart_of_an_agent_is_a_passing_warning(site, cli, monkeypatch):
     assert listed(site, []) == []
 
 
-def test_engine_that_stops_in_order_is_a_warning_until_a_restart_is_overdue(site, cli, monkeypatch):
+def test_engine_that_stops_in_order_is_no_problem(site, cli):
     with start_c(site, server(site)) as mesh:
         connect(mesh, is_leaving=True)
-    evidence_of(site, "engine_down")
-    assert doctor(cli, site, "c") == (0, [("engine_down", "warning")])
 
-    monkeypatch.setattr(engines, "RESTART_S", 0.0)
-    wait_until(lambda: doctor(cli, site, "c") == (1, [("engine_down", "problem")]), 10, "it is overdue")
+    wait_until(lambda: "m stopped" in cli("nodes", "--agent", site.agents.directory / "a.sock").out, 10, "it has left")
+    assert listed(site, []) == []
+    assert doctor(cli, site, "c") == (0, [])
 
     connect(site.agents.mesh("c"))
     assert listed(site, []) == []
@@ -329,3 +329,51 @@ def test_full_memory_is_a_problem_only_if_evicted_prompts_come_back(site):
     for chain in chains[:2]:
         mesh.report_request(SPACE, [chain], prompt_tokens=102_400)
     assert evidence_of(site, "evictions").startswith("33% of")
+
+
+def test_doctor_prints_a_connectors_own_reason_and_remedy_as_text(site, cli):
+    notice = Notice("a new \x1b[31mreason", "a new remedy")
+    connect(start_c(site, server(site)), model="m", notices=(notice,))
+
+    assert evidence_of(site, "connector_warning") == f"m: {notice.reason}"
+    ran = cli("doctor", "--agent", site.agents.directory / "c.sock")
+    assert (ran.code, "a new remedy" in ran.out, "\x1b" in ran.out) == (0, True, False)
+
+
+def test_private_revision_is_not_also_called_other_weights(site):
+    connect(start_c(site, server(site)), space=replace(SPACE, revision="r reset"), notices=(Notice("a", "b", PRIVATE),))
+    evidence_of(site, "connector_warning")
+
+
+def test_refused_engine_beside_a_working_one_is_routed_without_a_namespace_or_handovers(site):
+    refused_url = server(site)
+    mesh = start_c(site)
+    connect_second(site, server(site))
+    mesh.tell_load(0, url=refused_url, report=EngineReport(model="m", notices=(Notice("a", "b", REFUSAL),)))
+    assert evidence_of(site, "connector_refusal") == f"{refused_url}: a"
+    wait_routed(site, 4)
+
+    pool = site.routers["r"].proxy.engines
+    [refused] = [engine for engine in pool.eligible("m") if engine.url == refused_url]
+    assert pool.load_of(refused).serves == {}
+    assert set(pool.all()) - set(pool.prefillers("m", replace(pool.all()[0], role="decode"))) == {refused}
+
+
+def test_same_weights_under_a_name_that_nobody_requests(site):
+    engine = site.add_engine("c", None)
+    engine.models = ["/mnt/m"]
+    connect(start_c(site, engine.url), name="/mnt/m")
+    wait_routed(site, 3)
+    assert listed(site, []) == []
+
+    for number in range(NAMED_REQUESTS_MIN):
+        site.routers["r"].send("/v1/completions", {"model": "m", "prompt": f"{number}" * 300})
+    assert evidence_of(site, "names_differ") == "/mnt/m gets no requests, while the same weights get 8 as m"
+
+
+@pytest.mark.parametrize("has_url", [False, True])
+def test_headless_ranks_that_spell_their_server_differently(site, has_url):
+    connect(start_c(site), f"http://127.0.0.1:{free_port()}" * has_url, is_headless=True, server_id="other:1", rank=2)
+
+    [problem] = listed(site, [("engine_unreachable" if has_url else "no_engine_url", "c")])
+    assert problem["remedy"] == engines.HEADLESS_REMEDY

@@ -308,6 +308,7 @@ class Fleet(AsyncExitStack):
 
         self.spawn(poll())
         self.spawn(pool.watch())
+        self.spawn(pool.lag.watch())
         await asyncio.sleep(1)
         return proxy
 

@@ -179,7 +179,6 @@ class Site(ExitStack):
         monkeypatch.setattr(loads, "LOAD_FRESH_S", 0.0)
         monkeypatch.setattr(process, "LOAD_FRESH_S", 0.01)
         monkeypatch.setattr(loads, "LOAD_TIMEOUT_S", 5.0)  # a GC pause can delay in-process agents' load reports
-        monkeypatch.setattr(process, "LOAD_TIMEOUT_S", 5.0)
 
         self.agents = agents
         self.nodes = []

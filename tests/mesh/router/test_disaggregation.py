@@ -189,12 +189,12 @@ def test_decoder_error_does_not_count_as_success_of_a_hung_prefiller():
         r.p.hangs, r.d.status = True, 400
         health = r.pool.all()[0].state
         for _ in range(FAILURES_MAX - 1):
-            health.failed("m", "", 0.0)
+            health.failed("", "", 0.0)
         assert (await r.ask())[0] == 400
         await wait_until_async(
             lambda: not any(engine.running_requests for engine in r.pool.all()), 10, "both have ended"
         )
-        health.failed("m", "", 0.0)
+        health.failed("", "", 0.0)
         assert health.name == "suspect"
 
     run(work)

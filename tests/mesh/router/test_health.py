@@ -151,7 +151,7 @@ def test_one_clients_api_key_does_not_affect_other_clients(status) -> None:
 def test_engine_that_hangs_or_fails_its_health_checks_is_marked_down(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(module, "MODELS_TIMEOUT", aiohttp.ClientTimeout(total=0.1))
+    monkeypatch.setattr(module, "MODELS_TIMEOUT_S", 0.1)
 
     async def work(pool: EnginePool, stubs: list[StubEngine]) -> None:
         a, _ = stubs

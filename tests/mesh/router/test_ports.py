@@ -44,3 +44,17 @@ def test_chosen_port_and_the_proxys_are_never_replaced(tmp_path, taken, monkeypa
     monkeypatch.setattr(process, "HTTP_PORT_DEFAULT", 0)
     with pytest.raises(SettingsError, match=flag):
         ports_of(tmp_path, movable_ports=FLAGS - {flag}, **{flag[2:].replace("-", "_"): taken})
+
+
+def test_endpoint_picker_runs_without_a_proxy_port(tmp_path):
+    async def run():
+        ports = {"port": "off", "gateway_port": 0, "mesh_port": 0, "gossip_port": 0, "http_port": "off"}
+        async with open_router(RouterSettings("r", state_dir=tmp_path, **ports)) as (_, addresses):
+            return list(addresses)
+
+    assert asyncio.run(run()) == ["gateway_address"]
+
+
+def test_router_without_any_port_for_requests_is_refused(cli):
+    ran = cli("router", "--port", "off")
+    assert (ran.code, "give --gateway-port" in ran.err) == (2, True)

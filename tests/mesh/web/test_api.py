@@ -9,6 +9,7 @@ from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import aiohttp
 import msgspec
@@ -173,7 +174,7 @@ def test_docs_list_all_metrics() -> None:
     assert re.findall(r"^\| `(kvmesh_(?!router|model_|tenant_|cache_node_)\w+)", manual, re.MULTILINE) == list(
         metrics.NAMES
     )
-    assert len(metrics.NAMES) <= 41
+    assert len(metrics.NAMES) <= 42
 
 
 def look(crowd: StubAgents, *, before: Callable[[], None] | None = None) -> Any:
@@ -202,6 +203,13 @@ def test_overview_shows_prefix_length_held_by_each_node() -> None:
     assert {prefix["chunks"]: prefix["held"] for prefix in row["prefixes"]} == {10: [10, 5, 0], 5: [5, 5, 0]}
     assert sum(document["missed_chunks"].values()) == 5
     assert document["moves"] == []
+
+
+def test_overview_omits_prefixes_that_no_node_holds() -> None:
+    crowd = StubAgents(["n1"])
+    crowd.hold(SPACES[0], [bytes([number]) * 32 for number in range(10)], {"n1": 10})
+    with mock.patch("kvmesh.discovery.ClusterMap.runs", return_value=[]):
+        assert [row["prefixes"] for row in look(crowd)["namespaces"]] == [[]]
 
 
 def test_transfer_rates_are_computed_from_two_samples_of_the_byte_counters(monkeypatch: pytest.MonkeyPatch) -> None:

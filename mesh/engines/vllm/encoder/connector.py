@@ -20,9 +20,10 @@ from vllm.distributed.ec_transfer.ec_connector import base, metrics
 
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.link import AgentLink, connect_to
+from kvmesh.engines.notices import split_remedy
 from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.settings import COMMON, check_settings
-from kvmesh.engines.vllm import identity
+from kvmesh.engines.vllm import identity, internals
 from kvmesh.engines.vllm.encoder.outputs import (
     LOOKUP_REPEATS_MAX,
     OUTPUT_DEADLINE_S,
@@ -31,6 +32,7 @@ from kvmesh.engines.vllm.encoder.outputs import (
     medium_of,
 )
 from kvmesh.engines.vllm.guard import safe
+from kvmesh.engines.vllm.scheduler.health import notices_of
 from kvmesh.engines.vllm.scheduler.request_tracker import hint_of
 from kvmesh.engines.vllm.stats import Counts, PromCounts
 from kvmesh.engines.weights import RevisionReader
@@ -124,16 +126,18 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     def _start_lookups(self, revision: str | None, deadline_s: float) -> None:
         """Start the scheduler side, unless this engine's outputs cannot be shared."""
         config = self._config
-        warn_if_untested("vLLM", vllm.__version__, log)
+        self._notices = notices_of(internals.calling_engine())
+        warn_if_untested("vLLM", vllm.__version__, self._notices)
         reason = _unsupported_reason(config)
         if reason:
-            log.warning("kvmesh does not share this engine's multimodal encoder outputs: %s", reason)
+            reason, remedy = split_remedy(reason)
+            self._notices.warn(f"kvmesh does not share this engine's multimodal encoder outputs: {reason}", remedy)
             return
 
         self._revision = RevisionReader(
             read=lambda: f"{identity.model_revision(config, revision)} vllm {vllm.__version__.split('+')[0]}",
             unnamed=str,
-            log=log,
+            notices=self._notices,
             config=_EXTRA_CONFIG,
         )
         repeats_max = LOOKUP_REPEATS_MAX if self.is_consumer else 0
@@ -210,7 +214,10 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         self._plan = EncoderPlan()
         self._lookups.reset()
         if not self._has_fixed_weights:
-            log.warning("multimodal encoder outputs are no longer shared: weights may have changed; restart the engine")
+            self._notices.warn(
+                "multimodal encoder outputs are no longer shared, since the weights may have changed",
+                'restart the engine. If its weights never change, set "fixed_weights": true',
+            )
             self._lookups.close()
             self._lookups = None
 

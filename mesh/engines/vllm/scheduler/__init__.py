@@ -34,6 +34,8 @@ Transfers:
 For agents and routers:
 
     reports.py          `Reporter`: the queue, each request's cache hits and its retention hint
+    health.py           whether the engine is paused or leaves, and the connector's notices
+    unshared.py         the reports of an engine whose connector shares nothing
     keeping.py          the chunks that a retention hint covers
     endpoint.py         the URL and rank under which routers reach this engine
     events.py           announces the agent's chunks as KV events

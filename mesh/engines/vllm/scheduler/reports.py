@@ -26,6 +26,7 @@ from kvmesh.engines.vllm.scheduler.active_saves import BlockPool
 from kvmesh.engines.vllm.scheduler.block_usage import block_usage
 from kvmesh.engines.vllm.scheduler.checkpoints import Checkpoints
 from kvmesh.engines.vllm.scheduler.handover.params import handover_of
+from kvmesh.engines.vllm.scheduler.health import EngineHealth
 from kvmesh.engines.vllm.scheduler.keeping import Keeping, send_keeping
 from kvmesh.engines.vllm.scheduler.lookups import LookupClient
 from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
@@ -44,6 +45,8 @@ ENGINE_LOAD_INTERVAL_S: Final = 0.5
 """The interval between a busy engine's reports of its queue."""
 ENGINE_TELL_S: Final = 3.0
 """How often an idle engine reports its models. Its agent forgets engines that report nothing."""
+PAUSED_TELL_S: Final = 0.25
+"""A paused engine reports more often, so that routers soon learn that it has resumed."""
 PEERS_RATE_INTERVAL_S: Final = 1.0
 """How often an engine that has measured no prefill throughput queries that of its peers."""
 PEERS_SLOWDOWN_INTERVAL_S: Final = 30.0
@@ -62,7 +65,7 @@ class Serving(NamedTuple):
     role: Role = "both"
     limits: EngineReport = EngineReport()
     """The constant fields of the engine's load reports; used as the template for each report."""
-    is_leaving: Callable[[], bool] = lambda: False
+    health: EngineHealth | None = None
 
 
 class ScheduledRequest(NamedTuple):
@@ -166,6 +169,7 @@ class Reporter:
         self._lookups = lookups
         self._settings = settings
         self._serving = serving
+        self._health = serving.health or EngineHealth()
         self._requests = requests
         self._pool = pool
         self._caches = caches
@@ -190,6 +194,7 @@ class Reporter:
         self._load = self._limits_and_blocks()
         self._memory_check = MemoryCheck(log)
         self._ask_peers_at = 0.0
+        self._interval_s = ENGINE_TELL_S
         supervised_thread("kvmesh-reports", self._run).start()
 
     # --- the scheduler's thread --------------------------------------------------------------------------------------
@@ -272,7 +277,7 @@ class Reporter:
 
     def _next(self) -> Report | None:
         try:
-            report = self._queue.get(timeout=ENGINE_TELL_S)
+            report = self._queue.get(timeout=self._interval_s)
         except queue.Empty:
             return self._load
         if isinstance(report, EngineReport):
@@ -307,9 +312,9 @@ class Reporter:
                 report = msgspec.structs.replace(report, cache_bytes=_cache_bytes(local, self._settings.num_blocks))
                 self._memory_check.compare(report.cache_bytes, mesh.arena_bytes)
 
-        health = {"since_step_s": self._since_step_s(), "is_leaving": self._serving.is_leaving()}
-        report = self._rate.add_to(report)
-        self._about["report"] = msgspec.structs.replace(report, load_terms=self._load_terms(mesh), **health)
+        report = msgspec.structs.replace(report, load_terms=self._load_terms(mesh), since_step_s=self._since_step_s())
+        report = self._about["report"] = self._health.add_to(self._rate.add_to(report))
+        self._interval_s = PAUSED_TELL_S if report.is_paused else ENGINE_TELL_S
         mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
         self._lookups.link.check_disks(mesh)
 

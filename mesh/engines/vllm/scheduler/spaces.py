@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvmesh.discovery.limits import SPACES_MAX
+from kvmesh.engines.notices import Notices
 from kvmesh.engines.vllm.messages import CacheId, WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces
 from kvmesh.engines.vllm.sharding import space_of
@@ -66,6 +67,7 @@ class CacheSpaces:
         tenant: str,
         chunk_tokens: int,
         lookahead_tokens: int = 0,
+        notices: Notices | None = None,
     ) -> None:
         """`revision`: the weights' revision, or a function that computes it and may raise `OSError`."""
         self._caches = caches
@@ -73,7 +75,8 @@ class CacheSpaces:
         self._tenant = tenant
         self._chunk_tokens = chunk_tokens
         self._lookahead_tokens = lookahead_tokens
-        self._revision = RevisionReader(revision, str, log, "kv_connector_extra_config")
+        self._notices = notices or Notices(log)
+        self._revision = RevisionReader(revision, str, self._notices, "kv_connector_extra_config")
         self._change = ""
         self._known: dict[tuple[str, str], dict[CacheId, Namespace]] = {}
         self._adapters: dict[str, _Adapter] = {}
@@ -162,6 +165,11 @@ class CacheSpaces:
             name = known.name
         else:
             name = f"{fingerprint} replaced {uuid.uuid4().hex}"
+            self._notices.warn(
+                f"the LoRA adapter {adapter.lora_name!r:.80} was replaced, so no other engine shares its KV cache",
+                "load each version of an adapter under a new name",
+                topic="replaced adapter",
+            )
 
         self._adapters[adapter.lora_name] = _Adapter(version, fingerprint, name)
         return name

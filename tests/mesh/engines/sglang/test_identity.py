@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from kvmesh.engines.notices import Notices
 from kvmesh.engines.sglang import identity
 from kvmesh.engines.sglang.memory import HostPages
 from kvmesh.engines.sglang.spaces import PoolSpaces
@@ -152,7 +154,7 @@ def test_engine_with_unidentified_weights_gets_private_namespace(caplog: pytest.
     def unreadable() -> identity.ServedModel:
         raise OSError("they are on the moon")
 
-    engines = [PoolSpaces(unreadable) for _ in range(2)]
+    engines = [PoolSpaces(unreadable, Notices(logging.getLogger("sglang.kvmesh"))) for _ in range(2)]
     weights_read()
     first, again, other = (engine.of("kv", space) for engine in (engines[0], engines[0], engines[1]))
     assert first is again is not None
@@ -165,7 +167,7 @@ def test_unsupported_model_gets_no_namespace_and_logs_the_reason(caplog: pytest.
     def refused() -> identity.ServedModel:
         raise UnsupportedModelError("it looks ahead")
 
-    spaces = PoolSpaces(refused)
+    spaces = PoolSpaces(refused, Notices(logging.getLogger("sglang.kvmesh")))
     weights_read()
     assert spaces.of("kv", space) is None
     assert "does not share this engine's KV cache: it looks ahead" in caplog.text

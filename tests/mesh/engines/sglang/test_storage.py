@@ -17,6 +17,7 @@ import torch
 import kvmesh
 from kvmesh.cli.explain import predict
 from kvmesh.cli.prompts import TokenizedPrompt
+from kvmesh.engines.notices import Notices
 from kvmesh.keys import prompts
 from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.sglang import support as engine
@@ -251,8 +252,8 @@ def test_invalid_setting_is_rejected(extra: dict[str, Any], message: str) -> Non
 
 def test_unknown_setting_is_ignored_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     extra = {"backend_name": "kvmesh", "file_storage_path": "/srv", "socket": "a.sock", "new": 1}
-    assert identity.settings(extra) == {"socket": "a.sock"}
-    assert "ignores new in the storage backend's extra config; valid: socket, model" in caplog.text
+    assert identity.settings(extra, Notices(logging.getLogger("sglang.kvmesh"))) == {"socket": "a.sock"}
+    assert "ignores new in the storage backend's extra config: use only socket, model" in caplog.text
 
 
 def test_small_pages_are_shared_with_a_warning(
@@ -260,7 +261,7 @@ def test_small_pages_are_shared_with_a_warning(
 ) -> None:
     agents.start("a")
     assert all(attach("a", host_pool("page_first")).batch_set_v1(page_names(1), places(0)))
-    assert caplog.text.count("pages have 4 tokens, and each page is an entry in the cluster index") == 1
+    assert caplog.text.count("page size is 4, and each page is an entry in the cluster index") == 1
 
 
 class Unheard(SimpleNamespace):
@@ -409,7 +410,7 @@ def test_full_agent_keeps_prefix_of_prompt_saved_in_batches(agents: LocalAgents,
     [
         ({"hicache_write_policy": "write_through"}, ""),
         ({"hicache_write_policy": "write_back"}, "when the GPU evicts it"),
-        ({"hicache_write_policy": "write_back", "hicache_host_memory_mode": "buffer_only"}, ""),
+        ({"hicache_write_policy": "write_back", "hicache_host_memory_mode": "buffer_only"}, "not saved again"),
         ({"hicache_write_policy": "write_through_selective"}, "at its second hit"),
         ({"disaggregation_decode_enable_offload_kvcache": True}, "EAGLE or MTP"),
     ],

@@ -5,14 +5,11 @@ vLLM's connector interface is stubbed. ``make test-vllm`` runs the connector in 
 
 from __future__ import annotations
 
-import importlib
 import pickle
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from enum import Enum
 from pathlib import Path
-from types import ModuleType
 from types import SimpleNamespace as Fields
 from typing import Any
 
@@ -27,98 +24,14 @@ from kvmesh.protocol.queries import PromptKeysQuery
 from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.stalled_agents import no_answers
 from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
+from tests.mesh.engines.vllm.interface import CONNECTOR, BlockPool, connector
 from tests.mesh.engines.vllm.worker_hooks import after_forward, before_forward
 from tests.support.agents import LocalAgents
 from tests.support.waiting import wait_until
 
+__all__ = ["connector"]
+
 BLOCK, BLOCKS = 16, 24
-CONNECTOR = "kvmesh.engines.vllm.connector"
-
-
-class _Base:
-    """A stub of vLLM's ``KVConnectorBase_V1``."""
-
-    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
-        self._connector_metadata: Any = None
-        self._vllm_config = vllm_config
-        self._kv_transfer_config = vllm_config.kv_transfer_config
-        self._kv_cache_config = kv_cache_config
-        self._kv_cache_manager: Any = None
-
-    def bind_connector_metadata(self, metadata: Any) -> None:
-        self._connector_metadata = metadata
-
-    def clear_connector_metadata(self) -> None:
-        self._connector_metadata = None
-
-    def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
-        sent, received = self.get_finished(finished_req_ids)
-        return Fields(finished_sending=sent, finished_recving=received, failed_recving=set())
-
-
-class _Stats:
-    def __init__(self, data: dict[str, Any] | None = None) -> None:
-        self.data = data or {}
-
-
-@pytest.fixture
-def connector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """The connector's module, imported against stubs of vLLM's modules."""
-    v1 = "vllm.distributed.kv_transfer.kv_connector.v1"
-    empty = ("KVConnectorMetadata", "KVConnectorWorkerMetadata", "SupportsHMA")
-    role = Enum("KVConnectorRole", ["SCHEDULER", "WORKER"])
-    contents: dict[str, dict[str, Any]] = {
-        "vllm": {"__version__": "0.99.0"},
-        "vllm.distributed.kv_transfer.kv_connector.factory": {
-            "KVConnectorFactory": Fields(register_connector=lambda *_: None)
-        },
-        f"{v1}.base": {
-            "KVConnectorBase_V1": _Base, "KVConnectorRole": role, **{name: type(name, (), {}) for name in empty}
-        },
-        f"{v1}.metrics": {"KVConnectorStats": _Stats, "KVConnectorPromMetrics": object},
-        "vllm.v1.metrics.cache_hit_source": {"CacheHitSource": Enum("CacheHitSource", ["HOST", "P2P"])},
-    }  # fmt: skip
-    for name in contents:
-        parts = name.split(".")
-        for length in range(1, len(parts) + 1):
-            path = ".".join(parts[:length])
-            if path not in sys.modules or length == len(parts):
-                module = ModuleType(path)
-                module.__path__ = []
-                monkeypatch.setitem(sys.modules, path, module)
-                if length > 1:
-                    monkeypatch.setattr(
-                        sys.modules[".".join(parts[: length - 1])], parts[length - 1], module, raising=False
-                    )
-        for field, value in contents[name].items():
-            monkeypatch.setattr(sys.modules[name], field, value, raising=False)
-    before = set(sys.modules)
-    yield importlib.import_module(CONNECTOR)
-    for name in set(sys.modules) - before:
-        del sys.modules[name]
-
-
-class _BlockPool:
-    """A stub of vLLM's block pool, with reference counts and reuse callbacks."""
-
-    def __init__(self) -> None:
-        self.blocks = [Fields(ref_cnt=0, block_id=number) for number in range(BLOCKS)]
-        self.watchers: dict[int, Callable[[Any], None]] = {}
-
-    def get_num_free_blocks(self) -> int:
-        return sum(not block.ref_cnt for block in self.blocks)
-
-    def touch(self, blocks: list[Any]) -> None:
-        for block in blocks:
-            block.ref_cnt += 1
-
-    def free_blocks(self, blocks: list[Any]) -> None:
-        raise NotImplementedError
-
-    def unpin_blocks(self, blocks: list[Any], on_reuse: Callable[[Any], None]) -> None:
-        for block in blocks:
-            block.ref_cnt -= 1
-            self.watchers[block.block_id] = on_reuse
 
 
 class ConnectorPair:
@@ -141,7 +54,7 @@ class ConnectorPair:
         role = sys.modules["vllm.distributed.kv_transfer.kv_connector.v1.base"].KVConnectorRole
 
         self.config = config
-        self.pool = _BlockPool()
+        self.pool = BlockPool(BLOCKS)
         self.blocks: dict[str, list[int]] = {}
         self.cache = {name: torch.rand(BLOCKS, 4, BLOCK, 16) for name in "01"}
         self.scheduler = module.MeshConnector(config, role.SCHEDULER, cache_config)
@@ -388,9 +301,9 @@ def test_incompatible_vllm_release_is_refused_with_its_version(
 ) -> None:
     engine, other = start(), start()
     with monkeypatch.context() as changed:
-        changed.delattr(_BlockPool, "unpin_blocks")
+        changed.delattr(BlockPool, "unpin_blocks")
         engine.step({})
-    assert "kvmesh does not support vLLM 0.99.0 (AttributeError: '_BlockPool' object has no attribute" in caplog.text
+    assert "kvmesh does not support vLLM 0.99.0 (AttributeError: 'BlockPool' object has no attribute" in caplog.text
     _is_left_alone(engine)
 
     other.step({})
@@ -479,3 +392,19 @@ def test_chunked_prefill_token_limits_are_reported_to_routers(start, is_adaptive
 
     limits = engine.scheduler._connector_scheduler._reporter._serving.limits
     assert (limits.step_tokens, limits.prefill_slice_tokens) == (2048, slice_tokens)
+
+
+@pytest.mark.parametrize("fault", ["a request lacks a field", "the workers stay silent"])
+def test_connector_under_an_unknown_release_still_reports_its_model_and_why(start, agents, connector, fault):
+    engine = start()
+    engine.config.model_config.served_model_name = ["m"]
+    del engine.config.scheduler_config.max_num_seqs
+    if fault == "a request lacks a field":
+        engine.scheduler.on_new_request(Fields(request_id="1"))
+    for _ in range(connector.ENGINE_ASKS_MAX + 1):
+        engine.scheduler.build_connector_meta(Fields(num_scheduled_tokens={}))
+
+    refusal, untested = wait_until(agents.mesh("a").problems, 10, "it reports")
+    assert (refusal["cause"], untested["cause"]) == ("connector_refusal", "connector_warning")
+    assert refusal["evidence"].startswith("m: kvmesh does not share")
+    assert refusal["remedy"].startswith("upgrade kvmesh" if "field" in fault else "see their log")
