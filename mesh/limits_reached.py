@@ -9,7 +9,7 @@ import logging
 from collections import Counter
 from typing import Final, Literal
 
-Limit = Literal["clients", "fetches", "prompt_chunks", "announced_chunks", "resaves", "late_labels"]
+Limit = Literal["clients", "fetches", "prompt_chunks", "announced_chunks", "resaves", "late_labels", "roster"]
 
 _MESSAGES: Final[dict[Limit, str]] = {
     "clients": "this agent serves %d connections, and refuses more: run fewer clients, or a second agent on this host",
@@ -21,8 +21,12 @@ _MESSAGES: Final[dict[Limit, str]] = {
         "computed tokens: give the agent more --memory than the engines of its host cache"
     ),
     "late_labels": (
-        "this agent remembers only %d labels that were added to stored chunks, so `kvmesh purge --label` may miss "
-        "copies on nodes that were away at that time: purge by salt or tenant to be sure"
+        "over %d labels wait for absent agents, so the oldest are dropped: if those agents return, `kvmesh purge "
+        "--label` needs --unattributed once. Declare the ones that will not with --gone or --gone-ephemeral"
+    ),
+    "roster": (
+        "over %d agents with disks are known, and all are kept, since a purge must reach them: declare those that "
+        "will not return with `kvmesh purge --gone` or --gone-ephemeral"
     ),
 }
 

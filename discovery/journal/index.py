@@ -18,6 +18,8 @@ import msgspec
 from kvmesh.discovery.journal.departures import Departure, DepartureCause, DepartureLog
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
 
+_EQUAL_SPARE: Final = 1024
+"""Beyond this many more interned entries than chunks, most belong to namespaces and nodes that are gone."""
 _EQUAL_MAX: Final = 1 << 16
 """The capacity of the interning table, through which equal index entries share one object. A full table is cleared,
 which only leads to some duplicate objects."""
@@ -218,7 +220,7 @@ class ChunkIndex:
         if not gpu | ram | disk:
             return None
 
-        if len(self._equal) >= _EQUAL_MAX:
+        if len(self._equal) >= _EQUAL_MAX or len(self._equal) > self.entries + _EQUAL_SPARE:
             self._equal.clear()
         new = HolderMasks(old.namespace_id, old.size_bytes, gpu, ram, disk)
         return self._equal.setdefault(new, new)

@@ -24,6 +24,7 @@ from kvmesh.cli.output import (
     printable,
 )
 from kvmesh.transport.errors import SettingsError
+from kvmesh.wording import listed
 
 COLUMNS = (
     Column("node", lambda node: node["name"], name=True),
@@ -55,6 +56,13 @@ def purge(
         list[str] | None,
         typer.Option(metavar="NODE", help="An absent node that will not come back with its disks. Repeatable."),
     ] = None,
+    gone_ephemeral: Annotated[
+        bool,
+        typer.Option(
+            "--gone-ephemeral",
+            help="--gone for each --ephemeral-disks host that left in order over an hour ago, or is unseen for a day.",
+        ),
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be deleted.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for disks to be erased.")] = 3600,
@@ -71,8 +79,12 @@ def purge(
 
     ((flag, value),) = selector.items()
     selection = {"all": "--all", "salt": "that --salt"}.get(flag, f"--{flag} {value!r}")  # a salt is a secret
-    may_be_typo = not (everything or gone)
-    arguments: dict[str, Any] = selector | {"unattributed": unattributed, "gone": gone or ()}
+    may_be_typo = not (everything or gone or gone_ephemeral)
+    arguments: dict[str, Any] = selector | {
+        "unattributed": unattributed,
+        "gone": gone or (),
+        "gone_ephemeral": gone_ephemeral,
+    }
 
     with cluster.open() as client:
         if dry_run or not yes:
@@ -106,7 +118,11 @@ def _selector(flags: dict[str, Any]) -> dict[str, Any]:
 
 def _print_counts(document: Document, *, dry_run: bool) -> None:
     """Print the chunks by agent, their total, and the agents that have confirmed."""
-    print_table(COLUMNS, [node for node in document["nodes"] if node["is_agent"]])
+    print_table(COLUMNS, [node for node in _present(document) if node["is_agent"]])
+    if document["departed"] and not _waits_for_departed(document):
+        hosts = counted(len(document["departed"]), "ephemeral host")
+        _print_wrapped(f"{hosts} {'would be ' * dry_run}declared gone: {', '.join(document['departed'])}")
+
     total = f"{counted(document['chunks'], 'chunk')} ({human_bytes(document['bytes'])})"
     if dry_run:
         print_line(f"{total} would be deleted")
@@ -114,9 +130,23 @@ def _print_counts(document: Document, *, dry_run: bool) -> None:
 
     names = document["confirmed"]
     agents = f"{counted(len(names), 'agent')}: {', '.join(names)}" if names else "no agent"
-    width = shutil.get_terminal_size().columns
     print_line(f"{total} deleted")
-    print_line(textwrap.fill(f"confirmed by {agents}", width, break_long_words=False, break_on_hyphens=False))
+    _print_wrapped(f"confirmed by {agents}")
+
+
+def _print_wrapped(text: str) -> None:
+    width = shutil.get_terminal_size().columns
+    print_line(textwrap.fill(printable(text), width, break_long_words=False, break_on_hyphens=False))
+
+
+def _present(document: Document) -> list[Document]:
+    """The nodes without the departed ephemeral hosts, of which there may be thousands."""
+    departed = set(document["departed"])
+    return [node for node in document["nodes"] if node["name"] not in departed]
+
+
+def _waits_for_departed(document: Document) -> bool:
+    return len(_present(document)) < len(document["nodes"])
 
 
 def _show(document: Document, selection: str, *, dry_run: bool, as_json: bool, may_be_typo: bool) -> int:
@@ -135,7 +165,12 @@ def _show(document: Document, selection: str, *, dry_run: bool, as_json: bool, m
         which = "other" if shared else "cached"
         print_note(f"no {which} chunk matches {selection}{hint}")
 
-    for node in document["nodes"]:
+    if _waits_for_departed(document):
+        hosts = counted(len(document["departed"]), "departed host")
+        remedy = "if their disks are gone for good, repeat the purge with --gone-ephemeral"
+        print_note(printable(f"{hosts} may still have matches ({listed(document['departed'])}): {remedy}"))
+
+    for node in _present(document):
         if node["problem"]:
             risk = "may still have matches" if node["is_agent"] else "cannot list all agents"
             print_note(printable(f"{node['name']} {risk}: {node['problem']}"))

@@ -10,11 +10,12 @@ from typing import Any, Final
 
 import msgspec
 
-from kvmesh.discovery.limits import FEATURES
+from kvmesh.discovery.limits import FAILED_FORGOTTEN_S, FEATURES
 from kvmesh.discovery.view import ViewGap
 from kvmesh.protocol.queries import (
     LABELS_FEATURE,
     ROSTER_FEATURE,
+    EphemeralHost,
     FullRosterAnswer,
     FullRosterQuery,
     KnownAgent,
@@ -24,6 +25,8 @@ from kvmesh.protocol.responses.nodes import MemberRow, NodesResponse
 from kvmesh.transport.errors import CallerError
 
 NAMES_SHOWN_MAX: Final = 20
+ROLLOUT_S: Final = 3600.0
+"""An agent with ephemeral disks that has left in order may be back within this time."""
 NOT_JOINED: Final = "it has reached none of its --join addresses: repeat the purge when it has"
 SILENT: Final = "it does not respond: repeat the purge when `kvmesh nodes` shows it alive"
 SILENT_ROUTER: Final = "it does not respond at its mesh port: repeat the purge when it does, or has stopped"
@@ -43,6 +46,7 @@ class Census:
         self._query = FullRosterQuery if has_feature(self.entry_node, ROSTER_FEATURE) else RosterQuery
         self._asked = [name for name, member in self.members.items() if self._can_ask(member)]
         self._known: dict[str, KnownAgent] = {}
+        self._ephemeral: dict[str, EphemeralHost] = {}
         self._gaps: dict[str, ViewGap] = {}
         self._doubts: dict[str, str] = {}
 
@@ -56,6 +60,19 @@ class Census:
         entry_name = self.entry_node["name"]
         if entry_name not in self._asked and (self._view.get("view_gap") or self._view.get("joining")):
             self._doubts[entry_name] = self._view.get("view_gap") or NOT_JOINED
+
+    def departed(self) -> list[str]:
+        """The agents with ephemeral disks that have left in order over an hour ago, or were last seen a day ago."""
+        if self._doubts:
+            return []  # a node that has not responded may have seen one since
+
+        expected = self.expected()
+        return sorted(
+            name
+            for name, host in self._ephemeral.items()
+            if name in expected and name not in self.live_agents and host.epoch == expected[name].epoch
+            if host.age_s > (ROLLOUT_S if host.has_left else FAILED_FORGOTTEN_S)
+        )
 
     def declare_gone(self, names: Collection[str], *, dry_run: bool) -> None:
         """Record the nodes of ``--gone`` on all nodes. Raises `CallerError` for one that is alive or unknown."""
@@ -109,6 +126,9 @@ class Census:
         document = self._ask(self._query(name))
         answer = msgspec.convert(document, FullRosterAnswer)
         self._merge(answer.agents + answer.members)
+        for host in answer.ephemeral:
+            sightings = host, self._ephemeral.get(host.name, host)
+            self._ephemeral[host.name] = max(sightings, key=lambda seen: (seen.epoch, seen.has_left, -seen.age_s))
 
         if not document:
             self._doubts[name] = SILENT if name in self.live_agents else SILENT_ROUTER

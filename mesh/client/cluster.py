@@ -16,6 +16,7 @@ from kvmesh.keys.namespace import Namespace, token_bytes
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
+from kvmesh.protocol.queries.features import EPHEMERAL_LEVEL, level_of
 from kvmesh.protocol.responses.cache_map import MapResponse
 from kvmesh.protocol.responses.explain import ExplainResponse, InspectResponse, LastGetsResponse
 from kvmesh.protocol.responses.locate import LocateResponse
@@ -193,6 +194,7 @@ class ClusterClient(ABC):
         dry_run: bool = False,
         timeout_s: float = 3600.0,
         gone: Sequence[str] = (),
+        gone_ephemeral: bool = False,
     ) -> dict[str, Any]:
         """Delete the chunks of one `model` (its served name), `tenant`, `salt` or `label`, or `all`, on every node, and
         erase them from disk: `{"complete", "confirmed", "chunks", "bytes", "nodes": [{"name", "chunks", "bytes",
@@ -203,6 +205,8 @@ class ClusterClient(ABC):
         `dry_run`: only count the matching chunks.
         `timeout_s`: how long to wait for the chunks to be erased from disk.
         `gone`: the names of absent agents that will not come back with their chunks. The cluster remembers these names.
+        `gone_ephemeral`: the same for all agents with ``--ephemeral-disks`` that have left in order over an hour ago,
+            or that nobody has seen for a day. The result's `departed` names them, with or without this.
         """
         given: dict[Any, Any] = {"model": model, "tenant": tenant, "salt": salt, "label": label, "all": all or None}
         chosen = [(name, value) for name, value in given.items() if value is not None]
@@ -217,10 +221,15 @@ class ClusterClient(ABC):
                 f"the kvmesh of {entry_node['name']} is too old to purge: upgrade it, or ask another node"
             )
 
+        if gone_ephemeral and level_of(entry_node["meta"]) < EPHEMERAL_LEVEL:
+            raise CallerError(f"the kvmesh of {entry_node['name']} is too old for --gone-ephemeral: ask another node")
+
         if isinstance(gone, str):
             gone = [gone]
         query = queries.PurgeQuery(by, "" if all else value, bool(unattributed))
-        return Purge(self._ask, query).run(view, gone=gone, dry_run=dry_run, timeout_s=timeout_s)
+        return Purge(self._ask, query).run(
+            view, gone=gone, dry_run=dry_run, timeout_s=timeout_s, gone_ephemeral=gone_ephemeral
+        )
 
     @abstractmethod
     def close(self) -> None:

@@ -48,6 +48,10 @@ NO_LABELS: Final = "its kvmesh is too old to know the labels of chunks that it h
 NO_MARKS: Final = "its kvmesh is too old to know the salts of SGLang's pages: upgrade it, or purge their --model"
 SGLANG_MODELS: Final = "\0sglang"
 """A served name that no engine has."""
+LOST_LABELS: Final = (
+    "it has missed labels that its peers have since dropped: upgrade it if it runs 0.5.0 or before, and repeat the "
+    "purge in a minute, with --unattributed"
+)
 JOINED: Final = "it has joined meanwhile: repeat the purge"
 
 
@@ -77,14 +81,26 @@ class Purge:
     nodes: list[NodePurge] = field(default_factory=list)
     given_up: set[str] = field(default_factory=set)
     confirmed: set[str] = field(default_factory=set)
+    lost_at: set[str] = field(default_factory=set)
+    """See `PurgeAnswer.lost_at`."""
     epochs: dict[str, int] = field(default_factory=dict)
 
-    def run(self, view: NodesResponse, *, gone: Collection[str], dry_run: bool, timeout_s: float) -> dict[str, Any]:
+    def run(
+        self,
+        view: NodesResponse,
+        *,
+        gone: Collection[str],
+        dry_run: bool,
+        timeout_s: float,
+        gone_ephemeral: bool = False,
+    ) -> dict[str, Any]:
         """Run the purge, and return the result of `ClusterClient.purge`. `view`: the result of its `nodes` method."""
         census = Census(self.ask, view)
         census.take()
-        census.declare_gone(gone, dry_run=dry_run)
+        departed = [name for name in census.departed() if name not in gone]
+        census.declare_gone([*gone, *departed] if gone_ephemeral else gone, dry_run=dry_run)
         self._list_nodes(census)
+        self._suggest_flag(set(departed))
         ends_s = time.monotonic() + timeout_s
 
         if dry_run:
@@ -105,6 +121,7 @@ class Purge:
             "complete": bool(self.nodes) and all(map(self._is_clean, self.nodes)),
             "confirmed": [node.name for node in self.nodes if self._is_clean(node)],
             "similar": similar,
+            "departed": departed,
             "chunks": sum(node.chunks for node in self.nodes),
             "bytes": sum(node.bytes for node in self.nodes),
             "nodes": msgspec.to_builtins(self.nodes),
@@ -126,6 +143,11 @@ class Purge:
         self._note_doubts(census.doubts())
         if not self.nodes:
             self._note_doubts({census.entry_node["name"]: "it knows no agent"})
+
+    def _suggest_flag(self, departed: set[str]) -> None:
+        for node in self.nodes:
+            if node.name in departed:
+                node.problem = f"{node.problem}; --gone-ephemeral declares all such hosts gone"
 
     def _doubt_agents_without_labels(self, census: Census) -> None:
         """In a cluster of mixed versions, an older agent may have fetched a chunk without its label."""
@@ -239,6 +261,10 @@ class Purge:
             yield {"served": self._served_models()}
         elif self.query.by == "label":
             labelled = self._keys(self.query.value)
+            for node in self.nodes:
+                if node.name in self.lost_at:
+                    node.problem = node.problem or LOST_LABELS
+
             unknown = [key for key in self._keys("") if key not in labelled]
             yield from _pages(self.query.value, list(labelled))
             yield from _pages("", unknown)
@@ -291,6 +317,7 @@ class Purge:
 
         document = self.ask(msgspec.structs.replace(self.query, node=node.name, step=step, **fields))
         answer = msgspec.convert(document, PurgeAnswer)
+        self.lost_at.update(answer.lost_at)
         if not document:
             node.problem = SILENT
             self.given_up.add(node.name)

@@ -1,15 +1,13 @@
 """The descriptions of the namespaces on one disk, saved so that they can be published again after a restart.
 
-The file is replaced as a whole, and there may be a namespace for each tenant. So it is written only after growing by a
+The file is replaced as a whole, and there may be a namespace for each tenant. So it is written only after changing by a
 fraction, which keeps the amortized cost constant. A crash loses only display names: a purge uses `provenance`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Iterable
 from typing import Any, Final
-
-from kvmesh.discovery.limits import SPACES_MAX
 
 UNSAVED_SHARE_MAX: Final = 1 / 8
 
@@ -20,7 +18,6 @@ class SpaceDescriptions:
     def __init__(self, save: Callable[[dict[str, Any]], object]) -> None:
         self.by_id: dict[str, Any] = {}
         self._save = save
-        self._size_max = 2 * SPACES_MAX
         self._unsaved = 0
         self._is_loaded = False
 
@@ -28,21 +25,22 @@ class SpaceDescriptions:
         """Merge the descriptions that were read from the file."""
         self.by_id = saved | self.by_id
         self._is_loaded = True
-        self._size_max += len(saved)  # the agent does not know these namespaces yet, so do not prune them
         self.flush()
 
-    def add(self, space_id: str, description: Any, known: Container[bytes]) -> None:
-        """Remember the published description of a namespace. When full, drops those whose ids are not in `known`."""
+    def add(self, space_id: str, description: Any) -> None:
+        """Remember the published description of a namespace."""
         if self.by_id.get(space_id) == description:
             return
-
-        if len(self.by_id) >= self._size_max:
-            self.by_id = {name: fields for name, fields in self.by_id.items() if bytes.fromhex(name) in known}
-            self._size_max = 2 * max(SPACES_MAX, len(self.by_id))
 
         self.by_id[space_id] = description
         self._unsaved += 1
         if not description["tenant"] or self._unsaved > UNSAVED_SHARE_MAX * len(self.by_id):
+            self.flush()
+
+    def remove(self, space_ids: Iterable[str]) -> None:
+        """Forget the descriptions of these namespaces."""
+        self._unsaved += sum(self.by_id.pop(space_id, None) is not None for space_id in space_ids)
+        if self._unsaved > UNSAVED_SHARE_MAX * len(self.by_id):
             self.flush()
 
     def flush(self) -> None:

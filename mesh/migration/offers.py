@@ -15,7 +15,8 @@ from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.protocol.queries import ADOPTED_CHUNKS_MAX, LABELS_FEATURE, AdoptQuery
-from kvmesh.provenance.facts import Labelled, Named
+from kvmesh.provenance.facts import Named
+from kvmesh.provenance.late_labels import Labelled, in_pages
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.label_table import label_set, without_mark
 from kvmesh.tiers.held_chunks import HeldChunks
@@ -24,7 +25,8 @@ from kvmesh.transport.limits import MIB
 BATCH_BYTES: Final = 64 * MIB
 """The size limit of one offer, unless a single chunk is larger."""
 KEYS_AT_ONCE: Final = 2048
-"""The number of chunk keys per message, when a drain hands over labels and verifies its result."""
+"""The number of chunk keys per message, when a drain verifies its result."""
+LATE_KEYS_AT_ONCE: Final = 16_384
 ANSWER_S: Final = 0.25
 """The part of an offer's time limit that is reserved for its response."""
 
@@ -90,18 +92,13 @@ async def pull(
                 fetcher.flights.leave(owner, flight)
 
 
-def late_label_pages(held: HeldChunks) -> list[list[bytes]]:
-    """Serialize the labels attached to already stored chunks, in pages of about `KEYS_AT_ONCE` keys."""
-    pages: list[list[bytes]] = []
-    room = 0
-    for label, labelled in held.provenance.late_labels.items():
-        keys = list(labelled)
-        for start in range(0, len(keys), KEYS_AT_ONCE):
-            if room <= 0:
-                room = KEYS_AT_ONCE
-                pages.append([])
+async def late_label_pages(held: HeldChunks) -> list[list[bytes]]:
+    """Serialize the late labels. Each page names the laggards, since the pages may go to different peers."""
+    late = held.provenance.late
+    laggards = list(map(msgspec.json.encode, late.laggards.values()))
 
-            fact = Labelled(label, keys[start : start + KEYS_AT_ONCE])
-            pages[-1].append(msgspec.json.encode(fact))
-            room -= len(fact.keys)
-    return pages
+    pages = []
+    for page in in_pages(late.facts(), LATE_KEYS_AT_ONCE):
+        pages.append([*laggards, *map(msgspec.json.encode, page)])
+        await asyncio.sleep(0)
+    return pages or [laggards] * bool(laggards)

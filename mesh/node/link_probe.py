@@ -12,15 +12,14 @@ import asyncio
 import math
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Final
 
 from kvmesh.discovery import Discovery
-from kvmesh.fetch.rates import RATE_PATHS_MAX, RATE_SAMPLE_BYTES_MIN, PeerPath, Rates
+from kvmesh.fetch.rates import RATE_SAMPLE_BYTES_MIN, PeerPath, Rates
 from kvmesh.protocol.queries import PROBE_BYTES_MAX, PROBE_FEATURE, ProbeAnswer, ProbeQuery, ask_peer
 from kvmesh.store.arena import Arena
 from kvmesh.store.store import Store
-from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.interface import Outcome, Transport, Want
 from kvmesh.transport.limits import READ_GRACE_S
 
@@ -53,7 +52,7 @@ class LinkProbe:
         self._arena = arena
         self._rates = rates
         self._is_wanted = is_wanted
-        self._retry_at: BoundedDict[str, float] = BoundedDict(RATE_PATHS_MAX)
+        self._retry_at: dict[str, float] = {}
 
     async def run(self) -> None:
         """Probe one peer after the other. Never returns."""
@@ -62,8 +61,12 @@ class LinkProbe:
             due = self._due() if self._is_wanted() else {}
             if due:
                 peer = min(due, key=lambda name: self._retry_at.get(name, -math.inf))
-                self._retry_at.put(peer, time.monotonic())  # a peer without chunks is asked again after the others
+                self._retry_at[peer] = time.monotonic()  # a peer without chunks is asked again after the others
                 await self._probe(peer, due[peer])
+
+    def keep_only(self, peers: Container[str]) -> None:
+        """Forget all other peers."""
+        self._retry_at = {peer: retry_at for peer, retry_at in self._retry_at.items() if peer in peers}
 
     def _due(self) -> dict[str, str]:
         """The addresses of the peers whose bandwidth is unknown or old, by name."""
@@ -89,7 +92,7 @@ class LinkProbe:
 
             took_s = await self._read(address, answer.chunks)
             if took_s is None:
-                self._retry_at.put(peer, time.monotonic() + OLD_S)
+                self._retry_at[peer] = time.monotonic() + OLD_S
                 return
 
             read_bytes = sum(size for _, size in answer.chunks)

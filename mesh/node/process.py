@@ -78,6 +78,7 @@ from kvmesh.protocol.queries import (
     decode,
     encode,
 )
+from kvmesh.protocol.queries.features import EPHEMERAL_META
 from kvmesh.protocol.responses.stats import CommonStats, MembershipStats, RoleStats, TransportStats
 from kvmesh.provenance.known_agents import KnownAgents
 from kvmesh.purge.roster import Roster
@@ -294,6 +295,8 @@ def _member_meta(bind: str, settings: NodeSettings) -> dict[str, str]:
         return meta
 
     meta[DISKS_META] = str(len(settings.disks))
+    if settings.disks and settings.has_ephemeral_disks:
+        meta[EPHEMERAL_META] = "1"
     quotas = parse_quotas(settings.quotas, by_salt=settings.quota_by == "salt")
     if quotas is not None:
         meta[QUOTAS_META] = tag_of(f"{settings.quota_by} {sorted(quotas.shares.items())} {quotas.other_share}")[:6]

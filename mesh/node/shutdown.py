@@ -15,6 +15,7 @@ from kvmesh.disk.disk import Disk
 from kvmesh.disk.tier import DiskTier
 from kvmesh.limits import DISK_OPEN_WAIT_SHARE
 from kvmesh.migration.leaving import Leaving
+from kvmesh.provenance.late_labels import LateLabels
 from kvmesh.settings import AgentSettings
 from kvmesh.store.store import Store
 
@@ -24,13 +25,16 @@ log = logging.getLogger(__name__)
 class Shutdown:
     """The shutdown of one agent: `leave` while it still serves, then `save_memory` once its clients are gone."""
 
-    def __init__(self, settings: AgentSettings, store: Store, disk: DiskTier, journal: Journal) -> None:
+    def __init__(
+        self, settings: AgentSettings, store: Store, disk: DiskTier, journal: Journal, late: LateLabels
+    ) -> None:
         self._limit_s = settings.shutdown_s
         self._left_s = settings.shutdown_s
         self._has_ephemeral_disks = settings.has_ephemeral_disks
         self._store = store
         self._disk = disk
         self._journal = journal
+        self._late_labels = late
 
     async def leave(self, leaving: Leaving) -> None:
         """Drain the cache to peers, or wait until a disk can take it. A second signal cancels this."""
@@ -67,7 +71,8 @@ class Shutdown:
     async def _drain(self, leaving: Leaving, deadline: float) -> None:
         chunks = len(self._journal.holdings) or len(self._store.order.chunks)
         may_have_more = self._has_ephemeral_disks and bool(self._disk.opening)
-        if not (chunks or may_have_more or leaving.has_drained or leaving.is_receiving):
+        has_labels = bool(self._late_labels.by_label or self._late_labels.laggards)  # of other agents' chunks
+        if not (chunks or may_have_more or has_labels or leaving.has_drained or leaving.is_receiving):
             return
 
         within_s = deadline - time.monotonic()
@@ -75,7 +80,7 @@ class Shutdown:
             log.info("moving the cache to its peers, for up to %.0f s (--shutdown-s)", within_s)
             await leaving.drain_until(deadline, waits_for_disks=self._has_ephemeral_disks)
 
-        if self._has_ephemeral_disks and not leaving.has_drained:
+        if self._has_ephemeral_disks and (chunks or may_have_more) and not leaving.has_drained:
             what = "its chunks" if may_have_more else f"its {chunks} chunks"
             log.warning("no peer took the cache: %s are lost if this host goes away", what)
 

@@ -12,6 +12,7 @@ import aiohttp
 from kvmesh.loop_lag import timeout_without_lag
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan, is_missing_route
 from kvmesh.prompts.vllm_release import VERSION, Release, release_in
+from kvmesh.transport.bounded import BoundedDict
 
 MISSING_ROUTE_S: Final = 60.0
 """How long to wait before retrying an HTTP endpoint that an engine does not have."""
@@ -35,7 +36,7 @@ class TokenizerClient:
         self._timeout_s = timeout_s
         self._session = session
         self._options = options
-        self._missing_routes: dict[str | int, float] = {}
+        self._missing_routes = BoundedDict[str | int, float](MISSING_ROUTES_MAX)
         """The retry time of each unavailable endpoint. Keyed by URL if the engine lacks it, or by a hash of URL and
         API key if it returned 403."""
 
@@ -86,11 +87,14 @@ class TokenizerClient:
         async with timeout, self._session.post(url, data=body, headers=headers, **self._options) as response:
             data = await response.read()
             if is_missing_route(response.status, data):
-                if len(self._missing_routes) >= MISSING_ROUTES_MAX:
-                    self._missing_routes.clear()
-                route = url_with_key if response.status == 403 else url
-                self._missing_routes[route] = now + MISSING_ROUTE_S
+                self._note_missing(url_with_key if response.status == 403 else url, now)
                 return None
 
             response.raise_for_status()
             return data
+
+    def _note_missing(self, route: str | int, now: float) -> None:
+        routes = self._missing_routes
+        routes.put(route, now + MISSING_ROUTE_S)
+        while next(iter(routes.values())) <= now:
+            routes.popitem(last=False)

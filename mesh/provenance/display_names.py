@@ -27,6 +27,7 @@ class DisplayNames:
         self._store = store
         self._labels: OrderedDict[bytes, tuple[str, bool]] = OrderedDict()
         """By chunk key: the label, and whether the labelled document ends with this chunk."""
+        self._changed: dict[bytes, None] = {}
 
     def __len__(self) -> int:
         return len(self._labels)
@@ -36,6 +37,7 @@ class DisplayNames:
         if not chain:
             return
 
+        before = list(map(self._labels.get, chain))
         replaced, _ = self._labels.pop(chain[-1], ("", True))
         for key in chain[:-1]:
             known, is_end = self._labels.pop(key, (label, False))
@@ -46,9 +48,16 @@ class DisplayNames:
             else:  # several documents share this chunk
                 self._labels[key] = "", False
         self._labels[chain[-1]] = label, True
+        self._changed.update((key, None) for key, old in zip(chain, before, strict=True) if self._labels[key] != old)
 
         while len(self._labels) > LABELLED_CHUNKS_MAX:
-            self._labels.popitem(last=False)
+            oldest, _ = self._labels.popitem(last=False)
+            self._changed.pop(oldest, None)
+
+    def take_changes(self) -> dict[str, list[bytes]]:
+        """The chunks that have got a name since the last call, by label."""
+        changed, self._changed = self._changed, {}
+        return self.by_label(changed)
 
     def summary(self) -> list[LabelRow]:
         """One row for each of the most common labels: its chunk count, and how many of those are in local memory."""

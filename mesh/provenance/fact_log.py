@@ -14,7 +14,7 @@ import io
 import itertools
 import logging
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final
@@ -37,7 +37,7 @@ class FactLog:
         self.has_failed = False
         """A write failed, so the file may lack records, or still contain some that should have been removed."""
         self._threads = threads
-        self._facts: list[object] = []
+        self._facts: list[Iterable[object]] = []
         self._replaces = False
         self.saving: asyncio.Task[None] | None = None
 
@@ -55,11 +55,11 @@ class FactLog:
             return 0, []
         return version, itertools.islice(io.BytesIO(text), 1, None)
 
-    def write(self, facts: Sequence[object], *, replaces: bool = False) -> None:
+    def write(self, facts: Iterable[object], *, replaces: bool = False) -> None:
         """Append `facts` in the background, or replace the file with them. Do not mutate them afterwards."""
         if replaces:
             self._facts = []
-        self._facts += facts
+        self._facts.append(facts)
         self._replaces |= replaces
         if self.saving is None:
             self.saving = asyncio.create_task(self._save())
@@ -67,7 +67,7 @@ class FactLog:
     async def _save(self) -> None:
         try:
             while self._facts or self._replaces:
-                facts = self._facts
+                facts = itertools.chain(*self._facts)
                 replaces = self._replaces
                 self._facts = []
                 self._replaces = False
@@ -96,7 +96,7 @@ class FactLog:
             for path in self.path.parent.glob(f".{self.path.name}.*"):
                 path.unlink()
 
-    def _write(self, facts: Sequence[object], replaces: bool) -> None:
+    def _write(self, facts: Iterable[object], replaces: bool) -> None:
         text = b"".join(msgspec.json.encode(fact) + b"\n" for fact in facts)
         if replaces or not self.path.exists():
             self.path.parent.mkdir(0o700, parents=self._threads is None, exist_ok=True)

@@ -3,58 +3,47 @@
 A chunk's own labels are in `kvmesh.store.label_table`. This module records:
 
 - The tenant and salt of each namespace, as hashes (tags) only, and the model names that requests use.
-- *Late labels*: those given to a chunk after it was stored. They are sent to its holders (`peer_labels`), but one may
-  be down, too old, or not in the cluster index yet. So the label's keys are remembered here.
+- The labels that other nodes' copies of a chunk may lack (`late_labels`).
 - The agents that may come back with chunks on their disks (`known_agents`).
 
 All this is saved beside each disk's chunks, with the display names. Facts that are not about this node's own chunks are
 also saved in the state folder. Display names change with each labelled request and no purge needs them, so they are
-written only when a file is compacted. Runs on the agent's event loop.
+appended only once a minute. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
+import itertools
 import math
 import time
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
 
-from kvmesh import limits_reached
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.provenance.fact_log import FactLog
 from kvmesh.provenance.known_agents import KnownAgents
+from kvmesh.provenance.late_labels import Labelled, Laggard, LateLabels
 from kvmesh.store.label_table import UNKNOWN, LabelTable, label_set
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.turns import in_turns
 
-LABELLED_MAX: Final = 500_000
-"""The most (label, chunk) pairs to remember for labels added after a chunk was stored. Each takes about 150 bytes.
-Beyond this limit the oldest labels are dropped."""
 SERVED_MAX: Final = 4096
 APPENDED_MIN: Final = 1000
 """The provenance files are compacted once the number of appended records and keys exceeds both this minimum and the
 number that the last compaction wrote."""
 STALE_S: Final = 60.0
-"""The files are also compacted this long after a display name has changed, or a namespace was forgotten."""
+"""The files are also compacted this long after a fact has ended, or later if they are large."""
+STALE_S_PER_KEY: Final = 0.05
+"""With this, such compactions write about 1 kB a second at most."""
 LEARNED_AT_ONCE: Final = 2000
 """How many records and keys to load from a file before yielding to the event loop."""
-
-log = logging.getLogger(__name__)
-
-
-class Labelled(msgspec.Struct, tag="label"):
-    """A label and the chunks that have it. The empty label stands for `UNKNOWN`."""
-
-    label: str
-    keys: list[bytes]
 
 
 class Named(Labelled, tag="name"):
@@ -100,7 +89,7 @@ class Served(msgspec.Struct, tag="served", frozen=True):
     revision: str
 
 
-Fact = Labelled | Named | Origin | Served | KnownAgent | DiskUser
+Fact = Labelled | Laggard | Named | Origin | Served | KnownAgent | DiskUser
 _decoder: msgspec.json.Decoder[Fact] = msgspec.json.Decoder(Fact)
 
 
@@ -111,7 +100,7 @@ class Provenance:
         self, user: DiskUser, shown: DisplayNames, table: LabelTable, on_origin: Callable[[bytes], None]
     ) -> None:
         self.shown = shown
-        self.late_labels: OrderedDict[str, dict[bytes, None]] = OrderedDict()
+        self.late = LateLabels()
         self.origins: dict[bytes, Origin] = {}
         self.bases: Counter[bytes] = Counter()
         """By the id of an unsalted namespace: how many entries of `origins` have it as their `base`."""
@@ -126,27 +115,19 @@ class Provenance:
         self._table = table
         self._on_origin = on_origin
         self._earlier_users: Counter[DiskUser] = Counter()
-        self._pairs = self._appended = self._compacted = 0
-        self._rewrite_at = math.inf
+        self._appended = self._compacted = 0
+        self._rewrite_at = self._save_names_at = math.inf
+        self._served_names: dict[tuple[str, str], str] = {}
 
     def name(self, chain: Sequence[bytes], label: str) -> None:
         """Give a prompt its display name."""
         self.shown.tell(chain, label)
-        self._rewrite_later()
+        self._save_names_at = min(self._save_names_at, time.monotonic() + STALE_S)
 
-    def add_late(self, keys: Iterable[bytes], label: str) -> None:
+    def add_late(self, keys: Iterable[bytes], label: str, sent_round: int = 0) -> None:
         """Record a label that was added after these chunks were stored, so that copies on other nodes may lack it."""
-        known = self.late_labels.get(label, {})
-        new = [bytes(key) for key in dict.fromkeys(keys) if key not in known]
-        if new:
-            self.late_labels.setdefault(label, known).update(dict.fromkeys(new))
-            self._pairs += len(new)
-            self._log(Labelled(label, new))
-
-        while self._pairs > LABELLED_MAX and len(self.late_labels) > 1:
-            _, oldest_keys = self.late_labels.popitem(last=False)
-            self._pairs -= len(oldest_keys)
-            limits_reached.reached("late_labels", LABELLED_MAX, log)
+        if new := self.late.add(label, keys, sent_round):
+            self._log(Labelled(label, new, sent_round))
 
     def add_origin(self, origin: Origin) -> None:
         """Record the origin of a namespace before its chunks arrive, unless an equally complete one is known."""
@@ -163,7 +144,7 @@ class Provenance:
         self.bases[base] -= 1
         if not self.bases[base]:
             del self.bases[base]
-        self._rewrite_later()
+        self.rewrite_later()
 
     def described(self, space_id: bytes, description: Mapping[str, Any]) -> None:
         """Derive a namespace's origin from its description on a disk, which is all that older releases saved."""
@@ -173,25 +154,30 @@ class Provenance:
         self.add_origin(Origin(space_id, model, revision, layout[:16], tag, salt))
 
     def serves(self, fact: Served) -> None:
-        """Record a model that an engine reports."""
-        if fact not in self.served:
-            self.served[fact] = None
-            self._log(fact)
-            if len(self.served) > SERVED_MAX:
-                del self.served[next(iter(self.served))]
+        """Record a model that an engine reports. A weight update adds nothing: a purge matches revisions by prefix."""
+        for revision in _prefixes(fact.revision):
+            known = Served(fact.name, fact.model, revision)
+            if known in self.served:
+                self.served[known] = self.served.pop(known)  # so the names that engines still report are dropped last
+                return
+
+        self.served[fact] = None
+        self._served_names[fact.model, fact.revision] = fact.name
+        self._log(fact)
+        if len(self.served) > SERVED_MAX:
+            oldest = next(iter(self.served))
+            del self.served[oldest]
+            if self._served_names.get((oldest.model, oldest.revision)) == oldest.name:
+                del self._served_names[oldest.model, oldest.revision]
 
     def name_of(self, model: str, revision: str) -> str:
         """The latest served model name of a namespace's model; empty if no engine has reported one."""
-        names = (fact.name for fact in reversed(self.served) if (fact.model, fact.revision) == (model, revision))
-        return next(names, "")
+        names = (self._served_names.get((model, prefix)) for prefix in _prefixes(revision))
+        return next(filter(None, names), "")
 
     def forget(self, label: str | None) -> None:
         """Drop a label whose chunks were purged on all nodes. None: all chunks were purged."""
-        if label is None:
-            self.late_labels.clear()
-            self._pairs = 0
-        else:
-            self._pairs -= len(self.late_labels.pop(label, ()))
+        self.late.forget(label)
         self.shown.forget(label)
         self._rewrite()
 
@@ -227,9 +213,19 @@ class Provenance:
             file.write(self._snapshot(is_disk=is_disk), replaces=True)
 
     def compact(self, now: float) -> None:
-        """Rewrite the provenance files if they have been out of date for `STALE_S`."""
+        """Rewrite the provenance files, and append the new display names, if that is due."""
         if now > self._rewrite_at:
             self._rewrite()
+
+        if now > self._save_names_at:
+            self._save_names_at = math.inf
+            for label, keys in self.shown.take_changes().items():
+                self._log(Named(label, keys))
+
+    def rewrite_later(self, *, at_once: bool = False) -> None:
+        """Note that the files have facts that have ended."""
+        stale_s = 0.0 if at_once else max(STALE_S, STALE_S_PER_KEY * self._size())
+        self._rewrite_at = min(self._rewrite_at, time.monotonic() + stale_s)
 
     async def flush(self, within_s: float) -> list[str]:
         """Wait until all facts are saved. Returns the files whose write is unfinished or has failed."""
@@ -252,12 +248,15 @@ class Provenance:
                     self.known_agents.add_former_name(fact.name, fact.epoch)
             case Origin():
                 self.add_origin(fact)
+            case Laggard():
+                self.late.add_laggard(fact)
+                self._log(fact)
             case Named():
                 self.name(fact.keys, fact.label)
             case Labelled():
                 self._table.add(fact.keys, label_set(fact.label))
                 if fact.label:
-                    self.add_late(fact.keys, fact.label)
+                    self.add_late(fact.keys, fact.label, fact.round)
                 if fact.label and labels_are_names:
                     self.name(fact.keys, fact.label)
 
@@ -270,27 +269,30 @@ class Provenance:
             return
 
         for file, is_disk in self.logs.items():
-            if is_disk or isinstance(fact, Labelled | KnownAgent):
+            if is_disk or isinstance(fact, Labelled | Laggard | KnownAgent):
                 file.write([fact])
 
-    def _rewrite_later(self) -> None:
-        self._rewrite_at = min(self._rewrite_at, time.monotonic() + STALE_S)
+    def _size(self) -> int:
+        """The records and keys that a compaction writes."""
+        agents = len(self.known_agents.by_name) + len(self.late.laggards)
+        return len(self.origins) + len(self.served) + len(self.shown) + len(self.late) + agents
 
     def _rewrite(self) -> None:
         self._appended = 0
         self._rewrite_at = math.inf
-        self._compacted = len(self.origins) + len(self.shown) + self._pairs
+        self._compacted = self._size()
+        self.shown.take_changes()
         for file, is_disk in self.logs.items():
             file.write(self._snapshot(is_disk=is_disk), replaces=True)
 
-    def _snapshot(self, *, is_disk: bool) -> list[Fact]:
+    def _snapshot(self, *, is_disk: bool) -> Iterable[Fact]:
         facts: list[Fact] = []
         if is_disk:
             facts += [self._user, *self.served, *self.origins.values()]
         facts += self.known_agents.by_name.values()
-        facts += (Labelled(label, list(keys)) for label, keys in self.late_labels.items())
+        facts += self.late.laggards.values()
         facts += (Named(label, keys) for label, keys in self.shown.by_label().items())
-        return facts
+        return itertools.chain(facts, self.late.facts())
 
 
 def _facts(lines: Iterable[bytes]) -> Iterator[Fact]:
@@ -305,10 +307,18 @@ def _in_pieces(facts: Iterable[Fact]) -> Iterator[Fact]:
     for fact in facts:
         if type(fact) is Labelled and len(fact.keys) > CHAIN_CHUNKS_MAX:
             for start in range(0, len(fact.keys), CHAIN_CHUNKS_MAX):
-                yield Labelled(fact.label, fact.keys[start : start + CHAIN_CHUNKS_MAX])
+                yield Labelled(fact.label, fact.keys[start : start + CHAIN_CHUNKS_MAX], fact.round)
         else:
             yield fact
 
 
 def _weight(fact: Fact) -> int:
     return len(fact.keys) if isinstance(fact, Labelled) else 1
+
+
+def _prefixes(revision: str) -> Iterator[str]:
+    """A revision, and those to which a weight update or a LoRA adapter may have appended words, the longest first."""
+    yield revision
+    while " " in revision:
+        revision = revision.rpartition(" ")[0]
+        yield revision

@@ -5,13 +5,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Container
 from typing import Final
 
+from kvmesh import limits_reached
 from kvmesh.protocol.queries import KnownAgent
 
 AGENTS_MAX: Final = 4096
-"""Beyond this, the oldest agents that are gone for good are dropped. The others never are: they may have chunks."""
+"""The most agents to remember as gone for good. The others are never dropped: they may have chunks."""
+
+log = logging.getLogger(__name__)
 
 
 class KnownAgents:
@@ -19,22 +23,37 @@ class KnownAgents:
 
     def __init__(self, on_change: Callable[[KnownAgent], None] = lambda _: None) -> None:
         self.by_name: dict[str, KnownAgent] = {}
+        self.not_gone: dict[str, KnownAgent] = {}
         self.unannounced: set[KnownAgent] = set()
         """This node's former names, which peers may not yet know to be gone. `Roster` announces them."""
         self._on_change = on_change
+        self._trimmed_epoch = 0
 
     def add(self, agent: KnownAgent) -> None:
         """Remember an agent, unless a newer record of it is known."""
-        if not agent.supersedes(self.by_name.get(agent.name)):
+        known = self.by_name.get(agent.name)
+        was_trimmed = known is None and agent.is_gone and agent.has_disks and 0 < agent.epoch <= self._trimmed_epoch
+        if was_trimmed or not agent.supersedes(known):
             return
 
-        self.by_name[agent.name] = agent
+        self.by_name[agent.name] = self.not_gone[agent.name] = agent
+        if agent.is_gone:
+            del self.not_gone[agent.name]
         self._on_change(agent)
 
-        if len(self.by_name) > AGENTS_MAX:
-            oldest = min(self.by_name.values(), key=lambda known: (not known.is_gone, known.epoch))
-            if oldest.is_gone:
-                del self.by_name[oldest.name]
+        if len(self.not_gone) > AGENTS_MAX and not agent.is_gone:
+            limits_reached.reached("roster", AGENTS_MAX, log)
+
+    def trim(self, members: Container[str]) -> None:
+        """Drop the oldest agents that are gone, beyond `AGENTS_MAX`. One of `members` would be recorded anew."""
+        excess = len(self.by_name) - len(self.not_gone) - AGENTS_MAX
+        if excess <= 0:
+            return
+
+        gone = [agent for agent in self.by_name.values() if agent.is_gone and agent.name not in members]
+        for agent in sorted(gone, key=lambda agent: agent.epoch)[:excess]:
+            del self.by_name[agent.name]
+            self._trimmed_epoch = max(self._trimmed_epoch, agent.epoch)
 
     def add_former_name(self, name: str, epoch: int) -> None:
         """Record that this node was renamed, so the agent `name` is gone."""

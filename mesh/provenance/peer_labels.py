@@ -67,6 +67,10 @@ class PeerLabels:
             for key in known:
                 self._ahead.pop((node, key), None)
 
+    def asked_first(self) -> set[bytes]:
+        """The chunks whose labels `asking_first` has got, and which may have no memory yet."""
+        return {key for _, key in self._ahead}
+
     def reading(self, node: str, keys: Sequence[bytes]) -> Callable[[bytes], None]:
         """Start querying the labels of chunks that are being fetched from `node`. Returns a callback, to be called with
         each chunk's key when that chunk is committed."""
@@ -135,10 +139,13 @@ class PeerLabels:
         discovery = self._discovery
         agents = [member for member in discovery.members() if member.role == "agent"]
         expected = {agent.name for agent in agents if agent.state != "left"}
-        expected.update(agent.name for agent in known.by_name.values() if not agent.is_gone)
-
         alive = {agent.name for agent in agents if agent.state == "alive"}
-        return expected <= alive and discovery.map.complete and discovery.view_gap is None
+        return (
+            expected <= alive
+            and known.not_gone.keys() <= alive
+            and discovery.map.complete
+            and discovery.view_gap is None
+        )
 
     @property
     def has_old_peers(self) -> bool:

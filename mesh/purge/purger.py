@@ -69,6 +69,8 @@ class NodePurger:
     """Executes the steps of purges on this node."""
 
     def __init__(self, held: HeldChunks, prompts: TaggedPrompts, tenant_names: Collection[str] = ()) -> None:
+        self.lost_at: Callable[[], list[str]] = list
+        """See `LabelDelivery.lost_at`. Set once the node has its discovery."""
         self._prompts = prompts
         self._held = held
         self._facts = held.provenance
@@ -113,7 +115,9 @@ class NodePurger:
         facts = self._facts
         match query.step:
             case "find" if query.by in ("label", "salt"):
-                return PurgeAnswer(keys=pack_keys(await self._page(query)))
+                keys = pack_keys(await self._page(query))
+                is_first_page = query.by == "label" and query.value and not query.offset
+                return PurgeAnswer(keys=keys, lost_at=self.lost_at() if is_first_page else [])
             case "find":
                 served = [(fact.name, fact.model, fact.revision) for fact in facts.served]
                 return PurgeAnswer(served=served, models=list({origin.model for origin in facts.origins.values()}))
@@ -163,7 +167,7 @@ class NodePurger:
             candidates += [key for key in keys if (labels := sets.get(key, 0)) & wanted == wanted or labels & PENDING]
         await self._held.peers.settle()
 
-        found = dict(self._facts.late_labels.get(label, {}))
+        found = dict.fromkeys(self._facts.late.by_label.get(label, ()))
         async for keys in in_turns(candidates, READ_AT_ONCE):
             found.update(dict.fromkeys(self._with_label(keys, label)))
         return list(found)

@@ -23,7 +23,9 @@ import msgspec
 from kvmesh.discovery import Discovery, Member
 from kvmesh.discovery.gossip.meta import ROLES
 from kvmesh.protocol.queries import Call, FullRosterAnswer, FullRosterQuery, KnownAgent, RosterAnswer, RosterQuery
+from kvmesh.protocol.queries.features import EPHEMERAL_META
 from kvmesh.provenance.known_agents import KnownAgents
+from kvmesh.purge.ephemeral_hosts import EphemeralHosts, EphemeralSighting
 from kvmesh.purge.peer_roster import ask_roster
 from kvmesh.purge.sightings import AwaitedAgents, Sighting, Sightings
 
@@ -48,6 +50,7 @@ class SavedRoster(msgspec.Struct):
     agents: list[KnownAgent] = []
     sightings: list[Sighting] = []
     awaited: list[KnownAgent] = []
+    ephemeral: list[EphemeralSighting] = []
 
 
 @dataclass(slots=True)
@@ -71,6 +74,7 @@ class Roster:
         self._call = call
         self._known = known
         self._sightings = Sightings()
+        self._ephemeral = EphemeralHosts(known.by_name)
         self._awaited = AwaitedAgents((), time.time())
         self._live: dict[tuple[str, int], _Peer] = {}
         """The live peers, by name and epoch."""
@@ -82,6 +86,8 @@ class Roster:
             self._add(agent)
         for sighting in saved.sightings:
             self._sightings.add(sighting.agent, sighting.seen_at)
+        for host in saved.ephemeral:
+            self._ephemeral.add(host)
 
     def to_save(self, *, has_left: bool) -> SavedRoster:
         """What to keep for the next start. `has_left`: this node has left the cluster in order."""
@@ -90,15 +96,48 @@ class Roster:
         self._note_members(members)
         alive = {peer.name: _record(peer) for peer in members[1:] if peer.role == "agent" and peer.state == "alive"}
 
+        rounded_now = math.ceil(now / SAVED_STEP_S) * SAVED_STEP_S
+        live = {member.name for member in members if member.state in ("alive", "suspect")}
+        ephemeral = [
+            msgspec.structs.replace(host, seen_at=rounded_now) if host.name in live else host
+            for host in self._ephemeral.current()
+        ]
+
         sightings = []
         for name, sighting in self._sightings.by_name.items():
             if name not in alive:
                 sightings.append(sighting)
             elif not has_left:  # otherwise it is only awaited: when a cluster shuts down, it leaves unseen after us
-                sightings.append(Sighting(sighting.agent, math.ceil(now / SAVED_STEP_S) * SAVED_STEP_S))
+                sightings.append(Sighting(sighting.agent, rounded_now))
 
         awaited = alive | {agent.name: agent for agent in self._awaited.current(now)}
-        return SavedRoster(list(self._known.by_name.values()), sightings, [awaited[name] for name in sorted(awaited)])
+        return SavedRoster(
+            list(self._known.by_name.values()), sightings, [awaited[name] for name in sorted(awaited)], ephemeral
+        )
+
+    def expected(self) -> dict[str, KnownAgent]:
+        """The agents that a purge must reach, as far as this node knows, by name."""
+        now = time.time()
+        members = self._discovery.members()
+        recent = [*self._note_members(members), *self._sightings.current(now), *self._awaited.current(now)]
+
+        agents = dict(self._known.not_gone)
+        for agent in recent:
+            if agent.supersedes(agents.get(agent.name) or self._known.by_name.get(agent.name)):
+                agents[agent.name] = agent
+
+        live = {member.name: _record(member) for member in members if (member.role, member.state) == ("agent", "alive")}
+        return {name: agent for name, agent in agents.items() if not agent.is_gone} | live
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether this node sees the whole cluster, and has read the roster of each peer."""
+        return self._discovery.view_gap is None and all(peer.merge_at for peer in self._peers())
+
+    def is_only_agent(self) -> bool:
+        """Whether no other agent can have chunks."""
+        may_be_alone = len(self._known.not_gone) <= 1 and len(self._discovery.agents()) <= 1
+        return may_be_alone and len(self.expected()) <= 1 and self.is_complete
 
     def awaited_names(self) -> list[str]:
         """The agents that this node still waits for after its restart."""
@@ -124,13 +163,15 @@ class Roster:
         ages = [(sighting.agent, now - sighting.seen_at) for sighting in self._sightings.by_name.values()]
         routers = (member for member in members if member.role in ("router", "controller"))
         epochs = {router.name: router.epoch for router in routers if router.state == "alive"}
-        return FullRosterAnswer(list(saved.values()), others, is_open, gap, ages, epochs)
+        return FullRosterAnswer(list(saved.values()), others, is_open, gap, ages, epochs, self._ephemeral.ages(now))
 
     async def run(self) -> None:
         """Keep the roster up to date. Never returns."""
         while True:
             self._sightings.expire(time.time())
-            self._note_members(self._discovery.members())
+            members = self._discovery.members()
+            self._note_members(members)
+            self._known.trim({member.name for member in members})
 
             if peers := self._peers():
                 await self._learn(peers)
@@ -194,6 +235,9 @@ class Roster:
             if saved and saved.is_gone and saved.supersedes(agent):
                 self._known.unannounced.add(saved)  # the peer missed it: it was away, or we stopped before announcing
 
+        for host in answer.ephemeral:
+            self._ephemeral.merge(host, time.time())
+
         if answer.sightings is None:
             for agent in answer.members:
                 self._note(agent, seen_at=None)
@@ -225,7 +269,12 @@ class Roster:
             if member.role == "agent":
                 agent = _record(member)
                 agents.append(agent)
-                self._note(agent, seen_at=now if member.state in ("alive", "suspect") else None)
+                is_live = member.state in ("alive", "suspect")
+                self._note(agent, seen_at=now if is_live else None)
+
+                if EPHEMERAL_META in member.meta:  # an absent one counts from when this node has first heard of that
+                    host = EphemeralSighting(member.name, member.epoch, member.state == "left", now)
+                    self._ephemeral.add(host, later_by_s=0.0 if is_live else math.inf)
         return agents
 
     def _note(self, agent: KnownAgent, seen_at: float | None) -> None:

@@ -10,6 +10,7 @@ Runs on the event loop, once for each get that did not deliver all its chunks.
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -28,6 +29,9 @@ SPACES_FRESH_S: Final = 1.0
 FORGOTTEN_MAX: Final = 4
 """How many later chunks to check for an eviction record if a chunk has none. The cluster index keeps only
 `DEPARTURES_MAX` such records, so the chunk's own may have been dropped."""
+
+_fields = functools.lru_cache(4096)(description_fields)
+"""Each weight update compares its namespaces with those of all earlier ones that are still cached."""
 
 _REASONS = {
     DepartureCause.EVICTED: Reason.EVICTED,
@@ -126,7 +130,9 @@ class MissReasons:
 
         candidates = []
         for base_id, (text, _) in self._map.described().items():
-            theirs = description_fields(text)
+            theirs = _fields(text)
+            if theirs.get("revision") != mine["revision"] and _is_variant(mine, theirs):
+                continue
             if theirs | {"shard": None} == mine | {"shard": None}:
                 return []
             differs = differing_fields(mine, theirs)
@@ -159,16 +165,21 @@ class MissReasons:
                 return Miss(_REASONS[last.how], node=last.node, at=last.at)
         return None
 
+    def _is_on_peer(self, base_id: bytes) -> bool:
+        return bool(self._map.chunks_by_node(base_id).keys() - {self._discovery.identity.name})
+
     def _differing(self, space_id: bytes, description: bytes) -> dict[str, Any]:
         """The fields that differ from the most similar known namespace, if no peer holds a chunk of this one."""
         now = time.monotonic()
         base = self._base_of(space_id)
-        if self._map.chunks_by_node(base).keys() - {self._discovery.identity.name}:
+        if self._is_on_peer(base):
             return {}
 
         if now >= self._spaces_until_s:
             self._spaces_until_s = now + SPACES_FRESH_S
-            self._spaces = [description_fields(text) for text, _ in self._map.described().values()]
+            self._spaces = [
+                _fields(text) for base_id, (text, _) in self._map.described().items() if self._is_on_peer(base_id)
+            ]
 
         journal = self._discovery.journal
         if journal:

@@ -28,12 +28,15 @@ class TokenWindow:
 
     def __init__(self, now: float) -> None:
         self._began_at = now
-        self._steps: deque[tuple[float, Counter[str]]] = deque(maxlen=PERIOD_S // STEP_S + 1)
+        self._steps: deque[tuple[float, Counter[str]]] = deque()
 
     def add(self, tokens: Mapping[str, int], misses: Iterable[Miss], chunk_tokens: int, now: float) -> None:
         """Count a request. `tokens`: by source. `misses`: why its chunks were prefilled, in the prompt's order."""
         if not self._steps or now >= self._steps[-1][0] + STEP_S:
             self._steps.append((now, Counter()))
+            while now - self._steps[0][0] > PERIOD_S:
+                self._steps.popleft()
+
         _, counts = self._steps[-1]
         counts.update({source: tokens[source] for source in CACHES})
 

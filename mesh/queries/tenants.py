@@ -6,11 +6,13 @@ table here is bounded, and what does not fit counts as `OTHERS`. Runs on the age
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Final
 
 import msgspec
 
+from kvmesh.active_rows import IDLE_S, ActiveRows
 from kvmesh.discovery.ranking import Ranking
 from kvmesh.keys.quotas import Quotas
 from kvmesh.provenance.facts import Origin
@@ -23,8 +25,7 @@ UNKNOWN_TENANT: Final = "unknown"
 OTHERS: Final = "other"
 ROWS_MAX: Final = 50
 LABELLED_MAX: Final = 32
-"""How many tenants without a quota get their own metric label, first come first served. Tenants with a quota always
-get one."""
+"""How many tenants without a quota get their own metric label at a time. Tenants with a quota always get one."""
 COUNTED_MAX: Final = 4096
 """Beyond this many tenants, the counters of the tenants that hold least are added to `OTHERS`."""
 
@@ -84,8 +85,10 @@ class Tenants:
         self._changed: set[bytes] = set()
         self._sizes = Ranking[str]()
         self._in_memory = Ranking[str]()
-        self._labelled = set(self._counted)
-        self._labelled_max = len(self._labelled) + LABELLED_MAX
+        self._with_quota = set(self._counted)
+        self._counted_at: dict[str, float] = {}
+        self._labelled = ActiveRows(lambda: TenantUsage(OTHERS), LABELLED_MAX, OTHERS)
+        """The counters for metrics. They begin when a tenant gets its label."""
 
     def of(self, space_id: bytes) -> str:
         """The tag of a namespace's tenant."""
@@ -109,10 +112,9 @@ class Tenants:
             self._recount(self._changed.pop())
 
     def _recount(self, space_id: bytes) -> None:
-        counted = self._spaces.pop(space_id, None)
-        if counted is not None:
-            tag, in_memory, on_disk = counted
-            self._add_bytes(tag, -in_memory, -on_disk)
+        tag, was_in_memory, was_on_disk = self._spaces.pop(space_id, ("", 0, 0))
+        if tag:
+            self._add_bytes(tag, -was_in_memory, -was_on_disk)
 
         in_memory, *on_disks = [store.space_bytes.get(space_id, 0) for store in self._tiers()]
         if in_memory or any(on_disks):
@@ -120,28 +122,50 @@ class Tenants:
             self._spaces[space_id] = counted
             self._add_bytes(*counted)
 
+            has_grown = counted[0] != tag or in_memory + sum(on_disks) > was_in_memory + was_on_disk
+            if has_grown and counted[0] not in self._with_quota:  # a cache node has no requests
+                self._labelled.use(counted[0])
+
     def count_eviction(self, space_id: bytes) -> None:
         """Count a chunk that was evicted from memory."""
-        self._counters(self.of(space_id)).evicted_chunks += 1
-        self._total.evicted_chunks += 1
+        for row in self._rows_to_count_in(self.of(space_id)):
+            row.evicted_chunks += 1
 
     def count_request(self, space_id: bytes, tokens: Mapping[str, int]) -> None:
         """Count a request for its namespace's tenant. `tokens`: its prompt tokens, by source."""
-        for sums in (self._counters(self.of(space_id)).prompt_tokens, self._total.prompt_tokens):
+        for row in self._rows_to_count_in(self.of(space_id)):
+            sums = row.prompt_tokens
             for source, count in tokens.items():
                 sums[source] = sums.get(source, 0) + count
 
     def largest(self) -> list[TenantUsage]:
         """The usage of the largest tenants, plus one row for all others, for `kvmesh top`."""
         self._recount_changed()
-        return largest(self._rows({*self._sizes.largest(ROWS_MAX), *self._largest_counted(ROWS_MAX)}))
+        since = time.monotonic() - IDLE_S
+        self._keep_counters({tag for tag, at in self._counted_at.items() if at > since or self._sizes.sizes.get(tag)})
+
+        tags = {*self._sizes.largest(ROWS_MAX), *self._largest_counted(ROWS_MAX)}
+        return largest(self._rows({tag: self._counted.get(tag) or TenantUsage(tag) for tag in tags}, self._total))
 
     def labelled(self) -> list[TenantUsage]:
-        """The usage rows to export as metrics. A tenant never moves to another row, so the counters stay monotonic."""
+        """The usage rows to export as metrics. Counts never move to another row, so the counters stay monotonic."""
         self._recount_changed()
-        for tag in self._sizes.largest(self._labelled_max):
-            self._label(tag)
-        return self._rows(self._labelled)
+        counters = self._labelled.current(kept=self._sizes.sizes) | {
+            tag: self._counted[tag] for tag in self._with_quota
+        }
+
+        total = TenantUsage(OTHERS, held_bytes=self._total.held_bytes, disk_bytes=self._total.disk_bytes)
+        for row in counters.values():
+            total.add(row)
+        counters.pop(OTHERS, None)
+        return self._rows(counters, total)
+
+    def _rows_to_count_in(self, tag: str) -> list[TenantUsage]:
+        rows = [self._counters(tag), self._total]
+        if tag not in self._with_quota:
+            self._counted_at[tag] = time.monotonic()
+            rows.append(self._labelled.use(tag))
+        return rows
 
     def _add_bytes(self, tag: str, in_memory: int, on_disk: int) -> None:
         self._sizes.add(tag, in_memory + on_disk)
@@ -161,24 +185,22 @@ class Tenants:
 
         if len(self._counted) >= COUNTED_MAX:
             self._recount_changed()
-            kept = {*self._largest_counted(COUNTED_MAX // 2), *self._labelled}
-            self._counted = {name: usage for name, usage in self._counted.items() if name in kept}
+            self._keep_counters(set(self._largest_counted(COUNTED_MAX // 2)))
 
         row = TenantUsage(tag)
         self._counted[tag] = row
-        self._label(tag)
         return row
 
-    def _label(self, tag: str) -> None:
-        if len(self._labelled) < self._labelled_max:
-            self._labelled.add(tag)
+    def _keep_counters(self, tags: set[str]) -> None:
+        for tag in self._counted_at.keys() - tags:
+            del self._counted[tag], self._counted_at[tag]
 
-    def _rows(self, tags: Iterable[str]) -> list[TenantUsage]:
-        """The rows of these tenants, and one for all others."""
+    def _rows(self, counters: Mapping[str, TenantUsage], total: TenantUsage) -> list[TenantUsage]:
+        """The rows of these tenants, and one for the rest of `total`."""
         rows = []
-        others = msgspec.structs.replace(self._total)
-        for tag in sorted(tags):
-            row = msgspec.structs.replace(self._counted.get(tag) or TenantUsage(tag))
+        others = msgspec.structs.replace(total)
+        for tag in sorted(counters):
+            row = msgspec.structs.replace(counters[tag], tag=tag)
             row.held_bytes = self._in_memory.sizes.get(tag, 0)
             row.disk_bytes = self._sizes.sizes.get(tag, 0) - row.held_bytes
             if self._quotas is not None:

@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import heapq
 import time
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
 
+from kvmesh.active_rows import IDLE_S, ActiveRows
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.protocol.reasons import SOURCES, Reason
@@ -143,16 +144,23 @@ class NodeUsage(msgspec.Struct):
 class Usage:
     """The counters of one node since its start."""
 
-    def __init__(self, on_miss: Callable[[int, bool], None] = lambda _chunks, _is_evicted: None) -> None:
+    def __init__(
+        self,
+        on_miss: Callable[[int, bool], None] = lambda _chunks, _is_evicted: None,
+        is_cached: Callable[[bytes], bool] = lambda _key: True,
+    ) -> None:
+        """`is_cached`: whether some node has a chunk."""
+        self._is_cached = is_cached
         self._on_miss = on_miss
         self._counts: Counter[str] = Counter()
         self._missed: Counter[Reason] = Counter()
         self._saved_s = 0.0
         self._prompt_tokens: Counter[str] = Counter()
         self._recent = TokenWindow(time.monotonic())
-        self._tokens_by_model: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self._tokens_by_model = ActiveRows(Counter[str], METRICS_MODELS_MAX, OTHER_MODELS)
         self._last: deque[GetRecord] = deque(maxlen=GETS_REMEMBERED_MAX)
-        self._prefixes: dict[bytes, Prefix] = {}
+        self._prefixes: dict[bytes, tuple[Prefix, float]] = {}
+        """By its last key: each prefix, and the time of its last hit."""
 
     def count_get(
         self, get: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, shards: int, rate: float | None
@@ -194,10 +202,7 @@ class Usage:
         self._prompt_tokens.update(tokens)
         self._recent.add(tokens, request.misses, request.chunk_tokens, request.at)
 
-        model = served_as or request.model
-        if not model or (model not in self._tokens_by_model and len(self._tokens_by_model) >= METRICS_MODELS_MAX):
-            model = OTHER_MODELS
-        self._tokens_by_model[model].update(tokens)
+        self._tokens_by_model.use(served_as or request.model or OTHER_MODELS).update(tokens)
 
         self._count_misses(request.misses)
         if not request.found:
@@ -213,14 +218,15 @@ class Usage:
         self._saved_s += saved_s
 
         found = get.found
-        prefix = self._prefixes.get(keys[found - 1])
+        prefix, _ = self._prefixes.get(keys[found - 1], (None, 0.0))
         if prefix is None:
             if len(self._prefixes) >= 2 * PREFIXES_REMEMBERED_MAX:
-                self._prefixes = {kept.marks[-1]: kept for kept in self.prefixes(PREFIXES_REMEMBERED_MAX)}
+                kept = [best.marks[-1] for best in self.prefixes(PREFIXES_REMEMBERED_MAX)]
+                self._prefixes = {key: self._prefixes[key] for key in kept}
             marks = [bytes(keys[-(-found * part // PREFIX_MARKS) - 1]) for part in range(1, PREFIX_MARKS + 1)]
             prefix = Prefix(marks, get.model, wanted.space_id.hex(), found)
-            self._prefixes[marks[-1]] = prefix
 
+        self._prefixes[prefix.marks[-1]] = prefix, time.monotonic()
         prefix.served_as = served_as or prefix.served_as
         prefix.gets += 1
         prefix.saved_prefill_s += saved_s
@@ -241,7 +247,7 @@ class Usage:
             "fetched_chunks": self._counts["fetched_chunks"],
             "missed_chunks": {reason.value: self._missed[reason] for reason in Reason},
             "prompt_tokens": {source: self._prompt_tokens[source] for source in SOURCES},
-            "prompt_tokens_by_model": {name: dict(tokens) for name, tokens in self._tokens_by_model.items()},
+            "prompt_tokens_by_model": {name: dict(tokens) for name, tokens in self._tokens_by_model.current().items()},
             "saved_prefill_s": round(self._saved_s, 6),
             "recent": self._recent.document(time.monotonic()),
         }
@@ -252,8 +258,16 @@ class Usage:
         return [record.document(now, loss_of(record.last_key)) for record, _ in records]
 
     def prefixes(self, count: int) -> list[Prefix]:
-        """The `count` prefixes that have saved the most prefill time."""
-        return heapq.nlargest(count, self._prefixes.values(), key=lambda prefix: (prefix.saved_prefill_s, prefix.gets))
+        """The `count` prefixes that have saved the most prefill time, of those that are still cached and in use."""
+        since = time.monotonic() - IDLE_S
+        self._prefixes = {
+            key: (prefix, hit_at)
+            for key, (prefix, hit_at) in self._prefixes.items()
+            if hit_at > since and self._is_cached(key)
+        }
+
+        current = (prefix for prefix, _ in self._prefixes.values())
+        return heapq.nlargest(count, current, key=lambda prefix: (prefix.saved_prefill_s, prefix.gets))
 
     def _count_misses(self, misses: Sequence[Miss]) -> None:
         for miss in misses:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
+from kvmesh.active_rows import ActiveRows
 from kvmesh.histogram import Histogram
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.protocol.responses.stats import RequestStats, RoutedEngine
@@ -86,7 +87,7 @@ class Statistics:
         self._ttft = Histogram(BUCKETS_S)
         self._checked_ttft_s = {"expected": 0.0, "observed": 0.0, "error": 0.0}
         self._duration = Histogram(BUCKETS_S)
-        self._by_model: dict[str, tuple[Counter[int], Histogram]] = {}
+        self._by_model = ActiveRows(lambda: (Counter[int](), Histogram(BUCKETS_S)), METRICS_MODELS_MAX, OTHER_MODELS)
         self._logs_access = logs_access
         if logs_access:
             access_log.setLevel(logging.INFO)
@@ -123,12 +124,8 @@ class Statistics:
     def _count_model(self, record: Record) -> None:
         name = record.model
         is_listed = record.is_known_model if record.engine is None else name in record.engine.models
-        if name not in self._by_model and not (is_listed and len(self._by_model) < METRICS_MODELS_MAX):
-            name = OTHER_MODELS
-        if name not in self._by_model:
-            self._by_model[name] = Counter(), Histogram(BUCKETS_S)
 
-        statuses, ttft = self._by_model[name]
+        statuses, ttft = self._by_model.use(name if is_listed or name in self._by_model else OTHER_MODELS)
         statuses[record.status] += 1
         if record.status == 200 and record.ttft_s is not None:
             ttft.add(record.ttft_s)
@@ -155,7 +152,7 @@ class Statistics:
             "duration": self._duration.document(),
             "models": {
                 name: {"statuses": _by_text(statuses), "ttft": ttft.document()}
-                for name, (statuses, ttft) in self._by_model.items()
+                for name, (statuses, ttft) in self._by_model.current().items()
             },
         }
 

@@ -148,7 +148,7 @@ class EngineLoads:
         if queue_tokens is not None and decoded is None:
             report = msgspec.json.encode(EngineReport(int(queue_tokens), open_requests))
 
-        process = self._newest(engine, url)
+        process = self._newest(engine, url, now)
         if engine not in self._connected:
             self._connected.add(engine)
             process.connected_at = now
@@ -198,13 +198,16 @@ class EngineLoads:
                 process.url = ""
                 process.url_at = -math.inf
 
-    def _newest(self, engine: ProcessId, url: str) -> _Process:
+    def _newest(self, engine: ProcessId, url: str, now: float) -> _Process:
         """Get or create the record of a process, and mark it as the most recent.
 
         If the table is full, clients that serve no model are evicted first.
         """
         if not engine.token:
             engine = engine._replace(url=url)
+
+        if engine not in self._processes:
+            self._forget_ended(now)
 
         process = self._processes.pop(engine, None) or _Process()
         process.has_ended = False
@@ -213,6 +216,15 @@ class EngineLoads:
 
         self._processes[engine] = process
         return process
+
+    def _forget_ended(self, now: float) -> None:
+        """Drop the processes that have disconnected, and of whose reports nothing is valid any more."""
+        serving = set(map(id, self._serving(now)))
+        for name, process in list(self._processes.items()):
+            is_connected = name._replace(url="") in self._connected
+            is_recent = now - max(process.rate_at, process.report_at, process.role_at, process.url_at) < RATE_KEPT_S
+            if not (is_connected or is_recent or id(process) in serving):
+                del self._processes[name]
 
     def tell_rate(self, engine: ProcessId, now: float, rate: float | None) -> float | None:
         """Validate and record the prefill rate that a client sent with a call. Returns the rate, or None if invalid."""

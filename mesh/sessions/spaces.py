@@ -14,7 +14,7 @@ log = logging.getLogger(__name__)
 
 
 class SessionSpaces:
-    """The open namespaces of one session. The agent's catalog counts each as in use until it is closed."""
+    """The open namespaces of one session. The agent's catalog knows each while it is in use."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -48,6 +48,8 @@ class SessionSpaces:
         space = self._open.get(space_id)
         if space is None:
             raise NamespaceError(f"unknown namespace {space_id.hex()}: open it on this connection first")
+
+        self._context.local.catalog.used(space)
         return space
 
     def close(self) -> None:

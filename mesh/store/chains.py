@@ -21,7 +21,7 @@ BRANCH_SHARE_MAX: Final = 1 / 4
 BRANCH_CHUNKS_MAX: Final = 256
 """The short branches of one chunk have at most this share of their prefix's bytes, and this many chunks."""
 PROMPT_ENDS_MAX: Final = 1 << 16
-"""How many prompt ends are remembered: those of 8,000 requests at TP 8. Older branches are judged by size alone."""
+"""How many prompt ends wait for their chunks: those of 8,000 requests at TP 8."""
 
 
 class Chains:
@@ -54,6 +54,10 @@ class Chains:
         if self._closes_cycle(chunk):
             chunk.parent = b""
 
+        if chunk.key in self._prompt_ends:
+            del self._prompt_ends[chunk.key]
+            chunk.may_end_prompt = True
+
         chunk.followers = self._orphans.pop(chunk.key, 0)
         chunk.first_child = self._first_orphans.pop(chunk.key, b"")
         self.chunks[chunk.key] = chunk
@@ -75,7 +79,10 @@ class Chains:
 
     def note_prompt_end(self, key: bytes) -> None:
         """Record that a request's prompt ends with the chunk `key`, which may be saved later."""
-        self._prompt_ends.put(key, None)
+        if key in self.chunks:
+            self.chunks[key].may_end_prompt = True
+        else:
+            self._prompt_ends.put(key, None)
 
     def short_branches(
         self, fork: bytes, trunk: Container[bytes] = (), *, unused_since_s: float = math.inf
@@ -90,8 +97,7 @@ class Chains:
 
         branches = [child for child in self.children(fork) if child.key not in trunk]
         for chunk in branches:
-            ends_prompt = chunk.key in self._prompt_ends or chunk.may_end_prompt
-            is_wanted = ends_prompt or chunk.pinned or chunk.is_kept or chunk.used_s > unused_since_s
+            is_wanted = chunk.may_end_prompt or chunk.pinned or chunk.is_kept or chunk.used_s > unused_since_s
             if is_wanted or len(branches) + chunk.followers > BRANCH_CHUNKS_MAX:
                 return None
             branches += self.children(chunk.key)

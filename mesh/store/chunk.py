@@ -69,7 +69,7 @@ class Chunk(msgspec.Struct, eq=False, gc=False):
     record: int = 0
     """For a chunk on a disk: the number of its metadata record."""
     may_end_prompt: bool = False
-    """The chunk came by a drain or a spill, which do not say where prompts end."""
+    """A prompt has ended with the chunk; or it came by a drain or a spill, which do not say where prompts end."""
 
     @property
     def is_evictable(self) -> bool:

@@ -7,14 +7,16 @@ long as any of its salted namespaces. Runs on the agent's event loop.
 
 from __future__ import annotations
 
+import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Any, Final
 
 import msgspec
 
 from kvmesh.discovery import Journal
+from kvmesh.disk.tier import DiskTier
 from kvmesh.keys.descriptions import describe, description_fields, tag_of
 from kvmesh.keys.namespace import Namespace, unsalted
 from kvmesh.provenance.facts import Origin
@@ -23,17 +25,22 @@ from kvmesh.tiers.held_chunks import HeldChunks
 SWEPT_MIN: Final = 2048
 SWEEPS_PER_ROUND: Final = 64
 """One sweep checks this fraction (1/n) of the namespaces, and at least `SWEPT_MIN`."""
+OPEN_IDLE_S: Final = 3600.0
+"""An open namespace without chunks is forgotten after this long without use. An engine never closes those of its former
+weights."""
 
 
 class NamespaceCatalog:
-    """The namespaces of one agent. `save(id, fields)` writes a description to the disks."""
+    """The namespaces of one agent. Its disks save their descriptions."""
 
-    def __init__(self, journal: Journal, held: HeldChunks, save: Callable[[str, Any], None]) -> None:
+    def __init__(self, journal: Journal, held: HeldChunks, disk: DiskTier) -> None:
         self._journal = journal
         self._held = held
         self._provenance = held.provenance
-        self._save = save
+        self._disk = disk
         self._open: Counter[bytes] = Counter()
+        self._used_at: dict[bytes, float] = {}
+        """The last use of each open namespace."""
         self._unchecked: list[bytes] = []
         self._examples: dict[bytes, bytes] = {}
         """For each unsalted namespace id, one salted variant that is described in full for older peers."""
@@ -65,12 +72,19 @@ class NamespaceCatalog:
     def opened(self, space_id: bytes) -> None:
         """Count one more client connection that has the namespace open."""
         self._open[space_id] += 1
+        self._used_at[space_id] = time.monotonic()
+
+    def used(self, space: Namespace) -> None:
+        """Note a client's request in an open namespace, which may have been forgotten."""
+        self._used_at[space.id_bytes] = time.monotonic()
+        if space.id_bytes not in self._provenance.origins:
+            self.add(space)
 
     def closed(self, space_id: bytes) -> None:
         """Undo one call of `opened`."""
         self._open[space_id] -= 1
         if not self._open[space_id]:
-            del self._open[space_id]
+            del self._open[space_id], self._used_at[space_id]
 
     def restore(self, space_id: bytes, fields: dict[str, Any]) -> None:
         """Publish a description from a disk or a peer. For a salted namespace, publish the unsalted one instead."""
@@ -81,7 +95,7 @@ class NamespaceCatalog:
 
         self._provenance.described(space_id, fields)
         self._journal.describe(space_id, msgspec.json.encode(fields))
-        self._save(space_id.hex(), fields)
+        self._disk.describe(space_id.hex(), fields)
 
     def adopt(self, space_id: bytes, description: bytes) -> None:
         """Publish a description that came with a drain or spill offer."""
@@ -119,17 +133,23 @@ class NamespaceCatalog:
             return  # the provenance file is still loading, and may show that an unsalted namespace is in use
 
         arriving = {*fetching, *(chunk.space_id for store in stores for chunk in store.arriving())}
-        in_use: list[Collection[bytes]] = [tally.by_namespace, self._open, provenance.bases, arriving]
+        in_use: list[Collection[bytes]] = [tally.by_namespace, provenance.bases, arriving]
         in_use += [store.space_bytes for store in stores]
 
         if not self._unchecked:
             self._unchecked = list(provenance.origins)
         checked_max = max(SWEPT_MIN, len(provenance.origins) // SWEEPS_PER_ROUND)
+        idle_since = time.monotonic() - OPEN_IDLE_S
+
+        dropped = []
         for _ in range(min(len(self._unchecked), checked_max)):
             space_id = self._unchecked.pop()
-            if not any(space_id in space_ids for space_ids in in_use):
+            is_idle = self._used_at.get(space_id, idle_since) <= idle_since
+            if is_idle and not any(space_id in space_ids for space_ids in in_use):
                 provenance.drop_origin(space_id)
                 self._journal.describe(space_id, b"")
+                dropped.append(space_id.hex())
+        self._disk.forget_spaces(dropped)
 
     def _describe_examples(self, bases: Collection[bytes]) -> None:
         """For each unsalted namespace in `bases`, publish the description of one salted variant that has chunks here.

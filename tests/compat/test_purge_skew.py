@@ -8,6 +8,7 @@ import kvmesh
 from kvmesh.client.purge import NO_MARKS
 from kvmesh.keys.prompts import SGLANG_LAYOUT, prompt_chain
 from kvmesh.keys.salt_marks import salt_mark
+from kvmesh.protocol.queries import PurgeQuery
 from tests.compat import old
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
@@ -58,3 +59,29 @@ def test_purge_by_salt_fails_while_a_released_agent_has_pages_of_sglang(tmp_path
                 result = mesh.purge(salt="acme", unattributed=True)
                 assert (result["complete"], [node["problem"] for node in result["nodes"]]) == (False, [None, NO_MARKS])
             assert at_new.lookup(space, chain).local == 0
+
+
+def test_released_agent_gets_the_late_labels_that_it_has_missed(tmp_path):
+    space = kvmesh.Namespace("m", "r", "float32", 1, 1, 4, chunk_tokens=4)
+    chain = space.chain(range(12))
+    flags = ["--disk", f"{tmp_path}:1MiB", "--disk-write", "all"]
+
+    with Cluster(tmp_path, old.environment(tmp_path / "released", "9605edf8")) as earlier, Cluster(tmp_path) as today:
+        current = today.agent("new")
+        released = earlier.agent("old", join=[current.gossip_address], flags=flags)
+        with kvmesh.connect(released.socket) as at_old, kvmesh.connect(current.socket) as at_new:
+            wait_until(lambda: at_new.purge(all=True)["confirmed"] == ["new", "old"], 20, "its disk is open")
+            at_old.put(space, dict.fromkeys(chain, lambda _: None))
+            released.stop()
+            wait_until(lambda: not at_new.locate(chain)["holders"], 20, "it has left the index")
+
+            at_new.keep(chain, None, label="x")
+            earlier.agent("old", join=[current.gossip_address], flags=flags)
+            wait_until(lambda: at_new.purge(label="x", dry_run=True)["chunks"] == 3, 20, "its table finds them")
+
+        def has_label():
+            with kvmesh.connect(released.socket) as at_old:
+                query = PurgeQuery("label", "x", node="old", step="find")
+                return bool(at_old._ask(query).get("keys"))
+
+        wait_until(has_label, 60, "it has the label itself")

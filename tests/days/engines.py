@@ -1,12 +1,14 @@
 """Engines without a model: an HTTP server and a small scheduler around the real connector of vLLM or SGLang."""
 
 import asyncio
+import contextlib
 import functools
 import itertools
 import sys
 import time
 from types import SimpleNamespace as Fields
 from typing import NamedTuple
+from unittest import mock
 
 import torch
 from aiohttp import web
@@ -20,12 +22,30 @@ from tests.mesh.engines.vllm.worker_hooks import after_forward, before_forward
 from tests.support.engine import StubEngine
 
 BLOCK = 128
-PREFILL_TOKENS_PER_S = 14_000
 _numbers = itertools.count()
 
 
+@contextlib.contextmanager
+def engine_environment(directory):
+    """What the connectors read of their process. The model is in `directory`, and vLLM's stubs must be installed."""
+
+    def server_args():
+        return sglang.server_args(directory / "model", served_model_name=Sglang.model)
+
+    with (
+        mock.patch.object(sys.modules["sglang.srt.runtime_context"], "get_server_args", server_args),
+        mock.patch.object(sys.modules["vllm"], "__version__", "0.36.0"),
+        mock.patch("kvmesh.engines.sglang.arguments._PAGE_TOKENS_GOOD", sglang.PAGE),
+        mock.patch.dict("os.environ", XDG_STATE_HOME=str(directory)),
+    ):
+        yield
+
+
 class Engine(StubEngine):
-    """It serves ``/v1/completions``, one request at a time. A prompt has a token for each byte."""
+    """It serves ``/v1/completions``, one request at a time. A prompt has a token for each byte.
+
+    `serve` returns how many tokens it has loaded.
+    """
 
     model = ""
 
@@ -71,12 +91,15 @@ class Vllm(Engine):
 
     model = "llama"
     scheduler = None
+    cache_tokens = 1_400_000
+    step_s = 0.01
+    prefill_tokens_per_s = 14_000
 
     def connect(self, *, tp=2, tokens_max=4096, refuses=False, **settings):
         self.is_paused = False
         blocks = tokens_max // BLOCK + 2
         spec = attention(block_size=BLOCK, head_size=2, num_kv_heads=1, max_tp_shards=tp)
-        cache_config = cache_config_of(spec, num_blocks=1_400_000 // BLOCK, prefix_cache_retention_interval=0)
+        cache_config = cache_config_of(spec, num_blocks=self.cache_tokens // BLOCK, prefix_cache_retention_interval=0)
         connector = sys.modules[CONNECTOR]
         roles = connector.base.KVConnectorRole
 
@@ -157,13 +180,14 @@ class Vllm(Engine):
         self._step({request.request_id: request.num_tokens - offered})
         request.num_computed_tokens = request.num_tokens
         self.end_request(request)
+        return offered
 
     def _step(self, scheduled=None, finished=frozenset()):
         """Returns whether a load has ended on all workers."""
         plan = self.connector.build_connector_meta(Fields(num_scheduled_tokens=scheduled or {}))
         for worker in self.workers:
             before_forward(worker, plan)
-        time.sleep(0.01 + sum((scheduled or {}).values()) / PREFILL_TOKENS_PER_S)
+        time.sleep(self.step_s + sum((scheduled or {}).values()) / self.prefill_tokens_per_s)
 
         outputs = [after_forward(worker, finished) for worker in self.workers]
         self._loaded = [*getattr(self, "_loaded", ()), *filter(None, (out["finished_recving"] for out in outputs))]
@@ -227,6 +251,7 @@ class Sglang(Engine):
         request = self.open_request(body, headers)
         self.scheduler.save(request)
         self.end_request(request)
+        return request.cached_tokens_storage
 
     def _shut_down(self, is_crash):
         if not is_crash:

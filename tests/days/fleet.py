@@ -7,7 +7,6 @@ import asyncio
 import contextlib
 import ipaddress
 import itertools
-import sys
 import time
 from collections import Counter
 from unittest import mock
@@ -24,7 +23,7 @@ from kvmesh.router.process import open_router
 from kvmesh.routing.loads import AgentLoads
 from kvmesh.settings import AgentSettings, ControllerSettings, RouterSettings
 from kvmesh.web.metrics import exposition_text
-from tests.days.engines import Sglang
+from tests.days.engines import engine_environment
 from tests.mesh.engines.sglang import support as sglang
 from tests.support import lockstep
 from tests.support.agents import LocalAgents
@@ -72,6 +71,11 @@ class Fleet(LocalAgents):
         del self.nodes[name], self.entered[name]
         self.proxies.pop(name, None)
         self.stop(name)
+
+    def leave(self, name):
+        """Stop an agent as SIGTERM does: with ephemeral disks, it drains first."""
+        self.run(self.entered[name].leave())
+        self.remove(name)
 
     def start_engine(self, kind, name, port=None, *, listens=True, **settings):
         engine = self.engines[name] = kind(self, name, port)
@@ -157,17 +161,11 @@ def open_fleet(directory):
         connection._process_id = str(self.path)[-32:]
         return real(self, *arguments)
 
-    def server_args():
-        return sglang.server_args(directory / "model", served_model_name=Sglang.model)
-
     with (
         mock.patch.object(process, "open_network", open_network),
         mock.patch.object(connection.AgentSocket, "_greet", greet),
         mock.patch.object(AgentLoads, "_is_local", return_value=True),  # all engines listen on loopback
-        mock.patch.object(sys.modules["sglang.srt.runtime_context"], "get_server_args", server_args),
-        mock.patch.object(sys.modules["vllm"], "__version__", "0.36.0"),
-        mock.patch("kvmesh.engines.sglang.arguments._PAGE_TOKENS_GOOD", sglang.PAGE),
-        mock.patch.dict("os.environ", XDG_STATE_HOME=str(directory)),
+        engine_environment(directory),
         Fleet(directory) as fleet,
     ):
         try:

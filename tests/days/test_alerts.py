@@ -12,12 +12,8 @@ import pytest
 
 from kvmesh.transport.limits import MIB
 from tests.days.engines import Sglang, Vllm
-from tests.days.fleet import open_fleet
 from tests.deploy.support import DEPLOY
-from tests.mesh.engines.vllm.interface import connector
 from tests.support.ports import free_port
-
-__all__ = ["connector"]
 
 pytestmark = [
     pytest.mark.long,
@@ -191,26 +187,25 @@ def break_three_engines_of_each_kind(day):
     day.wait(45)
 
 
-def test_ordinary_day_raises_no_alert_but_a_hang_a_crash_and_a_refusal_do(connector, tmp_path_factory):
-    with open_fleet(tmp_path_factory.mktemp("d")) as fleet:
-        fleet.add_controller("c")
-        day = Day(fleet)
-        for play in (
-            start_slowly, fill_the_caches, roll_out, pause_and_update_weights, unload_a_broken_adapter,
-            scale_down_and_up,
-        ):  # fmt: skip
-            play(day)
-            assert [problem for problem in day.problems if problem["severity"] == "problem"] == [], play.__name__
+def test_ordinary_day_raises_no_alert_but_a_hang_a_crash_and_a_refusal_do(fleet):
+    fleet.add_controller("c")
+    day = Day(fleet)
+    for play in (
+        start_slowly, fill_the_caches, roll_out, pause_and_update_weights, unload_a_broken_adapter,
+        scale_down_and_up,
+    ):  # fmt: skip
+        play(day)
+        assert [problem for problem in day.problems if problem["severity"] == "problem"] == [], play.__name__
 
-        advice = {"memory_small", "disk_wear", "connector_warning"}
-        passing = {"engine_absent", "engines_differ", "engine_failing"}
-        assert {problem["cause"] for problem in day.problems} == advice | passing
-        assert day.alerts() == set()
+    advice = {"memory_small", "disk_wear", "connector_warning"}
+    passing = {"engine_absent", "engines_differ", "engine_failing"}
+    assert {problem["cause"] for problem in day.problems} == advice | passing
+    assert day.alerts() == set()
 
-        break_three_engines_of_each_kind(day)
-        faults = {"engine_stalled": hosts(0), "engine_down": hosts(1), "connector_refusal": hosts(2)}
-        found = [problem for problem in fleet.problems() if problem["alerts"]]
-        assert {(problem["cause"], node) for problem in found for node in problem["nodes"]} == {
-            (cause, node) for cause, nodes in faults.items() for node in nodes
-        }
-        assert day.alerts() == {"KvmeshEngineSuspect", *(f"KvmeshProblem {cause}" for cause in faults)}
+    break_three_engines_of_each_kind(day)
+    faults = {"engine_stalled": hosts(0), "engine_down": hosts(1), "connector_refusal": hosts(2)}
+    found = [problem for problem in fleet.problems() if problem["alerts"]]
+    assert {(problem["cause"], node) for problem in found for node in problem["nodes"]} == {
+        (cause, node) for cause, nodes in faults.items() for node in nodes
+    }
+    assert day.alerts() == {"KvmeshEngineSuspect", *(f"KvmeshProblem {cause}" for cause in faults)}

@@ -25,6 +25,7 @@ from kvmesh.discovery import Discovery, Member, view
 from kvmesh.discovery.limits import FAILED_FORGOTTEN_S
 from kvmesh.discovery.membership import MemberState
 from kvmesh.protocol import queries
+from kvmesh.protocol.queries.features import EPHEMERAL_META
 from kvmesh.provenance.known_agents import KnownAgents
 from kvmesh.purge import roster
 from kvmesh.queries.node_commands import NodeCommands
@@ -54,8 +55,12 @@ class Node:
     has_disks: bool
     is_released: bool
     """Whether the node simulates the older kvmesh version of commit 121deb4f, instead of the current code."""
+    is_ephemeral: bool = False
+    """It has ``--ephemeral-disks``."""
     seeds: list[str] = field(default_factory=list)
     epoch: int = 0
+    epochs: dict[int, float] = field(default_factory=dict)
+    """When each of its processes has started."""
     has_chunks: bool = False
     state: dict = field(default_factory=dict)
     process: "Process | None" = None
@@ -77,6 +82,8 @@ class Process:
 
         features = "labels" if node.is_released else "labels,roster"
         meta = {"purge": "1", "features": features, "disks": str(int(node.has_disks))}
+        if node.is_ephemeral:
+            meta[EPHEMERAL_META] = "1"
         self.identity = Member(node.name, node.role, ALIVE, node.name, node.epoch, 1, fleet.now, None, None, meta)
 
         self._known = KnownAgents()
@@ -215,6 +222,7 @@ class Fleet:
     def start(self, node: Node) -> None:
         """Start a node and join it to its seed nodes. Other nodes learn of it only through later gossip."""
         node.epoch = next(self._epochs)
+        node.epochs[node.epoch] = self.now
         node.process = Process(self, node)
         self._dial(node, node.seeds)
 

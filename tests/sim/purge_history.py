@@ -41,6 +41,10 @@ class Evidence:
         The node must remember these agents for only `RESTART_WAIT_S` after its restart.
         """
         self._met = defaultdict(set)
+        self._seen_at = defaultdict(dict)
+        """By node, then by agent and epoch: when the node itself has last seen that process alive."""
+        self._left_at = {}
+        """By agent and epoch: when that process has left in order."""
 
     def on_time_passed(self, *, is_long: bool) -> None:
         """Record that each running node has seen its peer agents, and has merged its new peers' lists of known agents.
@@ -52,6 +56,7 @@ class Evidence:
             peers = self._fleet.peers(node)
             for peer in peers:
                 if peer.role == "agent":
+                    self._seen_at[node][peer, peer.epoch] = self._fleet.now
                     self._add(node, peer, (peer.epoch, math.inf if peer.has_disks else self._fleet.now + DAY_S))
                 if is_long or peer.epoch not in self._met[node]:
                     for agent, run in before[peer].items():
@@ -64,6 +69,7 @@ class Evidence:
         if not in_order:
             return
 
+        self._left_at[node, node.epoch] = self._fleet.now
         if not node.has_disks:
             self.ended[node] = node.epoch
         for name, member in node.process.table.items():
@@ -74,10 +80,24 @@ class Evidence:
     def on_started(self, node: Node) -> None:
         if not node.state:
             self._known[node].clear()
+            self._seen_at[node].clear()
             self._awaited[node].clear()
 
         until = self._fleet.now + RESTART_WAIT_S
         self._awaited[node] = {agent: (epoch, until) for agent, (epoch, _) in self._awaited[node].items()}
+
+    def on_gone_ephemeral(self, entry: Node) -> None:
+        """Exempt the processes that ``--gone-ephemeral`` may declare gone. Older releases keep no sightings."""
+        now = self._fleet.now
+        observers = [node for node in self._fleet.cluster_of(entry) if not node.is_released]
+
+        for agent in self._fleet.nodes.values():
+            for epoch in agent.epochs if agent.is_ephemeral else ():
+                has_left = now - self._left_at.get((agent, epoch), now) > HOUR_S
+                is_unseen = all(now - self._seen_at[node].get((agent, epoch), 0) > DAY_S for node in observers)
+                is_recent = now - agent.epochs[epoch] <= DAY_S
+                if has_left or (is_unseen and not is_recent):
+                    self.ended[agent] = max(self.ended[agent], epoch)
 
     def witnesses(self, agent: Node, entry: Node) -> set[str]:
         """Return the names of the nodes that should know that a purge must include `agent`.
@@ -142,8 +162,9 @@ class History:
         random = self._random
         nodes = [Node("cache", "agent", random.randrange(HOSTS), True, self._is_released)]
         for host in random.sample(range(HOSTS), 3):
-            has_disks = random.random() < 0.3
-            nodes.append(Node(f"agent{host}", "agent", host, has_disks, self._is_released))
+            has_disks = random.random() < 0.5
+            is_ephemeral = has_disks and random.random() < 0.6 and not self._is_released
+            nodes.append(Node(f"agent{host}", "agent", host, has_disks, self._is_released, is_ephemeral))
         for number, role in enumerate(random.sample(["router", "router", "controller"], random.randint(1, 3))):
             is_released = random.random() < 0.25 or self._is_released
             nodes.append(Node(f"{role}{number}", role, random.randrange(HOSTS), False, is_released))
@@ -151,7 +172,7 @@ class History:
         seeds = random.sample(nodes, random.randint(1, 2))
         for node in nodes:
             node.seeds = [seed.name for seed in seeds if seed is not node]
-            self.log.append(f"{node.name}: {node.host=}, {node.has_disks=}, {node.is_released=}, {node.seeds=}")
+            self.log.append(str(node))
         return nodes
 
     # --- events ----------------------------------------------------------------------------------------------------
@@ -187,7 +208,7 @@ class History:
         self.log.append(f"cut off: {self._fleet.cut_off}")
 
     def _wait(self) -> None:
-        self._pass(self._random.choice([0, 0, 0, RESTART_WAIT_S, RESTART_WAIT_S, 13 * HOUR_S, 3 * DAY_S]))
+        self._pass(self._random.choice([0, 0, 0, RESTART_WAIT_S, RESTART_WAIT_S, 2 * HOUR_S, 13 * HOUR_S, 3 * DAY_S]))
 
     def _start(self, nodes: list[Node]) -> None:
         has_state = self._random.random() < 0.7
@@ -229,26 +250,30 @@ class History:
         return [node for node in self._fleet.running() if node.is_released == self._is_released]
 
     def _purge_any(self) -> None:
-        """Start a purge on a random node. Sometimes inject a fault, or retry with ``--gone`` for an absent agent."""
+        """Start a purge on a random node. Sometimes inject a fault, or declare absent agents gone."""
         if not self._entries():
             return
         entry = self._random.choice(self._entries())
+        flags = {"gone_ephemeral": True} if self._random.random() < 0.4 and not self._is_released else {}
         if self._random.random() < 0.3:
-            self._purge(entry, fault_at=self._random.randrange(16))
+            self._purge(entry, fault_at=self._random.randrange(16), **flags)
             return
 
-        rows = self._purge(entry)["nodes"]
+        rows = self._purge(entry, **flags)["nodes"]
         missing = [row["name"] for row in rows if f"--gone {row['name']}" in (row["problem"] or "")]
         if missing and self._random.random() < 0.3:
             agent = self._fleet.nodes[self._random.choice(missing)]
             self._evidence.ended[agent] = agent.epoch
             self._purge(entry, gone=[agent.name])
 
-    def _purge(self, entry: Node, gone=(), fault_at: int | None = None) -> dict:
+    def _purge(self, entry: Node, gone=(), fault_at: int | None = None, **flags: bool) -> dict:
         """Run one purge through the node `entry`, and count its outcome.
 
         If `fault_at` is given, inject a random fault after the purge client has sent that many queries.
         """
+        if flags:
+            self._evidence.on_gone_ephemeral(entry)
+
         holders = [node for node in self._nodes if node.has_chunks]
         witnesses = {node: self._evidence.witnesses(node, entry) for node in holders}
         sent = []
@@ -260,7 +285,7 @@ class History:
             return entry.process.ask(query)
 
         purge = self._fleet.rule.purge.Purge(ask, PurgeQuery("tenant", "acme"))
-        result = purge.run(entry.process.ask(NodesQuery()), gone=gone, dry_run=False, timeout_s=1)
+        result = purge.run(entry.process.ask(NodesQuery()), gone=gone, dry_run=False, timeout_s=1, **flags)
         assert not any(self._fleet.nodes[name].has_chunks for name in result.get("confirmed", ()))
 
         survivors = [node for node in holders if node.has_chunks]
@@ -272,7 +297,9 @@ class History:
             outcome = "success with an exception" if survivors else "success"
 
         self.counts[outcome] += 1
-        self.log.append(f"purge through {entry.name}, {gone=}: {outcome}; left on {[node.name for node in survivors]}")
+        self.counts["hosts that the flag has declared gone"] += len(result["departed"]) if flags else 0
+        left_on = [node.name for node in survivors]
+        self.log.append(f"purge through {entry.name}, {gone=}, {flags}: {outcome}; left on {left_on}")
         return result
 
     def _disturb(self, entry: Node) -> None:
@@ -289,21 +316,26 @@ class History:
     def _heal(self) -> None:
         """End the network partition, restart stopped nodes, and check that a final purge succeeds.
 
-        Either all nodes restart, or only seed nodes and nodes with disks do. In the second case a day passes before the
-        purge, so that the cluster forgets the absent diskless agents.
+        Either all nodes restart, or only seed nodes and nodes with persistent disks do. In the second case a day passes
+        before the purge, so that the absent diskless agents are forgotten and ``--gone-ephemeral`` covers the others.
         """
         self._fleet.cut_off.clear()
+        flags = {}
         if self._random.random() < 0.7:
             self._start(self._nodes)
             self._pass(RESTART_WAIT_S)
         else:
             seeds = {name for node in self._nodes for name in node.seeds}
-            self._start([node for node in self._nodes if node.has_disks or node.name in seeds])
+            if not any(node.is_released for node in self._nodes):  # those do not pass on which disks are ephemeral
+                flags = {"gone_ephemeral": True}
+
+            with_disks = {node.name for node in self._nodes if node.has_disks and not (flags and node.is_ephemeral)}
+            self._start([node for node in self._nodes if node.name in seeds | with_disks])
             self._pass(RESTART_WAIT_S)
             self._pass(DAY_S + HOUR_S)
 
         self._store()
-        result = self._purge(self._random.choice(self._entries()))
-        if not result["complete"] or any(node.has_chunks for node in self._nodes):
+        result = self._purge(self._random.choice(self._entries()), **flags)
+        if not result["complete"] or any(node.has_chunks for node in self._fleet.running()):
             self.counts["failure in a healed cluster"] += 1
             self.log.append(str(result))

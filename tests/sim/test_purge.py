@@ -25,7 +25,15 @@ def test_no_purge_succeeds_falsely_and_each_succeeds_in_a_healed_cluster(histori
 
     print(dict(counts))
     assert counts["incomplete"] > histories
+    assert counts["hosts that the flag has declared gone"] > histories / 50
     assert counts["success"] > 1.5 * histories, "purges also succeed before the cluster has healed"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wait", ["ROLLOUT_S", "FAILED_FORGOTTEN_S"])
+def test_gone_ephemeral_without_its_wait_succeeds_falsely(monkeypatch, wait):
+    monkeypatch.setattr(f"kvmesh.client.census.{wait}", -1)
+    assert any(History(seed).run()["false success"] for seed in range(500))
 
 
 def test_the_rule_of_121deb4f_succeeds_falsely(tmp_path, monkeypatch):

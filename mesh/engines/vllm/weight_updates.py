@@ -27,6 +27,8 @@ from kvmesh.engines.notices import Notices
 from kvmesh.engines.vllm import internals
 
 DEFAULT_VERSIONS: Final = ("", "default")
+VERSIONS_MAX: Final = 1 << 18
+"""Each version is remembered, since a repeated one may name other weights. Enough for 90 days of two a minute."""
 NAME_CHARS_MAX: Final = 128
 """A longer name is replaced by its digest."""
 UPDATE_CALLS: Final = (
@@ -83,6 +85,9 @@ class WeightUpdates:
         self.update_began()
         if self._run and version in self._versions:
             self._why_private = f"the weight version {version!r:.80} is not a new one", "set a new weight_version"
+            self._tell()
+        elif len(self._versions) >= VERSIONS_MAX:
+            self._why_private = f"it has had {VERSIONS_MAX:,} weight versions", "restart the engine"
             self._tell()
         elif self._run:
             self._versions.add(version)

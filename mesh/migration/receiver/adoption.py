@@ -290,7 +290,7 @@ class Adopter:
 
         for chunk in filter(None, map(self._store.get, new)):
             chunk.fetched_from = ""
-            chunk.may_end_prompt = not self._disk.is_tail(query.space_id)
+            chunk.may_end_prompt |= not self._disk.is_tail(query.space_id)
             chunk.is_transient = False  # until it is on a disk
 
 

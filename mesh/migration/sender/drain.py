@@ -111,7 +111,7 @@ class Drain:
         verify_s = min(VERIFY_SHARE * (deadline - time.monotonic()), VERIFY_S_MAX)
         self._deadline = deadline - verify_s
         self._extend_copy()
-        self._label_pages = late_label_pages(self._held)
+        self._label_pages = await late_label_pages(self._held)
         try:
             async for some in in_turns(chunks, PLANNED_AT_ONCE):
                 self._ledger.add(some)

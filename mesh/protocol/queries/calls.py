@@ -29,6 +29,7 @@ from kvmesh.protocol.queries.prompts import PromptBreakQuery, PromptKeysQuery, P
 from kvmesh.protocol.queries.purges import (
     FullRosterQuery,
     LabelsQuery,
+    LateLabelsQuery,
     PurgeQuery,
     RosterQuery,
 )
@@ -91,6 +92,7 @@ ClusterQuery = (
     | KeysQuery
     | PurgeQuery
     | LabelsQuery
+    | LateLabelsQuery
     | RosterQuery
     | FullRosterQuery
     | RelayQuery

@@ -10,6 +10,10 @@ PROTOCOL_LEVEL: Final = 1
 LEVEL_META: Final = "level"
 SALT_MARKS_LEVEL: Final = 1
 """From this level on, an agent keeps the salt marks of SGLang's pages."""
+LATE_LABELS_LEVEL: Final = 1
+"""From this level on, an agent accepts `LateLabelsQuery`."""
+EPHEMERAL_LEVEL: Final = 1
+"""From this level on, a node keeps and forwards the sightings of agents with ``--ephemeral-disks``."""
 PURGE_FEATURE: Final = "purge"
 """The metadata key by which a node advertises that it accepts `PurgeQuery`."""
 RELAY_FEATURE: Final = "relay"
@@ -36,6 +40,8 @@ PROBLEMS_FEATURE: Final = "problems"
 """Feature flag: the node accepts `ProblemsQuery`."""
 DISKS_META: Final = "disks"
 """The metadata key under which an agent with `LABELS_FEATURE` advertises its number of disks."""
+EPHEMERAL_META: Final = "eph"
+"""The metadata key that only an agent with disks and ``--ephemeral-disks`` has."""
 CACHE_META: Final = "cache"
 """The metadata key for a cache node's capacity in bytes (memory plus disks). Only cache nodes accept `SpillQuery`."""
 QUOTAS_META: Final = "quotas"

@@ -51,6 +51,8 @@ class PurgeAnswer(msgspec.Struct):
     """How many of `chunks` have too many labels to tell apart, so that any label may match them."""
     similar: list[str] = []
     """If a "count" step matched nothing: similar names to suggest, from those that the node knows in plain text."""
+    lost_at: list[str] = []
+    """The agents that have missed late labels which this one has dropped, and that do not know so yet."""
 
 
 class LabelsQuery(Query, frozen=True, tag="labels"):
@@ -69,6 +71,23 @@ class LabelsAnswer(msgspec.Struct):
     """Each distinct set of labels (`pack_labels`), with the indexes of its keys. Unknown chunks are left out."""
 
     sets: list[tuple[bytes, list[int]]] = []
+
+
+class LateLabelsQuery(Query, frozen=True, tag="late_labels"):
+    """Give each label to the receiver's copies of its keys. The response is true once its disks have them."""
+
+    labels: list[tuple[str, bytes]]
+    has_lost: bool = False
+    """The receiver has missed further labels, so the owners of all its chunks are unknown."""
+
+
+class EphemeralHost(msgspec.Struct, frozen=True, array_like=True):
+    """An agent with ``--ephemeral-disks`` that was last seen `age_s` ago, or that then `has_left` in order."""
+
+    name: str
+    epoch: int
+    has_left: bool
+    age_s: float
 
 
 class KnownAgent(msgspec.Struct, frozen=True, tag="agent"):
@@ -123,3 +142,4 @@ class FullRosterAnswer(RosterAnswer):
     """The agents without disks, each with the seconds since it was last seen. None if the node's release lacks them."""
     routers: dict[str, int] = {}
     """The epochs of the routers and controllers that the node sees alive, by name."""
+    ephemeral: list[EphemeralHost] = []

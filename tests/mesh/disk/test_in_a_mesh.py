@@ -31,7 +31,7 @@ def test_saving_a_new_namespace_description_has_amortized_constant_cost():
     spaces = SpaceDescriptions(lambda all_: saved.append(len(all_)))
     spaces.loaded({})
     for number in range(10_000):
-        spaces.add(f"{number:032x}", {"tenant": str(number)}, ())
+        spaces.add(f"{number:032x}", {"tenant": str(number)})
     assert sum(saved) < 10 * 10_000
 
 

@@ -49,3 +49,14 @@ def test_training_run_has_a_notice_only_while_it_does_not_share(notices):
         seen.append(remedies(notices))
 
     assert seen == [[], ["set a new weight_version"], []]
+
+
+def test_training_run_shares_no_version_that_it_cannot_remember(notices, monkeypatch):
+    monkeypatch.setattr("kvmesh.engines.vllm.weight_updates.VERSIONS_MAX", 4)
+    weights = WeightUpdates("run", lambda: True, lambda: None, notices)
+    is_shared = []
+    for version in "123":
+        weights.version_set(version)
+        is_shared.append(weights.name.startswith("run"))
+
+    assert (is_shared, remedies(notices)) == ([True, True, False], ["restart the engine"])

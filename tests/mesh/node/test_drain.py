@@ -141,7 +141,7 @@ def test_drain_moves_all_labels_of_a_shared_prefix(agents):
     for number in range(40):
         put(a, keys, label=f"customer {number}")
     a.mesh.drain()
-    agents.do(b.agent.held.provenance.late_labels.clear)
+    agents.do(lambda: b.agent.held.provenance.late.forget(None))
     a.stop()
     agents.wait_for(lambda: "a" not in b.agent.node.discovery.agents())
     done = [b.mesh.purge(label=label) for label in ("a stranger", "customer 0")]
@@ -152,7 +152,7 @@ def test_drain_moves_labels_of_chunks_that_the_node_lacks(agents):
     a, b = nodes(agents, a=16, b=16)
     a.mesh.keep(chain(1), None, label="x")
     a.mesh.drain()
-    assert list(b.agent.held.provenance.late_labels["x"]) == chain(1)
+    assert list(b.agent.held.provenance.late.by_label["x"]) == chain(1)
 
 
 @pytest.mark.parametrize("disks", [(), (16,)], ids=["memory", "disk"])

@@ -100,7 +100,12 @@ def test_full_roster_drops_only_agents_that_are_gone(monkeypatch):
     monkeypatch.setattr(known_agents, "AGENTS_MAX", 2)
     known = known_agents.KnownAgents()
 
-    for epoch, name in enumerate("abcd"):
-        known.add(KnownAgent(name, epoch, has_disks=True, is_gone=name == "b"))
+    agents = [KnownAgent(name, epoch, True, is_gone=name in "bdeg") for epoch, name in enumerate("abcdefgh", 1)]
+    for agent in agents:
+        known.add(agent)
+    known.trim(members={"b"})
+    assert "".join(known.by_name) == "abcfgh"
 
-    assert list(known.by_name) == ["a", "c", "d"]
+    for agent in agents:  # a peer's roster
+        known.add(agent)
+    assert "".join(known.by_name) == "abcfgh"

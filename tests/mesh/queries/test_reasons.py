@@ -92,6 +92,15 @@ def test_mismatched_settings_give_reason_other_namespace(agents: LocalAgents) ->
     missed(mesh, tenant, tenant.chain(list(range(8))), ["absent"], "miss")
 
 
+def test_earlier_weights_on_a_lone_node_are_no_mismatch(agents):
+    agents.start("a")
+    mesh = agents.mesh("a")
+    put(mesh, SPACE, chain_of(SPACE, 2))
+
+    updated = dataclasses.replace(SPACE, revision=f"{SPACE.revision} run 2")
+    missed(mesh, updated, chain_of(updated, 2)[:1], ["absent"], "miss")
+
+
 def test_stopped_holder_gives_reason_holder_gone(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 3)

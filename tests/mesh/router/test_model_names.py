@@ -65,6 +65,14 @@ def test_refused_requests_of_a_model_that_a_new_router_has_never_forwarded_count
     assert site.routers["r"].stats()["models"]["gone"]["statuses"] == {"503": 1}
 
 
+def test_model_that_is_no_longer_requested_gives_up_its_metrics(site, monkeypatch):
+    site.routers["r"].send(CHAT, {"model": "lora", "messages": []})
+    assert site.routers["r"].stats()["models"].keys() == {"lora"}
+
+    monkeypatch.setattr("kvmesh.active_rows.IDLE_S", 0)
+    assert site.routers["r"].stats()["models"] == {}
+
+
 def test_failures_of_an_adapter_count_only_against_it_and_end_when_it_is_unloaded(site):
     failing, other = site.pool.all()
     for _ in range(FAILURES_MAX):

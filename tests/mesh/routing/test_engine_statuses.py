@@ -74,3 +74,12 @@ def test_stalled_rank_is_not_hidden_by_one_that_has_reported_later():
 def test_start_ends_in_a_stall_if_the_engine_stays_silent():
     tell(table := EngineLoads(), is_starting=True, since_step_s=0)
     assert (states(table, 600), states(table, HOUR_S)) == (["starting"], ["stalled"])
+
+
+def test_records_of_ended_engines_go_after_a_day():
+    table = EngineLoads()
+    for hour in range(60):
+        tell(table, token=str(hour), now=hour * HOUR_S)
+        table.ended(ProcessId(1, str(hour)))
+
+    assert len(table._processes) == 24

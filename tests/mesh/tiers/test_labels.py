@@ -5,7 +5,6 @@ import time
 
 import pytest
 
-from kvmesh import limits_reached
 from kvmesh.client import purge
 from kvmesh.disk.record import RECORD_BYTES, pack, unpack_all
 from kvmesh.protocol.queries import LabelsAnswer
@@ -107,7 +106,7 @@ def test_a_slice_has_the_labels_of_its_chunk(nodes):
         assert hit.count == 4
     a.agents.run(b.agent.held.peers.settle())
     a.mesh.delete(keys)
-    a.agents.do(a.agent.held.provenance.late_labels.clear)
+    a.agents.do(lambda: a.agent.held.provenance.late.forget(None))
     assert outcome(a, label="x") == (True, 4, 0)
 
 
@@ -197,14 +196,10 @@ def test_purge_command_tells_the_user_when_no_chunk_matches(agents, cli, flag):
     assert (ran.code, f"no cached chunk matches {selection}" in ran.err) == (0, True)
 
 
-def test_dry_run_displaces_no_late_label_and_a_displaced_one_is_counted(agents, monkeypatch):
-    monkeypatch.setattr("kvmesh.provenance.facts.LABELLED_MAX", 6)
-    node, reached = Node(agents, disks=()), limits_reached.counts["late_labels"]
+def test_dry_run_adds_no_late_label(nodes):
+    node, _ = nodes
     node.mesh.keep(chain(1), None, label="late")
     node.put(chain(2), label="stored")
 
     assert node.mesh.purge(label="stored", dry_run=True)["chunks"] == 4
-    assert list(node.agent.held.provenance.late_labels) == ["late"]
-
-    node.mesh.keep(chain(3), None, label="later")
-    assert limits_reached.counts["late_labels"] == reached + 1
+    assert list(node.agent.held.provenance.late.by_label) == ["late"]

@@ -188,14 +188,13 @@ def test_purge_of_an_unknown_or_unnamed_model_does_not_succeed(agents: LocalAgen
     assert (done["complete"], done["nodes"][0]["unattributed"]) == (False, 2)
 
 
-def test_table_of_labels_added_after_a_put_is_bounded_without_losing_labels(agents: LocalAgents, monkeypatch) -> None:
-    monkeypatch.setattr(provenance, "LABELLED_MAX", 10)
+def test_labels_added_after_a_put_need_no_table_on_one_host(agents: LocalAgents) -> None:
     node = Node(agents, disks=())
     node.put(chain(0), pin=True)
     node.mesh.keep(chain(0), None, label="handbook")
     for number in range(30):
         node.put(SPACE.chain([7] * 4 + [number] * 4), label=f"request {number}")
-    assert sum(map(len, node.agent.held.provenance.late_labels.values())) <= 10
+    assert not node.agent.held.provenance.late
     assert [node.mesh.purge(label=label)["chunks"] for label in ("request 0", "handbook")] == [1, 4]
 
 
@@ -264,8 +263,35 @@ def test_version_1_provenance_file_is_still_readable(agents: LocalAgents) -> Non
     shutil.copy(Path(__file__).parents[2] / "compat/provenance-1", node.folders[0] / "kvmesh/provenance")
     node.start()
     facts, space = node.agent.held.provenance, SPACES["acme's user"]
-    agents.wait_for(lambda: bool(facts.late_labels))
-    assert list(facts.late_labels["handbook"]) == chain(0, 2, space)
+    agents.wait_for(lambda: bool(facts.late))
+    assert list(facts.late.by_label["handbook"]) == chain(0, 2, space)
     for by, value in (("tenant", "acme"), ("salt", "u1"), ("model", "llama")):
         assert matching._matches(facts.origins[space.id_bytes], queries.PurgeQuery(by, value))
     assert list(facts.served) == [provenance.Served("chat", "llama", "w12")]
+
+
+def test_full_table_of_served_names_keeps_those_that_engines_still_report(agents, monkeypatch):
+    monkeypatch.setattr(provenance, "SERVED_MAX", 4)
+    node = Node(agents, disks=())
+    node.put(chain(0, 2, SPACES["chat"]), SPACES["chat"])
+
+    for step in range(10):
+        updated = replace(SPACES["chat"], revision=f"w1 run {step}" if step else "w1")
+        adapter = replace(SPACES["chat"], revision=f"w2 lora {step}")
+        node.mesh.tell_load(0, serves={"chat": updated, f"adapter {step}": adapter})
+
+    result = node.mesh.purge(model="chat")
+    assert (result["complete"], result["chunks"]) == (True, 2)
+
+
+def test_prompt_end_follows_its_chunk_to_the_disk_and_back(agents):
+    node = Node(agents)
+    keys = chain(0)
+    assert node.get(keys[:2]) == 0
+    node.put(keys)
+    node.turn_over(32)
+
+    assert node.get(keys) == 4
+    for store in node.agent.held.indexes():
+        assert [store.get(key).may_end_prompt for key in keys] == [False, True, False, True]
+        assert not store.order.chains._prompt_ends

@@ -26,10 +26,13 @@ from kvmesh.engines.weights import RevisionReader, adapter_fingerprint, files_ve
 from kvmesh.keys.namespace import Namespace, salted
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol.messages import SERVED_MODELS_MAX
+from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.errors import KVMeshError, UnsupportedModelError
 
 ADAPTERS_TOLD_MAX: Final = 32
 """At most this many of the most recently used LoRA adapters are reported to routers."""
+ADAPTERS_MAX: Final = 65_536
+"""Beyond this many names, the oldest are forgotten. An unknown name may then be that of a replaced adapter."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -79,7 +82,7 @@ class CacheSpaces:
         self._revision = RevisionReader(revision, str, self._notices, "kv_connector_extra_config")
         self._change = ""
         self._known: dict[tuple[str, str], dict[CacheId, Namespace]] = {}
-        self._adapters: dict[str, _Adapter] = {}
+        self._adapters = BoundedDict[str, _Adapter](ADAPTERS_MAX)
         """The LoRA adapters that were read, by the name that vLLM's own cache knows them by."""
         self._seen: deque[Any] = deque(maxlen=ADAPTERS_TOLD_MAX)
 
@@ -159,8 +162,14 @@ class CacheSpaces:
             return known.name
 
         fingerprint = adapter_fingerprint(local_model_path(adapter.lora_path))
-        if known is None:
+        if known is None and len(self._adapters) < ADAPTERS_MAX:
             name = fingerprint
+        elif known is None:
+            name = f"{fingerprint} replaced {uuid.uuid4().hex}"
+            self._notices.warn(
+                f"after {ADAPTERS_MAX:,} LoRA adapters, no other engine shares the KV cache of new ones",
+                "restart the engine",
+            )
         elif known.fingerprint == fingerprint:
             name = known.name
         else:
@@ -171,5 +180,5 @@ class CacheSpaces:
                 topic="replaced adapter",
             )
 
-        self._adapters[adapter.lora_name] = _Adapter(version, fingerprint, name)
+        self._adapters.put(adapter.lora_name, _Adapter(version, fingerprint, name))
         return name

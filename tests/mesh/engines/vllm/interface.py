@@ -44,6 +44,14 @@ class _Stats:
 @pytest.fixture
 def connector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """The connector's module, imported against stubs of vLLM's modules."""
+    install_stubs(monkeypatch)
+    before = set(sys.modules)
+    yield importlib.import_module(CONNECTOR)
+    for name in set(sys.modules) - before:
+        del sys.modules[name]
+
+
+def install_stubs(monkeypatch: pytest.MonkeyPatch) -> None:
     v1 = "vllm.distributed.kv_transfer.kv_connector.v1"
     empty = ("KVConnectorMetadata", "KVConnectorWorkerMetadata", "SupportsHMA")
     role = Enum("KVConnectorRole", ["SCHEDULER", "WORKER"])
@@ -72,10 +80,6 @@ def connector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
                     )
         for field, value in contents[name].items():
             monkeypatch.setattr(sys.modules[name], field, value, raising=False)
-    before = set(sys.modules)
-    yield importlib.import_module(CONNECTOR)
-    for name in set(sys.modules) - before:
-        del sys.modules[name]
 
 
 class BlockPool:

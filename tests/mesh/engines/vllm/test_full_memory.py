@@ -292,7 +292,7 @@ def test_label_covers_superseded_checkpoints_and_records_none_that_no_node_has(s
 
     b.answer(history + chunks(2, 2), label="x")
 
-    late = b.agent.held.provenance.late_labels["x"]
+    late = b.agent.held.provenance.late.by_label["x"]
     assert [end for end, key in enumerate(b.keys(history, 1), 1) if key in late] == stored
     assert b.mesh.purge(label="x")["complete"]
     assert not a.held(history, 1)
@@ -307,4 +307,4 @@ def test_label_records_all_possible_checkpoints_while_an_agent_with_a_disk_is_aw
 
     a.answer(prompt := chunks(40, 1), label="x")
 
-    assert set(a.keys(prompt, 1)[:20]) <= a.agent.held.provenance.late_labels["x"].keys()
+    assert set(a.keys(prompt, 1)[:20]) <= a.agent.held.provenance.late.by_label["x"].keys()

@@ -205,6 +205,19 @@ def test_lora_adapter_is_identified_by_its_content(weights: Callable[[str, bytes
     assert spaces.of(None, None)()[CACHE.id].revision == "r"
 
 
+def test_adapter_whose_name_may_have_been_forgotten_is_not_shared(weights, monkeypatch):
+    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.spaces.ADAPTERS_MAX", 2)
+    folder = weights("one", b"1")
+    (folder / "adapter_config.json").write_text("{}")
+    spaces = spaces_of("r")
+
+    adapters = [Fields(lora_name=name, lora_path=str(folder), load_inplace=False) for name in "abcca"]
+    a, b, c, c_again, a_again = (spaces.of(None, adapter)()[CACHE.id].revision for adapter in adapters)
+
+    assert (a, c) == (b, c_again)
+    assert len({a, c, a_again}) == 3
+
+
 def test_replaced_lora_adapter_gets_another_revision(weights: Callable[[str, bytes], Path]) -> None:
     """kvmesh cannot know when vLLM reloads an adapter's files, unless the request asks for the reload."""
     folder = weights("one", b"1")

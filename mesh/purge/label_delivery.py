@@ -1,0 +1,194 @@
+"""Sends late labels (`late_labels`) to all agents until each has confirmed them, and takes those of the others.
+
+All agents get them, because the cluster index shows neither slices, fetches in flight, nor disks that are loading. An
+agent confirms once its disks have recorded them. If one of its copies lacked a label, a peer may have fetched that copy
+meanwhile, so the label becomes a late label of its own.
+
+Runs on the agent's event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from typing import Final
+
+import msgspec
+
+from kvmesh import limits_reached
+from kvmesh.discovery import Discovery, Member
+from kvmesh.protocol.blobs import pack_keys, unpack_keys
+from kvmesh.protocol.queries import (
+    LABELS_FEATURE,
+    Call,
+    KnownAgent,
+    LabelsAnswer,
+    LabelsQuery,
+    LateLabelsQuery,
+    PurgeAnswer,
+    PurgeQuery,
+    ask_peer,
+)
+from kvmesh.protocol.queries.features import LATE_LABELS_LEVEL, level_of
+from kvmesh.provenance import late_labels
+from kvmesh.provenance.late_labels import ANYBODY, KEYS_AT_ONCE, Labelled, Laggard, in_pages
+from kvmesh.purge.roster import Roster
+from kvmesh.store.label_table import UNKNOWN, label_set, pack_labels
+from kvmesh.tiers.held_chunks import HeldChunks
+from kvmesh.turns import in_turns
+
+ROUND_S: Final = 10.0
+"""A round is sent this long after its end. By then, an agent that has just fetched a copy is a known member."""
+ANSWER_S: Final = 30.0
+"""Enough to mark a million chunks."""
+MARKED_AT_ONCE: Final = 1024
+
+log = logging.getLogger(__name__)
+
+
+class LabelDelivery:
+    """Delivers the late labels of one agent. Its own disks may be away, so it is one of the receivers."""
+
+    def __init__(self, held: HeldChunks, roster: Roster, discovery: Discovery, call: Call) -> None:
+        self._held = held
+        self._facts = held.provenance
+        self._late = held.provenance.late
+        self._roster = roster
+        self._discovery = discovery
+        self._call = call
+        self._has_left_roster: set[str] = set()
+
+    async def run(self) -> None:
+        """Never returns."""
+        while True:
+            rounds = self._late.close_round()
+            await asyncio.sleep(ROUND_S)
+            if not self._facts.opening and (rounds or self._late.by_label or self._late.laggards):
+                await self._deliver(rounds)
+
+    def lost_at(self) -> list[str]:
+        """The agents that may hold chunks whose labels were dropped, and have not marked them yet."""
+        agents = self._roster.expected()
+        lost = (laggard for laggard in self._late.laggards.values() if laggard.has_lost)
+        return sorted({name for laggard in lost for name in self._holders(laggard, agents)})
+
+    async def take(self, query: LateLabelsQuery) -> bool:
+        """Apply the labels of a peer or this agent. Returns whether all copies have them, also after a power cut."""
+        held = self._held
+        if self._facts.opening or held.disks_away():
+            return False
+
+        table = held.retention.labels
+        arriving = held.arriving()
+        has_changed = query.has_lost
+        for label, packed in query.labels:
+            keys = unpack_keys(packed)
+            table.expect(arriving.intersection(keys), time.monotonic())
+            changed = table.add(keys, label_set(label))
+            self._facts.add_late(filter(held.retention.holds, changed), label)
+            has_changed |= bool(changed)
+
+        if query.has_lost:
+            async for chunks in in_turns(held.copies(), MARKED_AT_ONCE):
+                table.add([chunk.whole or chunk.key for chunk in chunks], UNKNOWN)
+        return not (has_changed and await held.confirm(syncs=True))
+
+    # --- sending ---------------------------------------------------------------------------------------------------
+    async def _deliver(self, rounds: list[int]) -> None:
+        late = self._late
+        agents = self._roster.expected()
+        is_complete = self._roster.is_complete
+        if is_complete:
+            self._follow_roster(agents)
+
+        unsent = late.unsent(rounds)
+        members = [member for member in self._discovery.members() if member.name in agents and member.state == "alive"]
+        confirmed = await asyncio.gather(*(self._update(member, unsent) for member in members))
+
+        if unsent:
+            done = {member.name for member, has_confirmed in zip(members, confirmed, strict=True) if has_confirmed}
+            for name in agents.keys() - done:
+                late.add_laggard(Laggard(name, min(rounds), has_disks=agents[name].has_disks))
+            if not is_complete:
+                late.add_laggard(Laggard(ANYBODY, min(rounds)))
+        late.sent(rounds)
+
+        ended = await late.prune()
+        lost = await late.trim()
+        if lost:
+            limits_reached.reached("late_labels", late_labels.LABELLED_MAX, log)
+        if ended or lost or unsent:
+            self._facts.rewrite_later()
+
+    def _follow_roster(self, agents: dict[str, KnownAgent]) -> None:
+        """Replace each laggard that is no agent any more by those that may have its chunks.
+
+        That waits for a round, since a renamed agent may be heard of later than the end of its former name.
+        """
+        late = self._late
+        before, self._has_left_roster = self._has_left_roster, late.laggards.keys() - agents.keys()
+        for name in before & self._has_left_roster:
+            laggard = late.laggards.pop(name)
+            for holder in self._holders(laggard, agents):
+                late.add_laggard(msgspec.structs.replace(laggard, name=holder, has_disks=agents[holder].has_disks))
+            self._facts.rewrite_later()
+
+    def _holders(self, laggard: Laggard, agents: dict[str, KnownAgent]) -> list[str]:
+        """The agents that may have a laggard's chunks."""
+        if laggard.name in agents:
+            return [laggard.name]
+        if laggard.name == ANYBODY:
+            return list(agents)
+
+        former = self._facts.known_agents.by_name.get(laggard.name)
+        if laggard.has_disks and former is not None and not former.has_disks:  # see `KnownAgents.add_former_name`
+            return [name for name, agent in agents.items() if agent.has_disks and agent.epoch > former.epoch]
+        return []
+
+    async def _update(self, member: Member, unsent: list[Labelled]) -> bool:
+        """Send an agent all that it lacks. Returns whether it has confirmed."""
+        laggard = self._late.laggards.get(member.name)
+        if laggard is None:
+            return await self._send_all(member, unsent)
+
+        if not await self._send(member, [], has_lost=False):  # before the whole table is read for it
+            return False
+        if not await self._send_all(member, [*unsent, *await self._late.since(laggard.since)]):
+            return False
+        if laggard.has_lost and not await self._send(member, [], has_lost=True):
+            return False
+
+        if self._late.laggards.get(member.name) is laggard:  # otherwise a draining peer has added to it
+            del self._late.laggards[member.name]
+            self._facts.rewrite_later(at_once=laggard.has_lost)
+        return True
+
+    async def _send_all(self, member: Member, labels: list[Labelled]) -> bool:
+        for page in in_pages(labels, KEYS_AT_ONCE):
+            if not await self._send(member, page, has_lost=False):
+                return False
+        return True
+
+    async def _send(self, member: Member, page: list[Labelled], *, has_lost: bool) -> bool:
+        unpurged = [(fact.label, pack_keys(fact.keys)) for fact in page if fact.label in self._late.by_label]
+        query = LateLabelsQuery(unpurged, has_lost)
+        if member.name == self._discovery.identity.name:
+            await asyncio.sleep(0)
+            return await self.take(query)
+        if level_of(member.meta) >= LATE_LABELS_LEVEL:
+            return bool(await ask_peer(self._call, member.address, query, bool, ANSWER_S))
+        return member.has_feature(LABELS_FEATURE) and not has_lost and await self._send_to_released(member, query)
+
+    async def _send_to_released(self, member: Member, query: LateLabelsQuery) -> bool:
+        """An agent up to 0.5.0 takes one label at a time, and tells only a purge whether its disks are open."""
+        status = PurgeQuery("all", "", node=member.name, step="find")
+        answer = await ask_peer(self._call, member.address, status, PurgeAnswer, ANSWER_S)
+        if answer is None or answer.away:
+            return False
+
+        for label, keys in query.labels:
+            added = LabelsQuery(keys, pack_labels(label_set(label)))
+            if await ask_peer(self._call, member.address, added, LabelsAnswer, ANSWER_S) is None:
+                return False
+        return True

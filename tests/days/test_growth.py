@@ -1,0 +1,148 @@
+"""A cluster whose live state is constant is as small after 4N days as after N.
+
+Each day has new conversations, salts, labels, tenants, adapters, weights, engines and hosts, and purges. The tables
+that end only at a bound are in `bounded_tables`. Their bounds are lowered so that they are full: they must then stop
+growing too, while requests still hit and purges succeed.
+"""
+
+import asyncio
+import random
+import re
+import string
+import threading
+import time
+from collections import Counter
+
+import psutil
+import pytest
+
+from kvmesh.protocol import queries
+from kvmesh.transport.limits import MIB
+from tests.days.bounded_tables import BOUNDS, VARYING
+from tests.days.census import table_sizes
+from tests.days.engines import Sglang, Vllm
+from tests.mesh.engines.sglang.support import save_model
+from tests.support import lockstep
+
+pytestmark = [pytest.mark.long, pytest.mark.lockstep, pytest.mark.timeout(900)]
+
+DAYS = 4
+HOUR_S = 3600
+LASTING = {"vllm": Vllm, "sglang": Sglang}
+"""The engines on these hosts never restart."""
+HOSTS = (*LASTING, "rolling")
+TURN_TOKENS = {Vllm: 700, Sglang: 30}
+SYSTEM = "You are an assistant. "
+
+
+def add_host(fleet, name, **more):
+    fleet.add_agent(name, MIB // 4, MIB // 2, disk_write="all", **more)
+
+
+def converse(fleet, kind, model, **fields):
+    """Two turns through the router, and a third on each engine of that kind, which fetches the history."""
+    prompt = SYSTEM * (TURN_TOKENS[kind] // len(SYSTEM))
+    for _ in range(2):
+        prompt += "".join(random.choices(string.ascii_letters, k=TURN_TOKENS[kind]))
+        assert fleet.ask("router", model, prompt, **fields)[0] == 200
+        time.sleep(0.2)
+
+    loaded_tokens = []
+    for engine in fleet.engines.values():
+        if isinstance(engine, kind):
+            loaded_tokens.append(engine.serve({"model": model, "prompt": prompt, **fields}))
+            engine.end_request(engine.open_request({"model": model, "prompt": prompt[::-1], **fields}))  # an abort
+    assert max(loaded_tokens) > 0.8 * len(prompt)
+
+
+def play_day(fleet, day):
+    spots = {f"spot-{day}-{kind.model}": kind for kind in (Vllm, Sglang)}
+    for name, kind in spots.items():
+        add_host(fleet, name, has_ephemeral_disks=True)
+        fleet.start_engine(kind, name, **({"training_run": "run"} if kind is Vllm else {}))
+    fleet.start_engine(Vllm, "rolling", tenant=f"tenant-{day}")
+
+    adapter = f"adapter-{day}"
+    for engine in fleet.engines.values():
+        if isinstance(engine, Vllm):
+            engine.update_weights(f"step-{day}")
+            engine.adapters = {adapter: save_model(fleet.directory / adapter, adapter.encode())}
+    fleet.pass_time(HOUR_S)
+
+    for kind in (Vllm, Sglang):
+        converse(fleet, kind, kind.model, hint={"label": "support-bot"})
+        for number in range(3):
+            converse(fleet, kind, kind.model, cache_salt=f"salt-{day}-{number}")
+            converse(fleet, kind, kind.model, hint={"label": f"ticket-{day}-{number}", "keep_s": 600})
+    converse(fleet, Vllm, adapter)
+    fleet.engines["sglang"].update_weights(f"step-{day}")
+    lockstep.WALL_AHEAD_S -= 2 * HOUR_S * (day % 4 == 1)
+
+    fleet.end_engine("rolling", is_crash=day % 2)
+    for name in spots:
+        fleet.end_engine(name)
+        fleet.leave(name)
+    fleet.pass_time(4 * HOUR_S)
+
+    with fleet.client("vllm") as mesh:
+        for selection in ({"label": f"ticket-{day}-0"}, {"salt": f"salt-{day}-0"}):
+            result = mesh.purge(**selection, gone_ephemeral=True)
+            assert result["complete"], result
+        mesh.top()
+    for hours in (1, 18):
+        fleet.pass_time(hours * HOUR_S)
+
+
+def measure(fleet, days):
+    """Play some days. Returns all sizes at their end, and what the last one has written."""
+    for day in days:
+        written_bytes = psutil.Process().io_counters().write_chars
+        play_day(fleet, day)
+
+    sizes = Counter({"KiB written in a day": (psutil.Process().io_counters().write_chars - written_bytes) // 1024})
+    for name, node in fleet.nodes.items():
+        sizes["metric series"] += len(fleet.metrics(name))
+        asked = [queries.StatsQuery(), queries.NodesQuery(), queries.TopQuery(), queries.MapQuery()]
+        for query in asked + [queries.LoadQuery()] * (name in HOSTS):
+            response = fleet.run(node.handle(queries.CALL_PREFIX + queries.encode(query)))
+            sizes[f"response to {type(query).__name__}"] += response.count(b",")
+
+        for file in fleet.directory.glob(f"{name}.*/**/*"):
+            sizes["files"] += 1
+            if file.name.endswith("provenance"):
+                for line in file.read_bytes().splitlines()[1:]:
+                    sizes[f"provenance: {re.search(rb'[a-z]+(?=.,)', line)[0].decode()}"] += line.count(b",")
+            elif file.is_file():
+                sizes[f"file {file.name.removeprefix(name).partition('-')[0]}"] += file.stat().st_size // 64
+
+    sizes["descriptors"] = psutil.Process().num_fds()
+    sizes["threads"] = threading.active_count()
+    sizes["tasks"] = len(asyncio.all_tasks(fleet._loop))
+    return sizes + fleet.do(lambda: table_sizes(fleet._loop))
+
+
+def has_grown(name, before, after):
+    """A row for each day would quadruple a table. What the caches hold varies a little from day to day."""
+    if name in ("descriptors", "threads", "tasks", "files", "metric series"):
+        return after - before >= 3 * DAYS
+    return name not in VARYING and after > 1.25 * before + 2 * DAYS
+
+
+def test_nothing_grows_from_n_to_4n_days(fleet, monkeypatch):
+    for bound in BOUNDS:
+        monkeypatch.setattr(bound.constant, bound.lowered)
+
+    fleet.add_controller("controller")
+    fleet.add_router("router")
+    for name in HOSTS:
+        add_host(fleet, name)
+    fleet.start_engine(Vllm, "vllm", training_run="run")
+    fleet.start_engine(Sglang, "sglang")
+
+    before = measure(fleet, range(DAYS))
+    after = measure(fleet, range(DAYS, 4 * DAYS))
+
+    grown = {name: (before[name], size) for name, size in sorted(after.items()) if has_grown(name, before[name], size)}
+    print(f"{len(after)} sizes", *(f"{name}: {sizes}" for name, sizes in grown.items()), sep="\n")
+    assert grown == {}
+    assert {bound.table for bound in BOUNDS} <= after.keys(), "the list names only tables that exist"
