@@ -205,7 +205,7 @@ fuzz: $(MADE)/dev $(MADE)/package ## gossip's decoders on 10 million mutated inp
 	@echo "==> fuzz: mutated gossip packets and streams" >&2
 	@$(BIN)/python -m tests.fuzz $(or $(ARGS),--inputs 10000000)
 
-soak: $(MADE)/dev $(MADE)/package ## real agents under random faults for 10 minutes
+soak: $(MADE)/dev $(MADE)/package ## real agents under faults; ARGS=--churn: an hour of churn
 	@echo "==> soak: real agents under faults; every byte that is delivered is checked" >&2
 ifeq ($(strip $(ARGS)),)
 	@$(BIN)/python -m tests.soak --minutes 5 --encrypted
