@@ -24,23 +24,31 @@ LAGS_WINDOW_S: Final = 60.0
 @asynccontextmanager
 async def timeout_without_lag(seconds: float) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but the time by which the loop is late does not count."""
-    loop = asyncio.get_running_loop()
-    slice_s = seconds / TURNS_MIN
-    timer: asyncio.TimerHandle
-
-    def count_down(slices_left: int) -> None:
-        nonlocal timer
-        if slices_left:
-            timer = loop.call_later(slice_s, count_down, slices_left - 1)
-        else:
-            deadline.reschedule(0)
-
     async with asyncio.timeout(None) as deadline:
-        timer = loop.call_later(slice_s, count_down, TURNS_MIN - 1)
+        countdown = _Countdown(deadline, seconds / TURNS_MIN)
         try:
             yield
         finally:
-            timer.cancel()
+            countdown.cancel()
+
+
+class _Countdown:
+    """Expires `deadline` after `TURNS_MIN` timers in a row. A closure would be a reference cycle, which keeps each
+    request's task until the next full garbage collection."""
+
+    def __init__(self, deadline: asyncio.Timeout, slice_s: float) -> None:
+        self._deadline = deadline
+        self._slice_s = slice_s
+        self._count_down(TURNS_MIN)
+
+    def cancel(self) -> None:
+        self._timer.cancel()
+
+    def _count_down(self, slices_left: int) -> None:
+        if slices_left:
+            self._timer = asyncio.get_running_loop().call_later(self._slice_s, self._count_down, slices_left - 1)
+        else:
+            self._deadline.reschedule(0)
 
 
 class LoopLag:

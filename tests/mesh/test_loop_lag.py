@@ -1,7 +1,9 @@
 """Timeouts and a router's verdicts while the event loop is late."""
 
 import asyncio
+import gc
 import time
+import weakref
 
 import pytest
 
@@ -19,6 +21,23 @@ def test_timeout_is_on_time_while_the_loop_is():
         return time.monotonic() - began_s
 
     assert run_in_virtual_time(wait()) == pytest.approx(2, abs=0.01)
+
+
+def test_timeout_does_not_keep_its_task_for_the_garbage_collector():
+    async def request():
+        async with timeout_without_lag(2):
+            await asyncio.sleep(0)
+
+    async def is_kept():
+        task = weakref.ref(asyncio.create_task(request()))
+        await asyncio.sleep(3)
+        return task() is not None
+
+    gc.disable()
+    try:
+        assert not run_in_virtual_time(is_kept())
+    finally:
+        gc.enable()
 
 
 def test_slow_turns_expire_no_timeout_and_are_reported_while_they_last():
