@@ -28,7 +28,7 @@ from kvmesh.engines.vllm.scheduler.key_cache import KeyCache, segments_of
 from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixHit, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.load_choice import choose_load
-from kvmesh.fetch.price import chunks_worth_loading, prefix_costs_s
+from kvmesh.fetch.price import prefix_costs_s
 from kvmesh.keys.descriptions import describe
 from kvmesh.keys.heads import common_fields
 from kvmesh.keys.namespace import Namespace
@@ -263,7 +263,7 @@ class LookupClient:
     def _count_tail(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Set how many short chunks after the loadable chunks are worth loading for every worker."""
         size = lookup.tail_tokens
-        prefill, agent_rate = lookup.rate.prices(len(lookup.tokens))
+        agent_rate = lookup.rate.rate_for_agent(len(lookup.tokens))
         times: list[tuple[AttentionWindow, Sequence[float]]] = []
         chunks = CHAIN_CHUNKS_MAX
         first = 0
@@ -297,7 +297,7 @@ class LookupClient:
 
         if times:
             costs_s = prefix_costs_s(times, chunks, size, first)
-            lookup.tail_chunks = chunks_worth_loading(costs_s, size, prefill, deadline_s, first * size)
+            lookup.tail_chunks = lookup.rate.chunks_to_load(costs_s, size, deadline_s, first * size)
 
     def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[Source]:
         """The slices that a load needs, each once per node: workers with equal heads share a slice. Empty if some
