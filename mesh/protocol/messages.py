@@ -383,6 +383,8 @@ class LookupReply(Message, frozen=True, tag="found"):
     chunks: int
     fetch_s: list[float] = []
     """For each chunk, the time that it adds to a fetch; infinite if no node has it. Only if the request says `each`."""
+    in_memory: int | None = None
+    """The part of `local` that needs no disk. Agents up to 0.5.0 do not send it."""
 
 
 class GetProgress(Message, frozen=True, tag="progress"):

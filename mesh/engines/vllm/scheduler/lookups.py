@@ -236,6 +236,7 @@ class LookupClient:
         length = len(sources[0][1].keys) if sources else 0
         shards = len({cache.rank for cache, _, _ in sources})
         local_prefixes: list[int] = []
+        memory_prefixes: list[int] = []
 
         def ask(index: int, chunks: int, deadline_s: float, rate: float | None) -> tuple[int, Sequence[float]]:
             cache, source, node = sources[index]
@@ -253,12 +254,16 @@ class LookupClient:
 
             if cache.reach is None or cache.kind == 0:  # kind 0 has a window if the model has no full attention
                 local_prefixes.append(reply.local)
+                memory_prefixes.append(reply.local if reply.in_memory is None else reply.in_memory)
             return reply.chunks, reply.fetch_s
 
         choice = choose_load(lookup.rate, [cache.window for cache, _, _ in sources], ask, length, chunk_tokens)
         if any(cache.reach is None for cache, _, _ in sources):
             lookup.attention_chunks = max(lookup.attention_chunks, choice.attention_chunks)
-        return PrefixHit(choice.chunks, min([choice.chunks, *local_prefixes]), tp_size, choice.reason or "")
+
+        local_chunks = min([choice.chunks, *local_prefixes])
+        memory_chunks = min([choice.chunks, *memory_prefixes])
+        return PrefixHit(choice.chunks, local_chunks, memory_chunks, tp_size, choice.reason or "")
 
     def _count_tail(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Set how many short chunks after the loadable chunks are worth loading for every worker."""
