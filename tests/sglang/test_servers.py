@@ -201,9 +201,13 @@ def conversation(path, model):
         messages = [*messages, {"role": "assistant", "content": words(4)}, {"role": "user", "content": words(600)}]
 
 
-@pytest.mark.parametrize("model", ["m", "default"])
-@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize(
+    ("path", "model"),
+    [(path, model) for path in PATHS for model in ("m", "default") if path != RESPONSES or model == "m"],
+)
 def test_later_turns_are_routed_by_the_keys_that_the_engine_reports(lab, path, model):
+    """SGLang itself refuses an unknown name in ``/v1/responses`` (``openai/serving_responses.py``)."""
+
     def stats():
         with open_cluster_client(None, lab.router_address, None) as client:
             return client.stats()["router"]
