@@ -21,6 +21,8 @@ if True:  # these imports need vLLM, so they follow the skip
 __all__ = ["agents"]
 
 CHUNK = 32
+CHUNK_BYTES = 8192
+"""Tails are smaller."""
 CHUNKS = 14
 PROMPT_BLOCKS = CHUNKS * CHUNK // BLOCK + 1
 
@@ -72,7 +74,7 @@ class Hosts:
         index = self.b.node.discovery.map
 
         def is_saved():
-            keys = before | store.order.chunks.keys()
+            keys = before | {key for key, chunk in store.order.chunks.items() if chunk.size_bytes == CHUNK_BYTES}
             is_complete = len(keys) == len(self._prefixes) and all(map(index.holders, keys))
             return is_complete and not self.b.disk.offloader.unwritten
 
