@@ -211,6 +211,21 @@ def _patch_entropy():
     random.Random.seed = lambda self, a=None, version=2: seed(self, _entropy.random() if a is None else a, version)
 
 
+def _patch_hashes():
+    """Number threads and tasks. Otherwise sets order them by their addresses, which differ between runs."""
+    import asyncio  # after the other patches, because it keeps the locks and selectors that it finds
+
+    numbers = itertools.count()
+
+    def number_of(instance):
+        if not hasattr(instance, "lockstep_number"):
+            instance.lockstep_number = next(numbers)
+        return instance.lockstep_number
+
+    threading.Thread.__hash__ = number_of
+    asyncio.tasks.Task = type("Task", (asyncio.Task,), {"__hash__": number_of})
+
+
 def restart(schedule):
     """Begin a run that depends on nothing before it. No other thread may be running."""
     gc.collect()
@@ -229,6 +244,7 @@ def main():
     _patch_threads()
     _patch_time()
     _patch_entropy()
+    _patch_hashes()
 
     import pytest
 
