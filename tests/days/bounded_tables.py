@@ -76,5 +76,5 @@ BOUNDS = (
           "SGLang reads them only if its metrics are on", OLDEST_GOES),
 )  # fmt: skip
 
-VARYING = ("ExtentAllocator._size_at", "ExtentAllocator._offset_before")
+VARYING = ("ExtentAllocator._size_at", "ExtentAllocator._offset_before", "ExtentAllocator._offsets_of_size")
 """The holes of memory and disks, which purges and evictions leave. At most every other page begins one."""

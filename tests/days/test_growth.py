@@ -6,12 +6,14 @@ growing too, while requests still hit and purges succeed.
 """
 
 import asyncio
+import itertools
 import random
 import re
 import string
 import threading
 import time
 from collections import Counter
+from statistics import fmean
 
 import psutil
 import pytest
@@ -33,6 +35,8 @@ LASTING = {"vllm": Vllm, "sglang": Sglang}
 HOSTS = (*LASTING, "rolling")
 TURN_TOKENS = {Vllm: 700, Sglang: 30}
 SYSTEM = "You are an assistant. "
+EXACT_COUNTS = ("descriptors", "threads", "tasks", "files", "metric series")
+"""These do not depend on what the caches hold."""
 
 
 def add_host(fleet, name, **more):
@@ -93,11 +97,10 @@ def play_day(fleet, day):
         fleet.pass_time(hours * HOUR_S)
 
 
-def measure(fleet, days):
-    """Play some days. Returns all sizes at their end, and what the last one has written."""
-    for day in days:
-        written_bytes = psutil.Process().io_counters().write_chars
-        play_day(fleet, day)
+def measure(fleet, day):
+    """Play a day. Returns all sizes at its end, and what it has written."""
+    written_bytes = psutil.Process().io_counters().write_chars
+    play_day(fleet, day)
 
     sizes = Counter({"KiB written in a day": (psutil.Process().io_counters().write_chars - written_bytes) // 1024})
     for name, node in fleet.nodes.items():
@@ -121,11 +124,17 @@ def measure(fleet, days):
     return sizes + fleet.do(lambda: table_sizes(fleet._loop))
 
 
-def has_grown(name, before, after):
-    """A row for each day would quadruple a table. What the caches hold varies a little from day to day."""
-    if name in ("descriptors", "threads", "tasks", "files", "metric series"):
-        return after - before >= 3 * DAYS
-    return name not in VARYING and after > 1.25 * before + 2 * DAYS
+def has_grown(name, daily_sizes):
+    """Whether a size has risen in each period of `DAYS`, and ends clearly above its start.
+
+    A row for each day does that. What the caches hold varies from day to day, and a bounded table levels off.
+    """
+    peaks = [max(daily_sizes[first : first + DAYS]) for first in range(0, len(daily_sizes), DAYS)]
+    rises = [after - before for before, after in itertools.pairwise(peaks)]
+    is_steady = min(rises) >= fmean(rises) / 2
+
+    allowance = DAYS if name in EXACT_COUNTS else DAYS + peaks[0] / 4
+    return is_steady and min(daily_sizes[-DAYS:]) > peaks[0] + allowance
 
 
 def test_nothing_grows_from_n_to_4n_days(fleet, monkeypatch):
@@ -139,10 +148,10 @@ def test_nothing_grows_from_n_to_4n_days(fleet, monkeypatch):
     fleet.start_engine(Vllm, "vllm", training_run="run")
     fleet.start_engine(Sglang, "sglang")
 
-    before = measure(fleet, range(DAYS))
-    after = measure(fleet, range(DAYS, 4 * DAYS))
+    days = [measure(fleet, day) for day in range(4 * DAYS)]
 
-    grown = {name: (before[name], size) for name, size in sorted(after.items()) if has_grown(name, before[name], size)}
-    print(f"{len(after)} sizes", *(f"{name}: {sizes}" for name, sizes in grown.items()), sep="\n")
+    daily_sizes = {name: [sizes[name] for sizes in days] for name in sorted(days[-1].keys() - VARYING)}
+    grown = {name: sizes for name, sizes in daily_sizes.items() if has_grown(name, sizes)}
+    print(f"{len(daily_sizes)} sizes", *(f"{name}: {sizes}" for name, sizes in grown.items()), sep="\n")
     assert grown == {}
-    assert {bound.table for bound in BOUNDS} <= after.keys(), "the list names only tables that exist"
+    assert {bound.table for bound in BOUNDS} <= daily_sizes.keys(), "the list names only tables that exist"
