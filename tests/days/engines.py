@@ -177,17 +177,20 @@ class Vllm(Engine):
                 pass
             request.num_computed_tokens = offered
 
-        self._step({request.request_id: request.num_tokens - offered})
-        request.num_computed_tokens = request.num_tokens
+        self._step(prefilled=request)
         self.end_request(request)
         return offered
 
-    def _step(self, scheduled=None, finished=frozenset()):
+    def _step(self, prefilled=None, finished=frozenset()):
         """Returns whether a load has ended on all workers."""
-        plan = self.connector.build_connector_meta(Fields(num_scheduled_tokens=scheduled or {}))
+        scheduled = {prefilled.request_id: prefilled.num_tokens - prefilled.num_computed_tokens} if prefilled else {}
+        plan = self.connector.build_connector_meta(Fields(num_scheduled_tokens=scheduled))
         for worker in self.workers:
             before_forward(worker, plan)
-        time.sleep(self.step_s + sum((scheduled or {}).values()) / self.prefill_tokens_per_s)
+
+        time.sleep(self.step_s + sum(scheduled.values()) / self.prefill_tokens_per_s)
+        if prefilled:
+            prefilled.num_computed_tokens = prefilled.num_tokens  # the connector times the step by this
 
         outputs = [after_forward(worker, finished) for worker in self.workers]
         self._loaded = [*getattr(self, "_loaded", ()), *filter(None, (out["finished_recving"] for out in outputs))]
