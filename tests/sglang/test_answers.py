@@ -12,6 +12,9 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
 
+FLAGS = ["--dtype", "bfloat16", "--sleep-on-idle"]
+"""Otherwise the idle servers spin, and leave the busy one a third of the cores."""
+
 
 def test_equal_weights_pass_and_the_base_models_under_the_same_revision_fail(tmp_path):
     instruct = smollm2(tmp_path / "instruct")
@@ -21,7 +24,7 @@ def test_equal_weights_pass_and_the_base_models_under_the_same_revision_fail(tmp
         servers = []
         for name, model in models.items():
             agent = cluster.agent(name, memory="512MiB", join=[peer.gossip_address for peer in cluster.processes])
-            servers.append(SGLang(name, tmp_path, model, agent.socket, ["--dtype", "bfloat16"], revision="1"))
+            servers.append(SGLang(name, tmp_path, model, agent.socket, FLAGS, revision="1"))
             stack.callback(servers[-1].stop)
 
         for server in servers:
