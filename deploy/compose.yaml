@@ -25,6 +25,7 @@ x-engine: &engine
     - serve
     - Qwen/Qwen3-8B
     - --host=127.0.0.1
+    - --long-prefill-token-threshold=2048 # docs/vllm.md has its limits
     - --enable-prompt-tokens-details
     - --shutdown-timeout=300 # after SIGTERM, finish the open requests
 

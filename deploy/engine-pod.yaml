@@ -20,6 +20,7 @@ spec:
         - >-
           {"kv_connector": "MeshConnector", "kv_role": "kv_both", "kv_connector_module_path": "kvmesh.engines.vllm",
           "kv_connector_extra_config": {"engine_url": "http://$(POD_IP):8000"}}
+        - --long-prefill-token-threshold=2048 # short turns do not wait for long prefills; docs/vllm.md has the limits
         - --enable-prompt-tokens-details # so that responses have cached_tokens
         - --shutdown-timeout=300 # after SIGTERM, finish the open requests; routers send new ones elsewhere
       lifecycle: # a gateway or Service needs time to remove the pod, and does not retry as kvmesh's proxy does

@@ -20,7 +20,7 @@ import torch
 
 import kvmesh
 from kvmesh.engines.link import AgentLink, OpenLoad
-from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
+from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, LoadSource, SaveJob, StepPlan
 from kvmesh.engines.vllm.worker import paged_cache
 from kvmesh.engines.vllm.worker.gpu_blocks import GpuBlocks
 from kvmesh.engines.vllm.worker.load_stream import LoadStream
@@ -172,7 +172,9 @@ class Worker:
     def load(self, chunks: int | None = None) -> None:
         """Load the prompt's KV cache in this thread. With `chunks`, repeat the prompt until it has that many chunks."""
         parts = {kind: _repeated(part, chunks) if chunks else part for kind, part in self._parts.items()}
-        stream = LoadStream(LoadJob("r", parts, True, DEADLINE_S, is_local=True), self._link, self._caches, 0)
+        stream = LoadStream(
+            LoadJob("r", parts, True, DEADLINE_S, source=LoadSource.MEMORY), self._link, self._caches, 0
+        )
         stream.run()
         assert all(stream.good_chunks(part) == part.chunks for part in parts.values())
 

@@ -118,7 +118,7 @@ def crossover(
 ) -> int:
     """Show the prefix length at which fetching beats prefill.
 
-    "never" means that the link delivers fewer tokens per second than the engine prefills.
+    An idle engine fetches if that takes at most 80 % of the prefill time. "never": the link is too slow for that.
     """
     shapes = _shapes(model, (layers, kv_heads, head_dim), dtype)
     links = [(f"{rate:g} Gbit/s", rate * GBIT_BYTES) for rate in _positive("--link", link or LINKS_GBIT)]

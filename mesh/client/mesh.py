@@ -271,7 +271,7 @@ class Mesh(EngineClient, PinningClient):
             reply = self._call(connection, request, protocol.LookupReply)
 
         is_there = tuple(fetch_s < math.inf for fetch_s in reply.fetch_s)
-        return Lookup(reply.local, reply.chunks, is_there, tuple(reply.fetch_s))
+        return Lookup(reply.local, reply.chunks, is_there, tuple(reply.fetch_s), reply.in_memory)
 
     def prefetch(
         self,

@@ -41,7 +41,7 @@ def choose_load(
 ) -> LoadChoice:
     """vLLM: the prefix of `chunks` chunks whose load saves the most time. It needs a chain for each of `windows`."""
     deadline_s = policy.load_deadline_s(chunks * chunk_tokens)
-    prefill, agent_rate = policy.prices(chunks * chunk_tokens)
+    agent_rate = policy.rate_for_agent(chunks * chunk_tokens)
 
     times: list[tuple[AttentionWindow, Sequence[float]]] = []
     offered: list[int] = []
@@ -55,11 +55,11 @@ def choose_load(
             break
 
     costs_s = prefix_costs_s(times, chunks, chunk_tokens)
-    chosen = chunks_worth_loading(costs_s, chunk_tokens, prefill, deadline_s)
+    chosen = policy.chunks_to_load(costs_s, chunk_tokens, deadline_s)
 
     reason = None
     if min(costs_s[chosen:], default=math.inf) < math.inf:
-        reason = Reason.DEADLINE if prefill is None else Reason.SLOWER_THAN_COMPUTING
+        reason = Reason.DEADLINE if policy.break_even is None else Reason.SLOWER_THAN_COMPUTING
     elif offered and chosen < offered[0]:
         reason = Reason.ABSENT
     return LoadChoice(chosen, chunks, reason)

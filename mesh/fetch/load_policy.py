@@ -7,10 +7,11 @@ rebuilds it. No I/O, no clock.
 from __future__ import annotations
 
 import copy
+from collections.abc import Sequence
 from typing import Final, Self
 
 from kvmesh.fetch.load_pace import LoadPace
-from kvmesh.fetch.price import PrefillCost
+from kvmesh.fetch.price import PrefillCost, chunks_worth_loading, load_weight
 from kvmesh.limits import ENGINE_DEADLINE_MIN_S, ENGINE_STALL_S_MAX
 from kvmesh.protocol.engine_report import LoadTerms
 from kvmesh.transport.limits import DEADLINE_MAX_S
@@ -20,8 +21,6 @@ ENGINE_FIRST_DEADLINE_S: Final = 5.0
 FIRST_TOKENS_PER_S: Final = 5000.0
 """The prefill rate assumed for load deadlines until one is known. Loading the KV cache of Llama 70B at this rate takes
 13 Gbit/s."""
-WAITING_WEIGHT_MAX: Final = 4
-"""When requests are queued, a load may take up to this many times the prefill time: see `LoadPolicy.load_weight`."""
 HANDOVER_LOAD_S_MIN: Final = 2.0
 HANDOVER_LOAD_FACTOR: Final = 2.0
 """The deadline multiplier for a handover from a prefill engine to a decode engine. Such a load gets more time, because
@@ -90,14 +89,8 @@ class LoadPolicy:
 
     @property
     def load_weight(self) -> int:
-        """The multiplier for load deadlines: the number of waiting requests, from 1 to `WAITING_WEIGHT_MAX`.
-
-        A prefill would delay every waiting request, whereas a load lets the engine prefill them meanwhile. The
-        multiplier is 1 if `break_even` is None.
-        """
-        if self.break_even is None:
-            return 1
-        return min(max(self.waiting_requests, 1), WAITING_WEIGHT_MAX)
+        """The multiplier for load deadlines (`kvmesh.fetch.price.load_weight`); 1 if `break_even` is None."""
+        return 1 if self.break_even is None else load_weight(self.waiting_requests)
 
     def load_deadline_s(self, tokens: int, first: int = 0) -> float:
         """The load's deadline in seconds, extended if requests are queued: `deadline_s` times `load_weight`."""
@@ -127,20 +120,18 @@ class LoadPolicy:
         cost = self.break_even
         return None if cost is None else cost.tokens_per_s_at(position)
 
-    def prices(self, tokens: int) -> tuple[PrefillCost | None, float | None]:
-        """The prefill cost that a load of `tokens` tokens has to beat, and the prefill throughput to pass to the agent.
+    def rate_for_agent(self, tokens: int) -> float | None:
+        """The prefill throughput to pass to the agent with a lookup of `tokens` tokens.
 
-        The throughput is the rate at the prompt's end, which is the lowest. The agent uses it to cut off its fetch
-        estimate where prefill would be faster. Older agents also forward it to routers as the engine's real throughput,
-        so it is None if `load_weight` has scaled the cost.
+        It is the rate at the prompt's end, which is the lowest. The agent uses it to cut off its fetch estimate where
+        prefill would be faster. It knows nothing of the queue, so with a `load_weight` it gets none.
         """
-        cost = self.break_even
-        weight = self.load_weight
-        if cost is None:
-            return None, None
+        return self.break_even_at(tokens) if self.load_weight == 1 else None
 
-        agent_rate = cost.tokens_per_s_at(tokens) if weight == 1 else None
-        return cost._replace(tokens_per_s=cost.tokens_per_s / weight), agent_rate
+    def chunks_to_load(self, costs_s: Sequence[float], chunk_tokens: int, deadline_s: float, first: int = 0) -> int:
+        """`chunks_worth_loading` for this engine and its queue."""
+        waiting = self.waiting_requests
+        return chunks_worth_loading(costs_s, chunk_tokens, self.break_even, deadline_s, first, waiting_requests=waiting)
 
 
 def _for_handover(deadline_s: float) -> float:

@@ -3,6 +3,8 @@
     fetch    = round trip + bytes / rate
     prefill  = tokens / tokens a second
 
+`saved_s` compares the two, for engines, routers, `replay`, `doctor` and `bench crossover` alike.
+
 Both grow with the length of the prefix; only the fetch has a fixed cost. So either every prefix beyond some length is
 worth fetching (`crossover_tokens`), or none is. Chunks that would arrive after the deadline do not count.
 
@@ -28,6 +30,7 @@ because a chunk that is never requested is a certain miss."""
 PRICE_SHARE: Final = 0.8
 """Fetch only if the estimated fetch time is below this fraction of the prefill time. Measured bandwidth varies by 20 %
 from read to read, while prefill time is stable: a fetch with a smaller margin turns out slower half of the time."""
+WAITING_WEIGHT_MAX: Final = 4
 
 
 class Stretch(NamedTuple):
@@ -80,11 +83,27 @@ def prefill_work(first: float, end: float, slowdown: float) -> float:
     return (end - first) * (1 + slowdown * (first + end) / 2)
 
 
+def load_weight(waiting_requests: int) -> int:
+    """How many times its prefill time a load may take. A prefill would delay every waiting request, whereas a load
+    lets the engine prefill them meanwhile."""
+    return min(max(waiting_requests, 1), WAITING_WEIGHT_MAX)
+
+
+def saved_s(computing_s: float, loading_s: float, *, waiting_requests: int) -> float:
+    """What a load gains over the prefill of the same tokens. An engine loads only if this is positive.
+
+    `waiting_requests`: those in the engine's queue. With 0, the load must be faster for its own request.
+    """
+    weight = load_weight(waiting_requests) if waiting_requests else 1
+    return PRICE_SHARE * weight * computing_s - loading_s
+
+
 def crossover_tokens(
     kv_bytes_per_token: float, bytes_per_s: float, rtt_s: float, prefill_tokens_per_s: float, chunk_tokens: int
 ) -> int | None:
-    """The shortest prefix, in whole chunks, that is faster to fetch than to prefill; None if there is none."""
-    won_s = prefill_s(chunk_tokens, prefill_tokens_per_s) - chunk_tokens * kv_bytes_per_token / bytes_per_s
+    """The shortest prefix, in whole chunks, that an idle engine fetches; None if there is none."""
+    chunk_s = fetch_s(chunk_tokens * kv_bytes_per_token, bytes_per_s, 0.0)
+    won_s = saved_s(prefill_s(chunk_tokens, prefill_tokens_per_s), chunk_s, waiting_requests=0)
     if won_s <= 0:
         return None
     return chunk_tokens * (int(rtt_s / won_s) + 1)
@@ -101,15 +120,12 @@ def chunks_worth_fetching(
 ) -> int:
     """The length of the prefix whose fetch saves the most time, in chunks. 0: a prefill is faster.
 
-    A fetch may take `PRICE_SHARE` of the prefill time. Without a prefill rate, the result is the number of chunks
-    that can arrive within `left_s`, at `DEADLINE_OPTIMISM` times the rate.
+    Without a prefill rate, the result is the number of chunks that can arrive within `left_s`, at `DEADLINE_OPTIMISM`
+    times the rate.
     """
     best = count = 0
     best_saved_s = 0.0
     taken_s = rtt_s
-    computing_s = None
-    if prefill_tokens_per_s is not None:
-        computing_s = PRICE_SHARE * prefill_s(chunk_tokens, prefill_tokens_per_s)
 
     for stretch in stretches:
         chunk_s = fetch_s(chunk_bytes, stretch.bytes_per_s, 0.0)
@@ -122,12 +138,12 @@ def chunks_worth_fetching(
         taken_s += fits * chunk_s
 
         # All chunks of a segment save the same time, so the best prefix always ends at a segment boundary.
-        saved_s = float(count)
-        if computing_s is not None:
-            saved_s = count * computing_s - taken_s
-        if saved_s > best_saved_s:
+        gain_s = float(count)
+        if prefill_tokens_per_s is not None:
+            gain_s = saved_s(prefill_s(count * chunk_tokens, prefill_tokens_per_s), taken_s, waiting_requests=0)
+        if gain_s > best_saved_s:
             best = count
-            best_saved_s = saved_s
+            best_saved_s = gain_s
         if fits < stretch.chunks:
             break
     return best
@@ -153,7 +169,13 @@ def prefix_costs_s(
 
 
 def chunks_worth_loading(
-    costs_s: Sequence[float], chunk_tokens: int, prefill: PrefillCost | None, deadline_s: float, first_token: int = 0
+    costs_s: Sequence[float],
+    chunk_tokens: int,
+    prefill: PrefillCost | None,
+    deadline_s: float,
+    first_token: int = 0,
+    *,
+    waiting_requests: int = 0,
 ) -> int:
     """`chunks_worth_fetching` for a prefix that needs chunks of several namespaces.
 
@@ -163,10 +185,11 @@ def chunks_worth_loading(
     best = 0
     best_saved_s = 0.0
     for count, cost_s in enumerate(costs_s, 1):
-        saved_s = float(count)
+        gain_s = float(count)
         if prefill is not None:
-            saved_s = PRICE_SHARE * prefill.seconds(first_token, first_token + count * chunk_tokens) - cost_s
-        if saved_s > best_saved_s and cost_s <= DEADLINE_OPTIMISM * deadline_s:
+            computing_s = prefill.seconds(first_token, first_token + count * chunk_tokens)
+            gain_s = saved_s(computing_s, cost_s, waiting_requests=waiting_requests)
+        if gain_s > best_saved_s and cost_s <= DEADLINE_OPTIMISM * deadline_s:
             best = count
-            best_saved_s = saved_s
+            best_saved_s = gain_s
     return best

@@ -1,32 +1,39 @@
 """Measures the bandwidth from peers that no fetch has measured lately.
 
-A router moves a conversation only if the link is fast enough, and only a move would measure the link. So a wrong
-estimate would never be corrected. A probe reads a few of the peer's chunks into scratch memory, and discards them. It
-begins small, and grows until it takes long enough to time. A read that times out shows how fast the link is at most.
-Runs on the agent's event loop.
+An engine loads, and a router moves a conversation, only if the link is fast enough, and only that would measure the
+link. So a wrong estimate would never be corrected. A probe reads a few of the peer's chunks into scratch memory, and
+discards them. It begins small, and grows until it uses all lanes and takes long enough to time. A read that times out
+shows how fast the link is at most. Runs on the agent's event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import random
 import time
 from collections.abc import Callable, Container, Sequence
+from operator import itemgetter
 from typing import Final
 
-from kvmesh.discovery import Discovery
-from kvmesh.fetch.rates import RATE_SAMPLE_BYTES_MIN, PeerPath, Rates
+from kvmesh.discovery import Discovery, Member
+from kvmesh.fetch.rates import RATE_SAMPLE_BYTES_MIN, RATE_STALE_S, PeerPath, Rates
 from kvmesh.protocol.queries import PROBE_BYTES_MAX, PROBE_FEATURE, ProbeAnswer, ProbeQuery, ask_peer
+from kvmesh.protocol.queries.features import level_of
+from kvmesh.protocol.queries.fetches import PROBE_SHARE_MAX
 from kvmesh.store.arena import Arena
 from kvmesh.store.store import Store
 from kvmesh.transport.interface import Outcome, Transport, Want
 from kvmesh.transport.limits import READ_GRACE_S
+from kvmesh.transport.zmq.lanes import lane_count
 
 INTERVAL_S: Final = 5.0
 """At most one peer is probed in this time."""
 OLD_S: Final = 120.0
 """A path is probed if its bandwidth was not confirmed for this long. A failed read is repeated after the same time."""
+EMPTY_RETRY_S: Final = 15.0
+"""A peer that names no chunks is asked again after this long."""
 LONG_ENOUGH_S: Final = 0.02
 GROWTH: Final = 4
 READ_S_MAX: Final = 2.0
@@ -53,69 +60,96 @@ class LinkProbe:
         self._rates = rates
         self._is_wanted = is_wanted
         self._retry_at: dict[str, float] = {}
+        self._rest_until = 0.0
 
     async def run(self) -> None:
         """Probe one peer after the other. Never returns."""
         while True:
             await asyncio.sleep(INTERVAL_S * random.uniform(1, 1.5))  # noqa: S311 - so that agents do not probe in step
-            due = self._due() if self._is_wanted() else {}
-            if due:
-                peer = min(due, key=lambda name: self._retry_at.get(name, -math.inf))
-                self._retry_at[peer] = time.monotonic()  # a peer without chunks is asked again after the others
-                await self._probe(peer, due[peer])
+            if time.monotonic() >= self._rest_until and self._is_wanted() and (peer := self._next_peer()):
+                self._retry_at[peer.name] = time.monotonic() + EMPTY_RETRY_S
+                await self._probe(peer)
 
     def keep_only(self, peers: Container[str]) -> None:
         """Forget all other peers."""
         self._retry_at = {peer: retry_at for peer, retry_at in self._retry_at.items() if peer in peers}
 
-    def _due(self) -> dict[str, str]:
-        """The addresses of the peers whose bandwidth is unknown or old, by name."""
+    def _next_peer(self) -> Member | None:
+        """The slowest peer whose bandwidth is in doubt; otherwise the one that has waited longest."""
         now = time.monotonic()
-        due = {}
-        for member in self._discovery.members()[1:]:
-            if member.role == "agent" and member.state == "alive" and member.has_feature(PROBE_FEATURE):
-                path = self._path(member.name, member.address)
-                if now - self._rates.confirmed_at(path) > OLD_S and now >= self._retry_at.get(member.name, now):
-                    due[member.name] = member.address
-        return due
+        due = []
+        for peer in self._discovery.members()[1:]:
+            retry_at = self._retry_at.get(peer.name, -math.inf)
+            if peer.role != "agent" or peer.state != "alive" or not peer.has_feature(PROBE_FEATURE) or now < retry_at:
+                continue
 
-    async def _probe(self, peer: str, address: str) -> None:
+            path = self._path(peer)
+            age_s = now - self._rates.confirmed_at(path)
+            if age_s > RATE_STALE_S and self._rates.is_doubted(path, now):
+                due.append(((0, self._rates.bytes_per_s(path, now) or 0.0), peer))
+            elif age_s > OLD_S:
+                due.append(((1, retry_at), peer))
+
+        random.shuffle(due)  # so that agents do not all begin with the same peer
+        return min(due, key=itemgetter(0))[1] if due else None
+
+    async def _probe(self, peer: Member) -> None:
         """The fastest read counts: a connection's set-up, a stall and other traffic only make a read slower."""
+        path = self._path(peer)
         bytes_max = min(PROBE_BYTES_MAX, int(MEMORY_SHARE_MAX * self._store.capacity_bytes))
-        size_bytes = RATE_SAMPLE_BYTES_MIN
-        rates = []
+        query = ProbeQuery(RATE_SAMPLE_BYTES_MIN, 0, self._rates.bytes_per_s(path, time.monotonic()) or 0.0)
+        lanes = lane_count()
+
+        rates: list[float] = []
         full_reads = 0
         while full_reads < 2:
-            answer = await ask_peer(self._transport.call, address, ProbeQuery(size_bytes), ProbeAnswer, READ_S_MAX)
-            if answer is None or not answer.chunks:
+            chunks = await self._ask(peer, query)
+            if not chunks:
                 return
 
-            took_s = await self._read(address, answer.chunks)
+            took_s = await self._read(peer.address, chunks)
             if took_s is None:
-                self._retry_at[peer] = time.monotonic() + OLD_S
+                self._retry_at[peer.name] = time.monotonic() + OLD_S
                 return
 
-            read_bytes = sum(size for _, size in answer.chunks)
-            if took_s == math.inf:
-                self._rates.confirm_at_most(self._path(peer, address), read_bytes / READ_S_MAX, time.monotonic())
+            read_bytes = sum(size for _, size in chunks)
+            if took_s == math.inf and not rates:
+                self._rates.confirm_at_most(path, read_bytes / READ_S_MAX, time.monotonic())
                 return
+            if took_s == math.inf:
+                break
 
             rates.append(read_bytes / took_s)
-            if took_s >= LONG_ENOUGH_S or size_bytes >= bytes_max:
-                full_reads += 1
-            else:
+            size_bytes = query.size_bytes
+            if took_s < LONG_ENOUGH_S and size_bytes < bytes_max:
                 size_bytes = min(GROWTH * max(size_bytes, read_bytes), bytes_max)
+            elif query.lanes or lanes == 1:
+                full_reads += 1
+            query = ProbeQuery(size_bytes, lanes, rates[-1])
 
-        self._rates.confirm(self._path(peer, address), max(rates[-2:]), time.monotonic())
+        self._rates.confirm(path, max(rates[-2:]), time.monotonic())
 
-    def _path(self, peer: str, address: str) -> PeerPath:
-        return PeerPath(peer, self._transport.backend(address))
+    def _path(self, peer: Member) -> PeerPath:
+        return PeerPath(peer.name, self._transport.backend(peer.address))
+
+    async def _ask(self, peer: Member, query: ProbeQuery) -> Sequence[tuple[bytes, int]]:
+        call = self._transport.call
+        answer = await ask_peer(call, peer.address, query, ProbeAnswer, READ_S_MAX, level=level_of(peer.meta))
+        if answer is None:
+            return []
+
+        ends = itertools.accumulate(size for _, size in answer.chunks)
+        fitting = sum(end <= self._room_bytes() for end in ends)
+        return answer.chunks[: max(fitting, 1)]
+
+    def _room_bytes(self) -> float:
+        return max(MEMORY_SHARE_MAX * self._store.capacity_bytes, self._store.extents.free_bytes)
 
     async def _read(self, address: str, chunks: Sequence[tuple[bytes, int]]) -> float | None:
         """How long it takes to read these chunks; infinite if the read times out. None if they are too few or too
         large, or the read fails."""
         store = self._store
-        if not RATE_SAMPLE_BYTES_MIN / 2 <= sum(size for _, size in chunks) <= MEMORY_SHARE_MAX * store.capacity_bytes:
+        if not RATE_SAMPLE_BYTES_MIN / 2 <= sum(size for _, size in chunks) <= self._room_bytes():
             return None
 
         store.add_owner(self)
@@ -139,6 +173,7 @@ class LinkProbe:
         finally:
             await reading.close()
 
+        self._rest_until = max(self._rest_until, began_s) + took_s / PROBE_SHARE_MAX
         if len(outcomes) < len(wants) and took_s >= READ_S_MAX - READ_GRACE_S:
             return math.inf
         return took_s if outcomes.count(Outcome.LANDED) == len(wants) and took_s > 0 else None

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from kvmesh.fetch.price import PRICE_SHARE
+from kvmesh.fetch.price import saved_s
 from kvmesh.keys.descriptions import namespace_from_json
 from kvmesh.keys.differences import differences
 from kvmesh.keys.namespace import Namespace
@@ -164,7 +164,7 @@ def _needed_bytes_per_s(replica: _Replica, slowdown: float) -> float:
     except NamespaceError:
         return 0.0
 
-    allowed_s = PRICE_SHARE * prefill.seconds(0, chunks * replica.space.chunk_tokens)
+    allowed_s = saved_s(prefill.seconds(0, chunks * replica.space.chunk_tokens), 0.0, waiting_requests=0)
     return (chunks * per_chunk_bytes + per_hit_bytes) / allowed_s
 
 

@@ -64,7 +64,7 @@ CHECKPOINTS_VERSION: Final = 17
 """The version that added `WaitingReport`, `RequestReport.checkpoints`, `PrefetchRequest.parent`, and the last three
 fields of `KeepRequest`."""
 MARKS_VERSION: Final = 18
-"""The version that added `MarkRequest`."""
+"""The version that added `MarkRequest`, and `LookupReply.in_memory`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500
@@ -383,6 +383,8 @@ class LookupReply(Message, frozen=True, tag="found"):
     chunks: int
     fetch_s: list[float] = []
     """For each chunk, the time that it adds to a fetch; infinite if no node has it. Only if the request says `each`."""
+    in_memory: int | None = None
+    """The part of `local` that needs no disk. Agents up to 0.5.0 do not send it."""
 
 
 class GetProgress(Message, frozen=True, tag="progress"):
@@ -487,8 +489,9 @@ _ADDED: Final[dict[type[Message], list[tuple[int, str]]]] = {
     Hello: [(SETS_VERSION, "process")],
     LookupRequest: [(SETS_VERSION, "shards")],
     LoadReport: [(SETS_VERSION, "namespaces")],
+    LookupReply: [(MARKS_VERSION, "in_memory")],
 }
-"""By request type: (protocol version, first field that this version appended), oldest version first."""
+"""By message type: (protocol version, first field that this version appended), oldest version first."""
 
 # The errors that an agent can raise in a client. Any other arrives as KVMeshError.
 _ERRORS: dict[str, type[KVMeshError]] = {
@@ -507,11 +510,21 @@ def request_frame(request: Message, version: int = AGENT_PROTOCOL_VERSION) -> by
     data = frame(request)
     check_fields(request, memoryview(data)[LENGTH.size :], _requests)
 
-    for since, field in _ADDED.get(type(request), ()):
+    return _older_frame(request, version) or data
+
+
+def reply_frame(reply: Message, version: int) -> bytes:
+    """An agent's reply as one frame of protocol `version`. The oldest clients reject fields that they do not know."""
+    return _older_frame(reply, version) or frame(reply)
+
+
+def _older_frame(message: Message, version: int) -> bytes:
+    """`message` without the fields that `version` lacks; empty if it lacks none."""
+    for since, field in _ADDED.get(type(message), ()):
         if version < since:
-            known = msgspec.structs.astuple(request)[: request.__struct_fields__.index(field)]
-            return framed(_encoder.encode([request.__struct_config__.tag, *known]))
-    return data
+            known = msgspec.structs.astuple(message)[: message.__struct_fields__.index(field)]
+            return framed(_encoder.encode([message.__struct_config__.tag, *known]))
+    return b""
 
 
 def check_fields(message: msgspec.Struct, body: bytes | memoryview, decoder: msgspec.msgpack.Decoder[Any]) -> None:

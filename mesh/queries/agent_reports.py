@@ -6,7 +6,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any
 
 from kvmesh.discovery import Discovery
 from kvmesh.disk import OWN_DISK
@@ -16,9 +16,6 @@ from kvmesh.protocol.responses.stats import StatsResponse
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, NodeUsage
 from kvmesh.routing.node_load import NodeLoad
-
-DISK_RATE_KEPT_S: Final = 600.0
-"""No probe measures a disk. So its rate expires, or routers would avoid a disk that was slow once for ever."""
 
 
 class AgentReports:
@@ -32,7 +29,7 @@ class AgentReports:
     def load(self) -> NodeLoad:
         """The load of this node's engines, and its read bandwidth from each peer."""
         paths = self.paths(with_peer_disks=False)  # a peer's disk bandwidth is not that of its memory
-        rates = {peer: rate for peer, path in paths.items() if (rate := _rate_for_routers(path))}
+        rates = {peer: rate for peer, path in paths.items() if (rate := path["bytes_per_s"])}
 
         is_draining = self.local.held.handovers.is_draining
         load = self.local.engines.load(time.monotonic(), rates, is_draining=is_draining)
@@ -106,13 +103,6 @@ class AgentReports:
         paths = self.local.paths()
         paths = [path for path in paths if with_peer_disks or path["tier"] != "disk" or path["peer"] == OWN_DISK]
         return {path["peer"]: path for path in sorted(paths, key=_newest_last)}
-
-
-def _rate_for_routers(path: PathRow) -> float | None:
-    confirmed = path["confirmed_bytes_per_s"]
-    if path["peer"] == OWN_DISK and (path["confirmed_age_s"] or 0.0) > DISK_RATE_KEPT_S:
-        confirmed = None
-    return path["bytes_per_s"] or confirmed
 
 
 def _newest_last(path: PathRow) -> float:

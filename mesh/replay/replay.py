@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.journal.departures import DepartureLog
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
-from kvmesh.fetch.price import PRICE_SHARE, prefill_work
+from kvmesh.fetch.price import prefill_work, saved_s
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.limits import ENGINE_DEADLINE_MIN_S, TAIL_TTL_S
 from kvmesh.replay.link import SimulatedLink
@@ -293,7 +293,8 @@ class Replay:
         is called with the number of chunks that arrived by the deadline."""
         machine = self.machine
         prefill_s = machine.prefill.seconds(chunks.start * machine.chunk_tokens, chunks.stop * machine.chunk_tokens)
-        if source.link.expected_s(alone_s) > max(alone_s, PRICE_SHARE * prefill_s):
+        expected_s = source.link.expected_s(alone_s)
+        if expected_s > alone_s and saved_s(prefill_s, expected_s, waiting_requests=0) < 0:
             return False
 
         deadline = self.now + max(prefill_s, ENGINE_DEADLINE_MIN_S)

@@ -118,6 +118,11 @@ class EngineLoads:
         """Whether the node has had an engine, and none is connected."""
         return bool(self._processes) and not self._connected
 
+    @property
+    def have_measured_prefill(self) -> bool:
+        """Whether an engine that has not ended has ever reported its prefill rate."""
+        return any(process.rate and not process.has_ended for process in self._processes.values())
+
     def tell(
         self,
         engine: ProcessId,

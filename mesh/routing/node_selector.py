@@ -15,13 +15,16 @@ from typing import Final
 
 from kvmesh.discovery import Run
 from kvmesh.disk import OWN_DISK
-from kvmesh.fetch.price import PRICE_SHARE, fetch_s
+from kvmesh.fetch.price import fetch_s, saved_s
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.score import Candidate, Cost, LoadPlan, Situation, cost_of
 
 SOURCES_MAX: Final = 4
 """How many holders of the longest prefix are compared by their bandwidth."""
+QUEUE_IGNORED: Final = 0
+"""An engine with a queue also takes a load that is slower than its prefill. The router plans none: such a load relieves
+the queue, but does not shorten this request's TTFT."""
 
 _NO_LOAD: Final = LoadPlan()
 Sources = dict[int, list[tuple[str, float]]]
@@ -156,10 +159,10 @@ class NodeSelector:
                 is_measured = is_measured and is_rate_measured
 
             computing_s = engine.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens)
-            saved_s = PRICE_SHARE * computing_s - reading_s - fetching_s
-            if saved_s > best_saved_s:
+            gain_s = saved_s(computing_s, reading_s + fetching_s, waiting_requests=QUEUE_IGNORED)
+            if gain_s > best_saved_s:
                 best = LoadPlan(read, reading_s, fetched, fetching_s, is_measured)
-                best_saved_s = saved_s
+                best_saved_s = gain_s
         return best
 
 
@@ -191,6 +194,7 @@ def _fetch_plan(
 
     expected_rate = rate or engine.assumed_bytes_per_s(assumed)
     fetching_s = fetch_s(chunks * prompt.chunk_bytes + prompt.window_bytes, expected_rate, assumed.rtt_s)
-    if PRICE_SHARE * engine.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens) <= fetching_s:
+    computing_s = engine.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens)
+    if saved_s(computing_s, fetching_s, waiting_requests=QUEUE_IGNORED) <= 0:
         return _NO_LOAD
     return LoadPlan(0, 0.0, chunks, fetching_s, rate > 0)

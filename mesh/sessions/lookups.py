@@ -74,11 +74,11 @@ def lookup(
         record = get_record("lookup", engine.pid, space, now, chunks=len(keys), found=estimate.chunks, misses=misses)
         context.local.usage.count_lookup(record)
 
-    local = estimate.missing[0] if estimate.missing else len(keys)
+    local = in_memory = estimate.missing[0] if estimate.missing else len(keys)
     if not other_node:
         local = context.local.held.prefix_length(keys, local)  # also counts chunks on the local disks
 
     fetch_s: list[float] = []
     if request.each:
         fetch_s = context.local.fetcher.fetch_times(keys, estimate.missing, wanted, other_node)
-    return protocol.LookupReply(request.id, local, estimate.chunks, fetch_s)
+    return protocol.LookupReply(request.id, local, estimate.chunks, fetch_s, in_memory)

@@ -68,6 +68,7 @@ class Session(asyncio.Protocol):
 
         self._tasks: set[asyncio.Task[None]] = set()
         """Pending requests, other than gets, that wait for peers or disks. They are cancelled on disconnect."""
+        self._version = 0
         self._spaces = SessionSpaces(context)
         self._puts = SessionPuts(context)
         self._gets = OpenGets(context, self._number, self._send, self._is_busy)
@@ -124,6 +125,7 @@ class Session(asyncio.Protocol):
         assert isinstance(hello, protocol.Hello)
         self._engine = ProcessId(hello.pid, hello.process)
 
+        self._version = version
         send_welcome(context, self._transport.get_extra_info("socket").fileno(), version, self._number)
         self._welcomed = True
         context.connections[self._engine] += 1
@@ -146,7 +148,7 @@ class Session(asyncio.Protocol):
     def _send(self, message: protocol.Message) -> None:
         if self._transport.is_closing():
             return
-        self._transport.write(protocol.frame(message))
+        self._transport.write(protocol.reply_frame(message, self._version))
         if self._transport.get_write_buffer_size() > SESSION_BACKLOG_BYTES_MAX:
             log.warning("a client was disconnected: it does not read its replies")
             self._transport.abort()

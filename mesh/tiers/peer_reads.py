@@ -12,9 +12,11 @@ from itertools import islice
 from operator import attrgetter
 from typing import Final, Literal
 
-from kvmesh.protocol.queries import PROBE_CHUNKS_MAX, ProbeAnswer
+from kvmesh.protocol.queries import PROBE_CHUNKS_MAX, ProbeAnswer, ProbeQuery
+from kvmesh.protocol.queries.fetches import PROBE_SHARE_MAX
 from kvmesh.store.store import Store
 from kvmesh.transport.bounded import BoundedDict
+from kvmesh.transport.zmq.lanes import LANE_BYTES_MIN
 
 EXPECTED_MAX: Final = 1 << 18
 """The maximum number of expected reads: enough for eight handovers of a million tokens at TP 8. If an entry has been
@@ -32,6 +34,7 @@ class PeerReads:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._expected: BoundedDict[bytes, Purpose] = BoundedDict(EXPECTED_MAX)
+        self._next_probe_at = 0.0
         self._probed_until: BoundedDict[bytes, float] = BoundedDict(PROBED_MAX)
 
     def expect(self, keys: Iterable[bytes], purpose: Purpose) -> None:
@@ -42,21 +45,19 @@ class PeerReads:
             else:
                 self._expected.put(key, purpose)
 
-    def offer_for_probe(self, size_bytes: int) -> ProbeAnswer:
-        """Answer a `ProbeQuery`. It prefers large chunks, since a fetch has few tails."""
-        newest = islice(reversed(self._store.order.chunks.values()), PROBE_CHUNKS_MAX)
-        usable = (chunk for chunk in newest if not chunk.whole and chunk.key not in self._expected)
+    def offer_for_probe(self, query: ProbeQuery) -> ProbeAnswer:
+        """Name chunks for a probe. A link that is known already gets none while probes have used up their share."""
+        now = time.monotonic()
+        if query.bytes_per_s and not query.lanes and now < self._next_probe_at:
+            return ProbeAnswer([])
 
-        offered: list[tuple[bytes, int]] = []
-        for chunk in sorted(usable, key=attrgetter("size_bytes"), reverse=True):
-            size_bytes -= chunk.size_bytes
-            if size_bytes < 0 and offered:
-                break
-            offered.append((bytes(chunk.key), chunk.size_bytes))
-
-        until = time.monotonic() + PROBE_EXPECTED_S
+        offered = self._chunks_for(query)
         for key, _ in offered:
-            self._probed_until.put(key, until)
+            self._probed_until.put(key, now + PROBE_EXPECTED_S)
+
+        if query.bytes_per_s:
+            read_s = min(sum(size for _, size in offered) / query.bytes_per_s, PROBE_EXPECTED_S)
+            self._next_probe_at = max(self._next_probe_at, now) + read_s / PROBE_SHARE_MAX
         return ProbeAnswer(offered)
 
     def purpose_of(self, key: bytes) -> Purpose:
@@ -67,3 +68,20 @@ class PeerReads:
         elif purpose == "handover":
             del self._expected[key]
         return "move" if self._store.is_draining and purpose != "copy" else purpose
+
+    def _chunks_for(self, query: ProbeQuery) -> list[tuple[bytes, int]]:
+        """Prefers large chunks, since a fetch has few tails."""
+        newest = islice(reversed(self._store.order.chunks.values()), PROBE_CHUNKS_MAX)
+        usable = (chunk for chunk in newest if not chunk.whole and chunk.key not in self._expected)
+        bytes_min = query.lanes * LANE_BYTES_MIN if query.lanes > 1 else 1
+
+        offered: list[tuple[bytes, int]] = []
+        offered_bytes = 0
+        for chunk in sorted(usable, key=attrgetter("size_bytes"), reverse=True):
+            is_enough = len(offered) >= query.lanes and offered_bytes >= bytes_min
+            if is_enough and offered_bytes + chunk.size_bytes > query.size_bytes:
+                break
+
+            offered.append((bytes(chunk.key), chunk.size_bytes))
+            offered_bytes += chunk.size_bytes
+        return offered

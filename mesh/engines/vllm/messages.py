@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from enum import IntEnum
 from functools import cached_property
 
 from kvmesh.fetch.load_pace import LoadPace
@@ -138,6 +139,14 @@ class LoadPart:
         return [block for row in self.block_ids for block in row[:end] if block != NULL_BLOCK_ID]
 
 
+class LoadSource(IntEnum):
+    """The slowest place in which a lookup has found chunks of a load, the fastest first."""
+
+    MEMORY = 0
+    DISK = 1
+    PEER = 2
+
+
 @dataclass(frozen=True)
 class LoadJob:
     """Fill the blocks of a request that waits for them."""
@@ -151,8 +160,7 @@ class LoadJob:
     deadline_s: float
     tails: dict[int, LoadPart] = field(default_factory=dict)
     """Like `parts`, for the whole blocks after the last chunk (see `chains`). Usable only if all `parts` arrive."""
-    is_local: bool = False
-    """The lookup found all chunks on this node."""
+    source: LoadSource = LoadSource.PEER
     pace: LoadPace | None = None
     """If set, determines the load's time limit in place of `deadline_s`. Not set if the user has set a deadline."""
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 
 from kvmesh.keys.namespace_set import RANKS_MAX, AttentionWindow
-from kvmesh.protocol.queries.base import Query
+from kvmesh.protocol.queries.base import AddedField, Query
 from kvmesh.transport.limits import KEY_BYTES
 
 PROBE_BYTES_MAX: Final = 32 << 20
 PROBE_CHUNKS_MAX: Final = 256
+PROBE_SHARE_MAX: Final = 0.01
+"""The share of the time for which a node reads probes, and for which it serves them."""
 
 
 class PrefetchQuery(Query, frozen=True, tag="prefetch"):
@@ -53,6 +55,12 @@ class ProbeQuery(Query, frozen=True, tag="probe"):
     """Name chunks in memory that the sender may read to measure the link: at most `size_bytes`, or else one chunk."""
 
     size_bytes: Annotated[int, msgspec.Meta(gt=0, le=PROBE_BYTES_MAX)]
+    lanes: Annotated[int, msgspec.Meta(ge=0, le=PROBE_CHUNKS_MAX)] = 0
+    """Name at least a chunk, and `LANE_BYTES_MIN`, for each of several lanes. 0 for the first read of a probe."""
+    bytes_per_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    """The rate that the sender expects, by which the receiver limits the probes of its link; 0 if it is unknown."""
+
+    added_fields: ClassVar = {"lanes": AddedField(level=1), "bytes_per_s": AddedField(level=1)}
 
 
 class ProbeAnswer(msgspec.Struct):

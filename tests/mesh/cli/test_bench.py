@@ -40,9 +40,9 @@ def test_crossover_token_counts_match_the_cost_model(cli: Cli) -> None:
     for row in rows:
         expected = crossover_tokens(131_072, row["bytes_per_s"], 0.02, row["prefill_tokens_per_s"], 64)
         assert row["crossover_tokens"] == expected
-    assert [row["crossover_tokens"] is None for row in rows] == [False, False, True, True]
-    # By hand: 20 ms / (1/5000 - 131072/1.25e9) s a token is 210.2 tokens, so 4 chunks of 64.
-    assert rows[0]["crossover_tokens"] == 256
+    assert [row["crossover_tokens"] is None for row in rows] == [False, True, True, True]
+    # By hand: 20 ms / (0.8/5000 - 131072/1.25e9) s a token is 362.7 tokens, so 6 chunks of 64.
+    assert rows[0]["crossover_tokens"] == 384
 
 
 @pytest.mark.parametrize("columns", [80, 120])

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import math
+from random import Random
+from unittest import mock
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvmesh.fetch.price import Stretch, chunks_worth_fetching, crossover_tokens, fetch_s, prefill_s
+from kvmesh.fetch.load_policy import LoadPolicy
+from kvmesh.fetch.price import PrefillCost, Stretch, chunks_worth_fetching, crossover_tokens, fetch_s, prefill_s
+from kvmesh.routing.node_selector import NodeSelector
+from kvmesh.routing.score import Candidate
 
 MIB = 1 << 20
 RATES = st.floats(1e5, 1e12)
@@ -21,8 +28,9 @@ def test_fetch_time_is_round_trip_plus_transfer_time() -> None:
 @pytest.mark.parametrize(
     ("bytes_per_s", "rtt_s", "prefill", "expected"),
     [
-        (1e9, 0.0, 8000, 256),  # any length wins
-        (1e9, 0.1, 8000, 4096),  # each chunk saves 6.4 ms, and the round trip costs 100 ms
+        (2e9, 0.0, 8000, 256),  # any length wins
+        (2e9, 0.1, 8000, 2048),  # each chunk gains 0.8 * 32 - 12.8 ms, and the round trip costs 100 ms
+        (9e8, 0.0, 8000, None),  # faster than a prefill, but not by the margin
         (8e8, 0.1, 8000, None),  # a token takes as long to fetch as to compute
         (1e8, 0.0, 8000, None),
     ],
@@ -41,14 +49,36 @@ def test_break_even_length_is_the_shortest_prefix_where_fetch_beats_prefill(
     found = crossover_tokens(kv_bytes, bytes_per_s, rtt_s, prefill, chunk_tokens)
 
     def wins(tokens: int) -> bool:
-        return fetch_s(tokens * kv_bytes, bytes_per_s, rtt_s) < prefill_s(tokens, prefill) * (1 - 1e-9)
+        return fetch_s(tokens * kv_bytes, bytes_per_s, rtt_s) < 0.8 * prefill_s(tokens, prefill) * (1 - 1e-9)
 
     if found is None:
         assert not any(wins(chunk_tokens << k) for k in range(20))
     else:
         assert found % chunk_tokens == 0
-        assert fetch_s(2 * found * kv_bytes, bytes_per_s, rtt_s) < prefill_s(2 * found, prefill) * (1 + 1e-9)
+        assert fetch_s(2 * found * kv_bytes, bytes_per_s, rtt_s) < 0.8 * prefill_s(2 * found, prefill) * (1 + 1e-9)
         assert found == chunk_tokens or not wins(found - chunk_tokens)
+
+
+@pytest.mark.parametrize("gbit", [10, 22, 25, 27, 40])
+def test_engine_agent_router_and_crossover_agree_and_only_an_engines_queue_differs(gbit):
+    """Llama 8B at 20,000 tokens/s: the link is as fast as the prefill at 21 Gbit/s."""
+    bytes_per_s = gbit * 1e9 / 8
+    chunk_bytes = 256 * 131_072
+    costs_s = [count * chunk_bytes / bytes_per_s for count in range(1, 101)]
+    policy = LoadPolicy(PrefillCost(20_000))
+    prompt = mock.Mock(chunk_tokens=256, chunk_bytes=chunk_bytes, window_bytes=0)
+    engine = Candidate("b", 1e6, 20_000, {"a": bytes_per_s}, open_requests=8)
+
+    choices = (
+        policy.chunks_to_load(costs_s, 256, 60),
+        ask(Stretch(100, bytes_per_s), prefill=20_000, left_s=60, size=chunk_bytes),
+        NodeSelector(Random(0)).plan(prompt, engine, 0, 0, {100: [("a", math.inf)]}).fetch_chunks,
+        crossover_tokens(131_072, bytes_per_s, 0.0, 20_000, 256),
+    )
+    assert set(map(bool, choices)) == {gbit > 26}
+
+    policy.waiting_requests = 8
+    assert policy.chunks_to_load(costs_s, 256, 60) == 100
 
 
 def ask(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvmesh.fetch.rates import RATE_LAPSE_S, RATE_PATHS_MAX, RATE_STALE_S, PeerPath, Rates
+from kvmesh.fetch.rates import RATE_CONFIRMED_S, RATE_LAPSE_S, RATE_PATHS_MAX, RATE_STALE_S, PeerPath, Rates
 
 MIB = 1 << 20
 A = PeerPath("a", "zmq")
@@ -194,9 +194,9 @@ def test_failed_read_does_not_lower_the_bandwidth_estimate() -> None:
     assert rates.bytes_per_s(A, end + 5.0) == pytest.approx(1e9)
 
 
-def test_stale_estimate_is_unknown_and_replaced_by_the_next_sample() -> None:
+def test_expired_estimate_is_unknown_and_replaced_by_the_next_sample() -> None:
     rates = Rates()
-    old = read(rates, 1e9, start=1.0) + RATE_STALE_S
+    old = read(rates, 1e9, start=1.0) + RATE_CONFIRMED_S - 0.5
     assert rates.bytes_per_s(A, old) is not None
     assert rates.bytes_per_s(A, old + 1) is None
     rates.began(A, old + 1)
@@ -277,7 +277,7 @@ def test_outlier_at_the_end_of_a_read_does_not_change_the_rate_that_routers_use(
     end = read(rates, 1e8, start=1.0)
     rates.answered(A, MIB, end + MIB / last_bytes_per_s)
 
-    assert rates.confirmed_bytes_per_s(A) == pytest.approx(1e8)
+    assert rates.bytes_per_s(A, 2 * RATE_STALE_S) == pytest.approx(1e8)
 
 
 @pytest.mark.parametrize("new_bytes_per_s", [4e8, 1e7])
@@ -285,4 +285,4 @@ def test_lasting_change_of_bandwidth_reaches_the_rate_that_routers_use(new_bytes
     rates = Rates()
     read(rates, new_bytes_per_s, start=read(rates, 1e8, start=1.0))
 
-    assert rates.confirmed_bytes_per_s(A) == pytest.approx(new_bytes_per_s, rel=0.1)
+    assert rates.bytes_per_s(A, 2 * RATE_STALE_S) == pytest.approx(new_bytes_per_s, rel=0.1)

@@ -1,16 +1,23 @@
-"""What real agents report to routers about links on which nothing is fetched."""
+"""What real agents know of links on which nothing is fetched."""
 
 import asyncio
+import time
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
-from kvmesh.fetch.rates import RATE_STALE_S, PeerPath, Rates
+from kvmesh.fetch.rates import RATE_CONFIRMED_S, RATE_DOUBTED_S, RATE_PROBED_S, RATE_STALE_S, PeerPath, Rates
 from kvmesh.node import link_probe
+from kvmesh.protocol.queries import ProbeQuery
+from kvmesh.protocol.queries.fetches import PROBE_SHARE_MAX
 from kvmesh.router.process import open_router
 from kvmesh.routing.memory_pressure import MemoryPressure
 from kvmesh.routing.parameters import DEFAULT
 from kvmesh.settings import RouterSettings
 from kvmesh.tiers.peer_reads import PROBE_EXPECTED_S
+from kvmesh.transport.interface import Outcome
 from kvmesh.transport.memory import MemoryTransport
 from tests.support import content
 from tests.support.agents import MIB
@@ -86,9 +93,9 @@ def test_slow_peer_gets_a_second_chance(agents, link):
 
 @pytest.mark.long
 @pytest.mark.usefixtures("_router")
-def test_link_that_is_too_slow_for_a_probe_is_probed_no_more_often_than_others(agents, link):
+def test_link_that_is_too_slow_for_a_probe_is_probed_for_a_hundredth_of_the_time(agents, link):
     link.bytes_per_s = 1e5
-    agents.advance(link_probe.OLD_S)
+    agents.advance(0.95 * link_probe.READ_S_MAX / PROBE_SHARE_MAX)
     assert link.read_bytes == MIB
 
     link.bytes_per_s = 3e9
@@ -117,26 +124,129 @@ def test_probe_that_times_out_raises_no_bandwidth():
 
 def test_read_after_a_failed_probe_counts_as_a_request(agents, link):
     reads = link.a.held.peer_reads
-    [(key, _)] = agents.do(lambda: reads.offer_for_probe(MIB)).chunks
+    [(key, _)] = agents.do(lambda: reads.offer_for_probe(ProbeQuery(MIB))).chunks
 
     agents.advance(PROBE_EXPECTED_S + 1)
 
     assert agents.do(lambda: reads.purpose_of(key)) == "request"
 
 
-def test_no_link_is_probed_without_a_router(agents, link):
+def test_no_link_is_probed_without_a_router_or_an_engine(agents, link):
     agents.advance(60)
     assert (link.read_bytes, link.reported()) == (0, None)
 
 
-def test_rate_that_fetches_have_confirmed_outlasts_its_use_for_fetches():
-    rates, path = Rates(), PeerPath("a", "zmq")
-    rates.began(path, 1.0)
-    for now in (1.5, 2.0):
-        rates.answered(path, 50 * MIB, now)
+@pytest.mark.long
+def test_engine_without_a_router_refuses_a_slow_link_for_good_and_notices_its_repair(agents, link):
+    link.bytes_per_s = 1e7
+    mesh = agents.mesh("b")
+    tokens_per_s = SPACE.chunk_tokens * 1e8 / MIB
 
-    (row,) = rates.document(10 * RATE_STALE_S)
-    assert (row["bytes_per_s"], row["confirmed_bytes_per_s"]) == (None, pytest.approx(100 * MIB))
+    def loadable_chunks():
+        return mesh.lookup(
+            SPACE, content.chain_of(SPACE, 0, 16), deadline_s=60, prefill_tokens_per_s=tokens_per_s
+        ).chunks
+
+    mesh.tell_load(0, tokens_per_s)
+    for _ in range(25):
+        agents.advance(RATE_STALE_S + 1)
+        assert loadable_chunks() == 0
+
+    link.bytes_per_s = 3e9
+    agents.advance(RATE_STALE_S + 15)
+    assert loadable_chunks() == 16
+
+
+@pytest.mark.usefixtures("_router")
+def test_probe_reads_a_chunk_for_each_lane(agents, link, monkeypatch):
+    monkeypatch.setattr(link_probe, "lane_count", lambda: 8)
+    monkeypatch.setattr("kvmesh.tiers.peer_reads.LANE_BYTES_MIN", MIB // 2)
+    link.bytes_per_s = 1e7
+
+    agents.advance(30)
+
+    assert link.read_bytes == (1 + 8 + 8) * MIB
+
+
+def test_holder_serves_the_probes_of_63_peers_for_a_hundredth_of_the_time(agents, link):
+    query = ProbeQuery(16 * MIB, bytes_per_s=160 * MIB)
+    served_s = 0.0
+    for _ in range(60):
+        answers = agents.do(lambda: [link.a.held.peer_reads.offer_for_probe(query) for _ in range(63)])
+        served_s += sum(size for answer in answers for _, size in answer.chunks) / query.bytes_per_s
+        agents.advance(1)
+
+    assert 0.4 < served_s <= 0.71
+    assert agents.do(lambda: link.a.held.peer_reads.offer_for_probe(ProbeQuery(MIB))).chunks, "an unknown link"
+
+
+class ManyPeers(link_probe.LinkProbe):
+    """The real schedule, for 63 peers whose two reads take 0.1 s each."""
+
+    def __init__(self, own):
+        self.peers = [replace(own, name=f"n{number}", address=f"n{number}") for number in range(63)]
+        self.rates = Rates()
+        self.read_s = 0.0
+        discovery = SimpleNamespace(members=lambda: [own, *self.peers])
+        transport = SimpleNamespace(backend=lambda _: "zmq", read=self._start_read)
+        super().__init__(discovery, transport, SimpleNamespace(capacity_bytes=1 << 40), None, self.rates, lambda: True)
+
+    async def _ask(self, *_):
+        return [(b"", 256 * MIB)]
+
+    async def _read(self, address, _chunks):
+        return await self._timed(address, [None])
+
+    def _start_read(self, *_, **__):
+        async def landings():
+            await asyncio.sleep(0.1)
+            self.read_s += 0.1
+            yield [SimpleNamespace(outcome=Outcome.LANDED)]
+
+        return mock.AsyncMock(__aiter__=lambda _: landings())
+
+
+def test_among_63_peers_the_one_that_refuses_loads_is_probed_first_and_none_expires(agents):
+    probe = ManyPeers(agents.do(agents.start("own").node.discovery.members)[0])
+    agents.stop("own")
+    paths = [PeerPath(peer.name, "zmq") for peer in probe.peers]
+
+    async def watch():
+        running = asyncio.create_task(probe.run())
+        await asyncio.sleep(2 * RATE_PROBED_S)
+        assert all(probe.rates.bytes_per_s(path, time.monotonic()) for path in paths)
+        assert probe.read_s <= PROBE_SHARE_MAX * 2 * RATE_PROBED_S
+
+        probe.rates.confirm(paths[40], 1e6, time.monotonic())
+        probe.rates.one_more(paths[40], time.monotonic())
+        await asyncio.sleep(60)
+        assert probe.rates.bytes_per_s(paths[40], time.monotonic()) > 1e9
+        running.cancel()
+
+    asyncio.run(agents.clock.skip(watch()))
+
+
+def test_rate_that_fetches_have_confirmed_lasts_and_then_expires():
+    rates = Rates()
+    rates.began(PeerPath("a", "zmq"), 1.0)
+    for now in (1.5, 2.0):
+        rates.answered(PeerPath("a", "zmq"), 50 * MIB, now)
+
+    for now, expected in ((10 * RATE_STALE_S, pytest.approx(100 * MIB)), (3 + RATE_CONFIRMED_S, None)):
+        (row,) = rates.document(now)
+        assert (row["bytes_per_s"], row["confirmed_bytes_per_s"]) == (expected, expected)
+
+
+def test_rate_in_doubt_expires_if_no_probe_renews_it():
+    rates = Rates()
+    path = PeerPath("a", "zmq")
+    rates.confirm(path, 1e6, 100.0)
+
+    assert [rates.one_more(path, 1000 + later_s) for later_s in (0, RATE_DOUBTED_S, RATE_DOUBTED_S + 1)] == [
+        1e6,
+        1e6,
+        None,
+    ]
 
 
 def test_memory_of_an_idle_node_does_not_count_as_short_for_ever():

@@ -23,6 +23,7 @@ from kvmesh.engines.vllm.messages import (
     HeadSlice,
     LoadJob,
     LoadPart,
+    LoadSource,
     StepReport,
     WorkerCacheSpec,
 )
@@ -33,7 +34,7 @@ from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.protocol.reasons import Reason
 
 ENGINE_LOADS_SHARE: Final = 2
-"""At most this fraction (1/n) of the cache's blocks may wait for loads."""
+"""At most this fraction (1/n) of the cache's blocks may wait for disks and peers, and as many for hits in memory."""
 ENGINE_IDLE_OFFERS_MAX: Final = 8
 """How often vLLM may fail to allocate blocks for a load while the engine is idle. Then the request is prefilled: vLLM
 needs more free blocks for a load than for a prefill, and would wait for them for ever."""
@@ -88,7 +89,10 @@ class LoadPlanner:
         if tokens <= 0 or (whole_tokens <= 0 and rate is not None and tokens < TAIL_ALONE_S * rate):
             return 0
 
-        if self._exceeds_share(tokens) or (whole_tokens > 0 and self._is_being_loaded(tracker, lookup, computed)):
+        source = _source_of(lookup, has_whole_chunks=whole_tokens > 0)
+        if self._exceeds_share(tokens, source):
+            return None
+        if whole_tokens > 0 and self._is_being_loaded(tracker, lookup, computed, source):
             return None
 
         if is_idle and not self.active:
@@ -103,23 +107,33 @@ class LoadPlanner:
         tracker.offered_from = computed
         return tokens
 
-    def _exceeds_share(self, tokens: int) -> bool:
-        """Whether another load of `tokens` tokens would tie up too many blocks. False if no other load is in flight."""
-        loading_blocks = sum(load.num_blocks for load in self.active.values())
+    def _exceeds_share(self, tokens: int, source: LoadSource) -> bool:
+        """Whether another load of `tokens` tokens would tie up too many blocks. False if no other load counts."""
+        counted = (load for load in self.active.values() if source > LoadSource.MEMORY or load.source == source)
+        loading_blocks = sum(load.num_blocks for load in counted)
         if not loading_blocks:
             return False
         return (loading_blocks + count_blocks(self._caches, tokens)) * ENGINE_LOADS_SHARE > self._settings.num_blocks
 
-    def _is_being_loaded(self, tracker: RequestTracker, lookup: PrefixLookup, computed: int) -> bool:
-        """Whether another request is loading the same chunk. vLLM's prefix cache will then serve both requests."""
+    def _is_being_loaded(
+        self, tracker: RequestTracker, lookup: PrefixLookup, computed: int, source: LoadSource
+    ) -> bool:
+        """Whether to wait for another request's load, after which vLLM's prefix cache will serve both requests.
+
+        vLLM shares those blocks only when that whole load has ended. So it must cover half of this hit, and not only a
+        system prompt. If it is from a slower source, it must also end with this hit.
+        """
         cache = self._caches[0]
-        index = computed // self._chunk_tokens if cache.reach is None else lookup.loadable_chunks - 1
-        key = self._lookups.client.head_slices(lookup, cache.id, lookup.writer_tp_size)[0].keys[index]
-        return any(
-            key in load.parts[cache.kind].slices[cache.rank][0].keys
-            for request_id, load in self.active.items()
-            if request_id != tracker.request.request_id and cache.kind in load.parts
-        )
+        keys = self._lookups.client.head_slices(lookup, cache.id, lookup.writer_tp_size)[0].keys
+        last = lookup.loadable_chunks - 1
+        middle = (computed // self._chunk_tokens + last) // 2 if cache.reach is None else last
+
+        for request_id, load in self.active.items():
+            if request_id != tracker.request.request_id and cache.kind in load.parts:
+                loading = load.parts[cache.kind].slices[cache.rank][0].keys
+                if (load.source <= source or loading[-1] == keys[last]) and keys[middle] in loading:
+                    return True
+        return False
 
     def start(self, tracker: RequestTracker, block_ids: BlockIds, tokens: int) -> None:
         """Queue a load for the workers: vLLM has accepted `tokens` tokens. `block_ids`: all blocks of the request."""
@@ -137,7 +151,7 @@ class LoadPlanner:
             reports_invalid_blocks=self.reports_invalid_blocks,
             deadline_s=lookup.rate.load_deadline_s(tokens, first),
             pace=lookup.rate.load_pace(tokens, first),
-            is_local=self.local_tokens(tracker, tokens) == tokens,
+            source=_source_of(lookup, has_whole_chunks=chunks * self._chunk_tokens > first),
         )
 
         # Queue it first: vLLM is already waiting for this load. If the code below raises, the workers report a failure.
@@ -222,6 +236,16 @@ class LoadPlanner:
         else:
             tracker.retried = True
             self._lookups.start(tracker, prefix_chunks)
+
+
+def _source_of(lookup: PrefixLookup, *, has_whole_chunks: bool) -> LoadSource:
+    if lookup.tail_chunks and not lookup.is_tail_local:
+        return LoadSource.PEER
+    if not has_whole_chunks:
+        return LoadSource.MEMORY
+    if lookup.local_chunks < lookup.loadable_chunks:
+        return LoadSource.PEER
+    return LoadSource.DISK if lookup.memory_chunks < lookup.loadable_chunks else LoadSource.MEMORY
 
 
 def load_parts(

@@ -28,7 +28,7 @@ from kvmesh.engines.vllm.scheduler.key_cache import KeyCache, segments_of
 from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixHit, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.load_choice import choose_load
-from kvmesh.fetch.price import chunks_worth_loading, prefix_costs_s
+from kvmesh.fetch.price import prefix_costs_s
 from kvmesh.keys.descriptions import describe
 from kvmesh.keys.heads import common_fields
 from kvmesh.keys.namespace import Namespace
@@ -236,6 +236,7 @@ class LookupClient:
         length = len(sources[0][1].keys) if sources else 0
         shards = len({cache.rank for cache, _, _ in sources})
         local_prefixes: list[int] = []
+        memory_prefixes: list[int] = []
 
         def ask(index: int, chunks: int, deadline_s: float, rate: float | None) -> tuple[int, Sequence[float]]:
             cache, source, node = sources[index]
@@ -253,17 +254,21 @@ class LookupClient:
 
             if cache.reach is None or cache.kind == 0:  # kind 0 has a window if the model has no full attention
                 local_prefixes.append(reply.local)
+                memory_prefixes.append(reply.local if reply.in_memory is None else reply.in_memory)
             return reply.chunks, reply.fetch_s
 
         choice = choose_load(lookup.rate, [cache.window for cache, _, _ in sources], ask, length, chunk_tokens)
         if any(cache.reach is None for cache, _, _ in sources):
             lookup.attention_chunks = max(lookup.attention_chunks, choice.attention_chunks)
-        return PrefixHit(choice.chunks, min([choice.chunks, *local_prefixes]), tp_size, choice.reason or "")
+
+        local_chunks = min([choice.chunks, *local_prefixes])
+        memory_chunks = min([choice.chunks, *memory_prefixes])
+        return PrefixHit(choice.chunks, local_chunks, memory_chunks, tp_size, choice.reason or "")
 
     def _count_tail(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Set how many short chunks after the loadable chunks are worth loading for every worker."""
         size = lookup.tail_tokens
-        prefill, agent_rate = lookup.rate.prices(len(lookup.tokens))
+        agent_rate = lookup.rate.rate_for_agent(len(lookup.tokens))
         times: list[tuple[AttentionWindow, Sequence[float]]] = []
         chunks = CHAIN_CHUNKS_MAX
         first = 0
@@ -297,7 +302,7 @@ class LookupClient:
 
         if times:
             costs_s = prefix_costs_s(times, chunks, size, first)
-            lookup.tail_chunks = chunks_worth_loading(costs_s, size, prefill, deadline_s, first * size)
+            lookup.tail_chunks = lookup.rate.chunks_to_load(costs_s, size, deadline_s, first * size)
 
     def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[Source]:
         """The slices that a load needs, each once per node: workers with equal heads share a slice. Empty if some

@@ -27,6 +27,7 @@ class PrefixHit(NamedTuple):
 
     loadable_chunks: int
     local_chunks: int
+    memory_chunks: int
     writer_tp_size: int | None
     reason: str
 
@@ -67,6 +68,8 @@ class PrefixLookup:
     """How many leading chunks can be loaded for every worker."""
     local_chunks: int = 0
     """How many of the loadable chunks this node holds."""
+    memory_chunks: int = 0
+    """How many of those need no disk read."""
     attention_chunks: int = 0
     """The hit length, in chunks, for the full-attention layers alone. For a hybrid model it can exceed
     `loadable_chunks`, if the sliding window or recurrent state at that position is not cached."""
@@ -85,7 +88,7 @@ class PrefixLookup:
 
     def set_hit(self, hit: PrefixHit) -> None:
         """Record the whole chunks that were found for one tensor-parallel size."""
-        self.loadable_chunks, self.local_chunks, self.writer_tp_size, self.reason = hit
+        self.loadable_chunks, self.local_chunks, self.memory_chunks, self.writer_tp_size, self.reason = hit
         self.has_reply = True
 
     def again(self, now: float, *, prefetches: bool) -> PrefixLookup:

@@ -38,7 +38,7 @@ from kvmesh.client.results import PutResult
 from kvmesh.client.tensors import BatchWriter
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import NO_ROOM, Outage
-from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, HeadSlice, SaveJob, StepPlan, StepReport
+from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, HeadSlice, LoadSource, SaveJob, StepPlan, StepReport
 from kvmesh.engines.vllm.worker.load_queue import LoadQueue
 from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS, LoadStream
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
@@ -64,8 +64,8 @@ class MeshConnectorWorker:
         self._rank = rank
         self._device = next(iter(caches.values())).device
 
-        self._loads = LoadQueue(_threads(ENGINE_LOAD_THREADS, "kvmesh-loads", self._device), self._end_load)
-        self._local_loads = LoadQueue(_threads(ENGINE_LOAD_THREADS, "kvmesh-local-loads", self._device), self._end_load)
+        self._loads = {source: self._new_queue(source) for source in LoadSource}
+        """Each source has threads of its own, so that no load waits for a slower one."""
         self._savers = _threads(1, "kvmesh-saves", self._device)
 
         self._wait_for_model: Callable[[], object] = lambda: None
@@ -84,7 +84,7 @@ class MeshConnectorWorker:
         """The name of this worker's agent, as it was last reported."""
         self._may_pin = False
         self._dropping = Outage(log, "kvmesh drops this worker's saves", "kvmesh saves this worker's KV cache again")
-        self._loads.threads.submit(self._connect)
+        self._connect_soon()
 
     # --- vLLM's thread ---------------------------------------------------------------------------------------------
     def cancel_saves(self, saves: Iterable[int]) -> None:
@@ -105,14 +105,13 @@ class MeshConnectorWorker:
         """Start the loads and saves of a step."""
         if not self._may_pin and self._device.type == "cuda":
             self._may_pin = True  # only after vLLM's CUDA graph capture, which registering host memory would break
-            self._loads.threads.submit(self._connect)
+            self._connect_soon()
 
         for load in plan.loads:
             wait_for_model = (lambda: None) if plan.are_blocks_idle else self._wait_for_model
             stream = LoadStream(load, self._link, self._caches, self._rank, wait_for_model)
             self._cancelled_loads[load.request_id] = stream.cancelled
-            queue = self._local_loads if load.is_local else self._loads
-            queue.submit(stream)
+            self._loads[load.source].submit(stream)
 
         for save in plan.saves:
             if self._rank in save.slices:
@@ -172,12 +171,12 @@ class MeshConnectorWorker:
         for cache in self._caches.values():
             cache.wake()
         if self._may_pin:
-            self._loads.threads.submit(self._connect)  # resume pinning host memory, which pauses during sleep
+            self._connect_soon()  # resume pinning host memory, which pauses during sleep
 
     def close(self) -> None:
         """Cancel queued transfers and disconnect from the agent. Running transfers stop after their current piece."""
         self.cancel_loads(self._cancelled_loads)
-        for threads in (self._loads.threads, self._local_loads.threads, self._savers):
+        for threads in (*(queue.threads for queue in self._loads.values()), self._savers):
             threads.shutdown(wait=False, cancel_futures=True)
         self._link.close()
 
@@ -192,6 +191,13 @@ class MeshConnectorWorker:
             with self._lock:
                 if mesh.node != self._node:
                     self._node = self._report.nodes[self._rank] = mesh.node
+
+    def _connect_soon(self) -> None:
+        self._loads[LoadSource.PEER].threads.submit(self._connect)
+
+    def _new_queue(self, source: LoadSource) -> LoadQueue:
+        threads = _threads(ENGINE_LOAD_THREADS, f"kvmesh-{source.name.lower()}-loads", self._device)
+        return LoadQueue(threads, self._end_load)
 
     def _end_load(self, stream: LoadStream) -> None:
         """Record a load's result for the scheduler side: its counts, and the blocks that it did not fill."""

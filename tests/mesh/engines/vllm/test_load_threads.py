@@ -1,5 +1,6 @@
 """The vLLM worker's load threads: what a KV cache load has to wait for, and when its completion is reported."""
 
+import itertools
 import threading
 from contextlib import closing
 
@@ -7,7 +8,7 @@ import pytest
 import torch
 
 from kvmesh.engines.link import AgentLink, connect_to
-from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, StepPlan, WorkerCacheSpec
+from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, LoadSource, StepPlan, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
@@ -31,11 +32,12 @@ def worker(agents):
         yield made
 
 
-def test_local_hit_into_idle_blocks_does_not_wait_for_other_loads_or_forward_pass(worker):
+@pytest.mark.parametrize(("slower", "source"), list(itertools.combinations(reversed(LoadSource), 2)))
+def test_hit_into_idle_blocks_does_not_wait_for_slower_loads_or_forward_pass(worker, slower, source):
     worker._wait_for_model = (step_ended := threading.Event()).wait
     try:
-        worker.start_kv_transfers(StepPlan([*map(job, range(ENGINE_LOAD_THREADS))]))
-        worker.start_kv_transfers(StepPlan([job("local", is_local=True)], are_blocks_idle=True))
+        worker.start_kv_transfers(StepPlan([job(number, source=slower) for number in range(ENGINE_LOAD_THREADS)]))
+        worker.start_kv_transfers(StepPlan([job("local", source=source)], are_blocks_idle=True))
         assert [*wait_until(worker.take_whole_loads, 10, "it has ended")] == ["local"]
     finally:
         step_ended.set()

@@ -238,14 +238,15 @@ def test_explain_ends_the_hit_at_a_configured_deadline(site, monkeypatch):
     assert (response["found"], response["by_chunk"][50]["reason"]) == (50, "deadline")
 
 
-def test_explain_expects_a_load_to_be_aborted_on_a_link_that_was_slow_long_ago(site):
+def test_engine_begins_no_load_on_a_link_that_was_slow_a_minute_ago_and_explain_says_so(site):
     prompt = text(100 * CHUNK + 1)
     engine = site.reader_of([prompt], pace=Pace(1 / CHUNK))
     rates = site.reader.fetcher.reads.rates
     site.agents.do(lambda: rates.confirm(PeerPath("a", "memory"), TP * CHUNK_BYTES / 3, time.monotonic() - 60))
 
     response = site.explain(engine, prompt)
-    assert (response["found"], response["by_chunk"][3]["reason"]) == (3, "deadline"), "within a tenth of the prefill"
+    assert (response["found"], response["by_chunk"][0]["reason"]) == (0, "slower_than_computing")
+    assert (engine.answer(prompt).hit, engine.counts["loads"]) == (0, 0)
 
 
 def test_scheduler_measures_and_reports_prefill_cost(site):

@@ -255,7 +255,9 @@ def test_in_flight_load_halves_the_estimated_bandwidth_for_the_next_load(hosts, 
 @pytest.mark.parametrize("caches", [CACHES, STAGES, REPLICAS, WINDOWED])
 def test_router_and_engine_estimate_the_same_fetch_time(hosts, caches, monkeypatch):
     priced = []
-    monkeypatch.setattr("kvmesh.fetch.load_choice.chunks_worth_loading", lambda s, *_: priced.append(s[-1]) or CHUNKS)
+    monkeypatch.setattr(
+        "kvmesh.fetch.load_policy.chunks_worth_loading", lambda s, *_, **__: priced.append(s[-1]) or CHUNKS
+    )
     hosts.put("b", range(TP), caches)
     hosts.offered(caches, tokens_per_s=1)
     prompt = hosts.prompt(caches)
