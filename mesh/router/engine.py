@@ -62,7 +62,7 @@ class Engine:
     """Its connector has refused to share, so the engine gets requests by load, and no part in a handover."""
     is_new: bool = True
     """The engine has not listed its models since it was discovered or was last down."""
-    watchers: set[Callable[[Verdict], None]] = field(default_factory=set)
+    watchers: dict[Attempt, Callable[[Verdict], None]] = field(default_factory=dict)
     """One callback for each open request that the router can abort if the engine stops responding."""
 
     @property
@@ -110,7 +110,7 @@ class Engine:
 
         verdict = self.state.verdict(now, stall_timeout_s)
         if verdict != "wait":
-            for watcher in list(self.watchers):
+            for watcher in list(self.watchers.values()):
                 watcher(verdict)
 
 
@@ -183,19 +183,19 @@ class Attempt:
 
         def on_verdict(verdict: Verdict) -> None:
             if verdict == "end" or (not self.has_output and may_move()):
-                self.engine.watchers.discard(on_verdict)
+                self.engine.watchers.pop(self, None)
                 deadline.reschedule(0)
 
         try:
             async with asyncio.timeout(None) as deadline:
-                self.engine.watchers.add(on_verdict)
+                self.engine.watchers[self] = on_verdict
                 yield
         except TimeoutError:
             if deadline.expired():
                 raise GivenUpError(self.engine.state.why) from None
             raise
         finally:
-            self.engine.watchers.discard(on_verdict)
+            self.engine.watchers.pop(self, None)
 
     def blame(self) -> None:
         """If the attempt failed before any output, count that as an engine failure. Such errors are not counted by

@@ -61,6 +61,28 @@ def table_sizes(loop):
     return +sizes
 
 
+def cyclic_garbage(work):
+    """Counts our objects, functions and frames that only the garbage collector frees after `work()`, by name."""
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        work()
+        gc.collect()
+        return Counter(filter(None, map(_name_if_ours, gc.garbage)))
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+
+
+def _name_if_ours(value):
+    if isinstance(value, types.FrameType):
+        module, name = value.f_globals["__name__"], value.f_code.co_qualname
+    else:
+        named = value if isinstance(value, types.FunctionType) else type(value)
+        module, name = named.__module__, named.__qualname__
+    return name if str(module).startswith("kvmesh") else None
+
+
 def _is_ours(module):
     return str(module).startswith(("kvmesh", "aiohttp.connector", "aiohttp.client"))
 

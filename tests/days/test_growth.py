@@ -21,7 +21,7 @@ import pytest
 from kvmesh.protocol import queries
 from kvmesh.transport.limits import MIB
 from tests.days.bounded_tables import BOUNDS, VARYING
-from tests.days.census import table_sizes
+from tests.days.census import cyclic_garbage, table_sizes
 from tests.days.engines import Sglang, Vllm
 from tests.mesh.engines.sglang.support import save_model
 from tests.support import lockstep
@@ -155,3 +155,22 @@ def test_nothing_grows_from_n_to_4n_days(fleet, monkeypatch):
     print(f"{len(daily_sizes)} sizes", *(f"{name}: {sizes}" for name, sizes in grown.items()), sep="\n")
     assert grown == {}
     assert {bound.table for bound in BOUNDS} <= daily_sizes.keys(), "the list names only tables that exist"
+
+
+def test_requests_leave_no_reference_cycles(fleet):
+    """Nodes collect garbage rarely (`GC_THRESHOLDS`), so a cycle would keep the prompts of thousands of requests."""
+    fleet.add_router("router")
+    for name, kind in (*LASTING.items(), ("vllm2", Vllm), ("sglang2", Sglang)):
+        add_host(fleet, name)
+        fleet.start_engine(kind, name)
+    fleet.pass_time(HOUR_S)
+
+    def send_requests():
+        for kind in (Vllm, Sglang):
+            converse(fleet, kind, kind.model, cache_salt=str(random.random()))
+            converse(fleet, kind, kind.model, hint={"label": "ticket", "keep_s": 600})
+            assert fleet.ask("router", kind.model, "hello", stream=False)[0] == 200
+        fleet.ask("router", "unknown", "hello")
+
+    send_requests()  # opens the connections
+    assert cyclic_garbage(send_requests) == {}
