@@ -1,6 +1,7 @@
 """``kvmesh doctor --answers`` on real SGLang servers with SmolLM2."""
 
 import contextlib
+from pathlib import Path
 
 import pytest
 
@@ -12,7 +13,9 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(1800)]
 
-FLAGS = ["--dtype", "bfloat16", "--sleep-on-idle"]
+DTYPE = "bfloat16" if "bf16" in Path("/proc/cpuinfo").read_text() else "float32"
+"""Where the CPU emulates bfloat16, one pair takes a quarter of an hour."""
+FLAGS = ["--dtype", DTYPE, "--sleep-on-idle"]
 """Otherwise the idle servers spin, and leave the busy one a third of the cores."""
 
 
