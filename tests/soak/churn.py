@@ -2,6 +2,7 @@
 
 A *day* takes 90 s. Each has new autoscaled hosts, weights, adapters, tenants, salts and labels, an engine's
 restart, and purges. All links are encrypted. The engines have no model and no cache of their own (`engine_process`).
+Caches and bounded tables are small (`small_tables`), so that they are full after the first quarter.
 """
 
 import json
@@ -24,6 +25,7 @@ LASTING_ENGINES = {"vllm0": "vllm", "vllm1": "vllm", "sglang0": "sglang"}
 ROLLING = "rolling"
 """This host lasts, but has a new engine and tenant each day."""
 PURGE_TRIES = 5
+WITH_SMALL_TABLES = (sys.executable, "-m", "tests.soak.small_tables")
 
 
 class Hosts:
@@ -48,7 +50,7 @@ class Hosts:
             settings["training_run"] = "run"
 
         arguments = self.cluster.folder, kind, self.agents[name].socket, json.dumps(settings)
-        command = [sys.executable, "-m", "tests.soak.engine_process", *map(str, arguments)]
+        command = [*WITH_SMALL_TABLES, "tests.soak.engine_process", *map(str, arguments)]
         engine = Process(f"{name}-engine", command, self.cluster.folder, {})
         self.cluster.processes.append(engine)
 
@@ -79,7 +81,8 @@ def churn(folder, seconds, seed, *, report):
     quarter_days = max(round(seconds / 4 / DAY_S), 1)
     findings = []
 
-    with Cluster(folder, {"KVMESH_KEY_FILE": str(folder / "cluster.key")}) as cluster:
+    environment = {"KVMESH_KEY_FILE": str(folder / "cluster.key")}
+    with Cluster(folder, environment, program=(*WITH_SMALL_TABLES, "kvmesh.cli")) as cluster:
         hosts = Hosts(cluster)
         for name in (*LASTING_ENGINES, ROLLING):
             hosts.add_agent(name)

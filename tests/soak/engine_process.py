@@ -21,6 +21,7 @@ from aiohttp import web
 
 from tests.days import engines
 from tests.mesh.engines.vllm.interface import CONNECTOR, install_stubs
+from tests.soak import small_tables
 from tests.soak.traffic import TOKENS_MAX
 
 ADAPTERS_KEPT = 2
@@ -90,6 +91,7 @@ def main(folder, kind, socket, settings):
     torch.set_num_threads(1)
     install_stubs(pytest.MonkeyPatch())
     importlib.import_module(CONNECTOR)
+    small_tables.lower(small_tables.CONNECTOR_BOUNDS)
 
     with engines.engine_environment(Path(folder)):
         engine = {"vllm": Vllm, "sglang": Sglang}[kind](Host(Path(folder), socket), kind)

@@ -133,8 +133,15 @@ class Cluster:
     """
 
     def __init__(
-        self, folder: Path, environment: Mapping[str, str] | None = None, *, membership: str = "gossip"
+        self,
+        folder: Path,
+        environment: Mapping[str, str] | None = None,
+        *,
+        membership: str = "gossip",
+        program: Sequence[str] = (),
     ) -> None:
+        """`program`: the command that starts the nodes, in place of ``kvmesh``."""
+        self._program = program or kvmesh()
         self.folder = folder
         self._membership = membership
         self.processes: list[Process] = []
@@ -191,7 +198,7 @@ class Cluster:
         joins = [part for address in join for part in ("--join", address)]
         ports = ("--mesh-port", "0", "--gossip-port", "0", "--http-port", "off")
         membership_flags = ("--membership", self._membership, "--state-dir", str(self.folder / f"{name}.state"))
-        command = kvmesh(role, "--json", "--name", name, *ports, *membership_flags, *joins, *flags)
+        command = [*self._program, role, "--json", "--name", name, *ports, *membership_flags, *joins, *flags]
         process = Process(name, command, self.folder, self._environment)
         self.processes.append(process)
         if wait:
