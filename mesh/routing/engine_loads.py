@@ -79,6 +79,7 @@ class _Process:
     connected_at: float = 0.0
     """When it connected, or else last said that it is starting."""
     is_leaving: bool = False
+    """It lasts until the process connects anew: an engine's last report can overtake one from another thread."""
 
     def has_queue(self, now: float) -> bool:
         return now - self.queue_at < QUEUE_KEPT_S
@@ -90,7 +91,7 @@ class _Process:
     def apply(self, report: EngineReport, now: float, *, has_url: bool) -> None:
         self.port = 0 if has_url or report.is_headless else report.port
         self.rank = report.rank
-        self.is_leaving = report.is_leaving
+        self.is_leaving |= report.is_leaving
 
         if report.is_starting:
             self.connected_at = now
@@ -157,6 +158,7 @@ class EngineLoads:
         if engine not in self._connected:
             self._connected.add(engine)
             process.connected_at = now
+            process.is_leaving = False
 
         process.namespaces = namespaces or process.namespaces
         if queue_tokens is not None:

@@ -65,6 +65,17 @@ def test_crash_after_an_orderly_restart_is_visible():
     assert (states(table, HOUR_S), states(table, 48 * HOUR_S)) == (["down"], ["absent"])
 
 
+def test_earlier_report_that_arrives_after_the_last_one_makes_no_crash_of_an_exit():
+    tell(table := EngineLoads(), is_leaving=True)
+    tell(table)
+    table.ended(ProcessId(1, "a"))
+    assert states(table, 0) == ["stopped"]
+
+    tell(table)  # the process has a new engine
+    table.ended(ProcessId(1, "a"))
+    assert states(table, 0) == ["down"]
+
+
 def test_stalled_rank_is_not_hidden_by_one_that_has_reported_later():
     tell(table := EngineLoads(), "a", since_step_s=60)
     tell(table, "b", since_step_s=0, rank=1)
