@@ -98,7 +98,9 @@ class Node:
             self.put(chain(seed))
 
     def get(self, keys: Sequence[bytes], space: kvmesh.Namespace = SPACE) -> int:
-        return content.get(self.mesh, space, keys, 10)[0]
+        found = content.get(self.mesh, space, keys, 10)[0]
+        self.agents.do(lambda: None)  # the agent records a get after it has sent the reply
+        return found
 
     def count(self, keys: Sequence[bytes]) -> int:
         """The number of `keys` whose chunk is in RAM or on disk, whole or as a slice of its layers or KV heads."""
